@@ -31,8 +31,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/coordinate/update" => update),
 ];
 
-/// The interval at which blocking queries return. Coordinates change with every probe, and Consul's servers write them
-/// at the same interval.
+/// The interval at which blocking queries return. Coordinates change with every probe, and Consul's servers write
+/// coordinates at this same interval.
 const UPDATE_INTERVAL_MS: u64 = 5_000;
 
 #[derive(Serialize)]
@@ -170,7 +170,7 @@ async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     barrier(api, Consistency::Default).await?;
     if let Some(node) = api.store.read(|state| state.nodes.get(&fold(&name)).cloned()) {
         let name = node.name.clone();
-        // A member's next measurement would replace the coordinate.
+        // Skip gossip members, because a member's next measurement would replace the stored coordinate.
         if !api.gossip.inspect(move |pool| pool.member(&name).is_some()).await? {
             api.server().update_documents(vec![node.put_coordinate(coordinate, api.env.clock.wall_ms())]).await?;
         }

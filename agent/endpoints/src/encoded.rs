@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 /// The size limit for all cached bodies and keys, in bytes. A full cache is cleared.
 const BYTES_MAX: usize = 1024 * 1024;
 
-/// The size limit for one body, in bytes. A larger body would evict too much.
+/// The size limit for one body, in bytes. A larger body would evict too many other bodies.
 const BODY_BYTES_MAX: usize = 256 * 1024;
 
 /// Parameters that affect a query's timing and consistency, but not its content.

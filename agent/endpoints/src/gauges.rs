@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_leader_counts_sessions() {
+    fn only_the_leader_reports_the_session_gauge() {
         let mut state = State::default();
         for (id, ttl_ms) in [("a", 0), ("b", 10_000)] {
             let session = Session { id: id.to_owned(), ttl_ms, ..Session::default() };

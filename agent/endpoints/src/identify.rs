@@ -29,7 +29,8 @@ pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Rout
     limit(request, route, found)
 }
 
-/// As [`identify`], for a handler that does not read the replicated state, and so works while that is outdated.
+/// Like [`identify`], but for a handler that does not read the replicated state, and so works while the state is
+/// outdated.
 pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
     if api.access.settings.enabled
         && api.consensus.substitute().is_some()
@@ -117,7 +118,7 @@ async fn resolve(
 fn reject_unresolved(api: &ServerApi, found: &Result<TokenPermissions, UnknownToken>) -> Result<(), ApiError> {
     let is_unresolved = matches!(found, Ok(Some(token)) if token.is_unresolved());
     if is_unresolved {
-        // An error, because a filtered list would look as if every service were gone.
+        // Return an error, because a filtered list would look as if every service were gone.
         let primary = &api.access.settings.primary;
         let why = format!("{DENIED}: the token cannot be resolved while primary datacenter {primary} is unreachable");
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
@@ -139,13 +140,14 @@ fn limit(request: &mut Request, route: &Route, found: Result<TokenPermissions, U
     if is_accepted { Ok(()) } else { Err(request.refusal()) }
 }
 
-/// Whether a read is authorized again before it returns: it may wait for a change, or it asks for the changes `since`
-/// an index. Old permissions with a newer index would hide the records that became readable from all later requests.
+/// Whether a read is authorized again before it returns. That applies to a read that may wait for a change, or that
+/// asks for the changes `since` an index. Combining old permissions with a newer index would hide newly readable
+/// records from all later requests.
 pub(super) fn is_authorized_twice(request: &Request) -> bool {
     request.method == Method::GET && (request.has("since") || BLOCKING.iter().any(|name| request.has(name)))
 }
 
-/// Runs a blocking query of the replicated state. It returns as soon as its token's permissions change.
+/// Runs a blocking query of the replicated state. The query returns as soon as its token's permissions change.
 pub(super) async fn blocking_at_server(
     api: &ServerApi,
     request: &mut Request,
@@ -158,7 +160,7 @@ pub(super) async fn blocking_at_server(
         result = handler(api, request) => Some(result),
         () = permissions_changed(api, &request.authorizer) => None,
     };
-    // The permissions can change again during the repeated read, because it waits for this server to catch up.
+    // The permissions can change again during the repeated read, which waits for this server to catch up.
     loop {
         Box::pin(identify(api, request, route)).await?;
         if let Some(result) = result.filter(|_| fingerprint(&request.authorizer) == before) {
@@ -198,7 +200,7 @@ pub(super) async fn permissions_changed(api: &ServerApi, authorizer: &Authorizer
     }
 }
 
-/// Identifies a token's permissions.
+/// Returns a digest that identifies a token's permissions.
 pub(super) fn fingerprint(authorizer: &Authorizer) -> Option<Digest> {
     authorizer.resolved().map(|token| token.mark)
 }

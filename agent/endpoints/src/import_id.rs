@@ -4,7 +4,8 @@ use agent_compat::go::uuid_error;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 
-/// The requested ID, if any. It needs `acl:write`, because the ID of a deleted record may still be referenced.
+/// Returns the ID in `?import-id=`, if any. Choosing an ID needs `acl:write`, because the ID of a deleted record may
+/// still be referenced.
 pub(super) fn import_id(request: &Request) -> Result<Option<String>, ApiError> {
     let Some(id) = request.parameter("import-id") else { return Ok(None) };
     request.require(Access::Write, Resource::Acl)?;
@@ -14,7 +15,7 @@ pub(super) fn import_id(request: &Request) -> Result<Option<String>, ApiError> {
     }
 }
 
-/// The ID for a new record: the requested one, or `generated`.
+/// Returns the ID for a new record: the value of `?import-id=`, or else `generated`.
 pub(super) fn new_id(request: &Request, generated: String, exists: impl Fn(&str) -> bool) -> Result<String, ApiError> {
     match import_id(request)? {
         Some(id) if exists(&id) => {

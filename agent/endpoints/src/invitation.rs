@@ -44,7 +44,7 @@ const TTL_DEFAULT: Duration = Duration::from_secs(3600);
 /// The longest lifetime of an invitation.
 const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The same for sites, whose devices may be in stock for years.
+/// The longest lifetime of an invitation for a site, whose device may be in stock for years.
 const SITE_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 #[derive(Serialize)]
@@ -95,7 +95,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         if request.body.is_empty() { InvitationRequest::default() } else { decode(&request.body).map_err(bad)? };
     let is_for_datacenter = wanted.wan || wanted.site;
     if wanted.server || is_for_datacenter {
-        // A server holds every token, another datacenter sees those that are sent to it, and policies apply to a site.
+        // These invitations give access to data: a server holds every token, another datacenter sees the tokens that
+        // are sent to it, and site policies apply to a site.
         request.require(Access::Write, Resource::Acl)?;
     }
     let ttl = validate(&wanted).map_err(bad)?;
@@ -187,7 +188,8 @@ async fn cancel_invitation(api: &ServerApi, request: &Request) -> Result<Respons
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// The WAN addresses of this datacenter's servers. Until they have connected to each other, LAN addresses are used.
+/// The WAN addresses of this datacenter's servers. Until the servers have connected to each other, their LAN addresses
+/// are used.
 pub(crate) fn wan_endpoints(api: &ServerApi) -> Vec<ServerEndpoint> {
     let AgentIdentity { datacenter, address, rpc_port, .. } = &api.identity;
     let known = api

@@ -97,8 +97,8 @@ async fn change(
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Validates the common parameters, and returns whether `local-only` is set. Neither has an effect, because responses
-/// need no relays and there is no WAN pool.
+/// Validates `relay-factor` and `local-only`, and returns whether `local-only` is set. Neither parameter has an effect,
+/// because responses need no relays and there is no WAN pool.
 fn check_parameters(request: &Request) -> Result<bool, ApiError> {
     if let Some(text) = request.parameter("relay-factor").filter(|text| !text.is_empty()) {
         let invalid = |reason: String| ApiError::bad_request(format!("Bad request: {reason}"));

@@ -126,7 +126,7 @@ struct KeyLookupNames<'a> {
 }
 
 impl<'a> KeyLookupNames<'a> {
-    /// Builds the names for a key or prefix, and checks that the token may read both.
+    /// Builds the original and the normalized name of a key or prefix, and checks that the token may read both.
     ///
     /// # Errors
     /// 403 if a read is denied.
@@ -141,8 +141,8 @@ impl<'a> KeyLookupNames<'a> {
         [Some(self.written), self.clean.as_deref()].into_iter().flatten().map(|name| topic(name.to_owned())).collect()
     }
 
-    /// Looks up the original name, and the normalized one if that finds nothing. The index never decreases, because a
-    /// change under either name has a higher index than all earlier ones.
+    /// Looks up the original name, and then the normalized name if the first lookup finds nothing. The index never
+    /// decreases, because a change under either name has a higher index than all earlier changes.
     fn ask<'s, T>(&'s self, ask: impl Fn(&'s str) -> QueryResult<T>, is_empty: impl Fn(&T) -> bool) -> QueryResult<T> {
         let written = ask(self.written);
         match &self.clean {
@@ -196,8 +196,8 @@ fn may_list(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiE
 pub(super) const NO_CHANGES: &[u8] = br#"{"Reset":false,"Deleted":[],"Changed":[]}"#;
 
 /// Returns the `Changed` and `Deleted` keys under a prefix since an index, for streams. With `Reset`, the response
-/// lists all keys. Its index is that of the whole state, so that a subscriber to an idle prefix does not fall behind.
-/// The body is encoded once and shared.
+/// lists all keys. The response has the index of the whole state, so that a subscriber to an idle prefix does not fall
+/// behind. The body is encoded once and shared.
 async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, since: u64) -> Result<Response, ApiError> {
     let prefix = request.rest();
     may_list(api, request, prefix)?;

@@ -9,12 +9,12 @@
 //! 1. [`routes`] finds the endpoint, and applies blocked endpoints, source restrictions and rate limits.
 //! 2. The route's [`routes::Reach`] decides where it is served. A client agent forwards the whole HTTP request to a
 //!    server, and a server forwards it to the leader, another datacenter or a peer, so each handler exists once.
-//! 3. The serving agent resolves the token. A peer has none: its permissions derive from the services exported to it.
+//! 3. The serving agent resolves the token. A peer has no token; the services exported to it set its permissions.
 //! 4. The handler decodes, authorizes, calls an operation and encodes. Rules belong in [`agent_core`], and operations
 //!    in [`agent_cluster`] or [`agent_local`].
 //!
 //! A blocking query subscribes before it reads, and is authorized again before it returns. An event stream repeats a
-//! blocking query and sends each result; streams of the same query share one.
+//! blocking query and sends each result; streams of the same query share one blocking query.
 //!
 //! # Callers inside the agent
 //!
@@ -104,7 +104,7 @@ pub async fn respond(api: &Api, request: &mut Request) -> Response {
     response
 }
 
-/// Adds the settings of a client agent that a server needs in order to answer on its behalf.
+/// Adds to a request the client agent's settings that a server needs in order to answer on the client's behalf.
 pub fn for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
     mesh::settings::forward_default_policy(api, request);
     request

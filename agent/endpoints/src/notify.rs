@@ -35,7 +35,8 @@ async fn status(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &statuses))
 }
 
-/// Runs on the server that receives the request, so that a follower can be tested before it becomes the leader.
+/// Sends a test notification. This runs on the server that receives the request, so that a follower can be tested
+/// before it becomes the leader.
 async fn test(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (declared, server) = (api.notifiers.declared(), &api.identity.node_name);
     let wanted = request.parameter("name").filter(|name| !name.is_empty());

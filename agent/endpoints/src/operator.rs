@@ -84,7 +84,7 @@ async fn raft_remove_peer(api: &ServerApi, request: &Request) -> Result<Response
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Transfers leadership to the server named by `id`, or else to the most up-to-date one.
+/// Transfers leadership to the server named by `id`, or else to the most up-to-date server.
 async fn transfer_leader(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let to = request.parameter("id").filter(|id| !id.is_empty()).map(str::to_owned);
     change(api, &Change::Transfer(to)).await?;

@@ -1,6 +1,6 @@
 //! Calls the agent's own HTTP API in process, without a socket.
 //!
-//! Watches, templates and plugins use it. Dropping the future cancels the request.
+//! Watches, templates and plugins use this module. Dropping a request's future cancels the request.
 
 mod transport;
 
@@ -34,7 +34,7 @@ impl OwnApi {
         OwnApi { api, token: String::new() }
     }
 
-    /// A copy that uses this token; empty for the agent's default token.
+    /// Returns a copy of this client that uses `token`. An empty token selects the agent's default token.
     #[must_use]
     pub fn with_token(&self, token: &str) -> OwnApi {
         OwnApi { token: token.to_owned(), ..self.clone() }
@@ -48,8 +48,8 @@ impl OwnApi {
         Ok(crate::handle(&self.api, request(Method::GET, path_and_query, token, Bytes::new())?).await)
     }
 
-    /// Waits for changes of the replicated state and of the token's permissions, from this call on. `None` if this agent
-    /// cannot observe both: the caller uses blocking queries instead.
+    /// Subscribes to changes of `topics` and of the token's permissions, from this call on. Returns `None` if this
+    /// agent cannot observe both kinds of change; the caller then uses blocking queries instead.
     pub fn watch(&self, topics: &[Topic]) -> Option<Watch> {
         let Api::Server(server) = &*self.api else { return None };
         if !server.access.settings.enabled {
@@ -69,7 +69,7 @@ impl OwnApi {
         matches!(&*self.api, Api::Server(server) if server.store.is_behind())
     }
 
-    /// Resolves when the agent's default token is replaced, if calls use it.
+    /// Resolves when the agent's default token is replaced. Never resolves if this client does not use that token.
     pub fn default_token_changed(&self) -> BoxFuture<'_, ()> {
         match self.api.access.settings.enabled && self.token.is_empty() {
             true => Box::pin(self.api.access.token_changed(TokenUse::Default)),
@@ -103,7 +103,7 @@ impl OwnApi {
     /// Sends a GET request to a server with the agent token. Blocked endpoints do not apply.
     ///
     /// # Errors
-    /// As [`OwnApi::get`]; on a client also when no server can be reached.
+    /// The same as for [`OwnApi::get`]. On a client agent, also fails if no server can be reached.
     pub async fn get_as_agent(&self, path_and_query: &str) -> Result<Response, ApiError> {
         let token = self.api.access.token(TokenUse::Agent);
         self.as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?).await
@@ -136,7 +136,7 @@ impl OwnApi {
     }
 }
 
-/// A request that originates in this agent.
+/// Builds a request that originates in this agent.
 pub(crate) fn request(method: Method, path_and_query: &str, token: &str, body: Bytes) -> Result<Request, ApiError> {
     let uri = path_and_query.parse().map_err(|_| ApiError::bad_request("invalid URL escape"))?;
     let request = Request::new(method, &uri, &HeaderMap::new(), body, None)?;

@@ -1,8 +1,8 @@
 //! Consistency modes and blocking queries, shared by all read endpoints.
 //!
-//! A blocking query subscribes to its topics before it reads, so it cannot miss a change. It ends when the result's
-//! index passes the client's index or the wait time is over. If the client disconnects, the future and its subscription
-//! are dropped.
+//! A blocking query subscribes to its topics before it reads, so it cannot miss a change. The query ends when the
+//! result's index passes the client's index or the wait time is over. If the client disconnects, the future and its
+//! subscription are dropped.
 //!
 //! An index above the datacenter's latest index predates a loss of the servers' data. Such a query returns early, and
 //! the smaller index in the response tells the client to start over.
@@ -36,10 +36,10 @@ pub(super) const STALE_INDEX_DELAY: Duration = Duration::from_secs(1);
 /// How often a query is rechecked while its index is ahead of this server.
 const AHEAD_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often the query of a view checks that this server still has a leader.
+/// How often a blocking query that feeds a view checks that this server still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a stale read waits for a restarted server to regain the state that it had.
+/// How long a stale read waits for a restarted server to recover the state that it had before the restart.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The consistency mode of a read.
@@ -64,7 +64,7 @@ pub struct ReadOptions {
     pub index_min: Index,
     /// How long to wait, jitter included.
     pub wait: Duration,
-    /// The metadata that nodes must match in full.
+    /// The node metadata filter. A node must match every entry.
     pub node_meta: BTreeMap<String, String>,
     /// A filter expression; empty for none.
     pub filter: String,
@@ -219,7 +219,7 @@ pub async fn read_list(
     Ok(found.with_result(body))
 }
 
-/// Like [`read`], for a query whose result is built afterward. The value is the index of that result.
+/// Like [`read`], but only waits for an index, for a query whose result is built afterward. The value is that index.
 ///
 /// # Errors
 /// The same as for [`read`].
@@ -296,7 +296,7 @@ async fn index_predates_data_loss(api: &ServerApi, options: &ReadOptions, deadli
 }
 
 /// Whether this server has every change that any client may have seen, after a [`barrier`] in this consistency mode. A
-/// stale read's barrier does not guarantee that, so the leader is consulted now.
+/// stale read's barrier does not guarantee that, so for a stale read this function consults the leader.
 async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Instant) -> bool {
     match consistency {
         Consistency::Default | Consistency::Consistent => true,

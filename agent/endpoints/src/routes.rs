@@ -26,7 +26,7 @@ use super::{
 /// The future that a handler returns.
 pub type HandlerFuture<'a> = BoxFuture<'a, Result<Response, ApiError>>;
 
-/// A handler, by the context that it needs.
+/// A route's handler function. The variant determines the context that the function receives.
 #[derive(Clone, Copy)]
 pub enum Handler {
     /// Runs on the agent that receives the request.
@@ -53,7 +53,7 @@ pub enum BodyLimit {
     KvValue,
     /// `limits.txn_max_req_len`.
     Txn,
-    /// A snapshot archive. A large one is streamed.
+    /// The limit for a snapshot archive. A large archive is streamed.
     Snapshot,
     /// [`OTHER_BYTES_MAX`].
     Other,
@@ -62,17 +62,17 @@ pub enum BodyLimit {
 /// The largest snapshot archive that one agent forwards to another in a single request, in bytes.
 pub const SNAPSHOT_BYTES_MAX: usize = 63 << 20;
 
-/// The body size limit for routes without a specific one, in bytes.
+/// The body size limit for routes without a limit of their own, in bytes.
 pub const OTHER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The ACL permission that is checked before the handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoutePermission {
-    /// None. Even an unknown token is accepted.
+    /// No permission. Even an unknown token is accepted.
     Nothing,
     /// The handler checks permissions, which depend on names in the request or the response.
     CheckedByHandler,
-    /// The same for every request.
+    /// A permission that is the same for every request.
     Fixed(Access, Resource<'static>),
     /// The `agent` permission for the responding agent.
     OwnAgent(Access),
@@ -87,11 +87,12 @@ pub enum Reach {
     Ours,
     /// In the datacenter that `?dc=` names.
     Datacenter,
-    /// On the leader of that datacenter.
+    /// On the leader of the datacenter that `?dc=` names.
     Leader,
-    /// In that datacenter, or in the primary datacenter if the record is replicated from there.
+    /// In the datacenter that `?dc=` names, or in the primary datacenter if the record is replicated from there.
     Primary,
-    /// In that datacenter, or by the peer that `?peer=` names. Peers may also call the route for exported services.
+    /// In the datacenter that `?dc=` names, or by the peer that `?peer=` names. Peers may also call the route for
+    /// exported services.
     Peers,
 }
 
@@ -99,7 +100,7 @@ pub enum Reach {
 pub struct Route {
     /// The method.
     pub method: Method,
-    /// The path, or a prefix when it ends in `/` and is longer.
+    /// The path. A pattern that ends in `/`, other than `/` itself, is a prefix.
     pub pattern: &'static str,
     /// The body size limit.
     pub body: BodyLimit,
@@ -213,10 +214,10 @@ const FAMILIES: &[&[Route]] = &[
 /// The route tables of the service mesh.
 const MESH: &[&[Route]] = super::mesh::ROUTES;
 
-/// The methods of one pattern.
+/// The routes that share one path pattern, one per method.
 #[derive(Default)]
 struct Endpoint {
-    /// The index of its name in [`names`].
+    /// The index of the endpoint's metric name in [`names`].
     place: usize,
     routes: Vec<&'static Route>,
 }
@@ -231,7 +232,7 @@ const UI: usize = 3;
 struct Table {
     names: Vec<&'static str>,
     exact: BTreeMap<&'static str, Endpoint>,
-    /// [`BUSIEST_PREFIXES`] first, then the longest first.
+    /// The endpoints with prefix patterns: [`BUSIEST_PREFIXES`] first, then the rest from longest to shortest.
     prefixes: Vec<(&'static str, Endpoint)>,
     /// How many of `prefixes` are [`BUSIEST_PREFIXES`].
     busy: usize,
@@ -430,8 +431,8 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
     }
 }
 
-/// Forwards a request to the leader while this server's disk accepts no writes. That includes a read that `failed`
-/// because the disk stopped while it was blocking.
+/// Forwards a request to the leader while this server's disk accepts no writes. That includes a blocking read that
+/// `failed` because the disk stopped accepting writes during the wait.
 async fn answer_by_substitute(
     api: &ServerApi,
     request: &mut Request,
@@ -544,7 +545,7 @@ pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> 
         return Err(no_path_to_datacenter());
     }
     if elsewhere.is_some() && request.method == Method::GET {
-        // Reject invalid parameters here, since every datacenter would.
+        // Reject invalid parameters before forwarding, since the remote datacenter would reject them too.
         ReadOptions::parse(api, request)?;
     }
     Ok(elsewhere)

@@ -54,7 +54,7 @@ struct SessionView<'a> {
     ttl: &'a str,
     node_checks: Vec<&'a String>,
     service_checks: Option<Vec<ServiceCheckView<'a>>>,
-    /// The checks that the client listed in the deprecated field `Checks`, unless that was only `serfHealth`.
+    /// The checks that the client listed in the deprecated field `Checks`; empty if it listed only `serfHealth`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     checks: Vec<&'a String>,
     create_index: u64,
@@ -133,8 +133,8 @@ fn decode_session(api: &ServerApi, agent: &str, body: &Value) -> Result<Session,
     Ok(Session { behavior: behavior.map_err(ApiError::internal)?, ttl_ms, ..session })
 }
 
-/// Decodes `Behavior`. The outer error is a wrong type and the inner one an invalid value; Consul returns different
-/// statuses for them.
+/// Decodes `Behavior`. The outer error reports a wrong JSON type, and the inner error an invalid value. Consul returns
+/// a different HTTP status for each.
 fn behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String>, ApiError> {
     let text = match fields.get("Behavior") {
         None => "",
@@ -149,7 +149,7 @@ fn behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String>, ApiE
 }
 
 /// Returns `NodeChecks`, which defaults to `serfHealth`, plus the IDs in the legacy field `Checks`. An empty `Checks`
-/// disables all node checks, which is how clients that know only that field request it.
+/// disables all node checks, because clients that know only `Checks` have no other way to disable them.
 ///
 /// The stored session has no field for `Checks`, so its IDs are appended a second time for [`SessionView`].
 fn node_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
@@ -236,7 +236,7 @@ async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// Renews a session. Runs on the leader, because only it has the TTL timers.
+/// Renews a session. Runs on the leader, because only the leader has the TTL timers.
 async fn renew(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
     let id = session_id(request)?;

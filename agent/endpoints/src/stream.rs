@@ -158,7 +158,7 @@ pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -
     response
 }
 
-/// Runs the query once and advances its index. Returns `None` if nothing changed, and `null` for a 404.
+/// Runs the query once and advances its index. Returns `None` if nothing changed, and the JSON text `null` for a 404.
 async fn answer(api: &Api, question: &mut StreamedQuery, asker: &StreamClient) -> Result<Option<Bytes>, Response> {
     let mut request = question.request(asker).map_err(|error| error.response())?;
     let response = respond_within_memory(api, &mut request).await;
@@ -206,7 +206,7 @@ async fn next(api: &Api, question: &mut StreamedQuery, asker: &StreamClient) -> 
     answered
 }
 
-/// Streams the events of a single query until it is rejected. Identical streams share each pending event.
+/// Streams the events of a single query until the query is rejected. Identical streams share each pending event.
 fn events_of_one(
     api: Arc<Api>,
     question: StreamedQuery,
@@ -226,7 +226,7 @@ fn events_of_one(
     })
 }
 
-/// Runs a query once, on behalf of all streams that wait for it.
+/// Runs a query once, on behalf of all streams that wait for its next event.
 async fn fetch_next_event(api: Arc<Api>, mut question: StreamedQuery, asker: StreamClient) -> StreamEvent {
     let answered = next(&api, &mut question, &asker).await;
     let (event, goes_on) = event_of(&[question.index], &question.name, answered);
@@ -280,7 +280,7 @@ fn event_of(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response
     }
 }
 
-/// Encodes an event whose ID lists the indexes of all queries. Without `news`, it has only the ID and acts as a
+/// Encodes an event whose ID lists the indexes of all queries. Without `news`, the event has only the ID and acts as a
 /// keep-alive.
 fn event(places: &[u64], name: &str, news: Option<&[u8]>) -> Bytes {
     let mut event = String::from("id: ");

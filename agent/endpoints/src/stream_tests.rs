@@ -25,7 +25,7 @@ impl StreamSubscriber {
         StreamSubscriber { stream, read: String::new(), server }
     }
 
-    /// Reads until `text` appears, and returns everything received since the last call, up to and including it.
+    /// Reads until `text` appears, and returns everything received since the last call, up to and including `text`.
     async fn until(&mut self, text: &str) -> String {
         while !self.read.contains(text) {
             let mut room = [0; 4096];

@@ -161,7 +161,7 @@ async fn the_root_path_serves_as_a_liveness_check() {
     assert_eq!(get(api, "/x".to_owned()).await.status.as_u16(), 404);
 }
 
-/// Starts an HTTP server, and returns a client connection to it and its task.
+/// Starts an HTTP server, and returns a client connection and the server's task.
 pub(super) async fn connect(api: &Arc<Api>) -> (TcpStream, JoinHandle<()>) {
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let listener = api.env.network.listen(&any).await.unwrap();

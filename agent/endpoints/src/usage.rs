@@ -44,7 +44,7 @@ struct Usage {
     nodes: usize,
 }
 
-/// Returns this datacenter's usage and, with `global`, that of the federated datacenters.
+/// Returns this datacenter's usage and, with `?global`, also the usage of the federated datacenters.
 async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| {

@@ -10,7 +10,7 @@ use super::Api;
 use super::tests::{World, get, index_of, leaderless_api, put, send, world};
 
 #[tokio::test(start_paused = true)]
-async fn a_blocking_query_wakes_for_its_key_and_for_no_other() {
+async fn a_blocking_query_wakes_only_for_its_own_key() {
     let World { api, .. } = world().await;
     let index = put(&api, "a", "1").await;
     let started = tokio::time::Instant::now();
@@ -132,7 +132,7 @@ const BLOCKING_PATHS: [&str; 12] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn an_index_from_before_a_data_loss_returns_early_but_is_throttled() {
+async fn a_query_with_an_index_from_before_a_data_loss_returns_after_a_short_delay() {
     let World { api, .. } = world().await;
     put(&api, "a", "1").await;
     for path in BLOCKING_PATHS {

@@ -8,10 +8,10 @@ use super::ServerApi;
 use super::read::{Consistency, barrier};
 
 impl ServerApi {
-    /// Proposes a change of keys, sessions or the catalog, if the request's token may make it.
+    /// Proposes a change of keys, sessions or the catalog, if the request's token is authorized to make that change.
     ///
     /// # Errors
-    /// 403, or as [`ServerApi::write`].
+    /// 403 if the token is not authorized, or the errors of [`ServerApi::write`].
     pub async fn write_as(&self, request: &Request, command: Command) -> Result<ApplyResult, ApiError> {
         if let Some(token) = request.limits()? {
             // A follower that lags behind does not know the current owner of a record. Keys have no owner.

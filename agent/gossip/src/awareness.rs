@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-/// The multiplier; 0 is healthy.
+/// The local member's health score, which multiplies its timeouts. A score of 0 is healthy.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Awareness {
     score: u32,
@@ -12,7 +12,7 @@ pub(super) struct Awareness {
 }
 
 impl Awareness {
-    /// Starts healthy. The score never exceeds `max - 1`.
+    /// Creates a healthy score, which will never exceed `max - 1`.
     pub(super) fn new(max: u32) -> Awareness {
         Awareness { score: 0, worst: max.saturating_sub(1) }
     }

@@ -160,8 +160,8 @@ impl Gossip {
         self.timers.set(Timer::Claim(seq), now + self.config.timing.probe_timeout);
     }
 
-    /// Handles a UDP ack and returns whether it belongs to a claim. The ack is not conclusive: the claimant sends it if
-    /// its host still has the old address.
+    /// Handles a UDP ack and returns whether it belongs to a claim. The ack does not prove that the holder is alive:
+    /// the claimant itself sends the ack if the claimant's host still has the old address.
     pub(super) fn handle_holder_ack(&mut self, seq: u32) -> bool {
         let claim = self.claims.get_mut(&seq);
         claim.map(|claim| claim.is_answered = true).is_some()
@@ -212,7 +212,8 @@ impl Gossip {
     }
 
     /// Marks an unreachable holder as missing, so that the claimant can take its name or ID. If the claimant supersedes
-    /// the entry under the same name, no `Dead` message is sent, because other members would apply it to the claimant.
+    /// the entry under the same name, no `Dead` message is sent, because other members would apply that message to the
+    /// claimant.
     fn mark_holder_missing(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, claimant: &Profile) {
         let Some(entry) = self.table.find(name).and_then(|slot| self.table.get_mut(slot)) else { return };
         entry.is_missing = true;
@@ -229,14 +230,14 @@ impl Gossip {
         self.claims.values_mut().for_each(|claim| claim.asked = 0);
     }
 
-    /// Closes the waiting streams, because this member is leaving.
+    /// Drops all pending claims and closes the streams that wait for them, because this member is leaving.
     pub(super) fn drop_claims(&mut self) {
         let waiting = std::mem::take(&mut self.claims).into_values().flat_map(|claim| claim.waiting);
         self.outputs.extend(waiting.map(|(request, _)| Output::Close { request }));
     }
 
-    /// Retires the old name of a member that returns under a new one. A node ID belongs to one data directory, and no
-    /// other member can be at the same address.
+    /// Retires the old name of a member that returns under a new name. It is the same member, because a node ID belongs
+    /// to one data directory, and no other member can be at the same address.
     pub(super) fn retire_former_name(&mut self, now: Instant, profile: &Profile) {
         let Some(former) = self.table.holder(profile.id) else { return };
         let (name, incarnation) = (Arc::clone(&former.profile.name), former.incarnation);

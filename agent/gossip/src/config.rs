@@ -124,7 +124,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Consul's LAN pool.
+    /// The timing of Consul's LAN pool.
     pub const LAN: Timing = Timing {
         probe_interval: Duration::from_secs(1),
         probe_timeout: Duration::from_millis(500),
@@ -143,7 +143,7 @@ impl Timing {
         leave_timeout: Duration::from_secs(5),
     };
 
-    /// Consul's WAN pool.
+    /// The timing of Consul's WAN pool.
     pub const WAN: Timing = Timing {
         probe_interval: Duration::from_secs(5),
         probe_timeout: Duration::from_secs(3),
@@ -176,8 +176,8 @@ impl Timing {
     /// The number of times that each member retransmits a broadcast in a pool of size `members`.
     ///
     /// This is higher than memberlist's count if the pool is so small that one round reaches every member. The count
-    /// then applies per recipient rather than in total, so that packet loss leaves no member out even though few relay
-    /// the broadcast.
+    /// then applies per recipient rather than in total, so that packet loss leaves no member out even though few
+    /// members relay the broadcast.
     pub fn retransmissions(&self, members: usize) -> u32 {
         let digits = ((members + 1) as f64).log10().ceil() as u32;
         let others = members.saturating_sub(1);
@@ -185,7 +185,7 @@ impl Timing {
         self.retransmit_mult * digits.max(listeners)
     }
 
-    /// The time between two full state syncs in a pool of size `members`. It is longer in large pools.
+    /// The time between two full state syncs in a pool of size `members`. The interval is longer in large pools.
     pub fn scaled_exchange_interval(&self, members: usize) -> Duration {
         const UNSCALED: f64 = 32.0;
         let doublings = ((members.max(1) as f64) / UNSCALED).log2().ceil().max(0.0);

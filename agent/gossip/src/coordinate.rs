@@ -1,4 +1,4 @@
-//! Network coordinates, in which distance estimates round-trip time.
+//! Network coordinates: the distance between two members' coordinates estimates their round-trip time.
 //!
 //! Implements Vivaldi (Dabek et al., SIGCOMM 2004) with the additions on Consul's "Network Coordinates" page: 8
 //! dimensions and a height, an adjustment from recent errors, gravity toward the origin, and a median filter per peer.
@@ -173,7 +173,8 @@ impl CoordinateTracker {
         sorted[count / 2]
     }
 
-    /// The Vivaldi update: a spring between the two coordinates, which is stiffer when the peer's error is lower.
+    /// Applies the Vivaldi update, which models a spring between the two coordinates. The spring is stiffer when the
+    /// peer's error is lower.
     fn update_vivaldi(&mut self, theirs: &Coordinate, seconds: f64, rng: &mut impl Rng) {
         let distance = self.place.seconds_to(theirs);
         let seconds = seconds.max(ZERO);
@@ -286,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_packet_does_not_move_a_member() {
+    fn one_slow_packet_does_not_move_the_coordinate() {
         let mut rng = StdRng::seed_from_u64(1);
         let peer = Coordinate::default();
         let mut settled = CoordinateTracker::default();
@@ -310,7 +311,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_coordinate_stays_valid_for_any_peer_coordinate(numbers in prop::array::uniform8(any::<f64>()), error in any::<f64>(),
+        fn the_local_coordinate_stays_valid_for_any_peer_coordinate(numbers in prop::array::uniform8(any::<f64>()), error in any::<f64>(),
                                  height in any::<f64>(), adjustment in any::<f64>(), micros in 0u64..10_000_000) {
             let mut rng = StdRng::seed_from_u64(3);
             let mut member = CoordinateTracker::default();

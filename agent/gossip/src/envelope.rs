@@ -4,8 +4,8 @@
 //! 'L'  version  flags  label length  label  [nonce  ciphertext  tag] or [plain body]
 //! ```
 //!
-//! Everything before the nonce is authenticated with the body, so another pool rejects the packet even if it uses the
-//! same key. On a stream, each frame has a 4-byte length prefix.
+//! Everything before the nonce is authenticated with the body, so another pool rejects the packet even if that pool
+//! uses the same key. On a stream, each frame has a 4-byte length prefix.
 
 use std::borrow::Cow;
 
@@ -66,7 +66,7 @@ pub(super) enum Refusal {
     NoKeys,
 }
 
-/// Seals and opens packets of one pool.
+/// Wraps and unwraps the packets of one pool, encrypting them if there are keys.
 #[derive(Debug)]
 pub(super) struct Envelope {
     label: String,
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_refused() {
+    fn a_packet_with_a_newer_protocol_version_is_rejected() {
         let mut packet = plain("lan.dc1").seal(b"hello", &mut rng());
         packet[1] = 9;
         assert_eq!(plain("lan.dc1").open(&packet), Err(Refusal::OtherVersion(9)));

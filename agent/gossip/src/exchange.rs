@@ -34,7 +34,7 @@ const SYNCED_EVENTS_MAX: usize = 32;
 pub(super) enum StreamUse {
     /// The initial state sync of a join.
     Join(Ticket, SocketAddr),
-    /// A periodic state sync, or one with a failed member.
+    /// A periodic state sync, or a state sync that tries to reconnect to a failed member.
     Exchange(SocketAddr),
     /// A probe, with its sequence number.
     Ping(u32),
@@ -133,8 +133,8 @@ impl Gossip {
             Ok(Request::Ping { target, source: _, messages }) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
                 self.is_me(&target).then(|| {
-                    // A sender that holds an old suspicion gets the refutation here, even after it has left the
-                    // broadcast queue.
+                    // A sender that holds an old suspicion gets the refutation here, even after the refutation has left
+                    // the broadcast queue.
                     let mut messages: Vec<Vec<u8>> = self.refutation().iter().map(Message::encode).collect();
                     messages.extend(self.queue.peek(STREAM_BROADCASTS_MAX));
                     StreamResponse::Ack { messages }
@@ -197,7 +197,7 @@ impl Gossip {
         self.answer(request, &answer);
     }
 
-    /// Whether this member sent the snapshot to itself, because a join address is another address of its own.
+    /// Whether this member sent the snapshot to itself, because one of its join addresses leads back to this member.
     fn is_own_join(&self, theirs: &Snapshot) -> bool {
         let me = self.me().profile;
         let is_me = |known: &MemberRecord| {
@@ -216,7 +216,7 @@ impl Gossip {
         self.conflict(now, sender)
     }
 
-    /// Rejects a conflicting sender with Consul's error message. Its state is not merged.
+    /// Rejects a conflicting sender with Consul's error message. The sender's state is not merged.
     pub(super) fn refuse_sender(&mut self, request: RequestId, theirs: &Snapshot, conflict: Conflict) {
         let Some(sender) = theirs.members.iter().find(|known| known.profile.name == theirs.sender) else { return };
         let (name, id, address) = (&sender.profile.name, sender.profile.id, sender.profile.address);

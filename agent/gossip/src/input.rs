@@ -199,7 +199,7 @@ pub struct KeyReport {
     pub primary_keys: BTreeMap<Key, usize>,
 }
 
-/// A diagnostic for the operator. Each is reported once per cause, however often the cause recurs.
+/// A diagnostic for the operator. Each note is reported once per cause, however often the cause recurs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Note {
     /// A host is sending packets for another pool.
@@ -254,9 +254,9 @@ pub enum Note {
     },
     /// A member responds on streams but not to datagrams, so UDP is blocked somewhere.
     DatagramsBlocked {
-        /// The member.
+        /// The member's name.
         name: String,
-        /// Its address.
+        /// The member's address.
         address: SocketAddr,
     },
     /// The local member was suspected and refuted the suspicion.
@@ -266,24 +266,24 @@ pub enum Note {
     },
     /// A member is suspected to have failed.
     Suspected {
-        /// The member.
+        /// The member's name.
         name: String,
     },
     /// A member was rejected because the pool is full.
     PoolFull {
-        /// The member.
+        /// The member's name.
         name: String,
     },
     /// A member rejected a state sync.
     ExchangeRefused {
-        /// Its address.
+        /// The member's address.
         address: SocketAddr,
         /// The reason that the member gave.
         reason: String,
     },
     /// A live member did not respond to a state sync.
     ExchangeFailed {
-        /// Its address.
+        /// The member's address.
         address: SocketAddr,
         /// The cause that the driver reported.
         reason: String,
@@ -291,7 +291,7 @@ pub enum Note {
 }
 
 impl Note {
-    /// Whether any host that can send a packet can trigger this note, with any spoofed source address.
+    /// Whether this note can be triggered by any host that can send a packet, using any spoofed source address.
     pub(super) fn is_spoofable(&self) -> bool {
         match self {
             Note::OtherPool { .. }

@@ -19,10 +19,10 @@ use super::timers::Timer;
 use super::wire::{KnownState, Message, Request};
 use agent_compat::time::Instant;
 
-/// The maximum number of intents stored for unknown members, and separately for pruned members.
+/// The maximum number of intents stored for unknown members. The same limit applies separately to pruned members.
 const INTENTS_MAX: usize = 1024;
 
-/// How long a pruned name is remembered, so that a peer that missed the prune cannot reintroduce it.
+/// How long a pruned name is remembered, so that a peer that missed the prune cannot reintroduce the member.
 const PRUNED_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// The progress of the local member's graceful leave.
@@ -56,7 +56,7 @@ impl Intents {
         self.unknown.remove(name)
     }
 
-    /// Buffers an intent if it is the member's latest and there is capacity. Returns whether it was stored.
+    /// Buffers an intent if it is the member's latest and there is capacity. Returns whether the intent was stored.
     fn remember(&mut self, name: &Arc<str>, intent: Intent) -> bool {
         let is_news = self.unknown.get(name).is_none_or(|known| known.time < intent.time);
         if is_news && (self.unknown.len() < INTENTS_MAX || self.unknown.contains_key(name)) {
@@ -194,8 +194,8 @@ impl Gossip {
         if is_unwelcome || self.was_pruned(now, &profile.name, time) {
             return;
         }
-        // An `Instant` cannot precede startup, so a member that departed before a restart is reaped later here than
-        // elsewhere.
+        // An `Instant` cannot precede this agent's startup, so a member that departed before this agent restarted is
+        // reaped later here than on other members.
         let since = Instant::from_start(now.since_start().saturating_sub(age));
         let state = if has_left { State::Left } else { State::Failed };
         let entry = Entry { time, ..Entry::new(profile, incarnation, state, since) };
@@ -203,7 +203,7 @@ impl Gossip {
         self.handle_departure(now, slot, has_left);
     }
 
-    /// Whether a record of a member predates its pruning.
+    /// Whether a member was pruned after the record with this Lamport time was created.
     pub(super) fn was_pruned(&self, now: Instant, name: &str, time: LamportTime) -> bool {
         let pruned = self.intents.pruned.get(name);
         pruned.is_some_and(|(at, since)| time <= *at && now.saturating_since(*since) < PRUNED_RETENTION)

@@ -24,7 +24,7 @@ const HKDF_INFO: &[u8] = b"lictor gossip AES-256-GCM";
 /// A gossip key as the operator supplied it: 16 bytes (AES-128-GCM), 32 bytes (AES-256-GCM) or 24 bytes.
 ///
 /// Consul uses AES-192 for 24-byte keys, which `ring` does not support. Since the protocol is lictor's own, such a key
-/// is expanded to an AES-256-GCM key by HKDF-SHA256, with no salt and `HKDF_INFO` as the info. It is displayed,
+/// is expanded to an AES-256-GCM key by HKDF-SHA256, with no salt and `HKDF_INFO` as the info. The key is displayed,
 /// stored and compared as supplied.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_three_sizes() {
+    fn a_key_must_have_16_24_or_32_bytes() {
         let sizes: Vec<usize> = (0..64).filter(|bytes| Key::new(&vec![0; *bytes]).is_ok()).collect();
         assert_eq!(sizes, [16, 24, 32]);
     }

@@ -23,7 +23,7 @@ const PENDING_QUERIES_MAX: usize = 16;
 /// The maximum number of members to which a query is resent, each over its own stream.
 const RESENDS_MAX: usize = 64;
 
-/// Queries further than this behind the newest, in Lamport time, are ignored.
+/// How far a query may lag behind the newest query, in Lamport time, before it is ignored.
 const WINDOW: u64 = 256;
 
 /// The maximum number of received queries remembered for deduplication.
@@ -37,7 +37,7 @@ const ROUNDS: u32 = 16;
 pub(super) struct KeyQueries {
     clock: LamportClock,
     asked: BTreeMap<u64, PendingKeyQuery>,
-    /// The received queries, each with its error, if any.
+    /// The received queries, each with the error from applying it, if any.
     heard: BTreeMap<(LamportTime, u64), Option<String>>,
     oldest: LamportTime,
 }
@@ -127,7 +127,7 @@ impl Gossip {
         }
     }
 
-    /// Resends a query to the members that have not responded, or completes it if it has timed out.
+    /// Resends a query to the members that have not responded, or completes the query if it has timed out.
     pub(super) fn key_query_timer_expired(&mut self, now: Instant, id: u64) {
         let Some(asked) = self.key_queries.asked.get(&id) else { return };
         if asked.end <= now {

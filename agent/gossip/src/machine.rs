@@ -33,8 +33,8 @@ use super::wire::{self, Message, Request, StreamResponse};
 use crate::coordinate::{Coordinate, CoordinateTracker};
 use agent_compat::time::Instant;
 
-/// The maximum number of notes remembered for deduplication; further ones are dropped. Packet notes have a separate
-/// quota, so that outsiders cannot crowd out notes about members.
+/// The maximum number of notes remembered for deduplication; further notes are dropped. Notes about packets have a
+/// separate quota, so that outsiders cannot crowd out notes about members.
 const NOTES_MAX: usize = 1024;
 
 /// The maximum number of open outbound streams.
@@ -43,7 +43,7 @@ pub(super) const STREAMS_MAX: usize = 256;
 /// The maximum number of peers saved for the next start.
 const RECENT_PEERS_MAX: usize = 256;
 
-/// How late the driver may call before the delay is treated as a local stall.
+/// How long after a deadline the driver may call before the delay is treated as a local stall.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// One member's view of a gossip pool.
@@ -128,7 +128,8 @@ impl Gossip {
             timers: Timers::default(),
             probe: None,
             relays: BTreeMap::new(),
-            // Start at a random value, so that acks for a previous process are not mistaken for current ones.
+            // Start at a random value, so that acks meant for a previous process are not mistaken for acks to this
+            // process.
             next_seq: rng.random(),
             streams: BTreeMap::new(),
             next_stream: 0,
@@ -214,7 +215,7 @@ impl Gossip {
         self.locator.coordinate()
     }
 
-    /// Returns another member's last reported coordinate; `None` until it has been probed.
+    /// Returns another member's last reported coordinate; `None` until that member has been probed.
     pub fn coordinate_of(&self, name: &str) -> Option<&Coordinate> {
         self.table.find(name).and_then(|slot| self.table.get(slot)?.coordinate.as_deref())
     }
@@ -249,8 +250,8 @@ impl Gossip {
         }
     }
 
-    /// Returns the maximum frame size, in bytes, of an inbound stream. It grows with the pool, so that an outsider
-    /// cannot make a small agent buffer a large pool's state.
+    /// Returns the maximum frame size, in bytes, of an inbound stream. The limit grows with the pool, so that an
+    /// outsider cannot make an agent in a small pool buffer as much data as a large pool's state.
     pub fn request_bytes_max(&self) -> usize {
         const FREE: usize = 1 << 20;
         const EACH_MEMBER: usize = 2 << 10;
@@ -361,8 +362,8 @@ impl Gossip {
         self.note_once(note);
     }
 
-    /// Handles one message. `from` is `None` if it arrived over a stream, in which case a message that needs a datagram
-    /// response is skipped. Unknown messages are skipped too.
+    /// Handles one message. `from` is `None` if the message arrived over a stream, in which case a message that needs a
+    /// datagram response is skipped. Unknown messages are skipped too.
     pub(super) fn receive(&mut self, now: Instant, from: Option<SocketAddr>, bytes: &[u8]) {
         let Some(message) = Message::decode(bytes) else {
             self.counters.messages_skipped += 1;
@@ -527,7 +528,7 @@ impl Gossip {
     }
 
     fn fire(&mut self, now: Instant, fired: BoundedEvent) {
-        // The daemon reports an oversized event to the client. Here it is only dropped.
+        // The daemon reports an oversized event to the client, so here such an event is only dropped.
         if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_LIMIT)) {
             let event = self.events.stamp(fired);
             self.handle_user_event(now, event);

@@ -100,7 +100,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// The word `consul members` prints.
+    /// Returns the status name that `consul members` prints.
     pub fn as_str(self) -> &'static str {
         match self {
             Status::Alive => "alive",
@@ -111,7 +111,7 @@ impl Status {
     }
 }
 
-/// The member attributes that are independent of its status. Status broadcasts omit them.
+/// The member attributes that are independent of its status. Status broadcasts omit these attributes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
     /// The node name: unique in the pool.
@@ -122,7 +122,7 @@ pub struct Profile {
     pub address: SocketAddr,
     /// The member's tags.
     pub tags: Tags,
-    /// The incarnation at which this was last changed.
+    /// The incarnation at which the profile last changed.
     pub revision: u64,
 }
 
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_bounded() {
+    fn tags_over_the_size_limit_are_rejected() {
         let tags = |bytes: usize| Tags::new([("k".to_owned(), "v".repeat(bytes - 3))].into());
         assert!(tags(TAGS_BYTES_MAX).is_ok());
         assert_eq!(tags(TAGS_BYTES_MAX + 1), Err(TagsTooLarge { bytes: 513 }));

@@ -35,7 +35,8 @@ pub(super) enum Conflict {
 }
 
 impl Gossip {
-    /// Handles an `Alive` message. `spreads` is false if the rest of the pool already knows.
+    /// Handles an `Alive` message. `spreads` selects whether to rebroadcast it, and is false if the rest of the pool
+    /// already knows.
     pub(super) fn handle_alive(
         &mut self,
         now: Instant,
@@ -66,7 +67,7 @@ impl Gossip {
         }
         match self.table.find(name) {
             Some(slot) => self.update_alive_member(now, slot, incarnation, revision, profile, spreads),
-            // Without a profile only the name is known. The rest arrives with the next full state sync.
+            // Without a profile, only the member's name is known. The profile arrives with the next full state sync.
             None => profile.into_iter().for_each(|profile| self.add_alive_member(now, profile, incarnation, spreads)),
         }
     }
@@ -172,8 +173,8 @@ impl Gossip {
         self.counters.suspicions += 1;
         self.note(Note::Suspected { name: name.to_owned() });
         self.broadcast_suspicion(now, slot, accuser);
-        // The accuser requests a refutation. In a tiny pool every member does, since each declares the failure without
-        // confirmations.
+        // The accuser requests a refutation. In a tiny pool every member requests one, since each member declares the
+        // failure without confirmations.
         if self.is_me(accuser) || confirmations == 0 {
             self.request_refutation(slot, deadline.saturating_since(now));
         }
@@ -187,7 +188,7 @@ impl Gossip {
         self.handle_dead(now, &name, incarnation, &accuser);
     }
 
-    /// Handles a `Dead` message. The member has failed, or has left if it is its own accuser.
+    /// Handles a `Dead` message. The named member has failed, or has left if the accuser is that member itself.
     pub(super) fn handle_dead(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, accuser: &Arc<str>) {
         let Some(slot) = self.accused(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
@@ -226,7 +227,8 @@ impl Gossip {
         self.emit_member(ME, Event::MemberChanged);
     }
 
-    /// Broadcasts that a member is alive. Includes its profile if that is new or is still queued for broadcast.
+    /// Broadcasts that a member is alive. Includes the member's profile if the profile is new or is still queued for
+    /// broadcast.
     pub(super) fn broadcast_alive(&mut self, now: Instant, slot: Slot, is_new: bool) {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
@@ -246,10 +248,11 @@ impl Gossip {
 
     fn handle_own_alive(&mut self, now: Instant, incarnation: u64, profile: Option<&Profile>) {
         let me = self.table.me();
-        // A different ID at the local address is this node before it lost its data directory.
+        // A profile with a different node ID at the local address describes this node before it lost its data
+        // directory.
         let is_other = |theirs: &&Profile| theirs.id != me.profile.id && theirs.address != me.profile.address;
         if let Some(theirs) = profile.filter(is_other) {
-            // A lower incarnation is a previous holder of the name, not a conflict.
+            // A profile with a lower incarnation describes a previous holder of the name, so it is not a conflict.
             if incarnation >= me.incarnation {
                 let (name, holder) = (self.my_name(), me.profile.address);
                 self.refuse_member(&name, theirs.address, Conflict::Name { holder });
@@ -286,7 +289,7 @@ impl Gossip {
         let is_of_earlier_life = incarnation > me.incarnation;
         me.incarnation = incarnation.saturating_add(1);
         if is_of_earlier_life {
-            // Other members also hold the profile from before the restart, which the current one must supersede.
+            // Other members also hold the profile from before the restart, which the current profile must supersede.
             let profile = Profile { revision: me.incarnation, ..(*me.profile).clone() };
             self.table.set_profile(ME, Arc::new(profile));
         }
@@ -316,9 +319,9 @@ impl Gossip {
         }
     }
 
-    /// Whether `profile` may take over the name of `known`. A node at the same address may, whatever its node ID. The
-    /// same node may, unless it is alive at its old address. Another node may if the holder has left, has been failed
-    /// for long enough, or did not respond to a probe.
+    /// Whether the node with `profile` may take over the name of `known`. A node at the same address is allowed,
+    /// whatever its node ID. A node with the same ID is allowed unless it is still alive at its old address. Any other
+    /// node is allowed if the holder has left, has been failed for long enough, or did not respond to a probe.
     fn can_take_over_name(&self, now: Instant, known: &Entry, profile: &Profile) -> bool {
         let is_same = known.profile.id == profile.id;
         if known.profile.address == profile.address {

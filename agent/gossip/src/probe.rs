@@ -44,7 +44,7 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Whether the probe targets this member.
+    /// Whether the probe targets the member in `slot`.
     pub(super) fn is_of(&self, slot: Slot) -> bool {
         self.slot == slot
     }
@@ -155,8 +155,8 @@ impl Gossip {
         }
     }
 
-    /// Probes a member on behalf of another. Only known members are probed, so that an outsider cannot choose the
-    /// destination.
+    /// Probes a member on behalf of another member. Only known members are probed, so that an outsider cannot choose
+    /// the destination.
     pub(super) fn relay(&mut self, now: Instant, asked_by: SocketAddr, seq: u32, target: &str) {
         let slot = self.table.find(target).filter(|_| self.relays.len() < RELAYS_MAX);
         let Some(to) = slot.and_then(|slot| self.address_of(slot)) else {
@@ -199,7 +199,7 @@ impl Gossip {
         self.handle_suspect(now, &name, probe.incarnation, &accuser);
     }
 
-    /// Handles a probe that was acknowledged only over the stream. It still counts as a success.
+    /// Handles a probe that was acknowledged only over the stream. Such a probe still counts as a success.
     fn answered_by_stream(&mut self, slot: Slot) {
         self.awareness.improve();
         self.counters.probes_by_stream += 1;

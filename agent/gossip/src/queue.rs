@@ -1,8 +1,8 @@
 //! The queue of gossip broadcasts.
 //!
-//! The number of retransmissions grows with the logarithm of the pool size (SWIM, section 4.1). Membership messages
-//! have priority, then the least transmitted ones. A newer broadcast replaces an older one on the same subject. A full
-//! queue drops the most transmitted broadcast.
+//! The number of retransmissions grows with the logarithm of the pool size (SWIM, section 4.1). Membership messages are
+//! sent first; within a priority class, the least transmitted broadcasts are sent first. A newer broadcast replaces an
+//! older broadcast on the same subject. A full queue drops the most transmitted broadcast.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -69,8 +69,8 @@ impl Queue {
         self.drop_excess(BROADCASTS_MAX + 2 * members)
     }
 
-    /// Appends as many broadcasts to `body` as fit in `bytes_max`. Each is transmitted at most `limit` times across all
-    /// calls.
+    /// Appends as many broadcasts to `body` as fit in `bytes_max`. Each broadcast is transmitted at most `limit` times
+    /// across all calls.
     pub(super) fn fill(&mut self, body: &mut Vec<u8>, bytes_max: usize, limit: u32) {
         let mut told = Vec::new();
         for (turn, rumour) in &self.turns {

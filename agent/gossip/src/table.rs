@@ -14,7 +14,7 @@ use super::suspicion::Suspicion;
 use crate::coordinate::Coordinate;
 use agent_compat::time::Instant;
 
-/// The index of an entry. It is reused after the entry is removed.
+/// The index of an entry in the member table. An index is reused after its entry is removed.
 pub(super) type Slot = u32;
 
 /// The local member's slot.
@@ -32,7 +32,7 @@ pub(super) enum State {
     Left,
 }
 
-/// A member.
+/// A member's entry in the member table.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) profile: Arc<Profile>,
@@ -40,7 +40,7 @@ pub(super) struct Entry {
     pub(super) state: State,
     /// Whether the member has announced a leave that is not complete yet.
     pub(super) leaving: bool,
-    /// The logical time of its last intent.
+    /// The logical time of the member's last intent.
     pub(super) time: LamportTime,
     /// The time of the last state change.
     pub(super) since: Instant,
@@ -86,8 +86,8 @@ impl Entry {
 pub(super) struct Table {
     slots: Vec<Option<Entry>>,
     free: Vec<Slot>,
-    /// Slots sorted by name hash, so that a lookup does not touch other entries, which are not in the CPU cache in a
-    /// large pool.
+    /// The slots, sorted by name hash, so that a lookup does not touch other entries. In a large pool, those entries
+    /// are not in the CPU cache.
     by_hash: Vec<(u64, Slot)>,
     by_id: BTreeMap<NodeId, Slot>,
     /// The other members, in probe order.
@@ -206,7 +206,7 @@ impl Table {
         Some(entry)
     }
 
-    /// Replaces a member's profile with one of the same name.
+    /// Replaces a member's profile with a new profile that has the same name.
     pub(super) fn set_profile(&mut self, slot: Slot, profile: Arc<Profile>) {
         let Some(entry) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else { return };
         let (old, new) = (entry.profile.id, profile.id);
@@ -281,7 +281,7 @@ impl Table {
     }
 }
 
-/// FNV-1a.
+/// Hashes a member name with FNV-1a.
 fn hash(name: &str) -> u64 {
     agent_compat::fnv::hash(name.bytes())
 }

@@ -1,4 +1,4 @@
-//! The timers of the gossip state machine. Each has one deadline; setting a timer again replaces it.
+//! The timers of the gossip state machine. Each timer has one deadline; setting a timer again replaces its deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::lamport::{LamportClock, LamportTime};
 
-/// Returns the index of a list that ends with this event. As in Consul, the two halves of the ID are folded into one
-/// number.
+/// Returns the blocking query index of an event list that ends with the event `id`. As in Consul, the two halves of the
+/// ID are folded into one number.
 pub fn index_of(id: u128) -> u64 {
     ((id >> 64) as u64) ^ (id as u64)
 }
@@ -19,7 +19,7 @@ pub fn index_of(id: u128) -> u64 {
 /// The number of events retained for listing, as in Consul.
 pub const RECENT_MAX: usize = 256;
 
-/// Events further than this behind the newest, in Lamport time, are treated as duplicates.
+/// How far an event may lag behind the newest event, in Lamport time, before it is treated as a duplicate.
 const WINDOW: u64 = 512;
 
 /// The maximum number of events remembered for deduplication.
@@ -72,7 +72,7 @@ pub struct EventTooLarge {
 /// An event that was fired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserEvent {
-    /// The Lamport time at which it was fired.
+    /// The Lamport time at which the event was fired.
     pub time: LamportTime,
     /// The event's content.
     pub fired: BoundedEvent,
@@ -93,7 +93,7 @@ impl UserEvents {
         UserEvent { time: self.clock.tick(), fired }
     }
 
-    /// Records an event and returns it, unless it is a duplicate.
+    /// Records and returns an event. Returns `None` for a duplicate.
     pub(super) fn record_if_new(&mut self, event: UserEvent) -> Option<Arc<UserEvent>> {
         self.clock.witness(event.time);
         self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_sub(WINDOW)));

@@ -35,13 +35,13 @@ pub(super) enum Message {
     Ack { seq: u32, coordinate: Option<Coordinate> },
     /// A request to probe `target` on the sender's behalf.
     IndirectPing { seq: u32, target: Arc<str> },
-    /// An indirect probe has had no ack yet. This shows the requester that its own network works.
+    /// An indirect probe has had no ack yet. Receiving this message shows the requester that its own network works.
     Nack { seq: u32 },
     /// A member is alive. The profile is included if it is new.
     Alive { name: Arc<str>, incarnation: u64, revision: u64, profile: Option<Arc<Profile>> },
     /// A member is suspected to have failed.
     Suspect { name: Arc<str>, incarnation: u64, accuser: Arc<str> },
-    /// A member has failed, or has left if it is its own accuser.
+    /// A member has failed, or has left if the accuser is that member itself.
     Dead { name: Arc<str>, incarnation: u64, accuser: Arc<str> },
     /// A member intends to join or leave, or is forced to leave.
     Intent { name: Arc<str>, time: LamportTime, leaves: bool, prune: bool },
@@ -80,7 +80,7 @@ pub(super) struct KeyResponse {
 pub(super) enum Request {
     /// A full state sync, with the sender's state.
     Exchange(Snapshot),
-    /// A probe. It carries broadcasts, because datagrams appear to be lost.
+    /// A probe over a stream. The request also carries broadcasts, because datagrams appear to be lost.
     Ping { target: Arc<str>, source: Arc<str>, messages: Vec<Vec<u8>> },
     /// Messages that need reliable delivery.
     Deliver { messages: Vec<Vec<u8>> },
@@ -232,7 +232,7 @@ pub(super) fn append(body: &mut Vec<u8>, message: &[u8]) {
     body.extend_from_slice(message);
 }
 
-/// Splits a packet body into messages; `None` if one is truncated or there are too many.
+/// Splits a packet body into messages; `None` if a message is truncated or there are too many messages.
 pub(super) fn split(mut body: &[u8]) -> Option<Vec<&[u8]>> {
     let mut messages = Vec::new();
     while !body.is_empty() {

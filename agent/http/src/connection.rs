@@ -34,7 +34,7 @@ pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Response<Content>> + S
 pub type Service<'a> = dyn Fn(Request<Incoming>) -> ResponseFuture<'a> + Send + Sync + 'a;
 
 /// Serves a connection, with request heads of up to `head_bytes_max`. Returns the stream after the last response, and
-/// the error if the client did not close it normally.
+/// the error if the client did not close the connection normally.
 pub fn serve<'a>(
     stream: Box<dyn Stream>,
     head_bytes_max: usize,

@@ -36,7 +36,7 @@ impl Chunks {
 }
 
 impl From<mpsc::Receiver<Bytes>> for Chunks {
-    /// The stream ends when the sender is dropped.
+    /// Streams the chunks from a channel. The stream ends when the sender is dropped.
     fn from(mut pieces: mpsc::Receiver<Bytes>) -> Self {
         Chunks::new(stream::poll_fn(move |context| pieces.poll_recv(context)))
     }

@@ -65,7 +65,7 @@ mod tests {
 
     use super::*;
 
-    /// Wakes itself until it has been polled `of` times, and returns the count.
+    /// A future that wakes itself until it has been polled `of` times, and then returns the number of polls.
     async fn polls(of: u32) -> u32 {
         let mut count = 0;
         poll_fn(|context| {

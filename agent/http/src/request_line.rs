@@ -1,9 +1,9 @@
 //! Accepts request lines with bytes that are invalid in a URI: `curl '…/v1/agent/services?filter=Service=="web"'`.
 //!
-//! Consul accepts these, but hyper rejects them or parses a fragment. [`RequestLines`] sits between the socket and
-//! hyper and percent-encodes them. It does not parse HTTP: it rewrites only a connection's first line, and the line
-//! after a request that had no body. After a body or a pipelined request, all bytes pass unchanged, because a wrong
-//! guess would alter stored data.
+//! Consul accepts these bytes, but hyper rejects them or parses a fragment. [`RequestLines`] sits between the socket
+//! and hyper and percent-encodes the bytes. It does not parse HTTP: it rewrites only a connection's first line, and the
+//! line after a request that had no body. After a body or a pipelined request, all bytes pass unchanged, because a
+//! wrong guess would alter stored data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -85,8 +85,8 @@ impl<'a, S> RequestLines<'a, S> {
     }
 }
 
-/// Whether `byte` needs encoding: it gets past hyper's parser but the `http` crate rejects it in a path or query, or it
-/// is `#`, which would cut off the rest.
+/// Whether `byte` needs percent-encoding. That applies to the bytes that hyper's parser accepts but the `http` crate
+/// rejects in a path or query, and to `#`, which would cut off the rest of the target.
 fn needs_percent_encoding(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`')
 }

@@ -77,7 +77,7 @@ impl Engine {
         Ok(listed.into_iter().map(|listed| listed.id).collect())
     }
 
-    /// Inspects a container. Returns `None` if it no longer exists.
+    /// Inspects a container. Returns `None` if the container no longer exists.
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.

@@ -1,8 +1,8 @@
 //! Registers the services of running containers, as Registrator does.
 //!
-//! Watches the container engine's events; [`agent_core::container`] derives the services. They are persisted like API
-//! registrations, so they survive an agent restart. Services of containers that stopped meanwhile are removed once the
-//! engine responds.
+//! Watches the container engine's events; [`agent_core::container`] derives the services. The services are persisted
+//! like API registrations, so they survive an agent restart. Services of containers that stopped while the agent was
+//! down are removed once the engine responds.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -25,7 +25,7 @@ use crate::sync::{LocalError, LocalHandle};
 /// The delay before the agent connects to the engine again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// Registers the services of containers for as long as it is polled.
+/// A watcher that registers the services of running containers.
 pub struct Source {
     /// The container engine.
     pub engine: Engine,
@@ -38,7 +38,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Watches the engine, reconnecting when it restarts.
+    /// Watches the engine for as long as the future is polled, and reconnects when the engine restarts.
     pub async fn watch_containers(self) {
         let (mut backoff, mut is_lost) = (BACKOFF, false);
         loop {
@@ -81,7 +81,7 @@ impl Source {
         }
     }
 
-    /// Registers a container's current services and removes its stale ones.
+    /// Registers a container's current services and removes its stale services.
     async fn sync_container(&self, id: &str) {
         let container = match self.engine.container(id).await {
             Ok(container) => container,
@@ -154,7 +154,8 @@ fn drop_invalid_meta(service: &mut Value) {
     }
 }
 
-/// Replaces a forbidden check with a critical one that states the reason, since the service's health is unknown.
+/// Replaces a forbidden check with a check that is always critical and states the reason, since the service's health is
+/// unknown.
 fn disabled_check(check: CheckSpec, why: &str) -> CheckSpec {
     match check.kind {
         CheckKind::Script { .. } | CheckKind::Docker { .. } | CheckKind::Http { .. } => CheckSpec {

@@ -9,28 +9,31 @@
 //! The state machine reports that a check is due, and [`checks`] runs the probe. The outcome returns to the state
 //! machine, which applies thresholds and output limits. Anti-entropy then writes the differences to the catalog.
 //!
-//! - Checks with an interval of at least one second are aligned to 100 ms ticks, at most 50 ms off schedule. They share
-//!   wakeups, which on an idle host cost several times as much as a short check.
-//! - HTTP checks do not use hyper's client. It rejects responses of embedded devices that Go accepts, and it writes
-//!   header names in lowercase.
+//! - Checks with an interval of at least one second are aligned to 100 ms ticks, at most 50 ms off schedule. The checks
+//!   thereby share wakeups; on an idle host, a wakeup costs several times as much as a short check.
+//! - HTTP checks do not use hyper's client. That client rejects responses of embedded devices that Go accepts, and it
+//!   writes header names in lowercase.
 //!
 //! # Plugins
 //!
-//! For a plugin check, [`plugin`] looks up the active version and validates the check's config against its schema.
-//! `agent-wasm` runs it in a fresh store, with only the access that its `allow` block grants. A trap or an exceeded limit
-//! is a critical result with the reason, and never stops the agent.
+//! For a plugin check, [`plugin`] looks up the active version and validates the check's config against the version's
+//! schema. `agent-wasm` runs the plugin in a fresh store, with only the access that its `allow` block grants. A trap or
+//! an exceeded limit is a critical result with the reason, and never stops the agent.
 //!
 //! When a plugin's file or the key `lictor/plugins/<name>` changes, the daemon loads the new version and runs trials
-//! alongside the active one. It then activates it, or reports the rejection in the log and `/v1/agent/plugins`.
+//! alongside the active version. The daemon then activates the new version, or reports its rejection in the log and
+//! `/v1/agent/plugins`.
 //!
 //! # Containers
 //!
 //! [`containers`] watches the [`container_engine`], and registers services derived from ports, labels and environment
-//! variables. Metadata links each service to its container, so it is removed with it, even after an agent restart.
+//! variables. Metadata links each service to its container, so the service is removed when the container stops, even
+//! after an agent restart.
 //!
 //! # Discoverers
 //!
-//! [`discovery`] runs plugins that find devices, and registers their services in the same way.
+//! [`discovery`] runs plugins that find devices, and registers the devices' services in the same way as container
+//! services.
 
 pub mod checks;
 pub mod container_engine;

@@ -28,11 +28,12 @@ use tracing::warn;
 /// The file format version. A file with a newer version is renamed and skipped.
 const VERSION: u32 = 1;
 
-/// 1 January 2020. An earlier time means the clock is not set: devices without a battery boot in 1970 or at their build
-/// time.
+/// The earliest time at which the clock is considered set: 1 January 2020. Devices without a battery boot in 1970 or at
+/// their build time.
 const CLOCK_SET_FROM_MS: UnixMs = 1_577_836_800_000;
 
-/// Starts the last field of a record: the CRC-32 of everything before it. Earlier versions ignore the field.
+/// The text that starts a record's last field, which holds the CRC-32 of everything before that field. Earlier versions
+/// ignore the field.
 const CHECKSUM_FIELD: &str = ",\"crc32\":";
 
 /// The agent's records in its data directory. Cheap to clone.
@@ -48,7 +49,7 @@ pub struct RecordStore {
 struct Stored<T> {
     version: u32,
     record: T,
-    /// Absent in files of 0.6 and earlier.
+    /// The record's checksum; absent in files of 0.6 and earlier.
     #[serde(skip_serializing)]
     crc32: Option<u32>,
 }
@@ -116,7 +117,8 @@ impl RecordStore {
         PersistedState { services, checks, ttl }
     }
 
-    /// Imports a Consul agent's registrations from this data directory. Its files are renamed and kept for a rollback.
+    /// Imports a Consul agent's registrations from this data directory. Consul's files are renamed and kept for a
+    /// rollback.
     fn import_consul_records(&self, now_ms: UnixMs) {
         let taken: [(PathBuf, consul::ConsulFileParser, UnixMs); 3] = [
             (self.services(), consul::service, now_ms),
@@ -142,8 +144,8 @@ impl RecordStore {
         }
     }
 
-    /// Stores a record. TTL states are not synced to disk: they change often, and losing the latest only makes a check
-    /// critical.
+    /// Stores a record. TTL states are not synced to disk: they change often, and losing the latest state only makes a
+    /// check critical.
     ///
     /// # Errors
     /// An I/O error, with the file name. The previous record with the same ID remains.
@@ -190,7 +192,7 @@ impl RecordStore {
     ///
     /// # Errors
     /// A file cannot be read or written, or does not contain a UUID; or the directory belongs to a Consul server, which
-    /// needs its ID.
+    /// still needs the stored ID.
     pub fn server_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
         if !has_log(&self.data_dir).map_err(|error| with_file_name(&self.data_dir, &error))? {
             if self.data_dir.join("raft/raft.db").exists() {
@@ -247,7 +249,8 @@ impl RecordStore {
     }
 }
 
-/// Hashes an ID with 128-bit FNV-1a, because an ID may contain characters that a file name cannot.
+/// Returns a record's file name: the 128-bit FNV-1a hash of its ID, because an ID may contain characters that a file
+/// name cannot.
 fn file_name(id: &str) -> String {
     let basis = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
     let prime = 0x0000_0000_0100_0000_0000_0000_0000_013b_u128;
@@ -290,7 +293,7 @@ fn read_all<T: KeyedRecord>(folder: &Path) -> Vec<(PathBuf, T)> {
         match path.extension().and_then(|e| e.to_str()) {
             Some("corrupt" | "consul") => {}
             Some("tmp") => {
-                // An interrupted write was never acknowledged.
+                // The temporary file can be removed, because an interrupted write was never acknowledged.
                 let _ = fs::remove_file(&path);
             }
             _ => match read_record(&path) {
@@ -302,7 +305,7 @@ fn read_all<T: KeyedRecord>(folder: &Path) -> Vec<(PathBuf, T)> {
     records
 }
 
-/// Also rejects an intact record that the disk wrote to the wrong file.
+/// Reads a record. Rejects a damaged record, and also an intact record that the disk wrote to the wrong file.
 fn read_record<T: KeyedRecord>(path: &Path) -> io::Result<Stored<T>> {
     let Stored { version, record, crc32 } = read::<serde_json::Value>(path)?;
     if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
@@ -335,7 +338,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Stored<T>> {
     Ok(stored)
 }
 
-/// The end of a record's JSON.
+/// Returns the end of a record's JSON: the checksum field and the closing brace.
 fn checksum_suffix(checksum: u32) -> String {
     format!("{CHECKSUM_FIELD}{checksum}}}")
 }

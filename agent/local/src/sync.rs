@@ -29,10 +29,10 @@ use mirrors::Mirrors;
 use runs::Runs;
 use writer::{Change, StateWriter};
 
-/// The capacity of the request queue. Senders wait when it is full.
+/// The capacity of the request queue. Senders wait when the queue is full.
 const REQUESTS_MAX: usize = 256;
 
-/// The capacity of the queue of background task results. Tasks wait when it is full.
+/// The capacity of the queue of background task results. Tasks wait when the queue is full.
 const REPORTS_MAX: usize = 256;
 
 /// The dependencies of the event loop.
@@ -57,7 +57,7 @@ pub enum LocalError {
     /// The change was rejected and had no effect. The message matches Consul's.
     #[error("{0}")]
     Refused(Refusal),
-    /// The change was applied but not written to disk, so a restart loses it until a retry succeeds.
+    /// The change was applied but not written to disk. Until a retry succeeds, a restart would lose the change.
     #[error("could not persist the definition: {0}; the change is in effect, and is saved when the disk accepts it")]
     NotPersisted(String),
     /// The event loop has stopped.
@@ -74,7 +74,7 @@ impl From<LocalError> for ApiError {
             LocalError::Refused(Refusal::NotPermitted(denial)) => {
                 ApiError::new(hyper::StatusCode::FORBIDDEN, denial.to_string())
             }
-            // Consul has no such checks, so no client waits for its code.
+            // Consul has no plugin checks, so no client expects Consul's usual status 500 for these errors.
             LocalError::Refused(Refusal::UnknownPlugin(_) | Refusal::PluginConfig { .. }) => {
                 ApiError::bad_request(error.to_string())
             }
@@ -107,7 +107,7 @@ impl LocalHandle {
         answered.await.unwrap_or(Err(LocalError::Stopped))
     }
 
-    /// Watches the error that prevents changes from being saved; `None` while all are saved.
+    /// Watches the error that prevents changes from being saved; `None` while all changes are saved.
     pub fn disk_shortage(&self) -> watch::Receiver<Option<String>> {
         self.disk_shortage.clone()
     }

@@ -26,7 +26,7 @@ pub async fn prepare(api: Arc<ServerApi>, tls: Arc<AgentTls>) {
     }
 }
 
-/// All servers of a datacenter use the WAN connections of any one of them.
+/// Waits until a server of this datacenter is federated. All servers of a datacenter share their WAN connections.
 async fn until_sibling_is_linked(api: &ServerApi) {
     loop {
         let roster = api.gossip.roster();

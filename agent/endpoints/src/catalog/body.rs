@@ -132,7 +132,8 @@ pub fn decode_register(body: &Value) -> Result<CatalogWrite, BodyError> {
     })
 }
 
-/// Decodes the body of `/v1/catalog/deregister`. If both are set, the service ID takes precedence over the check ID.
+/// Decodes the body of `/v1/catalog/deregister`. If both a service ID and a check ID are set, the service ID takes
+/// precedence.
 ///
 /// # Errors
 /// [`BodyError`].

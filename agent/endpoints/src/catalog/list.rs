@@ -14,7 +14,7 @@ use agent_http::message::json;
 use crate::lists::{Batches, ListQuery};
 use crate::view::{ById, CatalogServiceView, CheckView, HealthView, NodeView};
 
-/// The records that a query lists. Service names are lowercased, except in mesh queries, where ACLs apply to them.
+/// The records that a query lists. Service names are lowercased, except in mesh queries, where ACLs apply to the name.
 #[derive(Clone, Debug)]
 pub enum Subject {
     /// All nodes.
@@ -31,11 +31,11 @@ pub enum Subject {
     MeshHealth(ServiceName),
     /// The checks of a service's instances.
     ServiceChecks(ServiceName),
-    /// The checks in a state; none if the state is unknown.
+    /// The checks with the given health status. An unknown status matches no checks.
     ChecksInState(String),
 }
 
-/// A list query of one request.
+/// One request's query for a list of catalog records.
 pub struct CatalogList<'a> {
     /// The records to list.
     pub subject: Subject,
@@ -58,7 +58,7 @@ impl CatalogList<'_> {
         }
     }
 
-    /// Selects the whole list before encoding it in batches, as sorting requires.
+    /// Selects the whole list before encoding it in batches, because sorting needs all records.
     fn selected_at_once<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         let listing = &self.listing;
         let format = Format { datacenter: &listing.datacenter, pretty };
@@ -91,7 +91,8 @@ impl CatalogList<'_> {
         })
     }
 
-    /// Returns a service name with the tags of the instances that match `node-meta` and `filter`, if there are any.
+    /// Returns a service name with the tags of the instances that match `node-meta` and `filter`; `None` if no instance
+    /// matches.
     fn selected_tags<'a>(&self, state: &'a State, name: &'a str) -> Option<(&'a str, BTreeSet<&'a String>)> {
         let instances = state.instances(&name.to_ascii_lowercase())?;
         let mut tags: Option<BTreeSet<&String>> = None;

@@ -65,7 +65,7 @@ pub async fn near(api: &ServerApi, request: &Request, near: &str) -> Result<Near
     let node = match near {
         "" => return Ok(Near::default()),
         "_agent" => request.agent_name(&api.identity.node_name),
-        // The order would reveal that node's location.
+        // Sorting by distance would reveal the location of a node that the token may not read.
         node if !request.authorizer.allows(Access::Read, Resource::Node(node)) && request.has("near") => {
             return Ok(Near::default());
         }

@@ -33,7 +33,7 @@ pub(super) const ROUTES: &[Route] = &[
 /// Returns the name at the end of the path.
 ///
 /// # Errors
-/// 400 if it is empty.
+/// 400 if the name is empty.
 pub(super) fn required_path_name<'a>(request: &'a Request, what: &str) -> Result<&'a str, ApiError> {
     match request.rest() {
         "" => Err(ApiError::bad_request(format!("Missing {what}"))),
@@ -73,7 +73,8 @@ async fn answer_list(
     Ok(read_list(api, request, options, topics, list).await?.into_catalog_response())
 }
 
-/// Adds the cache headers to the response to a `?cached` read. There is no agent cache, so it is always a miss.
+/// Adds the cache headers to the response to a `?cached` read. There is no agent cache, so the headers always report a
+/// miss.
 pub(super) fn mark_cached(request: &Request, mut response: Response) -> Response {
     if request.has("cached") {
         response.set_header("x-cache", "MISS");
@@ -94,7 +95,7 @@ async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     list(api, request, &ReadOptions::parse(api, request)?, Family::Nodes, Subject::Nodes).await
 }
 
-/// Lists the service names with their tags. `filter` selects the instances that contribute to them.
+/// Lists the service names with their tags. `filter` selects the instances whose names and tags are listed.
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let listing = listing::parse_unsorted(api, request, &options, Family::Instances)?;
@@ -137,8 +138,8 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(answer(api, request, &found, &view))
 }
 
-/// Returns a node with a list of its instances, which is `null` if empty. Both fields are `null` for an unregistered
-/// node.
+/// Returns a node with a list of its instances; an empty list is `null`. For an unregistered node, both the node and
+/// the list are `null`.
 async fn node_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "node name")?;

@@ -27,7 +27,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/internal/ui/services" => services),
 ];
 
-/// The service metadata that names the tool that registered an instance.
+/// The service metadata key that names the tool that registered an instance.
 const EXTERNAL_SOURCE: &str = "external-source";
 
 fn topics() -> Vec<Topic> {
@@ -130,7 +130,7 @@ impl ListQuery for ServiceList<'_> {
     }
 }
 
-/// The totals of a service's instances.
+/// A summary of all instances of a service.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ServiceSummary<'a> {

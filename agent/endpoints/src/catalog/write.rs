@@ -8,7 +8,8 @@ use crate::ServerApi;
 use crate::read::check_namespace;
 use crate::routes::{Reach, Route, no_path_to_datacenter, route};
 
-/// Their bodies name the data centre, which decides by its own tokens: so it is asked here what a token may do.
+/// The routes for catalog writes. The body names the target datacenter, which has its own tokens. The routes therefore
+/// accept any token, and the handler authorizes only local writes.
 pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/catalog/register" => register).reaching(Reach::Here).open(),
     route!(PUT "/v1/catalog/deregister" => deregister).reaching(Reach::Here).open(),

@@ -22,7 +22,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/fleet/blobs" => upload_small).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
 ];
 
-/// Runs `work` on the current state. Unless it reads only a few `bytes`, it runs off the runtime.
+/// Runs `work` on the current state. `bytes` is how much `work` reads: above one chunk, it runs on a blocking thread.
 pub(super) async fn compute<T: Send + 'static>(
     api: &ServerApi,
     bytes: u64,
@@ -37,8 +37,8 @@ pub(super) async fn compute<T: Send + 'static>(
 
 /// Authorizes a write, and waits until this server's state is current.
 ///
-/// A revision can contain ACL policies, so writing one needs `acl:write`. A site stores the blobs of its own hub in the
-/// same collection, where a sweep would delete them.
+/// A revision can contain ACL policies, so writing a revision needs `acl:write`. A site stores the blobs from its own
+/// hub in the same collection, where a sweep would delete them.
 pub(super) async fn begin_write(api: &ServerApi, request: &Request) -> Result<(), ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     api.server().barrier().await?;
@@ -51,7 +51,7 @@ pub(super) async fn begin_write(api: &ServerApi, request: &Request) -> Result<()
     }
 }
 
-/// Writes the commands of a sweep until it ends.
+/// Applies the steps of a sweep, which deletes old revisions and unused blobs, until the sweep ends.
 pub(super) async fn sweep(api: &ServerApi, mut sweep: Sweep) -> Result<(), ApiError> {
     loop {
         let ops = api.store.read(|state| sweep.next(state));
@@ -73,7 +73,8 @@ fn check_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::CONFLICT, message))
 }
 
-/// The content may hold secrets, so reading it needs the permission that also reveals the secrets of tokens.
+/// Returns the content of a blob. The content may hold secrets, so reading it needs `acl:write`, which also reveals the
+/// secrets of tokens.
 async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     let digest = Digest::parse(request.rest()).map_err(ApiError::bad_request)?;
@@ -131,7 +132,7 @@ async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Stores many blobs of one chunk each.
+/// Stores several small blobs, each of which fits in one chunk.
 async fn upload_small(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     begin_write(api, request).await?;
     // The decoder's error would quote the body.

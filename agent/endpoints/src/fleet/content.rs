@@ -1,7 +1,7 @@
 //! Validates the content of a revision's items with the decoders that an agent uses for its own configuration.
 //!
-//! The fleet commands call this for each block of a directory, and the hub calls it again for the whole revision. It
-//! also rejects the settings that no site accepts from a hub. What one site's configuration permits is checked there.
+//! The fleet commands validate each block of a directory, and the hub validates the whole revision again. This module
+//! also rejects the settings that no site accepts from a hub. Each site checks the limits of its own configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,12 +29,12 @@ pub const TEMPLATE_NAME: &str = "contents";
 const LOCAL_TEMPLATE_FIELDS: [&str; 7] =
     ["source", "exec", "template_group", "for_each", "user", "group", "sandbox_path"];
 
-/// What validation has learned about a definition.
+/// The result of validating a definition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// The name of its item.
+    /// The name of the definition's item.
     pub name: String,
-    /// The plugins that it uses.
+    /// The plugins that the definition uses.
     pub plugins: Vec<String>,
     /// Warnings about accepted fields.
     pub warnings: Vec<String>,
@@ -82,7 +82,7 @@ fn check_command(field: &str, words: &[String], example: &str) -> Result<(), Str
     }
 }
 
-/// Returns the plugin that the check uses.
+/// Validates a health check definition. Returns the name of the plugin that the check uses, if any.
 fn check_check(check: &CheckSpec) -> Result<Option<String>, String> {
     restrictions::check_check_id(&check.id)?;
     if !check.token.is_empty() {
@@ -126,7 +126,8 @@ fn check_template(body: &Value) -> Result<Summary, String> {
     Ok(Summary { name: template.destination, plugins, warnings: settings.warnings })
 }
 
-/// Only the site knows which part of the path is one of its template directories, where any name is allowed.
+/// Validates a template's destination path. Only the file name's characters are restricted, because only the site knows
+/// which part of the path is one of its template directories, where any name is allowed.
 fn check_destination(destination: &str) -> Result<(), String> {
     let mut names = destination.strip_prefix('/').unwrap_or_default().rsplit('/');
     match names.next().is_some_and(restrictions::is_file_name) && names.all(|name| !matches!(name, "" | "." | "..")) {
@@ -139,7 +140,7 @@ fn check_destination(destination: &str) -> Result<(), String> {
     }
 }
 
-/// Validates a `plugin` block. `has_file` tells whether its assignment also has the plugin's file.
+/// Validates a `plugin` block. `has_file` is true if the block's assignment also contains the plugin's file.
 ///
 /// # Errors
 /// The first invalid field.
@@ -193,7 +194,8 @@ pub fn check_plugin_file(
     signature::check(&Digest::of(content), signature.as_ref(), trusted).map_err(|error| signature_error_message(&error))
 }
 
-/// Validates the content of every item, and returns the errors. If `trusted` has keys, plugins must be signed by one.
+/// Validates the content of every item, and returns the errors. If `trusted` has keys, each plugin must be signed by
+/// one of those keys.
 pub fn check_revision(
     revision: &Revision,
     content: impl Fn(&BlobRef) -> Option<Vec<u8>>,

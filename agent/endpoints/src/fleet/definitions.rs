@@ -14,7 +14,7 @@ use crate::routes::{Reach, Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/hub-definitions/" => show).reaching(Reach::Ours)];
 
-/// With more blob documents than this, the definitions may be too large to decode on the runtime.
+/// The most blob documents with which definitions are decoded inline. More may take too long for a runtime thread.
 const INLINE_DOCUMENTS_MAX: usize = 16;
 
 /// Decodes the definitions of the applied bundle.
@@ -30,7 +30,8 @@ pub async fn decode(state: Arc<State>) -> NodeDefinitions {
     }
 }
 
-/// Every client agent sends this query, so it needs no permission while there are no definitions to protect.
+/// Returns the definitions that may apply to a node. Every client agent sends this query, so the query needs no
+/// permission while there are no definitions to protect.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (node, options) = (request.rest(), ReadOptions::parse(api, request)?);
     let snapshot =

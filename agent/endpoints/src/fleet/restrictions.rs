@@ -30,7 +30,7 @@ pub const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Validates the ID of a service.
 ///
 /// # Errors
-/// The ID is that of the servers' own service.
+/// The ID is `consul`, which is reserved for the servers' own service.
 pub fn check_service_id(id: &str) -> Result<(), String> {
     if id == "consul" { Err("the service ID \"consul\" is reserved".to_owned()) } else { Ok(()) }
 }
@@ -38,7 +38,7 @@ pub fn check_service_id(id: &str) -> Result<(), String> {
 /// Validates the ID of a check.
 ///
 /// # Errors
-/// The ID is that of a built-in check.
+/// The ID is reserved for a built-in check.
 pub fn check_check_id(id: &str) -> Result<(), String> {
     let is_reserved = [SERF_HEALTH, NODE_MAINTENANCE_ID].contains(&id) || id.starts_with(SERVICE_MAINTENANCE_PREFIX);
     if is_reserved { Err(format!("the check ID {id:?} is reserved")) } else { Ok(()) }
@@ -55,7 +55,8 @@ pub fn check_command_timeout(timeout: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a hub may choose this name in a destination. A `check` command receives the path in a shell line.
+/// Whether a hub may use this file name in a template's destination. The characters are restricted because a `check`
+/// command receives the path in a shell command line.
 pub fn is_file_name(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-+@".contains(&byte);
     !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
@@ -73,7 +74,8 @@ pub fn check_template(name: &str, contents: &str, delimiters: &Delimiters) -> Re
     })
 }
 
-/// Rejects a denied function when the template is parsed. The renderer rejects it again when it is called.
+/// The function set for parsing a hub's template, which rejects the denied functions. The renderer also rejects calls
+/// to them.
 struct AllowedFunctions;
 
 impl Functions for AllowedFunctions {

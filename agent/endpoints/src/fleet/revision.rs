@@ -33,7 +33,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/fleet/revision" => create).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
 ];
 
-/// The number of errors in one response.
+/// The maximum number of errors in one response.
 const ERRORS_MAX: usize = 20;
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -49,7 +49,8 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &found.value))
 }
 
-/// A short value can be guessed from its digest, so `operator:read` alone does not reveal digests.
+/// Returns a revision. This also needs `acl:read`, because a revision lists digests, and a short value can be guessed
+/// from its digest.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Read, Resource::Acl)?;
     let id = request.rest().parse().map_err(|_| ApiError::bad_request("the path must end with a revision number"))?;
@@ -70,7 +71,7 @@ struct Submission {
 
 /// The next step of a [`Submission`].
 enum Step {
-    /// The client must upload blobs. There is a sweep if they do not fit yet.
+    /// The client must upload the missing blobs. The sweep is set if the blob store has no space for them yet.
     Upload(Vec<MissingBlob>, Option<Sweep>),
     Store(RevisionHeader, Vec<DocumentOp>),
     Exists(RevisionHeader),
@@ -133,8 +134,8 @@ impl Submission {
         let (id, accessor) = (store::newest(state) + 1, self.accessor.clone());
         let header = RevisionHeader { id, created_ms: self.now_ms, base, author, accessor, message, manifest };
         let stable = state.revision_header(base).filter(|stable| stable.manifest == manifest);
-        // A repeated request finds its revision. One that has been rolled out is not reused, because sites may have
-        // rejected it under that number.
+        // A repeated request reuses the revision that it created. A revision that has been rolled out is not reused,
+        // because sites may have rejected it under that number.
         let repeated = state.revision_header(id - 1).filter(|newest| {
             newest.id != head.rollout.to
                 && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }

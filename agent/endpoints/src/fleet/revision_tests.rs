@@ -1,4 +1,4 @@
-//! Blob uploads and revisions, as a client that does not validate anything sends them.
+//! Tests of blob uploads and revisions, sent by a client that does not validate anything.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::Api;
 use crate::tests::{send, synced_api};
 
-/// A server at the feature level of revisions. No leader task runs here that would raise it.
+/// Returns a server whose feature level supports revisions. The level is raised here, because no leader task runs.
 async fn hub() -> Arc<Api> {
     let api = synced_api().await;
     let Api::Server(server) = &*api else { panic!("the API is a server's") };
@@ -51,7 +51,7 @@ async fn submit_value(api: &Api, value: &[u8]) -> (u16, String) {
 }
 
 #[tokio::test]
-async fn the_server_validates_every_item() {
+async fn the_server_validates_every_item_of_a_revision() {
     let api = hub().await;
     let script = br#"{"Body": {"id": "c", "args": ["sh", "-c", "true"], "interval": "1s"}}"#;
     let template = br#"{"Body": {"source": "/etc/hosts", "destination": "/tmp/t"}}"#;
@@ -73,7 +73,7 @@ async fn the_server_validates_every_item() {
 }
 
 #[tokio::test]
-async fn an_upload_resumes_and_a_damaged_one_starts_again() {
+async fn an_interrupted_upload_resumes_and_a_corrupt_upload_restarts() {
     let api = hub().await;
     let value: Vec<u8> = (0..3 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect();
     let blob = BlobRef::of(&value);

@@ -53,7 +53,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &found.value))
 }
 
-/// A revision can contain ACL policies, so giving it to sites needs the permission to write them.
+/// Starts a rollout. This needs `acl:write`, because a revision can contain ACL policies.
 async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     let body: RolloutRequest = serde_json::from_slice(&request.body)

@@ -8,7 +8,7 @@ use agent_http::message::json;
 use super::{KeyLookupNames, encode};
 use crate::lists::{Batches, ListQuery};
 
-/// A list query of one request.
+/// One request's query for the entries or key names under a prefix.
 pub(super) struct KeyList<'a> {
     pub names: &'a KeyLookupNames<'a>,
     /// The separator if only key names are listed.

@@ -13,16 +13,16 @@ const RECORDS_MEAN: usize = 16;
 /// The most records in a batch.
 const RECORDS_MAX: usize = 64;
 
-/// An entry with a larger value ends its batch, which bounds the size of a batch, in bytes.
+/// The value size in bytes above which a KV entry ends its batch. This bounds the size of a batch.
 const VALUE_BYTES_MAX: usize = 4 << 10;
 
 /// The memory of a record in a [`BatchId`], with an allowance for the addresses of replaced records, in bytes.
 const RECORD_BYTES: usize = 48;
 
-/// A record of the state. A change replaces its `Arc`.
+/// A state record that can appear in a list. A change to the record replaces its `Arc`.
 pub trait Listed: Send + Sync + 'static {
-    /// Whether a batch ends after this record. It depends only on the record, so that adding or removing a record
-    /// does not move the boundaries of the other batches.
+    /// Whether a batch ends after this record. The result depends only on the record, so that adding or removing a
+    /// record does not move the boundaries of the other batches.
     fn ends_batch(&self) -> bool;
 }
 
@@ -50,7 +50,7 @@ impl Listed for KvEntry {
     }
 }
 
-/// True for one key in [`RECORDS_MEAN`].
+/// Whether a batch ends at this key. True for one key in [`RECORDS_MEAN`].
 fn is_boundary((first, second): (&str, &str)) -> bool {
     let hash =
         |hash, text: &str| text.bytes().fold(hash, |hash: u64, byte| hash.wrapping_mul(257).wrapping_add(byte.into()));
@@ -59,7 +59,7 @@ fn is_boundary((first, second): (&str, &str)) -> bool {
 
 /// The identity of a batch: the addresses of its records. Two batches with the same identity have the same records.
 ///
-/// It keeps no record alive, but prevents the reuse of their addresses.
+/// The identity keeps no record alive, but prevents the reuse of the records' addresses.
 #[derive(Debug)]
 pub(super) struct BatchId(Vec<Weak<dyn Send + Sync>>);
 
@@ -100,7 +100,7 @@ impl Eq for BatchId {}
 
 /// A few consecutive records of a list.
 pub(super) struct Batch<'a> {
-    /// `None` if the batch cannot be reused.
+    /// The batch's identity; `None` if the batch cannot be reused.
     pub id: Option<BatchId>,
     pub records: usize,
     /// Filters the records and encodes them as a complete array or object.
@@ -145,12 +145,12 @@ impl<'a> Batches<'a> {
         })
     }
 
-    /// The same batches, which are objects instead of arrays.
+    /// Marks the batches as JSON objects instead of arrays.
     pub fn into_object(self) -> Self {
         Batches { brackets: *b"{}", ..self }
     }
 
-    /// The list ends at the first empty batch.
+    /// Builds the batches by calling `next` until it returns an empty batch.
     fn from_fn(next: impl FnMut() -> Batch<'a> + Send + 'a) -> Self {
         Batches {
             brackets: *b"[]",

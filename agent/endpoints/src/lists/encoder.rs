@@ -1,7 +1,7 @@
 //! Joins batches of records into one JSON body, and reuses the batches of the previous body.
 //!
-//! Each batch is encoded as a complete array or object. Without its brackets, it is a run of elements that is valid at
-//! any position, so the joined body equals the encoding of the whole list.
+//! Each batch is encoded as a complete array or object. Without its brackets, a batch is a run of elements that is
+//! valid at any position, so the joined body equals the encoding of the whole list.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,22 +15,22 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::ListQuery;
 use super::batch::{Batch, BatchId, Batches};
 
-/// The work between two yields, in bytes of JSON. It takes about 0.5 ms.
+/// The amount of work between two yields to the runtime, in bytes of JSON. Encoding this much takes about 0.5 ms.
 const SLICE_WORK: usize = 96 << 10;
 
-/// The work of filtering one record, in the same unit.
+/// The cost of filtering one record, expressed in bytes of JSON encoded in the same time.
 const RECORD_WORK: usize = 64;
 
 /// How many bytes are copied in the time that one byte is encoded.
 const COPIED_PER_ENCODED: usize = 8;
 
-/// A shorter body of a single batch is encoded as quickly as it is found, in bytes.
+/// The size in bytes below which a single-batch body is not cached, because encoding it is as fast as looking it up.
 const BODY_BYTES_MIN: usize = 512;
 
-/// The memory of a [`Span`] and its place in the map, in bytes.
+/// The memory of a [`Span`] and its map entry, in bytes.
 const SPAN_BYTES: usize = 64;
 
-/// A complete body.
+/// The complete JSON body of a list.
 #[derive(Debug)]
 pub(super) struct EncodedList {
     pub index: Index,
@@ -49,13 +49,13 @@ struct Span {
 }
 
 impl EncodedList {
-    /// A body of which nothing can be reused.
+    /// Wraps a body that was encoded in one piece, so that no part of it can be reused.
     pub fn whole(QueryResult { index, mut value }: QueryResult<Vec<u8>>, is_filtered: bool) -> Self {
         value.shrink_to_fit();
         EncodedList { index, body: value.into(), is_filtered, batches: 1, spans: BTreeMap::new() }
     }
 
-    /// The body for a request, whose authorizer learns whether the list is filtered.
+    /// Returns the body with its index. If ACLs filtered the list, records that in the request's authorizer.
     pub fn result(&self, authorizer: &Authorizer) -> QueryResult<Bytes> {
         if self.is_filtered {
             authorizer.note_refused();
@@ -63,7 +63,7 @@ impl EncodedList {
         QueryResult { index: self.index, value: self.body.clone() }
     }
 
-    /// Whether caching it would save nothing.
+    /// Whether the body is so small that caching it would save no time.
     pub fn is_trivial(&self) -> bool {
         self.batches <= 1 && self.body.len() < BODY_BYTES_MIN
     }
@@ -80,12 +80,12 @@ pub(super) struct Encoder<'a> {
     previous: Option<&'a EncodedList>,
     large_lists: &'a Semaphore,
     permit: Option<SemaphorePermit<'a>>,
-    /// The work since the last yield.
+    /// The work done since the last yield, in bytes of JSON.
     work: usize,
 }
 
 impl<'a> Encoder<'a> {
-    /// `previous` must be a result of the same query with the same permissions.
+    /// Creates an encoder. `previous` must be a result of the same query with the same permissions.
     pub fn new(
         authorizer: &'a Authorizer,
         pretty: bool,
@@ -140,7 +140,7 @@ impl<'a> Encoder<'a> {
         (json.slice(1..json[..end].trim_ascii_end().len()), self.authorizer.take_refused())
     }
 
-    /// `length` is that of the runs with one separator each.
+    /// Joins the encoded batches (`runs`) into one body. `length` is their total size, with one separator per batch.
     async fn join(&mut self, [open, close]: [u8; 2], runs: Vec<Bytes>, length: usize) -> Bytes {
         let mut body = Vec::with_capacity(length + 3);
         body.push(open);
@@ -157,7 +157,8 @@ impl<'a> Encoder<'a> {
         body.into()
     }
 
-    /// Lets other tasks run after each slice. The first slice needs no permit, so small lists never wait.
+    /// Adds `work` to the total, and lets other tasks run after each slice. The first slice needs no permit, so small
+    /// lists never wait.
     async fn pace(&mut self, work: usize) {
         self.work += work;
         if self.work < SLICE_WORK {

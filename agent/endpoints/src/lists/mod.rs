@@ -1,4 +1,4 @@
-//! Encodes lists of records at a cost that follows the change, without stalling the runtime.
+//! Encodes lists of records at a cost proportional to the size of the change, without stalling the runtime.
 //!
 //! - A list is encoded once per query, set of permissions and index. Concurrent requests wait for that result.
 //! - After a change, only the batches with changed records are filtered and encoded (`batch`). The rest is copied
@@ -26,7 +26,8 @@ use encoder::{EncodedList, Encoder};
 
 use super::encoded::shared_key;
 
-/// The most large lists that are encoded at once. Each takes twice the memory of its body until it is complete.
+/// The maximum number of large lists that are encoded at once. Each takes twice the memory of its body until it is
+/// complete.
 const LARGE_LISTS_MAX: usize = 2;
 
 /// The memory of a cache entry in addition to its key and list, in bytes.
@@ -34,14 +35,14 @@ const ENTRY_BYTES: usize = 256;
 
 /// A query whose result is a JSON array or object with one element per record.
 pub trait ListQuery: Sync {
-    /// The index of the result. It must cost much less than the result.
+    /// Returns the index of the result. Computing the index must cost much less than computing the result.
     fn index(&self, state: &State) -> Index;
 
     /// The records, filtered by the permissions of the request.
     fn batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a>;
 }
 
-/// Returns the latest state.
+/// A callback that returns the latest state.
 pub type Latest<'a> = &'a (dyn Fn() -> Arc<State> + Sync);
 
 /// The encoded lists of an agent, bounded in bytes.
@@ -50,11 +51,11 @@ pub struct ListCache {
     bytes_max: usize,
     entries: Mutex<Entries>,
     large_lists: Semaphore,
-    /// One permit, because the `edge` profile has only 2 blocking threads.
+    /// Limits encoding to one blocking thread, because the `edge` profile has only 2 blocking threads.
     blocking_thread: Arc<Semaphore>,
 }
 
-/// The latest result of a query for which requests are waiting. The request that holds the lock encodes.
+/// The latest result of a query for which requests are waiting. The request that holds the lock encodes the list.
 type Flight = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
 
 #[derive(Debug, Default)]
@@ -63,7 +64,7 @@ struct Entries {
     lists: BTreeMap<Arc<str>, (u64, Arc<EncodedList>)>,
     by_age: BTreeMap<u64, Arc<str>>,
     bytes: usize,
-    /// Each with the number of its requests.
+    /// The queries in flight by key, each with the number of requests that share it.
     flights: BTreeMap<String, (usize, Flight)>,
 }
 
@@ -74,7 +75,7 @@ impl ListCache {
         ListCache { bytes_max, entries: Mutex::default(), large_lists, blocking_thread }
     }
 
-    /// The body for a request, at the query's index `wanted` or a later one.
+    /// Returns the body for a request, at the query's index `wanted` or a later index.
     pub async fn body(
         &self,
         request: &Request,
@@ -83,12 +84,12 @@ impl ListCache {
         wanted: Index,
         latest: Latest<'_>,
     ) -> QueryResult<Bytes> {
-        // Distances change while the index stays the same.
+        // A list sorted by `near` is not shared, because distances change while the index stays the same.
         let key = (!request.has("near")).then(|| shared_key(request));
         self.keyed_body(key, &request.authorizer, query, pretty, wanted, latest).await
     }
 
-    /// As [`ListCache::body`], under the caller's own key. Without a key, the body is not shared.
+    /// Like [`ListCache::body`], but with a cache key that the caller supplies. Without a key, the body is not shared.
     pub async fn keyed_body(
         &self,
         key: Option<String>,
@@ -106,7 +107,7 @@ impl ListCache {
             let encoder = Encoder::new(authorizer, pretty, previous.as_deref(), &self.large_lists);
             encoder.encode(query, &state).await
         };
-        // Boxed, so that blocking queries reserve no space for it.
+        // Boxed, so that the futures of blocking queries reserve no space for the encoding.
         let list = Box::pin(async {
             let Some(key) = &key else { return Arc::new(encode(None).await) };
             let mut turn = self.join(key).await;
@@ -118,8 +119,8 @@ impl ListCache {
         list.await.result(authorizer)
     }
 
-    /// As [`ListCache::body`], for a result that cannot be built in batches. If it `is_large`, `encode` runs on a
-    /// blocking thread.
+    /// Like [`ListCache::body`], but for a result that cannot be built in batches. If `is_large` is set, `encode` runs
+    /// on a blocking thread.
     ///
     /// # Errors
     /// The agent is shutting down.
@@ -157,7 +158,7 @@ impl ListCache {
         self.lock().lists.get(key).map(|(_, list)| Arc::clone(list))
     }
 
-    /// Waits for the earlier requests with this key.
+    /// Waits for the earlier requests with this key, and returns this request's turn to encode the list.
     async fn join<'a>(&'a self, key: &'a str) -> Turn<'a> {
         let flight = {
             let mut entries = self.lock();
@@ -174,13 +175,14 @@ impl ListCache {
     }
 }
 
-/// The exclusive right to encode the list of a key. If its request is canceled, the next one takes over.
+/// The exclusive right to encode the list of a key. If the request that holds it is canceled, the next request takes
+/// over.
 struct Turn<'a> {
     result: OwnedMutexGuard<Option<Arc<EncodedList>>>,
     membership: Membership<'a>,
 }
 
-/// Counts a request in its [`Flight`].
+/// A guard that counts a request as a member of its [`Flight`] until the guard is dropped.
 struct Membership<'a> {
     cache: &'a ListCache,
     key: &'a str,
@@ -211,7 +213,7 @@ impl Drop for Membership<'_> {
 }
 
 impl Entries {
-    /// Stores a list, and evicts those that were encoded longest ago.
+    /// Stores a list, and evicts the least recently encoded lists while the cache is over its limit.
     fn replace(&mut self, key: &str, list: &Arc<EncodedList>, bytes_max: usize) {
         self.remove(key);
         let bytes = entry_bytes(key, list);

@@ -175,7 +175,7 @@ async fn key_lists_equal_a_direct_encoding() {
 }
 
 #[tokio::test]
-async fn the_summary_of_a_large_catalog_follows_its_changes() {
+async fn the_summary_of_a_large_catalog_reflects_catalog_changes() {
     let World { api, .. } = world().await;
     let crate::Api::Server(server) = &*api else { panic!("expected a server") };
     let writes = join_all((0..300).map(|node| server.write(register(node, "web", "web", 0)))).await;
@@ -187,7 +187,7 @@ async fn the_summary_of_a_large_catalog_follows_its_changes() {
     }
 }
 
-/// Allows everything, and counts the instances that are filtered.
+/// An authorizer that allows everything, and counts the instances that it is asked to check.
 #[derive(Default)]
 struct Counting(AtomicUsize);
 
@@ -215,7 +215,7 @@ fn web(instances: usize) -> Arc<State> {
 }
 
 #[tokio::test]
-async fn one_change_is_encoded_once_for_all_requests_and_costs_few_batches() {
+async fn a_change_re_encodes_only_a_few_batches_once_for_all_requests() {
     let (cache, request, counting, mut state) =
         (ListCache::new(8 << 20), request("/", None), Counting::default(), web(1000));
     let list = counting.web();

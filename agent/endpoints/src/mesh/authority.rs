@@ -29,7 +29,7 @@ pub(super) const ROUTES: &[Route] = &[
 /// The setting that is echoed as the provider state, as in Consul.
 const STATE: &str = "test_state";
 
-/// A root as Consul shows it.
+/// Returns a CA root in Consul's JSON format.
 fn view(root: &Root, stored: &StoredCa) -> Value {
     let marks = certificate_ids(&root.certificate).ok();
     let of = |part: fn(&agent_tls::issue::mesh::CertificateIds) -> &String| {
@@ -93,7 +93,7 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// Replaces the settings. A new key, with or without its certificate, rotates the root.
+/// Replaces the CA configuration. A new private key, with or without its certificate, rotates the root.
 async fn configure(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decode failed: {why}"));
     let body = first_value(&request.body).map_err(undecoded)?;

@@ -17,7 +17,7 @@ use crate::routes::{Route, route};
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/discovery-chain/" => show), route!(POST "/v1/discovery-chain/" => show)];
 
-/// A duration, which clients also write in nanoseconds.
+/// Returns a duration field as a string. Clients may also send the duration as a number of nanoseconds.
 fn duration_of(body: &Value, name: &str) -> String {
     match field_of(body, name) {
         Some(Value::Number(number)) => duration::format(number.as_i64().unwrap_or(0)),

@@ -31,7 +31,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/internal/ui/config-warnings" => all_warnings),
 ];
 
-/// The most warning headers in a response, and the most characters in each. Clients limit the size of headers.
+/// The limits on the number of warning headers in a response and on each header's length. Clients limit the size of
+/// headers.
 const WARNINGS_MAX: usize = 24;
 const WARNING_CHARS_MAX: usize = 320;
 
@@ -51,7 +52,8 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     Ok(with_warnings(config_entry::warnings(api.server(), &entry), Response::json(request, api.limits.pretty, &done)))
 }
 
-/// Adds a header for each part of an entry that does not behave as written. The body stays as Consul's clients expect it.
+/// Adds a response header for each warning about a part of an entry that does not behave as written. The body keeps the
+/// format that Consul's clients expect.
 fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response {
     if warnings.len() > WARNINGS_MAX {
         let omitted = warnings.drain(WARNINGS_MAX - 1..).count();
@@ -66,7 +68,7 @@ fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response 
     response
 }
 
-/// An entry as a token may see it. Only a token that could replace a private key may read it.
+/// Returns an entry as JSON. A private key is redacted unless the token is authorized to replace that key.
 fn view(token: &Authorizer, entry: &Entry) -> Value {
     let has_key = entry.kind == INLINE_CERTIFICATE;
     if has_key && !token.allows(Access::Write, Resource::Mesh) { entry.redacted_view() } else { entry.view() }
@@ -85,7 +87,7 @@ async fn read_all(
     read(api, options, topics, query).await
 }
 
-/// The readable entries that have warnings.
+/// Lists the config entries that have warnings and that the token may read.
 async fn all_warnings(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let found = read_all(api, &ReadOptions::parse(api, request)?, None).await?;
     let mut views = Vec::new();
@@ -126,7 +128,8 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     })
 }
 
-/// The `filter` of a list of entries. Its selectors must start with fields of that kind.
+/// Parses the `filter` parameter for a list of entries. The filter's selectors must start with fields of the listed
+/// `kind`.
 fn list_filter(request: &Request, kind: Option<&str>) -> Result<Filter, ApiError> {
     let filter = crate::agent::service::filter(request, Family::ConfigEntries)?;
     let known = order(kind.unwrap_or_default());
@@ -137,7 +140,7 @@ fn list_filter(request: &Request, kind: Option<&str>) -> Result<Filter, ApiError
     Ok(filter)
 }
 
-/// Reads one entry. The token needs access to the requested name and to the stored spelling of it.
+/// Reads one entry. The token needs access to both the requested name and the name as it is spelled in the store.
 pub(super) async fn read_entry(
     api: &ServerApi,
     token: &Authorizer,

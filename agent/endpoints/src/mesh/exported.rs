@@ -1,4 +1,4 @@
-//! Queries for exported services: those sent to a peer, and those received from one.
+//! Queries for exported services: the services that this cluster exports to a peer, and those that it imports.
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ use crate::routes::{Route, ServerHandler, route};
 
 pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/exported-services" => list).needs(Access::Read, Resource::Mesh)];
 
-/// The index of the empty result for an unknown peer. It is below every index that a peer returns for a service.
+/// The index of the empty result for an unknown peer. This is lower than any index that a peer returns for a service.
 const UNKNOWN_PEER_INDEX: Index = 1;
 
 fn exports_topic() -> Topic {
     Topic::document(Collection::ConfigEntry, &Entry::id("exported-services", "default"))
 }
 
-/// The exported services with their consumers.
+/// Lists the exported services with their consumers.
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let query = |state: &State| QueryResult {
@@ -44,7 +44,8 @@ fn is_established(state: &State, peer: &str) -> bool {
     state.peer(peer).is_some_and(|peering| !peering.content.known.authority.is_empty())
 }
 
-/// The empty result of a query for an unknown peer; `None` if the peering is established while the query blocks.
+/// Returns the empty result of a query for an unknown peer; `None` if the peering is established while the query
+/// blocks.
 async fn of_unknown_peer(
     api: &ServerApi,
     request: &Request,
@@ -110,7 +111,7 @@ pub(super) fn index_of(response: &Response) -> Index {
 /// index.
 ///
 /// # Errors
-/// Those of the handler.
+/// The handler's errors.
 pub async fn answer(
     api: &ServerApi,
     request: &mut Request,
@@ -141,7 +142,8 @@ pub async fn answer(
                 response.header(&names::INDEX, index.into());
                 return Ok(response);
             }
-            // A proxy may have been registered together with a new instance.
+            // The exports changed during the query, so repeat it without blocking. A proxy may have been registered
+            // together with a new instance.
             Some(_) => request.query.retain(|(name, _)| name != "index"),
             None => {}
         }

@@ -20,7 +20,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/internal/connect/gateway/" => configuration).reaching(Reach::Ours),
 ];
 
-/// The services of the gateways with one name.
+/// Lists the services of the named gateway.
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "gateway name")?;
@@ -65,7 +65,7 @@ fn view(gateway: &str, kind: &str, link: &Link) -> Value {
     view
 }
 
-/// The instances of the ingress gateways of a service.
+/// Lists the instances of a service's ingress gateways.
 async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let service = required_path_name(request, "service name")?;
@@ -80,7 +80,7 @@ async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     Ok(mark_cached(request, answer(api, request, &found, &views)))
 }
 
-/// What an agent needs to run a gateway, including the private keys of its listeners.
+/// Returns the configuration that an agent needs to run a gateway, including the private keys of its listeners.
 async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let (kind, name) = request.rest().split_once('/').unwrap_or_default();
@@ -90,7 +90,8 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
     request.require(Access::Write, Resource::Service(name))?;
     let topics = || api.store.read(|state| state.gateway_topics(kind, name));
     let mut found = read(api, &options, topics, |state| state.gateway_snapshot(kind, name)).await?;
-    // A terminating gateway needs each service's leaf certificate. A wildcard covers only what the token can serve.
+    // A terminating gateway needs each service's leaf certificate. A wildcard covers only the services to which the
+    // token has the required access.
     let access = if kind == gateway::TERMINATING { Access::Write } else { Access::Read };
     let can_serve = |link: &Link| request.authorizer.allows(access, Resource::Service(&link.service));
     found.value.links.retain(|link| !link.from_wildcard || can_serve(link));

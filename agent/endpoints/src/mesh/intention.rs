@@ -86,7 +86,7 @@ fn view(one: &Intention) -> Value {
     view
 }
 
-/// An intention is visible with read access to the intentions of its source or its destination.
+/// Whether the token may see an intention. That needs read access to the intentions of its source or its destination.
 fn is_seen(request: &Request, one: &Intention) -> bool {
     [&one.source.name, &one.destination.name]
         .iter()
@@ -221,18 +221,18 @@ async fn remove(api: &ServerApi, request: &Request, before: &Intention) -> Resul
     Ok(())
 }
 
-/// A required query parameter.
+/// Returns the value of a required query parameter.
 fn parameter<'a>(request: &'a Request, name: &str) -> Result<&'a str, ApiError> {
     let given = request.parameter(name).filter(|given| !given.is_empty());
     given.ok_or_else(|| ApiError::internal(format!("required query parameter '{name}' not set")))
 }
 
-/// A required query parameter of the form `[NAMESPACE/]NAME`.
+/// Parses a required query parameter of the form `[NAMESPACE/]NAME`.
 fn named(request: &Request, name: &str) -> Result<Namespaced, ApiError> {
     Namespaced::parse(parameter(request, name)?).map_err(|why| ApiError::bad_request(format!("{name} {why}")))
 }
 
-/// The intention for exactly the names that a query gives.
+/// Parses the `source` and `destination` parameters, and looks up the intention with exactly those names.
 fn exact(api: &ServerApi, request: &Request) -> Result<(Namespaced, Namespaced, Option<Intention>), ApiError> {
     let (source, destination) = (named(request, "source")?, named(request, "destination")?);
     let found = api.store.read(|state| Intention::exact(state, &source, &destination));

@@ -24,7 +24,8 @@ use crate::own_api::request;
 use crate::read::ReadOptions;
 use crate::{Api, ServerApi};
 
-/// A blocking query for the leaf certificate of a service. The caller must check `service:write` before and after it.
+/// Runs a blocking query for the leaf certificate of a service. The caller must check `service:write` before and after
+/// the query.
 pub(super) async fn leaf(
     api: &Api,
     cache: &LeafCertificates,
@@ -47,7 +48,7 @@ struct LocalIssuer<'a> {
 }
 
 impl LocalIssuer<'_> {
-    /// Applies `limits.request_limits`, as to the requests of a client agent.
+    /// Counts a request against `limits.request_limits`, in the same way as a request from a client agent.
     fn charge(&self, budget: Budget) -> Result<(), ApiError> {
         Ok(self.api.limits.rates.admit(budget, self.api.env.now(), &self.api.metrics)?)
     }
@@ -91,7 +92,7 @@ impl RpcIssuer<'_> {
 impl LeafIssuer for RpcIssuer<'_> {
     async fn roots_index(&self, after: Index, wait: Duration) -> Result<Index, ApiError> {
         let target = Call::get("/v1/connect/ca/roots").blocking(after, wait).target();
-        // The index depends on the token, and all tokens share the cache.
+        // Send no token, because the index depends on the token, and all tokens share the cache.
         Ok(index_of(&self.send(Method::GET, &target, "", String::new()).await?).max(1))
     }
 

@@ -50,7 +50,7 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-/// Signs the key of a service.
+/// Issues a leaf certificate for a service's public key.
 async fn sign(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = first_value(&request.body).map_err(ApiError::bad_request)?;
     let service = text_of(&body, "Service");

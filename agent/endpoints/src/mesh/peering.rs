@@ -1,4 +1,4 @@
-//! `/v1/peering`: manages the clusters that may query the services exported to them.
+//! `/v1/peering`: manages peers, which are other clusters that may query the services exported to them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,13 +58,13 @@ fn about_peer(request: &Request) -> Result<(Value, String), ApiError> {
     Ok((body, name))
 }
 
-/// The `Meta` field, if present.
+/// Decodes the `Meta` field, if present.
 fn meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiError> {
     let meta = field_of(body, "Meta").map(|meta| serde_json::from_value(meta.clone()));
     meta.transpose().map_err(|_| refused("Meta must be an object with string values"))
 }
 
-/// Creates the mesh CA before the handshake, which sends its trust domain to the peer.
+/// Creates the mesh CA before the peering handshake, which sends the CA's trust domain to the peer.
 async fn create_mesh_ca(api: &ServerApi) {
     // Peering also works without a mesh.
     let _ = api.mesh_ca().get_or_create().await;
@@ -100,7 +100,7 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     Ok(Response::json(request, api.limits.pretty, &json!({"PeeringToken": token.text()})))
 }
 
-/// Redeems another cluster's token.
+/// Redeems another cluster's peering token.
 async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (body, name) = about_peer(request)?;
     let token = text_of(&body, "PeeringToken");
@@ -116,7 +116,7 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     Ok(Response::json(request, api.limits.pretty, &json!({})))
 }
 
-/// The state of a peering, under Consul's name.
+/// Returns the state of a peering, as the name that Consul uses for that state.
 fn state_of(api: &ServerApi, peer: &StoredPeering) -> &'static str {
     let links = api.wan.peer_links(&peer.name);
     match &peer.content.known {
@@ -145,7 +145,7 @@ fn view(api: &ServerApi, peer: &StoredPeering, imported: &[String]) -> Value {
     view
 }
 
-/// The services that a peer exports to this cluster; none while it does not answer.
+/// Returns the services that a peer exports to this cluster. The list is empty if the peer does not respond.
 async fn imported(api: &ServerApi, name: &str) -> Vec<String> {
     let asked = async {
         let uri = hyper::Uri::from_static("/v1/catalog/services?stale");
@@ -194,7 +194,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &views))
 }
 
-/// Finds the peer that owns a trust domain. Proxies use it because they may lack `peering = "read"`.
+/// Finds the peer that owns a trust domain. Proxies use this endpoint because they may lack `peering = "read"`.
 async fn of_trust_domain(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let wanted = request.parameter("trust-domain").unwrap_or_default();
     let peer = api.store.read(|state| state.peer_of(wanted));

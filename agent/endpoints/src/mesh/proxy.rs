@@ -36,7 +36,8 @@ pub async fn open(
     connect_unless_closed(&api.env, (&to.host, to.port), is_closed, CONNECT_TIME).await
 }
 
-/// Only registered addresses are allowed: otherwise a tunnel could reach any host of this network.
+/// Authorizes a tunnel to an address. Only the addresses of registered mesh instances are allowed: otherwise a tunnel
+/// could reach any host of this network.
 pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAddress<'_>) -> Result<(), ApiError> {
     let ProxyAddress { service, host, port, token } = to;
     api.shedding.admit_nonessential()?;

@@ -51,8 +51,9 @@ pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     is_primarys.then(|| primary.to_owned())
 }
 
-/// Whether a new entry is created in the primary datacenter. Without token replication it stays local if the primary
-/// does not know the request's token, or if there is no replication token to bring the entry back.
+/// Whether a new entry is created in the primary datacenter. Without token replication, the entry stays local if the
+/// primary does not know the request's token, or if there is no replication token with which to replicate the entry
+/// back.
 fn creates_in_primary(api: &ServerApi, token: &str) -> bool {
     let access = &api.access;
     access.settings.resolved_at().is_none()

@@ -8,7 +8,8 @@ use agent_http::message::{ApiError, Request};
 use crate::AgentApi;
 use crate::routes::named_peer;
 
-/// The query parameter with which a client agent asks a server to deny by default. It cannot relax a decision.
+/// The query parameter with which a client agent asks a server to deny by default. The parameter can only make a
+/// decision stricter.
 const DEFAULT_DENY: &str = "default-deny";
 
 /// Rejects a request from or about a peer while peering is disabled.

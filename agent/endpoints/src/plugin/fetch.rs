@@ -74,7 +74,7 @@ impl PublishedPlugin {
         self.versions.iter().find(|release| release.version == component)
     }
 
-    /// The stored version with this digest.
+    /// Returns the stored version with this digest.
     pub fn pinned(&self, digest: &Digest) -> Option<&PluginVersion> {
         self.versions.iter().find(|version| version.digest == *digest)
     }
@@ -100,7 +100,7 @@ impl Fetcher {
         }
     }
 
-    /// The keys in `plugin_trust`.
+    /// Returns the trusted signing keys from `plugin_trust`.
     pub fn trusted(&self) -> &[PublicKey] {
         &self.trusted
     }

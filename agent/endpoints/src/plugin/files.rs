@@ -1,8 +1,8 @@
 //! The disk cache of published plugins.
 //!
-//! It consists of `plugins/files/<hex digest>.wasm` and `plugins/names/<name>.json` in the data directory, readable
-//! only by the agent. Files are replaced atomically. A file that does not match its digest is removed, and the least
-//! recently used files are evicted. Everything can be downloaded again.
+//! The cache consists of `plugins/files/<hex digest>.wasm` and `plugins/names/<name>.json` in the data directory,
+//! readable only by the agent. Files are replaced atomically. A file that does not match its digest is removed, and the
+//! least recently used files are evicted. Everything can be downloaded again.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -107,7 +107,8 @@ impl Files {
         self.folder.join("files").join(format!("{}.wasm", digest.hex()))
     }
 
-    /// Plugin names contain only `a-z`, `0-9` and `-`, so they are safe in a path.
+    /// Returns the path of a plugin's record. Plugin names contain only `a-z`, `0-9` and `-`, so they are safe in a
+    /// path.
     fn record_path(&self, name: &str) -> PathBuf {
         self.folder.join("names").join(format!("{name}.json"))
     }
@@ -143,8 +144,8 @@ fn touch(path: &Path, now_ms: UnixMs) -> io::Result<()> {
     File::open(path)?.set_modified(SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms))
 }
 
-/// Removes the least recently used files, including leftovers of interrupted writes. `newest` is always kept, because
-/// it looks old if the clock is not set yet.
+/// Removes the least recently used files, including leftovers of interrupted writes. The file `newest` is always kept,
+/// because its modification time looks old if the clock is not set yet.
 fn prune(folder: &Path, newest: &Path) -> io::Result<()> {
     let mut copies = Vec::new();
     for entry in fs::read_dir(folder)?.flatten() {

@@ -97,7 +97,7 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let missing = |name| ApiError::bad_request(format!("the parameter {name} is missing"));
     let size = uint(request, "size")?.ok_or_else(|| missing("size"))?;
     let offset = uint(request, "offset")?.ok_or_else(|| missing("offset"))?;
-    // Reject it here, because the Raft log would store the chunk even if the state machine rejected it.
+    // Reject an oversized chunk here, because the Raft log would store it even if the state machine rejected it.
     if request.body.len() as u64 > CHUNK_BYTES {
         let (bytes, text) = (request.body.len(), format!("but the limit is {CHUNK_BYTES}"));
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the chunk has {bytes} bytes, {text}")));

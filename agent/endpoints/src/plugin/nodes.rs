@@ -60,7 +60,8 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     Ok(Response::json(request, api.limits.pretty, &NodesView { nodes, counts }))
 }
 
-/// Hides the texts that may name checks and files, which `/v1/agent/plugins` shows only with `agent:read`.
+/// Hides a status's reason and error, which may name checks and files. `/v1/agent/plugins` shows these texts only with
+/// `agent:read`.
 fn redacted(mut status: PluginStatus) -> PluginStatus {
     for text in [&mut status.reason, &mut status.error].into_iter().filter(|text| !text.is_empty()) {
         "the reason is hidden because the token lacks agent:read on this node".clone_into(text);
@@ -68,7 +69,7 @@ fn redacted(mut status: PluginStatus) -> PluginStatus {
     status
 }
 
-/// Returns `None` for a member that has left.
+/// Converts a gossip member to a node. Returns `None` for a member that has left.
 fn node(member: &Member) -> Option<Node<'_>> {
     let level: Option<Level> = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok());
     (member.status != Status::Left).then(|| Node {
@@ -98,7 +99,7 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
     Ok(index_response(index))
 }
 
-/// Returns the index of an agent's report. While that equals `?index`, blocks until the leadership changes.
+/// Returns the index of an agent's report. If that index equals `?index`, first blocks until the leadership changes.
 pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let node = request.rest();
     request.require(Access::Write, Resource::Node(node))?;
@@ -114,7 +115,7 @@ pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response
     Ok(index_response(index()))
 }
 
-/// Records the end of a blocking query, even if the agent disconnects.
+/// A guard that records the end of a blocking query when it is dropped, even if the agent disconnects.
 struct Query<'a> {
     api: &'a ServerApi,
     node: &'a str,

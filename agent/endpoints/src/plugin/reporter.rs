@@ -22,8 +22,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest delay before a report, by the number of failures.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// Sends `report()` now, after it changes, and to each new leader. `changed` signals that the report may have changed.
-/// Runs until the future is dropped.
+/// Sends `report()` now, after the report changes, and to each new leader. `changed` signals that the report may have
+/// changed. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify>) {
     let mut failures = 0;
     loop {
@@ -51,13 +51,14 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
     }
 }
 
-/// Batches rapid changes, and spreads the reports of many agents after an election or an outage.
+/// Returns a random delay before a report. The delay batches rapid changes, and spreads the reports of many agents
+/// after an election or an outage.
 fn delay(env: &Env, failures: u32) -> Duration {
     let limit_ms = BACKOFF.doubled(failures).as_millis() as u64;
     Duration::from_millis(limit_ms / 4 + env.random.u64() % (limit_ms * 3 / 4))
 }
 
-/// Sends the report, and returns when the leader no longer has it.
+/// Sends the report, and returns when the leader no longer has the report.
 async fn deliver(api: &Arc<Api>, report: &Report, failures: &mut u32) -> Result<(), Error> {
     let own = OwnApi::new(Arc::clone(api));
     let path = format!("/v1/internal/plugin-report/{}", agent_compat::go::escape_path(&api.identity.node_name));

@@ -177,7 +177,7 @@ async fn a_blocking_query_wakes_only_for_its_plugin_and_key() {
 }
 
 #[tokio::test]
-async fn a_file_is_fetched_once_and_checked_each_time() {
+async fn a_plugin_file_is_downloaded_once_and_verified_on_every_read() {
     let folder = tempfile::tempdir().unwrap();
     let api = synced_api().await;
     let bytes = vec![9; CHUNK_BYTES as usize * 2 + 1];
@@ -204,7 +204,7 @@ async fn a_file_is_fetched_once_and_checked_each_time() {
     assert!(refused.starts_with("the plugin is not signed, and plugin_trust is set"), "{refused}");
 }
 
-/// A server of 0.6, which ignores the parameters `start` and `length`.
+/// A mock of a 0.6 server, which ignores the parameters `start` and `length`.
 struct OldServer(Arc<Api>);
 
 impl agent_api::Transport for OldServer {

@@ -63,7 +63,7 @@ impl Part {
         Ok(Fields::open(value, members, Source::Http, go_type)?.of(owner))
     }
 
-    /// Opens this section within `whole`. A missing section is empty.
+    /// Opens this section, which is the field `name` of `whole`. A missing section is empty.
     fn of<'a>(&self, whole: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
         match whole.get(name) {
             Some(value) if !value.is_object() => Err(whole.mismatch(value, name, self.0)),

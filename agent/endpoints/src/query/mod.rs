@@ -42,7 +42,7 @@ struct ExecuteResultView<'a> {
     dns: &'a Dns,
     datacenter: &'a str,
     failovers: usize,
-    // Consul includes these in the body as well as in the headers.
+    // Consul includes these fields in the body as well as in the headers.
     index: u64,
     last_contact: u64,
     known_leader: bool,
@@ -194,7 +194,7 @@ async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> R
     }
 }
 
-/// Returns the maximum number of instances to return; zero for all.
+/// Parses `?limit=`, the maximum number of instances in the response; zero for all.
 fn limit(request: &Request) -> Result<usize, ApiError> {
     let Some(text) = request.parameter("limit").filter(|text| !text.is_empty()) else { return Ok(0) };
     let limit: i64 = text
@@ -203,7 +203,7 @@ fn limit(request: &Request) -> Result<usize, ApiError> {
     Ok(usize::try_from(limit).unwrap_or(0))
 }
 
-/// Executes a query locally, and then in its failover datacenters until one has results.
+/// Executes a query locally, and then in its failover datacenters until a datacenter has results.
 async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Response, ApiError> {
     let mut query = find_query(api, asked)?;
     if let Some(near) = request.parameter("near").filter(|near| !near.is_empty()) {
@@ -243,7 +243,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
 /// Executes a query in this datacenter, and returns the instances as JSON.
 async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u8>, ApiError> {
     let mut instances = api.store.read(|state| query.instances(state));
-    // The query's own token must not widen what a site connection allows.
+    // The query's own token must not give a request from a site connection more permissions than it already has.
     let own = match query.token.is_empty() || agent_cluster::acl::is_delegated(request.authorizer.token()) {
         true => None,
         false => {

@@ -84,7 +84,8 @@ async fn connection(
     if let Err(error) = ended {
         tracing::debug!(error = %error, "HTTP connection ended with an error");
     }
-    // The last response must arrive however the connection ended. Boxed to keep the connection's future small.
+    // The last response must reach the client, regardless of why the connection ended. Boxed to keep the connection's
+    // future small.
     Box::pin(linger::close(stream)).await;
     drop(place);
 }
@@ -201,7 +202,7 @@ async fn defer_body<'a>(
     Ok([api.shedding.reserve_body(BUFFERED_BYTES_MAX)?, unverified])
 }
 
-/// Open connections by client address.
+/// The number of open connections from each client address.
 #[derive(Clone, Default)]
 struct Peers {
     open: Arc<Mutex<BTreeMap<IpAddr, usize>>>,

@@ -7,10 +7,11 @@ use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
 use hyper::header::{HeaderMap, HeaderValue};
 
-/// Withholds the default token from a marked request, or rejects it.
+/// Restricts a request whose header marks it as sent by an HTTP check: withholds the default token, or rejects the
+/// request.
 ///
 /// # Errors
-/// 403.
+/// 403 if the check may not request this path.
 pub(super) fn limit(request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
     match ApiAccess::of_headers(headers.get_all(HEADER).iter().map(HeaderValue::as_bytes)) {
         ApiAccess::Full => return Ok(()),

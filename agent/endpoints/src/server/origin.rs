@@ -1,6 +1,7 @@
 //! Rejects cross-origin writes from browsers.
 //!
-//! A browser sends some requests for any page and only hides the response. The `Origin` header identifies the page.
+//! A browser lets any page send some cross-origin requests, and only hides the response from the page. The `Origin`
+//! header identifies the page.
 
 use agent_http::message::ApiError;
 use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, HeaderMap, HeaderName, ORIGIN};

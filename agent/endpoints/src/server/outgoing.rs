@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::yield_now;
 
-/// A shorter body is not worth compressing, in bytes.
+/// The minimum size of a body that is worth compressing, in bytes.
 const COMPRESSED_BYTES_MIN: usize = 8 << 10;
 
 /// The input that is compressed between two yields, in bytes.
@@ -27,13 +27,13 @@ const COMPRESSION_SLICE_BYTES: usize = 64 << 10;
 /// The output that is written between two yields, in bytes.
 const WRITE_SLICE_BYTES: usize = 512 << 10;
 
-/// The most bodies of several slices that are compressed at once.
+/// The maximum number of concurrent compressions of bodies larger than one slice.
 const COMPRESSIONS_MAX: usize = 2;
 
-/// The most bodies whose compressed form is shared.
+/// The maximum number of bodies whose compressed form is cached for sharing.
 const SHARED_MAX: usize = 64;
 
-/// The total size of those bodies, apart from the newest, in bytes.
+/// The maximum total size of the bodies cached for sharing, excluding the newest, in bytes.
 const SHARED_BYTES_MAX: usize = 4 << 20;
 
 /// The content coding that a request allows.
@@ -48,8 +48,9 @@ pub(super) enum Coding {
 }
 
 impl Coding {
-    /// Compression would only cost time on the same host. ACL responses contain secrets next to text that other users
-    /// wrote, so their compressed size could reveal the secrets.
+    /// Chooses the coding for a request. Responses to the same host are not compressed, which would only cost time.
+    /// Neither are ACL responses: they contain secrets next to text that other users wrote, so their compressed size
+    /// could reveal the secrets.
     pub(super) fn of(head: &Parts, peer: Option<SocketAddr>) -> Coding {
         if peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback()) || head.uri.path().starts_with("/v1/acl/") {
             return Coding::Fixed;
@@ -95,7 +96,7 @@ impl Compressor {
             headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
         }
         if is_negotiated && coding == Coding::Gzip {
-            // Boxed, so that other requests reserve no space for it.
+            // Boxed, so that the futures of other requests reserve no space for the compression.
             *body = Box::pin(self.compress(body)).await;
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
             headers.remove(CONTENT_LENGTH);
@@ -122,7 +123,7 @@ impl Compressor {
         if let Some((_, cell)) = shared.iter().find(|(other, _)| is_same(other, body)) {
             return Arc::clone(cell);
         }
-        // No request can have a body that only this list holds.
+        // Evict the bodies that only this list references, because no later response can use them.
         shared.retain(|(other, _)| !other.is_unique());
         while shared.len() >= SHARED_MAX
             || shared.iter().map(|(other, _)| other.len()).sum::<usize>() > SHARED_BYTES_MAX
@@ -151,7 +152,7 @@ impl Compressor {
     }
 }
 
-/// Only JSON and text, which excludes snapshots and plugin files.
+/// Whether a response may be compressed. Only JSON and text qualify, which excludes snapshots and plugin files.
 fn is_compressible(Response { status, headers, .. }: &Response) -> bool {
     let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let is_text = kind.starts_with(b"application/json") || kind.starts_with(b"text/plain");
@@ -162,7 +163,8 @@ fn is_same(a: &Bytes, b: &Bytes) -> bool {
     std::ptr::eq::<[u8]>(&**a, &**b)
 }
 
-/// A fast client never fills the socket's buffer, so writing to it would otherwise never yield.
+/// Splits a body into slices, and yields to the runtime between them. A fast client never fills the socket's buffer, so
+/// the write would otherwise never yield.
 fn in_slices(body: Bytes) -> Chunks {
     Chunks::new(stream::unfold(body, |mut rest| async move {
         if rest.is_empty() {
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_remote_client_that_accepts_gzip_gets_it() {
+    fn gzip_is_used_only_for_a_remote_client_that_accepts_it() {
         let remote = Some("192.0.2.1:1");
         for accepted in ["gzip", "br, GZIP", "gzip ; q=0.5", "*", "identity;q=0,gzip;Q=1"] {
             assert_eq!(coding("/v1/kv/", remote, accepted), Coding::Gzip, "{accepted}");
@@ -231,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_responses_are_not_compressed() {
+    async fn responses_that_do_not_qualify_for_gzip_are_left_unchanged() {
         let compressor = Compressor::new();
         let with = |name, value| {
             let mut response = Response::encoded_json(json(10_000));

@@ -16,11 +16,12 @@ use crate::identify::identify_here;
 use crate::routes::{BodyLimit, Route, check, remote_datacenter};
 use crate::{Api, respond_to_agent};
 
-/// A body up to this size costs no more than the buffers of its connection, in bytes.
+/// The largest body that is read without a token check, in bytes. Such a body costs no more than its connection's
+/// buffers.
 pub(super) const UNCHECKED_BYTES_MAX: u64 = 16 << 10;
 
-/// Admits a body of up to `bytes`. If the token is not known to have any write permission, the body takes a share of
-/// a small budget, which is returned.
+/// Admits a body of up to `bytes`. If the token is not known to have any write permission, reserves the bytes from a
+/// small memory budget, and returns the permit.
 pub(super) async fn admit<'a>(
     api: &'a Api,
     request: &mut Request,
@@ -39,7 +40,7 @@ pub(super) async fn admit<'a>(
 
 async fn may_write(api: &Api, request: &mut Request, route: &Route) -> Result<bool, ApiError> {
     identify_here(api, request, route).await?;
-    // A client agent may have cached older permissions, so only a server rejects.
+    // A client agent may have cached older permissions, so only a server rejects the request here.
     if matches!(api, Api::Server(_)) {
         check(api, request, route)?;
         if route.body == BodyLimit::KvValue {

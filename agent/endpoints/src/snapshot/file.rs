@@ -11,7 +11,7 @@ use tempfile::{SpooledTempFile, spooled_tempfile_in};
 use super::blocking;
 use crate::AgentApi;
 
-/// A spool up to this size stays in memory, in bytes.
+/// The largest spool that stays in memory, in bytes.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
 
 /// The size of a spool's writes, in bytes.
@@ -20,18 +20,19 @@ pub(super) const BATCH_BYTES: usize = 256 << 10;
 /// The size of the frames of a response body, in bytes.
 pub(super) const SEND_BYTES: usize = 64 << 10;
 
-/// An archive in transit. Its file has no name, so it disappears with the request or the process.
+/// A temporary buffer for a snapshot archive in transit. Its file has no name, so the file disappears with the request
+/// or the process.
 pub(super) struct Spool {
     file: SpooledTempFile,
     directory: PathBuf,
     size: u64,
-    /// Appended but not yet written.
+    /// The bytes that have been appended but not yet written to the file.
     batch: Vec<u8>,
     last_read: Vec<u8>,
 }
 
 impl Spool {
-    /// An empty spool in the data directory. The system's temporary directory is often in memory.
+    /// Creates an empty spool in the data directory, because the system's temporary directory is often in memory.
     pub fn new(api: &AgentApi) -> Spool {
         let directory = api.access.settings.data_dir.clone().unwrap_or_else(std::env::temp_dir);
         Spool {
@@ -43,7 +44,7 @@ impl Spool {
         }
     }
 
-    /// The bytes written.
+    /// Returns the number of bytes written.
     pub fn size(&self) -> u64 {
         self.size
     }
@@ -62,7 +63,8 @@ impl Spool {
         self.flush().and_then(|()| self.file.rewind()).map(|()| self).map_err(|error| failed(&error))
     }
 
-    /// Reads up to `bytes_max`; nothing at the end. The result is valid until the next call. Blocks.
+    /// Reads up to `bytes_max` bytes; the result is empty at the end of the file, and valid until the next call.
+    /// Blocks.
     pub fn read_up_to(&mut self, bytes_max: usize) -> Result<&[u8], String> {
         self.last_read.clear();
         (&mut self.file).take(bytes_max as u64).read_to_end(&mut self.last_read).map_err(|error| failed(&error))?;
@@ -72,7 +74,8 @@ impl Spool {
     /// Reads the next batch without blocking the runtime.
     pub async fn next_batch(mut self) -> Result<(Bytes, Spool), ApiError> {
         let spool = blocking(move || self.read_up_to(SEND_BYTES).map(|_| ()).map(|()| self)).await?;
-        // The copy is allocated on the thread that frees it. Otherwise every blocking thread would retain dozens.
+        // Copy here, so that the bytes are allocated on the thread that frees them. Otherwise every blocking thread
+        // would retain dozens of buffers.
         Ok((Bytes::copy_from_slice(&spool.last_read), spool))
     }
 }

@@ -24,7 +24,7 @@ use super::routes::{Route, route};
 /// The public endpoint.
 pub(super) const PATH: &str = "/v1/snapshot";
 
-// The internal routes are below the public one, so that `block_endpoints` covers them.
+// The internal routes are below the public path, so that `block_endpoints` covers them.
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/snapshot" => save::save).needs(Access::Write, Resource::Acl),
     route!(PUT "/v1/snapshot" => restore::restore, Snapshot).needs(Access::Write, Resource::Acl),
@@ -32,7 +32,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(DELETE "/v1/snapshot/part" => stage::cancel).needs(Access::Write, Resource::Acl),
 ];
 
-/// Runs work on a blocking thread. Its error becomes a 500.
+/// Runs `work` on a blocking thread. An error from `work` becomes a 500.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, ApiError> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| error.to_string()).and_then(|result| result).map_err(ApiError::internal)

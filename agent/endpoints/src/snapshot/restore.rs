@@ -25,13 +25,13 @@ use super::{PATH, blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
 use crate::{AgentApi, Api, ServerApi, respond_to_agent};
 
-/// An archive up to this size is read and forwarded like any other request body, in bytes.
+/// The largest archive that is read and forwarded like any other request body, in bytes.
 pub const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 
 /// How long the caller may pause during an upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Restores an archive that is in memory: a small one, or one that a 0.6 agent forwarded.
+/// Restores an archive that is in memory, because it is small or because a 0.6 agent forwarded it.
 pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = request.body.clone();
     let opened = blocking(move || Ok((archive::verify(&body[..])?, StateReader::open(Cursor::new(body))?)));
@@ -107,7 +107,7 @@ async fn send_whole(api: &Api, request: &Request, query: &str, spool: Spool) -> 
     send(api, derived(request, Method::PUT, &format!("{PATH}?{query}"), archive)?).await
 }
 
-/// Another request on behalf of the same caller.
+/// Builds another request on behalf of the caller of `request`.
 fn derived(request: &Request, method: Method, target: &str, body: Vec<u8>) -> Result<Request, ApiError> {
     let uri = target.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
     let derived = Request::new(method, &uri, &HeaderMap::new(), Bytes::from(body), request.peer)?;
@@ -121,7 +121,7 @@ async fn send(api: &Api, request: Request) -> Result<Response, ApiError> {
     }
 }
 
-/// Cancels the restore on the servers if it fails or the caller disconnects.
+/// A guard that cancels the restore on the servers if the restore fails or the caller disconnects.
 struct CancelOnDrop<'a> {
     api: &'a Api,
     request: Option<Request>,
@@ -134,7 +134,7 @@ impl Drop for CancelOnDrop<'_> {
             Api::Server(server) => Api::Server(Arc::clone(server)),
             Api::Client(client) => Api::Client(Arc::clone(client)),
         };
-        // If this fails, the staged chunks expire.
+        // If the cancellation fails, the staged chunks expire on their own.
         runtime.spawn(async move { drop(send(&api, request).await) });
     }
 }

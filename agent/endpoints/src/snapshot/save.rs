@@ -27,7 +27,7 @@ use crate::{AgentApi, ServerApi};
 /// How long either end of a stream waits for the other.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Limits the archives that this process streams at once. Further ones wait.
+/// Limits the number of archives that this process streams at once. Further requests wait.
 static WRITER_THREADS: Semaphore = Semaphore::const_new(4);
 
 pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -37,12 +37,12 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     let pack = move |out: &mut dyn Write| archive::pack(&state, term, now_ms, out);
     let mut response = found.with_headers(Response::empty(StatusCode::OK));
     response.set_header("content-type", "application/x-gzip");
-    // Another agent would time out while this one spools.
+    // Spool only for a direct caller: a forwarding agent would time out while this server spools.
     if request.agent.is_none() {
         let (mut spool, write) = (Spool::new(api), pack.clone());
         match blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
             Ok(spool) => return with_body(response, spool).await,
-            // A server with a full or failing disk needs its backup most.
+            // Do not fail: a server with a full or failing disk is in most need of a backup.
             Err(error) => tracing::warn!(%error, "could not buffer the snapshot on disk; streaming it directly"),
         }
         // Packing is deterministic, so a dry run yields the length by which the caller detects a broken transfer.
@@ -110,7 +110,7 @@ fn measure(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<u
     write(&mut counter).map(|()| counter.0)
 }
 
-/// A body that is written as fast as it is read.
+/// Returns a body whose content `write` produces only as fast as the receiver reads it.
 ///
 /// The writer has its own thread. The blocking pool can have as few as 2 threads, which slow receivers must not hold.
 fn piped(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
@@ -140,7 +140,8 @@ struct Pipe {
 impl Write for Pipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let bytes = &bytes[..bytes.len().min(SEND_BYTES)];
-        // A task owns the timer, because polling one from here would panic while the runtime shuts down.
+        // A spawned task owns the send timeout, because polling a timer from this thread would panic while the runtime
+        // shuts down.
         let batch = match self.tx.try_send(Bytes::copy_from_slice(bytes)) {
             Ok(()) => return Ok(bytes.len()),
             Err(error) => error.into_inner(),

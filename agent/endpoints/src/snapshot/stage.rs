@@ -1,6 +1,6 @@
 //! The server's side of a restore: proposes the parts of a verified state to Raft.
 //!
-//! Keeps nothing between parts, so each may arrive at a different server.
+//! A server keeps no state between parts, so each part may arrive at a different server.
 
 use std::io::Read;
 use std::time::Duration;
@@ -19,10 +19,11 @@ use super::blocking;
 use crate::ServerApi;
 use crate::routes::OTHER_BYTES_MAX;
 
-/// The uncompressed size of a part, in bytes. Incompressible data stays below the limit for ordinary request bodies.
+/// The uncompressed size of a part, in bytes. Even an incompressible part stays below the limit for ordinary request
+/// bodies.
 pub(super) const PART_BYTES: u64 = 3 * PIECE_BYTES;
 
-/// A state up to a quarter of `limits.memory` is always accepted.
+/// The divisor of `limits.memory` that gives the state size that is always accepted: a quarter of the limit.
 const MEMORY_SHARE: u64 = 4;
 
 /// How long the leader may take to raise the feature level.
@@ -31,13 +32,13 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The position of a part in its restore.
 #[derive(Clone, Copy)]
 pub(super) struct Position {
-    /// Random, the same for all parts.
+    /// The restore's random ID, which is the same for all parts.
     pub id: u64,
     /// The size of the whole state, in bytes.
     pub size: u64,
-    /// The number of records in it.
+    /// The number of records in the whole state.
     pub records: u64,
-    /// The bytes before this part.
+    /// The number of bytes before this part.
     pub offset: u64,
 }
 
@@ -62,7 +63,8 @@ impl Position {
     }
 }
 
-/// A buffer for a blocking thread to fill. The caller allocates it, since it also frees it.
+/// Allocates a buffer for a blocking thread to fill. The calling thread allocates the buffer, since that thread also
+/// frees it.
 pub(super) fn part_buffer() -> Vec<u8> {
     Vec::with_capacity(OTHER_BYTES_MAX)
 }
@@ -84,12 +86,12 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
 pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let empty = RestoreChunk { id: Position::of(request)?.id.into(), size: 0, offset: 1, bytes: [].into() };
     let command = if api.levels.reached(RECOVERY) { Command::Recover } else { Command::Restore };
-    // The state machine rejects an empty chunk, and drops its restore.
+    // The state machine rejects an empty chunk, and discards the restore that the chunk belongs to.
     let _ = api.write(command(empty)).await;
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Proposes a part. The last one replaces the state.
+/// Proposes a part to Raft. The last part replaces the state.
 pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) -> Result<(), ApiError> {
     let Position { id, size, mut offset, .. } = position;
     if offset == 0 {
@@ -117,15 +119,15 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
     Ok(())
 }
 
-/// Raises the feature level as far as possible, since a new cluster starts below that of its backup. Returns the agents
-/// that prevent [`RECOVERY`].
+/// Raises the feature level as far as possible, since a new cluster starts at a lower level than its backup has.
+/// Returns the agents that prevent [`RECOVERY`].
 async fn raise_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
         api.levels.reach(GATEWAYS).await.err()?;
         api.levels.reach(ROLLOUTS).await.err()?;
         api.levels.reach(FLEET).await.err()?;
         let older = api.levels.reach(RECOVERY).await.err()?;
-        // If this fails too, the state machine rejects a snapshot that needs it.
+        // If reaching `MESH` fails too, the state machine rejects a snapshot that needs that level.
         let _ = api.levels.reach(MESH).await;
         Some(older)
     };

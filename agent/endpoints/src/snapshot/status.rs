@@ -5,21 +5,21 @@ use std::time::Duration;
 use agent_runtime::telemetry::exposition::Gauge;
 use tokio::time::Instant;
 
-/// Published by the backup loop after each run.
+/// The status of scheduled backups, which the backup loop publishes after each run.
 #[derive(Clone, Copy, Debug)]
 pub struct BackupStatus {
     /// When `age` was measured.
     pub measured_at: Instant,
     /// The time since a good backup last matched the state.
     pub age: Duration,
-    /// The Raft index of that backup; zero if there is none.
+    /// The Raft index of the last good backup; zero if there is none.
     pub index: u64,
-    /// Consecutive failed runs.
+    /// The number of consecutive failed runs.
     pub failures: u32,
 }
 
 impl BackupStatus {
-    /// The current values.
+    /// Returns the status as gauges.
     pub fn gauges(&self) -> [Gauge; 3] {
         [
             ("backup.age", (self.age + self.measured_at.elapsed()).as_secs()),

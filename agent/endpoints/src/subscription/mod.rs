@@ -5,7 +5,7 @@
 //! | a blocking or `?cached` query for the health of a service | a view that receives deltas ([`render`]) |
 //! | another `?cached` query that can block | a view that holds the whole response |
 //! | a `?cached` query that cannot block | a cache that follows `Cache-Control` ([`simple`]) |
-//! | another blocking query | one forwarded request for all identical ones ([`shared`]) |
+//! | another blocking query | one forwarded request for all identical queries ([`shared`]) |
 //!
 //! All other requests, and those that a view cannot answer at the moment, are forwarded. [`publish`] is the server's side
 //! of a subscription.
@@ -55,7 +55,7 @@ const REFRESHED: [&str; 10] = [
     "/v1/health/service/",
 ];
 
-/// Both sides of an agent's subscriptions.
+/// An agent's subscription state: the views that it subscribes to, and the data that it publishes.
 pub struct Subscriptions {
     /// The views that this agent holds.
     pub views: Arc<Views>,
@@ -94,7 +94,7 @@ impl Subscriptions {
         self.simple.clear();
     }
 
-    /// Evicts the data of a token that the servers of this client agent no longer know.
+    /// Evicts the cached data of a token that this client agent's servers no longer recognize.
     pub(crate) fn evict_token(&self, token: &str) {
         self.views.evict_token("", token);
         self.simple.evict_token(token);
@@ -160,7 +160,7 @@ pub(crate) async fn read(via: Via<'_>, request: &Request) -> Result<Response, Ap
     }
 }
 
-/// Adds `X-Cache` to a response to `?cached` that no view has marked.
+/// Adds the `X-Cache` header to the response to a `?cached` request, unless a view has already set the header.
 pub(crate) fn mark_cached(request: &Request, mut response: Response) -> Response {
     let is_cached = request.has("cached") && (is_refreshed(request) || simple::applies_to(request));
     if is_cached && response.status.is_success() && !response.headers.contains_key(&X_CACHE) {
@@ -179,12 +179,12 @@ fn is_refreshed(request: &Request) -> bool {
     request.method == Method::GET && REFRESHED.iter().any(|route| request.path.starts_with(route))
 }
 
-/// The view that could answer a request.
+/// Returns the source of the view that could answer a request.
 fn source_of(via: Via<'_>, request: &Request, options: &ReadOptions) -> Option<Source> {
     let is_client = matches!(via, Via::Servers(_));
     // A client agent leaves remote data to its server, so that each change crosses the WAN once for all its clients.
     let is_relayed = named_peer(request).is_some() || is_client && remote_datacenter(via.api(), request).is_some();
-    // The order depends on coordinates, and on the agent that received the request.
+    // The `?near` sort order depends on coordinates, and on the agent that received the request.
     let is_sorted = request.has("near");
     let subject = |route: &str, connect| Subject::new(request.path.strip_prefix(route)?, connect);
     if let Some(subject) = subject("/v1/health/service/", false).or_else(|| subject("/v1/health/connect/", true))
@@ -239,7 +239,8 @@ async fn respond(
     Some(response)
 }
 
-/// For a read that accepts stale data, prefers a view to an error or to the older data of a cache or a lagging server.
+/// Returns `result` for a read that accepts stale data, unless a view is better. A view is preferred to an error, and
+/// to the older data of a cache or a lagging server.
 async fn or_newer_view(
     via: Via<'_>,
     key: &ViewKey,

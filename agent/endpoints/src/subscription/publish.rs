@@ -30,7 +30,7 @@ pub(super) struct Publications {
     env: Env,
     publisher: Mutex<Publisher>,
     polled: Notify,
-    /// Large updates are computed one at a time, so that subscribers that all reconnect at once take one thread.
+    /// Limits large updates to one at a time, so that subscribers that all reconnect at once occupy only one thread.
     large_updates: Semaphore,
 }
 
@@ -40,7 +40,7 @@ impl Publications {
         Publications { env: env.clone(), publisher, polled: Notify::new(), large_updates: Semaphore::new(1) }
     }
 
-    /// Read the state while holding this lock: the publisher must see states in order.
+    /// Locks the publisher. Read the state while holding this lock: the publisher must see states in order.
     fn publisher(&self) -> MutexGuard<'_, Publisher> {
         self.publisher.lock()
     }
@@ -53,7 +53,7 @@ impl Publications {
         self.publisher().clear();
     }
 
-    /// Evicts old versions, forever. It sets no timer while there are no subscribers.
+    /// Evicts old versions periodically, forever. No timer runs while there are no subscribers.
     pub async fn expire(&self) {
         loop {
             self.polled.notified().await;
@@ -72,7 +72,7 @@ impl Publications {
 }
 
 async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    // For HTTP clients, this route would bypass `http_config.block_endpoints`.
+    // Only agents may poll: for HTTP clients, this route would bypass `http_config.block_endpoints`.
     if request.agent.is_none() {
         return Err(ApiError::denied());
     }
@@ -84,19 +84,20 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let publications = &api.subscriptions.publications;
     api.metrics.count_read();
     if api.access.is_of_primary(&api.store, secret) {
-        // Nothing signals a change of a token in the primary datacenter.
+        // Limit the wait, because nothing signals a change of a token in the primary datacenter.
         options.wait = options.wait.min(api.access.settings.token_ttl);
     }
     if options.index > 0 && publications.publisher().continues(&poll, token.map(|token| &**token)) {
         wait_for_change(api, &poll.subject, &options).await;
     }
-    // A subscriber that is ahead starts over with a smaller index, which only a loss of the servers' data justifies.
+    // A subscriber that is ahead of this server would start over with a smaller index. Only a loss of the servers' data
+    // justifies that, so catch up with a consistent read first.
     let is_ahead =
         || poll.cursor.as_ref().is_some_and(|cursor| cursor.state_index > api.store.read(|state| state.index));
     Box::pin(barrier(api, if is_ahead() { Consistency::Consistent } else { Consistency::Default })).await?;
     let plan = {
         let mut publisher = publications.publisher();
-        // The permissions must be no older than the state, which may have caught up since they were resolved.
+        // The permissions must be no older than the state, which may have caught up since the token was resolved.
         let state = api.store.snapshot();
         publisher.plan(api.env.now(), state, poll, api.access.cached(&api.store, secret)?)
     };

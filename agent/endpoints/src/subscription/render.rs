@@ -17,7 +17,8 @@ use crate::catalog::listing::parse_unsorted;
 use crate::question_of;
 use crate::read::{Consistency, ReadOptions};
 
-/// The selection criteria of a health query; `None` if they are invalid, which a server then reports.
+/// Parses the selection criteria of a health query. Returns `None` if they are invalid, so that a server reports the
+/// error.
 pub(super) fn listing<'a>(via: Via<'_>, request: &'a Request, options: &ReadOptions) -> Option<Listing<'a>> {
     let listing = parse_unsorted(via.api(), request, options, Family::Health).ok()?;
     Some(Listing { datacenter: via.datacenter().to_owned(), ..listing })

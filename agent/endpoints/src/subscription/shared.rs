@@ -1,7 +1,7 @@
 //! Forwards identical blocking queries as one request.
 //!
-//! The first query sends the request, and the others wait for its response. If it is canceled or times out without a
-//! change, one of the others takes over.
+//! The first query sends the request, and the other queries wait for its response. If the first query is canceled or
+//! times out without a change, one of the others takes over.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -31,7 +31,7 @@ pub(super) struct Flights(Mutex<BTreeMap<Digest, Arc<Flight>>>);
 
 #[derive(Default)]
 struct Flight {
-    /// `None` if the request brought no change for the other queries.
+    /// The shared result; `None` if the request returned no change that the other queries can use.
     outcome: OnceLock<Option<Box<Result<CachedResponse, ApiError>>>>,
     ended: Notify,
 }
@@ -41,7 +41,7 @@ impl Flights {
         self.0.lock()
     }
 
-    /// Starts a flight, or returns the one that is under way.
+    /// Starts a shared request for `key`. If one is already in flight, returns that request as the error.
     fn start(&self, key: Digest) -> Result<Sender<'_>, Arc<Flight>> {
         let mut flights = self.lock();
         if let Some(flight) = flights.get(&key) {
@@ -51,7 +51,7 @@ impl Flights {
     }
 }
 
-/// The query that sends a flight's request. Dropping it ends the flight.
+/// The handle of the query that sends a shared request. Dropping the handle ends the flight.
 struct Sender<'a> {
     flights: &'a Flights,
     key: Option<Digest>,
@@ -59,7 +59,7 @@ struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// Admits no more queries.
+    /// Stops further queries from joining this request.
     fn close(&mut self) {
         self.key.take().and_then(|key| self.flights.lock().remove(&key));
     }
@@ -145,7 +145,7 @@ fn key_of(request: &Request, index: Index) -> Digest {
     Digest::of_chunks([&index.to_be_bytes()[..], &modes, agent.as_bytes(), question.as_bytes()])
 }
 
-/// A copy of a query with another wait time. The first `wait` parameter applies.
+/// Copies a query, with a wait time that ends at `deadline`. If there are several `wait` parameters, the first applies.
 fn with_wait_until(request: &Request, deadline: Instant) -> Result<Request, ApiError> {
     let wait = format!("{}ms", deadline.saturating_duration_since(Instant::now()).as_millis() + 1);
     let empty =

@@ -1,4 +1,5 @@
-//! `?cached` on a client agent for the routes that cannot block. The request's `Cache-Control` header limits the age.
+//! `?cached` on a client agent for the routes that cannot block. The request's `Cache-Control` header limits the age of
+//! a cached response.
 
 use std::time::Duration;
 
@@ -84,8 +85,8 @@ pub(super) async fn read(api: &ClientApi, request: &Request) -> Result<Response,
     }
 }
 
-/// The key includes the token's permissions, so a change takes effect within `acl.token_ttl`. Returns `None` for an
-/// unknown token.
+/// Returns the cache key of a request; `None` for an unknown token. The key includes the token's permissions, so a
+/// permission change takes effect within `acl.token_ttl`.
 async fn key_of(api: &ClientApi, request: &Request) -> Option<String> {
     if request.path == DATACENTERS {
         return Some(question_of(request));

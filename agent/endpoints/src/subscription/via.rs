@@ -49,7 +49,7 @@ impl<'a> Via<'a> {
         }
     }
 
-    /// The key of the request's view; `None` if the request may not use one.
+    /// Returns the key of the request's view; `None` if the request may not use a view.
     pub(super) fn key(self, source: Source, request: &Request) -> Option<ViewKey> {
         let token = request.authorizer.token().to_owned();
         let Via::Datacenter(server, datacenter) = self else {
@@ -63,7 +63,7 @@ impl<'a> Via<'a> {
         Some(ViewKey { datacenter: datacenter.to_owned(), source, token, local_permissions })
     }
 
-    /// Resolves when this server sees the token's permissions change. Other datacenters may not see that.
+    /// Resolves when this server sees the token's permissions change. The remote datacenter may not see that change.
     pub(super) async fn permissions_changed(self, request: &Request) {
         let Via::Datacenter(server, _) = self else { return std::future::pending().await };
         let mut authorizer = Authorizer::new(request.authorizer.token().to_owned());
@@ -71,7 +71,7 @@ impl<'a> Via<'a> {
         Box::pin(permissions_changed(server, &authorizer)).await;
     }
 
-    /// Caches a view's response for outages, as if it had been forwarded.
+    /// Caches a view's response for use during outages, as if the request had been forwarded.
     pub(super) fn remember(self, request: &Request, response: &Response) {
         match self {
             _ if !self.api().access.settings.serves_cached() => {}

@@ -19,13 +19,13 @@ use crate::catalog::body::{decode_txn_check, decode_txn_service};
 pub struct Body {
     /// The operations, except those with unknown verbs.
     pub ops: Vec<TxnOp>,
-    /// Errors that do not depend on the state. The transaction runs only if there are none.
+    /// The errors that do not depend on the state. The transaction runs only if this list is empty.
     pub failures: Vec<TxnFailure>,
     /// Whether any operation may write.
     pub writes: bool,
 }
 
-/// An operation or its error message, and whether it writes.
+/// A decoded operation or its error message, and whether the operation writes.
 type Decoded = (Result<TxnOp, String>, bool);
 
 /// Decodes the operations of a body.
@@ -59,7 +59,7 @@ fn mismatch(value: &Value, go_type: &str) -> DecodeError {
     DecodeError::Shape(json_type_error(value, go_type))
 }
 
-/// Decodes one operation. Returns `None` for an empty one.
+/// Decodes one operation. Returns `None` for an empty operation.
 fn decode_op(item: &Value) -> Result<Option<Decoded>, DecodeError> {
     let known = ["KV", "Node", "Service", "Check", "Session"];
     let fields = Fields::open(item, &known, Source::Http, "api.TxnOp")?.of("TxnOp");

@@ -71,7 +71,7 @@ fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Resu
     }
 }
 
-/// Keeps a hub from selecting the code of a site's plugins.
+/// Rejects a hub's write to a key that selects the code of a site's plugins.
 fn check_plugin_keys(api: &ServerApi, request: &Request, op: &TxnOp) -> Result<(), ApiError> {
     match op {
         TxnOp::Kv(KvOp::DeleteTree { prefix }) => scope::check_tree_deletion(api, request, prefix),
@@ -89,7 +89,8 @@ fn write_of(op: &TxnOp) -> Option<&KvWrite> {
     }
 }
 
-/// Returns the operations that the token may not perform. Unreadable results are filtered instead.
+/// Returns a failure for each operation that the token may not perform. Results that the token may not read are
+/// filtered later instead.
 async fn denied(api: &ServerApi, request: &Request, ops: &[TxnOp], writes: bool) -> Result<Vec<TxnFailure>, ApiError> {
     let Some(token) = request.limits()? else { return Ok(Vec::new()) };
     if writes {

@@ -32,11 +32,11 @@ pub(super) use files::{answer, moved};
 pub struct Ui {
     /// The URL path, with a slash at both ends (`ui_config.content_path`).
     pub path: String,
-    /// The directory of a custom UI (`ui_config.dir`); `None` for the built-in one.
+    /// The directory of a custom UI (`ui_config.dir`); `None` for the built-in UI.
     pub folder: Option<PathBuf>,
 }
 
-/// Above this number of instances and checks, summaries are computed on a blocking thread.
+/// The number of instances and checks above which summaries are computed on a blocking thread.
 const INLINE_RECORDS_MAX: usize = 500;
 
 pub(super) const ROUTES: &[Route] = &[
@@ -70,7 +70,7 @@ async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     summary(api, request, &options, topics, move |state| state.service_index(&folded), encode).await
 }
 
-/// Whether the request may read a resource.
+/// A predicate that reports whether the request may read a resource.
 type ReadPredicate<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 
 /// Answers a blocking query with a summary of the catalog, which is computed once for all requests.

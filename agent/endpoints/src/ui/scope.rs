@@ -1,7 +1,7 @@
-//! What a web UI session may request. Its cookie must never lead to a longer-lived credential.
+//! The requests that a web UI session may make. The session cookie must never lead to a longer-lived credential.
 //!
 //! Many routes return or create secrets: snapshots, the keyring, invitations, leaf certificates, prepared queries.
-//! A session therefore reaches only the routes listed here, and a new route is closed to it by default.
+//! A session therefore reaches only the routes listed here, and a new route is closed to sessions by default.
 
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
@@ -52,7 +52,7 @@ const ACL: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/policies", "
 const SITE_READ: [&str; 2] = ["agent/metrics", "agent/monitor"];
 
 /// Path prefixes of the fleet that a session may `PUT` with its page key. These writes admit a device, or change what
-/// sites run. Starting a rollout, labels and site policies require a token.
+/// sites run. Starting a rollout, or changing labels or site policies, requires a token.
 const FLEET_WRITE: [&str; 5] = [
     "/v1/fleet/rollout/pause",
     "/v1/fleet/rollout/resume",
@@ -83,8 +83,8 @@ pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiErro
     Err(ApiError::new(StatusCode::FORBIDDEN, format!("Permission denied: {remedy}")))
 }
 
-/// Removes the secret of an existing token from a response to a session. This runs on the agent that holds the
-/// session, because a server that answers for it sees only the token.
+/// Removes the secret of an existing token from a response to a session. This runs on the agent that holds the session,
+/// because a server that answers for that agent sees only the token, not the session.
 pub fn hide_secret(request: &Request, response: &mut Response) {
     if request.session.is_some()
         && request.path.starts_with("/v1/acl/token/")
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fleet_writes_need_the_page_key_and_most_need_a_token() {
+    fn fleet_writes_need_the_page_key_or_a_token_not_just_the_session_cookie() {
         let (cookie, page_key, token) = ([true, true], [false, true], [false, false]);
         for (method, path, expected) in [
             (Method::GET, "/v1/sites?limit=50", cookie),

@@ -3,8 +3,9 @@
 //! The browser holds a random session ID in an HttpOnly cookie; the token stays in the agent's memory. The cookie is
 //! accepted only with a header that cross-origin pages cannot send.
 //!
-//! Browsers also send the cookie to every other port of the host. Changing ACLs or the fleet therefore requires a second
-//! value, the page key, which the page stores for its own origin. [`super::scope`] limits the rest.
+//! Browsers also send the cookie to every other port of the host. Changing ACLs or the fleet therefore requires a
+//! second value, the page key, which the page stores for its own origin. [`super::scope`] limits which requests a
+//! session may make.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ const SESSIONS_MAX: usize = 64;
 /// The placeholder token of an ended session. It matches no real token.
 pub(super) const ENDED: &str = "signed out";
 
-/// The header value that a page sends after sign-in, because the browser may have dropped the cookie.
+/// The header value with which a page reports that it has signed in. The agent needs it because the browser may have
+/// dropped the cookie.
 const SIGNED_IN: &str = "signed-in";
 
 /// The header that only this agent's pages send.

@@ -43,7 +43,8 @@ impl MemberView {
         MemberView::with(&profile.name, profile.address, tags, member.status)
     }
 
-    /// The protocol versions are those that Consul's clients expect; lictor does not implement them.
+    /// Creates a view from a member's fields. The protocol versions are those that Consul's clients expect; lictor does
+    /// not implement those protocols.
     fn with(name: &str, address: SocketAddr, tags: BTreeMap<String, String>, status: gossip::Status) -> Self {
         MemberView {
             name: name.to_owned(),

@@ -10,12 +10,13 @@ use super::pool::{Pool, address, config};
 
 const TABLE: &str = include_str!("../../../../tests/cases/ports.txt");
 
-/// The pool and the gossip keys of each column: none, client, server, other datacenter, peer.
+/// The pool label and gossip keys of the caller in each column of the table: none, client, server, other datacenter,
+/// peer.
 const CALLERS: [(&str, &[u8]); 5] =
     [("lan.dc1", &[]), ("lan.dc1", &[1]), ("lan.dc1", &[1]), ("lan.dc2", &[1]), ("lan.dc1", &[2])];
 
 #[test]
-fn every_message_is_listed_with_its_result_for_each_caller() {
+fn each_caller_gets_the_result_in_ports_txt_for_every_message() {
     let rows: Vec<Vec<&str>> =
         TABLE.lines().filter_map(|line| Some(line.strip_prefix("8301")?.split_whitespace().collect())).collect();
     let listed: Vec<&str> = rows.iter().map(|row| row[0]).collect();
@@ -96,7 +97,7 @@ fn request(kind: &str) -> Request {
     }
 }
 
-/// The variants of an enum, which serde lists when it meets an unknown one.
+/// Returns the variant names of an enum, taken from serde's error message for an unknown variant.
 fn variants<'a, T: serde::Deserialize<'a>>(prefix: &str) -> Vec<String> {
     let error = serde_json::from_str::<T>("\"?\"").err().expect("no variant has this name").to_string();
     error.split('`').skip(3).step_by(2).map(|name| format!("{prefix}{name}")).collect()

@@ -89,7 +89,7 @@ fn the_wire_format_matches_version_1() {
 }
 
 #[test]
-fn a_message_of_a_newer_version_is_skipped_and_the_rest_is_read() {
+fn an_unknown_message_is_skipped_and_the_rest_of_the_packet_is_read() {
     let mut pool = Pool::joined(2);
     let mut body = Vec::new();
     wire::append(&mut body, &[200, 1, 2, 3]);

@@ -10,7 +10,7 @@ fn failed(event: &Event) -> bool {
 }
 
 #[test]
-fn a_dead_member_fails_within_the_published_time() {
+fn a_dead_member_is_marked_as_failed_within_the_expected_detection_time() {
     let mut pool = Pool::joined(5);
     pool.dead.insert(4);
     let took = pool.run_until(60, |pool| pool.all_report_status(4, Status::Failed)).unwrap();
@@ -47,7 +47,7 @@ fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
 }
 
 #[test]
-fn a_newcomer_reaps_a_failed_member_when_the_others_do() {
+fn a_new_member_reaps_a_failed_member_at_the_same_time_as_existing_members() {
     let mut pool = Pool::default();
     for number in 0..4 {
         pool.add(Config { reconnect_timeout: Duration::from_secs(600), ..config(number) });
@@ -123,7 +123,7 @@ fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
 }
 
-/// The refutation has left the broadcast queue when a member that missed it repeats the accusation.
+/// The refutation is no longer in the broadcast queue when a member that missed the refutation repeats the accusation.
 #[test]
 fn a_refutation_is_resent_to_a_member_that_missed_it() {
     for old in [accusation(1), wire::Message::Dead { name: "m0".into(), incarnation: 1, accuser: "m1".into() }] {
@@ -139,7 +139,8 @@ fn a_refutation_is_resent_to_a_member_that_missed_it() {
     }
 }
 
-/// A member receives a suspicion, stalls, and misses the refutation. When it resumes, the suspicion is long overdue.
+/// A member receives a suspicion, stalls, and misses the refutation. When the member resumes, the suspicion's timeout
+/// has long expired.
 #[test]
 fn a_stalled_member_marks_no_other_member_as_failed() {
     let mut pool = Pool::joined(4);
@@ -154,7 +155,7 @@ fn a_stalled_member_marks_no_other_member_as_failed() {
 }
 
 #[test]
-fn an_idle_pool_only_probes() {
+fn an_idle_pool_sends_only_probes_and_acks() {
     let mut pool = Pool::joined(10);
     pool.run(60);
     let before = pool.members[3].counters().datagrams_out;

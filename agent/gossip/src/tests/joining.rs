@@ -35,7 +35,7 @@ fn a_join_reports_contacted_and_failed_addresses() {
 }
 
 #[test]
-fn joining_itself_at_another_address_succeeds_without_a_conflict() {
+fn a_member_can_join_its_own_second_address_without_a_conflict() {
     let mut pool = Pool::default();
     pool.add(config(0));
     pool.also_at.insert(address(7), 0);
@@ -64,7 +64,7 @@ fn one_join_merges_two_pools() {
 }
 
 #[test]
-fn a_restarted_member_updates_its_tags_without_failing() {
+fn a_restarted_member_updates_its_tags_without_being_marked_as_failed() {
     let mut pool = Pool::joined(3);
     pool.dead.insert(2);
     let tags = Tags::new([("build".to_owned(), "2".to_owned())].into()).unwrap();

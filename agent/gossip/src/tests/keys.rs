@@ -72,7 +72,7 @@ fn listing_keys_fails_in_an_unencrypted_pool() {
 }
 
 #[test]
-fn the_report_lists_unresponsive_members() {
+fn the_keyring_report_lists_unresponsive_members() {
     let mut pool = encrypted(3);
     pool.dead.insert(2);
     let report = ask(&mut pool, KeyOperation::List);
@@ -115,9 +115,10 @@ fn an_unencrypted_member_is_rejected_by_an_encrypted_pool() {
     assert_eq!(pool.members[0].counters().refused_plain, 1);
 }
 
-/// Consul's order: install keys, encrypt outbound packets, then verify inbound ones. Adjacent stages interoperate.
+/// Follows Consul's order: install keys, encrypt outbound packets, then verify inbound packets. Members at adjacent
+/// stages can communicate.
 #[test]
-fn encryption_is_rolled_out_without_a_split() {
+fn encryption_is_rolled_out_without_splitting_the_pool() {
     let plain = config(0);
     let accepts = Config { keys: ring(&[1]), verify_incoming: false, verify_outgoing: false, ..config(1) };
     let seals = Config { keys: ring(&[1]), verify_incoming: false, ..config(1) };

@@ -1,4 +1,4 @@
-//! Small pools, stepped by hand.
+//! Gossip tests on small simulated pools that are stepped manually.
 
 mod callers;
 mod decoding;

@@ -53,7 +53,7 @@ pub(super) fn config(number: usize) -> Config {
 }
 
 impl Pool {
-    /// Creates a pool of `count` members that have all joined the first.
+    /// Creates a pool of `count` members that have all joined through the first member.
     pub(super) fn joined(count: usize) -> Pool {
         let mut pool = Pool::default();
         (0..count).for_each(|number| pool.add(config(number)));

@@ -30,7 +30,7 @@ fn another_datacenter_is_rejected_counted_and_reported_once() {
 }
 
 #[test]
-fn a_duplicate_name_is_rejected_and_the_holder_keeps_it() {
+fn a_member_with_a_duplicate_name_is_rejected_and_the_holder_keeps_the_name() {
     let mut pool = Pool::joined(3);
     pool.add(Config { name: "m1".into(), ..config(5) });
     pool.join(3, 0);
@@ -77,7 +77,7 @@ fn members_from_other_networks_are_refused() {
 }
 
 #[test]
-fn garbage_is_counted_and_reported_once_per_sender() {
+fn malformed_packets_are_counted_and_reported_once_per_sender() {
     let mut pool = Pool::joined(2);
     for byte in 100..200 {
         pool.inject(0, ([192, 0, 2, 1], byte.into()).into(), &[byte; 50]);
@@ -118,7 +118,7 @@ fn replayed_packets_change_nothing() {
 }
 
 #[test]
-fn the_number_of_notes_is_bounded() {
+fn the_number_of_diagnostic_notes_is_bounded() {
     let mut pool = Pool::joined(2);
     for number in 0..5000u16 {
         let [high, low] = number.to_be_bytes();
@@ -134,7 +134,7 @@ fn the_number_of_notes_is_bounded() {
 }
 
 /// Truncates encrypted and unencrypted packets at every length. Each prefix is either rejected and counted, or contains
-/// fewer messages. It never decodes to a different message.
+/// fewer messages. A prefix never decodes to a different message.
 #[test]
 fn truncated_packets_are_refused_and_counted() {
     for keys in [KeyRing::default(), KeyRing::new([Key::new(&[1; 16]).unwrap()])] {

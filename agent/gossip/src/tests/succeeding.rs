@@ -3,7 +3,7 @@
 use super::super::*;
 use super::pool::{Pool, address, config};
 
-/// Creates a pool of 3 whose second member dies, immediately restarts with this configuration, and joins the first.
+/// Creates a pool of 3 whose second member dies, immediately restarts with `config`, and joins the first member.
 fn restart_member(config: Config) -> Pool {
     let mut pool = Pool::joined(3);
     pool.dead.insert(1);
@@ -12,7 +12,7 @@ fn restart_member(config: Config) -> Pool {
     pool
 }
 
-/// Whether both other members list this member as alive, with its current profile.
+/// Whether members 0 and 2 list member `number` as alive, with its current profile.
 fn is_known(pool: &Pool, number: usize) -> bool {
     let me = pool.members[number].me();
     [0, 2].iter().all(|at| {
@@ -39,7 +39,7 @@ fn a_member_that_lost_its_disk_regains_its_name_immediately() {
     assert_rejoined_cleanly(pool);
 }
 
-/// This happens on a host without a real-time clock that starts before its time is synchronized.
+/// The clock moves backward on a host without a real-time clock that starts before its time is synchronized.
 #[test]
 fn a_member_that_lost_its_disk_regains_its_name_despite_an_earlier_clock() {
     let mut pool = Pool::default();
@@ -80,7 +80,8 @@ fn a_new_host_with_a_lower_incarnation_takes_over_a_name() {
     assert_rejoined_cleanly(pool);
 }
 
-/// A member that was offline during the move receives the refutation before it learns the new address.
+/// A member that was offline while another member moved receives the moved member's refutation before it learns the new
+/// address.
 #[test]
 fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
     for id in [NodeId(1001), NodeId(7)] {
@@ -101,7 +102,7 @@ fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
     }
 }
 
-/// The member's host has both addresses, and the member listens on all interfaces.
+/// The member's host has both the old and the new address, and the member listens on all interfaces.
 #[test]
 fn a_member_can_move_while_still_reachable_at_its_old_address() {
     let mut pool = Pool::joined(3);
@@ -123,7 +124,7 @@ fn the_old_name_of_a_renamed_member_is_marked_as_left() {
     }
 }
 
-/// A rival cannot take a name by going through a member that has had no recent contact with the holder.
+/// A second node cannot take a name by joining through a member that has had no recent contact with the name's holder.
 #[test]
 fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
     let mut pool = Pool::joined(4);

@@ -10,7 +10,7 @@ use agent_core::secret::Secret;
 /// The error message for a denied request.
 pub const DENIED: &str = "Permission denied";
 
-/// The token does not exist or has expired.
+/// The error for a token that does not exist or has expired.
 ///
 /// The text is Consul's, because clients match on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub struct Authorizer {
 /// The permissions of a restricted token.
 #[derive(Debug)]
 struct Limits {
-    /// `None` for an unknown token.
+    /// The token's permissions; `None` for an unknown token.
     resolved: Option<Arc<ResolvedToken>>,
     /// Whether a permission check has failed, so that a list may have been filtered.
     refused: AtomicBool,
@@ -48,8 +48,8 @@ impl Authorizer {
         Authorizer { token: Secret(token), limits: None }
     }
 
-    /// Restricts the request to the resolved permissions. If they are unchanged, [`Authorizer::has_refused`] keeps its
-    /// value.
+    /// Restricts the request to the resolved permissions. If the permissions are unchanged, [`Authorizer::has_refused`]
+    /// keeps its value.
     pub fn limit(&mut self, found: Result<TokenPermissions, UnknownToken>) {
         let is_unchanged = matches!((&found, self.resolved()), (Ok(Some(new)), Some(old)) if new.mark == old.mark);
         let refused = AtomicBool::new(is_unchanged && self.has_refused());

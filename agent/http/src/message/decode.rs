@@ -1,8 +1,8 @@
 //! Decodes JSON request bodies, with Go's error messages.
 //!
-//! Some clients match on these messages. Like Go's stream decoder, it reads the first value and ignores the rest. It
-//! also accepts a byte order mark and UTF-16, which Windows tools produce. The parser bounds the depth, and the route
-//! bounds the size.
+//! Some clients match on these messages. Like Go's stream decoder, this decoder reads the first value and ignores the
+//! rest. It also accepts a byte order mark and UTF-16, which Windows tools produce. The parser bounds the nesting
+//! depth, and the route bounds the body size.
 
 use std::borrow::Cow;
 
@@ -57,7 +57,7 @@ pub fn text_of<'a>(object: &'a Value, name: &str) -> &'a str {
 fn decode(body: &[u8]) -> Result<(Cow<'_, str>, Option<DecodeError>), String> {
     match text::decode(body) {
         Ok(text) => Ok((text, None)),
-        // Go replaces invalid UTF-8, so some clients have come to send it.
+        // Go replaces invalid UTF-8 instead of rejecting it, so some clients rely on sending invalid UTF-8.
         Err(error @ DecodeError::NotUtf8 { .. }) => {
             let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
             Ok((String::from_utf8_lossy(body), Some(error)))

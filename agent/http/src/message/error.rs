@@ -1,6 +1,6 @@
 //! API errors and their conversion to responses.
 //!
-//! Consul returns errors as plain text, mostly with status 500. Clients match on both.
+//! Consul returns errors as plain text, mostly with status 500. Clients match on both the text and the status.
 
 use hyper::StatusCode;
 

@@ -12,7 +12,7 @@ use serde_json::ser::{CompactFormatter, Formatter, PrettyFormatter, Serializer};
 /// Serializes `value`. With `pretty`, the output is indented and ends with a newline.
 ///
 /// # Panics
-/// If a map has non-string keys, which no view does.
+/// If a map has non-string keys. No view has such a map.
 pub fn encode<T: Serialize + ?Sized>(value: &T, pretty: bool) -> Vec<u8> {
     let mut out = Vec::with_capacity(512);
     let result = match pretty {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn pretty_has_four_spaces_and_a_newline() {
+    fn pretty_output_is_indented_by_four_spaces_and_ends_with_a_newline() {
         let text = String::from_utf8(encode(&json!({"a": [1], "b": {}}), true)).expect("JSON is UTF-8");
         assert_eq!(text, "{\n    \"a\": [\n        1\n    ],\n    \"b\": {}\n}\n");
     }

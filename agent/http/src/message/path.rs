@@ -1,8 +1,8 @@
 //! Path normalization, compatible with Go's router.
 //!
 //! A path with empty or dot segments, or a prefix without its trailing slash, gets a 301 to the normalized path. Consul
-//! clients rely on both. There are two exceptions: a write is served directly, because clients drop the body on a
-//! redirect, and KV keys are used as written.
+//! clients rely on both redirects. There are two exceptions: a write is served directly, because clients drop the body
+//! on a redirect, and KV keys are used as written.
 
 use agent_compat::go::escape_path;
 use hyper::{Method, StatusCode};
@@ -31,7 +31,7 @@ pub fn cleaned_key(key: &str) -> Option<String> {
     clean(&format!("{KV_PATH_PREFIX}{key}"), "").strip_prefix(KV_PATH_PREFIX).map(str::to_owned)
 }
 
-/// Whether no segment needs cleaning. The last one may be empty.
+/// Whether a path has no `.`, `..` or empty segments. The last segment may be empty.
 fn is_clean(path: &str) -> bool {
     let mut segments = path.split('/').peekable();
     while let Some(segment) = segments.next() {

@@ -21,19 +21,20 @@ impl Request {
         url
     }
 
-    /// An error message for the log, without the secrets of the URL that it may quote.
+    /// Prepares an error message for the log by hiding any secrets that the message quotes from the URL.
     pub fn without_secrets(&self, message: String) -> String {
         let parameter = self.query.iter().find(|(name, _)| is_secret_parameter(name));
         hide(message, path_secret(&self.path).into_iter().chain(parameter.map(|(_, value)| value.as_str())))
     }
 }
 
-/// `q` holds a whole URL for `/v1/stream`.
+/// Whether a query parameter may hold a secret. `q` may, because it holds a whole URL for `/v1/stream`.
 fn is_secret_parameter(name: &str) -> bool {
     name.eq_ignore_ascii_case("token") || name == "q"
 }
 
-/// The part of a path that is a credential. Mistyped paths are logged too, so repeated slashes do not matter.
+/// Returns the part of a path that is a credential. Repeated slashes are ignored, because mistyped paths are logged
+/// too.
 fn path_secret(path: &str) -> Option<&str> {
     if let Some((_, invitation)) = path.split_once(':').filter(|_| invitation::looks_like_invitation(path)) {
         return Some(invitation.trim());
@@ -46,7 +47,7 @@ fn path_secret(path: &str) -> Option<&str> {
         ("acl", action @ ("info" | "clone" | "destroy")) => Some(path.split_once(action)?.1.trim_matches('/')),
         // A secret ID is easily passed in place of the accessor ID.
         ("acl", "token") => segments.next().filter(|id| *id != "self"),
-        // The ID of a prepared query runs it with the token stored in it.
+        // The ID of a prepared query is a credential, because the query runs with its stored token.
         ("query", id) => Some(id).filter(is_uuid),
         _ => None,
     }

@@ -39,7 +39,7 @@ pub struct Request {
     pub agent: Option<Box<str>>,
     /// Whether the request comes from another datacenter.
     pub is_remote_origin: bool,
-    /// The cluster peer that sent the request, if any. A peer sees only what is exported to it.
+    /// The cluster peer that sent the request, if any. A peer sees only the services exported to it.
     pub of_peer: Option<Arc<str>>,
     /// The web UI session, if the request comes from a signed-in UI page.
     pub session: Option<Box<String>>,
@@ -54,8 +54,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// Parses a request. It keeps no reference to `headers`, which are slices of the connection's buffer, because a
-    /// blocking query would pin the whole buffer.
+    /// Parses a request. The result keeps no reference to `headers`, which are slices of the connection's buffer,
+    /// because a blocking query would pin the whole buffer.
     ///
     /// # Errors
     /// 400 if the path is badly encoded or contains a control character; 500 if the query is badly encoded.
@@ -106,8 +106,8 @@ impl Request {
         self.parameter("format").map_or(self.accepts_prometheus, |format| format == "prometheus")
     }
 
-    /// Returns the node name of the agent that first received the request, which is the meaning of `_agent` and a
-    /// session's default node. `own` is this agent's name.
+    /// Returns the node name of the agent that first received the request. `_agent` refers to that node, which is also
+    /// a session's default node. `own` is this agent's name.
     pub fn agent_name<'a>(&'a self, own: &'a str) -> &'a str {
         self.agent.as_deref().unwrap_or(own)
     }
@@ -164,7 +164,8 @@ impl Request {
     }
 }
 
-/// Plain `text/plain` does not count, because JSON clients such as axios list it too.
+/// Whether the `Accept` header names a Prometheus format. A bare `text/plain` does not count, because JSON clients such
+/// as axios list it too.
 fn accepts_prometheus(headers: &HeaderMap) -> bool {
     let values = headers.get_all(hyper::header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|range| {

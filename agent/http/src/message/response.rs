@@ -23,7 +23,8 @@ pub mod names {
     pub static LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
     /// Whether ACLs filtered the results.
     pub static FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
-    /// When the token expires, in Unix milliseconds. An agent does not serve the response from its cache after that.
+    /// When the token expires, in Unix milliseconds. An agent does not serve the response from its cache after that
+    /// time.
     pub static TOKEN_EXPIRES: HeaderName = HeaderName::from_static("x-lictor-token-expires");
     /// The agent's `acl.default_policy`.
     pub static DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");

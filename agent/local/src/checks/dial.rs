@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// The file that maps service names to ports.
 const SERVICES: &str = "/etc/services";
 
-/// The fallback for that file, which most containers lack.
+/// The fallback for `/etc/services`, a file that most containers lack.
 const COMMON_SERVICES: &str = "ftp 21/tcp\nssh 22/tcp\ntelnet 23/tcp\nsmtp 25/tcp\ndomain 53/tcp\ndomain 53/udp\n\
     http 80/tcp\npop3 110/tcp\nimap 143/tcp\nhttps 443/tcp\nimaps 993/tcp\npop3s 995/tcp";
 
@@ -29,7 +29,7 @@ pub(super) async fn dial(host_port: &str, deadline: Instant) -> Result<TcpStream
     dial_unless_closed(host_port, &[], deadline).await
 }
 
-/// Like [`dial`], but fails for the `closed_ports` of this host.
+/// Like [`dial`], but fails if the target is one of the `closed_ports` on this host.
 pub(super) async fn dial_unless_closed(
     host_port: &str,
     closed_ports: &[u16],

@@ -1,6 +1,6 @@
 //! gRPC checks: `grpc.health.v1.Health/Check` must return `SERVING`.
 //!
-//! The two messages have one field each, so they are encoded by hand
+//! The request and the response have one field each, so they are encoded by hand
 //! (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>). Error messages match grpc-go's.
 
 use std::time::Duration;
@@ -89,7 +89,7 @@ fn build_health_request(address: &str, is_tls: bool) -> Result<Request<()>, Stri
         .map_err(|error| format!("code = Internal desc = {error}"))
 }
 
-/// `HealthCheckRequest { string service = 1 }` in a gRPC frame: a zero byte, four bytes of length, the message.
+/// Encodes `HealthCheckRequest { string service = 1 }` in a gRPC frame: a zero byte, a 4-byte length, and the message.
 fn encode(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::dial::{dial, host_of};
 use super::{critical, passing};
 
-/// An HTTP/2 connection, driven until dropped.
+/// An HTTP/2 connection. A background task drives it until this value is dropped.
 pub(super) struct Session {
     pub(super) requests: SendRequest<Bytes>,
     ping_pong: Option<h2::PingPong>,

@@ -1,7 +1,7 @@
 //! HTTP checks: 2xx is passing, 429 is a warning, and anything else is critical.
 //!
 //! Each request uses a new HTTP/1.1 connection, and up to 10 redirects are followed. Requests look like those of Go's
-//! client. Header names keep their configured case, because some devices accept no other.
+//! client. Header names keep their configured case, because some devices accept only one spelling.
 
 mod response;
 #[cfg(test)]
@@ -203,8 +203,8 @@ fn is_token(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
 }
 
-/// Percent-decodes the `user:password` of a URL. Go rejects a `%` that does not start an escape; this keeps it, because
-/// passwords contain such characters.
+/// Percent-decodes the `user:password` of a URL. Go rejects a `%` that does not start an escape; this function keeps
+/// such a `%`, because passwords contain them.
 fn percent_decoded(text: &str) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -229,7 +229,8 @@ fn is_redirect(code: u16) -> bool {
     matches!(code, 301 | 302 | 303 | 307 | 308)
 }
 
-/// Builds the request that follows a redirect: 307 and 308 repeat it, other codes switch to GET without a body.
+/// Builds the request that follows a redirect: 307 and 308 repeat the request, and other codes switch to GET without a
+/// body.
 fn redirect<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<Hop<'a>, String> {
     let url = hop.url.join(location)?;
     let repeats = matches!(code, 307 | 308);
@@ -238,9 +239,10 @@ fn redirect<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<H
     let leaves_https = hop.url.scheme == "https" && url.scheme == "http";
     let at_home = url.host_name().eq_ignore_ascii_case(home);
     let mut referer = hop.url.referer();
-    // The query may contain a key.
+    // Omit the query from a `Referer` sent to another host, because the query may contain an API key.
     referer.truncate(referer.find('?').filter(|_| !at_home).unwrap_or(referer.len()));
-    // The target chooses the new address, so the request must not be granted an agent's default token.
+    // The checked server chooses the redirect's address, so a request to a new address must not be granted an agent's
+    // default token.
     let api = if url.host == hop.url.host { hop.api } else { hop.api.max(ApiAccess::OwnToken) };
     Ok(Hop { method, url, body, referer: Some(referer).filter(|_| !leaves_https), at_home, api })
 }

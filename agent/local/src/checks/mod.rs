@@ -37,8 +37,8 @@ pub trait Prober: Send + Sync {
     /// Runs `spec` once, within its timeout. Dropping the future cancels the run and anything it spawned.
     fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome>;
 
-    /// Returns a prober that honors `enable_agent_tls_for_checks`, or `None` if this one makes no TLS connections.
-    /// Watch handlers keep the original, so that they never present the agent's certificate.
+    /// Returns a prober that honors `enable_agent_tls_for_checks`, or `None` if this prober makes no TLS connections.
+    /// Watch handlers keep the original prober, so that they never present the agent's certificate.
     fn with_agent_tls(&self, _: &Arc<agent_tls::AgentTls>) -> Option<Arc<dyn Prober>> {
         None
     }
@@ -114,7 +114,7 @@ impl Prober for SystemProber {
     }
 }
 
-/// Runs an HTTP check with the values of its secrets, and removes all credentials from its output.
+/// Runs an HTTP check with its secrets filled in, and removes all credentials from the check's output.
 async fn probe_http(
     spec: &CheckSpec,
     tls: &agent_tls::TlsConnector,

@@ -26,7 +26,7 @@ use super::{critical, script_memory};
 /// How long to wait for a killed process group to close its output.
 const KILLED_GRACE: Duration = Duration::from_secs(1);
 
-/// The output of a script that was killed before it printed anything.
+/// The check output for a script that was killed before it printed anything.
 pub(super) const KILLED: &str =
     "the script was ended by SIGKILL, which the kernel sends when the host is out of memory";
 

@@ -1,8 +1,8 @@
-//! Keeps a script check that leaks memory from taking the agent with it.
+//! Keeps a script check that leaks memory from causing the agent to be killed.
 //!
-//! Before the kernel kills a process, it evicts the code of all programs again and again. On a small device that stalls
-//! the agent for longer than its watchdog waits, so the agent kills such a script first. The files in `/proc` are the
-//! kernel's tables, and reading them waits for no disk.
+//! Before the kernel kills a process, it repeatedly evicts the code pages of all processes. On a small device, that
+//! stalls the agent for longer than the watchdog timeout, so the agent kills such a script first. The files in `/proc`
+//! are kernel tables, so reading them does not wait for a disk.
 
 use std::fs;
 use std::path::Path;
@@ -12,26 +12,28 @@ use agent_core::health::script_memory::Memory;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::Instant;
 
-/// On an exhausted host, the script is measured again when this much more memory is in use, or after `RESCAN`.
+/// The growth in memory use, in KiB, after which a script on an exhausted host is measured again. The script is also
+/// measured again after `RESCAN`.
 const STEP_KIB: u64 = 4 << 10;
 const RESCAN: Duration = Duration::from_secs(1);
 
-/// Makes the kernel prefer a script to the agent when it must kill one, even if the script is smaller.
+/// Makes the kernel's OOM killer choose the script before the agent, even if the script uses less memory.
 pub(super) fn prefer_as_victim(process: u32) {
     // The script may have exited already.
     let _ = fs::write(format!("/proc/{process}/oom_score_adj"), "500");
 }
 
-/// Returns the memory of a process group, in MiB, once that group has exhausted the host's memory. The group may then
-/// be stopped, and must be killed.
+/// Waits until a process group has exhausted the host's memory, and returns the group's memory use in MiB. The group
+/// may have been paused with `SIGSTOP`, and the caller must kill it.
 pub(super) async fn exhausted_by(group: u32) -> u64 {
     let (proc, mut peak_kib, mut scanned_at) = (Path::new("/proc"), 0, Instant::now());
     while let Some(memory) = host_memory(proc) {
         peak_kib = peak_kib.max(memory.available_kib);
         let is_falling = peak_kib - memory.available_kib >= STEP_KIB;
         if memory.is_exhausted() && (is_falling || scanned_at.elapsed() >= RESCAN) {
-            // Reading the status of every process takes longer than a growing script needs to use up the rest. Other
-            // scripts are not stopped, because that interrupts some system calls.
+            // Pause the script while memory is falling: reading the status of every process takes longer than a growing
+            // script needs to use up the remaining memory. Otherwise do not pause it, because `SIGSTOP` interrupts some
+            // system calls.
             if is_falling {
                 signal(group, Signal::STOP);
             }
@@ -60,7 +62,7 @@ fn host_memory(proc: &Path) -> Option<Memory> {
     Some(Memory { total_kib: field(&table, "MemTotal:")?, available_kib: field(&table, "MemAvailable:")? })
 }
 
-/// The memory of the group, if it must be killed.
+/// Returns the process group's memory use in KiB if the group must be killed, and `None` otherwise.
 fn excessive_kib(proc: &Path, memory: Memory, group: u32) -> Option<u64> {
     let is_process = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<u32>().is_ok();
     let statuses = fs::read_dir(proc).ok()?.flatten().filter(is_process);

@@ -1,4 +1,4 @@
-//! Reads the secret files that a check refers to. They are read for each run, so a new value needs no reload.
+//! Reads the secret files that a check refers to. The files are read for each run, so a new value needs no reload.
 
 use std::io;
 use std::path::Path;
@@ -12,10 +12,10 @@ use super::dial::os_text;
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// The values of a check's secrets, and a redactor that knows them.
+/// Reads a check's secrets. Returns their values, and a redactor that hides those values.
 ///
 /// # Errors
-/// The output of the check: a file cannot be read.
+/// A file cannot be read. The error message becomes the check's output.
 pub(crate) async fn read(permit: &Permit) -> Result<(Values, Redactor), String> {
     let (mut values, mut redactor) = (Values::new(), Redactor::default());
     for (name, path) in &permit.secrets {
@@ -30,7 +30,7 @@ pub(crate) async fn read(permit: &Permit) -> Result<(Values, Redactor), String> 
 
 /// The text of a file without its final line break.
 async fn read_value(path: &Path) -> io::Result<Secret> {
-    // Opening a pipe would block a thread for good.
+    // Opening a pipe would block a thread forever.
     if !tokio::fs::metadata(path).await?.is_file() {
         return Err(io::Error::other("the path is not a regular file"));
     }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_secret_is_read_however_its_file_was_saved() {
+    async fn a_secret_file_may_have_a_bom_a_trailing_newline_or_utf16_encoding() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("secret");
         let utf16: Vec<u8> = "\u{feff}pä ss\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();

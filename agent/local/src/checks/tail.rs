@@ -1,4 +1,4 @@
-//! The last bytes of a stream of any length.
+//! A buffer for the last bytes of a stream of any length.
 
 use std::collections::VecDeque;
 

@@ -178,7 +178,7 @@ async fn http_follows_redirects_up_to_a_limit() {
 }
 
 #[tokio::test]
-async fn http_keeps_the_end_of_a_body() {
+async fn http_output_keeps_the_end_of_a_long_response_body() {
     let address = serve(|_| response("200 OK", &("x".repeat(10_000) + "end"))).await;
     let url = format!("http://{address}/");
     let output = run(http(url.clone())).await.output;
@@ -306,7 +306,7 @@ async fn tcp_passes_when_the_connection_opens() {
 }
 
 #[tokio::test]
-async fn tcp_with_tls_needs_the_handshake() {
+async fn tcp_with_tls_passes_only_if_the_handshake_succeeds() {
     let (address, roots) = serve_tls().await;
     let tls = TlsOptions { server_name: "foo.example".into(), skip_verify: false };
     let kind = CheckKind::Tcp { address: address.to_string(), use_tls: true, tls };
@@ -368,7 +368,8 @@ async fn wait_until_gone(file: &std::path::Path) {
     tokio::time::timeout(Duration::from_secs(10), gone).await.expect("the grandchild was killed");
 }
 
-/// Counts a zombie as gone: a killed orphan stays one until its new parent reaps it, which may never happen.
+/// Whether a process has exited. A zombie counts as exited: a killed orphan stays a zombie until its new parent reaps
+/// it, which may never happen.
 fn is_gone(pid: rustix::process::Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
     stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))

@@ -105,7 +105,7 @@ fn self_signed(key: &str) -> tempfile::TempDir {
 async fn any_certificate_passes_with_skip_verify() {
     let (old, _) = generate_v1_certificate();
     let (small, large) = (self_signed("rsa:1024"), self_signed("ec -pkeyopt ec_paramgen_curve:secp521r1"));
-    // Without this, OpenSSL rejects small keys.
+    // Without these flags, OpenSSL rejects small keys.
     let any = ["-cipher", "DEFAULT@SECLEVEL=0"];
     for (folder, version) in
         [(&old, "-tls1_3"), (&old, "-tls1_2"), (&small, "-tls1_3"), (&small, "-tls1_2"), (&large, "-tls1_3")]
@@ -118,7 +118,8 @@ async fn any_certificate_passes_with_skip_verify() {
     }
 }
 
-/// Presents a certificate without validating it, because rustls would reject version 1.
+/// A resolver that presents a certificate without validating it, because rustls would reject an X.509 version 1
+/// certificate.
 #[derive(Debug)]
 struct FixedCertResolver(Arc<CertifiedKey>);
 
@@ -128,7 +129,7 @@ impl ResolvesServerCert for FixedCertResolver {
     }
 }
 
-/// Starts a server with this certificate that passes HTTPS, gRPC and HTTP/2 ping checks.
+/// Starts a server that presents `certificate` and passes HTTPS, gRPC and HTTP/2 ping checks.
 async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>) -> SocketAddr {
     let key = ring::sign::any_supported_type(&key).unwrap();
     let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))

@@ -23,7 +23,7 @@ pub(super) async fn probe(address: &str, timeout: Duration) -> Outcome {
     }
 }
 
-/// Sends one datagram and waits for one. A connected socket is told of ICMP errors.
+/// Sends one datagram and waits for a response. The socket is connected, so that it receives ICMP errors.
 async fn exchange(peer: SocketAddr) -> std::io::Result<()> {
     let any = match peer {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),

@@ -27,9 +27,9 @@ pub type Discoverers = BTreeMap<String, Arc<Discoverer>>;
 
 /// One `discover` block and its state.
 pub struct Discoverer {
-    /// The block.
+    /// The settings of the `discover` block.
     pub settings: DiscoverSettings,
-    /// A reload keeps the state of a block with the same name.
+    /// The discoverer's state, which a reload keeps if a block with the same name still exists.
     state: Arc<Mutex<State>>,
 }
 
@@ -52,7 +52,7 @@ pub struct Status {
     pub missing: usize,
     /// The number of results of the last successful run that were not registered.
     pub rejected: usize,
-    /// The first of those results, each as its ID and the reason.
+    /// The first few rejected results, each as its ID and the reason.
     pub rejections: Vec<(String, String)>,
 }
 
@@ -68,7 +68,7 @@ impl Discoverer {
     }
 }
 
-/// The running discoverers. Dropping this stops them and leaves their services registered.
+/// The running discoverers. Dropping this value stops the discoverers and leaves their services registered.
 #[derive(Default)]
 pub struct Discovery {
     tasks: JoinSet<()>,

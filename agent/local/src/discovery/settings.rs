@@ -15,7 +15,8 @@ use crate::plugin::PluginDeclarations;
 const KEYS: &[&str] =
     &["plugin", "config", "interval", "grace_period", "max_services", "allow", "tags", "token", "check", "checks"];
 
-/// Check fields that belong to the discoverer: it names the checks, and it decides when a service is removed.
+/// The check fields that a `discover` block cannot set, because the discoverer names the checks and decides when a
+/// service is removed.
 const RESERVED_CHECK_KEYS: [&str; 5] = ["id", "check_id", "service_id", "token", "deregister_critical_service_after"];
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -23,7 +24,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const GRACE_PERIOD: Duration = Duration::from_secs(300);
 const SERVICES_DEFAULT: i64 = 256;
 
-/// A run cannot return more services than this.
+/// The maximum number of services that one run can return.
 const SERVICES_MAX: i64 = 1024;
 const CHECKS_MAX: usize = 8;
 const DISCOVERERS_MAX: usize = 64;
@@ -46,7 +47,7 @@ pub struct DiscoverSettings {
 /// The `discover` blocks of an agent, by name.
 pub type DiscoverDeclarations = BTreeMap<String, DiscoverSettings>;
 
-/// Parses the `discover` blocks. Each is an object that maps names to settings.
+/// Parses the `discover` blocks. Each block is an object that maps names to settings.
 ///
 /// # Errors
 /// The first invalid setting, with the names of its block and key.
@@ -118,7 +119,8 @@ fn policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
     })
 }
 
-/// A list in the `allow` block. An empty list allows nothing, unlike a missing one.
+/// Parses the list `key` of the `allow` block. A missing list is `None`, and differs from an empty list, which allows
+/// nothing.
 fn rules<T>(
     allow: &Fields<'_>,
     key: &str,
@@ -139,11 +141,11 @@ fn check(block: &Value) -> Result<CheckTemplate, DecodeError> {
     if let Some(key) = RESERVED_CHECK_KEYS.iter().find(|key| fields.get(key).is_some()) {
         return Err(invalid(format!("{key} is not supported in a discover block: remove it")));
     }
-    // The decoder requires an ID or a name. Each service's copy gets its own ID.
+    // The decoder requires an ID or a name, so use a placeholder ID. Each service's copy of the check gets its own ID.
     let mut named = block.as_object().cloned().unwrap_or_default();
     named.insert("id".to_owned(), "template".into());
     let mut spec: CheckSpec = decode_check(&Value::Object(named), &Defaults::file())?;
-    // A device could redirect the agent to an address that the block does not allow.
+    // Disable redirects by default: a device could redirect the agent to an address that the block does not allow.
     if let CheckKind::Http { disable_redirects, .. } = &mut spec.kind {
         *disable_redirects = fields.flag("disable_redirects")?.unwrap_or(true);
     }
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn http_checks_follow_redirects_only_on_request() {
+    fn http_checks_follow_redirects_only_if_disable_redirects_is_false() {
         let checks = |setting: &str| {
             let check = format!(r#"check {{ http = "http://${{address}}/" interval = "5s" {setting} }}"#);
             read(&format!(r#"discover "a" {{ plugin = "p" {check} }}"#)).unwrap()["a"].policy.checks.clone()

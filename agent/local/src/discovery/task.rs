@@ -18,7 +18,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest delay after a failed run. The network is often not up yet when a host boots.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// The number of rejections whose reason is kept.
+/// The maximum number of rejected services whose reason is stored.
 const REJECTIONS_MAX: usize = 20;
 
 pub(super) struct Task {
@@ -92,7 +92,8 @@ impl Task {
     }
 
     fn failed(&self, error: &str) {
-        // The message may quote a device, and `lictor doctor` prints it to a terminal.
+        // Remove control characters: the message may quote a device, and `lictor doctor` prints the message to a
+        // terminal.
         let error = error.replace(char::is_control, " ");
         let status = &mut self.discoverer.state().status;
         if status.error.is_none() {
@@ -103,7 +104,8 @@ impl Task {
         status.error = Some(error);
     }
 
-    /// Returns the ID and the reason for each service that was rejected or could not be changed.
+    /// Applies a plan's changes. Returns the ID and the reason for each service that was rejected or could not be
+    /// changed.
     async fn apply(&self, Plan { changes, rejected }: Plan) -> Vec<(String, String)> {
         let mut failed = Vec::new();
         for (service, input) in changes {

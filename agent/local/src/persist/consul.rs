@@ -41,7 +41,7 @@ pub(super) fn check(file: &[u8]) -> Option<Result<Record, String>> {
     Some(decoded.map(|spec| Record::Check(Box::new(spec))).map_err(|error| error.to_string()))
 }
 
-/// A check without a definition, which stays critical. Consul stores maintenance mode this way.
+/// Converts a check without a definition, which stays critical. Consul stores maintenance mode this way.
 fn fixed_check(check: &Map<String, Value>, token: &Value) -> Option<Record> {
     let string = |name: &str| check.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     Some(Record::Check(Box::new(CheckSpec {

@@ -1,5 +1,5 @@
-//! Seeded damage to the files outside `raft/`. `SEED` is the first seed and `SEEDS` their number; see
-//! `just disk-faults`.
+//! Tests that inject seeded damage into the files outside `raft/`. `SEED` is the first seed and `SEEDS` the number of
+//! seeds; see `just disk-faults`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -66,7 +66,7 @@ fn a_damaged_file_yields_its_correct_content_or_an_error() {
 }
 
 #[test]
-fn a_misplaced_ttl_state_is_not_loaded_as_its_check() {
+fn a_ttl_state_in_a_check_file_is_not_loaded_as_a_check() {
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());
     populate(&persist);

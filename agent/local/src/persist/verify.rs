@@ -1,4 +1,5 @@
-//! Verifies the files of a stopped agent outside `raft/`, with the checks that a start applies. Writes nothing.
+//! Verifies the files of a stopped agent outside `raft/`, with the checks that the agent applies at startup. Writes
+//! nothing.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -31,7 +32,7 @@ impl RecordStore {
         check(files(&self.services()), verify_record::<ServiceSpec>);
         check(files(&self.checks()), verify_record::<CheckSpec>);
         check(files(&self.states()), |path| match verify_record::<StoredTtl>(path) {
-            // These files are not synced, so a power cut is enough to lose one.
+            // TTL state files are not synced to disk, so a power cut is enough to lose such a file.
             Finding::Damaged(_) => warning(
                 "the saved TTL check status is unreadable; the check uses its initial status until its next update",
             ),
@@ -41,7 +42,7 @@ impl RecordStore {
         findings
     }
 
-    /// The mirrored files, including those of which only a copy is left.
+    /// Lists the mirrored files, including those whose original is missing and whose copy remains.
     fn mirrored_files(&self) -> Vec<PathBuf> {
         let original =
             |path: PathBuf| if has_extension(&path, &COPY_EXTENSIONS) { path.with_extension("") } else { path };

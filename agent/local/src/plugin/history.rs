@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use super::Run;
 use crate::sync::LocalHandle;
 
-/// The shortest time between two passes over all histories. Every check result can change the local state.
+/// The minimum time between two passes that prune the histories. Without it, every check result could trigger a pass.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The most series of all checks together. With typical names and labels, they take 3 to 5 MB.
+/// The maximum number of series across all checks. With typical names and labels, that many series take 3 to 5 MB.
 const SERIES_MAX: usize = 4096;
 
 /// The histories by check ID.
@@ -32,7 +32,8 @@ struct Store {
 }
 
 struct Entry {
-    /// Another owner can reuse a check's ID, and must not see the values of the previous definition.
+    /// The digest of the check's definition. Another owner can reuse a check's ID, and must not see the values of the
+    /// previous definition.
     definition: Digest,
     history: History,
 }
@@ -72,7 +73,7 @@ impl Histories {
         entry.map(|entry| entry.history.measurements(self.now())).unwrap_or_default()
     }
 
-    /// Drops the histories of deregistered checks, for as long as it is polled.
+    /// Drops the histories of deregistered checks, for as long as the future is polled.
     pub async fn prune(&self, local: &LocalHandle) {
         let mut version = 0;
         loop {
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_definition_starts_with_an_empty_history() {
+    fn a_changed_check_definition_starts_with_an_empty_history() {
         let histories = Histories::default();
         histories.record(&run("a", "old"), &metrics());
         assert_eq!(histories.of(&run("a", "new")), Measurements::default());
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_limits_new_series_until_checks_are_removed() {
+    fn no_series_are_added_at_the_limit_until_checks_are_removed() {
         let histories = Histories::default();
         for number in 0..SERIES_MAX / 2 {
             histories.record(&run(&number.to_string(), ""), &metrics());

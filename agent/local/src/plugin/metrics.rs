@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 pub struct PluginMetric {
     /// The plugin's name for the metric, prefixed with `plugin.check.`.
     pub name: String,
-    /// The `plugin` and `check` labels, followed by the plugin's own.
+    /// The `plugin` and `check` labels, followed by the plugin's own labels.
     pub labels: Vec<(String, String)>,
     /// The latest value of a gauge, or a counter's total since the agent started.
     pub value: f64,
@@ -41,7 +41,8 @@ struct CheckMetrics {
 /// The maximum number of series per check. Bounds the cardinality of a plugin whose labels never repeat.
 const SERIES_MAX: usize = 256;
 
-/// The maximum number of checks with stored series. If metrics are never scraped, this limit evicts removed checks.
+/// The maximum number of checks with stored series. If metrics are never scraped, only this limit evicts the series of
+/// removed checks.
 const CHECKS_MAX: usize = 1024;
 
 impl Measurements {
@@ -69,7 +70,7 @@ impl Measurements {
         }
     }
 
-    /// Returns the series of the checks for which `current` is true, and drops the others.
+    /// Returns the series of the checks for which `current` is true, and drops the series of all other checks.
     pub(super) fn current_series(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         let mut kept = self.0.lock();
         kept.checks.retain(|check, _| current(check));

@@ -41,7 +41,7 @@ use tracing_log::Tracing;
 
 /// Options for the plugin host.
 pub struct HostOptions {
-    /// The cache directory for compiled plugins. With `None`, they are recompiled at every start.
+    /// The cache directory for compiled plugins. With `None`, plugins are recompiled at every start.
     pub cache: Option<PathBuf>,
     /// The total memory limit for all runs, in bytes.
     pub memory_bytes_max: u64,
@@ -76,14 +76,14 @@ impl From<String> for LoadFailure {
 /// The plugins of one agent. Shared by reference.
 pub struct Plugins {
     options: HostOptions,
-    /// Created when the first plugin loads, so that an agent without plugins has no Wasm engine.
+    /// The Wasm host. It is created when the first plugin loads, so that an agent without plugins has no Wasm engine.
     host: OnceCell<Host>,
     slots: ArcSwap<BTreeMap<String, Arc<Slot>>>,
     changes: watch::Sender<()>,
     measured: Measurements,
     /// The recent values of each check.
     pub histories: Histories,
-    /// The `discover` blocks that use these plugins. [`crate::discovery::Discovery`] replaces them.
+    /// The `discover` blocks that use these plugins. [`crate::discovery::Discovery`] replaces the blocks on a reload.
     pub discoverers: ArcSwap<Discoverers>,
 }
 
@@ -215,7 +215,8 @@ impl Plugins {
         self.host.get().map_or(0, Host::memory_in_use)
     }
 
-    /// Watches the number of runs that wait for memory. Returns once the first plugin has been loaded.
+    /// Returns a receiver for the number of runs that are waiting for memory. First waits until a plugin has been
+    /// loaded.
     pub async fn delayed_runs(&self) -> watch::Receiver<usize> {
         let mut changes = self.changes();
         loop {

@@ -74,7 +74,7 @@ impl NotificationSender for Plugins {
     }
 }
 
-/// The secrets for a notifier's log lines. The path of a webhook is one of them.
+/// Collects the secrets to hide in a notifier's log lines. The path of a webhook URL counts as a secret.
 fn secrets(slot: &Slot, config: &str) -> RunSecrets {
     let mut redactor = Redactor::default();
     config.split('"').filter(|text| text.contains("://")).for_each(|url| redactor.add_whole_url(url));

@@ -1,4 +1,4 @@
-//! Removes the secrets that a plugin has received from its results and its log lines.
+//! Removes the secrets that a plugin has received from the plugin's results and log lines.
 
 use std::sync::Arc;
 
@@ -6,7 +6,8 @@ use agent_core::secret::Redactor;
 use agent_wasm::Grants;
 
 tokio::task_local! {
-    /// The secrets of the run on this task. A plugin logs from within its run.
+    /// The secrets of the plugin run on this task. A task-local value suffices, because a plugin logs from within its
+    /// run.
     static CURRENT: Arc<Redactor>;
 }
 
@@ -14,7 +15,8 @@ tokio::task_local! {
 pub(super) struct RunSecrets(Arc<Redactor>);
 
 impl RunSecrets {
-    /// Adds the credentials in a run's config and environment to those that `redactor` knows.
+    /// Collects a run's secrets: those that `redactor` already knows, plus the credentials in the run's config and
+    /// environment.
     pub(super) fn new(mut redactor: Redactor, grants: &Grants, config: &str) -> RunSecrets {
         redactor.add_document(config);
         for name in &grants.environment {
@@ -33,7 +35,7 @@ impl RunSecrets {
         CURRENT.scope(Arc::clone(&self.0), run).await
     }
 
-    /// The output of a check, which the host has truncated to `bytes_max`, without the fragments of secrets.
+    /// Removes fragments of secrets from a check's output, which the host has truncated to `bytes_max`.
     pub(super) fn without_fragments(&self, output: String, bytes_max: u64) -> String {
         self.0.without_fragments(output, usize::try_from(bytes_max).unwrap_or(usize::MAX))
     }
@@ -43,7 +45,7 @@ impl RunSecrets {
     }
 }
 
-/// A log line without the secrets of the current run.
+/// Returns a log line with the secrets of the current run removed.
 pub(super) fn log_line(message: &str) -> String {
     CURRENT.try_with(|redactor| redactor.apply(message.to_owned())).unwrap_or_else(|_| message.to_owned())
 }

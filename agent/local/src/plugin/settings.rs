@@ -12,7 +12,7 @@ pub use agent_wasm::Grants;
 use agent_wasm::{DirectoryGrant, Hosts, Limits, NetworkGrant, UrlGrant, environment, exact_path, multicast_group};
 use serde_json::Value;
 
-/// The default number of trial runs of a new version alongside the active one.
+/// The default number of trial runs of a new version alongside the active version.
 const TRIALS: u32 = 3;
 
 /// The maximum value of `trials`.
@@ -45,11 +45,11 @@ pub enum Origin {
     Digest(Digest),
     /// The version currently published in the cluster under the plugin's name.
     Published,
-    /// The bundled plugin of the same name, even if another one is published under that name.
+    /// The bundled plugin of the same name, even if another plugin is published under that name.
     Bundled,
     /// A file that a site's hub has delivered to the cluster's store.
     Hub {
-        /// The version.
+        /// The digest of the version to run.
         digest: Digest,
         /// Whether the hub has returned to an earlier revision. The previously active version then skips its trials.
         is_undo: bool,
@@ -57,7 +57,8 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// Whether the code comes from a hub. A version never stays active when this changes, because the grants may differ.
+    /// Whether the code comes from a hub. When a plugin switches between a hub and another origin, its version never
+    /// stays active, because the grants may differ.
     pub fn is_hub(&self) -> bool {
         matches!(self, Origin::Hub { .. })
     }
@@ -72,16 +73,16 @@ pub struct PluginSettings {
     pub grants: Grants,
     /// The resource limits per run.
     pub limits: Limits,
-    /// The number of trial runs alongside the active version before a new version replaces it.
+    /// The number of trial runs of a new version alongside the active version, before the new version takes over.
     pub trials: u32,
-    /// The API callers that may use the plugin, if not the default.
+    /// The API callers that may use the plugin; `None` for the default.
     pub usable_by: Option<Users>,
 }
 
 impl PluginSettings {
     /// Returns the rules for which callers may use the plugin.
     pub fn access(&self, is_usable_by_hub: bool) -> PluginAccess {
-        // Saved state belongs to one check.
+        // The `state` grant does not count, because saved state belongs to one check.
         let has_grants = self.grants.exceeds(&Grants { state: true, ..Grants::default() }).is_some();
         PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub }
     }
@@ -90,7 +91,7 @@ impl PluginSettings {
 /// The plugins of one agent, by name.
 pub type PluginDeclarations = BTreeMap<String, PluginSettings>;
 
-/// Parses the `plugin` blocks. Each is an object that maps one or more names to their settings.
+/// Parses the `plugin` blocks. Each block is an object that maps one or more names to their settings.
 ///
 /// # Errors
 /// A block is invalid. The message names the plugin and the key.
@@ -206,8 +207,8 @@ fn limits(block: &Value) -> Result<Limits, String> {
     Ok(limits)
 }
 
-/// Returns the fields of a block, or of a list with one block. The error for an unknown key shows it with `prefix` and
-/// lists the valid keys.
+/// Returns the fields of a block, or of a list with one block. The error for an unknown key shows the key with `prefix`
+/// and lists the valid keys.
 fn open<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, String> {
     let block = match block {
         Value::Array(items) if items.len() == 1 => &items[0],

@@ -25,8 +25,8 @@ use super::redaction::RunSecrets;
 use super::settings::{Origin, PluginSettings};
 use crate::checks::secrets;
 
-/// The number of config validation results cached per version. An agent with more distinct configs validates them
-/// again.
+/// The maximum number of config validation results cached per version. An agent with more distinct configs repeats some
+/// validations.
 const VALIDATION_CACHE_MAX: usize = 256;
 
 /// The rollout status of a plugin.
@@ -141,8 +141,8 @@ impl Slot {
         }
     }
 
-    /// Returns the desired version if it is active, or the reason it is not. `None` while it is being fetched, loaded
-    /// or tested.
+    /// Returns the digest of the desired version if that version is active, or else the reason that it is not active.
+    /// Returns `None` while the version is being fetched, loaded or tested.
     pub fn outcome(&self) -> Option<Result<Digest, String>> {
         let state = self.state();
         let wanted = match self.settings.origin {
@@ -222,7 +222,7 @@ impl LoadedVersion {
         Arc::new(LoadedVersion { plugin, digest, schema, verdicts: Mutex::default() })
     }
 
-    /// The SHA-256 of its file.
+    /// The SHA-256 of the version's file.
     pub fn digest(&self) -> Digest {
         self.digest
     }
@@ -319,7 +319,7 @@ impl LoadedVersion {
     }
 }
 
-/// The plugin's limits, tightened by the check's own.
+/// Returns the plugin's limits, tightened by the check's own limits.
 fn limits(declared: &Limits, run: &Run<'_>) -> Limits {
     let mut limits = declared.clone();
     if let Some(timeout) = run.timeout {

@@ -2,7 +2,7 @@
 
 use agent_wasm::{LogLevel, LogLine, PluginLog};
 
-/// Hands lines on to the agent's log.
+/// A plugin log that forwards each line to the agent's log.
 pub(super) struct Tracing;
 
 impl PluginLog for Tracing {

@@ -30,7 +30,7 @@ use tracing::field::Empty;
 /// How long a write waits for the leader to create the configured management token.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of in-flight commands per batch. Large enough that many share one disk sync.
+/// The maximum number of in-flight commands per batch. Large enough that many commands share one disk sync.
 const WRITES_MAX: usize = 32;
 
 /// The catalog of a server.
@@ -47,7 +47,7 @@ pub struct RaftCatalog {
     pub access: Arc<AccessControl>,
     /// This server's own node.
     pub node: String,
-    /// Reaches the leader while this server's disk accepts no writes.
+    /// The RPC connections that reach the leader while this server's disk accepts no writes.
     pub pool: Pool,
 }
 
@@ -97,8 +97,8 @@ impl RaftCatalog {
         Ok(decision.err().map(|missing| missing.to_string()))
     }
 
-    /// The first sync of a new datacenter can precede the creation of `acl.tokens.initial_management`. A rejected write
-    /// would not be retried before the next full sync.
+    /// Waits until ACLs are bootstrapped, or for a timeout. The first sync of a new datacenter can precede the creation
+    /// of `acl.tokens.initial_management`, and a rejected write would not be retried before the next full sync.
     async fn wait_for_bootstrap(&self) {
         let mut changed = self.store.watch(&[Topic::documents(Collection::AclToken)]);
         let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;

@@ -19,10 +19,11 @@ const RETRY_MAX: Duration = Duration::from_secs(15);
 /// The minimum interval between reads of one node, which bounds the cost of a node that changes constantly.
 const READ_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The extra interval per service and check, because each response contains all of them.
+/// The extra interval between reads for each service and check of the node, because each response contains all those
+/// records.
 const READ_INTERVAL_PER_RECORD: Duration = Duration::from_millis(1);
 
-/// One task per mirrored node. Dropping this aborts the tasks.
+/// The tasks that watch the catalog, one per mirrored node. Dropping this value aborts the tasks.
 pub(super) struct Mirrors {
     catalog: Arc<dyn Catalog>,
     reports: mpsc::Sender<Input>,
@@ -66,7 +67,7 @@ pub(super) async fn watch_node_records(
     loop {
         let read = tokio::select! {
             biased;
-            // The new servers' indexes may be unrelated to the previous ones.
+            // Start over, because the new servers' indexes may be unrelated to the previous servers' indexes.
             () = catalog.servers_changed(&mut servers) => {
                 past = 0;
                 continue;

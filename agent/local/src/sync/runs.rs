@@ -1,4 +1,4 @@
-//! Runs probes with bounded concurrency. Each has its own task and yields a result even if it panics.
+//! Runs probes with bounded concurrency. Each probe has its own task and yields a result even if it panics.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,7 +21,7 @@ const PROBES_MAX: usize = 64;
 /// The delay before retrying a probe that may have failed for lack of descriptors or threads.
 const EXHAUSTION_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The running probes of one agent. Dropping this aborts them.
+/// The running probes of one agent. Dropping this value aborts the probes.
 pub(super) struct Runs {
     prober: Arc<dyn Prober>,
     reports: mpsc::Sender<Input>,

@@ -64,7 +64,7 @@ impl Catalog for MemoryCatalog {
     }
 }
 
-/// Panics on its first run and passes on every later one.
+/// A prober that panics on its first run and passes on every later run.
 #[derive(Default)]
 struct PanicOnceProber {
     runs: AtomicU32,

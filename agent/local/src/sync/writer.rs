@@ -1,6 +1,7 @@
 //! Writes local state to disk in order, in a background task. A request completes once its records are written.
 //!
-//! A change that cannot be written still takes effect. It is reported as a disk shortage and retried until it is saved.
+//! A change that cannot be written still takes effect. The failure is reported as a disk shortage, and the write is
+//! retried until it succeeds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tracing::{debug, error};
 use super::{LocalError, ReplySender};
 use crate::persist::RecordStore;
 
-/// The capacity of the write queue. The event loop waits when it is full.
+/// The capacity of the write queue. The event loop waits when the queue is full.
 const JOBS_MAX: usize = 256;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,7 +42,7 @@ impl Change {
     }
 }
 
-/// The changes from one step, and the channel for its reply.
+/// The changes from one step of the state machine, and the channel for that step's reply.
 struct Job {
     changes: Vec<Change>,
     answer: Option<ReplySender>,
@@ -50,7 +51,7 @@ struct Job {
 
 /// The single writer of the agent's records.
 pub(super) struct StateWriter {
-    /// `None` when persistence is disabled.
+    /// The job queue and the background task; `None` when persistence is disabled.
     worker: Option<(mpsc::Sender<Job>, JoinHandle<()>)>,
 }
 
@@ -73,7 +74,7 @@ impl StateWriter {
         (StateWriter { worker: Some((jobs, worker)) }, persisted)
     }
 
-    /// Queues the changes from one step. The reply is sent once they are written.
+    /// Queues the changes from one step of the state machine. The reply is sent once the changes are written.
     pub(super) async fn write(
         &mut self,
         changes: Vec<Change>,
@@ -156,10 +157,11 @@ async fn run_writer(
 
 fn apply(persist: &RecordStore, change: &Change, now_ms: u64) -> Result<(), String> {
     let applied = match change {
-        // The result is in effect and only helps after a restart. A full disk must not fail a heartbeat.
+        // Ignore a failed write: the TTL result is already in effect, and the saved copy matters only after a restart.
+        // A full disk must not fail a heartbeat.
         Change::Store(record @ Record::Ttl { id, .. }) => persist.store(record, now_ms).or_else(|error| {
             debug!(check = %id, %error, "could not save the result of a TTL check");
-            // An older result must not return after a restart.
+            // Remove the previously saved result, which must not reappear after a restart.
             let _ = persist.remove_ttl_record(id);
             Ok(())
         }),

@@ -1,4 +1,4 @@
-//! Turns an equal datacenter into a site.
+//! Converts a WAN-federated datacenter into a site.
 //!
 //! A site accepts whatever permissions its hub sends, so the operator's token must be authorized in both datacenters.
 //! The future site stores its hub first, and stays in the WAN pool until the hub accepts its site connection. An
@@ -19,7 +19,7 @@ use super::{decode, require_acl_write, site_response, update};
 use crate::ServerApi;
 use crate::invitation::{server_ca, wan_endpoints};
 
-/// What each side sends about itself.
+/// The identity and addresses that the hub and the future site send to each other.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Party {

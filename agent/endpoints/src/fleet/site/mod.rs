@@ -57,7 +57,7 @@ fn decode<T: DeserializeOwned>(request: &Request) -> Result<T, ApiError> {
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))
 }
 
-/// Writes a change that is computed from the current state, and computes it again after a concurrent write.
+/// Computes a change from the current state and writes it. After a concurrent write, computes the change again.
 pub(crate) async fn update<Ops: IntoIterator<Item = DocumentOp>>(
     api: &ServerApi,
     change: impl Fn(&State) -> Result<Ops, ApiError>,
@@ -71,7 +71,8 @@ pub(crate) async fn update<Ops: IntoIterator<Item = DocumentOp>>(
     }
 }
 
-/// Admitting a device, labeling a site and writing a policy all grant access to data, as writing a token does.
+/// Fails unless the token has `acl:write`. Admitting a device, labeling a site and writing a policy all grant access to
+/// data, as writing a token does.
 fn require_acl_write(request: &Request) -> Result<(), ApiError> {
     request.require(Access::Write, Resource::Acl)
 }
@@ -88,7 +89,7 @@ fn site_response(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     Ok(Response::json(request, api.limits.pretty, &site))
 }
 
-/// Removes a site, one pending device, an equal datacenter, or this site's hub.
+/// Removes a site, one pending device, a WAN-federated datacenter, or this site's hub.
 async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let name = request.rest();
     let is_in_pool = api.wan.datacenters().iter().any(|(known, _)| known == name);

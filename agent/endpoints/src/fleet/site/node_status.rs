@@ -1,4 +1,4 @@
-//! Carries each node's status to its leader, which builds the site's report from it.
+//! Sends each node's status to the leader, which builds the site's report from the statuses.
 //!
 //! A node authenticates as it does for its catalog records: with its certificate, or with its agent token.
 
@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Api, ServerApi};
 
-/// The largest encoded [`NodeMessage`] is below this.
+/// The size limit for an encoded [`NodeMessage`], in bytes.
 const MESSAGE_BYTES_MAX: usize = 32 << 10;
 
-/// Changes within this time share one message.
+/// The delay during which status changes are combined into one message.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// The delay before the status is reported again.
@@ -96,7 +96,8 @@ fn plugin_problem(slot: &Slot) -> Option<Problem> {
     Some(problem(ProblemKind::Plugin, &slot.name, rejection.or(state.source_error)?))
 }
 
-/// The progress is read first, so that a settled status includes the results of the templates and plugins.
+/// Builds this node's status. The progress is read first, so that a settled status includes the results of the
+/// templates and plugins.
 fn status(api: &Api) -> NodeStatus {
     let progress = api.hub_progress.borrow().clone();
     let mut problems: Vec<Problem> = api.shortages.all().into_iter().map(shortage_problem).collect();
@@ -106,7 +107,7 @@ fn status(api: &Api) -> NodeStatus {
     NodeStatus::new(&api.identity.node_name, progress, problems)
 }
 
-/// Keeps one request open at the leader.
+/// Sends the status to the leader, and sends it again whenever the request ends, so that one request stays open.
 async fn deliver(api: &Api, message: &NodeMessage) {
     let mut failures = 0;
     loop {
@@ -138,7 +139,7 @@ async fn deliver(api: &Api, message: &NodeMessage) {
     }
 }
 
-/// A 0.6 server would log each request as an error.
+/// Waits until every live server handles node statuses. A 0.6 server would log each request as an error.
 async fn until_servers_are_upgraded(api: &Api) {
     let is_old_server = |member: &Member| {
         member.status == Status::Alive
@@ -175,7 +176,7 @@ fn decode<E>(response: Result<Bytes, E>) -> Result<(), StatusError> {
     postcard::from_bytes(&response.map_err(|_| StatusError::NoLeader)?).map_err(|_| StatusError::Malformed)?
 }
 
-/// Serves the request of another agent. `who` is the identity in its certificate, if it has one.
+/// Serves another agent's status request. `who` is the identity in that agent's certificate, if it has a certificate.
 pub(crate) async fn receive(
     api: &ServerApi,
     (who, token): (Option<&Principal>, &str),
@@ -205,7 +206,8 @@ pub(crate) async fn receive(
     hold(api, node, token, payload, is_forwarded).await
 }
 
-/// Returns when the leader changes, or when the node should send its status again.
+/// Passes a node's status to the leader and keeps the request open. Returns when the leader changes, or when the node
+/// should send its status again.
 async fn hold(api: &ServerApi, node: &str, token: &str, payload: Bytes, is_forwarded: bool) -> Result<(), StatusError> {
     let leadership = api.consensus.leadership();
     if leadership.is_self {

@@ -22,7 +22,7 @@ const PREFIX: &str = "/v1/agent/";
 const ENDPOINTS: [&str; 4] = ["metrics", "monitor", "plugins", "templates"];
 const PARAMETERS: [&str; 3] = ["loglevel", "logjson", "pretty"];
 
-/// The hub's side. `endpoint` is the path below `/v1/agent/`.
+/// Forwards a request from the hub to an agent endpoint of a site. `endpoint` is the path below `/v1/agent/`.
 pub(super) async fn at_hub(
     api: &ServerApi,
     request: &Request,
@@ -110,7 +110,7 @@ pub(crate) fn is_from_hub(request: &Request) -> bool {
         && request.path.strip_prefix(PREFIX).is_some_and(|endpoint| ENDPOINTS.contains(&endpoint))
 }
 
-/// The site's side. The caller's permissions apply even if ACLs are disabled here.
+/// Serves, on a site, a request that the hub forwarded. The caller's permissions apply even if ACLs are disabled here.
 pub(crate) async fn at_site(server: Arc<ServerApi>, mut request: Request) -> Result<Response, ApiError> {
     if server.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return Err(ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration"));

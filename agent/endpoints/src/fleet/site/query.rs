@@ -1,7 +1,7 @@
 //! Fleet queries: `/v1/sites`, `/v1/site/NAME` and `/v1/sites/summary`. They read the hub's memory and contact no site.
 //!
 //! Connections and reports are not in Raft, so each server has its own index. A blocking query whose index is current
-//! waits until its own result changes. Any other index returns at once.
+//! waits until its own result changes. A query with any other index returns immediately.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,14 +21,14 @@ use tokio::time::{Instant, sleep_until};
 use crate::ServerApi;
 use crate::read::{ReadOptions, ReadResult, barrier, read};
 
-/// The least time between two evaluations of a blocking query. Some site of a large fleet is always changing.
+/// The minimum time between two evaluations of a blocking query. In a large fleet, some site is always changing.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 
 const CAUSES_MAX: usize = 50;
 const SITES_PER_CAUSE_MAX: usize = 10;
 const VERSIONS_MAX: usize = 20;
 
-/// Runs a query, after waiting for its result to change if the client asked for that.
+/// Runs a query. A blocking query first waits for its result to change.
 async fn blocking<T: PartialEq>(
     api: &ServerApi,
     options: &ReadOptions,
@@ -73,7 +73,7 @@ fn flag(request: &Request, name: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// A parameter that is parsed if it is present.
+/// Parses an optional query parameter. `expected` describes the valid values in the error.
 fn parsed<T>(
     request: &Request,
     name: &str,

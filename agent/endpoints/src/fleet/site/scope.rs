@@ -1,8 +1,8 @@
-//! The routes that a site may call at its hub or at another site. Site policies then decide what it sees there.
+//! The routes that a site may call at its hub or at another site. Site policies then decide which data the site sees.
 //!
-//! A route is listed only if it filters by the caller's permissions. New routes are closed to sites. So are catalog
-//! writes, because a site could register any address and open a mesh tunnel to it, and transactions, whose errors reveal
-//! which keys exist.
+//! A route is listed only if it filters by the caller's permissions. New routes are closed to sites. Catalog writes are
+//! closed because a site could register any address and open a mesh tunnel to it. Transactions are closed because their
+//! errors reveal which keys exist.
 
 use agent_cluster::acl::{is_delegated, is_from_site};
 use agent_core::state::{State, plugin};
@@ -66,7 +66,7 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, message));
     }
-    // A site is not trusted to have applied any limit.
+    // Enforce the body size limit here, because a site is not trusted to have applied it.
     let bytes_max = match route.body {
         BodyLimit::KvValue => api.limits.kv_value_bytes_max,
         BodyLimit::Txn | BodyLimit::Snapshot | BodyLimit::Other => crate::routes::OTHER_BYTES_MAX,
@@ -96,7 +96,8 @@ pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> 
     }
 }
 
-/// As [`check_key_write`], for the keys below `prefix`. Without its key, a plugin runs its newest version.
+/// Like [`check_key_write`], but for deleting the keys below `prefix`. A plugin whose key is deleted runs its newest
+/// version.
 pub(crate) fn check_tree_deletion(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
     if !is_delegated(request.authorizer.token()) {
         return Ok(());

@@ -15,7 +15,8 @@ impl GatewaySource for AgentSource {
         &self.forwarded
     }
 
-    /// The agent's cache may hold a certificate with earlier names, so the query has a cache of its own.
+    /// Watches the leaf certificate of a gateway's listeners. The query has its own cache, because the agent's cache
+    /// may hold a certificate with outdated names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate> {
         let (source, gateway, cache) = (self.clone(), gateway.to_owned(), Arc::new(LeafCertificates::default()));
         BlockingQuery::from_fn(move |index, wait| {

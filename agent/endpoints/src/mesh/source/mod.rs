@@ -1,6 +1,6 @@
 //! The data source and the dialer of the proxies that run inside this agent.
 //!
-//! Whatever this agent holds reaches the proxy as typed values: leaf certificates on every agent, and the replicated
+//! Data that this agent holds reaches the proxy as typed values: leaf certificates on every agent, and the replicated
 //! state on a server. Other queries go to a server, datacenter or peer as forwarded HTTP requests, which are authorized
 //! there. [`HttpSource`] decodes their responses.
 
@@ -38,7 +38,7 @@ use crate::{Api, ServerApi};
 
 type Fetch<T> = BoxFuture<'static, Result<Response<T>, Error>>;
 
-/// This agent as seen by a proxy with one ACL token. Cheap to clone.
+/// A proxy's access to this agent's data, with one ACL token. Cheap to clone.
 #[derive(Clone)]
 pub struct AgentSource {
     api: Arc<Api>,
@@ -63,7 +63,7 @@ impl AgentSource {
         if self.token.is_empty() { self.api.access.token(TokenUse::Default) } else { self.token.to_string() }
     }
 
-    /// This agent, if it is a server whose state follows the cluster's.
+    /// Returns this agent's server API, if the agent is a server whose state is still being replicated.
     fn server(&self) -> Option<&Arc<ServerApi>> {
         match &*self.api {
             Api::Server(server) if server.consensus.substitute().is_none() => Some(server),
@@ -75,7 +75,8 @@ impl AgentSource {
         datacenter.is_empty() || datacenter == self.api.identity.datacenter
     }
 
-    /// Watches the replicated state with `query`, or else sends the equivalent `forwarded`.
+    /// Watches the replicated state with `query`. If the state is not available locally, uses `forwarded`, the
+    /// equivalent HTTP query.
     fn watch<Q: Query>(&self, query: Q, forwarded: BlockingQuery<Q::Value>) -> BlockingQuery<Q::Value> {
         let query = Arc::new(query);
         self.read_or_forward(forwarded, move |server, token, index, wait| {
@@ -84,7 +85,8 @@ impl AgentSource {
         })
     }
 
-    /// A server chooses for each request, because its disk may stop accepting writes at any time.
+    /// Returns a query that calls `read` if the state is available locally, and uses `forwarded` otherwise. A server
+    /// decides again for each request, because its disk may stop accepting writes at any time.
     fn read_or_forward<T: Send + 'static>(
         &self,
         forwarded: BlockingQuery<T>,
@@ -133,7 +135,7 @@ impl AgentSource {
     }
 }
 
-/// The roots are public and need no token.
+/// Reads the trusted CA roots, which are public and need no token.
 async fn read_roots(server: Arc<ServerApi>, index: Index, wait: Duration) -> Result<Response<Vec<String>>, Error> {
     let found = read_ca(&server, &ReadOptions::blocking(index, wait)).await?;
     let trusted = found.value.content.known.trusted(server.env.clock.wall_ms());

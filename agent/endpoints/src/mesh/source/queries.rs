@@ -27,11 +27,11 @@ use crate::mesh::require;
 use crate::mesh::settings::connection_policy;
 use crate::read::{ReadOptions, ReadResult, read};
 
-/// A read on behalf of a token.
+/// A read of the replicated state on behalf of a token.
 pub(super) trait Query: Send + Sync + 'static {
     type Value: Send + 'static;
 
-    /// Checks the token's permissions and reads.
+    /// Checks the token's permissions and reads the value.
     fn read(
         &self,
         api: &ServerApi,
@@ -40,7 +40,8 @@ pub(super) trait Query: Send + Sync + 'static {
     ) -> impl Future<Output = Result<ReadResult<Self::Value>, ApiError>> + Send;
 }
 
-/// Runs a blocking query. If the token's permissions change meanwhile, it reads again at once with the new ones.
+/// Runs a blocking query. If the token's permissions change meanwhile, reads again immediately with the new
+/// permissions.
 pub(super) async fn run<Q: Query>(
     api: &ServerApi,
     query: &Q,
@@ -72,7 +73,7 @@ fn config_entries() -> Vec<Topic> {
     vec![Topic::documents(Collection::ConfigEntry)]
 }
 
-/// As `/v1/config/KIND/NAME`.
+/// The in-process equivalent of `/v1/config/KIND/NAME`.
 pub(super) struct SettingsQuery {
     pub kind: &'static str,
     pub name: String,
@@ -92,7 +93,7 @@ impl Query for SettingsQuery {
     }
 }
 
-/// As `/v1/discovery-chain/SERVICE?compile-dc=DATACENTER`.
+/// The in-process equivalent of `/v1/discovery-chain/SERVICE?compile-dc=DATACENTER`.
 pub(super) struct ChainQuery {
     pub service: String,
     pub datacenter: String,
@@ -112,7 +113,7 @@ impl Query for ChainQuery {
     }
 }
 
-/// As `/v1/internal/connect/policy/SERVICE`.
+/// The in-process equivalent of `/v1/internal/connect/policy/SERVICE`.
 pub(super) struct PolicyQuery(pub String);
 
 impl Query for PolicyQuery {
@@ -128,7 +129,8 @@ impl Query for PolicyQuery {
     }
 }
 
-/// As `/v1/connect/intentions/match` for a destination, without the intentions themselves.
+/// The in-process equivalent of `/v1/connect/intentions/match` for a destination. Returns only the index, not the
+/// intentions.
 pub(super) struct IntentionsQuery(pub String);
 
 impl Query for IntentionsQuery {
@@ -147,7 +149,7 @@ impl Query for IntentionsQuery {
     }
 }
 
-/// As `/v1/health/connect/SERVICE`, without critical instances.
+/// The in-process equivalent of `/v1/health/connect/SERVICE`, without critical instances.
 pub(super) struct InstancesQuery(pub Destination);
 
 impl Query for InstancesQuery {
@@ -165,7 +167,7 @@ impl Query for InstancesQuery {
     }
 }
 
-/// The local mesh instances of a destination that the token may read.
+/// Reads a destination's mesh instances in this datacenter, omitting instances that the token may not read.
 pub(in crate::mesh) async fn read_instances(
     api: &ServerApi,
     token: &Authorizer,
@@ -186,7 +188,7 @@ pub(in crate::mesh) async fn read_instances(
     read(api, options, topics, |state| listing.mesh_health(state, service)).await
 }
 
-/// The address of an instance, which defaults to that of its node.
+/// Returns the endpoint of an instance. The host defaults to the node's address.
 pub(in crate::mesh) fn endpoint(instance: &HealthInstance) -> Endpoint {
     let HealthInstance { node, service, checks } = instance;
     let host = if service.address.is_empty() { &node.address } else { &service.address };

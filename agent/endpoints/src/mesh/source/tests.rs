@@ -1,4 +1,4 @@
-//! The in-process source must return what the HTTP API returns to the same token.
+//! Tests that the in-process source returns the same results as the HTTP API does for the same token.
 
 use agent_api::{Call, Rejection};
 use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
@@ -73,7 +73,7 @@ fn db() -> Destination {
     Destination { service: "db".to_owned(), datacenter: "dc1".to_owned(), ..Destination::default() }
 }
 
-/// The result on which both sources agree; `None` if it is an error.
+/// Runs a query in process and over HTTP, and asserts that the results agree. Returns the result; `None` for an error.
 async fn agreed<T: PartialEq>(source: &AgentSource, query: impl Fn(&dyn ProxySource) -> BlockingQuery<T>) -> Option<T> {
     let direct = query(source).next().await.map(|response| response.value);
     let over_http = query(&source.forwarded).next().await.map(|response| response.value);
@@ -82,7 +82,8 @@ async fn agreed<T: PartialEq>(source: &AgentSource, query: impl Fn(&dyn ProxySou
     direct.ok()
 }
 
-/// Whether the token gets the leaf, the chain and the intentions of `db`, and how many instances it sees.
+/// Compares the in-process and HTTP results of every query. Returns whether the token gets the leaf certificate, the
+/// chain and the intentions of `db`, and how many instances the token sees.
 async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
     assert!(agreed(source, |source| source.roots()).await.is_some());
     for (kind, name) in [("service-defaults", "DB"), ("proxy-defaults", "global"), ("mesh", "global")] {
@@ -129,7 +130,7 @@ async fn every_token_gets_the_same_results_as_over_http() {
 }
 
 #[tokio::test]
-async fn blocked_queries_follow_a_change_of_permissions() {
+async fn blocking_queries_apply_changed_token_permissions() {
     let world = World::new().await;
     let (token, policy) = world.token(ALL).await;
     let source = world.source(&token);

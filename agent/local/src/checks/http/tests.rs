@@ -1,5 +1,5 @@
-//! HTTP checks against devices whose responses Go's client accepts and hyper's rejects. Checks that pass here also pass
-//! in Consul.
+//! Tests of HTTP checks against devices whose responses Go's client accepts and hyper's client rejects. Checks that
+//! pass here also pass in Consul.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
