@@ -120,7 +120,7 @@ impl StagedFile {
         &self.beside
     }
 
-    /// Converts this for replacement as part of a group, during which the previous file is kept as `old`.
+    /// Converts the staged file into a file of a group transaction, during which the previous file is kept as `old`.
     pub fn into_replaced(mut self) -> ReplacedFile {
         let mut old = self.beside.as_os_str().to_owned();
         old.push(".old");
@@ -144,7 +144,8 @@ impl StagedFile {
             }
             done => done.map_err(said)?,
         }
-        // Sync the directory to make the rename durable. Some file systems can't, and persist it anyway.
+        // Sync the directory to make the rename durable. Some file systems can't sync a directory, and persist the
+        // rename anyway.
         let _ = File::open(parent_directory(&self.path)).and_then(|folder| folder.sync_all());
         Ok(())
     }
@@ -221,7 +222,8 @@ pub fn resolve_in_sandbox(path: &str, sandbox: &str) -> Result<PathBuf, String> 
         return Ok(path.to_owned());
     }
     let folder = fs::canonicalize(sandbox).map_err(|error| format!("sandbox_path {sandbox}: {}", io_error(&error)))?;
-    // Missing components can't be symlinks, so resolve the nearest existing ancestor and reject any `..` after it.
+    // Missing components can't be symlinks, so resolve the nearest existing ancestor and reject any `..` after that
+    // ancestor.
     let mut existing = path.to_owned();
     let mut missing = Vec::new();
     let mut climbs = false;

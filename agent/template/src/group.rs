@@ -26,10 +26,10 @@ use super::switch::{FileTransaction, ReplacedFile, recover};
 /// The interval at which the health check is polled after a reload.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The delay before retrying to acquire the reload lock.
+/// The delay between attempts to acquire the reload lock.
 const LOCK_RETRY: Duration = Duration::from_secs(5);
 
-/// The KV prefix of the reload locks. Each group appends its name.
+/// The KV prefix of the reload locks. Each group appends its own name.
 const LOCK_PREFIX: &str = "lictor/reload";
 
 /// The latest rendered output of each template in a group.
@@ -144,7 +144,7 @@ impl Groups {
 
     /// Waits for a replacement to succeed or fail. The caller must then call [`Groups::resume`].
     pub async fn next(&mut self) -> Replacement {
-        // A task that panicked has already reported it.
+        // If a task panicked, the panic has already been reported.
         let Some(Ok((name, outcome))) = self.tasks.join_next().await else { return pending().await };
         let mut places = Vec::new();
         if let Some(running) = self.groups.get_mut(&name) {
@@ -232,11 +232,11 @@ impl ReplacementTask {
                 replacing.await
             }
         };
-        // If this fails, the session expires on its own.
+        // If the release fails, the lock's session expires on its own.
         if let Err(reason) = keys.release().await {
             self.warn(&format!("could not release the reload lock: {reason}"));
         }
-        // The key is not needed while the lock is free.
+        // The lock's key is not needed while the lock is free.
         let _ = keys.clean_up().await;
         replaced
     }
@@ -253,7 +253,7 @@ impl ReplacementTask {
         match taken {
             Ok(()) => Ok(keys),
             Err(reason) => {
-                // If this fails, the session expires on its own.
+                // If abandoning the lock fails, its session expires on its own.
                 let _ = keys.abandon().await;
                 Err(reason)
             }

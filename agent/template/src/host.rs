@@ -30,7 +30,7 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a plugin's output, in bytes.
 const PLUGIN_OUTPUT_MAX: u64 = 16 << 20;
 
-/// The real host. Its methods block.
+/// The real host that template functions access. Its methods block.
 #[derive(Clone)]
 pub struct SystemHost {
     /// Evaluates a go-sockaddr expression to select addresses.
@@ -41,7 +41,7 @@ pub struct SystemHost {
 
 impl Host for SystemHost {
     fn memory_bytes_max(&self) -> Option<usize> {
-        // A function call briefly takes several times the size of its arguments.
+        // A call of a template function briefly needs several times as much memory as its arguments occupy.
         self.memory_limit.and_then(|bytes| usize::try_from(bytes / 8).ok())
     }
 
@@ -97,7 +97,7 @@ impl Host for SystemHost {
         let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let (done, ended) = mpsc::channel();
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        // Drain both pipes while the plugin runs, or it could block on a full one.
+        // Drain both pipes while the plugin runs, or the plugin could block on a full pipe.
         let readers = Builder::new().spawn(move || read(stderr)).and_then(|errors| {
             // The receiver is gone if the plugin timed out.
             Builder::new().spawn(move || drop(done.send(read(stdout)))).map(|_| errors)

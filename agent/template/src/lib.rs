@@ -6,8 +6,8 @@
 //! # From a change to a file
 //!
 //! 1. `watcher` has one task per dependency, such as a key or a service, which reports each new value.
-//! 2. `runner` renders only the templates that read it. A dependency that is read for the first time is watched from
-//!    then on, and the template renders again until all its data is known.
+//! 2. `runner` renders only the templates that read the changed dependency. A dependency that is read for the first
+//!    time is watched from then on, and the template renders again until all its data is known.
 //! 3. `output` replaces each changed file atomically, and then runs the commands.
 //! 4. The files of a `group` are staged and checked first. `switch` replaces them together under a journal, and rolls
 //!    them back if the reload or its health check fails, or after a crash.

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use super::runner::Report;
 
-/// How long data may be missing before that is logged. All data is missing until its first response.
+/// How long data may be missing before the wait is logged. All data is missing until its query first returns.
 const WAITING_DELAY: Duration = Duration::from_secs(2);
 
-/// The most dependencies that one message names.
+/// The maximum number of dependencies that one log message names.
 const NAMES_MAX: usize = 5;
 
 /// The log state of one session.
@@ -27,12 +27,13 @@ pub struct Notices {
 }
 
 impl Notices {
-    /// Creates the state.
+    /// Creates an empty log state that writes its messages to `report`.
     pub fn new(report: &Report) -> Notices {
         Notices { report: Arc::clone(report), rounds: BTreeMap::new(), missing: BTreeMap::new(), waiting_due: None }
     }
 
-    /// Logs a failed query: as a warning if it is the first with this cause in its retry round, else at debug level.
+    /// Logs a failed query. The first failure with a given cause in a retry round is a warning, and later failures are
+    /// debug messages.
     pub fn retrying(&mut self, dependency: &Dependency, reason: &str, wait: Duration) {
         let now = Instant::now();
         self.rounds.retain(|_, end| *end > now);
@@ -61,12 +62,12 @@ impl Notices {
         }
     }
 
-    /// When to call [`Notices::log_waiting`].
+    /// Returns when to call [`Notices::log_waiting`].
     pub fn waiting_due(&self) -> Option<Instant> {
         self.waiting_due
     }
 
-    /// Logs the data that keeps the child process from starting.
+    /// Logs which missing data keeps the child process from starting.
     pub fn log_waiting(&mut self) {
         self.waiting_due = None;
         let missing: BTreeSet<&Dependency> = self.missing.values().flatten().collect();

@@ -1,4 +1,4 @@
-//! Writes rendered templates to disk and runs the commands of those that changed.
+//! Writes rendered templates to disk and runs the commands of the templates whose files changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub struct Output<'a> {
     retries: Retries,
     /// The writes to retry. A group's write is tracked under its first template.
     rewrites: Retries,
-    /// The output for those retries, except for groups.
+    /// The rendered output whose write must be retried, for templates outside groups.
     unwritten: BTreeMap<usize, Arc<RenderedOutput>>,
     /// The receipts of files that are in place, but whose command has not succeeded yet.
     pending_receipts: BTreeMap<usize, Digest>,
@@ -60,8 +60,8 @@ impl<'a> Output<'a> {
         self.done.iter().all(|done| *done)
     }
 
-    /// Writes rendered output and runs the commands. Group members only start their group's replacement. Returns
-    /// whether any file changed.
+    /// Writes rendered output and runs the commands. A template in a group only starts the replacement of its group's
+    /// files. Returns whether any file changed.
     ///
     /// # Errors
     /// A template with `error_fatal` failed.
@@ -122,7 +122,8 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Records that a template's file is current. `command` is the result of its command, if that has just run.
+    /// Records that a template's file is up to date. `command` is the result of the template's command, if the command
+    /// has just run.
     fn note_written(&self, place: usize, command: Option<&Result<(), String>>) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {

@@ -35,7 +35,7 @@ pub type PluginResult = Result<Vec<File>, String>;
 
 /// Runs renderer plugins.
 pub trait PluginRenderer: Send + Sync {
-    /// Signals each version change of `plugin`. `None` if the plugin is not declared.
+    /// Returns a receiver that signals each version change of `plugin`, or `None` if the plugin is not declared.
     fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>>;
 
     /// Runs the plugin once. Returns its result and the data that it read.
@@ -115,7 +115,7 @@ pub async fn render(
     }
 }
 
-/// Converts a plugin's read to a template dependency.
+/// Converts a query that a plugin made to a template dependency.
 fn dependency(read: &Read) -> Dependency {
     match read.clone() {
         Read::Instances { service: name, tag, passing, datacenter } => {

@@ -36,10 +36,11 @@ pub fn expand_command(command: &str, src: &str, dest: &str) -> Result<String, St
     printed.map(|text| String::from_utf8_lossy(&text).into_owned()).map_err(|error| error.to_string())
 }
 
-/// Starts a command. `configure` receives each process before it is started, and whether that is a shell.
+/// Starts a command. `configure` receives each process before it is started, and whether that process is a shell.
 ///
-/// A single string is a shell command line. If it has at most `words_max` words and no shell syntax, it is first tried
-/// without a shell: the host may have none, and a shell would die of the signals that are meant for the program.
+/// A command that is a single string is a shell command line. If the line has at most `words_max` words and no shell
+/// syntax, it is first tried without a shell: the host may have no shell, and a shell would be killed by the signals
+/// that are meant for the program.
 pub fn spawn(
     exec: &Exec,
     variables: &Variables,

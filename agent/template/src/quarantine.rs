@@ -4,7 +4,7 @@ use agent_core::digest::Digest;
 use agent_runtime::crash_guard::{self, Quarantine, Running};
 use tokio::time::Instant;
 
-/// The quarantine of each template of a renderer, by its position there.
+/// The quarantine state of each template, indexed by the template's position in the renderer.
 #[derive(Default)]
 pub(crate) struct Quarantines {
     templates: Vec<(Digest, Option<Quarantine>)>,
@@ -19,14 +19,14 @@ impl Quarantines {
         quarantine
     }
 
-    /// Begins a render, unless the template is in quarantine.
+    /// Marks the start of a template's render for the crash guard. Returns `None` if the template is in quarantine.
     pub(crate) fn enter(&mut self, position: usize) -> Option<Running> {
         let (digest, quarantine) = &mut self.templates[position];
         quarantine.take_if(|quarantine| quarantine.until <= Instant::now());
         quarantine.is_none().then(|| crash_guard::enter(*digest))
     }
 
-    /// When the next quarantine ends.
+    /// Returns when the next quarantine ends.
     pub(crate) fn next_end(&self) -> Option<Instant> {
         self.templates.iter().filter_map(|(_, quarantine)| Some(quarantine.as_ref()?.until)).min()
     }

@@ -1,7 +1,8 @@
 //! Records which templates have run their commands successfully, with which definition and content.
 //!
-//! Ordinarily a command runs only when its file changes. A template with receipts also runs it whenever no receipt
-//! matches: after its definition has changed, or after the command failed or was interrupted.
+//! Ordinarily a command runs only when its template's file changes. A template with receipts also runs the command
+//! whenever no receipt matches: after the template's definition has changed, or after the command failed or was
+//! interrupted.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ impl PartialEq for Receipts {
     }
 }
 
-/// Returns the receipt that a product still has to earn, and withdraws the template's previous one.
+/// Returns the receipt to record once the commands succeed for `product`, and removes the template's previous receipt.
+/// Returns `None` if the template uses no receipts or already has this receipt.
 pub(crate) fn owed(template: &TemplateSettings, product: &RenderedOutput) -> Option<Digest> {
     let TemplateSettings { renderer, config, contents, perms, check, exec, destination, .. } = template;
     let receipts = template.receipts.as_ref()?;

@@ -11,8 +11,8 @@ use super::consul::Retry;
 
 const BACKOFF: Retry = Retry { attempts: 0, backoff: Duration::from_secs(2), max_backoff: Duration::from_secs(300) };
 
-/// Whether the message of a failed write names a cause that may end by itself. Other failures, such as a rejected check or
-/// a reload that was rolled back, must not be repeated.
+/// Returns whether the error message of a failed write names a temporary cause, such as a full disk. Writes with other
+/// failures, such as a rejected check or a reload that was rolled back, must not be retried.
 pub fn is_shortage(reason: &str) -> bool {
     let causes = [Errno::NOSPC, Errno::DQUOT, Errno::ROFS, Errno::IO, Errno::MFILE, Errno::NFILE];
     let reason = reason.to_lowercase();
@@ -29,7 +29,7 @@ struct Failure {
 }
 
 impl Retries {
-    /// Records the result of a template's command.
+    /// Records the result of a template's command or write.
     pub fn record(&mut self, place: usize, succeeded: bool) {
         let count = self.0.remove(&place).map_or(1, |failure| failure.count + 1);
         if let Some(delay) = BACKOFF.wait(count).filter(|_| !succeeded) {

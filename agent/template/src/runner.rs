@@ -51,7 +51,8 @@ pub enum Exit {
 pub enum Control {
     /// Stops the runner and its supervised process.
     Stop,
-    /// Forwards a signal to the supervised process, or stops the runner if there is none and the signal means "stop".
+    /// Forwards a signal to the supervised process. Without such a process, a signal that means "stop" stops the
+    /// runner.
     Signal(Signal),
 }
 
@@ -93,7 +94,7 @@ pub struct Runner {
 /// The renderer and dependency watches of a running session.
 struct SessionWatches {
     renderer: Renderer,
-    /// As in [`Prepared`].
+    /// The configuration index of each template in `renderer`, as in [`Prepared`].
     places: Vec<usize>,
     quarantines: Quarantines,
     tasks: BTreeMap<Arc<Dependency>, Task>,
@@ -106,7 +107,7 @@ struct SessionWatches {
 }
 
 impl Runner {
-    /// Renders until it is finished or stopped.
+    /// Renders the templates until the runner is finished or stopped.
     pub async fn run(&self, controls: &mut mpsc::Receiver<Control>) -> Exit {
         let Some(states) = &self.states else { return self.run_session(controls).await };
         let templates = self.settings.templates.iter();
@@ -306,7 +307,8 @@ impl Runner {
         Ok(step.rendered.into_iter().map(|(place, rendering)| self.to_product(places[place], rendering)).collect())
     }
 
-    /// Sets each template's data error to that of its first failing dependency, or clears it.
+    /// Sets each template's data error to the error of its first failing dependency, or clears the data error if no
+    /// dependency is failing.
     fn publish_data_errors(&self, followed: &mut SessionWatches) {
         let SessionWatches { renderer, places, data_errors, .. } = followed;
         data_errors.retain(|dependency| !renderer.readers_of(dependency).is_empty());
@@ -320,8 +322,8 @@ impl Runner {
         states.set_data_errors(places.iter().copied().zip(errors));
     }
 
-    /// Starts the supervised process once all files exist, or schedules a reload if they changed. Returns the exit
-    /// reason if the session is over.
+    /// Starts the supervised process once all files exist, or schedules its reload if the files changed. Returns the
+    /// exit reason if the session is over.
     fn start_or_reload_process(
         &self,
         program: &mut Option<SupervisedProcess>,

@@ -46,7 +46,7 @@ pub struct Settings {
     pub block_query_wait: Duration,
     /// The signal that reloads the configuration.
     pub reload_signal: Option<Signal>,
-    /// The signal that stops the command.
+    /// The signal that stops the `template` command.
     pub kill_signal: Option<Signal>,
     /// The path of the PID file.
     pub pid_file: Option<String>,
@@ -108,9 +108,10 @@ pub struct TemplateSettings {
     pub delimiters: Delimiters,
     /// The render options, including restrictions on template functions.
     pub options: Options,
-    /// Whether the destination must also stay in the sandbox. Templates from a hub set it.
+    /// Whether the destination must also stay in the sandbox. Set for templates that come from a hub.
     pub is_confined: bool,
-    /// Makes the commands also run for an unchanged file, until they have succeeded. Templates from a hub set it.
+    /// The record of successful command runs. If set, the commands also run for an unchanged file, until they have
+    /// succeeded. Set for templates that come from a hub.
     pub receipts: Option<crate::Receipts>,
     /// The minimum and maximum time to batch changes before rendering.
     pub wait: Option<Wait>,
@@ -182,7 +183,8 @@ pub fn of_agent(keys: Map<String, Value>) -> Result<Settings, String> {
     Ok(settings)
 }
 
-/// Validates the group of each template in the merged settings, and gives ungrouped `for_each` templates their own.
+/// Validates the group of each template in the merged settings, and gives each ungrouped `for_each` template a group of
+/// its own.
 fn with_groups(mut settings: Settings) -> Result<Settings, String> {
     let groups = &mut settings.groups;
     for template in &mut settings.templates {

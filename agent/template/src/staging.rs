@@ -1,4 +1,4 @@
-//! The output of a template, and its staging next to the files that it replaces.
+//! The rendered output of a template, and the staging of that output next to the files that it replaces.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -39,7 +39,8 @@ impl RenderedOutput {
         RenderedOutput { own, files: rendering.files }
     }
 
-    /// Converts a plugin's output. A file without a path goes to `destination`, and the others go under it.
+    /// Converts a plugin's output. A file without a path is written to `destination`, and the other files are written
+    /// under `destination`.
     pub fn of_plugin(made: Vec<File>, destination: &str) -> RenderedOutput {
         let mut product = RenderedOutput::default();
         for file in made {
@@ -138,7 +139,7 @@ fn confine(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), 
     Ok(())
 }
 
-/// Writes a template's additional files. This is the first step of every write outside a group.
+/// Writes a template's additional files. This is the first step in writing any template that is not in a group.
 pub fn write_extra_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
     confine(template, product)?;
     let mut changed = false;

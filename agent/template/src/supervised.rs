@@ -1,4 +1,4 @@
-//! The child process of exec mode: its signals, its reloads and its end.
+//! Starts, signals, reloads and stops the child process of exec mode.
 
 use std::io::{IsTerminal, stdin};
 use std::pin::pin;
@@ -16,7 +16,7 @@ use super::exec::Exec;
 use super::program::{Variables, exit_code_of, spawn};
 use super::runner::{Control, Exit, Report, STOP_SIGNALS};
 
-/// How often a stopping process group is checked.
+/// The interval between checks of whether a stopping process group has exited.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long to wait for killed processes to release their ports and files.
@@ -25,9 +25,9 @@ const KILLED_WAIT: Duration = Duration::from_secs(1);
 /// The requests that arrived while the process was stopping.
 #[derive(Default)]
 pub struct Interruptions {
-    /// [`Control::Stop`], or the end of the channel.
+    /// Whether [`Control::Stop`] arrived or the control channel closed.
     pub stop: bool,
-    /// One of [`STOP_SIGNALS`].
+    /// Whether one of [`STOP_SIGNALS`] arrived.
     stop_signal: bool,
 }
 
@@ -43,15 +43,15 @@ impl Interruptions {
     }
 }
 
-/// The supervised process. It is killed when this is dropped.
+/// The supervised process. Dropping this value kills the process.
 pub struct SupervisedProcess {
     exec: Exec,
     variables: Variables,
     child: Child,
     report: Report,
-    /// The process's own group, until that is empty.
+    /// The process group that was created for the process, until that group is empty.
     group: Option<Pid>,
-    /// Whether the whole group receives the signals, as consul-template does it for a command line.
+    /// Whether signals go to the whole process group, as they do in consul-template for a shell command line.
     signals_group: bool,
     /// When the pending reload is due.
     reload_at: Option<Instant>,
@@ -82,12 +82,13 @@ impl SupervisedProcess {
         })
     }
 
-    /// Waits until the process exits, and returns its exit code. The future may be dropped.
+    /// Waits until the process exits, and returns its exit code. This is cancel-safe.
     pub async fn ended(&mut self) -> u8 {
         self.child.wait().await.map_or(1, exit_code_of)
     }
 
-    /// Sends a signal to the process. Its group receives it for a command line, or once the process has exited.
+    /// Sends a signal to the process. The signal goes to the whole process group if the command is a shell command line
+    /// or if the process has exited.
     pub fn signal(&self, signal: Signal) {
         match pid_of(&self.child) {
             // The process may have exited just now.
@@ -105,19 +106,20 @@ impl SupervisedProcess {
         };
     }
 
-    /// Schedules a reload within the splay, so that hosts with the same files do not reload together.
+    /// Schedules a reload after a random delay of up to `splay`, so that hosts with the same files do not reload
+    /// together.
     pub fn schedule_reload(&mut self) {
         let delay = self.exec.splay.mul_f64(rand::rng().random());
         self.reload_at.get_or_insert_with(|| Instant::now() + delay);
     }
 
-    /// When to call [`SupervisedProcess::reload`].
+    /// Returns when to call [`SupervisedProcess::reload`].
     pub fn reload_at(&self) -> Option<Instant> {
         self.reload_at
     }
 
-    /// Sends the reload signal, or restarts the process if there is none. Returns why the session is over if a stop
-    /// was requested during the restart.
+    /// Sends the reload signal, or restarts the process if no reload signal is configured. Returns the session's exit
+    /// reason if a stop was requested during the restart.
     ///
     /// # Errors
     /// The process could not be restarted.
@@ -214,7 +216,7 @@ fn pid_of(child: &Child) -> Option<Pid> {
 
 /// Whether a group whose leader has been reaped still has processes.
 fn has_members(group: Pid) -> bool {
-    // As PID 1 of a container, this process inherits the orphans, which stay in the group until they are reaped.
+    // As PID 1 of a container, this process inherits orphaned processes, which stay in the group until they are reaped.
     while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {}
     test_kill_process_group(group).is_ok()
 }

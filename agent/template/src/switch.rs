@@ -146,7 +146,7 @@ impl FileTransaction {
                 match &file.old {
                     // If the backup is missing, the previous file is still in place.
                     Some(old) => ignore_not_found(fs::rename(old, &file.path))?,
-                    // There was no previous file, so remove the new one if it has been installed.
+                    // There was no previous file, so remove the new file if it has been installed.
                     None if !file.new.as_ref().is_some_and(|new| new.exists()) => {
                         ignore_not_found(fs::remove_file(&file.path))?
                     }
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_killed_at_any_step_is_rolled_back() {
+    fn a_transaction_killed_at_any_step_is_rolled_back() {
         let steps = staged_switch().1.install_steps().len();
         for killed in 1..=steps {
             let (folder, switch) = staged_switch();
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finished_switch_keeps_the_new_files() {
+    fn a_committed_transaction_keeps_the_new_files() {
         let steps = staged_switch().1.commit_steps().len();
         for killed in 1..=steps {
             let (folder, switch) = staged_switch();
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_switch_restores_the_previous_files() {
+    fn a_failed_transaction_restores_the_previous_files() {
         let (folder, switch) = staged_switch();
         fs::remove_file(folder.path().join("c.new")).expect("it is there");
         let reason = switch.execute().expect_err("a file is missing");

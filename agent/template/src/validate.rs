@@ -1,4 +1,4 @@
-//! Finds the mistakes in an agent's templates that need no data, for `lictor validate`.
+//! Finds the errors in an agent's templates that can be detected without querying data, for `lictor validate`.
 
 use std::cell::Cell;
 
@@ -8,7 +8,7 @@ use agent_render::{Delimiters, Dialect, Template, Value};
 use super::prepare::{contents, source};
 use super::settings::{Settings, TemplateSettings};
 
-/// One warning for each template that cannot be rendered as it is. Reads the source files, so it blocks.
+/// Returns one warning for each template that cannot be rendered as configured. Blocks while reading the source files.
 pub fn warnings(settings: &Settings) -> Vec<String> {
     let warning = |template: &TemplateSettings| {
         let mistake = check(template, settings.vault.is_some()).err()?;

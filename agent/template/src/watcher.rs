@@ -33,10 +33,11 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The source of the data that templates read.
 pub trait DataSource: Send + Sync {
-    /// The client for queries.
+    /// Returns the API client for queries.
     fn client(&self) -> Client;
 
-    /// Change notifications that replace a blocking query, if available. Spurious notifications are allowed.
+    /// Returns change notifications that replace a blocking query, if the source has them. Spurious notifications are
+    /// allowed.
     fn changes(&self, _: &Dependency) -> Option<Watch> {
         None
     }
@@ -59,9 +60,9 @@ pub trait DataSource: Send + Sync {
 
 /// An agent that is reached over its HTTP API.
 pub struct RemoteSource {
-    /// Sends the queries.
+    /// The API client that sends the queries.
     pub client: Client,
-    /// Signals changes.
+    /// The streams on which the agent reports changes.
     pub streams: Arc<ChangeStreams>,
 }
 
@@ -176,7 +177,8 @@ async fn watch_with_token(
     let mut watcher =
         Watcher { data, dependency, options, failures: 0, index: None, changes, query: None, watch: None };
     loop {
-        // A server whose disk accepts no writes signals no changes; a blocking query goes to the leader.
+        // A server whose disk accepts no writes signals no changes, so switch to a blocking query, which goes to the
+        // leader.
         watcher.changes.take_if(|_| watcher.index.is_some() && !watcher.data.signals_changes());
         if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
             changes.await;
@@ -200,7 +202,7 @@ struct Watcher {
     options: Arc<QueryOptions>,
     /// The number of consecutive failures.
     failures: u64,
-    /// The index of the last response, or `None` before the first.
+    /// The index of the last response, or `None` before the first response.
     index: Option<u64>,
     /// Change notifications from the data source.
     changes: Option<Watch>,
@@ -257,7 +259,7 @@ impl Watcher {
         }
     }
 
-    /// Queries the API. Blocks until a change, unless the source has already signaled one.
+    /// Queries the API. Waits for a change, unless the data source has already signaled a change.
     async fn fetch(&mut self) -> Result<Option<Value>, Error> {
         if let Some(query) = &mut self.query {
             return Ok(Some(query.next().await?.value));

@@ -1,6 +1,6 @@
 //! TLS between agents on port 8300: this agent's certificate and trusted CAs, both reloadable.
 //!
-//! Open connections keep their configuration. [`AgentTls::changes`] notifies their owners when to reconnect.
+//! Open connections keep their configuration. [`AgentTls::changes`] tells the tasks that own them when to reconnect.
 //!
 //! The `verify_*` settings apply from the first connection. They depend on no replicated state and on no gossip tag.
 
@@ -40,7 +40,8 @@ enum ClientAuthRequirement {
 /// A certificate issued by the datacenter's built-in CA. Certificates and the key are PEM-encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// This agent's certificate followed by the CA's. The CA is included because a joining agent knows only its digest.
+    /// This agent's certificate followed by the CA certificate, which is included because a joining agent knows only
+    /// the CA's digest.
     pub chain: String,
     /// The private key of this agent's certificate.
     pub key: String,
@@ -50,7 +51,7 @@ pub struct IssuedCertificate {
     pub holders: CaCoverage,
 }
 
-/// The servers that have a certificate from a CA. Servers obtain theirs one at a time.
+/// The servers that have a certificate from a CA. Servers obtain their certificates one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaCoverage {
     /// All servers that may be contacted, so connections to servers always use TLS.
@@ -60,7 +61,7 @@ pub enum CaCoverage {
 }
 
 impl fmt::Debug for IssuedCertificate {
-    /// Omits the private key.
+    /// Formats the certificate without its private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let IssuedCertificate { chain, key: _, authority, holders } = self;
         write!(f, "{chain} of {authority}, which {holders:?} have")
@@ -71,9 +72,10 @@ impl fmt::Debug for IssuedCertificate {
 #[derive(Debug, Default)]
 pub struct AgentTls {
     in_use: watch::Sender<Arc<ActiveTls>>,
-    /// Wakes subscribers in a fixed order, which the simulator needs. `watch` wakes them in random order.
+    /// The notifier that wakes subscribers in a fixed order, as the simulator needs. `watch` wakes them in random
+    /// order.
     changed: Arc<Notify>,
-    /// Locked during a change, so that a reload and a renewal cannot undo each other.
+    /// A lock that is held during a change, so that a reload and a renewal cannot undo each other.
     changing: Mutex<()>,
 }
 
@@ -134,7 +136,8 @@ impl AgentTls {
         let old = self.current();
         let new = build(Sources { settings: settings.clone(), ..old.sources.clone() }).await?;
         match &new.defect {
-            // A defect that the agent was started with may be intended, such as separate CAs for clients and servers.
+            // Reject only new defects and date errors. A defect that the agent started with may be intended, such as
+            // separate CAs for clients and servers.
             Some(defect) if defect.is_about_dates() || new.defect != old.defect => Err(defect.to_string()),
             _ => Ok(new),
         }
@@ -175,7 +178,8 @@ impl AgentTls {
         self.current().sources.issued.as_ref().map(|issued| issued.authority.clone())
     }
 
-    /// The start and end of the validity of the certificate from the built-in CA, if this agent has one.
+    /// Returns the validity period of this agent's certificate from the built-in CA, if the agent has such a
+    /// certificate.
     pub fn issued_validity(&self) -> Option<(u64, u64)> {
         crate::validity_of(&self.current().sources.issued.as_ref()?.chain)
     }
@@ -185,12 +189,12 @@ impl AgentTls {
         self.current().expiry
     }
 
-    /// The connector for health checks; `None` without `enable_agent_tls_for_checks`.
+    /// Returns the TLS connector for health checks, or `None` unless `enable_agent_tls_for_checks` is set.
     pub fn for_checks(&self) -> Option<Arc<TlsConnector>> {
         self.current().checks.clone()
     }
 
-    /// The CA of this datacenter's servers, if it is in a file.
+    /// Reads the CA certificate of this datacenter's servers. Returns `None` if that CA does not come from a file.
     ///
     /// # Errors
     /// The file can't be used.
@@ -200,7 +204,7 @@ impl AgentTls {
         reading.await.map_err(|error| error.to_string())?
     }
 
-    /// The certificates for WAN connections; `None` while this server has none.
+    /// Returns the certificates for WAN connections, or `None` while this server has no certificate.
     ///
     /// # Errors
     /// The files can't be used.
@@ -210,7 +214,7 @@ impl AgentTls {
         reading.await.map_err(|error| error.to_string())?
     }
 
-    /// Returns the verified identity of a caller, or `None` if the settings do not restrict it.
+    /// Returns the verified identity of a caller, or `None` if the settings do not restrict that caller.
     pub fn principal(&self, proof: &VerifiedNames) -> Option<Principal> {
         let in_use = self.current();
         let AgentTlsSettings { datacenter, domain, .. } = &in_use.sources.settings;
@@ -247,8 +251,8 @@ impl AgentTls {
         connect(network, to, &in_use.outgoing, &in_use.sources.settings).await
     }
 
-    /// Opens a TLS connection for requesting a certificate. No client certificate is presented, because an expired one
-    /// would fail the handshake.
+    /// Opens a TLS connection for requesting a certificate. No client certificate is presented, because an expired
+    /// certificate would fail the handshake.
     ///
     /// # Errors
     /// As [`AgentTls::connect`].
@@ -259,14 +263,14 @@ impl AgentTls {
     }
 }
 
-/// Reads the files and returns the defect of the certificate, if any. Blocks.
+/// Reads the TLS files and returns the reason, if any, why other agents would reject the certificate. Blocks.
 pub(super) fn inspect(settings: &AgentTlsSettings) -> Result<Option<Defect>, String> {
     Sources { settings: settings.clone(), ..Sources::default() }.build().map(|built| built.defect)
 }
 
 async fn build(sources: Sources) -> Result<ActiveTls, String> {
     if sources.issued.is_none() && !sources.settings.has_files() {
-        // There is nothing to read, so no thread is started.
+        // There are no files to read, so no blocking thread is needed.
         return sources.build();
     }
     tokio::task::spawn_blocking(move || sources.build()).await.map_err(|error| error.to_string())?

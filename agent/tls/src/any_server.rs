@@ -4,8 +4,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// All signature schemes that a server may use. Shorter hashes come first, because a small RSA key can't fit the longer
-/// ones.
+/// All signature schemes that a server may use. Shorter hashes come first, because a small RSA key can't sign the
+/// longer hashes.
 const SCHEMES: [SignatureScheme; 13] = [
     SignatureScheme::ECDSA_NISTP256_SHA256,
     SignatureScheme::ECDSA_NISTP384_SHA384,
@@ -22,7 +22,8 @@ const SCHEMES: [SignatureScheme; 13] = [
     SignatureScheme::RSA_PKCS1_SHA1,
 ];
 
-/// Never parses the certificate, so expired, weak and malformed certificates are all accepted.
+/// A verifier that accepts any server. It never parses the certificate, so expired, weak and malformed certificates are
+/// all accepted.
 ///
 /// Signatures are not verified either. They would only prove that the server holds the key of the certificate it sent,
 /// and an impostor can send its own certificate.

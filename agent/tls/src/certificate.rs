@@ -27,9 +27,9 @@ pub struct Certificate {
     pub from_ms: UnixMs,
     /// The end of the validity period.
     pub until_ms: UnixMs,
-    /// The size of its key, if that is an RSA key.
+    /// The size of the certificate's key in bits, if the key is an RSA key.
     pub rsa_bits: Option<usize>,
-    /// Whether its basic constraints mark it as a CA.
+    /// Whether the certificate's basic constraints mark it as a CA.
     pub is_ca: bool,
     /// The subject name, as DER.
     pub subject: Vec<u8>,
@@ -76,7 +76,8 @@ impl Certificate {
     }
 }
 
-/// Returns whether a certificate can act as a CA. Versions before 3 have no basic constraints to forbid it.
+/// Returns whether a certificate can act as a CA. Certificates before X.509 version 3 always can, because they have no
+/// basic constraints.
 pub fn may_sign(der: &[u8]) -> bool {
     Certificate::read(der).is_some_and(|certificate| certificate.is_ca || certificate.version < 3)
 }
@@ -88,7 +89,8 @@ pub fn validity_of(pem: &str) -> Option<(UnixMs, UnixMs)> {
     Some((certificate.from_ms, certificate.until_ms))
 }
 
-/// The DNS names and URIs of a certificate. They come from webpki, so that they are the names that it verified.
+/// Returns the DNS names and URIs of a certificate. webpki parses them, so that they are the same names that webpki
+/// verified.
 pub(super) fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
     let Ok(read) = webpki::EndEntityCert::try_from(certificate) else { return Vec::new() };
     read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect()

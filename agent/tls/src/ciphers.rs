@@ -5,12 +5,12 @@
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{CipherSuite, ServerConfig};
 
-/// ring's provider, with the fastest cipher suites first.
+/// Returns ring's crypto provider, with the fastest cipher suites first.
 pub(super) fn provider() -> CryptoProvider {
     provider_for(has_aes_instructions())
 }
 
-/// Makes a server that is slow at AES choose the cipher suite itself.
+/// Makes the server ignore the client's cipher suite order if this CPU has no AES instructions.
 pub(super) fn apply_preference(mut config: ServerConfig) -> ServerConfig {
     config.ignore_client_order = !has_aes_instructions();
     config

@@ -13,7 +13,7 @@ use super::certificate::Certificate;
 use super::trusted_client::TrustedClient;
 use super::{AgentTlsSettings, OwnCertificate, TrustedRoots};
 
-/// A reason to reject a certificate that could be loaded.
+/// A reason why other agents would reject a certificate that loads without errors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Defect {
     file: String,
@@ -34,17 +34,17 @@ enum Cause {
 }
 
 impl Defect {
-    /// Whether the certificate is rejected whatever the clocks and the `ca_file` of other agents are.
+    /// Returns whether other agents reject the certificate regardless of their clocks and their `ca_file`.
     pub fn is_certain(&self) -> bool {
         matches!(self.cause, Cause::MissingServerName(_) | Cause::MarkedAsCa | Cause::SignatureAlgorithm)
     }
 
-    /// Whether the certificate is outside its validity.
+    /// Returns whether the defect is that the certificate has expired or is not valid yet.
     pub(super) fn is_about_dates(&self) -> bool {
         matches!(self.cause, Cause::Expired | Cause::NotValidYet)
     }
 
-    /// Checks only the validity of the certificate from `file`.
+    /// Checks only the validity period of the certificate from `file`.
     pub(super) fn of_dates(own: &OwnCertificate, file: &str) -> Option<Defect> {
         let cause = match own.leaf()?.check_dates(UnixTime::now()).err()? {
             CertificateError::Expired => Cause::Expired,

@@ -18,7 +18,7 @@ pub enum HandshakeError {
     Failed(String),
 }
 
-/// For callers that only display the error.
+/// Converts the error to its message, for callers that only display the error.
 impl From<HandshakeError> for String {
     fn from(error: HandshakeError) -> String {
         error.to_string()
@@ -30,7 +30,7 @@ const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
 /// The offset of the chosen version in a `ServerHello`, after the record and handshake headers.
 const SERVER_VERSION_OFFSET: usize = 9;
 
-/// Describes a failed handshake with the server `name`. `first` holds the first bytes of its response.
+/// Describes a failed handshake with the server `name`. `first` holds the first bytes of the server's response.
 pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> HandshakeError {
     let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         let cause = if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::io_error(error) };
@@ -67,7 +67,7 @@ fn describe_certificate_error(error: &CertificateError, name: &ServerName<'_>) -
         NotValidForName | NotValidForNameContext { .. } => {
             format!("x509: certificate is not valid for {}", name.to_str())
         }
-        // `openssl req -x509 -CA` issues such server certificates.
+        // `openssl req -x509 -CA` issues server certificates that are marked as a CA.
         Other(reason) if matches!(reason.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) => {
             "x509: the server's certificate is marked as a CA; reissue it with CA:FALSE".to_owned()
         }

@@ -22,7 +22,8 @@ const REDIRECTS_MAX: usize = 3;
 /// Parses the URL of an identity provider.
 ///
 /// # Errors
-/// The remedy, to follow the name of the setting. It omits the URL, which may contain a password.
+/// The URL is not acceptable. The message gives the remedy, and is worded to follow the name of the setting. It omits
+/// the URL, which may contain a password.
 pub fn parse_url(text: &str, requires_https: bool) -> Result<Url, String> {
     let url = Url::parse(text).map_err(|error| format!("must be an http:// or https:// URL: {error}"))?;
     match url.scheme() {
@@ -34,7 +35,7 @@ pub fn parse_url(text: &str, requires_https: bool) -> Result<Url, String> {
     }
 }
 
-/// Resolves a URL that `base` refers to. HTTPS never leads to plain HTTP.
+/// Resolves `reference` relative to `base`. If `base` is an HTTPS URL, the result must also be an HTTPS URL.
 ///
 /// # Errors
 /// As [`parse_url`].
@@ -43,7 +44,7 @@ pub fn follow(base: &Url, reference: &str) -> Result<Url, String> {
     parse_url(url.as_str(), base.scheme() == "https")
 }
 
-/// `base` with `path` appended to its own path.
+/// Returns `base` with `path` appended to its path.
 #[must_use]
 pub fn below(base: &Url, path: &str) -> Url {
     let mut url = base.clone();
@@ -51,7 +52,7 @@ pub fn below(base: &Url, path: &str) -> Url {
     url
 }
 
-/// The URL without its query, which may contain a secret.
+/// Returns the URL without its query string, which may contain a secret.
 fn for_log(url: &Url) -> &str {
     &url[..Position::AfterPath]
 }
@@ -63,10 +64,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Trusts only the CAs in `ca_pem`, or the system's CAs if that is empty.
+    /// Creates a client that trusts only the CAs in `ca_pem`, or the system's CAs if `ca_pem` is empty.
     ///
     /// # Errors
-    /// The remedy, to follow the name of the setting.
+    /// `ca_pem` is invalid. The message gives the remedy, and is worded to follow the name of the setting.
     pub fn new(ca_pem: &str) -> Result<Client, String> {
         if ca_pem.is_empty() {
             return Ok(Client::with_tls(TlsConnector::default(), TlsOptions::default()));
@@ -78,7 +79,7 @@ impl Client {
         Ok(Client::with_tls(TlsConnector::trusting(roots), TlsOptions::default()))
     }
 
-    /// Connects with these TLS settings.
+    /// Creates a client with these TLS settings.
     #[must_use]
     pub fn with_tls(tls: TlsConnector, options: TlsOptions) -> Client {
         Client { tls, options }
@@ -104,7 +105,7 @@ impl Client {
         Err(format!("{}: more than {REDIRECTS_MAX} redirects", for_log(&url)))
     }
 
-    /// Sends a GET request, or a POST request with a JSON `body`. It follows no redirect.
+    /// Sends a GET request, or a POST request with a JSON `body`. Redirects are not followed.
     ///
     /// # Errors
     /// No complete response arrives.
@@ -146,7 +147,7 @@ impl Client {
 async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, String> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-    // Dropping the set closes the connection, also after a timeout.
+    // Dropping the `JoinSet` closes the connection, even after a timeout.
     let mut driver = tokio::task::JoinSet::new();
     driver.spawn(connection);
     let (head, body) = sender.send_request(request).await.map_err(|error| error.to_string())?.into_parts();

@@ -12,7 +12,7 @@ use rustls::{CertificateError, Error, InconsistentKeys};
 
 use super::certificate::Certificate;
 
-/// The cause and the remedy for a key that ring cannot sign with.
+/// The error message for a key type that ring cannot sign with, including the remedy.
 pub(super) const UNSUPPORTED_KEY: &str =
     "the key type is not supported: use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
@@ -38,7 +38,8 @@ impl OwnCertificate {
         Ok(OwnCertificate { chain, key: private_key(key)? })
     }
 
-    /// The certificate in the form that rustls presents. rustls' own constructor rejects X.509 version 1.
+    /// Converts the certificate and key to a rustls certificate resolver. rustls' own constructor rejects X.509 version
+    /// 1.
     pub(super) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Error> {
         let key = ring::sign::any_supported_type(&self.key).map_err(|_| Error::General(UNSUPPORTED_KEY.to_owned()))?;
         let leaf = self.leaf().ok_or(CertificateError::BadEncoding)?;

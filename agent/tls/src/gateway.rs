@@ -14,7 +14,8 @@ use super::mesh::{provider, versions};
 use super::trusted_server::TrustedServer;
 use super::{OwnCertificate, TrustedRoots};
 
-/// Selects the first certificate that is valid for the client's server name, or else the first one.
+/// A certificate resolver that selects the first certificate that is valid for the client's SNI name. If no certificate
+/// matches, it selects the first certificate.
 #[derive(Debug)]
 struct ByServerName(Vec<(CertificateDer<'static>, Arc<SingleCertAndKey>)>);
 
@@ -32,7 +33,7 @@ impl ResolvesServerCert for ByServerName {
 /// Reads a certificate and its key from PEM.
 ///
 /// # Errors
-/// They are malformed or do not belong together. The error contains no part of the key.
+/// The certificate or the key is malformed, or the two do not match. The error contains no part of the key.
 pub fn certificate(chain: &str, key: &str) -> Result<OwnCertificate, String> {
     let own = OwnCertificate::of_pem(chain, key).map_err(|_| "Certificate and PrivateKey must be valid PEM")?;
     resolver(&own).map(|_| own)
@@ -42,7 +43,7 @@ fn resolver(own: &OwnCertificate) -> Result<Arc<SingleCertAndKey>, String> {
     own.resolver().map_err(|error| describe_key_error(&error, "Certificate", "PrivateKey"))
 }
 
-/// The configuration of a listener that offers the protocols in `alpn`.
+/// Builds the TLS configuration of a listener that offers the protocols in `alpn`.
 ///
 /// # Errors
 /// A certificate cannot be used, or the parameters allow no handshake.
@@ -62,7 +63,7 @@ pub fn server_config(
     Ok(Arc::new(config))
 }
 
-/// The configuration for connections to a service, which trusts only the certificates in `ca_pem`.
+/// Builds the TLS configuration for connections to a service. It trusts only the certificates in `ca_pem`.
 ///
 /// # Errors
 /// A certificate cannot be used.

@@ -171,7 +171,7 @@ impl SigningCa {
         self.certify(&key, names, validity)
     }
 
-    /// Cross-signs another CA, so that an agent that trusts only this one accepts the other's certificates.
+    /// Cross-signs another CA, so that an agent that trusts only this CA accepts the other CA's certificates.
     ///
     /// # Errors
     /// The certificate cannot be signed.
@@ -191,7 +191,7 @@ impl SigningCa {
         Ok(pem(&certificate))
     }
 
-    /// Signs a certificate. `subject` is a name as DER that replaces the one in `wanted`.
+    /// Signs a certificate. `subject` is a DER-encoded name that replaces the subject name in `wanted`.
     fn signed(
         &self,
         wanted: &CertificateParams,

@@ -1,4 +1,4 @@
-//! Keys for issuing certificates: a CA's private key in any common encoding, and an applicant's public key.
+//! Keys for issuing certificates: a CA's private key in any common encoding, and the public key to be certified.
 
 use rcgen::{
     KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256, PublicKeyData,
@@ -10,7 +10,8 @@ use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 use super::files::UNSUPPORTED_KEY;
 use crate::issue::der::{self, Tag};
 
-/// Reads a key in PKCS#8, PKCS#1 or SEC1 form. rcgen takes only PKCS#8, so the others are wrapped (RFC 5208).
+/// Reads a key in PKCS#8, PKCS#1 or SEC1 form. rcgen takes only PKCS#8, so the other forms are wrapped in PKCS#8 (RFC
+/// 5208).
 pub(super) fn key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, String> {
     let wrapped = |algorithm: AlgorithmIdentifier| {
         let fields = [
@@ -28,7 +29,7 @@ pub(super) fn key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, String> {
     pair.map_err(|_| format!("could not use the CA's key: {UNSUPPORTED_KEY}"))
 }
 
-/// The public key of an applicant.
+/// A public key for which a certificate is requested.
 pub(super) struct PublicKey {
     algorithm: &'static SignatureAlgorithm,
     bits: Vec<u8>,

@@ -24,7 +24,8 @@ pub struct MeshTls {
     roots: MeshRoots,
 }
 
-/// The roots of one mesh, each with its expiry time, because path validation does not check a trust anchor's expiry.
+/// The root certificates of one mesh. Each is stored with its expiry time, because path validation does not check a
+/// trust anchor's expiry.
 pub struct MeshRoots(Vec<(TrustedRoots, UnixMs)>);
 
 impl MeshRoots {
@@ -47,7 +48,7 @@ impl MeshRoots {
     /// Verifies a chain and returns the leaf's names.
     ///
     /// # Errors
-    /// No current root has signed the certificate, or it has expired.
+    /// No unexpired root has signed the certificate, or the certificate has expired.
     pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
         let now_ms = clock.wall_ms();
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
@@ -127,7 +128,7 @@ mod tests {
     use crate::issue::{Names, SigningCa, Validity};
 
     #[test]
-    fn a_current_leaf_of_an_expired_root_is_rejected() {
+    fn an_unexpired_leaf_certificate_of_an_expired_root_is_rejected() {
         let current = Validity { from_ms: 0, until_ms: SystemClock.wall_ms() + 3_600_000 };
         for (validity, is_accepted) in [(current, true), (Validity { from_ms: 0, until_ms: 1000 }, false)] {
             let root = root("mesh", "a.consul", 1, None, validity).unwrap();

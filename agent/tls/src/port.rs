@@ -39,10 +39,12 @@ pub struct PortTlsSettings {
 /// The TLS state of one port. Open connections keep their original configuration.
 #[derive(Debug, Default)]
 pub struct PortTls {
-    /// `None` while there is no usable certificate, in which case all clients are rejected.
+    /// The active TLS configuration. `None` while there is no usable certificate, in which case all clients are
+    /// rejected.
     in_use: ArcSwapOption<ActivePortTls>,
-    /// Locked during a change, so that a reload and a renewal cannot undo each other.
-    /// `None` until settings were loaded: an issued certificate must not open the port without `verify_incoming`.
+    /// The sources of the certificate, locked during a change so that a reload and a renewal cannot undo each other.
+    /// `None` until the settings are loaded, because an issued certificate must not open the port before
+    /// `verify_incoming` is known.
     sources: Mutex<Option<Sources>>,
 }
 
@@ -166,14 +168,15 @@ impl Listener for TlsListener {
     }
 }
 
-/// Fails if the files are unusable, or the certificate is outside its validity period. Blocks.
+/// Checks that the TLS files are usable and that the certificate is within its validity period. Blocks.
 pub(super) fn inspect(settings: &PortTlsSettings) -> Result<(), String> {
     let built = Sources { settings: settings.clone(), issued: None }.build()?;
     built.and_then(|built| built.defect).map_or(Ok(()), |defect| Err(defect.to_string()))
 }
 
 impl Sources {
-    /// Reads the files that the settings name; `None` when there is no certificate.
+    /// Builds the port's TLS configuration from the files that the settings name. Returns `None` if there is no
+    /// certificate.
     fn build(&self) -> Result<Option<ActivePortTls>, String> {
         let PortTlsSettings { cert_file, key_file, ca_file, ca_path, verify_incoming, protocols, .. } = &self.settings;
         let own = match (cert_file.is_empty(), key_file.is_empty(), &self.issued) {

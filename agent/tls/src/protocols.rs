@@ -6,7 +6,7 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, ClientConfig, ConfigBuilder, Error, ServerConfig, SupportedProtocolVersion, WantsVerifier};
 
-/// `tls_min_version` and `tls_cipher_suites`.
+/// The allowed TLS versions and cipher suites, from `tls_min_version` and `tls_cipher_suites`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Protocols {
     /// Whether TLS 1.2 is refused.
@@ -46,7 +46,7 @@ impl Protocols {
         if self.tls13_only { &VERSIONS[..1] } else { &VERSIONS }
     }
 
-    /// A provider with only the allowed suites.
+    /// Returns a crypto provider with only the allowed cipher suites.
     pub fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = super::ciphers::provider();
         if !self.cipher_suites.is_empty() {
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_suite_list_never_widens_to_all_suites() {
+    fn a_configured_cipher_suite_list_never_falls_back_to_allowing_all_suites() {
         let parse = Protocols::parse_cipher_suites;
         assert_eq!(
             parse("TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"),

@@ -42,7 +42,8 @@ impl TrustedRoots {
         roots
     }
 
-    /// Loads the certificates in `file`, or else those in the directory `folder`. Returns `None` if both are empty.
+    /// Loads the certificates in `file`, or else the certificates in the directory `folder`. Returns `None` if both
+    /// paths are empty.
     ///
     /// # Errors
     /// A file is unusable. The message matches Consul's.
@@ -139,8 +140,8 @@ impl TrustedRoots {
     }
 }
 
-/// Reads the certificates in `file`, or else those in the directory `folder`, each with its file name. Returns `None`
-/// if both are empty.
+/// Reads the certificates in `file`, or else the certificates in the directory `folder`, each with its file name.
+/// Returns `None` if both paths are empty.
 fn read_files(file: &str, folder: &str) -> Result<Option<Vec<(String, CertificateDer<'static>)>>, String> {
     let files: BTreeSet<String> = match (file, folder) {
         ("", "") => return Ok(None),

@@ -1,6 +1,7 @@
 //! Handshake signature verification, shared by all certificate verifiers.
 
-/// The methods of a verifier that checks signatures by the algorithms in this field of it.
+/// Implements the signature methods of a certificate verifier. The argument names the verifier's field that holds the
+/// supported algorithms.
 macro_rules! verifies_signatures {
     ($algorithms:tt) => {
         fn verify_tls12_signature(

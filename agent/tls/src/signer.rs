@@ -1,5 +1,5 @@
-//! Identifies the signer of a message by a certificate that may have expired, so that an agent can renew after a long
-//! outage.
+//! Identifies the signer of a message by a certificate that may have expired, so that an agent can renew its
+//! certificate after a long outage.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use super::certificate::validity_of;
 
-/// Returns the names in the certificate `pem`, after verifying that `authority` issued it and that its key signed
-/// `message`. Both certificates are PEM.
+/// Returns the names in the certificate `pem`, after verifying that `authority` issued the certificate and that the
+/// certificate's key signed `message`. Both certificates are PEM.
 ///
 /// # Errors
 /// A certificate is malformed, or either verification fails.

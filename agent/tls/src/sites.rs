@@ -38,7 +38,7 @@ pub struct WanTls {
 
 impl WanTls {
     pub(super) fn new(mut own: OwnCertificate, roots: TrustedRoots, authority: CertificateDer<'static>) -> WanTls {
-        // An invited datacenter knows only the CA's digest.
+        // Send the CA certificate too, because an invited datacenter knows only the CA's digest.
         if !own.chain.contains(&authority) {
             own.chain.push(authority.clone());
         }
@@ -48,7 +48,7 @@ impl WanTls {
     /// Parses a certificate chain, its key and its CA from PEM. Trusts only that CA.
     ///
     /// # Errors
-    /// One of them is malformed.
+    /// The chain, the key or the CA is malformed.
     pub fn from_pem(chain: &str, key: &str, ca: &str) -> Result<WanTls, String> {
         let mut roots = TrustedRoots::none();
         roots.add_pem(ca)?;
@@ -56,7 +56,7 @@ impl WanTls {
         Ok(WanTls::new(OwnCertificate::of_pem(chain, key)?, roots, ca))
     }
 
-    /// Builds the configuration for inbound connections of either protocol.
+    /// Builds the configuration for inbound connections, with the ALPN protocols of both sites and the WAN pool.
     ///
     /// # Errors
     /// The certificate can't be used.
@@ -120,13 +120,13 @@ impl WanTls {
     /// Verifies a chain against the CAs that need no invitation, and returns the leaf's names.
     ///
     /// # Errors
-    /// No trusted CA has signed the certificate, or it has expired.
+    /// No trusted CA has signed the certificate, or the certificate has expired.
     pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
         verified_leaf_names(&self.roots, chain, now(clock))
     }
 }
 
-/// A server configuration that requires a client certificate, but accepts any.
+/// Builds a server configuration that requires a client certificate, but accepts any certificate.
 ///
 /// # Errors
 /// The certificate can't be used.
@@ -185,7 +185,7 @@ pub(super) fn unverified_names(certificate: &CertificateDer<'_>) -> Result<Vec<S
     Ok(read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect())
 }
 
-/// Accepts any peer that has the private key of its certificate.
+/// A verifier that accepts any peer that has the private key of its certificate.
 #[derive(Debug)]
 pub(super) struct AnyAgent(pub(super) WebPkiSupportedAlgorithms);
 

@@ -1,6 +1,6 @@
-//! Verifies servers against the system's CA bundle, and rereads the bundle when it does not know an issuer.
+//! Verifies servers against the system's CA bundle, and rereads the bundle when a server's issuer is unknown.
 //!
-//! A device may get its bundle after the agent has started. The handshake that triggers the reading still fails, because
+//! A device may get its bundle after the agent has started. The handshake that triggers the reread still fails, because
 //! a verifier cannot wait for the disk.
 
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
 use super::trusted_server::TrustedServer;
 
-/// The least time between two readings of a bundle that has certificates. A self-signed server fails forever.
+/// The minimum interval between rereads of a non-empty CA bundle. Without it, a server with a self-signed certificate
+/// would trigger a reread on every handshake.
 const REREAD_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -47,7 +48,8 @@ impl SystemRoots {
             *last = Some(Instant::now());
             let roots = Arc::clone(&self.roots);
             runtime.spawn_blocking(move || {
-                // A bundle also appears empty while it is being replaced, or when no file can be opened.
+                // Keep the old roots if the bundle is empty, as it appears to be while it is being replaced or when no
+                // file can be opened.
                 let read = TrustedRoots::of_system();
                 if !read.authorities().is_empty() {
                     roots.store(Arc::new(read));

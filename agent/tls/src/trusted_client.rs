@@ -15,14 +15,14 @@ use super::signatures::verifies_signatures;
 #[derive(Debug)]
 pub(super) struct TrustedClient {
     roots: Arc<TrustedRoots>,
-    /// Builds paths; `None` when no trusted certificate is a CA.
+    /// The verifier that builds certificate paths, or `None` if no trusted certificate is a CA.
     paths: Option<Arc<dyn ClientCertVerifier>>,
     is_mandatory: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl TrustedClient {
-    /// Fails the handshake of a client without a certificate.
+    /// Creates a verifier that fails the handshake of a client without a certificate.
     pub fn mandatory(roots: Arc<TrustedRoots>) -> TrustedClient {
         let provider = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
@@ -30,7 +30,7 @@ impl TrustedClient {
         TrustedClient { roots, paths: paths.build().ok(), is_mandatory: true, algorithms }
     }
 
-    /// Verifies a certificate only if the client presents one.
+    /// Creates a verifier that checks a certificate only if the client presents one.
     pub fn optional(roots: Arc<TrustedRoots>) -> TrustedClient {
         TrustedClient { is_mandatory: false, ..TrustedClient::mandatory(roots) }
     }

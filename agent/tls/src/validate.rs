@@ -7,10 +7,11 @@ use std::fs::File;
 
 use super::{AgentTlsSettings, PortTlsSettings, agents, port};
 
-/// Returns warnings. `https` is `None` when no port uses that certificate. Reads files, so it blocks.
+/// Checks the certificate files and returns warnings. `https` is `None` when no port uses the HTTPS certificate. Blocks
+/// while reading the files.
 ///
 /// # Errors
-/// The agent would not start, or other agents would reject it. The text names the cause and the remedy.
+/// The agent would not start, or other agents would reject its certificate. The message names the cause and the remedy.
 pub fn validate(agent: &AgentTlsSettings, https: Option<&PortTlsSettings>) -> Result<Vec<String>, String> {
     let mut warnings = Vec::new();
     if are_readable(&agent.cert_file, [&agent.key_file, &agent.ca_file, &agent.ca_path]) {

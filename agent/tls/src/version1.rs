@@ -12,7 +12,7 @@ use webpki::RawPublicKeyEntity;
 use super::certificate::Certificate;
 use crate::issue::der::{self, Tag};
 
-/// Verifies that a version 1 certificate is current, and signed by one of the CAs.
+/// Verifies that a version 1 certificate is within its validity period, and signed by one of the CAs.
 pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> Result<(), Error> {
     read(der).ok_or(CertificateError::BadEncoding)?.check_dates(now)?;
     verify_issuer(der, authorities)
@@ -38,12 +38,12 @@ pub(super) fn verify_issuer(der: &[u8], authorities: &RootCertStore) -> Result<(
     if is_signed { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
 }
 
-/// The key of a version 1 certificate; `None` for any other certificate.
+/// Returns the public key of a version 1 certificate, or `None` for any other certificate.
 pub(super) fn public_key(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'static>> {
     read(der).map(|certificate| certificate.public_key.into())
 }
 
-/// Verifies a TLS 1.2 handshake signature with a bare key. rustls offers this only for TLS 1.3.
+/// Verifies a TLS 1.2 handshake signature with a raw public key. rustls supports raw keys only for TLS 1.3.
 pub(super) fn verify_tls12_signature(
     message: &[u8],
     key: &SubjectPublicKeyInfoDer<'_>,
@@ -61,7 +61,8 @@ fn read(der: &[u8]) -> Option<Certificate> {
     Certificate::read(der).filter(|certificate| certificate.version == 1)
 }
 
-/// The signed bytes, the algorithm identifier and the signature, in the encodings that webpki compares.
+/// Splits a certificate into its signed bytes, algorithm identifier and signature, in the encodings that webpki
+/// compares.
 fn signed_parts(certificate: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let [signed, algorithm, signature] = der::elements(certificate)?[..] else { return None };
     let signature = der::contents(signature, Tag::BitString)?.strip_prefix(&[0])?;

@@ -8,7 +8,7 @@ use agent_compat::cidr::Cidr;
 use agent_runtime::env::Env;
 use rustls::pki_types::ServerName;
 
-/// `serf_wan_allowed_cidrs`. An empty list allows every address.
+/// The address ranges in `serf_wan_allowed_cidrs`. An empty list allows every address.
 #[derive(Clone, Default)]
 pub(crate) struct AllowList(pub Arc<[Cidr]>);
 
@@ -53,7 +53,7 @@ impl HostPort {
         }
     }
 
-    /// Its addresses in random order, which spreads the sites over the servers of a hub.
+    /// Resolves the host. Returns the addresses in random order, which spreads the sites over the servers of a hub.
     pub async fn resolve(&self, env: &Env) -> Result<Vec<SocketAddr>, String> {
         if let Some(ip) = self.ip() {
             return Ok(vec![SocketAddr::new(ip, self.port)]);
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_is_optional() {
+    fn an_address_is_parsed_with_or_without_a_port() {
         for (text, expected) in [
             ("Hub.example", "hub.example:8302"),
             ("hub.example:443", "hub.example:443"),

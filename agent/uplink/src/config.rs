@@ -34,7 +34,8 @@ pub const POOL_STREAMS_FIRST: u32 = 64;
 const POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The limit on connection attempts that wait to be accepted, and on the bytes buffered for each.
+/// The limit on connection attempts that wait to be accepted. The next constant limits the bytes buffered for each
+/// attempt.
 pub(crate) const PENDING_MAX: usize = 512;
 const PENDING_BYTES_MAX: u64 = 8 << 10;
 
@@ -42,12 +43,13 @@ const PENDING_BYTES_MAX: u64 = 8 << 10;
 pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
 
-/// The buffer for the datagrams of [`crate::Uplink::keep_nat_open`], which are never read. quinn charges a few dozen
-/// bytes for each, and closes the connection if a single one does not fit.
+/// The size of the receive buffer for the datagrams of [`crate::Uplink::keep_nat_open`], which are never read. quinn
+/// counts a few dozen bytes of overhead per datagram, and closes the connection if a single datagram does not fit.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 10;
 
-/// The first retransmission comes after three times this long. By then a site has given up on a silent address, so
-/// that attempt costs two packets: the first one and the close.
+/// A site's initial round-trip time estimate. The first retransmission comes after three times this duration. By then
+/// the site has given up on an address that does not respond, so the attempt costs only two packets: the initial packet
+/// and the close.
 const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 
 /// Everything needed to open or accept a connection with one certificate.
@@ -86,15 +88,19 @@ impl Config {
         })
     }
 
-    /// For one attempt of a site over UDP. `responded` is set when the hub responds.
+    /// Builds the client configuration for one connection attempt of a site over UDP. `responded` is set when the hub
+    /// responds.
     pub fn site_over_udp(&self, keep_alive: Duration, responded: ResponseFlag) -> ClientConfig {
         let mut transport = transport(self.path_mtu, idle_timeout(keep_alive));
         transport.congestion_controller_factory(Arc::new(MinimumWindowFactory::reporting_to(responded)));
         self.site(transport, keep_alive)
     }
 
-    /// With TCP's headers and acknowledgments a keepalive costs 2.5 times as much, but NATs keep TCP mappings longer.
-    /// So the interval is stretched: the default becomes 55 seconds, just below the idle timeout of many proxies.
+    /// Builds the client configuration for a site that connects over TCP.
+    ///
+    /// With TCP's headers and acknowledgments a keepalive costs 2.5 times as much as over UDP, but NATs keep TCP
+    /// mappings longer. The keepalive interval is therefore stretched: the default becomes 55 seconds, just below the
+    /// idle timeout of many proxies.
     pub fn site_over_tcp(&self, keep_alive: Duration) -> ClientConfig {
         self.site(transport(self.path_mtu, idle_timeout(keep_alive)), tcp_interval(keep_alive))
     }
@@ -111,7 +117,8 @@ impl Config {
         let random = Arc::clone(&self.env.random);
         config.rng_seed(Some(random_bytes(&*random)));
         config.cid_generator(move || Box::new(RandomIds(Arc::clone(&random))));
-        // A restarted hub must reset every site. A reset is smaller than its trigger, so it cannot amplify or loop.
+        // A restarted hub must send a stateless reset to every site, so resets are not rate-limited. A reset is smaller
+        // than the packet that triggers it, so it cannot amplify traffic or loop.
         config.min_reset_interval(Duration::ZERO);
         if let Some(bytes) = packet_bytes_max {
             config.max_udp_payload_size(bytes).map_err(|error| error.to_string())?;
@@ -120,8 +127,9 @@ impl Config {
     }
 }
 
-/// The key of Retry tokens. quinn would take it, and a client's first connection ID, from the system's generator. The
-/// simulator could then not repeat a run, because a closing connection reacts to the bytes of a Retry packet.
+/// Generates the key for QUIC Retry tokens from the environment's random source. By default, quinn takes this key and a
+/// client's first connection ID from the system's generator. The simulator could then not repeat a run, because a
+/// closing connection reacts to the bytes of a Retry packet.
 fn token_key(env: &Env) -> Arc<hkdf::Prk> {
     Arc::new(hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&random_bytes::<64>(&*env.random)))
 }
@@ -154,8 +162,8 @@ fn transport(path_mtu: Option<u16>, idle_timeout: Duration) -> TransportConfig {
         .receive_window(STREAM_WINDOW.into())
         .send_window(CONNECTION_WINDOW.into())
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
-        // Packets above 1,200 bytes would save 1% of a bulk transfer. The probes would double the cost of a handshake,
-        // and repeat every 10 minutes on a path with a small MTU.
+        // Disable MTU discovery. Packets above 1,200 bytes would save only 1% of a bulk transfer. The probes would
+        // double the cost of a handshake, and repeat every 10 minutes on a path with a small MTU.
         .mtu_discovery_config(None)
         .congestion_controller_factory(Arc::new(MinimumWindowFactory::default()));
     if let Some(mtu) = path_mtu {
@@ -164,7 +172,7 @@ fn transport(path_mtu: Option<u16>, idle_timeout: Duration) -> TransportConfig {
     transport
 }
 
-/// Dates Retry tokens, so that a clock step during a handshake does not expire them.
+/// A monotonic time source for Retry tokens, so that a clock step during a handshake does not expire the tokens.
 struct SteadyClock(Env);
 
 impl TimeSource for SteadyClock {
@@ -173,8 +181,8 @@ impl TimeSource for SteadyClock {
     }
 }
 
-/// Random connection IDs. quinn's default IDs carry a hash whose key changes at every start, so a restarted server
-/// would drop the packets of its old connections instead of resetting them.
+/// A generator of random connection IDs. quinn's default IDs carry a hash whose key changes at every start, so a
+/// restarted server would drop the packets of its old connections instead of resetting those connections.
 struct RandomIds(Arc<dyn Random>);
 
 impl ConnectionIdGenerator for RandomIds {

@@ -1,4 +1,4 @@
-//! Congestion control with a minimum window of a few dozen requests.
+//! Congestion control with a minimum window that is large enough for a few dozen requests.
 //!
 //! CUBIC treats every lost packet as congestion, but radio links lose packets without being congested. At 5% loss the
 //! window would shrink to five packets, and requests would queue.
@@ -16,8 +16,8 @@ use quinn_proto::RttEstimator;
 /// The minimum congestion window, in bytes: one second at 256 kbit/s.
 const WINDOW_MIN: u64 = 32 << 10;
 
-/// Set once the other side has acknowledged a packet. A Retry packet counts, and quinn reports it only to the
-/// congestion controller.
+/// A flag that is set once the other side has acknowledged a packet. A Retry packet counts as an acknowledgment, but
+/// quinn reports a Retry only to the congestion controller.
 #[derive(Clone, Default)]
 pub(crate) struct ResponseFlag(Arc<AtomicBool>);
 

@@ -18,11 +18,12 @@ use tokio::time::{Instant, timeout};
 use crate::address::AllowList;
 use crate::config::CONNECTION_WINDOW;
 
-/// How long after a request, and how often, [`Uplink::keep_nat_open`] sends a packet.
+/// How long after a request [`Uplink::keep_nat_open`] keeps sending packets. The next constant is the interval between
+/// the packets.
 const NAT_REFRESH_PERIOD: Duration = Duration::from_secs(60);
 const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The application error code of every close.
+/// The QUIC application error code that is sent whenever a connection is closed.
 pub(crate) const CLOSE_CODE: VarInt = VarInt::from_u32(1);
 
 /// The protocol that carries a connection.
@@ -52,7 +53,7 @@ pub struct Counts {
 }
 
 pub(crate) enum Path {
-    /// The other side may migrate to any of these addresses.
+    /// A UDP path. The other side may migrate to any address on the allow list.
     Udp(AllowList),
     Tcp,
 }
@@ -72,9 +73,9 @@ pub(crate) struct Shared {
     connection: Connection,
     path: Path,
     is_site: bool,
-    /// Notified of each request in either direction.
+    /// The signal that a request was sent or received on the connection.
     used: Notify,
-    /// Why this side closed the connection, which quinn does not keep.
+    /// The reason why this side closed the connection. quinn does not store that reason.
     local_reason: OnceLock<String>,
 }
 
@@ -102,7 +103,7 @@ impl Uplink {
         Arc::downgrade(&self.shared)
     }
 
-    /// The protocol that carries it.
+    /// Returns the protocol that carries the connection.
     pub fn transport(&self) -> Transport {
         match self.shared.path {
             Path::Udp(_) => Transport::Quic,
@@ -110,7 +111,7 @@ impl Uplink {
         }
     }
 
-    /// Whether it connects a site and its hub, rather than pool members or cluster peers.
+    /// Returns whether the connection is between a site and its hub, rather than between pool members or cluster peers.
     pub fn is_site(&self) -> bool {
         self.shared.is_site
     }
@@ -121,7 +122,8 @@ impl Uplink {
     }
 
     /// Sends a packet every second for a minute after each request, because a NAT whose address has changed blocks
-    /// inbound packets until one has gone out. Does nothing over TCP, which cannot survive that change.
+    /// inbound packets until an outbound packet has passed. Does nothing over TCP, because a TCP connection cannot
+    /// survive the address change.
     pub async fn keep_nat_open(&self) -> Infallible {
         let Shared { connection, used, .. } = &*self.shared;
         loop {
@@ -131,18 +133,18 @@ impl Uplink {
                 if timeout(NAT_REFRESH_INTERVAL, used.notified()).await.is_ok() {
                     until = Instant::now() + NAT_REFRESH_PERIOD;
                 } else {
-                    // The task that serves the connection notices when it closes.
+                    // Ignore the error: the task that serves the connection notices when the connection closes.
                     let _ = connection.send_datagram(Bytes::from_static(&[0]));
                 }
             }
         }
     }
 
-    /// Sends a packet at this interval, for a connection that needs one more often than its keepalive.
+    /// Sends a packet every `interval`, for a connection that needs packets more often than its keepalive sends them.
     pub async fn heartbeat(&self, interval: Duration) -> Infallible {
         loop {
             tokio::time::sleep(interval).await;
-            // The task that serves the connection notices when it closes.
+            // Ignore the error: the task that serves the connection notices when the connection closes.
             let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
         }
     }
@@ -157,7 +159,7 @@ impl Uplink {
         self.shared.connection.remote_address()
     }
 
-    /// Its traffic so far.
+    /// Returns the connection's traffic counters.
     pub fn counts(&self) -> Counts {
         let stats = self.shared.connection.stats();
         Counts {
@@ -169,13 +171,13 @@ impl Uplink {
         }
     }
 
-    /// Whether it has lost more than 1% of its packets.
+    /// Returns whether the connection has lost more than 1% of the packets that it sent.
     pub fn loses_packets(&self) -> bool {
         let Counts { packets_sent, packets_lost, .. } = self.counts();
         packets_lost * 100 > packets_sent
     }
 
-    /// Opens a stream, waiting if the stream limit is reached. The other side sees it after the first write.
+    /// Opens a stream, waiting if the stream limit is reached. The other side sees the stream after the first write.
     ///
     /// # Errors
     /// The connection is closed.
@@ -209,17 +211,18 @@ impl Uplink {
         self.shared.connection.set_receive_window(CONNECTION_WINDOW.into());
     }
 
-    /// Whether it is closed.
+    /// Returns whether the connection is closed.
     pub fn has_ended(&self) -> bool {
         self.shared.connection.close_reason().is_some()
     }
 
-    /// Closes it and sends the reason to the other side. Undelivered stream data is discarded.
+    /// Closes the connection and sends the reason to the other side. Undelivered stream data is discarded.
     pub fn close(&self, reason: &str) {
         self.shared.close(reason);
     }
 
-    /// Waits until it is closed. Returns the reason that either side gave to [`Uplink::close`], or the transport error.
+    /// Waits until the connection is closed. Returns the reason that either side gave to [`Uplink::close`], or the
+    /// transport error.
     pub async fn closed(&self) -> String {
         self.reason(&self.shared.connection.closed().await)
     }
@@ -233,7 +236,7 @@ impl Uplink {
             (ConnectionError::ApplicationClosed(_), None) => "closed by peer".to_owned(),
             (_, None) => error.to_string(),
         };
-        // The other side chooses this text, and it reaches logs and terminals.
+        // Replace control characters, because the other side chooses this text and the text reaches logs and terminals.
         reason.replace(char::is_control, " ")
     }
 }

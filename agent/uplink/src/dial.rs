@@ -1,4 +1,5 @@
-//! Opens connections. A site tries the addresses of its hub over one transport, and then over the other.
+//! Opens connections. A site tries the addresses of its hub over the preferred transport (UDP or TCP), and then over
+//! the other transport.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -19,17 +20,17 @@ use crate::tunnel;
 
 const DEFAULT_PORT: u16 = 8302;
 
-/// How long an address may stay silent before the next one is tried.
+/// How long to wait for a response from an address before the next address is tried.
 const UDP_SILENCE: Duration = Duration::from_secs(3);
 const TCP_SILENCE: Duration = Duration::from_secs(4);
 
-/// The same for the second try over UDP, after TCP has shown that the hub is up.
+/// How long to wait for a response in the second attempt over UDP, after a TCP connection has shown that the hub is up.
 const UDP_RETRY_SILENCE: Duration = Duration::from_secs(1);
 
-/// The time for one transport, including DNS lookups and handshakes.
+/// The timeout for all attempts over one transport, including DNS lookups and handshakes.
 const TRANSPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The most addresses of one name that are tried.
+/// The maximum number of addresses to try per host name.
 const ADDRESSES_MAX: usize = 16;
 
 /// How a site connects to its hub.
@@ -53,7 +54,7 @@ impl Default for HubDialOptions {
 /// Why a hub could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialError {
-    /// Sorted, so that the same failure has the same text whatever the order of the addresses.
+    /// The causes, sorted so that the same failure has the same message regardless of the order of the addresses.
     causes: Vec<String>,
 }
 
@@ -79,7 +80,7 @@ impl Dialer {
     /// The address is not allowed, or the handshake fails.
     pub async fn dial(&self, to: SocketAddr) -> Result<Uplink, String> {
         self.config.allowed.check(to)?;
-        // The name is a placeholder: the caller verifies the certificate.
+        // The server name is a placeholder: the caller verifies the certificate.
         let connecting = self.endpoint.connect_with(self.config.pool_client.clone(), to, "server");
         let connection = connecting.map_err(|error| error.to_string())?.await.map_err(|error| error.to_string())?;
         Ok(Uplink::new(connection, Path::Udp(self.config.allowed.clone())))
@@ -116,7 +117,7 @@ impl Dialer {
     }
 }
 
-/// One call of [`Dialer::dial_hub`].
+/// The state of one call of [`Dialer::dial_hub`].
 struct HubAttempt<'a> {
     dialer: &'a Dialer,
     hub: HostPort,
@@ -132,7 +133,7 @@ impl HubAttempt<'_> {
         result.map_err(|cause| self.causes.push(cause)).ok()
     }
 
-    /// The allowed addresses of the hub. Both transports share one lookup.
+    /// Returns the allowed addresses of the hub. Both transports share one DNS lookup.
     async fn addresses(&mut self) -> Vec<SocketAddr> {
         if let Some(addresses) = &self.resolved {
             return addresses.clone();
@@ -162,7 +163,7 @@ impl HubAttempt<'_> {
         let mut connecting = connecting.map_err(|error| error.to_string())?;
         let result = match timeout(silence, &mut connecting).await {
             Ok(result) => result,
-            // UDP works, but the hub is busy or the path is slow. TCP would only add load.
+            // UDP works, but the hub is busy or the path is slow. Keep waiting, because trying TCP would only add load.
             Err(_) if responded.is_set() => connecting.await,
             Err(_) => {
                 self.silent.push(to);
@@ -194,8 +195,9 @@ impl HubAttempt<'_> {
 
     async fn without_proxy(&mut self, to: SocketAddr) -> Result<Uplink, String> {
         if self.silent.contains(&to) {
-            // The packet may have been lost, or the hub may have started since. Without a second try, an outage would
-            // leave many sites on TCP. The probe is closed at once, so that it holds none of the hub's handshake slots.
+            // Try UDP again if the hub accepts TCP: the first UDP packet may have been lost, or the hub may have
+            // started since. Without a second attempt, an outage would leave many sites on TCP. The TCP probe is closed
+            // at once, so that it holds none of the hub's handshake slots.
             drop(self.connect(to).await?);
             if let Ok(uplink) = self.quic_handshake(to, UDP_RETRY_SILENCE).await {
                 return Ok(uplink);
@@ -207,7 +209,7 @@ impl HubAttempt<'_> {
     async fn through_proxy(&mut self, proxy: &Proxy) -> Option<Uplink> {
         let target = match self.dialer.config.allowed.allows_all() {
             true => self.hub.clone(),
-            // The proxy could resolve the name to an address that is not allowed.
+            // Resolve the name locally, because the proxy could resolve it to an address that is not allowed.
             false => HostPort::from(*self.addresses().await.first()?),
         };
         let found = proxy.address.resolve(&self.dialer.config.env).await;

@@ -16,7 +16,8 @@ const RESPONSE_BYTES_MAX: usize = 8 << 10;
 /// The proxy for TCP connections to a hub. The default is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProxySettings {
-    /// A malformed URL fails each connection that needs the proxy, instead of bypassing it.
+    /// The proxy, or the error from parsing its URL. A malformed URL fails each connection that needs the proxy, so
+    /// that the proxy is never bypassed.
     proxy: Option<Result<Proxy, &'static str>>,
     no_proxy: String,
 }
@@ -31,8 +32,8 @@ impl ProxySettings {
         ProxySettings::new(&read(["HTTPS_PROXY", "https_proxy"]), &read(["NO_PROXY", "no_proxy"]))
     }
 
-    /// `url` is empty or `[http://][USER:PASSWORD@]HOST[:PORT]`. `no_proxy` is a comma-separated list of `*`, CIDR
-    /// ranges, and IP addresses or domains with an optional port. A domain includes its subdomains.
+    /// Creates the settings. `url` is empty or `[http://][USER:PASSWORD@]HOST[:PORT]`. `no_proxy` is a comma-separated
+    /// list of `*`, CIDR ranges, and IP addresses or domains with an optional port. A domain includes its subdomains.
     pub fn new(url: &str, no_proxy: &str) -> ProxySettings {
         let url = url.trim();
         ProxySettings { proxy: (!url.is_empty()).then(|| Proxy::parse(url)), no_proxy: no_proxy.to_owned() }
@@ -70,7 +71,7 @@ impl fmt::Debug for Proxy {
 }
 
 impl Proxy {
-    /// The error never quotes the URL, which may contain a password.
+    /// Parses a proxy URL. The error never quotes the URL, which may contain a password.
     fn parse(url: &str) -> Result<Proxy, &'static str> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         if !scheme.eq_ignore_ascii_case("http") {
@@ -94,7 +95,7 @@ impl Proxy {
         let request =
             format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", authorization.unwrap_or_default());
         stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
-        // Read byte by byte, because whatever follows the header belongs to TLS.
+        // Read byte by byte, because any bytes after the header belong to TLS.
         let mut head = Vec::new();
         while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
             if head.len() == RESPONSE_BYTES_MAX {

@@ -23,7 +23,7 @@ use crate::dial::Dialer;
 use crate::reset_key::ResetKey;
 use crate::tunnel;
 
-/// Without this limit, a stalled handshake would last for the idle timeout of 15 minutes.
+/// The timeout of an incoming handshake. Without it, a stalled handshake would last for the idle timeout of 15 minutes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Accepts and opens WAN connections.
@@ -33,7 +33,8 @@ pub struct Quic {
     tcp_listeners: JoinSet<()>,
     tcp_tx: mpsc::Sender<(Attempt, SocketAddr)>,
     tcp_rx: Mutex<mpsc::Receiver<(Attempt, SocketAddr)>>,
-    /// Alternates, so that a flood on one transport does not starve the other.
+    /// Whether TCP is polled before UDP. The value alternates, so that a flood on one transport does not starve the
+    /// other.
     is_tcp_first: AtomicBool,
 }
 
@@ -43,7 +44,7 @@ enum Attempt {
 }
 
 impl Quic {
-    /// Listens on a UDP address. With the `reset_key` of an earlier run, it resets that run's connections.
+    /// Listens on a UDP address. Given the `reset_key` of an earlier run, the endpoint resets that run's connections.
     ///
     /// # Errors
     /// The address cannot be bound, or the certificate is unusable.
@@ -91,12 +92,12 @@ impl Quic {
     /// The bound UDP address.
     ///
     /// # Errors
-    /// The operating system does not report it.
+    /// The operating system does not report the address.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.endpoint.local_addr()
     }
 
-    /// Replaces the certificate. Open connections and existing dialers keep the previous one.
+    /// Replaces the certificate. Open connections and existing dialers keep the previous certificate.
     ///
     /// # Errors
     /// The certificate is unusable.
@@ -112,7 +113,8 @@ impl Quic {
         Dialer { endpoint: self.endpoint.clone(), config: Arc::clone(&self.config) }
     }
 
-    /// The next connection attempt from an allowed and validated address; `None` if the socket has failed. Cancel safe.
+    /// Returns the next connection attempt from an allowed and validated address, or `None` if the socket has failed.
+    /// This is cancel-safe.
     pub async fn next(&self) -> Option<IncomingConnection> {
         let (udp, tcp) = (self.next_udp(), async { self.tcp_rx.lock().await.recv().await });
         let (attempt, address) = match self.is_tcp_first.load(Ordering::Relaxed) {
@@ -134,7 +136,8 @@ impl Quic {
             } else if incoming.remote_address_validated() {
                 return Some((Attempt::Udp(Box::new(incoming)), from));
             } else {
-                // A Retry packet keeps no state, so a spoofed address costs no handshake. It fails only if validated.
+                // Sending a Retry packet keeps no state, so a spoofed address costs no handshake. `retry` fails only if
+                // the address is already validated.
                 let _ = incoming.retry();
             }
         }
@@ -149,12 +152,12 @@ pub struct IncomingConnection {
 }
 
 impl IncomingConnection {
-    /// Its validated source address.
+    /// Returns the validated source address of the connection attempt.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Sends no response, so that the other side retransmits its first packet. A TCP connection is closed.
+    /// Ignores the attempt, so that the other side retransmits its first packet. A TCP connection is closed instead.
     pub fn postpone(self) {
         if let Attempt::Udp(incoming) = self.attempt {
             incoming.ignore();
@@ -177,7 +180,8 @@ impl IncomingConnection {
                 Attempt::Tcp(stream) => tunnel::accept(&config, stream, address).await,
             }
         };
-        // Boxed, so that a task that goes on to serve the connection does not keep the handshake's memory.
+        // Box the handshake, so that a task that continues to serve the connection does not keep the handshake's
+        // memory.
         timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| "the TLS handshake timed out")?
     }
 }

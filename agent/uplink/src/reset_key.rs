@@ -16,7 +16,7 @@ pub(crate) fn generate(env: &Env) -> ResetKey {
     key
 }
 
-/// Reads the key from the data directory, or creates it there. Blocks.
+/// Reads the key from the data directory, or creates the key there. Blocks.
 ///
 /// # Errors
 /// The file cannot be read or written.
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_key_stays_the_same_and_a_damaged_one_is_replaced() {
+    async fn the_reset_key_persists_across_loads_and_is_replaced_if_damaged() {
         let (directory, env) = (tempfile::tempdir().expect("a directory"), Env::real());
         let first = load(Some(directory.path()), &env).expect("a new one");
         assert_eq!(load(Some(directory.path()), &env), Ok(first));

@@ -1,4 +1,4 @@
-//! Detects a dead hub server sooner than QUIC does, whose idle timer restarts at the first unanswered keepalive.
+//! Detects a dead hub server sooner than QUIC's idle timer does. That timer restarts at the first unanswered keepalive.
 
 use std::time::Duration;
 
@@ -7,13 +7,14 @@ use tokio::time::sleep;
 use crate::config::tcp_interval;
 use crate::{Transport, Uplink};
 
-/// How long a keepalive may stay unanswered. QUIC retransmits it several times meanwhile.
+/// How long a keepalive may stay unanswered. QUIC retransmits the keepalive several times during this period.
 const GRACE: Duration = Duration::from_secs(10);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Uplink {
-    /// Closes a connection that was dialed with `keep_alive` once a keepalive goes unanswered. Returns the reason.
+    /// Closes the connection once a keepalive goes unanswered, and returns the close reason. `keep_alive` is the
+    /// interval that the connection was dialed with.
     pub async fn close_when_silent(&self, keep_alive: Duration) -> String {
         let interval = if self.transport() == Transport::Tcp { tcp_interval(keep_alive) } else { keep_alive };
         let (mut received, mut silence) = (self.counts().bytes_received, Duration::ZERO);

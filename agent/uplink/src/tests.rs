@@ -1,4 +1,4 @@
-//! Connections over real loopback sockets.
+//! Tests WAN connections over real loopback sockets.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::*;
 const TRANSPORTS: [Transport; 2] = [Transport::Quic, Transport::Tcp];
 const ANY_PORT: &str = "127.0.0.1:0";
 
-/// How long a test watches for something that must not happen.
+/// How long a test waits to confirm that an event does not happen.
 const QUIET: Duration = Duration::from_millis(200);
 
 fn tls() -> WanTls {
@@ -31,7 +31,7 @@ fn endpoint(allowed: &[Cidr]) -> Quic {
     Quic::listen(&Env::real(), ANY_PORT.parse().unwrap(), allowed, &tls(), &[7; 32]).unwrap()
 }
 
-/// An endpoint with the same UDP and TCP port.
+/// Starts a hub endpoint that listens on the same port number for UDP and TCP.
 async fn hub(allowed: &[Cidr]) -> (Quic, SocketAddr) {
     loop {
         let mut hub = endpoint(allowed);
@@ -54,7 +54,7 @@ async fn accept(hub: &Quic) -> Uplink {
     }
 }
 
-/// The site's end and the hub's end of a new connection.
+/// Opens a connection, and returns the site's end and the hub's end.
 async fn connect(hub: &Quic, address: impl ToString, options: &HubDialOptions) -> (Uplink, Uplink) {
     let dialer = endpoint(&[]).dialer();
     tokio::join!(async { dialer.dial_hub(&address.to_string(), options).await.unwrap() }, accept(hub))
@@ -85,7 +85,7 @@ async fn echo(client: &Uplink, server: &Uplink, bytes: usize) {
     tokio::join!(request, response);
 }
 
-/// A proxy that expects one request for `hub.invalid:443`, responds, and forwards the connection to `to`.
+/// Starts a proxy that expects one request for `hub.invalid:443`, responds, and forwards the connection to `to`.
 async fn proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinHandle<()>) {
     let listener = TcpListener::bind(ANY_PORT).await.unwrap();
     let proxy = ProxySettings::new(&format!("http://me:p%40ss@{}", listener.local_addr().unwrap()), "");
@@ -105,7 +105,7 @@ async fn proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinHandle<
 }
 
 #[tokio::test]
-async fn one_port_serves_sites_and_the_pool() {
+async fn one_port_accepts_both_sites_and_wan_pool_members() {
     let (hub, address) = hub(&[]).await;
     let dialer = endpoint(&[]).dialer();
     let (member, accepted) = tokio::join!(dialer.dial(address), accept(&hub));
@@ -127,7 +127,7 @@ async fn both_transports_present_the_renewed_certificate() {
 }
 
 #[tokio::test]
-async fn either_side_sends_more_than_a_window() {
+async fn either_side_can_send_more_data_than_the_flow_control_window() {
     for transport in TRANSPORTS {
         let (site, hub) = pair(transport).await;
         tokio::join!(echo(&site, &hub, 1 << 20), echo(&hub, &site, 1 << 20));
@@ -136,7 +136,7 @@ async fn either_side_sends_more_than_a_window() {
 }
 
 #[tokio::test]
-async fn a_site_is_limited_in_streams_and_unread_bytes() {
+async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
     for transport in TRANSPORTS {
         let (site, hub) = pair(transport).await;
         let mut streams = Vec::new();
@@ -167,7 +167,7 @@ async fn closing_sends_the_reason_and_fails_open_streams() {
 }
 
 #[tokio::test]
-async fn a_site_falls_back_to_tcp_after_few_packets() {
+async fn a_site_falls_back_to_tcp_after_only_a_few_unanswered_udp_packets() {
     let mut hub = endpoint(&[]);
     let silent = loop {
         let socket = std::net::UdpSocket::bind(ANY_PORT).unwrap();
@@ -180,7 +180,7 @@ async fn a_site_falls_back_to_tcp_after_few_packets() {
     echo(&site, &hub, 1).await;
     silent.set_nonblocking(true).unwrap();
     let packets = std::iter::from_fn(|| silent.recv(&mut [0; 1500]).ok()).count();
-    // Two for each of the two tries, and retransmissions if the machine stalls at a deadline.
+    // Each of the two attempts sends two packets, plus retransmissions if the machine stalls at a deadline.
     assert!((2..=8).contains(&packets), "{packets}");
 }
 
@@ -210,7 +210,7 @@ async fn udp_is_tried_again_once_the_hub_accepts_tcp() {
 }
 
 #[tokio::test]
-async fn a_postponed_site_stays_on_quic() {
+async fn a_site_whose_handshake_is_postponed_does_not_fall_back_to_tcp() {
     let (hub, address) = hub(&[]).await;
     let (dialer, address, options) = (endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
     let busy = async {
@@ -222,7 +222,7 @@ async fn a_postponed_site_stays_on_quic() {
 }
 
 #[tokio::test]
-async fn a_proxy_resolves_the_name_and_its_failure_closes_both_ends() {
+async fn the_proxy_resolves_the_hub_name_and_a_proxy_failure_closes_both_ends() {
     let (hub, address) = hub(&[]).await;
     let (options, task) = proxy("HTTP/1.0 200 OK\r\nVia: test\r\n\r\n".to_owned(), address).await;
     let (site, hub) = connect(&hub, "hub.invalid:443", &options).await;
@@ -319,7 +319,7 @@ async fn a_restarted_hub_resets_a_site_at_its_next_keepalive() {
 }
 
 #[tokio::test]
-async fn resets_are_not_rate_limited() {
+async fn quic_stateless_resets_are_not_rate_limited() {
     let (hub, socket) = (endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
     socket.connect(hub.local_address().unwrap()).await.unwrap();
     let keepalive = [0x40; 30];

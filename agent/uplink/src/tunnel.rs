@@ -1,10 +1,10 @@
-//! Carries QUIC packets inside TLS over TCP, each after its length as a big-endian `u16`.
+//! Carries QUIC packets inside TLS over TCP. Each packet is prefixed with its length as a big-endian `u16`.
 //!
 //! Streams therefore behave the same on both transports, and there is no second multiplexer to maintain. The tunnel
 //! applies backpressure and never drops a packet of its connection, so QUIC does not repeat TCP's retransmissions.
 //!
-//! The outer TLS session exists for firewalls, proxies and SNI routers, and authenticates neither side. The QUIC
-//! handshake inside it is end to end. Each tunnel has its own endpoint, so it cannot reach another site's connection.
+//! The outer TLS session exists for firewalls, proxies and SNI routers, and authenticates neither side. The inner QUIC
+//! handshake is end to end. Each tunnel has its own endpoint, so a tunnel cannot reach another site's connection.
 
 use std::convert::Infallible;
 use std::io::{self, IoSliceMut};
@@ -28,18 +28,20 @@ use crate::config::Config;
 use crate::connection::{CLOSE_CODE, Path, Shared, Uplink};
 use crate::reset_key;
 
-/// The largest packet. It is QUIC's minimum, because each endpoint allocates a buffer for 32 packets.
+/// The maximum packet size. It is the lowest value that QUIC allows, because each endpoint allocates a buffer for 32
+/// packets.
 const PACKET_BYTES_MAX: u16 = 1_200;
 
-/// The packets queued in each direction. This many fill one TLS record.
+/// The capacity of the packet queue in each direction. This many packets fill one TLS record.
 const QUEUE_PACKETS: usize = 13;
 
-/// How long one layer outlives the other, so that a close reason in flight is still delivered.
+/// How long the QUIC or the TCP connection stays open after the other has ended, so that a close reason in flight is
+/// still delivered.
 const LINGER: Duration = Duration::from_millis(250);
 
 const HANDSHAKE_INTERRUPTED: &str = "the TCP connection closed during the handshake";
 
-/// Performs both handshakes as a site.
+/// Performs the outer TLS handshake and the inner QUIC handshake as a site.
 pub(crate) async fn connect(
     config: &Config,
     stream: Box<dyn Stream>,
@@ -53,7 +55,7 @@ pub(crate) async fn connect(
     tunnel.establish(connecting.map_err(|error| error.to_string())?).await
 }
 
-/// Performs both handshakes as a hub.
+/// Performs the outer TLS handshake and the inner QUIC handshake as a hub.
 pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: SocketAddr) -> Result<Uplink, String> {
     let stream = config.tunnel_acceptor.accept(stream).await.map_err(handshake_error)?;
     let mut server = config.server.clone();
@@ -72,7 +74,7 @@ fn handshake_error(error: io::Error) -> String {
     format!("the TLS handshake failed: {error}")
 }
 
-/// A tunnel during the QUIC handshake. Dropping it closes the TCP connection.
+/// A tunnel during the QUIC handshake. Dropping the tunnel closes the TCP connection.
 struct Tunnel {
     endpoint: Endpoint,
     established_tx: oneshot::Sender<Weak<Shared>>,
@@ -89,7 +91,8 @@ impl Tunnel {
         let (outbound_tx, outbound_rx) = mpsc::channel(QUEUE_PACKETS);
         let socket = Arc::new(Socket { remote, rx: Mutex::new(inbound_rx), tx: outbound_tx });
         let bytes_max = config.path_mtu.unwrap_or(PACKET_BYTES_MAX);
-        // With the UDP endpoint's key, this endpoint would reveal the reset tokens of that endpoint's connections.
+        // Use a new reset key. With the UDP endpoint's key, this endpoint would reveal the reset tokens of the UDP
+        // endpoint's connections.
         let settings = config.endpoint(&reset_key::generate(&config.env), Some(bytes_max))?;
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
         let endpoint = endpoint.map_err(|error| error.to_string())?;
@@ -118,7 +121,7 @@ impl Tunnel {
     }
 }
 
-/// Copies packets until the QUIC connection or the TCP connection ends, and then closes the other.
+/// Copies packets until the QUIC connection or the TCP connection ends, and then closes the remaining connection.
 async fn supervise(
     endpoint: Endpoint,
     copying: impl Future<Output = io::Error>,
@@ -174,7 +177,8 @@ async fn write_packets(mut writer: impl AsyncWrite + Unpin, mut rx: mpsc::Receiv
     Err(io::ErrorKind::BrokenPipe.into())
 }
 
-/// Presents a tunnel to quinn as a UDP socket. It goes silent instead of failing: [`supervise`] reports the failure.
+/// An adapter that presents a tunnel to quinn as a UDP socket. When the tunnel fails, the socket returns no error:
+/// [`supervise`] reports the failure.
 #[derive(Debug)]
 struct Socket {
     remote: SocketAddr,
@@ -211,7 +215,7 @@ impl AsyncUdpSocket for Socket {
         Poll::Ready(Ok(1))
     }
 
-    /// quinn uses only the address family.
+    /// Returns the remote address as a placeholder, because quinn uses only the address family.
     fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.remote)
     }

@@ -11,7 +11,7 @@ pub use agent_core::plugin::render::Read;
 /// The pending result of a catalog query.
 pub type CatalogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;
 
-/// The data source of renderers. An empty `datacenter` means the local one. The host bounds the run time and the
+/// The data source of renderers. An empty `datacenter` means the local datacenter. The host bounds the run time and the
 /// guest's memory; the implementation must bound its own resources.
 pub trait Catalog: Send + Sync {
     /// Returns the instances of a service, sorted by node and ID. Filters by `tag` unless it is empty, and to passing

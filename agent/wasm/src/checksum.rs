@@ -1,7 +1,8 @@
-//! The checksum of a precompiled file. wasmtime would execute damaged code, which crashes the agent.
+//! The checksum of a precompiled file. Without it, wasmtime would execute damaged code, which crashes the agent.
 //!
-//! The file is wasmtime's ELF image followed by the image's SHA-256. Version 0.7 ignores the checksum, and its own files
-//! have none. The ELF header tells the two apart, because the section table ends the image.
+//! The file is wasmtime's ELF image followed by the image's SHA-256. lictor 0.7 ignores the checksum, and the files
+//! that it compiles have no checksum. The ELF header shows whether a checksum follows, because the section table is the
+//! last part of the image.
 
 use ring::digest::{SHA256, digest};
 
@@ -14,7 +15,7 @@ pub(crate) fn append(mut image: Vec<u8>) -> Vec<u8> {
     image
 }
 
-/// Returns the image of a file, after verifying it if the file has a checksum.
+/// Returns the ELF image in a precompiled file, after verifying the checksum if the file has one.
 pub(crate) fn verify(file: &[u8]) -> Result<&[u8], LoadError> {
     match image_bytes(file).and_then(|size| file.split_at_checked(size)) {
         Some((image, checksum)) if checksum.is_empty() || checksum == digest(&SHA256, image).as_ref() => Ok(image),
@@ -22,7 +23,7 @@ pub(crate) fn verify(file: &[u8]) -> Result<&[u8], LoadError> {
     }
 }
 
-/// The end of the section table of a 64-bit little-endian ELF file.
+/// Returns the size of a 64-bit little-endian ELF image, which ends with its section table.
 fn image_bytes(file: &[u8]) -> Option<usize> {
     let half = |at: usize| Some(usize::from(u16::from_le_bytes(*file.get(at..)?.first_chunk()?)));
     let table = usize::try_from(u64::from_le_bytes(*file.get(40..)?.first_chunk()?)).ok()?;
@@ -34,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_changed_byte_is_found() {
+    fn the_checksum_detects_any_changed_byte() {
         let image = include_bytes!("../../../tests/cases/data/empty-48.1.cwasm");
         let file = append(image.to_vec());
         assert_eq!((verify(image), verify(&file)), (Ok(&image[..]), Ok(&image[..])));

@@ -1,7 +1,7 @@
 //! The cache of compiled code, and the only `unsafe` in the workspace.
 //!
-//! wasmtime cannot validate native code, so its author controls this process. Each loader is sound because it accepts
-//! only code of known origin:
+//! wasmtime cannot validate native code, so the author of that code controls this process. Each loader is sound because
+//! it accepts only code of known origin:
 //!
 //! - [`load_own_output`] takes the compiler's output directly from memory.
 //! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use wasmtime::Engine;
 use wasmtime::component::Component;
 
-/// The maximum number of cache entries to keep that no loaded plugin uses. The newest are kept.
+/// The maximum number of cache entries that are kept although no loaded plugin uses them. The newest entries are kept.
 const UNUSED_MAX: usize = 64;
 /// The size of a MAC and of the MAC key, in bytes.
 const MAC_BYTES: usize = 32;
@@ -172,7 +172,8 @@ impl Cache {
             if !make {
                 return Err(io::Error::other("the key that authenticates cached plugin code is missing or damaged"));
             }
-            // Remove only a damaged key. A key that appeared in the meantime is another process's, and we share it.
+            // Remove only a damaged key. A key that appeared in the meantime was created by another process, and is
+            // shared with it.
             if was_there {
                 let _ = fs::remove_file(&path);
             }

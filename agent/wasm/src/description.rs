@@ -11,7 +11,7 @@ const REQUESTED_GRANTS_MAX: usize = 64;
 /// A plugin's self-description.
 #[derive(Clone, Debug)]
 pub struct Description {
-    /// 1 to 64 characters of `a-z`, `0-9` and `-`.
+    /// The plugin name: 1 to 64 characters of `a-z`, `0-9` and `-`.
     pub name: String,
     /// A semantic version.
     pub version: String,

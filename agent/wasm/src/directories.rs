@@ -11,14 +11,15 @@ use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
 
 use crate::{DirectoryGrant, Failure, FailureKind};
 
-/// Devices that one run opens through device lists. Each takes a file descriptor.
+/// The maximum number of devices that one run opens through sysfs device lists. Each device takes a file descriptor.
 const DEVICES_MAX: usize = 256;
 
 pub(crate) fn open(mut wasi: WasiCtxBuilder, directories: &[DirectoryGrant]) -> Result<WasiCtxBuilder, Failure> {
     let mut devices_left = DEVICES_MAX;
     for DirectoryGrant { host, guest } in directories {
         let devices = is_device_list(host).then(|| fs::read_dir(host));
-        // A host without such devices has no such directory. One configuration must work on all hosts of a fleet.
+        // Skip a missing device list: a host without devices of that class has no such directory, and one configuration
+        // must work on all hosts of a fleet.
         if matches!(&devices, Some(Err(error)) if error.kind() == std::io::ErrorKind::NotFound) {
             continue;
         }
@@ -28,7 +29,7 @@ pub(crate) fn open(mut wasi: WasiCtxBuilder, directories: &[DirectoryGrant]) -> 
         })?;
         for entry in devices.into_iter().flatten().flatten().flatten().take(devices_left) {
             let guest = Path::new(guest).join(entry.file_name());
-            // Some entries are plain files, and a device can be unplugged at any time.
+            // Ignore errors: some entries are plain files, and a device can be unplugged at any time.
             if wasi.preopened_dir(entry.path(), guest.to_string_lossy(), FsPerms::ReadOnly).is_ok() {
                 devices_left -= 1;
             }

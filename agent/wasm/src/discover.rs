@@ -5,7 +5,8 @@ use agent_core::plugin::discovery::DiscoveredService;
 use crate::bindings::exports::lictor::plugin::discoverer::Service;
 use crate::{FailureKind, results};
 
-/// Services of one run. A longer list fails the run, because truncating the list would remove services.
+/// The maximum number of services that one run may return. A longer list fails the run, because truncating the list
+/// would remove services.
 const SERVICES_MAX: usize = 1024;
 
 pub(crate) fn from_guest(found: Result<Vec<Service>, String>) -> Result<Vec<DiscoveredService>, FailureKind> {

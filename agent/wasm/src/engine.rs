@@ -72,15 +72,16 @@ pub(crate) fn triple(target: crate::Target) -> &'static str {
     }
 }
 
-/// Advances the epoch while guests are executing. Its thread exits when this is dropped.
+/// A thread that advances the epoch while guests are executing. The thread exits when the `Ticker` is dropped.
 ///
-/// A kernel timer is armed when the first guest starts executing and disarmed when the last one yields. A run that
+/// A kernel timer is armed when the first guest starts executing and disarmed when the last guest yields. A run that
 /// finishes within a tick, or is blocked, therefore causes no wakeup. On an idle machine, a thread wakeup costs more
 /// than a short run.
 pub(crate) struct Ticker(Arc<Ticks>);
 
 struct Ticks {
-    /// The number of executing guests. The timer is armed and disarmed under this lock, so the two stay consistent.
+    /// The number of executing guests. The timer is armed and disarmed under this lock, so the count and the timer stay
+    /// consistent.
     running: Mutex<usize>,
     timer: OwnedFd,
     ended: AtomicBool,
@@ -151,7 +152,8 @@ impl Ticks {
         while !self.ended.load(Ordering::SeqCst) {
             match rustix::io::read(&self.timer, &mut passed) {
                 Ok(_) => {}
-                // Retry after a signal. Other errors should be impossible, and guests are still bounded when polled.
+                // Retry after a signal. Other errors should be impossible, and the limits of a guest are still checked
+                // when it is polled.
                 Err(Errno::INTR) => continue,
                 Err(_) => return,
             }

@@ -80,7 +80,7 @@ pub enum LoadError {
     /// The plugin's `describe` function failed. It runs without any grants.
     #[error("the plugin's describe function failed: {0}")]
     Describe(crate::Failure),
-    /// The system had no memory for the plugin's code. The host waits and retries, so callers never see this.
+    /// The system had no memory for the plugin's code. The host waits and retries, so callers never see this error.
     #[error("the system has no memory for the plugin's code")]
     NoSystemMemory,
     /// The plugin has crashed the agent repeatedly.

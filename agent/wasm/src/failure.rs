@@ -1,7 +1,7 @@
 //! Failures of a plugin run, as shown in check output.
 //!
-//! [`Denials`] collects the operations denied during a run. A plugin may ignore such an error and trap later, so a
-//! failure reports both.
+//! [`Denials`] collects the operations denied during a run. A plugin may ignore a denial and trap later, so a failure
+//! reports both the trap and the denials.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub enum FailureKind {
     /// The run alone needs more than this shared memory limit for all plugins, in bytes.
     #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", bytes(*.0))]
     HostOutOfMemory(u64),
-    /// Other runs held the memory that this one needed. The host retries the run, so callers never see this.
+    /// Other runs held the memory that this run needed. The host retries the run, so callers never see this failure.
     #[error("the run was stopped because other plugins were using the shared memory")]
     Starved,
     /// The system denied memory to the run. The host also retries such a run.
@@ -143,7 +143,8 @@ impl Denials {
         self.lock().budget
     }
 
-    /// Returns whether memory was denied by the run's limit, and whether by the host's budget.
+    /// Returns two flags: whether the run's own limit denied memory, and whether the host's shared budget denied
+    /// memory.
     pub(crate) fn memory(&self) -> (bool, bool) {
         let denied = self.lock();
         (denied.memory_limit, denied.memory_budget)

@@ -38,13 +38,13 @@ pub struct Grants {
     pub system: bool,
     /// Whether the plugin may keep state between runs.
     pub state: bool,
-    /// The ports of this host to which the plugin must not connect, although a grant covers them.
+    /// The ports of this host to which the plugin must not connect, even if a grant covers them.
     pub closed_ports: Vec<u16>,
 }
 
 impl Grants {
-    /// Returns the first key with a grant that `limit` does not include. A path must be listed exactly, because a
-    /// symlink under an allowed directory could point outside it.
+    /// Returns the first `allow` key that has a grant that `limit` does not include. `limit` must list a path exactly,
+    /// because a symlink under an allowed directory could point outside that directory.
     pub fn exceeds(&self, limit: &Grants) -> Option<&'static str> {
         fn within<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
@@ -79,7 +79,7 @@ impl Grants {
         keys.into_iter().find(|(_, is_within)| !is_within).map(|(key, _)| key)
     }
 
-    /// Whether `to` is a closed port of this host.
+    /// Returns whether `to` is an address of this host with a port in `closed_ports`.
     pub(crate) fn is_closed(&self, to: SocketAddr) -> bool {
         self.closed_ports.contains(&to.port()) && agent_runtime::dial::is_local(to.ip())
     }
@@ -100,8 +100,8 @@ impl Grants {
         self.network.iter().any(|grant| grant.hosts.allows_lookup(name))
     }
 
-    /// Whether this URL may be requested. The scheme, host and port must match a grant, and the path must be under its
-    /// path.
+    /// Returns whether this URL may be requested. The scheme, host and port must match a grant, and the path must be
+    /// under that grant's path.
     pub fn url_allows(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
         self.urls.iter().any(|grant| grant.allows(scheme, host, port, path))
     }
@@ -138,8 +138,8 @@ impl DirectoryGrant {
     }
 }
 
-/// Parses an entry of `allow.serial`, `allow.unix` or `allow.disks`, which `key` names. Such a grant covers exactly one
-/// path.
+/// Parses an entry of `allow.serial`, `allow.unix` or `allow.disks`; `key` says which of these settings it is. Such a
+/// grant covers exactly one path.
 pub fn exact_path(key: &str, text: &str) -> Result<PathBuf, GrantError> {
     let path = PathBuf::from(text);
     let is_plain = !text.contains(['\0', '*']) && path.components().all(|part| part != Component::ParentDir);

@@ -52,7 +52,8 @@ pub(crate) struct Shared {
     native: LinkedEngine,
     portable: OnceLock<LinkedEngine>,
     cache: Option<Cache>,
-    /// Allows one compilation at a time, because its memory use is proportional to the component's size.
+    /// A semaphore that allows one compilation at a time, because a compilation's memory use is proportional to the
+    /// component's size.
     compiling: Arc<Semaphore>,
 }
 
@@ -124,8 +125,8 @@ impl Host {
         self.plugin(digest, self.shared.native.engine.clone(), template, begun).await
     }
 
-    /// Like [`Host::load`], but also accepts the output of [`Host::compile`] (`.cwasm`). The caller guarantees its
-    /// origin.
+    /// Like [`Host::load`], but also accepts the output of [`Host::compile`] (`.cwasm`). The caller guarantees the
+    /// file's origin.
     ///
     /// Such a file is native code with all the privileges of this process, regardless of the sandbox. Call this only
     /// for a path from the operator's own configuration, or for a file whose signature was verified against a trusted
@@ -170,12 +171,13 @@ impl Host {
         }
     }
 
-    /// Whether a file's name declares native code. An operator expects any other file to run in the sandbox.
+    /// Returns whether a file's name ends in `.cwasm`, which declares native code. An operator expects any other file
+    /// to run in the sandbox.
     pub fn may_be_native(path: &std::path::Path) -> bool {
         path.extension().is_some_and(|extension| extension == "cwasm")
     }
 
-    /// Rejects native code in a file whose name does not declare it.
+    /// Rejects native code in a file whose name does not end in `.cwasm`.
     ///
     /// # Errors
     /// [`LoadError::Misnamed`].

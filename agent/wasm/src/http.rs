@@ -1,7 +1,7 @@
 //! Outbound HTTP for plugins. Each request must match a granted URL and uses its own connection.
 //!
 //! A host name is resolved once, and the connection uses the address that was checked, which prevents DNS rebinding.
-//! Redirects are returned to the guest; their targets need a grant too.
+//! Redirects are returned to the guest, and a redirect's target needs a grant too.
 
 use crate::Grants;
 use crate::failure::Denials;
@@ -170,8 +170,9 @@ async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result
     Err(last)
 }
 
-/// Returns the reason that a request to `host` must not use `address`, if any. If there are network grants, only they
-/// apply. Otherwise, special addresses such as loopback and cloud metadata are allowed only if the URL names them.
+/// Returns the reason that a request to `host` must not use `address`, if any. If the plugin has network grants, only
+/// those grants decide. Otherwise, special addresses such as loopback and cloud metadata are allowed only if the URL
+/// names them.
 fn denial_reason(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
     if grants.is_closed(address) {
         return Some(crate::sockets::CLOSED_PORT_REASON);

@@ -61,5 +61,5 @@ pub use outcome::{CheckOutcome, File, Metric, MetricKind, RenderRequest, RunRepo
 pub use platform::{PLATFORM, check_precompiled};
 pub use plugin::{Plugin, World};
 
-/// Different things one render may read. Reads past that answer `invalid`.
+/// The maximum number of distinct queries that one render may make. Further queries fail with `invalid`.
 pub const READS_MAX: usize = 1024;

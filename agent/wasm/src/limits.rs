@@ -1,7 +1,7 @@
 //! Per-run resource limits and the shared memory budget.
 //!
-//! [`Limits`] comes from a plugin's `limits` block. A run waits until the host's [`Budget`] has the memory that it
-//! is expected to need, and returns it when its store is dropped, even on cancellation.
+//! [`Limits`] comes from a plugin's `limits` block. A run waits until the host's [`Budget`] has the memory that the run
+//! is expected to need. The memory returns to the budget when the run's store is dropped, even on cancellation.
 //! `run.rs` enforces the time limits.
 
 use crate::failure::Denials;
@@ -68,7 +68,7 @@ impl Limits {
 pub(crate) struct Budget {
     max: u64,
     used: AtomicU64,
-    /// Measured in KiB.
+    /// The queue in which runs wait for memory. Its amounts are in KiB.
     pub(crate) queue: Arc<FairQueue>,
 }
 
@@ -88,10 +88,10 @@ fn kib(bytes: u64) -> u32 {
 
 /// The maximum total number of table elements in a run. CPython and SpiderMonkey need on the order of 10,000.
 const TABLE_ELEMENTS_MAX: usize = 100_000;
-/// The maximum number of core instances, of memories and of tables in one component instance.
+/// The limit on each of the core instances, memories and tables in one component instance.
 const CORE_ITEMS_MAX: usize = 64;
 
-/// Tracks the memory of one run, and returns it to the budget when dropped with the run's store.
+/// Tracks the memory of one run, and returns that memory to the budget when the run's store is dropped.
 pub(crate) struct Meter {
     budget: Arc<Budget>,
     permit: Permit,

@@ -71,7 +71,7 @@ impl Lines {
         self.write(LogLevel::Debug, line);
     }
 
-    /// Logs the number of dropped lines at the highest level among them, and returns that number.
+    /// Logs how many lines were dropped, at the highest level of any dropped line, and returns that number.
     pub(crate) fn end(&self) -> u64 {
         let (dropped, level) = {
             let state = self.lock();

@@ -116,14 +116,16 @@ fn is_offered(name: &str, renders: bool) -> bool {
         Some("logging") => true,
         Some("catalog") => renders,
         Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
-        // An interface that another one `use`s appears as an import, but types alone need no host support.
+        // An interface appears as an import if another interface `use`s its types, but types alone need no host
+        // support.
         Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
         Some(_) => false,
         None => WASI.iter().any(|package| name.starts_with(package)) && name.contains("@0.2."),
     }
 }
 
-/// Detects a missing import. wasmtime has no error type for it, so the name is parsed from the message.
+/// Detects whether a link error is a missing import. wasmtime has no error type for that case, so the import's name is
+/// parsed from the message.
 fn classify_link_error(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Error) -> LoadError) -> LoadError {
     let text = format!("{error:#}");
     let named = text.split('`').nth(1).filter(|_| text.contains("was not found in the linker"));

@@ -38,7 +38,7 @@ pub struct CheckOutcome {
     pub status: Status,
     /// The human-readable output, truncated to `limits.output_bytes`.
     pub output: String,
-    /// At most 32 metrics. Those that violate the rules in `wit/check.wit` are dropped.
+    /// The check's metrics, at most 32. Metrics that violate the rules in `wit/check.wit` are dropped.
     pub metrics: Vec<Metric>,
 }
 
@@ -47,7 +47,7 @@ pub use agent_core::state::tables::Status;
 /// A value that a check measured.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Metric {
-    /// 1 to 64 characters of `a-z`, `0-9` and `_`.
+    /// The metric name: 1 to 64 characters of `a-z`, `0-9` and `_`.
     pub name: String,
     /// The metric type.
     pub kind: MetricKind,

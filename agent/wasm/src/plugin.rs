@@ -128,8 +128,8 @@ impl Plugin {
         &self.inner.description
     }
 
-    /// Runs a check once. `subject`, such as a check ID, identifies it in log lines. `config` is a JSON object that is
-    /// valid for [`Description::schema`]. Dropping the future stops the run and frees its resources.
+    /// Runs a check once. `subject`, such as a check ID, identifies the run in log lines. `config` is a JSON object
+    /// that is valid for [`Description::schema`]. Dropping the future stops the run and frees its resources.
     pub async fn check(
         &self,
         grants: &Grants,
@@ -163,7 +163,8 @@ impl Plugin {
         until_not_starved(&self.inner.shared, || self.discover_once(grants, limits, subject, config)).await
     }
 
-    /// Renders once. The reads are reported even if the render fails, so that it can be retried when that data changes.
+    /// Runs a renderer once. The data that it read is reported even if the render fails, so that the render can be
+    /// retried when that data changes.
     pub async fn render(
         &self,
         grants: &Grants,
@@ -277,7 +278,8 @@ impl Plugin {
         run.finish(ended).map(|rendered| results::files(rendered, limits))
     }
 
-    /// Prepares a run with the state that the previous run saved. The key is `None` unless state is granted.
+    /// Prepares a run with the state that the previous run saved. The returned state key is `None` unless `allow.state`
+    /// is set.
     async fn prepare(
         &self,
         world: World,

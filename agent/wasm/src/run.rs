@@ -36,7 +36,7 @@ const RESOURCES_MAX: usize = 1024;
 const HOSTCALL_BYTES_MAX: u64 = 8 << 20;
 /// The maximum number of random bytes per call.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;
-/// The delay after the system has denied memory.
+/// The backoff between retries after the system has denied memory.
 pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The parameters of a run.
@@ -112,7 +112,7 @@ impl Run {
         Ok(Run { store, clock, limits: limits.clone(), started, denials, lines })
     }
 
-    /// Prevents a retry of a run whose side effect must not be repeated.
+    /// Prevents a retry of this run, because its side effect must not be repeated.
     pub(crate) fn keep_result(&self) {
         self.denials.set_starved(false);
     }
@@ -147,8 +147,8 @@ impl Run {
     }
 }
 
-/// Retries a run until it gets the memory that it needs. Each retry waits for twice as much of the budget, or twice as
-/// long if the system denied the memory.
+/// Retries a run until it gets the memory that it needs. Each retry waits for twice as large a share of the memory
+/// budget. If the system denied the memory, each retry waits twice as long instead.
 pub(crate) async fn until_not_starved<T, F>(shared: &Shared, run: impl Fn() -> F) -> RunReport<Result<T, Failure>>
 where
     F: Future<Output = RunReport<Result<T, Failure>>>,
@@ -234,7 +234,8 @@ fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Den
         (false, false) => {}
     }
     let text = error.root_cause().to_string();
-    // wasmtime does not export the type of this error. A host test detects a change of its message.
+    // wasmtime does not export the type of this error, so match its message. A host test detects a change of that
+    // message.
     if text.contains("fuel allocated for hostcalls") {
         let max = crate::failure::bytes(HOSTCALL_BYTES_MAX + limits.files_bytes);
         return FailureKind::InvalidResult(format!("the plugin passed more than {max} to the agent in one call"));

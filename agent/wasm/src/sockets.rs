@@ -1,6 +1,7 @@
 //! WASI sockets for plugins: limited in number, restricted to granted addresses, and resolved through [`Lookup`].
 //!
-//! Counting and name resolution override 3 interfaces of wasmtime-wasi. Addresses are checked through its hook.
+//! To count sockets and resolve names, this module overrides 3 interfaces of wasmtime-wasi. Addresses are checked
+//! through wasmtime-wasi's address hook.
 
 use crate::Grants;
 use crate::failure::Denials;
@@ -21,7 +22,7 @@ use wasmtime_wasi::sockets::{SocketAddrUse, WasiSocketsCtxView};
 /// The maximum number of addresses returned to a guest per name.
 pub(crate) const ADDRESSES_MAX: usize = 64;
 /// The maximum number of DNS lookups per run. This is half the process's limit on concurrent lookups, so that one run
-/// can't starve the others.
+/// can't starve other runs.
 pub(crate) const NAMES_MAX: u32 = 16;
 
 /// The denial reason for a connection to a closed port.
@@ -138,7 +139,7 @@ impl Sockets<'_> {
         }
     }
 
-    /// Starts a lookup that records its result for the run's name grants.
+    /// Starts a DNS lookup and records its result, so that the run's host name grants cover the returned addresses.
     fn look_up(&self, name: &str) -> Addresses {
         let (pending, names, name) = (self.lookup.lookup(name), self.names.clone(), canonical_host(name));
         Box::pin(async move {
@@ -150,7 +151,7 @@ impl Sockets<'_> {
     }
 }
 
-// The three overridden interfaces depend on this one, which delegates to wasmtime-wasi.
+// The three overridden interfaces depend on the `network` interface, which delegates to wasmtime-wasi.
 impl network::Host for Sockets<'_> {
     fn convert_error_code(&mut self, error: SocketError) -> wasmtime::Result<ErrorCode> {
         self.wasi.convert_error_code(error)
@@ -181,8 +182,8 @@ impl udp_create_socket::Host for Sockets<'_> {
     }
 }
 
-/// A pending or completed lookup. It replaces wasmtime-wasi's resource type in the table, and only this module accesses
-/// it.
+/// A pending or completed DNS lookup. It replaces wasmtime-wasi's resource type in the resource table, and only this
+/// module accesses it.
 struct NameLookup {
     pending: Option<Addresses>,
     found: Result<std::vec::IntoIter<IpAddr>, ErrorCode>,

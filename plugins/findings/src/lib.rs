@@ -2,10 +2,10 @@
 
 use lictor_plugin::{Outcome, Status, Thresholds};
 
-/// The longest text from a device that appears in a check's output.
+/// The maximum number of characters of a device's text that appear in a check's output.
 const TEXT_CHARS_MAX: usize = 200;
 
-/// The lines and gauges of one run. The worst line decides the status.
+/// The output lines and gauges of one run. The line with the worst status decides the check's status.
 pub struct Findings {
     lines: Vec<(Status, String)>,
     outcome: Outcome,
@@ -36,7 +36,8 @@ impl Findings {
         self.outcome = std::mem::replace(&mut self.outcome, Outcome::passing("")).gauge_with(name, value, labels);
     }
 
-    /// The result. The worst lines come first, so that they survive the limit on a check's output.
+    /// Returns the check result. The lines with the worst status come first, so that they survive truncation of the
+    /// check's output.
     pub fn outcome(mut self) -> Outcome {
         self.lines.sort_by_key(|(status, _)| std::cmp::Reverse(*status));
         let mut outcome = self.outcome;
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_line_comes_first_and_decides_the_status() {
+    fn the_most_severe_output_line_comes_first_and_decides_the_check_status() {
         let thresholds = Thresholds { warning_above: Some(80.0), critical_above: Some(90.0), ..Default::default() };
         let mut findings = Findings::default();
         for value in [10.0, 95.0, 85.0] {

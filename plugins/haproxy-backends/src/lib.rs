@@ -37,7 +37,7 @@ fn render(config: Config, _: Rendering) -> Result<Vec<File>> {
     Ok(vec![File::destination(text)])
 }
 
-/// Renders one `backend` section. If it has no servers, HAProxy correctly responds with 503.
+/// Renders one `backend` section. If the backend has no servers, HAProxy correctly responds with 503.
 fn backend(service: &Service, instances: &[catalog::Instance]) -> String {
     let mut text = format!("\nbackend {}\n", word(service.backend.as_ref().unwrap_or(&service.name)));
     for option in &service.options {
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cannot_inject_newlines() {
+    fn service_names_cannot_inject_newlines_into_the_config() {
         let service = Service {
             name: "web\nlisten evil".into(),
             tag: String::new(),

@@ -59,7 +59,7 @@ lictor_plugin::check! {
     run: run,
 }
 
-/// A measurement that fails is a critical line, and does not hide the other measurements.
+/// Runs the check. A measurement that fails adds a critical output line, and does not hide the other measurements.
 fn run(config: Config) -> Result<Outcome> {
     let Config { disks, memory, load, temperatures } = &config;
     ensure!(
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_space_is_not_capacity_and_a_disk_may_have_no_inode_count() {
+    fn disk_usage_excludes_reserved_space_and_tolerates_a_missing_inode_count() {
         let disk = Disk {
             path: "/".into(),
             used_percent: nearly_full(),

@@ -92,7 +92,8 @@ fn find() -> Result<Vec<Sensor>> {
     Ok(sensors)
 }
 
-/// The numbers of a directory's entries that are named `PREFIX` `NUMBER` `SUFFIX`, in ascending order.
+/// Returns the numbers in the names of a directory's entries, in ascending order. Only names that consist of `prefix`,
+/// a number and `suffix` count.
 fn numbered(directory: &str, prefix: &str, suffix: &str) -> Result<Vec<u32>> {
     let number = |name: &String| name.strip_prefix(prefix)?.strip_suffix(suffix)?.parse().ok();
     let mut numbers: Vec<u32> = files::list(directory)?.iter().filter_map(number).collect();

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_compared() {
+    fn json_values_are_checked_against_equality_conditions_and_thresholds() {
         let document = serde_json::json!({"queue": {"depth": 7, "state": "idle"}});
         let cases = [
             (r#"{"pointer": "/queue/depth", "warning_above": 5}"#, Ok(Status::Warning)),

@@ -9,14 +9,15 @@ use serde::Deserialize;
 use simple_dns::rdata::{RData, TXT};
 use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE};
 
-/// A run fails beyond these limits. A partial result would make the agent remove devices that still exist.
+/// The limits on service instances and on hosts. A run fails beyond these limits, because a partial result would make
+/// the agent remove devices that still exist.
 const INSTANCES_MAX: usize = 1024;
 const HOSTS_MAX: usize = 4096;
 
 const ADDRESSES_PER_HOST_MAX: usize = 16;
 const TXT_KEYS_MAX: usize = 32;
 
-/// Keeps a query of typical names within one Ethernet frame.
+/// The number of questions per packet, which keeps a query with typical names within one Ethernet frame.
 const QUESTIONS_PER_PACKET: usize = 12;
 const PACKETS_PER_ROUND: usize = 24;
 
@@ -37,9 +38,9 @@ type Key = Vec<Vec<u8>>;
 /// The records of one service instance.
 #[derive(Default)]
 struct Instance {
-    /// The first label, in the device's letter case.
+    /// The first label of the instance's name, in the letter case that the device sent.
     label: String,
-    /// The positions of the wanted types whose PTR records name this instance.
+    /// The indexes of the wanted service types whose PTR records name this instance.
     types: BTreeSet<usize>,
     location: Option<Location>,
     txt: Option<BTreeMap<String, String>>,
@@ -60,13 +61,14 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Fails if a service type is malformed.
+    /// Creates a browser for these service types. Fails if a service type is malformed.
     pub fn new(wanted: Vec<Wanted>) -> Result<Browser> {
         let wanted = wanted.into_iter().map(|wanted| Ok((type_key(&wanted.service_type)?, wanted)));
         Ok(Browser { wanted: wanted.collect::<Result<_>>()?, instances: BTreeMap::new(), hosts: BTreeMap::new() })
     }
 
-    /// The packets that request missing records, and with `browse` also the instances of each type.
+    /// Builds the query packets that request missing records. With `browse`, the packets also request the instances of
+    /// each service type.
     pub fn queries(&self, browse: bool) -> Result<Vec<Vec<u8>>> {
         let mut questions: Vec<_> = self.wanted.iter().filter(|_| browse).map(|(key, _)| (key, TYPE::PTR)).collect();
         for (key, instance) in self.instances.iter().filter(|(_, instance)| !instance.types.is_empty()) {
@@ -102,7 +104,7 @@ impl Browser {
         Ok(())
     }
 
-    /// A record with a TTL of 0 withdraws an earlier one.
+    /// Adds one record. A record with a TTL of 0 withdraws an earlier record instead.
     fn add(&mut self, record: &ResourceRecord<'_>, sender: IpAddr) {
         let (name, is_valid) = (key(&record.name), record.ttl > 0);
         match &record.rdata {
@@ -133,7 +135,7 @@ impl Browser {
         }
     }
 
-    /// The entry of an instance, unless it is of a type that is not wanted.
+    /// Returns the entry of an instance, or `None` if the instance's service type is not wanted.
     fn instance(&mut self, name: &Name<'_>) -> Option<&mut Instance> {
         let key = key(name);
         let is_wanted = key.len() == 4 && self.wanted.iter().any(|(wanted, _)| wanted.ends_with(&key[1..]));
@@ -159,7 +161,8 @@ impl Browser {
         let mut services = Vec::new();
         for instance in self.instances.values() {
             let Some(Location { host, port, sender }) = &instance.location else { continue };
-            // A device also lists the addresses of its other networks. The one that it sent from is reachable from here.
+            // A device also lists its addresses in other networks. Prefer the address that it sent from, which is
+            // reachable from this host.
             let rank =
                 |address: &&IpAddr| (*address != sender, matches!(address, IpAddr::V4(ip) if ip.is_link_local()));
             let Some(address) = self.hosts.get(host).and_then(|all| all.iter().min_by_key(rank)) else { continue };
@@ -212,7 +215,7 @@ fn dotted(labels: &[Vec<u8>]) -> String {
     String::from_utf8_lossy(&labels.join(&b'.')).into_owned()
 }
 
-/// The text attributes of a TXT record. Of several with the same key, the first applies.
+/// Returns the text attributes of a TXT record. If several attributes have the same key, the first applies.
 fn attributes(txt: &TXT<'_>) -> BTreeMap<String, String> {
     let mut attributes = BTreeMap::new();
     for (key, value) in txt.iter_raw().take(TXT_KEYS_MAX) {
@@ -223,7 +226,8 @@ fn attributes(txt: &TXT<'_>) -> BTreeMap<String, String> {
     attributes
 }
 
-/// The prefix keeps a device from setting metadata that has a meaning for other tools.
+/// Converts a TXT key to a service metadata key. The `txt-` prefix keeps a device from setting metadata that has a
+/// meaning for other tools.
 fn meta_key(key: &str) -> String {
     format!("txt-{}", key.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_"))
 }

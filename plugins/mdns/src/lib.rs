@@ -1,7 +1,7 @@
 //! A discoverer that browses DNS-SD service types with multicast DNS (RFC 6762 and RFC 6763).
 //!
-//! It queries from port 5353, so devices respond by multicast. A response to any other port is limited to one packet, and
-//! host firewalls usually drop it.
+//! The plugin queries from port 5353, so devices respond by multicast. A response to any other port is limited to one
+//! packet, and host firewalls usually drop such a response.
 
 mod browser;
 
@@ -19,7 +19,8 @@ const GROUP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 25
 /// The time between queries. A device multicasts each record at most once per second.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// Enough for a device that sends its PTR, SRV and address records only one at a time.
+/// The default number of query rounds, which is enough for a device that sends its PTR, SRV and address records only
+/// one at a time.
 const ROUNDS_DEFAULT: u32 = 3;
 
 #[derive(Deserialize)]

@@ -1,4 +1,5 @@
-//! A renderer for Jinja templates. The request contains the template, and the config's `vars` are its variables.
+//! A renderer for Jinja templates. The request contains the template, and the config's `vars` are the template's
+//! variables.
 //!
 //! These functions read the catalog: `service(name, tag="", passing=true, datacenter="")`, `services()`, `nodes()`,
 //! `key(path, default)`, `tree(prefix)`.
@@ -30,7 +31,7 @@ fn render(config: Config, rendering: Rendering) -> Result<Vec<File>> {
     Ok(vec![File::destination(text)])
 }
 
-/// Builds the Jinja environment. Undefined variables are errors, because an incomplete file is worse than a stale one.
+/// Builds the Jinja environment. Undefined variables are errors, because an incomplete file is worse than a stale file.
 fn environment() -> Environment<'static> {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);

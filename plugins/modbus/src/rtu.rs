@@ -67,7 +67,8 @@ pub fn exchange(line: &Line, request: &Request) -> Result<Vec<u8>> {
     reply.with_context(|| format!("unit {unit} on {path} did not respond within {} s", line.timeout_seconds))
 }
 
-/// Frames are separated by 3.5 characters of silence, and another check may have just used the bus.
+/// Waits until the bus is silent. Frames are separated by 3.5 characters of silence, and another check may have just
+/// used the bus.
 fn wait_for_silence(port: &mut Channel, baud: u32, timeout: Duration) -> Result<()> {
     let gap = Duration::from_secs_f64(3.5 * 11.0 / f64::from(baud)).max(Duration::from_micros(1750));
     port.set_timeout(gap);
@@ -81,7 +82,7 @@ fn wait_for_silence(port: &mut Channel, baud: u32, timeout: Duration) -> Result<
     }
 }
 
-/// Returns `None` after a timeout. Skips the late replies of other units.
+/// Reads the reply to a request, skipping late replies from other units. Returns `None` after a timeout.
 fn read_reply(port: &mut impl Read, codec: &ModbusRequest) -> Result<Option<Vec<u8>>> {
     loop {
         let mut frame = vec![0; 3];
@@ -93,7 +94,7 @@ fn read_reply(port: &mut impl Read, codec: &ModbusRequest) -> Result<Option<Vec<
         let length = rmodbus::guess_response_frame_len(&frame, ModbusProto::Rtu).ok().context(CORRUPT)?;
         frame.resize(usize::from(length), 0);
         port.read_exact(&mut frame[3..]).context(CORRUPT)?;
-        // The caller interprets exceptions, for TCP as well.
+        // Check only the CRC here. The caller interprets Modbus exceptions, as it does for Modbus TCP.
         ensure!(codec.parse_ok(&frame) != Err(rmodbus::ErrorKind::FrameCRCError), "{CORRUPT}: wrong CRC");
         if frame[0] == codec.unit_id {
             return Ok(Some(frame[1..frame.len() - 2].to_vec()));
@@ -118,7 +119,7 @@ impl Read for TimedPort {
 mod tests {
     use super::*;
 
-    /// Unit 1 returns the value 7.
+    /// A reply in which unit 1 returns the value 7.
     const REPLY: [u8; 7] = [1, 3, 2, 0, 7, 0xf9, 0x86];
 
     fn read(mut bytes: &[u8]) -> Result<Option<Vec<u8>>> {

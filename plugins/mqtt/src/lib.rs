@@ -109,11 +109,11 @@ fn round_trip<S: Read + Write>(broker: &mut tcp::Bounded<S>, topic: &str, messag
     text(&mut publish, topic.as_bytes())?;
     publish.extend(message);
     broker.write_all(&packet(PUBLISH, &publish))?;
-    // Skip other messages on the topic, such as a retained one.
+    // Skip other messages on the topic, such as a retained message.
     wait_for(broker, |kind, body| (kind & 0xf0 == PUBLISH && body.ends_with(message)).then_some(()))
 }
 
-/// Reads packets until `wanted` accepts one. The stream's read limit bounds the loop.
+/// Reads packets until `wanted` accepts a packet. The stream's read limit bounds the loop.
 fn wait_for<S: Read + Write, T>(broker: &mut tcp::Bounded<S>, wanted: impl Fn(u8, &[u8]) -> Option<T>) -> Result<T> {
     loop {
         let (kind, body) = receive(broker)?;

@@ -11,7 +11,7 @@ use crate::{Config, DISCONNECT, PUBLISH, READ_MAX, packet, sign_in, stamp, text,
 const QOS_1: u8 = 0x02;
 const PUBACK: u8 = 0x40;
 
-/// Each connection publishes one message.
+/// The ID of every published packet. A constant is enough, because each connection publishes only one message.
 const PACKET_ID: [u8; 2] = [0, 1];
 
 pub fn publish(config: Config, notification: Notification) -> Result<()> {

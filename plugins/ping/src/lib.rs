@@ -39,7 +39,7 @@ struct Replies {
     count: u32,
     total: Duration,
     slowest: Duration,
-    /// The reason for the last lost request, unless it timed out.
+    /// The error of the last lost request, unless that request timed out.
     error: Option<io::Error>,
 }
 
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_average_counts_only_replies() {
+    fn the_average_round_trip_time_excludes_lost_packets() {
         let rtt_seconds = Thresholds { warning_above: Some(0.1), ..Default::default() };
         let config = Config { host: "gateway".into(), rtt_seconds, ..Default::default() };
         let replies = Replies { count: 2, total: Duration::from_micros(240_100), ..Default::default() };
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn no_reply_is_critical_without_thresholds() {
+    fn total_packet_loss_is_critical_even_without_thresholds() {
         let config = Config { host: "10.0.0.1".into(), ..Default::default() };
         let replies = Replies { error: Some(io::Error::other("no route to host")), ..Default::default() };
         let outcome = evaluate(&config, "10.0.0.1", &replies);

@@ -7,8 +7,8 @@ use hmac::{Hmac, Mac};
 use lictor_plugin::{Context, Result, bail};
 use sha2::{Digest, Sha256};
 
-/// The maximum iteration count. The server chooses it, and each iteration costs CPU time. PostgreSQL's default is
-/// 4,096.
+/// The maximum iteration count. The server chooses the count, and each iteration costs CPU time. PostgreSQL's default
+/// is 4,096.
 const ROUNDS_MAX: u32 = 100_000;
 
 /// The state of one SCRAM exchange.
@@ -76,8 +76,8 @@ fn stretch(password: &[u8], salt: &[u8], rounds: u32) -> [u8; 32] {
 mod tests {
     use super::*;
 
-    /// Uses the example from RFC 7677. It includes the user name, unlike PostgreSQL's messages, but the key is the
-    /// same.
+    /// Uses the example from RFC 7677. Unlike PostgreSQL's messages, the example includes the user name, but the
+    /// derived key is the same.
     #[test]
     fn key_derivation_matches_the_rfc_7677_example() {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").expect("base64");

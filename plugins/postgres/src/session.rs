@@ -78,8 +78,8 @@ impl<S: Read + Write> Session<S> {
         String::from_utf8(rest.to_vec()).context("an authentication message is not valid UTF-8")
     }
 
-    /// Runs a query and returns the first column of the first row as text, or `None` if it is null or there are no
-    /// rows.
+    /// Runs a query and returns the first column of the first row as text, or `None` if that value is null or there are
+    /// no rows.
     pub fn first_value(&mut self, query: &str) -> Result<Option<String>> {
         let mut body = Vec::new();
         text(&mut body, query)?;

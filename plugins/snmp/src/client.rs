@@ -15,7 +15,7 @@ use crate::keys::{Auth, Keys, Privacy};
 use crate::usm::{Reply, Session};
 use crate::value::Value;
 
-/// The number of invalid datagrams that one attempt ignores.
+/// The maximum number of invalid datagrams that one attempt ignores.
 const INVALID_MAX: usize = 16;
 
 /// A device's address and credentials.
@@ -69,7 +69,7 @@ impl Device {
     }
 }
 
-/// Returns one value for each OID. `keys` caches the keys of SNMPv3.
+/// Reads the OIDs from the device, and returns one value for each OID. `keys` caches the SNMPv3 keys.
 pub fn get(device: &Device, oids: &[ObjectIdentifier], keys: &mut Option<Keys>) -> Result<Vec<Value>> {
     device.validate()?;
     let address = with_port(&device.address);
@@ -87,7 +87,7 @@ pub fn get(device: &Device, oids: &[ObjectIdentifier], keys: &mut Option<Keys>) 
             _ => get_with_community(&connection, device, &names),
         };
         let response = response.with_context(|| format!("SNMP request to {address} failed"))?;
-        // In version 1, one missing OID fails the whole request.
+        // In SNMPv1, one missing OID fails the whole request.
         let failed = (response.error_index as usize).checked_sub(1).filter(|failed| *failed < wanted.len());
         if let (Version::V1, Pdu::ERROR_STATUS_NO_SUCH_NAME, Some(failed)) =
             (device.version, response.error_status, failed)
@@ -106,7 +106,7 @@ fn get_with_community(connection: &Connection, device: &Device, oids: &[ObjectId
     let community = device.community_env.as_deref().map_or(Ok("public".into()), secret)?;
     let pdu = request(oids);
     let id = pdu.request_id;
-    // The messages of versions 1 and 2c have the same structure.
+    // The messages of SNMPv1 and SNMPv2c have the same structure.
     let message = v2c::Message {
         version: u8::from(device.version == Version::V2c).into(),
         community: community.as_bytes().into(),
@@ -148,7 +148,8 @@ fn get_as_user(
         privacy: device.privacy_protocol,
         keys: keys.clone(),
     };
-    // Some devices reveal their clock only to an authenticated client.
+    // Allow a second attempt with the corrected engine time, because some devices reveal their clock only to an
+    // authenticated client.
     for _ in 0..2 {
         match exchange(&session, oids, "check privacy_protocol, the passwords and context")? {
             Reply::Response(response) => return Ok(response),
@@ -170,7 +171,7 @@ fn derive_keys(device: &Device, engine_id: &[u8]) -> Result<Keys> {
     Ok(keys)
 }
 
-/// The error omits the cause, which could contain the value.
+/// Reads a secret from an environment variable. The error omits the cause, which could contain the secret.
 fn secret(variable: &str) -> Result<String> {
     let value = std::env::var(variable).ok().filter(|value| !value.is_empty());
     value.with_context(|| format!("environment variable {variable} is empty, or not listed in allow.environment"))
@@ -213,7 +214,8 @@ struct Connection {
 }
 
 impl Connection {
-    /// Sends a request until `accept` returns its reply. Devices ignore some wrong credentials, which `hint` lists.
+    /// Sends a request, retrying until `accept` accepts a reply. Devices silently ignore some wrong credentials, so the
+    /// error for a missing response includes `hint`, which lists those credentials.
     fn exchange<T>(&self, request: &[u8], hint: &str, accept: impl Fn(&[u8]) -> Result<T>) -> Result<T> {
         let mut failure = anyhow!("no response: {hint}");
         for _ in 0..=self.retries {

@@ -7,7 +7,7 @@ use hmac::{Hmac, Mac};
 use lictor_plugin::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The number of bytes that a password is repeated to before it is hashed.
+/// The length in bytes to which a password is repeated before it is hashed.
 const STRETCHED_BYTES: usize = 1 << 20;
 
 /// A user's keys for one device. They are saved between runs, because each key requires hashing 1 MiB.
@@ -67,7 +67,7 @@ impl Auth {
         hasher.finalize().into()
     }
 
-    /// The key for one device. The password must not be empty.
+    /// Derives the authentication key for one device. The password must not be empty.
     pub fn key(self, password: &[u8], engine_id: &[u8]) -> Vec<u8> {
         let block = password.repeat(4096_usize.div_ceil(password.len()));
         let mut hasher = self.hasher();
@@ -89,7 +89,7 @@ impl Auth {
         }
     }
 
-    /// The message authentication code.
+    /// Computes the message authentication code of `message`.
     pub fn mac(self, key: &[u8], message: &[u8]) -> Vec<u8> {
         fn hmac<M: Mac + hmac::digest::KeyInit>(key: &[u8], message: &[u8]) -> Vec<u8> {
             let hmac = <M as Mac>::new_from_slice(key).expect("HMAC accepts keys of any length");
@@ -109,7 +109,7 @@ impl Auth {
 }
 
 impl Privacy {
-    /// The key for one device. The password must not be empty.
+    /// Derives the privacy key for one device. The password must not be empty.
     pub fn key(self, auth: Auth, password: &[u8], engine_id: &[u8]) -> Vec<u8> {
         let length = match self {
             Privacy::Des | Privacy::Aes => 16,
@@ -117,7 +117,7 @@ impl Privacy {
             Privacy::Aes256 | Privacy::Aes256c => 32,
         };
         let mut key = auth.key(password, engine_id);
-        // Every hash has at least 16 bytes, so one extension is enough.
+        // Every hash has at least 16 bytes, so extending the key once is enough.
         if key.len() < length {
             key.extend(match self {
                 Privacy::Aes192c | Privacy::Aes256c => auth.key(&key, engine_id),
@@ -161,7 +161,8 @@ impl Privacy {
         Ok(bytes)
     }
 
-    /// DES uses the second half of its key for the initialization vector.
+    /// Returns how many bytes of `key` the cipher uses. DES uses the second half of its key for the initialization
+    /// vector.
     fn cipher_key_bytes(self, key: &[u8]) -> usize {
         if matches!(self, Privacy::Des) { 8 } else { key.len() }
     }

@@ -38,7 +38,7 @@ struct Object {
     thresholds: Thresholds,
 }
 
-/// The state between runs.
+/// The state that is saved between runs.
 #[derive(Default, Deserialize, Serialize)]
 struct Saved {
     keys: Option<keys::Keys>,
@@ -160,7 +160,7 @@ impl Object {
     }
 }
 
-/// Hides the rounding errors of scaled values.
+/// Formats a number with at most 6 decimal places, which hides the rounding errors of scaled values.
 fn rounded(number: f64) -> String {
     format!("{number:.6}").trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_threshold_is_never_ignored() {
+    fn thresholds_apply_to_numeric_strings_and_other_strings_are_errors() {
         let thresholds = Thresholds { warning_above: Some(30.0), ..Default::default() };
         let object = Object { oid: "t".into(), scale: Some(0.1), thresholds, ..Default::default() };
         let mut findings = Findings::default();

@@ -1,4 +1,5 @@
-//! Counter rates. The device's uptime is the clock: it reveals restarts, and does not jump when NTP sets the time.
+//! Counter rates. They are timed by the device's uptime, which reveals restarts and does not jump when NTP sets the
+//! time.
 
 use lictor_plugin::{Result, bail};
 use serde::{Deserialize, Serialize};
@@ -32,7 +33,7 @@ pub enum Rate {
 }
 
 impl Sample {
-    /// The last value must be that of [`UPTIME`].
+    /// Creates a sample from the values of a response. The last value must be the value of [`UPTIME`].
     pub fn of(values: &[Value]) -> Result<Sample> {
         let [values @ .., Value::TimeTicks(uptime_ticks)] = values else {
             bail!("rates need sysUpTime (1.3.6.1.2.1.1.3.0): add it to the device's SNMP view");
@@ -45,7 +46,7 @@ impl Sample {
         Ok(Sample { uptime_ticks: *uptime_ticks, counters: values.iter().map(counter).collect() })
     }
 
-    /// One rate for each value of the sample.
+    /// Returns one rate for each value of this sample, relative to the `earlier` sample.
     pub fn rates_since(&self, earlier: Option<&Sample>) -> Vec<Rate> {
         let ticks = earlier.and_then(|earlier| self.uptime_ticks.checked_sub(earlier.uptime_ticks));
         let rate = |(index, counter): (usize, &Option<Counter>)| {
@@ -72,7 +73,7 @@ mod tests {
     use crate::value::Value::{Counter32, Counter64, Missing, Text, TimeTicks};
 
     #[test]
-    fn wraps_are_counted_and_resets_are_not() {
+    fn a_counter_wrap_yields_a_rate_and_a_counter_reset_does_not() {
         let cases = [
             (Counter32(100), Counter32(600), 2000, Rate::PerSecond(50.0)),
             (Counter32(u32::MAX - 9), Counter32(10), 2000, Rate::PerSecond(2.0)),

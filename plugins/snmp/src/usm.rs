@@ -136,7 +136,8 @@ impl Session {
         }
     }
 
-    /// The code is computed over the message with zeros in the code's place.
+    /// Verifies the message authentication code of a datagram. The code is computed over the message with the code's
+    /// own bytes set to zero.
     fn authenticate(&self, datagram: &[u8], mac: &[u8]) -> Result<()> {
         const INVALID: &str = "invalid authentication code";
         let auth = self.auth.context("wrong security level")?;
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_with_less_security_or_another_id_is_rejected() {
+    fn a_response_with_a_lower_security_level_or_another_request_id_is_rejected() {
         let client = session(Some(Auth::Sha), Some(Privacy::Aes));
         for weaker in [session(None, None), session(Some(Auth::Sha), None)] {
             assert_eq!(client.decode(ID, &response(&weaker)).unwrap_err().to_string(), "wrong security level");

@@ -1,4 +1,4 @@
-//! The values of an SNMP response, and their text.
+//! The values in an SNMP response, and their formatting as text.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -13,9 +13,9 @@ pub enum Value {
     Missing,
     Counter32(u32),
     Counter64(u64),
-    /// Hundredths of a second.
+    /// A duration in hundredths of a second.
     TimeTicks(u32),
-    /// Any other type. Numbers are decimal.
+    /// A value of any other type, as text. Numbers are in decimal.
     Text(String),
 }
 
@@ -56,7 +56,8 @@ impl fmt::Display for Value {
     }
 }
 
-/// Binary strings, such as MAC addresses, are shown in hexadecimal. Some devices end their text with a NUL byte.
+/// Formats an SNMP string as text, without the trailing NUL byte that some devices add. Binary strings, such as MAC
+/// addresses, are shown in hexadecimal.
 fn text(bytes: &[u8]) -> String {
     let content = bytes.strip_suffix(&[0]).filter(|content| !content.is_empty()).unwrap_or(bytes);
     match str::from_utf8(content) {

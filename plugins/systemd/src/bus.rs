@@ -1,4 +1,5 @@
-//! A blocking D-Bus client. zbus encodes and decodes the messages; its own connections cannot use a plugin's socket.
+//! A blocking D-Bus client. zbus only encodes and decodes the messages, because zbus connections cannot use a plugin's
+//! socket.
 
 use std::io::{Read, Write};
 
@@ -6,10 +7,10 @@ use findings::printable;
 use lictor_plugin::{Context, Result, bail, ensure, tcp::Bounded};
 use zbus::message::{Message, PrimaryHeader, Type};
 
-/// The most that one run reads. A unit takes about 300 bytes.
+/// The maximum number of bytes that one run reads. A systemd unit takes about 300 bytes.
 const READ_BYTES_MAX: usize = 2 << 20;
 
-/// The fixed start of a message, which determines its length.
+/// The size of the fixed start of a message, from which the message's length is determined.
 const HEADER_BYTES: usize = 16;
 
 /// An authenticated connection to a message bus.

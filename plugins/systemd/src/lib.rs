@@ -16,7 +16,7 @@ use crate::bus::Bus;
 const UNIT_TYPES: [&str; 11] =
     ["service", "socket", "target", "device", "mount", "automount", "swap", "timer", "path", "slice", "scope"];
 
-/// The number of failed units that the output names.
+/// The maximum number of failed units that the output names.
 const NAMES_MAX: usize = 20;
 
 #[derive(Deserialize)]
@@ -109,7 +109,8 @@ fn list(bus: &mut Bus<Channel>, method: &str, argument: &str) -> Result<Vec<Unit
 
 fn evaluate(unit: &Unit, passing_states: &[String]) -> (Status, String) {
     let Unit { load_state, active_state, sub_state, .. } = unit;
-    // A misspelled unit is inactive, so it must not pass if `states` includes "inactive".
+    // systemd reports a misspelled unit as inactive, but such a unit must not pass even if `states` includes
+    // "inactive".
     if active_state == "inactive" && !matches!(load_state.as_str(), "loaded" | "masked") {
         return (Status::Critical, format!("not loaded ({load_state})"));
     }

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_seconds_since_1970() {
+    fn certificate_times_are_parsed_as_unix_seconds() {
         let cases: [(u8, &str, i64); 4] = [
             (UTC_TIME, "700101000000Z", 0),
             (UTC_TIME, "491231235959Z", 2_524_607_999),

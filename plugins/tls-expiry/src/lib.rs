@@ -1,8 +1,7 @@
 //! A check that performs a TLS 1.2 or 1.3 handshake and reports how long the server's certificate remains valid.
 //!
 //! The check does not verify trust, so an expired or self-signed certificate is reported rather than rejected. The
-//! handshake checks the server's signature, but once the chain has been received, it is reported even if the handshake
-//! fails.
+//! handshake checks the server's signature, but a chain that has been received is reported even if the handshake fails.
 
 mod certificate;
 
@@ -91,7 +90,7 @@ fn fetch_certificate_chain(address: &str, name: String) -> Result<Vec<Certificat
     }
     let chain =
         std::mem::take(&mut *witness.chain.lock().expect("the lock cannot be poisoned in a single-threaded plugin"));
-    // A server that requires a client certificate aborts the handshake, but has already presented its own.
+    // A server that requires a client certificate aborts the handshake, but has already presented its own certificate.
     match shaken {
         Err(error) if chain.is_empty() => Err(error).context("the TLS handshake failed"),
         _ => Ok(chain),

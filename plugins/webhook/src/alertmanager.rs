@@ -1,6 +1,7 @@
 //! Alertmanager's API v2. An alert is identified by its labels, and fires until its end time.
 //!
-//! The agent sends a failure only once, so the failure ends in the far future. The recovery moves the end to the past.
+//! The agent sends a failure only once, so the failure's alert has an end time in the far future. The recovery moves
+//! that end time to the past.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,13 +12,14 @@ use serde_json::{Value, json};
 
 use crate::{details, send_json};
 
-/// The year 2200.
+/// The end time of a firing alert: the year 2200, in Unix milliseconds.
 const FAR_FUTURE_MS: u64 = 7_258_118_400_000;
 
 pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     let end_ms = notification.occurred_at_ms;
     let response = send_json(request.clone(), &alerts(notification, end_ms))?;
-    // If the end is in Alertmanager's future, it keeps the later of the two ends, and the alert would fire forever.
+    // If the end time is still in the future by Alertmanager's clock, Alertmanager keeps the later of the two end
+    // times, and the alert would fire forever. In that case, send the alert again with Alertmanager's own time.
     if let Some(receiver_ms) = receiver_time_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
         && ended_severity(notification).is_some()
     {
@@ -26,7 +28,8 @@ pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     Ok(())
 }
 
-/// The severity is a label, so a change of severity ends one of Alertmanager's alerts and starts another.
+/// Returns the severity of the alert that this notification ends, if any. The severity is a label, so a change of
+/// severity ends one Alertmanager alert and starts another.
 fn ended_severity(notification: &Notification) -> Option<Severity> {
     match notification.event {
         Event::Recovery => Some(notification.severity),
@@ -54,7 +57,8 @@ fn alerts(notification: &Notification, end_ms: u64) -> Value {
 fn alert(notification: &Notification, severity: Severity) -> Value {
     let name = if notification.event == Event::Test { "LictorTest" } else { "LictorAlert" };
     let mut labels = json!({"alertname": name, "severity": severity_name(severity)});
-    // A configured label may replace the name, but a fixed severity would make an update end its own alert.
+    // A configured label may replace the alert's name, but not its severity: with a fixed severity, an update would end
+    // its own alert.
     for (name, value) in notification.labels.iter().filter(|(name, _)| name != "severity") {
         labels[name] = value.as_str().into();
     }

@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 
 use crate::details;
 
-/// Slack rejects a section of more than 3,000 characters.
+/// The size limit of the text in a Slack section. Slack rejects a section of more than 3,000 characters.
 const SLACK_BYTES_MAX: usize = 2900;
 
-/// ntfy turns a body of more than 4,096 bytes into an attachment.
+/// The size limit of the text in an ntfy body. ntfy turns a body of more than 4,096 bytes into an attachment.
 const NTFY_BYTES_MAX: usize = 3000;
 
-/// Slack shows the blocks, which are plain text. It uses `text` for push notifications.
+/// Builds the Slack payload. Slack shows the blocks, which are plain text, and uses `text` for push notifications.
 pub fn slack(notification: &Notification) -> Value {
     let plain = |text: &str| json!({"type": "plain_text", "text": slack_escaped(text), "emoji": false});
     let parts = [notification.title.clone(), details(notification)];
@@ -62,7 +62,8 @@ pub fn ntfy_body(notification: &Notification) -> String {
     format!("{details}\n\n{}", footer(notification)).trim_start().to_owned()
 }
 
-/// Encodes anything except printable ASCII as in RFC 2047. Text that looks encoded is encoded too, so it stays literal.
+/// Encodes a header value as in RFC 2047, unless it is printable ASCII. Text that already looks encoded is encoded too,
+/// so that the receiver shows it literally.
 fn header_value(text: &str) -> String {
     match text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && !text.contains("=?") {
         true => text.to_owned(),
@@ -70,7 +71,7 @@ fn header_value(text: &str) -> String {
     }
 }
 
-/// A message may arrive late or twice, so it shows its datacenter, time and ID.
+/// Builds a footer with the notification's datacenter, time and ID, because a message may arrive late or twice.
 fn footer(notification: &Notification) -> String {
     let datacenter = notification.labels.iter().find(|(name, _)| name == "datacenter");
     let place = datacenter.map(|(_, datacenter)| format!("{datacenter}, ")).unwrap_or_default();

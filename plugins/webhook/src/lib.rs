@@ -16,11 +16,12 @@ use lictor_plugin::{Context, Result, anyhow, bail, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The longest response body that an error quotes. A longer one is omitted, because a cut could split a secret that
-/// the agent would otherwise recognize and hide.
+/// The maximum size of a response body that an error quotes. A longer body is omitted, because truncating it could
+/// split a secret that the agent would otherwise recognize and hide.
 const QUOTED_BYTES_MAX: usize = 300;
 
-/// Below the default of `limits.wall`, so that the error blames a silent receiver and not the limit.
+/// The default request timeout. It is below the default of `limits.wall`, so that the error names an unresponsive
+/// receiver as the cause, not that limit.
 const TIMEOUT_SECONDS: u64 = 8;
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -59,7 +60,7 @@ fn notify(config: Config, mut notification: Notification) -> Result<()> {
         let is_valid = name.starts_with(|first: char| !first.is_ascii_digit())
             && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
         ensure!(is_valid, "labels: {name:?} is not a label name: use letters, digits and _, and no leading digit");
-        // The agent's labels identify the alert.
+        // The agent's labels identify the alert, so configured labels do not replace them.
         if notification.labels.iter().all(|(known, _)| *known != name) {
             notification.labels.push((name, value));
         }
@@ -73,7 +74,7 @@ fn notify(config: Config, mut notification: Notification) -> Result<()> {
 }
 
 impl Config {
-    /// A POST request with the URL and the credentials.
+    /// Builds a POST request with the configured URL and credentials.
     fn request(&self) -> Result<Request> {
         let url = match (&self.url, &self.url_env) {
             (Some(url), None) => url.clone(),
@@ -108,7 +109,7 @@ fn send_json(request: Request, body: &Value) -> Result<Response> {
     send_body(request.header("content-type", "application/json"), body.to_string())
 }
 
-/// Some receivers reject chunked requests, so the length is declared.
+/// Sends a request with this body. Some receivers reject chunked requests, so `Content-Length` is set.
 fn send_body(request: Request, body: String) -> Result<Response> {
     let request = request.header("content-length", &body.len().to_string()).body(body);
     let response = request.send().map_err(|error| anyhow!("the request failed: {}", error.root_cause()))?;

@@ -2,7 +2,7 @@
 //! [`renderer!`](crate::renderer) use them; plugins use the crate's other modules instead.
 //!
 //! Each exported interface has its own world here, because one crate cannot contain two worlds that both export
-//! `about`. A component links the ones that it uses, and the result matches one of the worlds in `wit/`.
+//! `about`. A component links only the worlds that it uses, and the result matches one of the worlds in `wit/`.
 #![allow(missing_docs)]
 
 /// The export that every plugin provides.

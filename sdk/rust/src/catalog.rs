@@ -15,7 +15,7 @@ pub fn passing(service: &str, tag: &str) -> Result<Vec<Instance>> {
 }
 
 /// Returns the instances of a service. Filters by `tag` unless it is empty, and to passing instances if `passing` is
-/// set. An empty `datacenter` means the agent's own.
+/// set. An empty `datacenter` means the agent's own datacenter.
 ///
 /// # Errors
 /// No server is reachable, or the token is not authorized to read the service.

@@ -43,7 +43,7 @@ impl Write for Channel {
     }
 }
 
-/// Rounds up, so that a short timeout does not become zero.
+/// Converts a duration to milliseconds, rounding up so that a short timeout does not become zero.
 pub(crate) fn milliseconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
 }

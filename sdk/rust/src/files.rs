@@ -1,4 +1,5 @@
-//! Reads files below `allow.directories`. Unlike `std::fs`, these functions name the grant if a path is not granted.
+//! Reads files below `allow.directories`. Unlike with `std::fs`, the error for a path that is not granted names the
+//! missing grant.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

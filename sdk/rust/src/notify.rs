@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 pub use crate::bindings::notifier::exports::lictor::plugin::notifier::{AffectedCheck, Event, Notification, Severity};
 
-/// `warning` or `critical`.
+/// Returns the name of a severity: `warning` or `critical`.
 pub fn severity_name(severity: Severity) -> &'static str {
     match severity {
         Severity::Warning => "warning",
@@ -12,7 +12,8 @@ pub fn severity_name(severity: Severity) -> &'static str {
     }
 }
 
-/// The notification as a JSON object. The field names are those of the record, and `labels` is an object.
+/// Converts the notification to a JSON object. The field names match those of the WIT record, and `labels` is an
+/// object.
 pub fn to_json(notification: &Notification) -> Value {
     let event = match notification.event {
         Event::Failure => "failure",

@@ -74,7 +74,7 @@ pub fn run_check<C: DeserializeOwned>(config: &str, run: impl FnOnce(C) -> Resul
 /// Runs a renderer with its decoded config.
 ///
 /// # Errors
-/// The message of `render`'s error with all its causes, or of a config that cannot be decoded.
+/// The config cannot be decoded, or `render` failed. The message includes all causes.
 pub fn run_renderer<C: DeserializeOwned>(
     request: renderer::Request,
     render: impl FnOnce(C, Rendering) -> Result<Vec<File>>,
@@ -88,7 +88,7 @@ pub fn run_renderer<C: DeserializeOwned>(
 /// Runs a notifier or discoverer with its decoded config.
 ///
 /// # Errors
-/// The message of `run`'s error with all its causes, or of a config that cannot be decoded.
+/// The config cannot be decoded, or `run` failed. The message includes all causes.
 pub fn run_with<C: DeserializeOwned, T>(config: &str, run: impl FnOnce(C) -> Result<T>) -> Result<T, String> {
     read_config(config).and_then(run).map_err(|error| format!("{error:#}"))
 }

@@ -7,8 +7,8 @@ use crate::bindings::capabilities::lictor::plugin::serial;
 pub use crate::bindings::capabilities::lictor::plugin::serial::{Parity, Settings};
 use crate::device::{Channel, io_error, milliseconds};
 
-/// Opens a port for exclusive use until the channel is dropped. `timeout` limits the wait for the port's current user,
-/// and is the channel's initial timeout.
+/// Opens a port for exclusive use until the channel is dropped. `timeout` limits the wait for the port to become free,
+/// and is also the channel's initial timeout.
 ///
 /// # Errors
 /// The port is not granted, cannot be opened, or stays in use.

@@ -1,4 +1,4 @@
-//! Up to 8 KiB that the agent keeps in memory between runs. Requires `allow.state`.
+//! Saves up to 8 KiB of state, which the agent keeps in memory between runs. Requires `allow.state`.
 //!
 //! Each check, notifier or discoverer has its own state. The state is empty after the agent restarts, and after the
 //! plugin's version or config changes.

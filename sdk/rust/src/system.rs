@@ -6,7 +6,7 @@ use crate::bindings::capabilities::lictor::plugin::system;
 pub use crate::bindings::capabilities::lictor::plugin::system::{DiskUsage, LoadAverage, MemoryUsage};
 use crate::device::io_error;
 
-/// Memory and swap space.
+/// Returns the host's memory and swap usage.
 ///
 /// # Errors
 /// `allow.system` is not set.
@@ -14,7 +14,7 @@ pub fn memory() -> io::Result<MemoryUsage> {
     system::memory().map_err(io_error)
 }
 
-/// Load averages.
+/// Returns the host's load averages.
 ///
 /// # Errors
 /// `allow.system` is not set.

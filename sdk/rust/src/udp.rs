@@ -21,7 +21,7 @@ impl Socket {
     }
 
     /// Opens a socket that sends to a multicast group from a random port, and receives the unicast replies of any host.
-    /// Without an `interface` such as `eth0`, the routing table decides. Requires `allow.multicast`.
+    /// Without an `interface` such as `eth0`, the routing table selects the interface. Requires `allow.multicast`.
     ///
     /// # Errors
     /// The group is not granted, or the interface does not exist.

@@ -26,7 +26,7 @@ pub enum WatchMethod {
     Events,
 }
 
-/// A set of watchers. They run until the agent exits, or until their first response after this is dropped.
+/// A set of watchers. They run until the agent exits, or until their first response after the pool is dropped.
 pub struct WatcherPool {
     count: usize,
     /// The number of responses waited for so far.
@@ -101,7 +101,7 @@ impl WatcherPool {
         Ok(crowd)
     }
 
-    /// Waits for one response per watcher, and returns the arrival time of the last.
+    /// Waits for one response per watcher, and returns the arrival time of the last response.
     ///
     /// # Errors
     /// Some responses did not arrive in time.
@@ -109,7 +109,7 @@ impl WatcherPool {
         self.wait_for_responses(self.count)
     }
 
-    /// Waits for `count` responses, and returns the arrival time of the last.
+    /// Waits for `count` responses, and returns the arrival time of the last response.
     ///
     /// # Errors
     /// Some responses did not arrive in time.
@@ -137,7 +137,7 @@ impl Drop for WatcherPool {
     }
 }
 
-/// Runs one thread's watchers. They fail when the agent exits, which is how every benchmark run ends.
+/// Runs one thread's watchers. The watchers fail when the agent exits, which is how every benchmark run ends.
 fn run_watcher_thread(address: SocketAddr, way: WatchMethod, paths: Vec<String>, tally: &Arc<Tally>) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let tasks = LocalSet::new();

@@ -21,8 +21,8 @@ pub const A: u16 = 1;
 /// The SRV record type (RFC 2782).
 pub const SRV: u16 = 33;
 
-/// The maximum number of answers that both agents return without EDNS. Every queried service has at least this many
-/// instances.
+/// The maximum number of answers that lictor and Consul return without EDNS. Every queried service has at least this
+/// many instances.
 const ANSWERS: u16 = 3;
 
 struct Resolver {

@@ -65,7 +65,8 @@ impl Histogram {
     }
 }
 
-/// Returns the bucket index of a latency. Values below 2^FINENESS are exact; others keep their top FINENESS + 1 bits.
+/// Returns the bucket index of a latency. Values below `2^PRECISION_BITS` are exact; larger values keep their top
+/// `PRECISION_BITS + 1` bits.
 fn bucket(nanoseconds: u64) -> usize {
     let magnitude = nanoseconds.checked_ilog2().unwrap_or(0);
     let shift = magnitude.saturating_sub(PRECISION_BITS);

@@ -21,7 +21,7 @@ use crate::process::{Usage, own_usage};
 use crate::report::{ANONYMOUS, CPU, Figure, GENERATOR, P50, P99, RATE, RESIDENT, mib};
 use crate::subject::Target;
 
-/// The time after the window within which a response must arrive, or it counts as an error.
+/// How long after the measurement window a response may still arrive. A later response counts as an error.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// A load-generating client.
@@ -58,7 +58,7 @@ pub struct ClientStats {
     pub latency: Histogram,
     /// The number of clients that stopped on an error.
     pub errors: u64,
-    /// The first of those errors.
+    /// The first error on which a client stopped.
     pub first_error: Option<String>,
 }
 
@@ -96,7 +96,8 @@ impl Outcome {
         ]
     }
 
-    /// Merges this with a later load on the same agent, excluding the agent's activity between the two.
+    /// Merges this outcome with the outcome of a later load on the same agent, excluding the agent's activity between
+    /// the two loads.
     pub fn merge_later(mut self, later: Outcome) -> Outcome {
         self.seen.latency.add(&later.seen.latency);
         self.seen.errors += later.seen.errors;

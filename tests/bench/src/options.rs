@@ -17,7 +17,7 @@ pub const USAGE: &str = "usage: bench [--rounds N] [--seconds N] [--soak-seconds
   ETCD=path     etcd 3.5 (default: where `tests/real/get-consul --etcd` puts it)
 parts:";
 
-/// With fewer nodes, the small catalog would have too few instances for a full DNS answer.
+/// The minimum for `--nodes`. With fewer nodes, the small catalog would have too few instances for a full DNS answer.
 const NODES_MIN: u64 = 100;
 
 /// The system under test.

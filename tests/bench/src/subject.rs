@@ -219,7 +219,8 @@ impl Subject {
         self.settle_within(Duration::from_secs(10))
     }
 
-    /// Like `settle` with a custom time limit, for cases where only the next step depends on it.
+    /// Like `settle` with a custom time limit, for cases where only the next step depends on the process having
+    /// settled.
     ///
     /// # Errors
     /// The process has exited.
@@ -255,7 +256,7 @@ impl Subject {
         (self.address, 8600).into()
     }
 
-    /// Kills the process and returns its standard error, if that was captured for a tracer.
+    /// Kills the process and returns its standard error, if standard error was captured for a tracer.
     ///
     /// # Errors
     /// Reading fails.
@@ -279,7 +280,7 @@ impl Drop for Subject {
 }
 
 /// Returns the directory for data. It is next to the binary, because the temporary directory may be in memory, where
-/// fsync is free.
+/// fsync costs nothing.
 ///
 /// # Errors
 /// The path of this binary is unknown.

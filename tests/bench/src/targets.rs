@@ -46,7 +46,7 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (reads::CRITICAL.large, CPU, Bound::Share(0.6)),
     (reads::WATCHERS.large, reads::SENT, Bound::AtMost(2.0)),
     (reads::CACHED_WATCHERS.large, reads::SENT, Bound::AtMost(2.0)),
-    // This is less than the cost of one RPC, so the server must be idle.
+    // This bound is less than the cost of one RPC, so the server must be idle to meet it.
     (reads::CLIENT_DNS.large, CPU, Bound::AtMost(2.0)),
     (reads::CATALOG.large, ANONYMOUS, Bound::Share(0.12)),
     (reads::DNS.large, CPU, Bound::ShareOfLine(2.0, reads::DNS.small)),
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_is_evaluated_against_its_reference() {
+    fn a_performance_target_is_evaluated_against_its_reference_measurement() {
         let met = |bound, ours, theirs| evaluate_target(bound, RATE, Some(ours), theirs).map(|(_, _, met)| met);
         assert_eq!(met(Bound::Times(3.0), 30.0, Some(10.0)), Some(true));
         assert_eq!(met(Bound::Times(3.0), 29.0, Some(10.0)), Some(false));

@@ -238,7 +238,7 @@ fn first_chunk(framed: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
 }
 
 /// Moves complete chunks from `received` to `text`, and consumes events up to the first change event. Returns whether
-/// there was one.
+/// there was a change event.
 fn take_change_event(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<bool> {
     while let Some((chunk, rest)) = first_chunk(received)? {
         text.extend_from_slice(chunk);
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn other_protocols_are_refused() {
+    fn non_http_responses_are_rejected() {
         assert!(parse_head(b"SSH-2.0-OpenSSH_9.2\r\n").is_err());
     }
 }

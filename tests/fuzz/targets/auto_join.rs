@@ -1,4 +1,4 @@
-//! Any text as a join entry and as a pod list, and any packet as an mDNS response.
+//! Fuzzes the parsing of join entries, pod lists and mDNS responses.
 #![no_main]
 
 use agent_core::auto_join::{Provider, pods};

@@ -1,4 +1,5 @@
-//! Any bytes as a component: compiled to what is known as such, or refused with a reason. They are never run.
+//! Fuzzes the plugin compiler. Each input must be rejected with a message, or compiled to a file that is recognized as
+//! precompiled. The code is never run.
 #![no_main]
 
 use agent_wasm::{Host, Target};

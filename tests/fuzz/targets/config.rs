@@ -1,4 +1,4 @@
-//! Any text as the configuration of an agent: values that may be used, or a reason against it.
+//! Fuzzes the agent configuration. Each input must be loaded or rejected with a message.
 #![no_main]
 
 use std::sync::LazyLock;

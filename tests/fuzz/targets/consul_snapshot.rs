@@ -1,4 +1,4 @@
-//! Any bytes as the state of Consul's servers: read or refused with a reason.
+//! Fuzzes the reader of Consul snapshots. Each input must be parsed or rejected with a message.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
-//! Any packet to the DNS server: a server or a client drops it, or has a response that fits the transport.
+//! Fuzzes the DNS server of server and client agents. Each packet must be dropped, or get a response with a valid size
+//! and header.
 #![no_main]
 
 use std::collections::BTreeMap;

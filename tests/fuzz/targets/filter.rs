@@ -1,4 +1,5 @@
-//! Any text as a filter over every family: refused or evaluated, never a panic, never slow.
+//! Fuzzes filter expressions against several record families. Each input must be evaluated or rejected with a message,
+//! and must never panic or be slow.
 #![no_main]
 
 use agent_core::filter::{Family, Filter, HealthRow, InstanceRow, JsonRow, NodeRow, Selectable};

@@ -1,4 +1,5 @@
-//! Any bytes as a gossip packet, a stream's request or its answer: refused or taken in, and the member stays itself.
+//! Fuzzes gossip packets, stream requests and stream responses. Each input must be processed or rejected, and the local
+//! member must stay alive with a valid coordinate.
 #![no_main]
 
 use std::net::SocketAddr;
@@ -34,7 +35,8 @@ fuzz_target!(|bytes: &[u8]| {
             let request = RequestId(1);
             let mut outputs = gossip.step(Instant::START, Input::StreamRequest { request, from, bytes });
             let is_answer = |output: &Output| matches!(output, Output::Reply { .. } | Output::Close { .. });
-            // A request that claims a known name is answered only after the name's holder has been probed.
+            // A request that claims a known node name gets a response only after the member with that name has been
+            // probed.
             while !outputs.iter().any(is_answer) {
                 let (at, _) = gossip.deadline().expect("an unanswered request has a timer");
                 assert!(at.since_start() <= ANSWER_DELAY_MAX, "the request was not answered");

@@ -1,4 +1,4 @@
-//! Any text as configuration, as a config entry and as a request path: read, or rejected with a reason.
+//! Fuzzes HCL configuration, config entries and request paths. Each input must be parsed or rejected with a message.
 #![no_main]
 
 use agent_core::mesh::access::ServiceIntentions;
@@ -11,7 +11,7 @@ fuzz_target!(|text: &str| {
         Err(refused) => assert!(!refused.to_string().is_empty()),
         Ok(Err(refused)) => assert!(!refused.is_empty()),
         Ok(Ok(mut entry)) => {
-            // Earlier versions stored entries that are now rejected.
+            // Earlier lictor versions stored config entries that are now rejected.
             let find = |kind: &str, _: &str| (kind == entry.kind).then(|| entry.clone());
             assert!(report::warnings(&entry, &find).iter().all(|warning| !warning.contains('\n')));
             drop(ServiceIntentions::read(&find, "web"));

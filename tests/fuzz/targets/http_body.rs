@@ -1,4 +1,4 @@
-//! Any body of a registration or a transaction: decoded or refused with a reason.
+//! Fuzzes the HTTP bodies of registrations and transactions. Each input must be decoded or rejected with a message.
 #![no_main]
 
 use agent_api::definition::{Defaults, decode_check, decode_service};

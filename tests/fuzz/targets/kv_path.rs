@@ -1,4 +1,5 @@
-//! Any path to the key/value store: a key or nothing, and a clean path that stays as it is.
+//! Fuzzes KV request paths. An extracted key is never longer than its path, and a cleaned path needs no further
+//! cleaning.
 #![no_main]
 
 use agent_endpoints::server::kv_key;

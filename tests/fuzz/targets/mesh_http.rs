@@ -1,5 +1,5 @@
-//! Any bytes from a proxy's client: the framing scanner's result does not depend on how they arrive, and a normalized
-//! path is stable.
+//! Fuzzes the bytes that a client sends to a mesh proxy. The framing scanner's result must not depend on how the bytes
+//! are split, and normalizing a path a second time must not change it.
 #![no_main]
 
 use agent_core::mesh::normalization::{Normalization, has_dot_segment};

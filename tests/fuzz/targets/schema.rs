@@ -1,4 +1,5 @@
-//! Any text as a plugin's schema, and any as a config held against it: read or refused with a reason, the answer in words.
+//! Fuzzes plugin schemas and the validation of configs against them. Each schema and config must be accepted or
+//! rejected with a message.
 #![no_main]
 
 use agent_core::plugin::Schema;

@@ -1,4 +1,5 @@
-//! Any bytes as a stored command or a snapshot: read or refused; what was read can be written and read again.
+//! Fuzzes stored commands and snapshots. Each input must be decoded or rejected, and a decoded command must survive
+//! encoding and decoding unchanged.
 #![no_main]
 
 use agent_core::state::{Proposal, snapshot};

@@ -1,9 +1,10 @@
 //! A linearizability checker: every operation on a key must appear to take effect atomically between its call and its
 //! response.
 //!
-//! It uses Wing and Gong's search with Lowe's cache: pick an operation that no remaining one must precede, check that
-//! the key could have returned its response, and continue. The same set of operations is never revisited with the same
-//! key state. An operation with an unknown outcome may take effect at any time after its call, or never.
+//! It uses Wing and Gong's search with Lowe's cache: pick an operation that no remaining operation must precede, check
+//! that the key could have returned that operation's response, and continue. The same set of operations is never
+//! revisited with the same key state. An operation with an unknown outcome may take effect at any time after its call,
+//! or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,7 +87,7 @@ pub struct Call {
 }
 
 impl Histories {
-    /// Records the start of an operation. Its outcome is unknown unless one is recorded later.
+    /// Records the start of an operation. Its outcome is unknown unless an outcome is recorded later.
     pub fn called(&mut self, key: &str, asked: KeyOperation) -> Call {
         self.events += 1;
         let history = self.keys.entry(key.to_owned()).or_default();
@@ -105,7 +106,7 @@ impl Histories {
 
     /// Records that an operation definitely had no effect.
     pub fn refused(&mut self, call: &Call) {
-        // Turn it into a read without a response, which is consistent with any order.
+        // Turn the operation into a read without a response, which is consistent with any order.
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
             operation.asked = KeyOperation::Get;
         }
@@ -148,7 +149,7 @@ fn is_linearizable(history: &[Operation]) -> bool {
     let mut steps: Vec<Step> = Vec::new();
     let mut from = 0;
     loop {
-        // The next operation must have been called before the earliest response among the remaining ones.
+        // The next operation must have been called before the earliest response among the remaining operations.
         let open = (0..left.len()).filter(|place| !taken.has(*place));
         let first_answer = open.clone().map(|place| left[place].answered_at).min().unwrap_or(u64::MAX);
         if first_answer == u64::MAX {

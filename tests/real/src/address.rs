@@ -11,10 +11,10 @@ use std::sync::{Mutex, PoisonError};
 const SECOND: RangeInclusive<u8> = 100..=127;
 const THIRD: RangeInclusive<u8> = 100..=255;
 
-/// The port bound to reserve a block. No test listens on it, and ephemeral ports are higher.
+/// The port that is bound to reserve a block of addresses. No test listens on it, and ephemeral ports are higher.
 const PORT: u16 = 7099;
 
-/// The addresses that share their first three octets.
+/// A reserved block of addresses that share their first three octets.
 struct Block {
     claim: (Ipv4Addr, UdpSocket),
     next: u8,
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_cannot_be_claimed_twice() {
+    fn an_address_block_cannot_be_reserved_twice() {
         let blocks = [Block::claim(), Block::claim()];
         assert_ne!(blocks[0].claim.0, blocks[1].claim.0);
     }

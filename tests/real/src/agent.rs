@@ -152,8 +152,8 @@ impl Agent {
         }
     }
 
-    /// Waits until the agent is the leader, is listening and handles signals. Consul may win the election before the
-    /// last two; lictor sets them up first.
+    /// Waits until the agent is the leader, is listening and handles signals. Consul may win the election before it
+    /// listens and handles signals; lictor sets up both before the election.
     pub fn wait_for_leadership(&mut self) {
         const RUNS: &str = "Consul agent running!";
         self.wait_for_line("cluster leadership acquired");

@@ -1,4 +1,4 @@
-//! The certificates of `pkiCert`.
+//! Obtains certificates for the `pkiCert` template function.
 //!
 //! Vault issues a new certificate for every request. After a restart, the certificate in the template's destination is
 //! therefore reused until it is due for replacement.
@@ -17,10 +17,10 @@ use super::client::VaultError;
 use super::lease::{INTERVAL_MIN, Lease, before_expiry};
 use super::settings::VaultSettings;
 
-/// How much of a destination is searched, in bytes.
+/// The maximum number of bytes of a destination file that are searched for a certificate.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The certificate in a response of Vault.
+/// Extracts the issued certificate from Vault's response, with a lease that says when to replace the certificate.
 pub fn issued(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease), VaultError> {
     let data = &response["data"];
     let pem = |json: &Json| json.as_str().map(|text| format!("{}\n", text.trim_end()));
@@ -31,7 +31,8 @@ pub fn issued(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease
     if chain.is_empty() {
         chain.extend(pem(&data["issuing_ca"]));
     }
-    // Vault backdates certificates. If the clock is wrong, the whole validity is the best estimate.
+    // Vault backdates certificates, so count from now. If the local clock is wrong, the whole validity period is the
+    // best estimate of the remaining lifetime.
     let now_ms = SystemClock.wall_ms();
     let start_ms = if (from_ms..until_ms).contains(&now_ms) { now_ms } else { from_ms };
     let wait = before_expiry(Duration::from_millis(until_ms.saturating_sub(start_ms)), settings);
@@ -39,15 +40,17 @@ pub fn issued(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease
     Ok((value, Lease::Fixed(wait.max(INTERVAL_MIN))))
 }
 
-/// With `format=pem_bundle`, the private key and the CA are in the same field as the certificate.
+/// Returns the first certificate in a PEM bundle. With `format=pem_bundle`, Vault puts the private key and the CA in
+/// the same field as the certificate.
 fn first_certificate(bundle: &str) -> Option<String> {
     const END: &str = "-----END CERTIFICATE-----";
     let block = &bundle[bundle.find("-----BEGIN CERTIFICATE-----")?..];
     Some(format!("{}{END}\n", block.split_once(END)?.0))
 }
 
-/// The certificate in a file, unless it is due for replacement. The file must have exactly one leaf certificate and
-/// one key: otherwise a template could render an empty key, or the certificate of another `pkiCert` call.
+/// Reads the certificate in a file, unless the certificate is due for replacement. The file must have exactly one leaf
+/// certificate and one key: otherwise a template could render an empty key, or the certificate of another `pkiCert`
+/// call.
 pub async fn reuse(path: &str, settings: &VaultSettings) -> Option<(Value, Lease)> {
     let path = path.to_owned();
     let read = move || {

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on concurrent requests.
 const REQUESTS_MAX: usize = 16;
 
-/// The most characters of Vault's error message that are reported.
+/// The maximum number of characters that are reported from Vault's error message.
 const MESSAGE_MAX: usize = 300;
 
 /// A client for one Vault server.
@@ -43,12 +43,12 @@ pub enum VaultError {
 }
 
 impl VaultError {
-    /// Whether Vault has rejected the request itself, so that repeating it does not help.
+    /// Returns whether Vault rejected the request itself, so that a retry does not help.
     pub fn is_rejection(&self) -> bool {
         matches!(self, VaultError::Status(400..=405, _))
     }
 
-    /// Removes the values that were sent, which Vault may quote.
+    /// Masks the request's `values` in the error message, because Vault may quote them.
     pub(super) fn without<'a>(self, values: impl Iterator<Item = &'a String>) -> VaultError {
         let VaultError::Status(status, message) = self else { return self };
         let mut values: Vec<&String> = values.filter(|value| !value.is_empty()).collect();
@@ -80,13 +80,13 @@ impl From<agent_api::Error> for VaultError {
 }
 
 impl Vault {
-    /// Opens no connection yet.
+    /// Creates a client without opening a connection.
     pub fn new(settings: VaultSettings) -> Arc<Vault> {
         let (new_tokens, requests) = (watch::Sender::new(()), Semaphore::new(REQUESTS_MAX));
         Arc::new(Vault { settings, new_tokens, session: Mutex::default(), requests })
     }
 
-    /// Runs a template's query. `None` if nothing exists at its path.
+    /// Runs a template's query. Returns `None` if nothing exists at the query's path.
     pub(super) async fn query(&self, query: &VaultQuery) -> Result<Option<Json>, VaultError> {
         let token = self.token().await?;
         let mount = match query.operation {
@@ -109,7 +109,7 @@ impl Vault {
         }
     }
 
-    /// The mount of a path, if that is a KV version 2 engine.
+    /// Returns the mount that contains `path`, if that mount is a KV version 2 secrets engine.
     async fn versioned_mount(&self, path: &str, token: &str) -> Result<Option<String>, VaultError> {
         match self.send(Call::get(format!("/v1/sys/internal/ui/mounts/{}", escape_path(path))), token).await {
             Ok(response) => {
@@ -117,7 +117,7 @@ impl Vault {
                 let is_versioned = mount["type"] == "kv" && mount["options"]["version"] == "2";
                 Ok(mount["path"].as_str().filter(|_| is_versioned).map(str::to_owned))
             }
-            // The request for the secret itself has the more useful error.
+            // Ignore the rejection: the request for the secret itself returns a more useful error.
             Err(error) if error.is_rejection() => Ok(None),
             Err(error) => Err(error),
         }
@@ -151,7 +151,7 @@ impl Vault {
 
     async fn exchange(&self, address: &Address, call: Call, token: &str) -> Result<RawResponse, VaultError> {
         let VaultSettings { tls, namespace, user_agent, .. } = &self.settings;
-        // Created for each request, so that renewed certificate files are used.
+        // Create a transport for each request, so that renewed certificate files are used.
         let config = Config { address: address.clone(), tls: tls.clone(), ..Config::default() };
         let mut transport = HttpTransport::new(config).await?;
         for (name, value) in [
@@ -172,7 +172,8 @@ impl Vault {
     }
 }
 
-/// The address in the `Location` header of a redirect. The token must not leave TLS.
+/// Parses the active node's address from the `Location` header of a redirect. Rejects a redirect from HTTPS to HTTP,
+/// which would expose the token.
 fn active_node(location: &str, standby: &Address) -> Result<Address, VaultError> {
     let refused = |cause: &str| VaultError::Other(format!("did not follow Vault's redirect: {cause}"));
     let (scheme, rest) = location.split_once("://").unwrap_or_default();
@@ -203,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_redirect_leads_only_to_a_host_and_never_out_of_tls() {
+    fn a_redirect_must_name_a_host_and_must_not_downgrade_to_http() {
         let standby = Address::parse("https://standby:8200", true).unwrap();
         let follow = |location| active_node(location, &standby).ok().map(|address| address.url_root());
         assert_eq!(follow("https://[fd00::1]:8200/v1/a?b").as_deref(), Some("https://[fd00::1]:8200"));
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_a_versioned_engine_get_their_segment_once() {
+    fn kv_v2_paths_get_the_data_or_metadata_segment_exactly_once() {
         for (path, segment, expected) in [
             ("secret/app", "data", "secret/data/app"),
             ("secret/data/app", "data", "secret/data/app"),

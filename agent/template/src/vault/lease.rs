@@ -19,7 +19,7 @@ use crate::watcher::Update;
 /// The shortest interval between requests for one secret.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The longest lifetime that is believed, which keeps deadlines in range.
+/// The upper limit on a lifetime that Vault reports, which keeps deadlines from overflowing.
 const LIFETIME_MAX: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// The delays between failed renewals.
@@ -46,7 +46,7 @@ enum Subject {
 }
 
 impl Lease {
-    /// The lease of a response to a read or a write.
+    /// Derives the lease from Vault's response to a read or a write.
     pub fn of(response: &Json, is_write: bool, settings: &VaultSettings) -> Lease {
         let text = |json: &Json| json.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
         let (subject, lease) = match text(&response["auth"]["client_token"]) {
@@ -64,7 +64,7 @@ impl Lease {
             (_, _, Some(expiration)) if is_write => {
                 before_expiry(Duration::from_secs(expiration.saturating_sub(SystemClock.wall_ms() / 1_000)), settings)
             }
-            // A static role has its next password just after the TTL.
+            // Vault rotates the password of a static role just after the TTL ends.
             _ if rotates => seconds(&data["ttl"]).unwrap_or_default() + INTERVAL_MIN,
             // For KV version 1, the duration is only a hint, and 32 days by default.
             (_, Some(hint), _) => before_expiry(hint, settings).min(settings.default_lease_duration),
@@ -74,18 +74,19 @@ impl Lease {
     }
 }
 
-/// A positive number of seconds.
+/// Converts a JSON number of seconds to a duration. Returns `None` unless the number is a positive integer.
 pub fn seconds(json: &Json) -> Option<Duration> {
     json.as_u64().filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds).min(LIFETIME_MAX))
 }
 
-/// The threshold of a lifetime, less up to 5% so that hosts do not refresh together.
+/// Returns the delay before a secret is refreshed: the `lease_renewal_threshold` fraction of its lifetime, shortened by
+/// up to 5% so that hosts do not refresh together.
 pub fn before_expiry(lifetime: Duration, settings: &VaultSettings) -> Duration {
     lifetime.min(LIFETIME_MAX).mul_f64(settings.lease_renewal_threshold * rand::rng().random_range(0.95..=1.0))
 }
 
 impl Vault {
-    /// Renews a lease after each half of its lifetime. Returns when its secret must be replaced.
+    /// Renews a lease each time half of its lifetime has passed. Completes when the lease's secret must be replaced.
     pub(super) async fn renew(&self, renewal: &Renewal, dependency: &Arc<Dependency>, updates: &mpsc::Sender<Update>) {
         let mut lifetime = renewal.lifetime;
         loop {
@@ -94,7 +95,7 @@ impl Vault {
             let Ok(Some(granted)) = timeout_at(replace_at, self.extend(renewal, dependency, updates)).await else {
                 return;
             };
-            // The lease has reached its maximum TTL if the renewal gained almost nothing.
+            // If the renewal barely extended the lease, the lease has reached its maximum TTL.
             if granted <= lifetime.mul_f64(0.6) {
                 return sleep(granted / 2).await;
             }

@@ -22,19 +22,19 @@ const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(300);
 pub struct Session {
     pub token: String,
     started: Instant,
-    /// `None` if the token never expires.
+    /// The token's lifetime, or `None` if the token never expires.
     lifetime: Option<Duration>,
     is_renewable: bool,
 }
 
 impl Vault {
-    /// The current session. Logs in if there is none.
+    /// Returns the current session, logging in first if there is no session.
     pub(super) async fn session(&self, login: &KubernetesLogin) -> Result<Session, VaultError> {
         let mut current = self.session.lock().await;
         if let Some(session) = &*current {
             return Ok(session.clone());
         }
-        // Read for each login, because Kubernetes rotates the file.
+        // Read the service account token for each login, because Kubernetes rotates the file.
         let jwt = self.configured_token().await.map_err(VaultError::Other)?;
         let path = format!("/v1/auth/{}/login", escape_path(login.mount.trim_matches('/')));
         let call = Call::new("PUT", path).json(&json!({"role": login.role, "jwt": jwt}));
@@ -68,7 +68,8 @@ impl Vault {
         }
     }
 
-    /// Renews a session's token. Returns when less than half of its lifetime is left, or it has been revoked.
+    /// Keeps renewing a session's token. Completes when the token has less than half of its lifetime left or has been
+    /// revoked.
     async fn use_up(&self, session: &Session, report: &Report) {
         let Some(lifetime) = session.lifetime else { return pending().await };
         if !session.is_renewable || !self.settings.renew_token {

@@ -57,7 +57,7 @@ impl Vault {
                     Lease::Renewable(renewal) => self.renew(&renewal, &dependency, &updates).await,
                 }
             };
-            // Vault revokes the leases of a token when that token expires. Certificates outlive it.
+            // Vault revokes the leases of a token when that token expires. Certificates outlive the token.
             let belongs_to_token = failures > 0 || !matches!(query.operation, Operation::Certificate { .. });
             tokio::select! {
                 biased;

@@ -43,13 +43,13 @@ pub struct KubernetesLogin {
 /// Where the token comes from.
 #[derive(Clone, PartialEq)]
 pub enum TokenSource {
-    /// The configuration or the environment. Empty if a proxy adds the token.
+    /// A token from the configuration or the environment. Empty if a proxy adds the token.
     Fixed(String),
     /// A file that another process may rewrite.
     File(String),
 }
 
-/// Omits the token.
+/// Formats the source without revealing the token.
 impl fmt::Debug for TokenSource {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -60,7 +60,7 @@ impl fmt::Debug for TokenSource {
 }
 
 impl VaultSettings {
-    /// Decodes the block. `None` if it is disabled, or if there is no address.
+    /// Decodes the `vault` block. Returns `None` if Vault is disabled or no address is set.
     pub(crate) fn decode(mut block: Block) -> Result<Option<VaultSettings>, String> {
         let enabled = block.bool("enabled")?.unwrap_or(true);
         let address = text(&mut block, "address", "VAULT_ADDR")?;
@@ -95,7 +95,7 @@ impl VaultSettings {
                 .ok_or("vault.lease_renewal_threshold must be a number greater than 0 and at most 1")?,
             retry: retry(&mut block)?,
         };
-        // These only tune consul-template's own client.
+        // Ignore these settings, which only tune consul-template's own Vault client.
         drop((block.block("transport")?, block.text("grace")?));
         block.finish()?;
         let Some(address) = address.filter(|_| enabled) else { return Ok(None) };
@@ -104,7 +104,8 @@ impl VaultSettings {
     }
 }
 
-/// The `k8s_*` settings, if they name a role, with the source of the service account token.
+/// Decodes the `k8s_*` settings into a login and the source of the service account token. Returns `None` if the
+/// settings name no role.
 fn kubernetes(block: &mut Block) -> Result<Option<(KubernetesLogin, TokenSource)>, String> {
     let role = text(block, "k8s_auth_role_name", "VAULT_K8S_AUTH_ROLE_NAME")?;
     let mount = text(block, "k8s_service_mount_path", "VAULT_K8S_SERVICE_MOUNT_PATH")?;
@@ -116,7 +117,7 @@ fn kubernetes(block: &mut Block) -> Result<Option<(KubernetesLogin, TokenSource)
     Ok(role.map(|role| (KubernetesLogin { role, mount: mount.unwrap_or_else(|| "kubernetes".to_owned()) }, source)))
 }
 
-/// The `ssl` block, and whether an address without a scheme uses TLS.
+/// Decodes the `ssl` block. Also returns whether an address without a scheme uses TLS.
 fn tls(mut block: Block) -> Result<(TlsConfig, bool), String> {
     let https = block.bool("enabled")?.unwrap_or(true);
     let skips_by_default = variable("VAULT_SKIP_VERIFY").and_then(|value| parse_bool(&value)) == Some(true);
@@ -124,7 +125,7 @@ fn tls(mut block: Block) -> Result<(TlsConfig, bool), String> {
     let tls = TlsConfig {
         ca_file: text(&mut block, "ca_cert", "VAULT_CACERT")?.unwrap_or_default(),
         ca_path: text(&mut block, "ca_path", "VAULT_CAPATH")?.unwrap_or_default(),
-        // One file may contain both.
+        // One file may contain both the certificate and the key.
         client_key: text(&mut block, "key", "VAULT_CLIENT_KEY")?.unwrap_or_else(|| client_cert.clone()),
         client_cert,
         server_name: text(&mut block, "server_name", "VAULT_TLS_SERVER_NAME")?.unwrap_or_default(),
@@ -135,7 +136,7 @@ fn tls(mut block: Block) -> Result<(TlsConfig, bool), String> {
 }
 
 fn text(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<String>, String> {
-    // The usual message would quote the value.
+    // The usual error message would quote the value, which may be secret.
     let value = block.text(key).map_err(|_| format!("{} must be a string", block.name(key)))?;
     Ok(value.filter(|value| !value.is_empty()).or_else(|| variable(fallback)))
 }
@@ -148,7 +149,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The token that `vault login` saves.
+/// Reads the token that `vault login` saves in the home directory.
 fn token_of_cli() -> Option<String> {
     super::token::read_file(&format!("{}/.vault-token", variable("HOME")?)).ok()
 }

@@ -22,18 +22,18 @@ use super::lease::{BACKOFF, INTERVAL_MIN, seconds};
 use super::settings::TokenSource;
 use crate::runner::Report;
 
-/// The largest token file, in bytes.
+/// The maximum size of a token file, in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The polling interval for a token file that inotify cannot watch.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The latest wrapping token with the token that it contained. A wrapping token works only once, so this must survive
-/// a reload of the configuration.
+/// A cache from the latest wrapping token to the token that it contained. A wrapping token can be unwrapped only once,
+/// so the cache must survive a reload of the configuration.
 static UNWRAPPED: Mutex<BTreeMap<String, String>> = Mutex::const_new(BTreeMap::new());
 
 impl Vault {
-    /// The token for requests.
+    /// Returns the Vault token to send with requests.
     pub(super) async fn token(&self) -> Result<String, VaultError> {
         if let Some(login) = &self.settings.login {
             return Ok(self.session(login).await?.token);
@@ -87,7 +87,7 @@ impl Vault {
         }
     }
 
-    /// Renews the token after each half of its lifetime, for as long as that is possible. Never returns.
+    /// Renews the token each time half of its lifetime has passed, for as long as Vault allows renewal. Never returns.
     async fn keep_renewing(&self, report: &Report) {
         if !self.settings.renew_token {
             return pending().await;
@@ -117,7 +117,7 @@ impl Vault {
     async fn next_token(&self, known: Option<&str>) -> String {
         let TokenSource::File(path) = &self.settings.token else { return pending().await };
         loop {
-            // Watched before it is read, so that no change is missed.
+            // Start watching the file before reading it, so that no change is missed.
             let watch = FileWatch::new(Path::new(path));
             match self.configured_token().await {
                 Ok(token) if Some(token.as_str()) != known => return token,
@@ -130,7 +130,7 @@ impl Vault {
     }
 }
 
-/// The token in a file. Blocks.
+/// Reads the token from a file. Blocks.
 pub fn read_file(path: &str) -> Result<String, String> {
     let failed = |cause: &str| format!("could not read the token for Vault from {path}: {cause}");
     let mut bytes = Vec::new();

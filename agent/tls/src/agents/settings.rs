@@ -30,9 +30,10 @@ pub struct AgentTlsSettings {
     pub limits: RpcLimits,
     /// Whether health checks use these CAs and this certificate (`enable_agent_tls_for_checks`).
     pub for_checks: bool,
-    /// The name that those checks expect unless they set `tls_server_name` (`server_name`).
+    /// The server name that health checks expect unless they set `tls_server_name`. Comes from the `server_name`
+    /// setting.
     pub check_server_name: String,
-    /// `auto_encrypt.dns_san` and `auto_encrypt.ip_san`.
+    /// The subject alternative names from `auto_encrypt.dns_san` and `auto_encrypt.ip_san`.
     pub alternative_names: AlternativeNames,
     /// Whether this agent is a server, which can issue its own certificate.
     pub is_server: bool,

@@ -46,12 +46,12 @@ pub(super) enum Outgoing {
 #[derive(Debug, Default)]
 pub(super) struct ActiveTls {
     pub sources: Sources,
-    /// `None` without a certificate.
+    /// The configuration for incoming connections, or `None` if the agent has no certificate.
     pub incoming: Option<Arc<ServerConfig>>,
     pub outgoing: Outgoing,
-    /// Verifies the server and presents no certificate; `None` without `auto_encrypt`.
+    /// A client configuration that verifies the server and presents no certificate, or `None` without `auto_encrypt`.
     pub anonymous: Option<Arc<ClientConfig>>,
-    /// `None` without `enable_agent_tls_for_checks`.
+    /// The connector for health checks, or `None` without `enable_agent_tls_for_checks`.
     pub checks: Option<Arc<TlsConnector>>,
     pub demand: ClientAuthRequirement,
     pub expiry: Expiry,
@@ -95,7 +95,7 @@ impl Sources {
     pub fn build(self) -> Result<ActiveTls, String> {
         let settings = &self.settings;
         let (own, roots) = (self.own_certificate()?, self.roots()?);
-        // Such a server starts, but rejects every agent until it has a certificate.
+        // A server without TLS files starts, but rejects every agent until the server has a certificate.
         let awaits_ca = settings.is_server && !settings.has_files();
         if settings.verify_incoming && (roots.is_none() || own.is_none()) && !awaits_ca {
             return Err("verify_incoming needs ca_file (or ca_path), cert_file and key_file".to_owned());
@@ -139,7 +139,8 @@ impl Sources {
         })
     }
 
-    /// Certificates of the built-in CA always name the agent's role; those of other CAs may not.
+    /// Returns whether the server name in a certificate is verified. Certificates from the built-in CA always name the
+    /// agent's role, but certificates from other CAs may not.
     fn verifies_names(&self) -> bool {
         self.settings.verify_server_name || self.settings.ca_file.is_empty() && self.settings.ca_path.is_empty()
     }

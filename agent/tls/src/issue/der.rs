@@ -3,7 +3,8 @@
 pub(crate) use x509_parser::asn1_rs::Tag;
 use x509_parser::asn1_rs::{Any, Class, FromDer, Header, ToDer};
 
-/// The contents of an element, without its header. `None` if it is malformed or has another type.
+/// Returns the contents of a DER element, without its header. Returns `None` if the element is malformed or its type is
+/// not `tag`.
 pub(crate) fn contents(der: &[u8], tag: Tag) -> Option<&[u8]> {
     let (_, element) = Any::from_der(der).ok()?;
     (element.class() == Class::Universal && element.tag() == tag).then_some(element.data)
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoded_elements_read_back() {
+    fn encoded_der_elements_can_be_parsed_again() {
         let tagged = explicit(1, &encode(Tag::Integer, &[7]));
         assert_eq!(encode(Tag::Sequence, &tagged), [0x30, 5, 0xa1, 3, 2, 1, 7]);
         for length in [0, 127, 128, 256, 70_000] {

@@ -42,7 +42,7 @@ pub fn root(
 }
 
 /// Cross-signs the `next` root with the `before` root, so that peers that trust only the old root accept certificates
-/// from the new one.
+/// from the new root.
 ///
 /// # Errors
 /// A root's certificate or key can't be parsed.

@@ -10,10 +10,11 @@ use super::{Names, NewKey, Validity, leaf_params, rcgen_error_message};
 use crate::files::UNSUPPORTED_KEY;
 use crate::keys::key_pair;
 
-/// Generates an Ed25519 key, as PEM. It has version 1 of PKCS#8, because OpenSSL cannot read ring's version 2.
+/// Generates an Ed25519 key, as PEM. The encoding is PKCS#8 version 1, because OpenSSL cannot read version 2, which
+/// ring writes.
 ///
 /// # Errors
-/// The system has no randomness.
+/// The system random number generator failed.
 pub fn ed25519_key() -> Result<String, String> {
     let mut seed = [0; 32];
     SystemRandom::new().fill(&mut seed).map_err(|_| "the system's random number generator failed")?;

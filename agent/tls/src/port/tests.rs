@@ -25,7 +25,7 @@ fn settings(files: &Files) -> PortTlsSettings {
     }
 }
 
-/// Returns a client that trusts the test CA, optionally with a client certificate from it.
+/// Returns a client that trusts the test CA, optionally with a client certificate from that CA.
 fn client(files: &Files, with_certificate: bool) -> TlsConnector {
     let roots = TrustedRoots::read(&files.path("ca.pem"), "").expect("a good file").expect("there is one");
     let connector = TlsConnector::trusting(roots);
@@ -63,7 +63,7 @@ async fn echo(address: std::net::SocketAddr, client: &TlsConnector) -> Result<St
 }
 
 #[tokio::test]
-async fn tls_clients_are_served_and_plaintext_clients_get_the_refusal() {
+async fn tls_clients_are_served_and_plaintext_clients_get_a_rejection_message() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = settings(&files);
     PortTls::load(&tls, &settings).await.expect("good files");

@@ -11,10 +11,12 @@ use super::verified_leaf_names;
 use crate::certificate::Certificate;
 use crate::{TrustedRoots, version1};
 
-/// Bounds the signature checks that an unauthenticated chain can cause. Further certificates are ignored.
+/// The maximum number of certificates that are read from a chain. It bounds the signature checks that an
+/// unauthenticated chain can cause.
 const CHAIN_MAX: usize = 8;
 
-/// Like [`super::verify_with_ca`], whatever the time. Returns the leaf's names and its validity in Unix milliseconds.
+/// Like [`super::verify_with_ca`], but ignores the current time. Returns the leaf's names and its validity period in
+/// Unix milliseconds.
 ///
 /// # Errors
 /// The chain does not lead to the CA.
@@ -30,17 +32,20 @@ pub fn verify_ignoring_dates(
     let mut roots = TrustedRoots::none();
     roots.add(ca).map_err(|error| error.to_string())?;
     let names = verified_leaf_names(&roots, chain, at(validity.start)).or_else(|error| {
-        // webpki needs one time at which the whole path is valid. If there is one, the latest start is such a time.
+        // webpki needs a time at which the whole path is valid. If such a time exists, the path is also valid at the
+        // latest start of its validity periods.
         let starts = chain.iter().filter_map(|der| Some(Certificate::read(der)?.from_ms));
         let starts: BTreeSet<_> = starts.filter(|start| validity.contains(start)).collect();
-        // A leaf from 1970 shares no time with a later cross-signature, but webpki ignores the dates of roots.
+        // The validity of a leaf from 1970 does not overlap with that of a later cross-signed CA. Trust that CA as a
+        // root, because webpki ignores the dates of roots.
         trust_cross_signed(&mut roots, intermediates);
         starts.into_iter().find_map(|start| verified_leaf_names(&roots, chain, at(start)).ok()).ok_or(error)
     })?;
     Ok((names, validity))
 }
 
-/// Adds each unconstrained CA that an unconstrained root has signed, directly or through other such CAs.
+/// Adds to `roots` each unconstrained CA that an unconstrained root has signed, directly or through other unconstrained
+/// CAs.
 fn trust_cross_signed(roots: &mut TrustedRoots, intermediates: &[CertificateDer<'_>]) {
     let mut pending: Vec<_> = intermediates.iter().filter(|der| is_unconstrained_ca(der)).collect();
     while let Some(index) = pending.iter().position(|der| version1::verify_issuer(der, roots.authorities()).is_ok()) {
@@ -71,7 +76,7 @@ mod tests {
 
     const NAME: &str = "server.shop.consul";
 
-    /// Two years, starting this many years after 1970.
+    /// Returns a validity period of 2 years that starts `from` years after 1970.
     fn years(from: u64) -> Validity {
         const YEAR_MS: u64 = 365 * 86_400_000;
         Validity { from_ms: from * YEAR_MS, until_ms: (from + 2) * YEAR_MS }
@@ -107,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn name_constraints_still_apply() {
+    fn name_constraints_apply_even_when_dates_are_ignored() {
         for (domain, is_valid) in [("consul", true), ("example", false)] {
             let ((root, first), (_, second)) = (ca("a", &[domain.to_owned()]), ca("b", &[]));
             let chain = [leaf(&second, 55), der(&first.cross_sign(&second, years(56)).unwrap())];

@@ -10,7 +10,7 @@ use crate::bindings::device::{self, Failure};
 use crate::bindings::unix;
 use crate::state::RunState;
 
-/// Bytes that one read returns.
+/// The maximum number of bytes that one read returns.
 const READ_BYTES_MAX: u32 = 64 << 10;
 
 /// An open serial port or Unix socket.

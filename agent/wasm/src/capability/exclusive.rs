@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-/// Releases its lock when dropped.
+/// A guard that releases its lock when dropped.
 pub(super) type Guard = tokio::sync::OwnedMutexGuard<()>;
 
 pub(super) struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);

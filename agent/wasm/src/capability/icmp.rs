@@ -18,21 +18,21 @@ use crate::bindings::icmp;
 use crate::grants::canonical_host;
 use crate::state::RunState;
 
-/// Requests of one run.
+/// The maximum number of echo requests per run.
 const ECHOES_MAX: u32 = 100;
-/// Enough to test jumbo frames.
+/// The maximum payload size of an echo request, which is enough to test jumbo frames.
 const PAYLOAD_BYTES_MAX: u16 = 9000;
-/// Type, code, checksum, identifier and sequence number.
+/// The size of the ICMP header: type, code, checksum, identifier and sequence number.
 const HEADER_BYTES: usize = 8;
-/// The payload starts with a random token, which identifies the reply.
+/// The size of the random token at the start of the payload. The token identifies the reply.
 const TOKEN_BYTES: usize = 8;
 
 /// A socket that is connected to one host.
 pub struct Target {
-    /// tokio's UDP type works for any datagram socket.
+    /// The ICMP socket. tokio's UDP type works for any datagram socket.
     socket: UdpSocket,
     ip: IpAddr,
-    /// Raw IPv4 sockets deliver the IP header too.
+    /// Whether received packets start with the IP header, as they do on raw IPv4 sockets.
     has_ip_header: bool,
     token: [u8; TOKEN_BYTES],
     sequence: u16,
@@ -55,7 +55,7 @@ async fn open(run: &mut RunState, host: &str) -> Result<Target, Failure> {
     let mut granted = addresses.iter().filter(|ip| grants.icmp.iter().any(|grant| grant.allows(host, **ip)));
     let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
     run.count_socket()?;
-    // A host without an IPv6 route cannot connect to the name's IPv6 addresses.
+    // Try each granted address, because a host without an IPv6 route cannot connect to the name's IPv6 addresses.
     granted.fold(Target::connect(*first), |opened, ip| opened.or_else(|_| Target::connect(*ip)))
 }
 
@@ -112,11 +112,12 @@ impl Target {
         Ok(Target { socket, ip, has_ip_header: is_raw && ip.is_ipv4(), token, sequence: 0 })
     }
 
-    /// Returns the round-trip time in nanoseconds.
+    /// Sends an echo request and waits for the reply. Returns the round-trip time in nanoseconds.
     async fn echo(&mut self, payload_bytes: u16) -> io::Result<u64> {
         self.sequence += 1;
         let request = self.request(payload_bytes);
-        // The longest IPv4 header, the ICMP header and the token. The kernel discards the rest.
+        // The buffer holds the longest IPv4 header, the ICMP header and the token. The kernel discards the rest of the
+        // packet.
         let mut reply = [0; 60 + HEADER_BYTES + TOKEN_BYTES];
         self.socket.writable().await?;
         let sent = Instant::now();
@@ -129,18 +130,19 @@ impl Target {
         }
     }
 
-    /// An echo request of RFC 792 or RFC 4443. The kernel replaces the checksum of ICMPv6.
+    /// Builds an echo request as in RFC 792 or RFC 4443. For ICMPv6, the kernel replaces the checksum.
     fn request(&self, payload_bytes: u16) -> Vec<u8> {
         let kind = if self.ip.is_ipv4() { 8 } else { 128 };
         let mut packet = [&[kind, 0, 0, 0], &self.token[..2], &self.sequence.to_be_bytes(), &self.token].concat();
-        // Zeros do not change the checksum.
+        // The zero padding that is added below does not change the checksum.
         let checksum = checksum(&packet);
         packet[2..4].copy_from_slice(&checksum.to_be_bytes());
         packet.resize(HEADER_BYTES + usize::from(payload_bytes), 0);
         packet
     }
 
-    /// Ping sockets replace the identifier, so only the sequence number and the token are compared.
+    /// Returns whether `packet` is the reply to the last request. Ping sockets replace the identifier, so only the
+    /// sequence number and the token are compared.
     fn is_reply(&self, packet: &[u8]) -> bool {
         let start = packet.first().filter(|_| self.has_ip_header).map_or(0, |first| usize::from(first & 0xf) * 4);
         let Some([kind, _, _, _, _, _, high, low, payload @ ..]) = packet.get(start..) else { return false };

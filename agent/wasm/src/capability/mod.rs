@@ -22,7 +22,7 @@ use crate::lines::sanitize_line;
 use crate::sockets::{ADDRESSES_MAX, NAMES_MAX};
 use crate::state::RunState;
 
-/// The outer error traps the guest. The inner error is returned to the guest.
+/// The result of a capability function. The outer error traps the guest, and the inner error is returned to the guest.
 type Reply<T> = wasmtime::Result<Result<T, Failure>>;
 
 /// The per-run data of the capabilities.
@@ -45,7 +45,8 @@ pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
 }
 
 impl RunState {
-    /// Records a denial for the operator, in case the plugin hides the error. `clause` continues "the plugin".
+    /// Records a denial for the operator, in case the plugin hides the error. `clause` completes a sentence that starts
+    /// with "the plugin".
     fn deny(&self, clause: String) -> Failure {
         let clause = sanitize_line(&clause);
         let failure = Failure::Denied(format!("the plugin {clause}"));
@@ -53,7 +54,8 @@ impl RunState {
         failure
     }
 
-    /// Returns the entry of `allow.KEY` that equals `path`. The operator's spelling is opened, never the plugin's.
+    /// Returns the entry of `allow.KEY` that equals `path`. The host opens the path as the operator spelled it, never
+    /// as the plugin spelled it.
     fn granted_path(&self, granted: &[PathBuf], key: &str, path: &str) -> Result<PathBuf, Failure> {
         match granted.iter().find(|granted| *granted == Path::new(path)) {
             Some(granted) => Ok(granted.clone()),
@@ -69,7 +71,8 @@ impl RunState {
         }
     }
 
-    /// The addresses of an IP address or canonical host name. The caller has checked that the lookup is allowed.
+    /// Resolves an IP address or a canonical host name to its addresses. The caller must have checked that the lookup
+    /// is allowed.
     async fn resolve(&mut self, host: &str) -> Result<Vec<IpAddr>, Failure> {
         if let Ok(ip) = host.parse::<IpAddr>() {
             return Ok(vec![ip.to_canonical()]);
@@ -88,7 +91,7 @@ impl RunState {
         }
     }
 
-    /// Hands an opened resource to the guest.
+    /// Adds an opened resource to the run's resource table, and returns its handle for the guest.
     fn hand_over<T: Send + 'static>(&mut self, opened: Result<T, Failure>) -> Reply<Resource<T>> {
         match opened {
             Ok(resource) => Ok(Ok(self.table.push(resource)?)),
@@ -97,7 +100,7 @@ impl RunState {
     }
 }
 
-/// Converts an error of the operating system, for `map_err`.
+/// Returns a closure for `map_err` that converts an operating system error to a failure of `operation`.
 fn failed<E: Into<std::io::Error>>(operation: impl Display) -> impl FnOnce(E) -> Failure {
     move |error| Failure::Failed(format!("{operation}: {}", error.into()))
 }

@@ -1,6 +1,7 @@
-//! State between runs. It is kept only in memory, because a disk write after every run would wear out flash storage.
+//! The state that plugins save between runs. It is kept only in memory, because a disk write after every run would wear
+//! out flash storage.
 //!
-//! Each loaded version has its own states, so the trial runs of a new version cannot disturb the active one.
+//! Each loaded plugin version has its own states, so the trial runs of a new version cannot disturb the active version.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +14,16 @@ use crate::bindings::device::Failure;
 use crate::bindings::state;
 use crate::state::RunState;
 
-/// Bytes of one state.
+/// The maximum size of one state, in bytes.
 const STATE_BYTES_MAX: usize = 8 << 10;
-/// Bytes of all states of one plugin. Beyond this, the states that were saved longest ago are evicted.
+/// The maximum total size of one plugin's states, in bytes. Beyond this size, the least recently saved states are
+/// evicted.
 const TOTAL_BYTES_MAX: usize = 4 << 20;
 /// The memory that an entry needs in addition to its state.
 const ENTRY_BYTES: usize = 128;
 
-/// Identifies the check, notifier or discoverer that owns a state, and its config.
+/// The key of a saved state. It identifies the check, notifier or discoverer that owns the state, and that owner's
+/// config.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StateKey(Digest);
 
@@ -36,7 +39,7 @@ pub(crate) struct SavedStates(Mutex<States>);
 
 #[derive(Default)]
 struct States {
-    /// Each state with the number of the save that wrote it.
+    /// The states by key, each with the sequence number of the save that wrote it.
     entries: BTreeMap<StateKey, (u64, Vec<u8>)>,
     saves: u64,
     bytes: usize,

@@ -1,7 +1,7 @@
-//! Serial ports, with one user of a bus at a time.
+//! Serial ports. Only one plugin run or process can use a bus at a time.
 //!
-//! Runs in this process queue by device number, so two paths to one port share a queue. Other processes are excluded
-//! with `flock`, which picocom, pyserial and libserialport also use.
+//! Plugin runs in this process wait in one queue per device number, so two paths to one port share a queue. Other
+//! processes are excluded with `flock`, which picocom, pyserial and libserialport also use.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -53,7 +53,7 @@ async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u3
     }
 }
 
-/// An open port. The descriptor is `None` only while the port is dropped.
+/// An open port. The descriptor is `None` only while the port is being dropped.
 pub(super) struct Port(Option<(AsyncFd<OwnedFd>, Guard)>);
 
 impl Port {
@@ -64,8 +64,8 @@ impl Port {
         }
         let mut guard = BUSES.lock(metadata.rdev()).await;
         loop {
-            // USB drivers block while they open a port. The guard moves to the thread so that a stuck driver holds at
-            // most one thread.
+            // USB drivers block while they open a port. The bus lock's guard moves to the blocking thread, so that a
+            // stuck driver holds at most one thread.
             let path = path.clone();
             let opened = tokio::task::spawn_blocking(move || (open_locked(&path, settings), guard));
             match opened.await.map_err(io::Error::other)? {
@@ -99,7 +99,8 @@ impl Drop for Port {
     fn drop(&mut self) {
         let Some((fd, guard)) = self.0.take() else { return };
         let fd = fd.into_inner();
-        // Closing a port waits for the driver, so it happens off the runtime. The bus stays locked until then.
+        // Closing a port waits for the driver, so it happens off the async runtime. The bus stays locked until the port
+        // is closed.
         let close = move || {
             let _ = termios::tcflush(&fd, QueueSelector::OFlush);
             drop(fd);
@@ -140,7 +141,7 @@ fn open_locked(path: &Path, settings: Settings) -> io::Result<Option<OwnedFd>> {
     control.set(ControlModes::PARODD, settings.parity == Parity::Odd);
     control.set(ControlModes::CSTOPB, settings.stop_bits == 2);
     termios::tcsetattr(&fd, OptionalActions::Now, &line)?;
-    // A late reply to the previous user must not look like a reply to this one.
+    // Discard pending input, so that a late reply to the port's previous user is not taken for a reply to this run.
     termios::tcflush(&fd, QueueSelector::IFlush)?;
     Ok(Some(fd))
 }

@@ -1,6 +1,7 @@
 //! The host's memory, load and disk usage.
 //!
-//! These have functions of their own because a grant for `/proc` would also expose the agent's environment and memory.
+//! These values have dedicated host functions, because a grant for `/proc` would also expose the agent's environment
+//! and memory.
 
 use std::path::PathBuf;
 
@@ -10,7 +11,8 @@ use crate::bindings::device::Failure;
 use crate::bindings::system::{self, DiskUsage, LoadAverage, MemoryUsage};
 use crate::state::RunState;
 
-/// An unresponsive network file system blocks `statvfs`. The lock limits the stuck threads to one per path.
+/// One lock per path, which limits the stuck threads to one per path when an unresponsive network file system blocks
+/// `statvfs`.
 static DISKS: Locks<PathBuf> = Locks::new();
 
 impl system::Host for RunState {
@@ -43,7 +45,7 @@ impl system::Host for RunState {
     }
 }
 
-/// The kernel generates these files from memory, so reading them does not block.
+/// Reads and parses a file in `/proc`. The kernel generates these files from memory, so reading them does not block.
 fn read_proc<T>(run: &RunState, path: &str, parse: fn(&str) -> Option<T>) -> Result<T, Failure> {
     if !run.grants.system {
         return Err(

@@ -14,7 +14,7 @@ use crate::bindings::udp::{self, Datagram};
 use crate::grants::canonical_host;
 use crate::state::RunState;
 
-/// Datagrams that one run sends.
+/// The maximum number of datagrams that one run may send.
 const DATAGRAMS_MAX: u32 = 1024;
 /// The largest possible datagram.
 const DATAGRAM_BYTES_MAX: usize = 1 << 16;
@@ -69,14 +69,14 @@ fn socket(destination: SocketAddr) -> io::Result<OwnedFd> {
     Ok(rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
 }
 
-/// The kernel delivers only the destination's datagrams to a connected socket.
+/// Opens a socket that is connected to `destination`, so that the kernel delivers only datagrams from that address.
 fn unicast(destination: SocketAddr) -> io::Result<Socket> {
     let fd = socket(destination)?;
     rustix::net::connect(&fd, &destination)?;
     Ok(Socket { socket: UdpSocket::from_std(fd.into())?, destination })
 }
 
-/// The default hop limit of 1 keeps the datagrams on the local link.
+/// Opens a socket for a multicast group. The default hop limit of 1 keeps the datagrams on the local link.
 fn multicast(group: SocketAddr, interface: &str, join: bool) -> io::Result<Socket> {
     let fd = socket(group)?;
     let index = if interface.is_empty() { 0 } else { netdevice::name_to_index(&fd, interface)? };
@@ -98,7 +98,8 @@ fn multicast(group: SocketAddr, interface: &str, join: bool) -> io::Result<Socke
         }
     };
     if join {
-        // Binding to the group's address keeps out other groups, and unicast that is meant for a daemon such as Avahi.
+        // Binding to the group's address excludes datagrams for other groups, and unicast datagrams for a daemon such
+        // as Avahi.
         sockopt::set_socket_reuseaddr(&fd, true)?;
         rustix::net::bind(&fd, &destination)?;
     } else {

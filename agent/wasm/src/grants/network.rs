@@ -50,7 +50,8 @@ impl Hosts {
         }
     }
 
-    /// Whether this grants `ip`, which is an address of the canonical `name`. `name` is empty if there was no lookup.
+    /// Returns whether these hosts include `ip`, which is an address of the canonical `name`. `name` is empty if there
+    /// was no lookup.
     pub(crate) fn allows(&self, name: &str, ip: IpAddr) -> bool {
         match self {
             Hosts::Range(range) => range.contains(ip),
@@ -58,7 +59,7 @@ impl Hosts {
         }
     }
 
-    /// Whether this grants all hosts of `other`.
+    /// Returns whether these hosts include all hosts of `other`.
     pub(super) fn covers(&self, other: &Hosts) -> bool {
         match (self, other) {
             (Hosts::Range(range), Hosts::Range(other)) => range.covers(*other),
@@ -102,17 +103,18 @@ impl NetworkGrant {
         Ok(NetworkGrant { hosts, ports: parse_port_range(ports).map_err(|why| wrong(&why))? })
     }
 
-    /// Whether this grants the address and port without a DNS lookup. An IPv4-mapped IPv6 address counts as IPv4.
+    /// Returns whether this grant allows the address and port without a DNS lookup. An IPv4-mapped IPv6 address counts
+    /// as IPv4.
     pub fn allows(&self, to: SocketAddr) -> bool {
         self.allows_resolved("", to)
     }
 
-    /// Whether this grants all hosts and ports of `other`.
+    /// Returns whether this grant includes all hosts and ports of `other`.
     pub(super) fn covers(&self, other: &NetworkGrant) -> bool {
         self.hosts.covers(&other.hosts) && self.ports.0 <= other.ports.0 && other.ports.1 <= self.ports.1
     }
 
-    /// Whether this grants `to` as an address of the canonical `name`.
+    /// Returns whether this grant allows `to` as an address of the canonical `name`.
     pub(crate) fn allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
         self.hosts.allows(name, to.ip()) && (self.ports.0..=self.ports.1).contains(&to.port())
     }

@@ -46,7 +46,7 @@ fn invalid_network_grants_report_the_cause_and_an_example() {
 }
 
 #[test]
-fn a_name_grant_covers_ordinary_addresses_of_that_name() {
+fn a_host_name_grant_covers_the_ordinary_addresses_that_the_name_resolves_to() {
     let grant = NetworkGrant::parse("DB.example.:5432").unwrap();
     assert_eq!(grant.to_string(), "db.example:5432");
     for (name, to, allowed) in [
@@ -62,7 +62,7 @@ fn a_name_grant_covers_ordinary_addresses_of_that_name() {
 }
 
 #[test]
-fn invalid_capability_grants_name_their_key() {
+fn errors_for_invalid_capability_grants_name_the_allow_key() {
     for wrong in ["10.0.0.1:80", "10.0.0.1/8", "*", ""] {
         assert!(Hosts::parse_icmp(wrong).unwrap_err().to_string().starts_with("allow.icmp"), "{wrong}");
     }
@@ -174,7 +174,7 @@ mod any_text {
     }
 }
 
-/// Tested without sockets, so that a regression cannot send a packet to the network.
+/// This test uses no sockets, so that a regression cannot send a packet to the network.
 #[test]
 fn a_name_must_not_resolve_to_a_link_local_or_multicast_address() {
     let allowed = |address: &str| network::may_resolve_to("api.example", address.parse().unwrap());

@@ -48,13 +48,13 @@ impl UrlGrant {
         Ok(UrlGrant { scheme, host, port, path })
     }
 
-    /// Whether this grants all URLs of `other`.
+    /// Returns whether this grant includes all URLs of `other`.
     pub(super) fn covers(&self, other: &UrlGrant) -> bool {
         self.allows(&other.scheme, &other.host, other.port, &other.path)
     }
 
-    /// Whether this grants the URL. `path` excludes the query. Paths with `.` or `..` segments are never granted, even
-    /// if percent-encoded.
+    /// Returns whether this grant allows the URL. `path` excludes the query. Paths with `.` or `..` segments are never
+    /// allowed, even if percent-encoded.
     pub fn allows(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
         let Some(path) = canonical_path(path) else { return false };
         self.scheme == scheme

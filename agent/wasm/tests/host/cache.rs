@@ -32,7 +32,7 @@ async fn compiled_code_is_reused_from_the_cache() {
 }
 
 #[tokio::test]
-async fn a_damaged_or_foreign_entry_is_recompiled() {
+async fn a_damaged_or_foreign_cache_entry_is_recompiled() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     with_cache(cache).load("trivial").await;
@@ -57,7 +57,7 @@ async fn a_damaged_or_foreign_entry_is_recompiled() {
 }
 
 #[tokio::test]
-async fn an_entry_under_another_key_or_name_is_not_trusted() {
+async fn a_cache_entry_with_another_mac_key_or_file_name_is_not_trusted() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     let fixture = with_cache(cache);
@@ -89,7 +89,7 @@ async fn an_unwritable_cache_logs_a_warning_and_plugins_still_load() {
 }
 
 #[tokio::test]
-async fn unused_entries_are_evicted_except_the_newest() {
+async fn unused_cache_entries_are_evicted_except_the_newest() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     let fixture = with_cache(cache);

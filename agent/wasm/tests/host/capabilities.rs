@@ -1,4 +1,5 @@
-//! Each capability with its grant, without it, with the grant of a neighboring resource, and in a plugin that hangs.
+//! Tests each capability with its grant, without a grant, with a grant for a similar resource, and in a plugin that
+//! hangs.
 
 use crate::fixture::{CheckReport, Fixture, assert_report_contains, network};
 use agent_wasm::{DirectoryGrant, Grants, Hosts, Limits, Plugin};
@@ -19,7 +20,7 @@ fn patient() -> Limits {
     Limits { cpu: Duration::from_secs(5), wall: Duration::from_secs(60), ..Limits::default() }
 }
 
-/// Requires a process per test, as under nextest.
+/// Counts this process's open file descriptors. This requires one process per test, as under nextest.
 fn open_descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
@@ -53,7 +54,8 @@ impl Devices {
         self.fixture.log.messages().iter().filter(|line| *line == "holding").count()
     }
 
-    /// A run that sleeps or spins while it holds the resource is stopped, and the resource is usable again.
+    /// Asserts that a run that sleeps or spins while it holds the resource is stopped, and that the resource is then
+    /// usable again.
     async fn survives_hangs(&self, grants: &Grants, capability: &str, with: &str) {
         let descriptors = open_descriptors();
         let sleeping = Limits { wall: Duration::from_secs(2), ..patient() };
@@ -137,7 +139,7 @@ async fn only_granted_serial_ports_are_opened() {
 }
 
 #[tokio::test]
-async fn a_serial_bus_has_one_user_at_a_time() {
+async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
     let devices = Devices::new().await;
     let port = Terminal::new();
     let directory = tempfile::tempdir().unwrap();
@@ -295,7 +297,7 @@ async fn symlinks_of_a_sysfs_device_list_lead_only_to_its_devices() {
 }
 
 #[tokio::test]
-async fn state_belongs_to_one_check_and_survives_a_hang() {
+async fn saved_state_is_per_check_and_survives_a_run_that_hangs() {
     let devices = Devices::new().await;
     let grants = Grants { state: true, ..Grants::default() };
     let count = r#"{"use": "count"}"#;

@@ -1,4 +1,4 @@
-//! Notifiers, discoverers, components of several kinds, and components built for 0.6.
+//! Tests notifiers, discoverers, components of several plugin kinds, and components built for lictor 0.6.
 
 use crate::fixture::{Fixture, assert_report_contains, network};
 use agent_core::plugin::notification::Notification;

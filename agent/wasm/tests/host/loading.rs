@@ -16,7 +16,7 @@ async fn a_loaded_plugin_exposes_its_description() {
     assert_eq!(said.wants.directories, ["/"]);
 }
 
-/// Replaces a name in a component with another of the same length.
+/// Replaces a name in a component with another name of the same length.
 fn renamed(component: &[u8], from: &str, to: &str) -> Vec<u8> {
     assert_eq!(from.len(), to.len());
     let mut bytes = component.to_vec();
@@ -100,7 +100,7 @@ async fn precompiled_code_runs_only_on_its_target() {
 }
 
 #[tokio::test]
-async fn portable_code_is_interrupted_too() {
+async fn portable_bytecode_is_interrupted_like_native_code() {
     let fixture = Fixture::new();
     let compiled = Host::compile(&guest("hostile"), Target::Portable).unwrap();
     let plugin = fixture.host.load_trusted(compiled).await.unwrap();

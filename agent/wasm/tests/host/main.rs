@@ -1,4 +1,5 @@
-//! The host with real components: what each attack of the hostile guest ends in, what grants let through, what is loaded and what is refused.
+//! Tests the plugin host with real components: how each attack of the hostile guest ends, which operations grants
+//! allow, and which components are loaded or rejected.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

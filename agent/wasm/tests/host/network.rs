@@ -59,7 +59,7 @@ async fn plugins_cannot_listen() {
 }
 
 #[tokio::test]
-async fn a_name_is_authorized_by_its_current_address() {
+async fn a_host_name_is_authorized_by_the_address_it_currently_resolves_to() {
     let fixture = Fixture::new();
     let port = server().await;
     let grants = network(&[&format!("127.0.0.1:{port}")]);

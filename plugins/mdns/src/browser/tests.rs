@@ -1,4 +1,4 @@
-//! Responses that a well-behaved peer does not send: partial, withdrawn, excessive and damaged ones.
+//! Tests responses that a well-behaved device does not send: partial, withdrawn, excessive and damaged responses.
 #![allow(clippy::unwrap_used)]
 
 use simple_dns::rdata::{PTR, SRV};
@@ -84,7 +84,7 @@ fn only_the_wanted_type_or_subtype_is_returned() {
 }
 
 #[test]
-fn malformed_types_are_rejected() {
+fn malformed_service_types_are_rejected() {
     for text in ["", "ipp", "ipp._tcp", "_._tcp", "_ipp._sctp", "_ipp._tcp.example.com", "._sub._ipp._tcp"] {
         assert!(browser(text).is_err(), "{text}");
     }
@@ -102,7 +102,7 @@ fn too_many_instances_fail_the_run() {
 }
 
 #[test]
-fn no_damaged_packet_fails_the_run() {
+fn a_damaged_packet_never_fails_the_run() {
     let intact = response(&records());
     for position in 0..intact.len() {
         for byte in 0..=u8::MAX {

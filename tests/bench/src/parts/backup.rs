@@ -12,13 +12,13 @@ use crate::report::{Figure, Metric, RESIDENT, TIME, mib};
 use crate::subject::{Mode, Subject, Target, data_folder};
 use crate::wire;
 
-/// Saving from a server that holds the state.
+/// The report line for saving a snapshot from a server that holds the state.
 pub const SAVE: &str = "1 GB saved";
-/// Restoring onto an empty server.
+/// The report line for restoring a snapshot onto an empty server.
 pub const RESTORE: &str = "1 GB restored";
-/// Restoring over a state of the same size.
+/// The report line for restoring a snapshot over a state of the same size.
 pub const REPLACE: &str = "1 GB restored over 1 GB";
-/// Peak resident memory minus that of the old and the new state.
+/// The peak resident memory, minus the memory of the old and the new state.
 pub const OVERHEAD: Metric = Metric { name: "peak beyond the states", unit: "MiB" };
 
 const KEYS: u64 = 100_000;

@@ -30,7 +30,7 @@ const CLIENTS: usize = 64;
 /// The number of keys that each client cycles through, which bounds the data size.
 const KEYS_EACH: u64 = 1_000;
 
-/// Measures writes at the leader, from many clients and from one.
+/// Measures writes at the leader, from many clients and from a single client.
 pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::ready(options, kind, Mode::Quick, 0)?;
     let leader = cluster.leader()?;

@@ -36,7 +36,7 @@ fn lose_leader(
     health: &'static str,
 ) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::ready(options, kind, mode, 0)?;
-    // Wait until all three nodes are passing in the catalog, so that one can turn critical.
+    // Wait until all three nodes are passing in the catalog, so that the killed node can turn critical.
     for place in 0..cluster.servers.len() {
         let path = node(&cluster.servers[place]);
         cluster.servers[0].wait_until(&path, |body| body.windows(7).any(|part| part == b"passing"))?;

@@ -32,7 +32,7 @@ const KEYS_EACH: u64 = 1_000;
 pub const KEYS_READ: u64 = 1_000;
 
 /// Encodes a write to the next of this client's `keys_each` keys. The 100-byte value always differs from the key's
-/// current one, because a no-op write is cheaper.
+/// current value, because a no-op write is cheaper.
 pub fn write_key(turn: RequestSequence, keys_each: u64, request: &mut Vec<u8>) {
     let (client, number) = (turn.client, turn.turn % keys_each);
     let value = format!("{:0>100}", turn.turn);
@@ -76,7 +76,7 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 
 /// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
 pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    // Take part in the relay even after a failure, because the other runs wait for this one.
+    // Take part in the relay even after a failure, because the other runs wait for this run.
     let mut subject = Subject::ready(options, kind, Mode::Quick);
     let outcomes = [LONE_PUT, LONE_PUT_EDGE].map(|line| {
         if line == LONE_PUT_EDGE
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_summed_over_the_kinds_of_sync() {
+    fn strace_counts_are_summed_over_all_sync_system_calls() {
         let table = "% time     seconds  usecs/call     calls    errors syscall
 ------ ----------- ----------- --------- --------- ----------------
  90.00    0.002491          49        50           fsync

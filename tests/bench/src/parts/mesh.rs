@@ -1,5 +1,5 @@
-//! Benchmarks service mesh proxies: the throughput and resource usage of a pair, and the memory that 10 sidecars add to
-//! an agent.
+//! Benchmarks service mesh proxies: the throughput and resource usage of a pair of proxies, and the memory that 10
+//! sidecars add to an agent.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -150,7 +150,7 @@ impl Target for Proxies {
     }
 }
 
-/// Sends a block and reads the echo, over either a persistent connection or a new one each time.
+/// A client that sends a block and reads the echo, over either a persistent connection or a new connection each time.
 struct Sender {
     address: SocketAddr,
     open: Option<TcpStream>,

@@ -1,5 +1,5 @@
-//! HTTP through two mesh proxies in one agent, beside one HAProxy process with the same two hops, certificates and
-//! routes.
+//! Benchmarks HTTP through two mesh proxies in one agent, compared with one HAProxy process that has the same two hops,
+//! certificates and routes.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -19,13 +19,13 @@ use crate::process::{Usage, usage};
 use crate::report::{ANONYMOUS, Figure, MEMORY_PER_ITEM, mib};
 use crate::subject::{Mode, Subject, Target};
 
-/// Small requests through the agent's proxies.
+/// The report line for small requests through the agent's proxies.
 pub const ROUTED: &str = "routed HTTP through two proxies";
-/// The same through HAProxy.
+/// The report line for small requests through HAProxy.
 pub const HAPROXY: &str = "routed HTTP through HAProxy";
-/// The memory that each further proxy adds.
+/// The report line for the memory that each additional proxy adds.
 pub const IDLE: &str = "an idle HTTP proxy";
-/// The memory that a download adds.
+/// The report line for the memory that a large download adds.
 pub const LARGE: &str = "memory added by 1 GiB to a slow reader";
 
 const CLIENTS: usize = 32;
@@ -33,13 +33,13 @@ const LARGE_BYTES: usize = 1 << 30;
 const IDLE_PROXIES: u16 = 20;
 
 const SERVICE: u16 = 9000;
-/// The first upstream of the agent. Those of the idle proxies follow.
+/// The port of the agent's first upstream. The upstreams of the idle proxies use the following ports.
 const UPSTREAM: u16 = 9200;
 
 const HAPROXY_UPSTREAM: u16 = 9100;
 const HAPROXY_INBOUND: u16 = 9101;
 
-/// One entry point of either proxy, with the process that does the work.
+/// The entry port of the agent's proxies or of HAProxy, with the process that proxies the requests.
 struct Hops<'a> {
     subject: &'a Subject,
     port: u16,
@@ -64,13 +64,13 @@ struct Haproxy(Child);
 
 impl Drop for Haproxy {
     fn drop(&mut self) {
-        // It may have exited already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Measures both proxies one after the other, and then the agent's memory.
+/// Measures the agent's proxies and HAProxy in sequence, and then the agent's memory.
 pub fn routed(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = Subject::ready(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
@@ -211,7 +211,8 @@ fn large_download(subject: &Subject) -> io::Result<Figure> {
     Ok(Figure { line: LARGE, metric: ANONYMOUS, value: mib(peak - before) })
 }
 
-/// Each proxy has forwarded requests and still has their pooled connection.
+/// Measures the memory per idle proxy. Each proxy has forwarded requests and still has the pooled connection that they
+/// used.
 fn idle_proxies(subject: &mut Subject) -> io::Result<Figure> {
     subject.settle()?;
     let before = subject.usage()?.resident;
@@ -224,7 +225,7 @@ fn idle_proxies(subject: &mut Subject) -> io::Result<Figure> {
     Ok(Figure { line: IDLE, metric: MEMORY_PER_ITEM, value: added as f64 / 1024.0 / f64::from(IDLE_PROXIES) })
 }
 
-/// Responds to `/large` with [`LARGE_BYTES`], and to every other path with 100 bytes.
+/// Starts a service that responds to `/large` with [`LARGE_BYTES`] bytes, and to every other path with 100 bytes.
 fn start_service(address: Ipv4Addr) -> io::Result<()> {
     let listener = TcpListener::bind((address, SERVICE))?;
     thread::spawn(move || {

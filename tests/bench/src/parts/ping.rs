@@ -16,12 +16,12 @@ use crate::options::{Kind, Options};
 use crate::report::{ANONYMOUS, CPU, CPU_PERCENT, Figure, RATE, RESIDENT, mib};
 use crate::subject::{Mode, Subject, Target};
 
-/// The line of the report.
+/// The report line for the ping checks.
 pub const PING: &str = "500 ping checks every 10 s";
-/// 32 MB.
+/// The resident memory target of 32 MB, converted to MiB.
 pub const RESIDENT_MIB_MAX: f64 = 32e6 / (1 << 20) as f64;
 
-/// `check_ping` runs this program, which must be installed because it needs a file capability.
+/// The program that `check_ping` runs. It must be installed on the system, because it needs a file capability.
 const SYSTEM_PING: &str = "/bin/ping";
 const CHECKS: u32 = 500;
 /// Echo requests per run. This is the plugin's default.
@@ -29,7 +29,8 @@ const PACKETS: u32 = 3;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The length of the measurement, in intervals.
 const INTERVALS: u32 = 6;
-/// Consul starts an interval when a run ends, and `check_ping` takes 2 s, so Consul reaches 83% of the nominal rate.
+/// The minimum acceptable fraction of the nominal check rate. Consul starts an interval when a run ends, and
+/// `check_ping` takes 2 s, so Consul reaches 83% of the nominal rate.
 const RATE_SHARE_MIN: f64 = 0.75;
 
 /// Measures the whole agent and its child processes while all checks pass.
@@ -82,7 +83,7 @@ fn precompile(options: &Options, directory: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Both agents warn at a round-trip time of 500 ms and at any packet loss.
+/// Returns the agent configuration. Both lictor and Consul warn at a round-trip time of 500 ms and at any packet loss.
 fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<String> {
     let check_ping = tool("check_ping").display().to_string();
     let head = match kind {
@@ -131,7 +132,7 @@ fn wait_until_all_pass(subject: &mut Subject) -> io::Result<()> {
     }
 }
 
-/// A check that does not pass, or whose output does not confirm that it received all replies.
+/// Returns the first check that does not pass, or whose output does not confirm that it received all replies.
 fn first_incomplete(subject: &mut Subject) -> io::Result<Option<Value>> {
     let checks: serde_json::Map<String, Value> = serde_json::from_slice(&subject.caller.get("/v1/agent/checks")?)?;
     if checks.len() != CHECKS as usize {

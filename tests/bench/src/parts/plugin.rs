@@ -43,7 +43,8 @@ const NATIVE_COUNT: u32 = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between the first run of all checks and the start of the measurement.
 const WARM_UP: Duration = Duration::from_secs(3);
-/// The measurement duration. Clock ticks are 10 ms, so a shorter one is imprecise for an agent that uses 1% CPU.
+/// The measurement duration. Clock ticks are 10 ms, so a shorter measurement is imprecise for an agent that uses 1%
+/// CPU.
 const MEASUREMENT_DURATION: Duration = Duration::from_secs(15);
 /// The number of plugins in the memory measurement.
 const PLUGINS: u8 = 20;
@@ -185,7 +186,7 @@ async fn max_interval_deviation(server: TcpListener, from: Instant, until: Insta
     }
 }
 
-/// Compares an agent without plugins to one that loads plugins compiled during its previous start.
+/// Compares an agent without plugins to an agent that loads plugins that were compiled during its previous start.
 fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = Subject::ready(options, Kind::Lictor, Mode::Quick)?;

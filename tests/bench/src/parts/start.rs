@@ -11,7 +11,7 @@ pub const DEV: &str = "start of -dev to a leader";
 /// The report line for the durable server.
 pub const DURABLE: &str = "new server to its first PUT";
 
-/// Measures both with the default timing settings.
+/// Measures the startup of a development agent and of a durable server, with the default timing settings.
 pub fn start(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let dev = Subject::ready(options, kind, Mode::Dev)?;
     let leads = dev.started.elapsed();

@@ -1,5 +1,5 @@
-//! Benchmarks thousands of subscribers to one key prefix: the memory per subscriber, and the time until the last one is
-//! notified of a write.
+//! Benchmarks thousands of subscribers to one key prefix: the memory per subscriber, and the time until the last
+//! subscriber is notified of a write.
 //!
 //! lictor sends each subscriber an event stream with only the changes. Consul uses blocking queries, which return
 //! everything under the prefix.

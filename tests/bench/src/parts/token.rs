@@ -57,7 +57,7 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Returns a token's secret. The secrets have different prefixes, like random ones.
+/// Returns a token's secret. The secrets have different prefixes, as random secrets would.
 fn secret(number: u64) -> String {
     format!("{:08x}-0000-4000-8000-000000000000", (number + 1).wrapping_mul(0x9e37_79b1) & 0xffff_ffff)
 }

@@ -1,4 +1,4 @@
-//! Benchmarks 10,000 blocking queries: the memory per query, and the time until the last one returns after a write.
+//! Benchmarks 10,000 blocking queries: the memory per query, and the time until the last query returns after a write.
 
 use std::io;
 use std::time::Duration;

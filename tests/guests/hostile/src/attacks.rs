@@ -80,7 +80,8 @@ fn recurse(depth: u64) -> u64 {
     recurse(depth + 1) + here[(depth % 64) as usize]
 }
 
-/// Logs a message as large as the guest's memory. The host's copy is in addition to the memory that the guest holds.
+/// Logs a message as large as the guest's memory. The host's copy of the message takes memory in addition to the
+/// guest's.
 fn alias(bytes: usize) -> Result<String, String> {
     let message = "m".repeat(bytes);
     logging::log(logging::Level::Info, &message);

@@ -1,7 +1,8 @@
 //! A check that performs the action named in its config, for testing the host's sandbox: `{"do": "connect", "with":
 //! "10.0.0.1:80"}`.
 //!
-//! The check passes if the action succeeds. If the host denies it, the check is critical with the error as its output.
+//! The check passes if the action succeeds. If the host denies the action, the check is critical with the error as its
+//! output.
 
 wit_bindgen::generate!({ path: "../../../wit", world: "health-check" });
 

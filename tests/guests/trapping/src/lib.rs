@@ -1,4 +1,5 @@
-//! Traps before anything can be asked of it: in a constructor, which runs when the component is instantiated.
+//! A plugin that traps before any of its exports can be called. The trap is in a constructor, which runs when the
+//! component is instantiated.
 
 wit_bindgen::generate!({ path: "../../../wit", world: "health-check" });
 

@@ -1,4 +1,4 @@
-//! The smallest check there is: it passes. What a run costs beside it is the host's.
+//! The smallest possible check, which always passes. The cost of running it is therefore the plugin host's overhead.
 
 wit_bindgen::generate!({ path: "../../../wit", world: "health-check" });
 

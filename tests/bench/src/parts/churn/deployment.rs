@@ -21,19 +21,19 @@ use crate::report::{CPU, Figure, P50, P99};
 use crate::subject::{Mode, Subject, Target};
 use crate::wire::{self, Connection};
 
-/// The line of the deployment.
+/// The report line for the rolling deployment.
 pub const DEPLOYMENT: &str = "rolling deployment: write to watcher";
 
-/// 50 changes per second.
+/// The interval between updates, which gives 50 changes per second.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// A slow write must not delay the next one.
+/// The number of concurrent writers. Several are needed, so that a slow write does not delay the next write.
 const WRITERS: usize = 25;
 
 /// The index and the arrival time of each response to one watcher.
 type Responses = Rc<RefCell<Vec<(u64, Instant)>>>;
 
-/// The latency of every change at every watcher, and the server's CPU time per change.
+/// Measures the latency of every change at every watcher, and the server's CPU time per change.
 pub fn deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let (server, instances) = (Subject::ready(options, kind, Mode::Quick)?, options.nodes / 10);
     send_each_once(&server, LOADERS, instances, |number, request| register(number, "1", request))?;
@@ -81,7 +81,7 @@ async fn deploy(server: &Subject, clients: &[Subject], instances: u64) -> io::Re
     Ok((latencies, cpu))
 }
 
-/// The scheduled time of an update. Latency counts from here, even if the write is sent late.
+/// Returns the scheduled time of an update. Latency is measured from that time, even if the write is sent late.
 fn due(start: Instant, number: u64) -> Instant {
     start + INTERVAL * number as u32
 }
@@ -127,7 +127,7 @@ async fn wait_for_index(index: u64, responses: &[Responses], watchers: &mut Join
     Ok(())
 }
 
-/// The number of each instance with the index of its update.
+/// Returns each instance's number, paired with the `ModifyIndex` of its update.
 async fn modify_indexes(server: SocketAddr) -> io::Result<Vec<(u64, u64)>> {
     let (mut connection, mut request) = (Connection::open(server).await?, Vec::new());
     wire::get(&mut request, format_args!("/v1/health/service/web"));

@@ -13,21 +13,22 @@ use crate::options::{Kind, Options};
 use crate::report::{Figure, Metric, P50, P99, WORST_LATENCY};
 use crate::subject::{Mode, Subject};
 
-/// The line of the DNS queries.
+/// The report line for the DNS queries.
 pub const EDGE_DNS: &str = "profile edge: DNS while the catalog is listed";
 
 const LISTINGS: Metric = Metric { name: "listings of the catalog", unit: "/s" };
 
 const INTERVAL: Duration = Duration::from_millis(2);
 
-/// The clients take turns. A single client would fall ever further behind if an answer took longer than [`INTERVAL`].
+/// The number of DNS clients, which take turns. A single client would fall ever further behind if an answer took longer
+/// than [`INTERVAL`].
 const CLIENTS: u32 = 8;
 
-/// Together, these list every node, service and check.
+/// The API paths that together list every node, service and check.
 const PATHS: [&str; 4] =
     ["/v1/catalog/nodes", "/v1/catalog/services", "/v1/health/state/any", "/v1/health/service/big"];
 
-/// Sends DNS queries at a fixed rate for twice the usual time.
+/// Sends DNS queries at a fixed rate for twice the configured measurement duration.
 pub fn edge(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut server = Subject::ready(options, kind, Mode::Quick)?;
     server.configure(options, "profile = \"edge\"")?;
@@ -51,13 +52,13 @@ pub fn edge(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     ])
 }
 
-/// One client's share of the queries.
+/// Sends one client's share of the queries, and returns their latencies.
 fn query_until(dns: SocketAddr, start: Instant, end: Instant) -> io::Result<Histogram> {
     let timer = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let (resolver, mut latencies) = (Resolver::new(dns)?, Histogram::new());
     for due in (0..).map(|number| start + INTERVAL * CLIENTS * number).take_while(|due| *due < end) {
-        // A query that had to wait for the previous answer counts from its scheduled time. Otherwise, a long stall
-        // would be a single sample.
+        // The latency of a query that had to wait for the previous answer is measured from its scheduled time.
+        // Otherwise, a long stall would be a single sample.
         let sent = if due <= Instant::now() {
             due
         } else {

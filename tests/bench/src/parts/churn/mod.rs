@@ -1,4 +1,5 @@
-//! A catalog that changes: every read follows a write that changes its result, so no response can be repeated.
+//! Benchmarks a changing catalog: every read follows a write that changes the read's result, so no response can be
+//! reused.
 //!
 //! This file builds the catalog and its changes. Each node has 10 instances with one check each. The service `big` runs
 //! on every second node.
@@ -21,10 +22,10 @@ use crate::{dns, wire};
 
 const INSTANCES_PER_NODE: u64 = 10;
 
-/// Consul accepts 64 operations in a transaction.
+/// The number of nodes that one transaction registers. Consul accepts at most 64 operations in a transaction.
 const NODES_PER_TRANSACTION: u64 = 3;
 
-/// The connections that load the data.
+/// The number of connections that load the data.
 const LOADERS: usize = 8;
 
 fn load_catalog(server: &Subject, nodes: u64) -> io::Result<()> {
@@ -54,17 +55,17 @@ fn node_operations(number: u64, nodes: u64) -> Vec<Value> {
     operations
 }
 
-/// An address in the range that RFC 2544 reserves for benchmarks. Nothing is sent to it.
+/// Returns a node's address, in the range that RFC 2544 reserves for benchmarks. Nothing is sent to that address.
 fn address_of(node: u64) -> String {
     Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 1).to_bits() + node as u32).to_string()
 }
 
-/// Starts a client agent and does not wait for it.
+/// Starts a client agent without waiting for it to be ready.
 fn start_client(options: &Options, server: &Subject) -> io::Result<Subject> {
     Subject::start_at(unique_address(), Role::Client(vec![server.address]), &[], options, server.kind, Mode::Quick)
 }
 
-/// Makes writes that each change something.
+/// A client whose writes each change the catalog or the KV store.
 struct Writer {
     caller: Caller,
     is_critical: bool,
@@ -89,7 +90,7 @@ impl Writer {
         self.register("Service", json!({"ID": "retagged", "Service": "retagged", "Tags": [self.writes.to_string()]}))
     }
 
-    /// Changes a key beside the directories of the key listing.
+    /// Changes a key that is a sibling of the directories in the key listing.
     fn put_key(&mut self) -> io::Result<()> {
         self.writes += 1;
         self.caller.put("/v1/kv/tree/changed", self.writes.to_string().as_bytes()).map(drop)
@@ -101,7 +102,7 @@ impl Writer {
     }
 }
 
-/// Sends one A query for `big` at a time.
+/// A DNS client that sends one A query for the service `big` at a time.
 struct Resolver {
     socket: UdpSocket,
     query: Vec<u8>,

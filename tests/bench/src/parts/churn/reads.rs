@@ -1,4 +1,4 @@
-//! The server's cost for one write and one read, in a large catalog and in one of 10% of its size.
+//! Measures the server's cost for one write and one read, in a large catalog and in a catalog of 10% of that size.
 
 use std::io;
 use std::process::Command;
@@ -17,12 +17,12 @@ use crate::report::{ANONYMOUS, CPU, Figure, Metric, mib};
 use crate::subject::{Mode, Subject, Target};
 use crate::wire;
 
-/// The names of a line for the two sizes.
+/// The names of a report line for the small and the large catalog.
 #[derive(Clone, Copy)]
 pub struct Line {
-    /// For the small catalog.
+    /// The name for the small catalog.
     pub small: &'static str,
-    /// For the large catalog.
+    /// The name for the large catalog.
     pub large: &'static str,
 }
 
@@ -32,27 +32,27 @@ macro_rules! sized {
     };
 }
 
-/// The line of the catalog's size and memory.
+/// The report line for the catalog's size and memory.
 pub const CATALOG: Line = sized!("after loading");
-/// The line of a write without a read.
+/// The report line for a write without a read.
 pub const WRITE: Line = sized!("write only");
-/// The line of the large service's passing instances.
+/// The report line for reading the large service's passing instances.
 pub const PASSING: Line = sized!("write + health/service?passing");
-/// The line of a filter that selects 4% of the large service.
+/// The report line for a filter that selects 4% of the large service's instances.
 pub const FILTER: Line = sized!("write + health/service?filter");
-/// The line of the large service's addresses.
+/// The report line for a DNS query for the large service's addresses.
 pub const DNS: Line = sized!("write + DNS A query");
-/// The line of the service names.
+/// The report line for listing the service names.
 pub const SERVICES: Line = sized!("write + catalog/services");
-/// The line of at most one critical check.
+/// The report line for listing the critical checks, of which there is at most one.
 pub const CRITICAL: Line = sized!("write + health/state/critical");
-/// The line of a key listing with 11 results.
+/// The report line for a key listing with 11 results.
 pub const KEYS: Line = sized!("write + kv?keys&separator=/");
-/// The line of blocking queries through a client agent.
+/// The report line for blocking queries through a client agent.
 pub const WATCHERS: Line = sized!("write, 10 watchers on a client agent");
-/// The same with `?cached`.
+/// The report line for blocking queries with `?cached` through a client agent.
 pub const CACHED_WATCHERS: Line = sized!("write, 10 ?cached watchers on a client agent");
-/// The line of DNS queries to a client agent.
+/// The report line for DNS queries to a client agent.
 pub const CLIENT_DNS: Line = sized!("DNS through a client agent, no change");
 
 /// The bytes that the server sends to the client agent for each change.
@@ -64,11 +64,11 @@ const WATCHED_CHANGES: u32 = 6;
 const KEYS_PER_NODE: u64 = 20;
 const KEYS_PER_TRANSACTION: u64 = 50;
 
-/// Each operation is repeated for this long, and at least [`REPETITIONS_MIN`] times.
+/// The duration for which each operation is repeated. An operation also runs at least [`REPETITIONS_MIN`] times.
 const WINDOW: Duration = Duration::from_secs(1);
 const REPETITIONS_MIN: u32 = 10;
 
-/// Both sizes, each on a new server.
+/// Measures the small and the large catalog, each on a new server.
 pub fn reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for is_large in [false, true] {
@@ -107,7 +107,7 @@ fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(Line, M
     Ok(found)
 }
 
-/// The server's CPU time for one operation, in microseconds. The first two runs are a warm-up.
+/// Returns the server's CPU time for one operation, in microseconds. The first two runs are a warm-up.
 fn cost(server: &Subject, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
     operation().and_then(|()| operation())?;
     let (timer, end, mut count) = (CpuTimer::start(server.id())?, Instant::now() + WINDOW, 0);

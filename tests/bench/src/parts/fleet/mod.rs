@@ -1,4 +1,5 @@
-//! A hub with thousands of site connections: idle, during a change and queries, after a crash, and after losing one of three servers.
+//! Benchmarks a hub with thousands of site connections: idle, during a change and queries, after a crash, and after
+//! losing one of three servers.
 
 pub mod operate;
 mod sites;
@@ -19,14 +20,14 @@ use crate::process::peak_resident;
 use crate::report::{COUNT, CPU_PERCENT, Figure, MEMORY_PER_ITEM, Metric, RESIDENT, TIME, WORST_LATENCY, mib};
 use crate::subject::{Mode, Subject, Target};
 
-/// One server with all sites connected.
+/// The report line for one idle hub server with all sites connected.
 pub const IDLE: &str = "hub with idle sites";
-/// From the kill until the last site is back.
+/// The report line for the time from killing the hub until the last site has reconnected.
 pub const RESTART: &str = "kill -9 and restart of the hub, until all sites are back";
-/// From the kill until the last site of that server has moved.
+/// The report line for the time from killing a hub server until its last site has moved to another server.
 pub const LOSS: &str = "kill -9 of the leader of 3 hub servers, until its sites have moved";
 
-/// The most resident memory since the process started.
+/// The peak resident memory since the process started.
 pub const PEAK: Metric = Metric { name: "peak resident memory", unit: "MiB" };
 /// Local requests that failed while sites were reconnecting.
 pub const FAILED: Metric = Metric { name: "failed local requests", unit: "requests" };
@@ -35,7 +36,8 @@ pub const DROPPED: Metric = Metric { name: "dropped by a running server", unit: 
 const MOVED: Metric = Metric { name: "moved", unit: "sites" };
 const OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" };
 
-/// Together a minute, after which a site redials without backoff. The idle period is two keepalive intervals.
+/// The delay before the idle period. Together they last a minute, after which a site redials without backoff. The idle
+/// period is two keepalive intervals.
 const SETTLE: Duration = Duration::from_secs(10);
 const IDLE_PERIOD: Duration = Duration::from_secs(50);
 
@@ -132,7 +134,8 @@ fn enroll(options: &Options, hub: &Subject) -> io::Result<Sites> {
     Ok(sites)
 }
 
-/// Whether every site has a matching connection. Fails once [`CONNECT_TIMEOUT`] has passed since `started`.
+/// Returns whether every site has a connection that satisfies the condition. Fails once [`CONNECT_TIMEOUT`] has passed
+/// since `started`.
 fn are_connected(
     options: &Options,
     sites: &Sites,

@@ -1,4 +1,4 @@
-//! Operating a fleet from its hub: a change for all sites, and queries about all sites.
+//! Benchmarks operating a fleet from its hub: a change for all sites, and queries about all sites.
 
 use std::io;
 use std::process::Command;
@@ -13,16 +13,17 @@ use crate::options::Options;
 use crate::report::{Figure, Metric, TIME, WORST_LATENCY, median};
 use crate::subject::{Subject, Target};
 
-/// From the start of `fleet apply` until 99% of the sites have the new value.
+/// The report line for the time from the start of `fleet apply` until 99% of the sites have the new value.
 pub const CHANGE: &str = "a 1 KiB change, until 99% of the sites have it";
-/// `/v1/sites?failing&service=till`, which selects every 30th site.
+/// The report line for `/v1/sites?failing&service=till`, which selects every 30th site.
 pub const QUERY: &str = "fleet query for one failing service";
-/// `/v1/sites/summary`.
+/// The report line for `/v1/sites/summary`.
 pub const SUMMARY: &str = "fleet summary";
-/// `/v1/sites`.
+/// The report line for `/v1/sites`.
 pub const LIST: &str = "list of all sites";
 
-/// Both directions, with IPv4 and UDP headers. It includes the keepalives of the period.
+/// The WAN traffic per site in both directions, including IPv4 and UDP headers and the keepalives during the
+/// measurement.
 pub const WAN_BYTES: Metric = Metric { name: "WAN traffic", unit: "bytes per site" };
 /// The requests and updates that sites received.
 pub const MESSAGES: Metric = Metric { name: "messages to sites", unit: "in all" };
@@ -30,12 +31,12 @@ const REPORTED: Metric = Metric { name: "until the hub shows 99%", unit: "ms" };
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Covers the second report of each site, and the last acknowledgments.
+/// The extra measurement time after a change, which covers the second report of each site and the last acknowledgments.
 const TAIL: Duration = Duration::from_secs(3);
 
 const QUERIES: usize = 20;
 
-/// Starts a revision in which one key has 1 KiB of this character.
+/// Applies a fleet revision in which one key's value is `character` repeated to 1 KiB.
 fn apply(options: &Options, hub: &Subject, character: &str) -> io::Result<()> {
     let (directory, value) = (tempfile::tempdir()?, character.repeat(1024));
     let text =

@@ -1,4 +1,5 @@
-//! Thousands of sites in one process. Each has its own CA and connection, and redials on a real site's schedule.
+//! Simulates thousands of sites in one process. Each has its own CA and connection, and redials on a real site's
+//! schedule.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -21,10 +22,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::state::{self, read, write};
 
-/// The sites share this many loopback addresses and UDP sockets, because each endpoint reserves 3 MB.
+/// The number of loopback addresses and UDP sockets. The sites share them, because each QUIC endpoint reserves 3 MB.
 const ADDRESSES: usize = 250;
 
-/// New sites start at this interval for each server of the hub.
+/// The interval at which new sites start, per server of the hub.
 const START_INTERVAL: Duration = Duration::from_millis(10);
 
 const IP_AND_UDP_HEADER_BYTES: u64 = 28;
@@ -62,7 +63,7 @@ impl Status {
     }
 }
 
-/// The running sites. Dropping it stops them.
+/// The running sites. Dropping this value stops them.
 pub struct Sites {
     status: Arc<Mutex<Status>>,
     _runtime: Runtime,
@@ -163,7 +164,7 @@ impl Site {
         timeout(VERDICT_TIMEOUT, exchange).await?
     }
 
-    /// Returns how long the connection lasted.
+    /// Keeps a connection to the hub open until it ends, and returns how long it lasted.
     async fn hold(&self, uplink: &Uplink, bundle: &mut Bundle, has_alternative: bool) -> Duration {
         let since = Instant::now();
         let connection = Connection { server: uplink.address().ip(), since, transport: uplink.transport() };

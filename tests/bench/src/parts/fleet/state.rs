@@ -17,13 +17,13 @@ use tokio::time::sleep;
 
 const SERVICES: usize = 36;
 
-/// The first services. One of them fails at every tenth site.
+/// The names of a site's first services. At every tenth site, one of these services fails.
 const FAILING: [&str; 3] = ["till", "scale", "printer"];
 
 /// How long the nodes of a site take to run a new revision.
 const CONVERGENCE: Duration = Duration::from_millis(500);
 
-/// The framing of WAN messages, repeated here so that the benchmark builds without Raft.
+/// Writes a WAN message. The framing is duplicated here so that the benchmark builds without Raft.
 pub(super) async fn write(
     stream: &mut (impl AsyncWrite + Unpin),
     message: postcard::Result<Vec<u8>>,
@@ -64,8 +64,8 @@ fn report(site: usize, applied: RevisionId, converged: bool) -> Report {
     }
 }
 
-/// Follows the hub's revisions and sends reports, until the connection fails. `received` is called for each message of
-/// the hub, with its revision if it has one.
+/// Watches the hub's revisions and sends reports, until the connection fails. `received` is called for each message
+/// from the hub, with the message's revision if it has one.
 pub(super) async fn run(
     (site, env, uplink): (usize, &Env, &Uplink),
     bundle: &mut Bundle,

@@ -1,8 +1,8 @@
 //! Subscribers that build a replica of a KV prefix solely from its event stream.
 //!
-//! Some subscribers stay with an agent until the stream ends; others disconnect after a few events. Both resume from
-//! the last event at a random agent, over the faulty network. A replica must match every read that is not newer than
-//! it, and the final state.
+//! Some subscribers stay with an agent until the stream ends; others disconnect after a few events. Both kinds resume
+//! from the last event at a random agent, over the faulty network. A replica must match every read that is not newer
+//! than the replica, and must match the final state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -129,7 +129,7 @@ impl KvSubscriber {
                     self.record.record_violation(self.copy.apply(&String::from_utf8_lossy(&event)));
                     events += 1;
                     if events % EVENTS_PER_CHECK == 0 {
-                        // If the agent does not respond now, a later check covers it.
+                        // If the agent does not respond now, a later check compares the replica.
                         let _ = self.compare_with_read(agent);
                     }
                 }
