@@ -1,4 +1,4 @@
-//! Embeds the files that `plugin new` writes, and has the GNU linker pack relocations, which saves 1 MB of memory.
+//! Embeds the files that `plugin new` writes. Also makes the GNU linker pack relocations, which saves 1 MB of memory.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ fn main() -> io::Result<()> {
     fs::write(out.join("plugin.deflate"), plugin_texts()?)
 }
 
-/// The files of a new plugin, joined by zeros and compressed.
+/// Returns the files of a new plugin, joined by NUL bytes and compressed.
 fn plugin_texts() -> io::Result<Vec<u8>> {
     let mut texts = Vec::new();
     for (_, source) in plugin_files::ALL.into_iter().flatten() {

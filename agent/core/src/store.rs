@@ -32,9 +32,10 @@ use crate::watch::{Ticket, Topic, Watches};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
     /// The server has no data, and no leader has contacted it. Reads fail, but the default ACL policy applies, so an
-    /// operator can join it to a cluster.
+    /// operator can join the server to a cluster.
     Empty,
-    /// The server is catching up. Reads fail and no token is valid, because the state may still have deleted records.
+    /// The server is catching up. Reads fail and no token is valid, because the state may still contain records that
+    /// have since been deleted.
     Behind,
     /// The state is current enough for stale reads.
     Ready,
@@ -59,7 +60,8 @@ impl Store {
         }
     }
 
-    /// Returns the latest published state. Holding it costs memory only for the parts that change in the meantime.
+    /// Returns the latest published state. Holding the snapshot costs memory only for the parts of the state that
+    /// change in the meantime.
     pub fn snapshot(&self) -> Arc<State> {
         self.state.load_full()
     }
@@ -128,7 +130,8 @@ impl Store {
         wake(due);
     }
 
-    /// Readers do not get the chunks of a staged restore, so that the writer can free each one as it decodes it.
+    /// Stores the state for readers, without the chunks of a staged restore, so that the writer can free each chunk as
+    /// it is decoded.
     fn set(&self, state: State) {
         self.state.store(Arc::new(State { restoring: None, ..state }));
     }

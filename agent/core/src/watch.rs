@@ -36,9 +36,11 @@ pub enum Topic {
     ServiceInstances(String),
     /// Any check.
     Checks,
-    /// Any record of another table, by table name. The table's module defines a constant for it.
+    /// Any record of a table that has no variant of its own, by table name. The table's module defines a constant for
+    /// the topic.
     Table(&'static str),
-    /// One record of such a table, by name or ID. The table's module defines a constructor for it.
+    /// One record of a table that has no variant of its own, by table name and record name or ID. The table's module
+    /// defines a constructor for the topic.
     Record(&'static str, String),
 }
 
@@ -157,7 +159,7 @@ impl Watches {
         self.keys.is_empty() && self.prefixes.is_empty() && self.others.is_empty()
     }
 
-    /// Adds the subscriptions to prefixes of `key` that are at most `length_max` bytes long.
+    /// Adds to `due` the subscriptions to those prefixes of `key` that are at most `length_max` bytes long.
     fn add_prefixes_of(&self, key: &str, length_max: usize, due: &mut Tickets) {
         for length in self.prefix_lengths.range(..=length_max).map(|(length, _)| *length) {
             if let Some(prefix) = key.get(..length) {
@@ -187,7 +189,8 @@ fn insert<K: Ord + Clone>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Tic
     }
 }
 
-/// Removes a ticket. Returns whether it was the entry's last, in which case the entry is removed too.
+/// Removes a ticket from the entry for `key`. Returns whether that was the entry's last ticket, in which case the entry
+/// is removed too.
 fn remove<K: Ord>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Ticket) -> bool {
     let Some(tickets) = table.get_mut(key) else { return false };
     tickets.remove(&ticket);

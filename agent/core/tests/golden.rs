@@ -1,8 +1,8 @@
 //! Golden tests for the encoding of every command and of snapshots.
 //!
 //! Logs and snapshots outlive the version that wrote them. A failure here means that old data would be misread. Append
-//! instead of changing, or raise the format version and keep a reader for the old one. Only then regenerate the files
-//! with `BLESS=1 cargo nextest run -p agent-core --test golden`.
+//! to the format instead of changing it, or raise the format version and keep a reader for the old format. Only then
+//! regenerate the files with `BLESS=1 cargo nextest run -p agent-core --test golden`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -124,7 +124,7 @@ fn put(collection: Collection, id: &str, cas: Option<u64>) -> DocumentOp {
     DocumentOp::Put { document: Box::new(document), cas }
 }
 
-/// Writes to the ACL collections, which require feature level 2.
+/// Returns a command that writes to the ACL collections, which require feature level 2.
 fn access_control() -> Command {
     Command::Documents(vec![
         put(Collection::AclPolicy, "p1", None),

@@ -12,11 +12,12 @@
 //!   Consul's configuration files load unchanged. Tests classify every such setting.
 //! - Sockets are bound before the Raft log is opened, so a port conflict fails early.
 //! - A host without a network still starts, on loopback. The advertised address is fixed at startup, so the process
-//!   re-executes itself when the host gets a routable one.
+//!   re-executes itself when the host gets a routable address.
 //! - A reload applies [`config::Reloadable`] and the definitions, and reports every other change as needing a restart.
 //!
 //! To add a setting, list it in `config/schema.rs`, read it into [`config::Config`], and describe it in
-//! `cli/docs/settings.txt`. Tests fail if it has no effect, or if its documented default or reloadability is wrong.
+//! `cli/docs/settings.txt`. Tests fail if the setting has no effect, or if its documented default or reloadability is
+//! wrong.
 
 pub mod agent;
 mod auto_join;

@@ -1,7 +1,7 @@
 //! The `lictor` binary: selects the allocator and runs the command line.
 
-/// Records consist of many small allocations that are freed across threads. The C library's allocator spends a third of
-/// a write's time on them and never returns memory to the OS.
+/// The global allocator. Records consist of many small allocations that are freed across threads. The C library's
+/// allocator spends a third of a write's time on those allocations, and never returns memory to the OS.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

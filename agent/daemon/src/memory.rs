@@ -1,4 +1,4 @@
-//! Monitors the process's memory against `limits.memory`, to shed load before the kernel kills it.
+//! Monitors the process's memory against `limits.memory`, to shed load before the kernel kills the process.
 //!
 //! If a limit is set, memory is measured every second and after large inputs. [`agent_core::pressure`] decides what to
 //! shed; this module evicts caches and sets the load shedding level.

@@ -72,7 +72,7 @@ struct CachedAnswer {
     /// Whether some record groups have duplicate answers.
     repeats: bool,
     enable_truncate: bool,
-    /// The order of the previous response, which the next one reshuffles.
+    /// The record order of the previous response, which is reshuffled for the next response.
     order: Vec<usize>,
 }
 
@@ -82,8 +82,8 @@ impl Cache {
         Cache { config: Arc::default(), mark: None, kept: BTreeMap::new(), size_bytes: 0, key: Vec::new() }
     }
 
-    /// Answers the request `bytes` from the cache, filling it on a miss. Returns `false` if [`super::respond`] must
-    /// answer instead.
+    /// Answers the request `bytes` from the cache, and fills the cache on a miss. Returns `false` if [`super::respond`]
+    /// must answer instead.
     pub(super) fn answer(
         &mut self,
         view: &View<'_>,
@@ -280,7 +280,7 @@ impl CachedAnswer {
     }
 }
 
-/// Encodes each share as a record group. Returns `None` if any cannot be encoded.
+/// Encodes each share (the records of one instance) as a record group. Returns `None` if any share cannot be encoded.
 fn encode_record_groups(bytes: &[u8], request: &Request, list: Vec<Share>) -> Option<Vec<RecordGroup>> {
     let mut names = BTreeMap::new();
     let mut pieces = Vec::with_capacity(list.len());

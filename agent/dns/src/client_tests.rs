@@ -202,7 +202,7 @@ async fn external_names_are_resolved_by_the_clients_recursors() {
 }
 
 #[tokio::test]
-async fn without_servers_a_client_answers_as_consul_does() {
+async fn without_reachable_servers_a_client_agent_answers_as_consul_does() {
     let soa = |name| format!("{name} consul. 0 SOA ns.consul. hostmaster.consul. * 3600 600 86400 0");
     for (recursors, aa, reversed, foreign) in [
         (vec![], "aa", vec!["SERVFAIL ra"], vec!["REFUSED"]),

@@ -8,7 +8,8 @@
 //!                                                                  -> unreachable: the fallback in the buffer
 //! ```
 //!
-//! Every question carries the client's DNS policy. The number of pending questions and their duration are bounded.
+//! Every question includes the client agent's DNS policy. The number of pending questions and their duration are
+//! bounded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +46,7 @@ pub trait ServerResolver: Send + Sync {
     /// caller drops the future on timeout.
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>>;
 
-    /// Returns an up-to-date local view with all records needed to answer the packet, if there is one.
+    /// Returns an up-to-date local view with all records needed to answer the packet, if such a view exists.
     fn current_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<Contents>> {
         None
     }
@@ -56,11 +57,11 @@ pub trait RemoteResolver: Send + Sync {
     /// Whether a datacenter of this name may exist.
     fn knows(&self, datacenter: &str) -> bool;
 
-    /// Returns a resolver for a datacenter's servers. It responds with the packet `nxdomain` if the datacenter does not
-    /// exist.
+    /// Returns a resolver for a datacenter's servers. The resolver responds with the packet `nxdomain` if the
+    /// datacenter does not exist.
     fn servers(&self, datacenter: String, nxdomain: Bytes) -> Arc<dyn ServerResolver>;
 
-    /// Runs a prepared query that found no local instances in its failover datacenters.
+    /// Runs a prepared query in its failover datacenters, after the query has found no local instances.
     fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>>;
 }
 

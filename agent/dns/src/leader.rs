@@ -1,4 +1,5 @@
-//! Forwards catalog questions to the leader while this server's disk accepts no writes, because its state is outdated.
+//! Forwards catalog questions to the leader while this server's disk accepts no writes, because this server's state is
+//! then outdated.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use super::ServerResolver;
 
 /// Resolves questions at the leader.
 pub struct LeaderDns {
-    /// The leader's RPC address, while it substitutes for this server.
+    /// Returns the leader's RPC address while the leader answers in place of this server.
     pub substitute: Box<dyn Fn() -> Option<SocketAddr> + Send + Sync>,
     /// The connections to the other servers.
     pub pool: Pool,

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A server answers catalog questions inside the UDP receive loop, without a task or a lock. hickory-server spawns a
-//! task for each query and cannot forward a raw packet, so it serves only DNS over TLS and HTTPS.
+//! task for each query and cannot forward a raw packet, so hickory-server is used only for DNS over TLS and HTTPS.
 //!
 //! A client agent sends its [`policy`] with each question, and the server answers as the client would. Recursion always
 //! uses the recursors of the agent that received the query.
@@ -76,9 +76,9 @@ pub enum Source {
     Here {
         /// The state.
         store: Arc<Store>,
-        /// Reaches other datacenters.
+        /// The resolver for other datacenters.
         remote: Option<Arc<dyn RemoteResolver>>,
-        /// Answers while the state is outdated.
+        /// The resolver that forwards to the leader while this server's state is outdated.
         leader: Option<Arc<LeaderDns>>,
     },
     /// The servers, which answer using this agent's policy.
@@ -107,7 +107,7 @@ pub struct DnsOptions {
     pub encrypted: EncryptedDns,
 }
 
-/// A running DNS server. Dropping it stops it.
+/// A running DNS server, which stops when it is dropped.
 pub struct DnsServer {
     addresses: Vec<SocketAddr>,
     encrypted: Vec<(&'static str, SocketAddr)>,
@@ -159,7 +159,8 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
         let count = std::thread::available_parallelism().map_or(1, usize::from).min(sockets_max);
         let mut tries = 0;
         let (at, listener, sockets) = loop {
-            // TCP first: it is bound exclusively, so a second agent on the same port fails here although UDP is shared.
+            // Bind TCP first. The TCP port is bound exclusively, so a second agent on the same port fails here,
+            // although the UDP port can be shared.
             let listener = TcpListener::bind(address).await.map_err(context)?;
             let at = listener.local_addr().map_err(context)?;
             tries += 1;

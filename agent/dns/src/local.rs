@@ -36,7 +36,7 @@ pub struct ServersDns {
 }
 
 impl ServersDns {
-    /// The view that holds all records for a question, if there can be one.
+    /// Returns the key of the view that holds all records for a question; `None` if no view can answer the question.
     fn key(&self, packet: &[u8], config: &DnsConfig) -> Option<ViewKey> {
         let request =
             decode(packet).ok().filter(|request| !matches!(request.kind, Kind::Soa | Kind::Ns | Kind::Axfr))?;
@@ -53,7 +53,8 @@ impl ServersDns {
         })
     }
 
-    /// Answers during an outage, if the view is newer than a cached answer of this age.
+    /// Answers from an outdated view during an outage, if the view is newer than the cached answer, whose age is
+    /// `cached_age`.
     fn answer_outdated(&self, question: &DnsQuestion, cached_age: Duration) -> Option<DnsAnswer> {
         let Policy { config, recursion } = policy::decode(&question.head.policy).ok()?;
         let reading = self.views.peek(&self.key(&question.packet, &config)?)?;

@@ -2,7 +2,7 @@
 //!
 //! hickory decodes requests. Answers are written directly into the receive loop's buffer. Most records use a 2-byte
 //! compression pointer to the question name. SRV targets are written in full (RFC 2782), and later records may point to
-//! them.
+//! those targets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ pub struct Request {
     pub name: String,
     /// The query type.
     pub kind: Kind,
-    /// The OPT record, if there was one.
+    /// The request's OPT record, if any.
     pub edns: Option<Edns>,
     /// The offset at which the question ends.
     pub question_end: usize,
@@ -132,7 +132,8 @@ fn kind(record_type: RecordType) -> Kind {
     }
 }
 
-/// Returns the offset at which the first question ends. Its name cannot be compressed, because no name precedes it.
+/// Returns the offset at which the first question ends. The question's name cannot be compressed, because no name
+/// precedes it.
 pub fn question_end(bytes: &[u8]) -> Option<usize> {
     let mut at = HEADER_BYTES;
     loop {
@@ -207,7 +208,7 @@ fn put(out: &mut [u8], at: usize, word: u16) {
 }
 
 /// Writes the OPT record (RFC 6891). The client subnet (RFC 7871) is echoed with scope zero, because answers do not
-/// depend on it.
+/// depend on the subnet.
 fn write_edns(edns: &Edns, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0, 41]);
     out.extend_from_slice(&edns.payload_bytes.to_be_bytes());
@@ -310,7 +311,7 @@ impl<'a> Writer<'a, '_> {
         self.out.extend_from_within(HEADER_BYTES..end);
     }
 
-    /// Writes a name, using a compression pointer if `point` is set. Returns `None` if it is not a valid DNS name.
+    /// Writes a name, using a compression pointer if `point` is set. Returns `None` if `name` is not a valid DNS name.
     fn name(&mut self, name: &'a str, point: bool) -> Option<()> {
         if name.len() > 253 {
             return None;

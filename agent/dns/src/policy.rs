@@ -1,7 +1,7 @@
 //! The DNS policy that a client agent sends to a server with each question.
 //!
-//! It holds the settings that affect answers. Recursors stay on the client: a server never contacts an address that a
-//! client supplied. Fields are only appended.
+//! The policy holds the settings that affect answers. Recursors stay on the client: a server never contacts an address
+//! that a client supplied. Fields are only appended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use agent_core::dns::DnsConfig;
 use agent_core::dns::config::SoaConfig;
 use serde::{Deserialize, Serialize};
 
-/// The maximum size of an encoded policy, in bytes. It fits about 1,000 per-service TTLs.
+/// The maximum size of an encoded policy, in bytes. This is enough for about 1,000 per-service TTLs.
 pub const POLICY_BYTES_MAX: usize = 32 << 10;
 
 /// The maximum domain length in bytes, which leaves space for a one-character label in front.
@@ -41,7 +41,7 @@ pub struct Policy {
     pub recursion: bool,
 }
 
-/// Encodes a policy. If it is too large, the service TTLs are dropped with a warning.
+/// Encodes a policy. If the result is too large, the service TTLs are dropped with a warning.
 pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
     let bytes = bytes(config, config.service_ttl_s.clone());
     if bytes.len() <= POLICY_BYTES_MAX {

@@ -76,7 +76,8 @@ impl Recursors {
         None
     }
 
-    /// Queries one recursor. If it does not respond, its address may have changed, so it is resolved once more.
+    /// Queries one recursor. If the recursor does not respond, its address may have changed, so its host name is
+    /// resolved once more.
     async fn ask_one(
         &self,
         recursor: &Recursor,
@@ -211,7 +212,8 @@ async fn run_step(
         Next::Remote { datacenter } => {
             if let Some(remote) = responder.remote() {
                 let servers = remote.servers(datacenter, reply.clone().into());
-                // Resolvers would cache NXDOMAIN for a datacenter that is only unreachable.
+                // Fall back to SERVFAIL, because resolvers would cache NXDOMAIN for a datacenter that is only
+                // unreachable.
                 write_servfail(request, reply);
                 Forwarder::new(servers).finish(recursors, &config, request, transport, false, reply).await;
             }
@@ -235,13 +237,13 @@ async fn run_step(
     }
 }
 
-/// Whether a reply is a definite answer. NXDOMAIN counts as one.
+/// Whether a reply is a definite answer: NOERROR or NXDOMAIN.
 fn is_answer(reply: &[u8]) -> bool {
     let code = ResponseCode::from_low(reply[3] & 0x0f);
     code == ResponseCode::NoError || code == ResponseCode::NXDomain
 }
 
-/// Extracts the records from a reply of [`Recursors::resolve`]. A malformed reply has none.
+/// Extracts the records from a reply of [`Recursors::resolve`]. A malformed reply yields no records.
 pub(super) fn records(reply: &[u8]) -> Vec<Record> {
     let Ok(reply) = Message::from_vec(reply) else { return Vec::new() };
     reply.answers.iter().take(RECORDS_MAX).filter_map(record).collect()

@@ -41,7 +41,7 @@ impl RecursorAddresses {
         RecursorAddresses { env, own: own.into(), places: Arc::default(), resolver: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Replaces the set of recursors, and looks up the new ones.
+    /// Replaces the set of recursors, and looks up the addresses of the new recursors.
     pub(super) fn set_recursors(&self, recursors: &[Recursor]) {
         self.places.lock().retain(|known, _| recursors.contains(known));
         for recursor in recursors {
@@ -86,7 +86,7 @@ impl RecursorAddresses {
         Arc::clone(places.entry(recursor.clone()).or_insert(Arc::new(place)))
     }
 
-    /// Starts a background lookup of a recursor, if one is due and none is in flight.
+    /// Starts a background lookup of a recursor, if a lookup is due and no other lookup of that recursor is in flight.
     fn refresh(&self, recursor: &Recursor, place: &Arc<RecursorEntry>) {
         if !place.known.lock().is_due(self.env.now()) {
             return;

@@ -28,7 +28,7 @@ const CNAME_CHAIN_ZONE: [&str; 5] = [
     "edge7.eu.cdn.test AAAA 2001:db8::7",
 ];
 
-/// A mock DNS server for an external zone. Dropping it stops it.
+/// A mock DNS server for an external zone, which stops when it is dropped.
 struct MockZoneServer {
     address: SocketAddr,
     _loops: JoinSet<()>,
@@ -103,7 +103,8 @@ fn reply(zone: &[String], request: &[u8]) -> Vec<u8> {
 struct Hosts {
     network: Arc<dyn Network>,
     table: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
-    /// The DNS server to query for names that are not in the table. The lookup fails regardless of its answer.
+    /// The DNS server to query for names that are not in the table. The lookup fails regardless of that server's
+    /// answer.
     name_server: OnceLock<SocketAddr>,
 }
 
@@ -150,7 +151,7 @@ fn named(host: &str) -> Recursor {
 
 /// Starts a DNS server with these recursors, and returns it with its address.
 async fn agent(world: &World, env: Env, recursors: Vec<Recursor>) -> (DnsServer, SocketAddr) {
-    // A long timeout, so that a busy machine cannot trigger it.
+    // The timeout is long, so that it does not expire on a busy machine.
     let config = DnsConfig { recursors, recursor_timeout_ms: 600_000, ..world.config.clone() };
     let server = start(DnsOptions { config, env, ..world.options() }).await.expect("a free port");
     let address = server.addresses()[0];

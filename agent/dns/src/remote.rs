@@ -65,7 +65,8 @@ pub fn remote_query(
     RemoteDnsQuery { datacenter, question, token, cache_key, fingerprint, stale_after: None }
 }
 
-/// Summarizes an answer without its ID, the order of its records, and the SOA record, which contains the time.
+/// Returns a digest of an answer that ignores its ID, the order of its records, and the SOA record, which contains the
+/// time.
 fn fingerprint(packet: &[u8]) -> Digest {
     let Ok(message) = Message::from_vec(packet) else { return Digest::of(packet) };
     let records = message.answers.iter().chain(&message.additionals);
@@ -74,7 +75,8 @@ fn fingerprint(packet: &[u8]) -> Digest {
     Digest::of_chunks(flags.into_iter().chain(records.iter().map(Vec::as_slice)))
 }
 
-/// The cache key of a question. It omits the policy, because an answer under an older policy is better than none.
+/// Returns the cache key of a question. The key omits the policy, because an answer under an older policy is better
+/// than no answer.
 pub(super) fn cache_key(question: &DnsQuestion) -> Vec<u8> {
     let DnsQuestion { head, packet } = question;
     let mut key = vec![u8::from(head.tcp)];

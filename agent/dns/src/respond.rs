@@ -44,23 +44,24 @@ pub enum Next {
     /// Forward the question to the recursors. The buffer holds the fallback response.
     Forward,
     /// Resolve these names with the recursors, then respond again with the seed and the results. The buffer holds the
-    /// answer without them.
+    /// answer without the records for these names.
     Resolve {
         /// The names to resolve.
         names: Vec<String>,
         /// The shuffle seed, which reproduces the order of instances.
         seed: u64,
     },
-    /// Query another datacenter. The buffer holds the response for when it is unknown.
+    /// Query another datacenter. The buffer holds the response to send if that datacenter is unknown.
     Remote {
         /// The datacenter's name.
         datacenter: String,
     },
-    /// Run a prepared query in its failover datacenters. The buffer holds the response for when they find nothing.
+    /// Run a prepared query in its failover datacenters. The buffer holds the response to send if they have no
+    /// instances.
     Failover(Box<Query>),
     /// Resolve the DNS token at the primary datacenter, then respond again. The buffer holds SERVFAIL.
     Authorize,
-    /// Forward the question to the servers. The buffer holds the response for when none is reachable.
+    /// Forward the question to the servers. The buffer holds the response to send if no server is reachable.
     QueryServers {
         /// Whether this is a reverse lookup, which can fall back to the recursors.
         reverse: bool,
@@ -134,7 +135,7 @@ fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut
     }
 }
 
-/// Like [`respond`], but `recursion` says whether the agent has recursors, because `view` may not list them.
+/// Like [`respond`], but `recursion` says whether the agent has recursors, because `view` may not list the recursors.
 pub(super) fn respond_as(
     view: View<'_>,
     recursion: bool,
@@ -186,7 +187,7 @@ pub(super) fn respond_as(
     ResponseOutcome { next, asked }
 }
 
-/// Responds to a prepared query with the results from another datacenter. `view` is the local datacenter's.
+/// Responds to a prepared query with the results from another datacenter. `view` is the view of the local datacenter.
 pub(super) fn respond_with_remote_result(
     view: View<'_>,
     recursion: bool,
@@ -305,7 +306,7 @@ impl Responder {
         self.config.load_full()
     }
 
-    /// Handles a new request and times it. Only UDP answers may come from a cache.
+    /// Handles a new request and records its duration. Only UDP answers may come from a cache.
     pub(super) fn respond_first(
         &self,
         bytes: &[u8],
@@ -338,7 +339,8 @@ impl Responder {
         self.authorized(bytes, transport, None, out)
     }
 
-    /// Whether the DNS token cannot be resolved at the primary datacenter. NXDOMAIN would then be a wrong answer.
+    /// Whether the DNS token could not be resolved at the primary datacenter. NXDOMAIN would be a wrong answer in that
+    /// case.
     fn lacks_token(&self, store: &Store) -> bool {
         self.access.settings.resolved_at().is_some() && self.rights(store).is_some_and(|token| token.is_unresolved())
     }
@@ -442,7 +444,8 @@ impl Responder {
         }
     }
 
-    /// Returns the permissions of the agent's DNS token, which apply because DNS queries carry no token.
+    /// Returns the permissions of the agent's DNS token. These permissions apply because DNS queries have no token of
+    /// their own.
     fn rights(&self, store: &Store) -> TokenPermissions {
         if !self.access.settings.enabled {
             return None;

@@ -123,7 +123,7 @@ fn address(found: &SockaddrStorage) -> Option<SocketAddr> {
 
 impl QueriedAddress {
     /// Returns the packet info for the reply. The interface index is cleared so that routing selects the outgoing
-    /// interface, except for link-local addresses, which require theirs.
+    /// interface, except for link-local addresses, which require their interface index.
     fn source(self) -> QueriedAddress {
         match self {
             // For a broadcast query, the source is the interface's own address.

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::stream::{STREAM_IDLE_TIMEOUT, StreamHandler, read, write};
 
-/// The maximum number of open connections per listen address. Further ones wait in the accept queue.
+/// The maximum number of open connections per listen address. Further connections wait in the accept queue.
 const CONNECTIONS_MAX: usize = 256;
 
 /// The backoff after `accept` fails, such as when file descriptors run out.

@@ -190,7 +190,7 @@ async fn a_reply_is_sent_from_the_queried_address() {
         let server = start(DnsOptions { addresses, ..world.options() }).await.expect("a free port");
         let socket = UdpSocket::bind(client).await.expect("a free port");
         let asked = SocketAddr::new(asked.parse().expect("an address"), server.addresses()[0].port());
-        // A connected socket accepts datagrams only from that address.
+        // A connected socket accepts datagrams only from the address that it is connected to.
         socket.connect(asked).await.expect("there is a way to it");
         socket.send(&packet("n1.node.consul A")).await.expect("the server is there");
 

@@ -13,7 +13,8 @@ pub(crate) fn log(step: &str, request: &[u8], reply: &[u8]) {
     tracing::debug!(name = redact(&question.name), "type" = ?question.kind, rcode, request_id = %id, "{step}");
 }
 
-/// Hides UUIDs: the ID of a prepared query runs it with the token stored in it.
+/// Hides the UUIDs in a name. The ID of a prepared query is secret, because it runs the query with the query's stored
+/// token.
 fn redact(name: &str) -> String {
     Vec::from_iter(name.split('.').map(|label| if uuid_error(label).is_none() { "<hidden>" } else { label })).join(".")
 }

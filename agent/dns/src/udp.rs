@@ -10,7 +10,7 @@ use super::respond::{Next, Responder, Transport};
 use super::socket::Socket;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 
-/// The maximum request size, in bytes. Real queries are far smaller; a longer one is treated as malformed.
+/// The maximum request size, in bytes. Real queries are far smaller; a longer request is treated as malformed.
 const REQUEST_BYTES_MAX: usize = 4096;
 
 /// The number of requests to answer before yielding to other tasks.

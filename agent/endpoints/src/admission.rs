@@ -1,4 +1,4 @@
-//! Applies the agent's own restrictions to a request before its token is resolved: peering and rate limits.
+//! Applies the agent's own restrictions (peering and rate limits) to a request before the request's token is resolved.
 
 use agent_cluster::load_shedding::rate::Budget;
 use agent_http::message::{ApiError, Request};
@@ -7,8 +7,8 @@ use hyper::Method;
 use super::AgentApi;
 use super::routes::{Handler, Route};
 
-/// Routes without a rate limit. Operators need the first four during an overload. If the others failed, a flood of
-/// requests would keep cached authorization decisions in use after a revocation.
+/// Routes without a rate limit. Operators need the first four routes during an overload. If the last three were
+/// rate-limited, a flood of requests could keep cached authorization decisions in use after a revocation.
 const UNLIMITED: [&str; 7] = [
     "/v1/snapshot/part",
     "/v1/status/",
@@ -25,7 +25,7 @@ pub(super) fn direct(api: &AgentApi, request: &Request, route: &Route) -> Result
     forwarded(api, request, route)
 }
 
-/// Admits a request that has passed `limits.rpc_rate` where it entered.
+/// Admits a request that has already passed `limits.rpc_rate` at the agent where it entered the cluster.
 pub(super) fn forwarded(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
     super::mesh::settings::check_peering(api, request)?;
     let budget = if request.method == Method::GET { Budget::Read } else { Budget::Write };

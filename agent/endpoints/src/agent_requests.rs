@@ -193,7 +193,7 @@ impl RpcHandlers for AgentRequests {
     }
 }
 
-/// Runs `work` under a request ID, if there is one.
+/// Runs `work` under the request ID `id`, if an ID is given.
 fn traced<T: 'static>(id: Option<RequestId>, work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
     match id {
         Some(id) => id.scope(work),

@@ -1,4 +1,4 @@
-//! The context of handlers: the parts that every agent has, and those specific to servers and client agents.
+//! The context of handlers: the parts that every agent has, and the parts specific to servers and client agents.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -56,9 +56,9 @@ pub struct AgentIdentity {
     pub rpc_port: u16,
     /// The LAN gossip port.
     pub serf_port: u16,
-    /// Whether it is a server.
+    /// Whether this agent is a server.
     pub server: bool,
-    /// Whether it may elect itself.
+    /// Whether this server may elect itself leader of a new cluster.
     pub bootstrap: bool,
     /// Additional fields of `DebugConfig` in `/v1/agent/self`, under Consul's names.
     pub shown: serde_json::Map<String, serde_json::Value>,
@@ -109,7 +109,7 @@ pub struct AgentApi {
     pub hub_progress: watch::Sender<NodeProgress>,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
-    /// The certificates between agents.
+    /// The certificates for TLS between agents.
     pub agent_tls: Arc<AgentTls>,
     /// The certificates for HTTPS and encrypted DNS.
     pub https_tls: Arc<PortTls>,
@@ -161,7 +161,7 @@ pub struct ServerApi {
     pub replication: Arc<Replication>,
     /// The `notify` blocks and their delivery status.
     pub notifiers: Arc<Notifiers>,
-    /// The plugin status that agents reported to this server as the leader.
+    /// The plugin statuses that agents reported while this server was the leader.
     pub plugin_reports: crate::plugin::nodes::PluginReports,
     /// The cached keys and connection settings of auth methods.
     pub authenticator: agent_cluster::login::Authenticator,
@@ -181,7 +181,7 @@ pub struct ClientApi {
 pub enum Api {
     /// A server.
     Server(Arc<ServerApi>),
-    /// A client agent, which forwards every request that is not about itself.
+    /// A client agent, which forwards every request that is not about the agent itself.
     Client(Arc<ClientApi>),
 }
 

@@ -66,7 +66,7 @@ impl ClientApi {
         });
         match (answered.await, question) {
             (Ok(response), question) => {
-                // A server that is behind after a power failure rejects even stale reads.
+                // A server that is catching up after a power failure rejects even stale reads.
                 if accepts_stale(options.as_ref())
                     && server_failure(&response) == Some(Rejection::NoLeader)
                     && let Some((seen, age_ms)) = question.as_ref().and_then(|question| servers.seen.recall(question))
@@ -95,7 +95,7 @@ impl ClientApi {
     /// Opens a connection through a server to a proxy outside this datacenter.
     ///
     /// # Errors
-    /// No server could open it.
+    /// No server could open the connection.
     pub async fn proxy(&self, to: RemoteTarget<'_>, proxy: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, String> {
         let place = &match to {
             RemoteTarget::Datacenter(name) => TunnelTarget::Datacenter(name.to_owned()),
@@ -205,14 +205,15 @@ fn rejects_token(request: &Request, response: &Response) -> bool {
 }
 
 impl ServerApi {
-    /// Forwards a request to another datacenter. While it is unreachable, a `?stale` query receives the cached
-    /// response.
+    /// Forwards a request to another datacenter. While that datacenter is unreachable, a `?stale` query receives the
+    /// cached response.
     ///
     /// # Errors
     /// 500 with Consul's message if the datacenter is unknown or unreachable.
     pub async fn forward_to_datacenter(&self, datacenter: &str, request: &Request) -> Result<Response, ApiError> {
         let token = request.authorizer.token();
-        // The request is authorized remotely, so the down policy applies to its cached response.
+        // The remote datacenter authorizes the request, so the ACL down policy decides whether a cached response may be
+        // used.
         let uses_cache = self.access.settings.serves_cached() && !is_delegated(token);
         let result = match self.cacheable_read(request).filter(|_| uses_cache) {
             Some((query, allows_stale)) => self.wan.cached_http(datacenter, request, &query, allows_stale).await,
@@ -259,7 +260,7 @@ impl ServerApi {
         Some((question_of(request), options.ok()?.consistency == Consistency::Stale))
     }
 
-    /// Forwards a request to the leader. Returns `None` if this server is the leader or there is none.
+    /// Forwards a request to the leader. Returns `None` if this server is the leader or there is no leader.
     ///
     /// # Errors
     /// The leader could not be reached.
@@ -276,7 +277,8 @@ fn refused(failure: &ForwardError) -> ApiError {
     ApiError::internal(failure.to_string())
 }
 
-/// Requests with `since` are not cached, because they are never repeated.
+/// Whether the response to a request may be cached. Requests with `since` are not cached, because they are never
+/// repeated.
 fn is_cacheable(request: &Request) -> bool {
     !request.has("since")
 }
@@ -285,7 +287,8 @@ fn accepts_stale(options: Option<&ReadOptions>) -> bool {
     options.is_some_and(|options| options.consistency == Consistency::Stale)
 }
 
-/// Returns the reason for a failure that another server might not have.
+/// Returns the reason for a failed response if the failure is specific to this server, so that another server might
+/// succeed.
 fn server_failure(response: &Response) -> Option<Rejection> {
     rejection(response).filter(|reason| matches!(reason, Rejection::NoLeader | Rejection::ServerStopped))
 }

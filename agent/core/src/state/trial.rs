@@ -30,7 +30,7 @@ impl StateHarness {
         }
     }
 
-    /// Applies a command at the next index; every invariant must hold after it.
+    /// Applies a command at the next index, and asserts that every invariant of the state still holds.
     pub fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
         let proposal = Proposal { id: u128::from(self.index), now_ms: self.now_ms, command };
@@ -61,7 +61,7 @@ impl StateHarness {
         self.apply(Command::Register(Box::new(register)))
     }
 
-    /// Registers and asserts success.
+    /// Applies a catalog registration, and asserts that it succeeds.
     pub fn add(&mut self, register: Register) {
         assert_eq!(self.register(register), Reply::Done);
     }

@@ -27,45 +27,45 @@ pub enum TxnOp {
         /// The key.
         key: String,
     },
-    /// `get-tree`.
+    /// `get-tree`: reads all keys with a prefix.
     KvGetTree {
         /// The prefix.
         prefix: String,
     },
-    /// `check-index`.
+    /// `check-index`: fails unless the key has the expected modify index.
     KvCheckIndex {
         /// The key.
         key: String,
         /// The expected modify index.
         index: Index,
     },
-    /// `check-session`.
+    /// `check-session`: fails unless the session holds the key's lock.
     KvCheckSession {
         /// The key.
         key: String,
         /// The session that must hold the lock.
         session: SessionId,
     },
-    /// `check-not-exists`.
+    /// `check-not-exists`: fails if the key exists.
     KvCheckNotExists {
         /// The key.
         key: String,
     },
-    /// A node verb.
+    /// An operation on a node.
     Node {
         /// The operation.
         verb: CatalogVerb,
         /// The node. `get` and `delete` read only its name or ID.
         node: Node,
     },
-    /// A service verb. The service names its node.
+    /// An operation on a service instance. The instance's record names its node.
     Service {
         /// The operation.
         verb: CatalogVerb,
         /// The instance. `get` and `delete` read only its node and ID.
         service: Service,
     },
-    /// A check verb. The check names its node.
+    /// An operation on a check. The check's record names its node.
     Check {
         /// The operation.
         verb: CatalogVerb,
@@ -135,8 +135,8 @@ pub(super) fn run(write: &mut Write<'_>, ops: &[TxnOp]) -> Reply {
     outcome.map_or_else(Reply::TxnRefused, Reply::Txn)
 }
 
-/// Validates operations independently of the state. As in Consul, only these errors are reported if there are any, and
-/// no operation runs.
+/// Validates operations independently of the state. As in Consul, if any operation is malformed, only the validation
+/// errors are reported and no operation runs.
 pub fn validate_ops(ops: &[TxnOp]) -> Vec<TxnFailure> {
     let faults =
         ops.iter().enumerate().filter_map(|(op_index, op)| Some(failure(op_index, validation_error(op)?.to_string())));
@@ -302,8 +302,8 @@ impl Write<'_> {
     }
 }
 
-/// Checks the index of a conditional verb against that of the record, if there is one.
-/// Returns whether the record stays (`false`: the verb removes it).
+/// Checks the index `wanted` of a CAS verb against `at`, the modify index of the record if the record exists. Returns
+/// `false` if the verb deletes the record, and `true` otherwise.
 fn check_verb_index(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
     match verb {
         CatalogVerb::Get | CatalogVerb::Set => Ok(true),

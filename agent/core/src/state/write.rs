@@ -30,7 +30,7 @@ impl<'a> Write<'a> {
         Write { state, index, now_ms, touched: BTreeSet::new(), turns: Vec::new() }
     }
 
-    /// Runs `rules` on a draft of the state, and commits the draft only if they succeed.
+    /// Runs `rules` on a draft of the state, and commits the draft only if `rules` returns `Ok`.
     pub fn all_or_nothing<T, E>(&mut self, rules: impl FnOnce(&mut Write<'_>) -> Result<T, E>) -> Result<T, E> {
         let mut draft = self.state.clone();
         let mut write = Write::new(&mut draft, self.index, self.now_ms);

@@ -5,7 +5,7 @@ use std::task::Wake;
 
 use super::*;
 
-/// Records its number when woken.
+/// A waker that appends its `number` to `woken` when it is woken.
 struct Recorder {
     number: usize,
     woken: Arc<Mutex<Vec<usize>>>,
@@ -74,7 +74,7 @@ fn a_dropped_watch_is_deregistered() {
     assert!(waiting.watches.is_empty() && waiting.waiters.is_empty());
 }
 
-/// Unparks a thread when woken.
+/// A waker that unparks a thread.
 struct Unpark(std::thread::Thread);
 
 impl Wake for Unpark {
@@ -83,7 +83,7 @@ impl Wake for Unpark {
     }
 }
 
-/// The loop of a blocking query: returns once the state has reached `last`.
+/// Runs the loop of a blocking query until the state has reached index `last`.
 fn follow(store: &Store, last: u64, wakes: &AtomicUsize) {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut watch = store.watch(&[key("a")]);

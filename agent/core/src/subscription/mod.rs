@@ -99,11 +99,12 @@ pub enum Base {
         /// The instances that no longer exist.
         removed: Vec<InstanceKey>,
     },
-    /// The server does not have the subscriber's version, so it names the instances that have not changed since.
+    /// The instances that have not changed since the subscriber's version. Used if the server does not have that
+    /// version.
     Resume {
         /// The unchanged instances; `None` for all.
         unchanged: Option<Vec<InstanceKey>>,
-        /// The digest of the resulting view. It detects a cursor from a history that the servers have lost.
+        /// The digest of the resulting view. A mismatch reveals a cursor from a history that the servers have lost.
         digest: Digest,
     },
 }
@@ -141,7 +142,7 @@ pub struct Update {
     pub instances: Vec<InstanceRecords>,
 }
 
-/// A digest of a set of instances that does not depend on their order.
+/// Computes a digest of a set of instances. The order of the instances does not affect the digest.
 fn digest<'a>(instances: impl Iterator<Item = &'a HealthInstance>) -> Digest {
     let of_one = |one: &HealthInstance| {
         Digest::of(&postcard::to_allocvec(&InstanceRecords::from(one)).expect("records can be serialized"))

@@ -1,7 +1,8 @@
 //! Computes the updates that a server sends to subscribers.
 //!
 //! The publisher remembers the recent versions of each subscribed subject. Versions share their structure with the
-//! state, so remembering one copies nothing, and comparing two costs as much as their difference.
+//! state, so remembering a version copies nothing, and the cost of comparing two versions depends only on their
+//! difference.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,16 +16,16 @@ use crate::state::catalog::{HealthInstance, NodeTable};
 use crate::state::tables::{Collection, Index, ServiceName};
 use crate::watch::Topic;
 
-/// The subjects whose versions are remembered.
+/// The maximum number of subjects whose versions are remembered.
 pub(super) const SUBJECTS_MAX: usize = 4096;
 
-/// The remembered versions of one subject.
+/// The maximum number of remembered versions of one subject.
 pub(super) const VERSIONS_MAX: usize = 128;
 
 /// How long a version is remembered after it was replaced.
 const VERSION_RETENTION: Duration = Duration::from_secs(30);
 
-/// How long a subject is remembered after its last poll. It is longer than a poll blocks.
+/// How long a subject is remembered after its last poll. This exceeds the longest time that a poll blocks.
 const SUBJECT_RETENTION: Duration = Duration::from_secs(11 * 60);
 
 /// The instances of a subject at one index.
@@ -34,7 +35,8 @@ pub struct Version {
     pub index: Index,
     /// The topics that signal the next change.
     pub topics: Vec<Topic>,
-    /// By the name under which they are registered. The proxies of a service can have several names.
+    /// The instances, by the service name under which they are registered. The proxies of one service can have several
+    /// names.
     instances: BTreeMap<ServiceName, NodeTable<HealthInstance>>,
 }
 
@@ -62,7 +64,7 @@ struct History {
     latest: Arc<Version>,
     /// The indexes of the catalog and the config entries when `latest` was last compared with the state.
     checked: [Index; 4],
-    /// With the time when each was replaced, oldest first.
+    /// The replaced versions, oldest first, each with the time when it was replaced.
     earlier: VecDeque<(Instant, Arc<Version>)>,
     polled: Instant,
 }
@@ -92,7 +94,7 @@ impl Publisher {
         Publisher { id, subjects: BTreeMap::new() }
     }
 
-    /// The version of a subject in `state`, which must not be older than that of an earlier call.
+    /// Returns the version of a subject in `state`. `state` must not be older than the state passed to an earlier call.
     pub fn latest(&mut self, now: Instant, state: &State, subject: &Subject) -> Arc<Version> {
         let entries = state.documents_changed(Collection::ConfigEntry);
         let checked = [state.indexes.nodes, state.indexes.services, state.indexes.checks, entries];
@@ -127,7 +129,7 @@ impl Publisher {
         poll.cursor.as_ref().is_some_and(|cursor| cursor.publisher == self.id && cursor.permissions == permissions)
     }
 
-    /// Collects the inputs of an update, so that it can be computed without access to the publisher.
+    /// Collects the inputs of an update, so that the update can be computed without access to the publisher.
     pub fn plan(&mut self, now: Instant, state: Arc<State>, poll: Poll, token: Option<Arc<ResolvedToken>>) -> Plan {
         let latest = self.latest(now, &state, &poll.subject);
         let continued = poll.cursor.as_ref().filter(|_| self.continues(&poll, token.as_deref()));
@@ -169,7 +171,7 @@ pub struct Plan {
     token: Option<Arc<ResolvedToken>>,
 }
 
-/// An update without its position.
+/// The contents of an update, without its cursor.
 struct Changes {
     base: Base,
     instances: Vec<InstanceRecords>,
@@ -177,7 +179,8 @@ struct Changes {
 }
 
 impl Plan {
-    /// Whether the update costs only as much as the change. Otherwise it reads every instance.
+    /// Whether the update is a delta, whose cost depends only on the size of the change. Other updates read every
+    /// instance.
     pub fn is_delta(&self) -> bool {
         self.known.is_some() && self.cursor.is_some()
     }
@@ -204,7 +207,7 @@ impl Plan {
         self.token.as_ref().is_none_or(|token| token.rights.allows(Access::Read, resource))
     }
 
-    /// Proxies are listed only to a token that may read their destination.
+    /// Whether ACLs hide the whole subject. Proxies are listed only to a token that may read their destination service.
     fn hides_subject(&self) -> bool {
         matches!(&self.subject, Subject::Connect(name) if !self.may_read(Resource::Service(name)))
     }
@@ -248,7 +251,8 @@ impl Plan {
         Changes { base: Base::Delta { removed }, instances, is_filtered }
     }
 
-    /// Every change of an instance or its checks, including a removal, advances the index of its node.
+    /// Computes the changes for a cursor whose version the publisher does not have, by comparing node indexes. Every
+    /// change of an instance or its checks, including a removal, advances the index of its node.
     fn resume(&self, cursor: &Cursor) -> Changes {
         let (unchanged, instances) = if self.latest.index == cursor.version {
             (None, Vec::new())

@@ -1,7 +1,7 @@
 //! Decides which requests a view may answer.
 //!
-//! A view answers blocking queries only while its subscription works. Otherwise they are forwarded, so every error and
-//! every stale response is the one that an agent without views returns. `?cached` also accepts an outdated view.
+//! A view answers blocking queries only while its subscription works. Otherwise the queries are forwarded, so errors
+//! and stale responses are the same as on an agent without views. `?cached` also accepts an outdated view.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const DETECTION_TIME: Duration = Duration::from_secs(15);
 /// The state of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
-    /// The first poll, or the first one after an interruption, is in flight.
+    /// The first poll, or the first poll after an interruption, is in flight.
     Connecting,
     /// The view is current.
     Live,
@@ -22,7 +22,7 @@ pub enum Link {
     Down,
     /// The view was not used for a while, so it is no longer updated.
     Idle,
-    /// A server rejected the subscription, or the view is too large. There are no contents.
+    /// A server rejected the subscription, or the view is too large. The view has no contents.
     Rejected,
 }
 
@@ -38,7 +38,7 @@ pub struct Status {
 /// A request that a view might answer.
 #[derive(Clone, Copy, Debug)]
 pub struct Query {
-    /// The request waits for a greater index; zero if it does not block.
+    /// The index that the response must exceed; zero if the request does not block.
     pub index: Index,
     /// Whether the request has `?cached`, and the ACL down policy allows cached responses.
     pub accepts_outdated: bool,
@@ -90,7 +90,7 @@ impl Status {
         if self.link == Link::Live { Duration::ZERO } else { now.saturating_since(self.confirmed) }
     }
 
-    /// Decides on a query, given the index of the view's contents, if it has any.
+    /// Decides how to handle a query. `contents` is the index of the view, or `None` if the view has no contents.
     pub fn decide(&self, contents: Option<Index>, query: Query) -> Decision {
         let is_usable = match self.link {
             Link::Live => true,

@@ -1,4 +1,4 @@
-//! Views against direct reads, and the rules for answering from them.
+//! Tests that compare views with direct reads, and tests of the rules for answering requests from a view.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,8 @@ impl Authorize for Caller {
     }
 }
 
-/// The index and the instances of a direct read, and whether ACLs filtered it.
+/// Reads a subject directly from the state. Returns the index, the instances, and whether ACLs filtered out any
+/// instance.
 fn read(state: &State, subject: &Subject, token: &Token) -> (Index, Vec<InstanceRecords>, bool) {
     let caller = Caller(token.clone(), AtomicBool::new(false));
     let listing = Listing {
@@ -163,7 +164,7 @@ fn with_instances(count: usize) -> StateHarness {
 }
 
 #[test]
-fn only_changed_instances_are_sent_by_any_server() {
+fn every_server_sends_only_the_changed_instances() {
     let (mut trial, mut publisher, mut subscriber) = (with_instances(50), Publisher::new(1), Subscriber::of_web());
     assert_eq!(subscriber.poll(&mut publisher, &trial.state, &None).instances.len(), 50);
     for status in [Status::Warning, Status::Critical] {
@@ -203,7 +204,7 @@ fn a_cursor_from_a_lost_history_is_detected() {
 }
 
 #[test]
-fn oversized_and_foreign_updates_are_rejected() {
+fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
     let subscriber = Subscriber::of_web();
     let update = subscriber.fetch(&mut Publisher::new(1), &with_instances(10).state, &None);
     let error = |subject: &Subject, bytes_max| View::updated(None, subject, update.clone(), bytes_max).err();
@@ -212,7 +213,7 @@ fn oversized_and_foreign_updates_are_rejected() {
 }
 
 #[test]
-fn the_publisher_is_bounded() {
+fn the_publisher_limits_its_remembered_versions_and_subjects() {
     let (mut trial, mut publisher, mut subscriber) = (with_instances(1), Publisher::new(1), Subscriber::of_web());
     subscriber.poll(&mut publisher, &trial.state, &None);
     for number in 0..=VERSIONS_MAX {
@@ -252,7 +253,7 @@ fn only_cached_queries_accept_a_view_without_a_working_subscription() {
 }
 
 #[test]
-fn cache_control_limits_the_age() {
+fn cache_control_limits_the_age_of_a_cached_response() {
     let at_65_s = |header| {
         let (control, age) = (CacheControl::parse(header)?, Duration::from_secs(65));
         Some((control.is_fresh(age), control.allows_after_error(age)))

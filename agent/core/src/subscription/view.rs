@@ -1,7 +1,7 @@
 //! A subscriber's copy of the instances of one subject.
 //!
-//! The copy is a [`State`] that holds nothing else, so the queries of a server run on it unchanged. Updates may come
-//! from a site, which is not trusted, so they are validated and bounded.
+//! The copy is a [`State`] that holds only these instances, so the queries of a server run on the copy unchanged.
+//! Updates may come from a site, which is not trusted, so they are validated and limited in size.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -97,7 +97,8 @@ impl View {
                 return Err(UpdateError::TooLarge);
             }
         }
-        // Caches of encoded answers compare these indexes. A service without an index of its own has the first.
+        // Caches of encoded responses compare these indexes. A service without an index of its own uses
+        // `service_extinction`.
         let state = Arc::make_mut(&mut view.state);
         (state.indexes.service_extinction, state.indexes.services, state.index) = (index, index, index);
         match base {
@@ -132,7 +133,7 @@ impl View {
         }
     }
 
-    /// Drops the checks on a node that are selected.
+    /// Removes the checks on `node` for which `is_selected` returns `true`.
     fn drop_checks(&mut self, node: &str, is_selected: impl Fn(&Check) -> bool) {
         let selected: Vec<_> = self.state.checks.on(node).filter(|check| is_selected(check)).cloned().collect();
         for check in selected {

@@ -1,8 +1,8 @@
 //! The names and last responses of remote datacenters, and the schedule for writing them to disk.
 //!
-//! Devices have flash storage, so writes are rationed. A new or changed response is written soon. One that keeps
-//! changing is written hourly. An unchanged response causes no write before shutdown, so its age is overstated after a
-//! power cut. Queries and tokens are stored only as digests.
+//! Devices have flash storage, so writes are rate-limited. A new or changed response is written soon. A response that
+//! keeps changing is written hourly. An unchanged response causes no write before shutdown, so its age is overstated
+//! after a power cut. Queries and tokens are stored only as digests.
 
 mod schedule;
 
@@ -18,17 +18,17 @@ use crate::digest::Digest;
 use crate::state::tables::UnixMs;
 use schedule::{HOUR, Urgency, WriteSchedule};
 
-/// The memory for HTTP responses and for DNS answers, in bytes. Neither kind evicts the other.
+/// The memory limits for HTTP responses and for DNS answers, in bytes. Neither kind evicts the other.
 const BYTES_MAX: [usize; 2] = [1 << 20, 256 << 10];
 
 /// The limits on datacenter names: their number, and the length of each.
 const NAMES_MAX: usize = 8_192;
 const NAME_BYTES_MAX: usize = 255;
 
-/// A longer downtime means that the wall clock is wrong.
+/// The longest plausible downtime of the agent. A longer downtime means that the wall clock is wrong.
 const DOWNTIME_MAX_MS: u64 = 2 * 365 * 24 * 3600 * 1000;
 
-/// A reading of both clocks.
+/// A reading of the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
     /// The monotonic clock.
@@ -79,24 +79,25 @@ fn digests(parts: &[&[u8]]) -> Vec<u8> {
 pub struct CacheValue {
     /// The response, in a format that the caller chooses.
     pub bytes: Vec<u8>,
-    /// Equal for responses with the same content. `None` keeps the response off the disk.
+    /// A digest that is equal for responses with the same content. `None` keeps the response off the disk.
     pub fingerprint: Option<[u8; 32]>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Entry {
     value: CacheValue,
-    /// The age when it was saved; zero if this process received it.
+    /// The age of the response when it was saved to disk; zero if this process received the response.
     saved_age_ms: u64,
-    /// The wall time when it was received. Set on saving, if the clock is plausible.
+    /// The wall time when the response was received. Set on saving, if the clock is plausible.
     received_ms: Option<UnixMs>,
-    /// When it last replaced different content.
+    /// When a response with different content last replaced the cached response for this key.
     #[serde(skip)]
     changed: Option<Instant>,
 }
 
 impl Entry {
-    /// The age by the wall clock, but at least the time for which the agent has held the entry.
+    /// Returns the entry's age by the wall clock. If that age is implausible, returns the time for which the agent has
+    /// held the entry.
     fn age_ms(&self, since: Instant, now: Now) -> u64 {
         let held = Duration::from_millis(self.saved_age_ms) + now.instant.saturating_since(since);
         let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
@@ -109,11 +110,11 @@ impl Entry {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct CacheImage {
     datacenters: BTreeMap<String, Relation>,
-    /// By protocol, least recently used first.
+    /// The cached responses by protocol, least recently used first.
     entries: [Vec<(Vec<u8>, Entry)>; 2],
 }
 
-/// The cache.
+/// The names and last responses of remote datacenters.
 #[derive(Debug)]
 pub struct RemoteCache {
     datacenters: BTreeMap<String, Relation>,
@@ -143,11 +144,12 @@ impl RemoteCache {
     pub fn add_datacenter(&mut self, now: Instant, name: &str, relation: Relation) {
         match self.datacenters.get(name) {
             Some(known) if *known == relation => return,
-            // The responses were authorized by other rules.
+            // The relation has changed, so the cached responses were authorized by rules that no longer apply.
             Some(_) => _ = self.remove_datacenter(now, name),
             None => {}
         }
-        // The site registry has the names of sites anyway, so they leave room for the others.
+        // The site registry stores site names anyway, so sites get a lower limit, which leaves capacity for WAN pool
+        // datacenters.
         let (limit, urgency) = match relation {
             Relation::Pool => (NAMES_MAX, Urgency::Required),
             Relation::Fleet => (NAMES_MAX / 2, Urgency::Shutdown),
@@ -190,7 +192,7 @@ impl RemoteCache {
 
     /// Evicts all responses, to free memory.
     pub fn clear(&mut self, now: Instant) {
-        // The file must follow, because later evictions would not find these responses.
+        // The responses must leave the file too, because later evictions would not find them in memory.
         self.evict_by_suffix(now, &[]);
     }
 
@@ -224,7 +226,7 @@ impl RemoteCache {
         self.schedule.deadline()
     }
 
-    /// The image to write; `None` if the stored one is current.
+    /// Returns the image to write to disk; `None` if the image on disk is current.
     pub fn save(&mut self, now: Now) -> Option<CacheImage> {
         let stored = |(key, entry, since): (&[u8], &Entry, Instant)| {
             let saved_age_ms = entry.age_ms(since, now);

@@ -1,7 +1,7 @@
 //! Decides which servers to open WAN connections to.
 //!
-//! The targets are the configured addresses, a second server in each of their datacenters, and the local servers with a
-//! greater name. The caller dials and reports the outcome of each attempt.
+//! The targets are the configured addresses, a second server in the datacenter of each such address, and the local
+//! servers whose names sort after this server's name. The caller dials and reports the outcome of each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,25 +27,25 @@ pub struct Target {
     pub invitation: Option<Invitation>,
 }
 
-/// The reason for a target.
+/// The reason why a target is dialed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// `retry_join_wan`: retried for as long as the agent runs.
     Configured,
     /// `join -wan`: retried only if the first attempt succeeds.
     Operator,
-    /// A member of the LAN or WAN pool: retried for as long as it is alive.
+    /// A member of the LAN or WAN pool: retried for as long as the member is alive.
     Members,
 }
 
-/// The result of an attempt.
+/// The result of a connection attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// A connection to the server with this name is open.
     Connected(Arc<str>),
     /// The address is this server's own, as happens when all servers have the same configuration.
     OwnAddress,
-    /// The address belongs to this datacenter, which is excluded from the pool.
+    /// The address belongs to the named datacenter, which is excluded from the pool.
     Excluded(String),
     /// The remote server rejected the handshake.
     Rejected(String),
@@ -91,7 +91,7 @@ impl DialSchedule {
         DialSchedule { entries: Vec::new(), retry_interval, random: SplitMix64::new(seed) }
     }
 
-    /// Adds an address, or the addresses in an invitation, and returns them. They are due immediately.
+    /// Adds an address, or the addresses in an invitation, as targets that are due immediately. Returns the addresses.
     ///
     /// # Errors
     /// The invitation is malformed.
@@ -107,7 +107,7 @@ impl DialSchedule {
 
     fn insert(&mut self, target: Target, origin: Origin) {
         let phase = Phase::Waiting(Instant::START);
-        // An operator waits for the result, so that attempt is never suspended.
+        // An operator waits for the result of `join -wan`, so such an attempt is never suspended.
         let inviter = target.invitation.as_ref().filter(|_| origin != Origin::Operator);
         let datacenter = inviter.map(|invitation| invitation.datacenter.clone());
         match self.entries.iter_mut().find(|entry| entry.target.address == target.address) {
@@ -135,7 +135,8 @@ impl DialSchedule {
         }
     }
 
-    /// Updates the targets from the addresses of the local servers to dial, and the live remote servers by address.
+    /// Updates the targets from the pool members. `local` has the addresses of the local servers to dial, and `remote`
+    /// has the live remote servers by address.
     pub fn set_members(&mut self, local: &BTreeSet<String>, remote: &BTreeMap<String, Server>) {
         self.entries.retain(|entry| {
             let address = &entry.target.address;
@@ -147,7 +148,7 @@ impl DialSchedule {
         }
     }
 
-    /// A second server in each datacenter that this server has dialed, in case the first one fails.
+    /// Returns a second target in each datacenter that this server has dialed, in case the first server there fails.
     fn second_servers(&self, remote: &BTreeMap<String, Server>) -> Vec<Target> {
         let is_target = |(address, server): &(&String, &Server)| {
             let matches =
@@ -218,7 +219,7 @@ impl DialSchedule {
         self.entries.iter().filter_map(Entry::deadline).min()
     }
 
-    /// Records the result of an attempt. Returns whether it is a new error, which the caller logs.
+    /// Records the result of an attempt. Returns whether the result is a new error, which the caller logs.
     pub fn ended(&mut self, now: Instant, address: &str, outcome: Outcome) -> bool {
         let Some(position) = self.entries.iter().position(|entry| entry.target.address == address) else { return true };
         let entry = &mut self.entries[position];

@@ -19,7 +19,7 @@ const SERVERS_MAX: usize = 4_096;
 pub struct Notice {
     /// The server's name.
     pub of: Arc<str>,
-    /// The notice with the greatest version applies.
+    /// The version of the notice. Of a server's notices, the one with the greatest version applies.
     pub version: u64,
     /// The connected servers, each with its round-trip time in microseconds.
     pub links: BTreeMap<Arc<str>, u32>,
@@ -40,7 +40,7 @@ type Slot = u32;
 #[derive(Clone, Debug)]
 struct Vertex {
     name: Arc<str>,
-    /// Zero if the server appears only in the notices of others.
+    /// The version of the server's latest notice; zero if the server appears only in the notices of other servers.
     version: u64,
     links: BTreeMap<Slot, u32>,
 }
@@ -65,12 +65,12 @@ struct SlotRoute {
 }
 
 impl Directory {
-    /// Stores a notice unless a newer one is known. Returns whether the directory changed.
+    /// Stores a notice unless a newer notice of the same server is known. Returns whether the directory changed.
     pub fn learn(&mut self, notice: Notice) -> bool {
         let Notice { of, version, links } = notice;
         let Some(slot) = self.slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
         let known = &self.servers[slot as usize];
-        // Version 0.6 empties the notice of a failed server without changing its version.
+        // Release 0.6 empties the notice of a failed server without changing the notice's version.
         if (version, !links.is_empty()) <= (known.version, !known.links.is_empty()) {
             return false;
         }
@@ -103,7 +103,8 @@ impl Directory {
         })
     }
 
-    /// The connections of `from` that `me` can use: its own, and those of a relay that both ends report.
+    /// Returns the connections of `from` that `me` can use. If `from` is `me`, these are all its connections. If `from`
+    /// is a relay, they are the connections that both ends report.
     fn usable_links(&self, me: Slot, from: Slot, relays: &BTreeSet<&str>) -> impl Iterator<Item = (Slot, u32)> {
         let server = &self.servers[from as usize];
         let is_relay = relays.contains(&*server.name);
@@ -128,7 +129,7 @@ impl Directory {
         routes[me as usize] = Some(SlotRoute { rtt_us: 0, hops: 0, through: [0; LINKS_MAX] });
         let mut reached = vec![me];
         for hops in 0..LINKS_MAX {
-            // Copied, so that each round adds exactly one hop.
+            // The routes are copied, so that each round adds exactly one hop.
             let frontier: Vec<_> = reached.drain(..).filter_map(|from| Some((from, routes[from as usize]?))).collect();
             for (from, route) in frontier {
                 for (to, rtt_us) in self.usable_links(me, from, relays) {
@@ -163,7 +164,7 @@ mod tests {
         Notice { of: of.into(), version, links }
     }
 
-    /// Datacenter `a` is the hub. Only one server of `b` is connected to it.
+    /// Returns a directory in which datacenter `a` is the hub, and only one server of `b` is connected to the hub.
     fn directory() -> Directory {
         let mut directory = Directory::default();
         for notice in [

@@ -1,7 +1,8 @@
 //! Decides which updates a server sends to its neighbors: the servers that it has connections to.
 //!
-//! Connections are reliable, so an update crosses each of them once. Gossip to random members would send every update
-//! through a hub many times. An update that waits for the next batch is replaced by a newer one.
+//! Connections are reliable, so an update crosses each connection once. Gossip to random members would send every
+//! update through a hub many times. An update that waits for the next batch is replaced by a newer update about the
+//! same server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,18 +12,18 @@ use super::member::Revision;
 use super::{Exchange, Server};
 use crate::Instant;
 
-/// A new neighbor receives the updates of this period, because the state in its handshake may be that old.
+/// How long sent updates are repeated to new neighbors. The state in a new neighbor's handshake may be this old.
 const REPLAY: Duration = Duration::from_secs(10);
 
 type Name = Arc<str>;
 
-/// The latest update on one subject.
+/// The latest update about one server.
 #[derive(Debug)]
 struct Update<V> {
     version: V,
-    /// The server that it came from, which does not need it.
+    /// The server that sent the update, and so does not need to receive it.
     source: Option<Name>,
-    /// The time of the batch that contained it.
+    /// The time of the batch that contained the update.
     sent: Option<Instant>,
 }
 
@@ -43,7 +44,8 @@ impl<V: Ord> Updates<V> {
         }
     }
 
-    /// Compares the current items with the last batch. Returns the recent ones, each with its source and whether it is new.
+    /// Compares the current items with the last batch. Returns the items that are new or were first sent within
+    /// `REPLAY`, each with its source and whether the item is new.
     fn advance<'a, T>(
         &mut self,
         now: Instant,
@@ -86,7 +88,7 @@ impl Flood {
         }
     }
 
-    /// The part of `view` that each neighbor lacks. It counts as sent afterward.
+    /// Returns the part of `view` that each neighbor lacks, and records those updates as sent.
     pub fn batch(&mut self, now: Instant, view: &Exchange, neighbors: Vec<Server>) -> Vec<(Server, Exchange)> {
         let members =
             self.members.advance(now, &view.members, |member| (member.id().name.clone(), Revision::of(member)));

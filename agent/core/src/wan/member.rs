@@ -7,7 +7,7 @@ use std::sync::Arc;
 use foca::{Identity, Incarnation, Member, State};
 use serde::{Deserialize, Serialize};
 
-/// Marks a tombstone that is not listed. Version 0.6 lists it as left.
+/// The tag of a tombstone that is omitted from member lists. Version 0.6 lists such a server as left.
 const PRUNED_TAG: &str = "pruned";
 
 /// A server of any datacenter. Its fields change only together with `life`.
@@ -39,7 +39,7 @@ impl Server {
         Member::down(left)
     }
 
-    /// Whether it runs 0.6 or earlier, which have no version tag.
+    /// Whether the server runs version 0.6 or earlier. Those versions set no version tag.
     pub fn is_legacy(&self) -> bool {
         !self.tags.contains_key("lictor")
     }
@@ -65,7 +65,7 @@ impl Identity for Server {
     }
 }
 
-/// Orders the updates about one server. The greatest wins; the fields are in order of precedence.
+/// The sort key of an update about one server. The greatest revision wins; the fields are in order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Revision {
     life: u64,

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::{Notice, Server};
 use crate::digest::Digest;
 
-/// The largest gossip message, in bytes. Each has its own stream, so it need not fit a datagram.
+/// The size limit of a gossip message, in bytes. Each message has its own stream, so it need not fit in a datagram.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// A server's whole view of the pool, or some updates to it.
+/// A server's whole view of the pool, or some updates to that view.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Exchange {
     /// The members. In a whole view, the sender is last.
@@ -26,12 +26,13 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Whether it contains no updates.
+    /// Whether the exchange contains no updates.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty() && self.notices.is_empty()
     }
 
-    /// Summarizes the live members and their connections. It omits the others, which servers reap at different times.
+    /// Returns a digest of the live members and their connections. Failed and left members are omitted, because servers
+    /// reap them at different times.
     pub fn digest(&self) -> [u8; 32] {
         let versions: BTreeMap<_, _> = self.notices.iter().map(|notice| (&notice.of, notice.version)).collect();
         let live = self.members.iter().filter(|member| member.state() != State::Down).map(Member::id);
@@ -88,7 +89,8 @@ fn take_number(bytes: &mut &[u8]) -> Option<usize> {
     Some(u16::from_be_bytes(*number).into())
 }
 
-/// Encodes updates in as many gossip messages as they need. An update that fits no message is left to the state sync.
+/// Encodes updates in as many gossip messages as they need. An update that is too large for one message is left to the
+/// state sync.
 pub(super) fn encode_gossip(header: &Header<Server>, updates: &Exchange) -> Vec<Vec<u8>> {
     let header = to_bytes(header);
     let capacity = MESSAGE_BYTES_MAX.saturating_sub(header.len() + size_of::<u16>());

@@ -7,12 +7,12 @@
 //! message.rs    the gossip and state sync formats
 //! directory.rs  routes through other servers, from their connection lists
 //! dialing.rs    which connections this server opens
-//! backoff.rs    when it retries
+//! redial.rs     when this server dials again
 //! cache.rs      responses of remote datacenters, and when they are written to disk
 //! ```
 //!
-//! A datacenter behind NAT is reached through a server that it is connected to. A server is therefore marked as failed
-//! only if no route reaches it.
+//! A datacenter behind NAT is reached through a server that the datacenter has connected to. A server is therefore
+//! marked as failed only if no route reaches it.
 
 pub mod cache;
 pub mod dialing;

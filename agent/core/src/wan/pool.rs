@@ -28,10 +28,10 @@ const REAP_AFTER: Duration = Duration::from_secs(72 * 3600);
 /// The time between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long a server may be unreachable before it is marked as failed. Reconnecting to a restarted hub takes less.
+/// How long a server may be unreachable before it is marked as failed. Reconnecting to a restarted hub takes less time.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The minimum time between batches of updates grows by this much per neighbor, up to `BATCH_INTERVAL_MAX`.
+/// The minimum time between batches of updates, per neighbor. The total is capped at `BATCH_INTERVAL_MAX`.
 const BATCH_INTERVAL_PER_NEIGHBOR: Duration = Duration::from_millis(25);
 const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
@@ -51,11 +51,11 @@ pub enum Input {
     Links(BTreeMap<Arc<str>, u32>),
     /// This server leaves gracefully. Later inputs are ignored, so that it does not refute its own departure.
     Leave,
-    /// Marks a member as left. A live member refutes this.
+    /// Marks a member as left. A member that is still alive refutes the update.
     ForceLeave {
         /// The server's name.
         name: Arc<str>,
-        /// Whether to remove it from member lists too.
+        /// Whether to remove the server from member lists too.
         prune: bool,
     },
     /// Sends an empty message to a neighbor. Version 0.6 tells a server that it was marked as failed only in response
@@ -96,7 +96,7 @@ pub enum Status {
     Failed,
 }
 
-/// The pool.
+/// One server's view of the WAN pool.
 pub struct Pool {
     foca: Foca<Server, PostcardCodec, StdRng, NoCustomBroadcast>,
     /// This server's incarnation, which foca reveals only in its messages.
@@ -105,7 +105,7 @@ pub struct Pool {
     directory: Directory,
     /// This server's connection list.
     notice: Notice,
-    /// Computed on demand.
+    /// The best routes from this server, computed on demand.
     routes: Option<WanRoutes>,
     /// When each unreachable member is marked as failed, by name and generation.
     unreachable: BTreeMap<(Arc<str>, u64), Instant>,
@@ -154,7 +154,7 @@ fn config() -> Config {
         probe_period: PROBE_INTERVAL,
         max_packet_size: NonZeroUsize::new(MESSAGE_BYTES_MAX).expect("the limit is not zero"),
         remove_down_after: Some(REAP_AFTER),
-        // Flooding and the state sync replace these.
+        // Flooding and the state sync replace foca's retransmissions and periodic messages.
         max_transmissions: NonZeroU8::MIN,
         periodic_gossip: None,
         periodic_announce: None,
@@ -208,7 +208,7 @@ impl Pool {
         })
     }
 
-    /// This server's whole view.
+    /// Returns this server's whole view of the pool.
     pub fn exchange(&self) -> Exchange {
         let me = match self.has_left {
             true => self.me().tombstone(false),
@@ -313,7 +313,8 @@ impl Pool {
         if header.message == Message::Gossip { Ok(()) } else { self.foca.handle_data(&to_bytes(&header), effects) }
     }
 
-    /// Takes a generation above all other identities with this server's name. The clock may have gone back since then.
+    /// Raises this server's generation above that of every other identity in `known` that has this server's name. An
+    /// earlier identity can have a higher generation if the clock has since been set back.
     fn supersede<'a>(
         &mut self,
         known: impl Iterator<Item = &'a Server>,
@@ -349,7 +350,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Returns the member update to apply, if any, for one received from another server.
+    /// Checks a member update that was received from another server. Returns the update to apply, if any.
     fn review(
         &mut self,
         update: Member<Server>,
@@ -365,12 +366,14 @@ impl Pool {
             return None;
         }
         if !server.is_pruned() && is_excluded(&server.datacenter) {
-            // A live server is connected to another datacenter, and would refute every tombstone.
+            // An excluded server that is alive is still connected to another datacenter, and would refute every
+            // tombstone.
             return is_down.then(|| server.tombstone(true));
         }
         let is_known = known.is_some_and(|known| known.id() == server);
         if is_down && is_known && !server.leaves && self.route(&server.name).is_some() {
-            // A server that was cut off reports all others as failed. They refute that and stay available.
+            // A server that was cut off reports all other servers as failed. Notify the reachable server instead of
+            // applying the update, so that it refutes the report and stays available.
             let bytes = to_bytes(&self.header(server, Message::TurnUndead));
             effects.outputs.push(Output::Send { to: server.clone(), bytes });
             return None;
@@ -388,7 +391,8 @@ impl Pool {
     }
 
     fn announce_links(&mut self) {
-        // A later generation's notices must have higher versions, however many the previous generation sent.
+        // The notices of a later generation must have higher versions, however many notices the previous generation
+        // sent.
         self.notice.version = self.notice.version.saturating_add(1).max(self.me().life << 20);
         self.directory.learn(self.notice.clone());
         self.routes = None;
@@ -398,14 +402,16 @@ impl Pool {
         Header { src: self.me().clone(), src_incarnation: self.incarnation, dst: to.clone(), message }
     }
 
-    /// Sends foca's messages, except its gossip to random members.
+    /// Turns foca's messages into `Output::Send`, except for two kinds that are dropped: gossip to random members,
+    /// which flooding replaces, and failure notifications (`TurnUndead`) to members that are still active. Also records
+    /// this server's incarnation from the message headers, and drops a message whose header cannot be decoded.
     fn filter_messages(&mut self, effects: &mut Effects) {
         for bytes in std::mem::take(&mut effects.messages) {
             let Ok(header) = postcard::from_bytes::<Header<Server>>(&bytes) else { continue };
             if header.src == *self.me() {
                 self.incarnation = header.src_incarnation;
             }
-            // foca 2.0 also reports a failure to members that have refuted the suspicion in time.
+            // foca 2.0 sends a failure notification even to a member that has refuted the suspicion in time.
             let is_refuted = header.message == Message::TurnUndead
                 && self.foca.iter_members().any(|member| *member.id() == header.dst);
             if header.message != Message::Gossip && !is_refuted {
@@ -429,7 +435,7 @@ impl Pool {
     }
 
     fn send_batch(&mut self, now: Instant, is_excluded: IsExcluded<'_>, effects: &mut Effects) {
-        // A neighbor that is marked as down receives updates too, so that it can refute that.
+        // A neighbor that is marked as down receives updates too, so that the neighbor can refute its failure.
         let is_neighbor =
             |server: &&Server| self.notice.links.contains_key(&server.name) && !is_excluded(&server.datacenter);
         let neighbors = self.foca.iter_membership_state().map(Member::id).filter(is_neighbor).cloned().collect();

@@ -1,7 +1,7 @@
 //! The delay before a WAN connection is dialed again.
 //!
 //! An outage usually ends soon, and an unanswered attempt costs a few packets. A rejection usually needs an operator,
-//! and each one costs a full handshake.
+//! and each rejected attempt costs a full handshake.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ impl Redial {
         next_delay(&mut self.rejections, REJECTED_DELAY_MAX.max(retry_interval))
     }
 
-    /// The delay after any other failure. `outage` is the time since the last connection was lost.
+    /// Returns the delay after a failure other than a rejection. `outage` is the time since the last connection was
+    /// lost.
     pub fn after_failure(&mut self, retry_interval: Duration, outage: Option<Duration>) -> Duration {
         let delay = next_delay(&mut self.failures, retry_interval.max(DELAY_MIN));
         if outage.is_some_and(|outage| outage < SHORT_OUTAGE) { delay.min(SHORT_OUTAGE_DELAY_MAX) } else { delay }

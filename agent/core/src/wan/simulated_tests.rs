@@ -26,7 +26,7 @@ const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 enum Event {
-    /// A message arrives at the first of these servers, which forwards it to the rest.
+    /// A message arrives at the first server in `through`, which forwards the message along the rest of the route.
     Arrive { through: Vec<Name>, bytes: Vec<u8> },
     /// A server's deadline may have passed.
     Due(Name),
@@ -53,7 +53,7 @@ struct World {
     /// The possible connections, each with the smaller name first.
     cables: BTreeSet<(Name, Name)>,
     cut: BTreeSet<(Name, Name)>,
-    /// The connections that each server has observed and synced state over.
+    /// The connections that each server has observed and has used for a state sync.
     noticed: BTreeMap<Name, BTreeSet<Name>>,
     events: BinaryHeap<Reverse<(Instant, u64)>>,
     contents: BTreeMap<u64, Event>,
@@ -65,7 +65,7 @@ struct World {
     wrong: Vec<String>,
     /// The bytes of gossip between datacenters.
     wan_bytes: usize,
-    /// Each observer, and the server that it marked as failed or left.
+    /// The observed departures, each as the observing server and the server that it marked as failed or left.
     departures: Vec<(Name, Name)>,
     /// The datacenter that the hub excludes.
     excluded: &'static str,
@@ -165,7 +165,7 @@ impl World {
         self.pools.keys().map(|name| (name.clone(), self.neighbors(name))).collect()
     }
 
-    /// The server and its neighbors observe their current connections within 2 seconds.
+    /// Makes the server and its neighbors observe their current connections within 2 seconds.
     fn links_changed(&mut self, name: &Name) {
         self.quiet_since = self.now;
         let ends = self.cables.iter().filter(|(one, other)| one == name || other == name);
@@ -232,7 +232,7 @@ impl World {
         self.retry(Write { number, passed: vec![from], through: Vec::new(), others }, false);
     }
 
-    /// Tries the next route, if that is safe.
+    /// Retries a write over its next route, if a retry is safe.
     fn retry(&mut self, write: Write, may_be_done: bool) {
         let Write { number, mut passed, mut others, .. } = write;
         passed.truncate(1);
@@ -255,7 +255,8 @@ impl World {
         self.retry(write, !holds);
     }
 
-    /// A reachable server must not be marked as failed once the pool has converged.
+    /// Records that `by` has marked `gone` as failed or left. A reachable server must not be marked as failed once the
+    /// pool has converged.
     fn check_failure(&mut self, by: &Name, gone: &Server) {
         self.departures.push((by.clone(), gone.name.clone()));
         let runs = self.pools.get(&gone.name).is_some_and(|pool| pool.me().life == gone.life);
@@ -335,7 +336,7 @@ impl World {
     }
 }
 
-/// The servers that `from` has a route to, and itself.
+/// Returns `from` and the servers that `from` has a route to.
 fn reached(links: &BTreeMap<Name, Vec<Name>>, from: &Name) -> BTreeSet<Name> {
     let mut reached = BTreeSet::from([from.clone()]);
     for _ in 0..directory::LINKS_MAX {
@@ -351,7 +352,7 @@ fn from_environment(name: &str, default: usize) -> usize {
 }
 
 #[test]
-fn servers_that_start_together_agree_within_ten_seconds() {
+fn servers_that_start_together_agree_on_the_members_within_10_seconds() {
     let mut world = World::new(1, from_environment("SITES", 50), 3);
     let mut wrong = Vec::new();
     for _ in 0..20 {

@@ -49,7 +49,7 @@ fn a_touched_topic_wakes_only_matching_subscriptions() {
 }
 
 #[test]
-fn a_cancelled_subscription_leaves_nothing_behind() {
+fn a_canceled_subscription_leaves_no_entry_in_the_registry() {
     let mut watches = Watches::default();
     let topics = [key("a"), prefix("a"), prefix("b"), Topic::Checks];
     let first = watches.subscribe(&topics);

@@ -1,5 +1,5 @@
-//! Starts ACLs on a server: records the state that an upgrade found, installs the configured management token, and
-//! reports a datacenter that was left open. The rules are in [`agent_core::acl::enforcement`].
+//! Starts ACLs on a server: records the ACL state found after an upgrade, installs the configured management token, and
+//! reports a datacenter that does not enforce ACLs yet. The rules are in [`agent_core::acl::enforcement`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,17 +22,18 @@ const MARKER_FILE: &str = "acl-upgrade-done";
 
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How often an open datacenter is reported.
+/// How often the server logs that the datacenter does not enforce ACLs.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The ACL work that needs a leader.
+/// The ACL startup steps that need a Raft leader.
 pub(super) struct AclStartup {
-    /// The marker file, if the upgrade must be recorded before it is written.
+    /// The path of the marker file, if the upgrade must be recorded in the state before the file is written.
     pending_marker: Option<PathBuf>,
 }
 
 impl AclStartup {
-    /// Call before any request is served. `is_member` is whether the server already belongs to a cluster.
+    /// Detects the first start after an upgrade. Call this before any request is served. `is_member` is whether the
+    /// server already belongs to a cluster.
     pub(super) async fn prepare(access: &AccessControl, is_member: bool) -> AclStartup {
         let mut pending_marker = None;
         if let Some(marker) = access.settings.data_dir.as_ref().map(|directory| directory.join(MARKER_FILE))
@@ -47,7 +48,8 @@ impl AclStartup {
         AclStartup { pending_marker }
     }
 
-    /// Runs for as long as it is polled, if ACLs are enabled.
+    /// Records a pending upgrade, then installs the configured management token at startup and after each snapshot
+    /// restore. Never returns if ACLs are enabled.
     pub(super) async fn run(self, api: Arc<ServerApi>) {
         if !api.access.settings.enabled {
             return;
@@ -84,7 +86,7 @@ async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Logs what the operator still has to do. Returns once ACLs are enforced.
+/// Logs reminders to bootstrap ACLs. Returns once ACLs are enforced.
 async fn report(api: &ServerApi) {
     while !api.access.enforces_acls(&api.store) {
         tracing::error!(

@@ -1,5 +1,5 @@
 //! Waits for a new advertise address: the first address of a host that started without a network, or a replacement for
-//! one that the host lost.
+//! an address that the host lost.
 //!
 //! The configuration selects the address, and the caller acts on it.
 
@@ -17,8 +17,8 @@ use crate::config::checked::NetworkConfig;
 /// The interval for polling the network interfaces. Polling stops once there is a network.
 const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Waits for a new advertise address for the agent to restart with. `given` are its flags, and `network` is its current
-/// network configuration.
+/// Waits for a new advertise address for the agent to restart with. `given` has the agent's flags, and `network` is the
+/// agent's current network configuration.
 pub async fn wait_for_new_address(given: &ParsedFlags, network: &NetworkConfig) -> IpAddr {
     if network.is_fallback {
         wait_for_first_address(given).await
@@ -42,7 +42,7 @@ async fn wait_for_first_address(given: &ParsedFlags) -> IpAddr {
 async fn wait_for_replacement(given: &ParsedFlags, current: IpAddr) -> IpAddr {
     let mut addresses = HostAddresses::listen();
     loop {
-        // An additional address is no reason to abandon the advertised one.
+        // A new address on the host is no reason to abandon the advertised address.
         let is_gone = tokio::task::spawn_blocking(move || is_gone(current)).await.unwrap_or(false);
         if is_gone && let Some(address) = resolve_advertise_address(given).await.filter(|address| *address != current) {
             return address;

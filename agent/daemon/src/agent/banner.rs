@@ -4,7 +4,8 @@ use agent_core::API_VERSION;
 
 use crate::config::Config;
 
-/// Returns the product name to print, based on the executable's name. Scripts wait for lines that contain it.
+/// Returns the product name to print, based on the executable's name. Scripts wait for lines that contain the product
+/// name.
 pub fn name(program: &str) -> &'static str {
     if program == "consul" { "Consul" } else { "lictor" }
 }

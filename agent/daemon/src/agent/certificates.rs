@@ -56,7 +56,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether this server belongs to a cluster other than the inviter's, or would start one.
+    /// Whether this server belongs to a cluster other than the inviter's, or would bootstrap a new cluster.
     async fn has_own_cluster(&self, disks: &dyn Disks, invitation: &Invitation) -> Result<bool, String> {
         // A new server has no log to open.
         if !self.data_dir.as_ref().is_some_and(|data_dir| data_dir.join("raft").exists()) {
@@ -67,7 +67,7 @@ impl Settings {
         disk.close().await;
         // Raft reports an unreadable log when it starts.
         let Ok(Survivor { state, others, .. }) = examined else { return Ok(self.elects_itself) };
-        // A member of the inviter's cluster may have been offline since before its CA was created.
+        // A member of the inviter's cluster may have been offline since before the cluster's CA was created.
         let is_listed = |address: SocketAddr| {
             invitation.servers.iter().any(|server| SocketAddr::new(server.address, server.server_port) == address)
         };
@@ -77,7 +77,7 @@ impl Settings {
     }
 }
 
-/// The certificates for other agents.
+/// Loads the certificates for connections between agents.
 pub(super) async fn for_agents(settings: &Settings, env: &Env) -> Result<Arc<AgentTls>, AgentError> {
     let configured = &settings.agent_tls;
     let open = |tls| AgentTls::open_with_clock(tls, settings.issued.clone(), Arc::clone(&env.clock));
@@ -101,7 +101,8 @@ pub(super) async fn for_agents(settings: &Settings, env: &Env) -> Result<Arc<Age
     opened.map(Arc::new).map_err(AgentError::Tls)
 }
 
-/// The certificates for HTTPS and encrypted DNS. The agent starts without them; those ports then serve no client.
+/// Loads the certificates for HTTPS and encrypted DNS. If they are unusable, the agent still starts, but those ports
+/// serve no client.
 pub(super) async fn for_https(settings: &Settings) -> Arc<PortTls> {
     let tls = Arc::new(PortTls::default());
     if !has_tls_port(settings) {
@@ -139,7 +140,7 @@ impl Agent {
         self.api.agent_tls.check(agents).await
     }
 
-    /// Uses the certificates of a new configuration.
+    /// Switches to the certificates of a new configuration.
     pub(super) async fn load_certificates(
         &self,
         agents: &AgentTlsSettings,

@@ -13,7 +13,7 @@ use crate::config::Config;
 /// The debounce delay. A certificate and its key are written as two files.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
 
-/// Watches the configuration files and the certificate files that they name.
+/// A watch on the configuration files and on the certificate files that the configuration names.
 pub struct ChangedFiles {
     changed: mpsc::Receiver<()>,
     /// Whether a change is waiting to be reported.

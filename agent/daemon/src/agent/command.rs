@@ -399,7 +399,8 @@ async fn resign(agent: &Agent) {
     }
     let Some(server) = server else { return };
     server.wan.leave().await;
-    // Give up the vote, so that this server no longer counts toward the quorum, if the others agree in time.
+    // Leave the voters, so that this server no longer counts toward the quorum. This needs the other servers to agree
+    // before the timeout.
     match tokio::time::timeout(RESIGN_TIMEOUT, server.consensus.resign()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),

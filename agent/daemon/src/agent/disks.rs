@@ -11,7 +11,7 @@ use agent_runtime::env::BoxFuture;
 
 /// Opens the storage of the Raft log.
 pub trait Disks: Send + Sync {
-    /// Opens the log under `data_dir`, or an in-memory log if there is none (`-dev`).
+    /// Opens the log under `data_dir`, or an in-memory log if there is no data directory (`-dev`).
     ///
     /// # Errors
     /// [`OpenError`].

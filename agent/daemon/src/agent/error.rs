@@ -21,7 +21,7 @@ pub enum AgentError {
         /// The cause.
         error: io::Error,
     },
-    /// The certificates between agents are unusable. The message names the file.
+    /// The certificates for TLS between agents are unusable. The message names the file.
     #[error("could not set up TLS between agents: {0}")]
     Tls(String),
     /// DNS could not listen. The message names the address.

@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 
 use crate::config::GatewaySettings;
 
-/// The service ID, the registration and the token. A change to any of them replaces the gateway.
+/// The identity of a gateway: its service ID, registration and token. A change to any of them replaces the gateway.
 type GatewayKey = (String, Result<GatewaySpec, String>, String);
 
-/// Runs the gateways in `tasks`. They start to drain when the future is dropped.
+/// Runs the registered gateways in `tasks`. The gateways start to drain when the future is dropped.
 pub async fn supervise(api: &Arc<Api>, settings: GatewaySettings, tasks: &mut JoinSet<()>) {
     let capacity = Arc::new(GatewayCapacity::new(getrlimit(Resource::Nofile).current));
     // Dropping a sender makes its gateway drain.

@@ -15,7 +15,7 @@ use tokio::net::UnixDatagram;
 /// The rtnetlink(7) multicast groups for IPv4 and IPv6 address changes.
 const ADDRESS_MULTICAST_GROUPS: u32 = 0x10 | 0x100;
 
-/// The debounce delay. A host that switches networks loses its address before it gets a new one.
+/// The debounce delay. A host that switches networks loses its address before it gets a new address.
 const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 
 /// A subscription to changes of this host's addresses.
@@ -49,7 +49,8 @@ impl HostAddresses {
     }
 }
 
-/// Opens the netlink socket as a Unix socket, which receives the same way. The standard library has no netlink type.
+/// Opens the netlink socket. The standard library has no netlink type, so the socket is wrapped as a Unix datagram
+/// socket, which receives in the same way.
 fn open() -> io::Result<UnixDatagram> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // The default protocol is `NETLINK_ROUTE`.

@@ -309,7 +309,7 @@ impl Agent {
         }
     }
 
-    /// Replaces the running discoverers.
+    /// Replaces the running service discovery plugins with those in `declared`.
     pub async fn discover(&mut self, declared: DiscoverDeclarations) {
         if let Some(plugins) = &self.api.plugins {
             self.discovery.configure(declared, plugins, &self.api.local, &self.api.env).await;
@@ -324,7 +324,7 @@ impl Agent {
         }
     }
 
-    /// Stops updating rendered files. An agent that leaves would otherwise render its own services as gone.
+    /// Stops updating rendered files. An agent that leaves would otherwise render the files without its own services.
     pub fn freeze_templates(&self) {
         self.api.templates.freeze();
         self.api.hub_templates.freeze();
@@ -389,7 +389,7 @@ impl Agent {
     }
 }
 
-/// A task that is aborted on drop, like those of a [`JoinSet`].
+/// A task that is aborted on drop, like the tasks of a [`JoinSet`].
 struct AbortOnDropTask(JoinHandle<()>);
 
 impl AbortOnDropTask {
@@ -449,8 +449,8 @@ async fn listen_with_tls(
     Ok(listeners.into_iter().map(|listener| tls.secure(listener, timeout, PLAINTEXT_CLIENT_RESPONSE)).collect())
 }
 
-/// Logs a failure to bind an implicit loopback address. The agent starts without it, as another process may own the
-/// port.
+/// Logs a failure to bind an implicit loopback address. The agent starts without that listener, because another process
+/// may own the port.
 fn warn_loopback_unavailable(what: &str, address: SocketAddr, error: &io::Error) {
     tracing::warn!(%address, %error, "could not listen for {what} on this loopback address; continuing on the agent's other addresses");
 }

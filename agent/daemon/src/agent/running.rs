@@ -69,7 +69,7 @@ impl Running {
         self.tasks.spawn(async move { api.subscriptions.run(stopped).await });
     }
 
-    /// Keeps memory below a limit, if there is one.
+    /// Starts the task that keeps memory use below `limit_bytes`, if a limit is set.
     fn enforce_limit(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
         if let Some(limit_bytes) = limit_bytes {
             self.tasks.spawn(enforce_limit(limit_bytes, Arc::clone(api), dns.cache_evictor(), self.until_stopped()));
@@ -104,7 +104,8 @@ impl Running {
         }
     }
 
-    /// Runs proxies or gateways. When the agent stops, they close their listeners and finish their HTTP requests.
+    /// Runs proxies or gateways. When the agent stops, the proxies or gateways close their listeners and finish their
+    /// in-flight HTTP requests.
     fn run_proxies(
         &mut self,
         api: &Arc<Api>,

@@ -36,11 +36,11 @@ pub(super) struct Prepared {
     listener: Box<dyn Listener>,
     identity: rpc::PeerIdentity,
     pool: rpc::Pool,
-    /// Empty until gossip runs.
+    /// The addresses of the datacenter's servers. Empty until gossip runs.
     book: Arc<rpc::AddressBook>,
-    /// Empty until this server is a member of a cluster.
+    /// The cluster ID. Empty until this server is a member of a cluster.
     cluster: Arc<OnceLock<u128>>,
-    /// Empty until Raft runs.
+    /// The Raft handle. Empty until Raft runs.
     started: Arc<OnceLock<Consensus>>,
     wan: Arc<Wan>,
     access: Arc<AccessControl>,

@@ -71,7 +71,7 @@ pub struct Settings {
     pub rpc_address: SocketAddr,
     /// The RPC listen address.
     pub rpc_bind: SocketAddr,
-    /// The number of servers to wait for before bootstrapping; zero if this one bootstraps alone or joins a cluster.
+    /// The number of servers to wait for before bootstrapping; zero if this server bootstraps alone or joins a cluster.
     pub expect: usize,
     /// The autopilot settings that apply until an operator replaces them.
     pub autopilot: AutopilotConfig,
@@ -105,7 +105,7 @@ pub struct Settings {
     pub notifiers: NotifierDeclarations,
     /// The limits on what a hub may do on this node.
     pub fleet: FleetLimits,
-    /// The destinations of the node's own templates, which those from a hub must not overwrite.
+    /// The destinations of the node's own templates, which the templates from a hub must not overwrite.
     pub template_destinations: Vec<PathBuf>,
     /// Whether the agent runs the sidecar proxies of its services.
     pub runs_sidecars: bool,
@@ -113,19 +113,19 @@ pub struct Settings {
     pub gateways: Option<GatewaySettings>,
     /// The initial mesh CA configuration, as JSON.
     pub mesh_authority: Option<Secret>,
-    /// The invitation, if one was given as a join address.
+    /// The invitation, if a join address is an invitation.
     pub invitation: Option<Invitation>,
     /// Config entries to create if they do not exist.
     pub mesh_entries: Vec<Value>,
     /// ACL settings.
     pub access: AccessSettings,
-    /// The resource limits of the profile.
+    /// The resource limits of the configured resource profile.
     pub resources: Resources,
     /// The resident memory limit, in bytes, that load shedding enforces.
     pub memory_bytes_max: Option<u64>,
 }
 
-/// Returns the node ID: the configured one, else the one in the data directory, else a new one, which is persisted.
+/// Returns the configured node ID, or else the ID in the data directory, or else a new ID, which is persisted.
 ///
 /// # Errors
 /// The data directory cannot be read or written. The message names the file.
@@ -181,8 +181,8 @@ impl Settings {
         Replication::new(self.replicate.clone(), self.access.replicated_from(), self.config_entry_source())
     }
 
-    /// The primary datacenter, if this is a secondary with a service mesh. Config entries are replicated from there
-    /// whether or not tokens are.
+    /// Returns the primary datacenter, if this datacenter is a secondary with a service mesh. Config entries are
+    /// replicated from the primary even if tokens are not.
     fn config_entry_source(&self) -> Option<&str> {
         Some(self.access.primary.as_str()).filter(|primary| self.mesh_authority.is_some() && !primary.is_empty())
     }
@@ -325,8 +325,8 @@ impl Settings {
     }
 }
 
-/// Returns the policy on what definitions are allowed to do. Planning the hub's definitions adds the plugins and the
-/// `fleet` block.
+/// Returns the policy that limits the effects of definitions. The plugins and the `fleet` block are added to the policy
+/// later, when the hub's definitions are planned.
 fn policy(config: &Config) -> Policy {
     let ports = &config.network.ports;
     Policy {
@@ -416,7 +416,8 @@ pub fn plugin_host(config: &Config) -> HostOptions {
     }
 }
 
-/// Returns the node metadata plus the key that Consul adds to every node, which its templates and filters expect.
+/// Returns the node metadata plus `consul-network-segment`. Consul adds that key to every node, and templates and
+/// filters written for Consul expect it.
 pub(super) fn node_meta(written: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut meta = written.clone();
     meta.insert("consul-network-segment".to_owned(), String::new());
@@ -460,7 +461,7 @@ fn limits(config: &Config) -> Limits {
     }
 }
 
-/// The web UI, if there is one.
+/// Returns the web UI settings; `None` if the UI is disabled.
 fn ui(web_ui: &config::checked::WebUi) -> Option<Ui> {
     let is_there = web_ui.enabled || web_ui.dir.is_some();
     is_there.then(|| Ui { path: web_ui.content_path.clone(), folder: web_ui.dir.clone() })
@@ -472,7 +473,8 @@ fn response_headers(config: &Config) -> BTreeMap<String, String> {
     translates.into_iter().chain(config.http.response_headers.clone()).collect()
 }
 
-/// Returns the metric naming. As in Consul, the host is the machine's hostname, even if the node name differs.
+/// Returns the metric naming settings. As in Consul, the host in metric names is the machine's hostname, even if the
+/// node name differs.
 fn naming(telemetry: &config::checked::Telemetry, node_name: &str) -> Naming {
     Naming {
         prefix: telemetry.prefix.clone(),
@@ -493,7 +495,8 @@ fn collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
     found.into_iter().filter_map(|(address, kind)| Some(Collector { kind, address: address.clone()? })).collect()
 }
 
-/// Scales Raft's timeouts for slow hosts. At the default multiplier of 5, they are about as short as Consul's at 1.
+/// Scales Raft's timeouts for slow hosts. At the default multiplier of 5, the timeouts are about as short as Consul's
+/// with a multiplier of 1.
 fn timing(multiplier: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
     // Consul's default of 5 doubles the base timeouts: half as many heartbeats, and a new leader after about 2 seconds.

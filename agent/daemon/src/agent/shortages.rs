@@ -1,4 +1,4 @@
-//! Copies the shortages that other components detect to the agent's list.
+//! Collects the resource shortages that other components detect in the agent's list of shortages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use agent_runtime::{exhaustion, resolver};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// An intermittent shortage ends when it has not occurred for this long. Work comes in bursts, and each change costs a
-/// report to the hub.
+/// How long an intermittent shortage must not recur before it is cleared. Work comes in bursts, and each change of the
+/// list costs a report to the hub.
 const CALM: Duration = Duration::from_secs(60);
 
-/// Runs until the future is dropped.
+/// Keeps the agent's list of shortages current until the future is dropped.
 pub(super) async fn follow(api: Arc<Api>) {
     let lookups = "host name lookups are delayed because a name server does not respond to many others";
     let files = "connections and checks are delayed because the limit on open files is reached";
@@ -51,7 +51,7 @@ async fn follow_plugins(api: &Api) {
     follow_intermittent(api, Resource::PluginMemory, detail, plugins.delayed_runs().await, |count| *count > 0).await;
 }
 
-/// Reports a shortage while `signal` changes or its value `is_short`.
+/// Reports a shortage of `resource` for as long as `signal` keeps changing or `is_short` is true for its value.
 async fn follow_intermittent<T>(
     api: &Api,
     resource: Resource,

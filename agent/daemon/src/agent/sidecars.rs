@@ -1,5 +1,5 @@
-//! Runs the proxies of an agent's services (`connect { sidecars = true }`), and passes them changes to their
-//! registrations.
+//! Runs the sidecar proxies of an agent's services (`connect { sidecars = true }`), and sends each proxy the changes to
+//! its registration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use agent_proxy::{ProxySpec, run_sidecar};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The service ID, the proxied service and the token. A change to any of them replaces the proxy.
+/// The identity of a proxy: its service ID, proxied service and token. A change to any of them replaces the proxy.
 type ProxyKey = (String, String, String);
 
-/// Runs the proxies in `tasks`. They start to drain when the future is dropped.
+/// Runs the registered proxies in `tasks`. The proxies start to drain when the future is dropped.
 pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
     // Dropping a sender makes its proxy drain.
     let mut running: BTreeMap<ProxyKey, watch::Sender<ProxySpec>> = BTreeMap::new();
@@ -41,7 +41,7 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
     }
 }
 
-/// The configuration of a proxy, with the limits of its origin.
+/// Returns the configuration of a proxy, restricted to what the origin of its registration is allowed to do.
 fn permitted(view: &LocalView, LocalService { service, origin, .. }: &LocalService) -> ProxySpec {
     let mut spec = ProxySpec::new(&service.address, service.port, &service.proxy_json);
     if let Some(inbound) = &mut spec.inbound {

@@ -1,7 +1,7 @@
-//! Finds the administrators among the authors of stored registrations.
+//! Finds the stored registrations that were made with an administrator's token (`agent:write`).
 //!
-//! 0.7 stored the token of a registration, but not its origin. Without this task, an upgrade would withdraw permissions
-//! that the token still has, and so fail checks and stop mesh traffic.
+//! Version 0.7 stored the token of a registration, but not the registration's origin. Without this task, an upgrade
+//! would withdraw permissions that the token still has, which would make checks fail and stop mesh traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use tokio::time::sleep;
 /// The delay before a token is resolved again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 
-/// Returns when every token has been resolved, or has no registrations left.
+/// Resolves the tokens of unprivileged registrations, and promotes the registrations of administrators. Returns when
+/// every token has been resolved or has no registrations left.
 pub(super) async fn resolve(api: Arc<Api>) {
     if !api.access.settings.enabled {
         return;
@@ -26,7 +27,7 @@ pub(super) async fn resolve(api: Arc<Api>) {
     while !pending.is_empty() {
         for token in std::mem::take(&mut pending) {
             match is_administrator(&api, &token).await {
-                // If the origin cannot be saved, the next start resolves it again.
+                // If the new origin cannot be saved, the next start resolves the token again.
                 Some(true) => _ = api.local.send(Input::Promote(Secret(token))).await,
                 None if api.local.view().unprivileged_tokens().contains(token.as_str()) => pending.push(token),
                 Some(false) | None => {}
@@ -36,7 +37,8 @@ pub(super) async fn resolve(api: Arc<Api>) {
     }
 }
 
-/// `None` if the token is unknown, or if no server has confirmed its permissions.
+/// Whether a token has `agent:write` on this node. `None` if the token is unknown, or if no server has confirmed its
+/// permissions.
 async fn is_administrator(api: &Api, secret: &str) -> Option<bool> {
     let permissions = match api {
         Api::Server(server) => server.access.resolve(&server.store, secret).await,

@@ -56,7 +56,7 @@ impl DataSource for AgentSource {
 pub struct AgentRenderer {
     /// The declared plugins.
     pub plugins: Arc<Plugins>,
-    /// Serves the plugins' reads.
+    /// The API from which the plugins read data.
     pub api: OwnApi,
 }
 

@@ -84,7 +84,7 @@ async fn render(
     states: Arc<TemplateStates>,
     mut controls: mpsc::Receiver<Control>,
 ) {
-    // Until then, the agent's own services may be missing from the catalog.
+    // Wait until the API has started. Before that, the agent's own services may be missing from the catalog.
     tokio::select! {
         biased;
         () = api.started() => {}

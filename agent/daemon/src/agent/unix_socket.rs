@@ -10,7 +10,7 @@ use agent_runtime::env::ListenAddress;
 
 use crate::config::UnixSockets;
 
-/// Removes an existing socket file, as Consul does. Other files are left in place, so binding fails.
+/// Removes an existing socket file, as Consul does. A file of another type is left in place, so binding then fails.
 ///
 /// # Errors
 /// The socket cannot be removed.

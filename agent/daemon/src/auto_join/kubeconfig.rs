@@ -18,7 +18,8 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Ignoring one of these fields would change the identity or the route of the request.
+/// The kubeconfig fields that are rejected. Ignoring such a field would change the identity or the route of the
+/// request.
 const UNSUPPORTED_FIELDS: [&str; 7] = ["exec", "auth-provider", "username", "as", "as-uid", "as-groups", "proxy-url"];
 
 /// An API server with its credentials. It has no `Debug`, because it contains a token.
@@ -29,7 +30,8 @@ pub(super) struct ApiServer {
 }
 
 impl ApiServer {
-    /// Uses `kubeconfig` unless it is empty, then `KUBECONFIG` or `~/.kube/config`, then the service account. Blocks.
+    /// Finds the API server in the file `kubeconfig` if that is not empty, or else in `KUBECONFIG` or `~/.kube/config`,
+    /// or else through the pod's service account. Performs blocking I/O.
     pub fn find(kubeconfig: &str) -> Result<ApiServer, String> {
         let Some(path) = (!kubeconfig.is_empty()).then(|| kubeconfig.into()).or_else(default_path) else {
             return ApiServer::in_cluster();
@@ -60,7 +62,8 @@ impl ApiServer {
         ApiServer::new(section("cluster", &context["cluster"])?, user, path.parent().unwrap_or(Path::new("")))
     }
 
-    /// From the `cluster` and `user` sections of a kubeconfig. Paths are relative to `directory`.
+    /// Creates an `ApiServer` from the `cluster` and `user` sections of a kubeconfig. Paths are relative to
+    /// `directory`.
     fn new(cluster: &Value, user: &Value, directory: &Path) -> Result<ApiServer, String> {
         if let Some(field) =
             UNSUPPORTED_FIELDS.iter().find(|field| !(user[**field].is_null() && cluster[**field].is_null()))

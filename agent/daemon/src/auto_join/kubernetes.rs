@@ -13,19 +13,20 @@ use super::kubeconfig::ApiServer;
 /// The time limit for the whole listing.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Gossip spreads the other members, so the listing stops at this many addresses.
+/// The number of addresses at which the listing stops. The agent learns of the other members through gossip.
 const ADDRESSES_MAX: usize = 32;
 
-/// Keeps a page well below the size limit of a response.
+/// The page size of the pod listing. It keeps a page well below the size limit of a response.
 const PODS_PER_PAGE: &str = "10";
 
 /// The pod annotation with the gossip port.
 const PORT_ANNOTATION: &str = "consul.hashicorp.com/auto-join-port";
 
-/// The most skipped pods that one listing logs.
+/// The maximum number of skipped pods that one listing logs.
 const WARNINGS_MAX: usize = 10;
 
-/// Reads the credentials on every call, because Kubernetes rotates service account tokens.
+/// Returns the addresses of the pods that match `query`. Reads the credentials on every call, because Kubernetes
+/// rotates service account tokens.
 pub(super) async fn pod_addresses(query: &PodQuery) -> Result<Vec<String>, String> {
     let kubeconfig = query.kubeconfig.clone();
     let server = tokio::task::spawn_blocking(move || ApiServer::find(&kubeconfig)).await;

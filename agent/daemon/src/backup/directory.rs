@@ -1,7 +1,7 @@
 //! The files of scheduled backups: `NODE-CLUSTER-INDEX-TIME.snap`. All methods block.
 //!
 //! Only files of this node and cluster are touched, so an empty replacement server cannot rotate out the backups that
-//! it is waiting for. They are ordered by Raft index, because the clock may be wrong.
+//! it will be restored from. Backups are ordered by Raft index, because the clock may be wrong.
 //!
 //! Archives that would distort this order are renamed, which excludes them from rotation.
 
@@ -21,14 +21,15 @@ pub struct Backup {
     pub path: PathBuf,
     pub index: Index,
     pub saved_ms: UnixMs,
-    /// Whether the command has yet to succeed for it.
+    /// Whether the backup command has yet to succeed for this archive.
     pub is_pending: bool,
-    /// Whether it predates this process. A salvage in between may have reused its Raft indexes for other data.
+    /// Whether the archive predates this process. A log salvage since then may have reused its Raft indexes for other
+    /// data.
     pub is_inherited: bool,
 }
 
 impl Backup {
-    /// Whether a new archive of `state` would add nothing.
+    /// Whether this archive still matches `state`, so that a new archive would add nothing.
     pub fn is_current(&self, state: &State) -> bool {
         self.index >= state.last_change() && self.path.exists() && (!self.is_inherited || self.contains(state))
     }
@@ -64,7 +65,7 @@ impl<R: Read> Write for Comparison<R> {
 /// The backups of one server.
 pub struct Directory {
     path: PathBuf,
-    /// The start of their file names.
+    /// The prefix of the backups' file names.
     prefix: String,
 }
 
@@ -74,7 +75,7 @@ impl Directory {
         Directory { path: path.to_owned(), prefix: format!("{node}-{:08x}-", cluster & 0xffff_ffff) }
     }
 
-    /// The newest backup, unless it is damaged.
+    /// Returns the newest backup, or `None` if that backup is damaged.
     pub fn newest_intact(&self) -> io::Result<Option<Backup>> {
         let Some(newest) = self.list()?.pop() else { return Ok(None) };
         if let Err(error) = archive::verify(File::open(&newest.path)?) {
@@ -85,7 +86,8 @@ impl Directory {
         Ok(Some(Backup { is_pending: self.pending_marker().exists(), ..newest }))
     }
 
-    /// Renames the archives that are newer than the state, as after a salvage. They may be the only copy of lost data.
+    /// Renames the archives with a Raft index above `index`, which can exist after a log salvage. Such an archive may
+    /// be the only copy of lost data.
     pub fn set_aside_after(&self, index: Index) -> io::Result<()> {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
@@ -96,7 +98,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Writes and verifies a backup. It gets its name only if that succeeds.
+    /// Writes and verifies a backup. The file gets its final name only after it has passed verification.
     pub fn save(&self, state: &State, term: u64, saved_ms: UnixMs, is_pending: bool) -> io::Result<Backup> {
         fs::create_dir_all(&self.path)?;
         for (path, _) in self.files(".snap.tmp")? {
@@ -117,7 +119,7 @@ impl Directory {
         Ok(Backup { path, index: state.index, saved_ms, is_pending, is_inherited: false })
     }
 
-    /// Records that the command has succeeded.
+    /// Records that the backup command has succeeded.
     pub fn clear_pending(&self) -> io::Result<()> {
         match fs::remove_file(self.pending_marker()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -125,7 +127,8 @@ impl Directory {
         }
     }
 
-    /// Keeps `current` and the newest others, `retain` in total; all if that is zero.
+    /// Deletes old backups, and keeps `retain` in total: `current` and the newest of the others. Keeps all backups if
+    /// `retain` is zero.
     pub fn prune(&self, retain: usize, current: &Backup) -> io::Result<()> {
         let Some(others) = retain.checked_sub(1) else { return Ok(()) };
         let older = self.list()?.into_iter().rev().filter(|backup| backup.path != current.path);
@@ -136,7 +139,7 @@ impl Directory {
         self.path.join(format!(".{}command-pending", self.prefix))
     }
 
-    /// The oldest first.
+    /// Returns this server's backups, oldest first.
     fn list(&self) -> io::Result<Vec<Backup>> {
         let parse = |(path, name): (PathBuf, String)| {
             let (index, time) = name.split_once('-')?;
@@ -166,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_inherited_archive_is_current_only_if_its_records_match() {
+    fn an_archive_from_an_earlier_process_is_current_only_if_its_records_match() {
         let temporary = tempfile::tempdir().unwrap();
         let directory = Directory::new(temporary.path(), "node", 1);
         let mut state = State::default();

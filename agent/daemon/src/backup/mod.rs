@@ -21,10 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use directory::{Backup, Directory};
 
-/// The delay after the first failed run. It doubles up to the interval.
+/// The delay after the first failed run. The delay doubles with each failure, up to the backup interval.
 const RETRY: Duration = Duration::from_secs(15);
 
-/// The command may run for one interval, but at least this long.
+/// The minimum timeout of the backup command. If the backup interval is longer, the timeout is one interval.
 const COMMAND_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 
 /// The `backup` block.
@@ -34,13 +34,13 @@ pub struct BackupSettings {
     pub interval: Duration,
     /// How many archives are kept; zero keeps all.
     pub retain: usize,
-    /// Where they are kept.
+    /// The directory that holds the archives.
     pub directory: PathBuf,
     /// A shell command that receives each new archive.
     pub command: Option<String>,
 }
 
-/// Runs for as long as it is polled.
+/// Saves backups on schedule until the future is dropped.
 pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     let mut status = BackupStatus { measured_at: Instant::now(), age: Duration::ZERO, index: 0, failures: 0 };
     api.backup.store(Some(Arc::new(status)));
@@ -49,7 +49,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     let mut newest = on_disk(&directory, Directory::newest_intact).await.unwrap_or_default();
     let mut wait = Duration::ZERO;
     if let Some(backup) = newest.as_ref().filter(|backup| !backup.is_pending) {
-        // A restart does not reset the schedule, unless the clock is now behind the backup.
+        // A restart does not reset the schedule, unless the clock now shows a time before the newest backup.
         let age = api.env.clock.wall_ms().checked_sub(backup.saved_ms).map_or(settings.interval, Duration::from_millis);
         (status.age, status.index, wait) = (age, backup.index, settings.interval.saturating_sub(age));
     }
@@ -71,7 +71,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     }
 }
 
-/// Waits until this server belongs to a cluster.
+/// Waits until this server belongs to a cluster, and returns the cluster ID.
 async fn cluster(api: &ServerApi) -> u128 {
     loop {
         match api.consensus.cluster() {
@@ -94,14 +94,14 @@ async fn first_node(api: &ServerApi) -> io::Result<()> {
     }
 }
 
-/// One run. Returns the index of the current backup.
+/// Performs one backup run. Returns the Raft index of the current backup.
 async fn back_up(
     api: &ServerApi,
     settings: &BackupSettings,
     directory: &Arc<Directory>,
     newest: &mut Option<Backup>,
 ) -> io::Result<Index> {
-    // A server that is cut off would mistake its old state for an unchanged one.
+    // Without the barrier, a partitioned server would mistake its outdated state for an unchanged state.
     barrier(api, Consistency::Default).await.map_err(io::Error::other)?;
     first_node(api).await?;
     let (state, term, now_ms) = (api.store.snapshot(), api.consensus.stats().term, api.env.clock.wall_ms());

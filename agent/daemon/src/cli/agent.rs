@@ -59,7 +59,7 @@ fn run(invocation: &mut Invocation) -> Result<(), Failure> {
     }
 }
 
-/// Validates files and directories as an agent started with only those would.
+/// Validates configuration files and directories as an agent would if they were its only configuration.
 fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     let paths: Vec<PathBuf> = invocation.args().iter().map(PathBuf::from).collect();
     if paths.is_empty() {
@@ -67,7 +67,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     }
     let invalid = |error| Failure::new(format!("Config validation failed: {error}"));
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
-        // The missing quote matches Consul, which omits it only in this command.
+        // The message lacks its closing quote, as it does in Consul for this command only.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
     let config::LoadedConfig { config, mut warnings, definitions, templates, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;

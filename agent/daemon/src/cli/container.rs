@@ -1,10 +1,10 @@
 //! The container entrypoint: translates the arguments and environment of Consul's image into a lictor command line.
 //!
-//! The image has no shell, so the binary does this when it is invoked under the name of Consul's entrypoint script
-//! (<https://hub.docker.com/_/consul>). `agent` gets the image's directories and the addresses of the interfaces named
-//! in the environment, flags without a command imply `agent`, and `CONSUL_LOCAL_CONFIG` becomes a configuration file.
-//! When started as `root`, the process gives its directories to the image's user and switches to that user.
-//! `CONSUL_ALLOW_PRIVILEGED_PORTS` needs no handling, because containers may bind low ports.
+//! The image has no shell, so the binary does this translation when it is invoked under the name of Consul's entrypoint
+//! script (<https://hub.docker.com/_/consul>). `agent` gets the image's directories and the addresses of the interfaces
+//! named in the environment, flags without a command imply `agent`, and `CONSUL_LOCAL_CONFIG` becomes a configuration
+//! file. When started as `root`, the process makes the image's user the owner of its directories and switches to that
+//! user. `CONSUL_ALLOW_PRIVILEGED_PORTS` needs no handling, because containers may bind low ports.
 
 use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_become_flags_and_a_file() {
+    fn environment_variables_become_flags_and_a_configuration_file() {
         let variables = [
             ("CONSUL_BIND_INTERFACE", "eth0"),
             ("CONSUL_CLIENT_INTERFACE", "eth1"),

@@ -7,12 +7,12 @@ use agent_compat::goflag::{self, FlagSpec};
 use super::commands;
 use crate::config;
 
-/// Every flag of a command: the shared ones, then its own.
+/// Returns every flag of a command: the shared flags, then the command's own flags.
 pub fn flags(command: &Command) -> Vec<FlagSpec> {
     [command.http.flags(), own_flags(command)].concat()
 }
 
-/// Returns a command's own flags. Those of `agent` come from the table of configuration keys.
+/// Returns a command's own flags. The flags of `agent` come from the table of configuration keys.
 fn own_flags(command: &Command) -> Vec<FlagSpec> {
     let namespaces = if command.namespaced { options::NAMESPACE_FLAGS } else { &[] };
     match command.name {
@@ -53,7 +53,8 @@ pub fn early_flags(program: &str, command: &Command) -> String {
     format!("{complaint}\n\n{}", of(program, command))
 }
 
-/// Formats the name and synopsis of each direct subcommand of `group`, or of each top-level command if it is empty.
+/// Formats the name and synopsis of each direct subcommand of `group`, or of each top-level command if `group` is
+/// empty.
 fn rows(group: &str) -> String {
     let prefix = if group.is_empty() { String::new() } else { format!("{group} ") };
     let below: Vec<(&str, &str)> = commands::all()

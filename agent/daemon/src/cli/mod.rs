@@ -1,8 +1,8 @@
 //! The command line: finds the command that the arguments name and runs it.
 //!
-//! Exit codes are 0, 1 for a failure, 127 for an unknown command, or one that the command chooses. Commands are rows in
-//! [`commands`] and print through their [`command::Invocation`], so tests can capture all output. The output streams
-//! and exit codes match Consul's.
+//! The exit code is 0 for success, 1 for a failure and 127 for an unknown command, unless the command chooses another
+//! code. Commands are rows in [`commands`] and print through their [`command::Invocation`], so tests can capture all
+//! output. The output streams and exit codes match Consul's.
 
 mod agent;
 pub mod commands;

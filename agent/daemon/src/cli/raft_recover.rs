@@ -80,7 +80,7 @@ pub(super) fn data_dir(run: &Invocation) -> Result<PathBuf, String> {
     let given = run.flags.last("data-dir").filter(|path| !path.is_empty());
     let data_dir =
         PathBuf::from(given.ok_or("-data-dir is required: specify the data directory of the stopped server")?);
-    // Check first, because opening the log would create it.
+    // Check that the log exists first, because opening a missing log would create it.
     let log = data_dir.join("raft/raft.redb");
     match has_log(&data_dir) {
         Ok(true) => Ok(data_dir),

@@ -129,7 +129,7 @@ fn a_command_rejects_an_untrusted_agent_certificate() {
 }
 
 #[test]
-fn an_agent_refuses_a_command_without_a_certificate() {
+fn an_agent_rejects_a_command_without_a_client_certificate() {
     let pki = Pki::new();
     let (address, server) = serve_once(pki.server());
     let (code, _, err) = datacenters(address, &[], false);

@@ -17,7 +17,7 @@ const COMMANDS: [(&str, &str); 12] = [
     ("troubleshoot", "use `doctor`"),
 ];
 
-/// The error message, if `args` begin with such a command.
+/// Returns the error message if `args` begin with an unsupported command.
 pub(super) fn explain(args: &[String]) -> Option<String> {
     let is_named = |name: &str| name.split(' ').eq(args.iter().take(name.split(' ').count()));
     let (name, reason) = COMMANDS.iter().find(|(name, _)| is_named(name))?;
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_implemented_command_is_listed() {
+    fn no_implemented_command_is_listed_as_unsupported() {
         for command in crate::cli::commands::all() {
             let words: Vec<String> = command.name.split(' ').map(str::to_owned).collect();
             assert_eq!(explain(&words), None);

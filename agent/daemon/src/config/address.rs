@@ -131,7 +131,8 @@ pub(super) fn remote(text: &str, default_port: u16) -> Option<Recursor> {
         None => (text, default_port),
     };
     match host {
-        // As in Go, an empty host means localhost. It results from an expression that matches no address yet.
+        // As in Go, an empty host means localhost. An empty host results from an expression that matches no address
+        // yet.
         "" if text.starts_with(':') => Some((Ipv4Addr::LOCALHOST, port).into()),
         _ => is_host_name(host).then(|| Recursor::Name { host: host.to_owned(), port }),
     }

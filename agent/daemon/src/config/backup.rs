@@ -10,7 +10,7 @@ use crate::backup::BackupSettings;
 
 const RETAIN_DEFAULT: i64 = 30;
 
-/// Reads the block. Errors go to the reader.
+/// Reads the `backup` block. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>) -> Option<BackupSettings> {
     let document = reader.document;
     let text = |path| document.text(path).filter(|text| !text.is_empty());

@@ -48,8 +48,8 @@ pub(super) fn dev_document() -> Document {
     document
 }
 
-/// Whether `allow_write_http_from` allows writes from `address`. The extra loopback listener is bound only if so,
-/// because a client that uses `localhost` could otherwise lose write access.
+/// Whether `allow_write_http_from` allows writes from `address`. The extra loopback listener is bound only if writes
+/// from its address are allowed, because a client that uses `localhost` could otherwise lose write access.
 fn may_write(http: &Http, address: &SocketAddr) -> bool {
     let writers = &http.allow_write_http_from;
     writers.is_empty() || writers.iter().any(|network| network.contains(address.ip()))
@@ -178,7 +178,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads a non-negative number. Settings for which Consul has its own standalone error are checked later instead.
+    /// Reads a non-negative number. Not used for the settings that have their own range error in Consul, which are
+    /// checked later.
     fn count(&mut self, path: &str, default: u32) -> u32 {
         let number = self.document.int(path).unwrap_or_else(|| i64::from(default));
         u32::try_from(number).unwrap_or_else(|_| {
@@ -445,7 +446,7 @@ fn service_ttls(reader: &mut Reader<'_>) -> BTreeMap<String, u32> {
     read.collect()
 }
 
-/// Returns the datacenter from the config, else from the invitation, else `dc1`.
+/// Returns the configured datacenter, or else the invitation's datacenter, or else `dc1`.
 fn datacenter(document: &Document) -> Result<String, ConfigError> {
     let written = document.text("datacenter").map(str::to_ascii_lowercase);
     match (written, gossip::invitation(document)?) {

@@ -85,7 +85,8 @@ pub struct Config {
     pub backup: Option<BackupSettings>,
     /// Whether the agent runs the proxies of its own services (`connect.sidecars`).
     pub runs_sidecars: bool,
-    /// How the agent runs the gateways that are registered with it (`connect.gateways`), if it does.
+    /// The settings for running the gateways that are registered with this agent (`connect.gateways`); `None` if the
+    /// agent runs no gateways.
     pub gateways: Option<super::GatewaySettings>,
     /// The initial mesh CA configuration (`connect.ca_config`), as JSON with the API's field names.
     pub mesh_authority: Option<Secret>,
@@ -131,7 +132,7 @@ pub struct Plugins {
     pub declared: PluginDeclarations,
     /// The memory limit of all plugin runs together, in bytes (`plugin_memory_max`).
     pub memory_bytes_max: u64,
-    /// The keys that may sign published plugins (`plugin_trust`); empty requires no signature.
+    /// The keys that may sign published plugins (`plugin_trust`). If the list is empty, no signature is required.
     pub trusted: Vec<PublicKey>,
     /// The directory of the bundled plugins (`plugin_dir`).
     pub directory: PathBuf,
@@ -146,7 +147,7 @@ pub struct NetworkConfig {
     pub bind: IpAddr,
     /// The advertised address; never unspecified.
     pub advertise: IpAddr,
-    /// Whether these addresses are temporary, until the host has a routable one.
+    /// Whether `bind` and `advertise` are temporary fallbacks, used until the host has a routable address.
     pub is_fallback: bool,
     /// The HTTP listen addresses; empty if disabled.
     pub http: Vec<ListenAddress>,
@@ -188,7 +189,7 @@ pub struct Ports {
 pub struct Server {
     /// Whether the agent is a server.
     pub enabled: bool,
-    /// Whether it may elect itself leader of a new cluster.
+    /// Whether this server may elect itself leader of a new cluster.
     pub bootstrap: bool,
     /// The number of servers to wait for before the first election; zero if unset.
     pub bootstrap_expect: u32,
@@ -209,7 +210,7 @@ pub struct Limits {
     pub http_conns_per_client_max: usize,
     /// How long a blocking query may wait.
     pub query_time_max: Duration,
-    /// The wait time of a blocking query that specifies none.
+    /// The wait time of a blocking query that specifies no wait time.
     pub query_time_default: Duration,
     /// The minimum session TTL.
     pub session_ttl_min: Duration,
@@ -376,7 +377,7 @@ pub struct Telemetry {
     pub dogstatsd_tags: Vec<String>,
 }
 
-/// Owner and mode of Unix sockets; empty leaves them as they are.
+/// The owner and mode of Unix sockets. An empty field leaves that attribute of the socket unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnixSockets {
     /// The owner's name or UID.

@@ -7,7 +7,7 @@ use agent_cluster::acl::Secret;
 use super::build::Reader;
 use super::checked::Containers;
 
-/// Reads them. Mistakes go to the reader.
+/// Reads the `containers` block. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>) -> Containers {
     let document = reader.document;
     let socket = document.text("containers.socket").filter(|text| !text.is_empty());

@@ -5,7 +5,7 @@ use agent_local::plugin::PluginDeclarations;
 
 use super::build::Reader;
 
-/// Parses the blocks, and adds errors to the reader.
+/// Reads the `discover` blocks. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> DiscoverDeclarations {
     settings::declared(&reader.document.definitions("discover"), plugins).unwrap_or_else(|error| {
         reader.mistakes.push(error);

@@ -14,7 +14,7 @@ pub(crate) fn load_with_key(
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
         "enable_syslog": true, "connect": {"enabled": true, "gateways": true}, "plugin": {"base": {}}});
-    // The base must not hide the default of the key under test.
+    // The base configuration must not override the default of the key under test.
     if let Some(preset) = key.and_then(|(path, _)| base.pointer_mut(&format!("/{}", path.replace('.', "/")))) {
         *preset = Value::Null;
     }
@@ -35,7 +35,7 @@ pub(crate) fn load_with_key(
     Some((loaded.config, loaded.definitions, loaded.watches, loaded.templates))
 }
 
-/// Returns sample values, including a valid non-default one for every used key of this kind.
+/// Returns sample values, including a valid non-default value for every used key of this kind.
 pub(crate) fn values(kind: Kind) -> Vec<Value> {
     const KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
@@ -105,7 +105,7 @@ fn every_used_key_changes_the_configuration() {
     assert_eq!(idle, Vec::<&str>::new(), "these change nothing: call them ignored, or add a value they take");
 }
 
-/// Appends all source files under `folder` to `text`, except those of the `config` and `cli/docs` modules.
+/// Appends all source files under `folder` to `text`, except the files of the `config` and `cli/docs` modules.
 fn other_sources(folder: &Path, text: &mut String) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("the sources are there").path();

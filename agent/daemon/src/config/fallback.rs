@@ -1,7 +1,7 @@
 //! Fallbacks for configured addresses that the host does not have yet.
 //!
 //! A device that boots without a network still serves its local processes. On a host with a network, a missing address
-//! is an error, which is reported when the agent binds it.
+//! is an error, which is reported when the agent tries to bind the address.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -21,7 +21,7 @@ pub(super) struct Fallbacks<'a> {
 
 impl<'a> Fallbacks<'a> {
     pub(super) fn on(host: &'a [Interface]) -> Fallbacks<'a> {
-        // An empty interface list means that the state is unknown, not offline.
+        // An empty interface list means that the host's network state is unknown, not that the host is offline.
         let is_offline = !host.is_empty() && host_address::is_offline(&interfaces::candidates(host));
         Fallbacks { host, is_offline, missing: Vec::new() }
     }

@@ -10,7 +10,8 @@ use super::ConfigError;
 use super::raw::Document;
 use super::schema::{self, Kind};
 
-/// A flag, the key it sets (empty when [`super::load`] reads it itself), and its help.
+/// A flag's name, the configuration key that it sets, and its help text. The key is empty if [`super::load`] reads the
+/// flag directly.
 struct AgentFlag(&'static str, &'static str, &'static str);
 
 static FLAGS: &[AgentFlag] = &[

@@ -1,4 +1,4 @@
-//! The `fleet` block: what a site's hub may cause on this node.
+//! The `fleet` block: the actions that a site's hub is allowed to trigger on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, PathBuf};
@@ -19,9 +19,9 @@ pub struct FleetLimits {
     pub template_directories: Vec<PathBuf>,
     /// The commands that templates and checks may name: a shell line, or a program with its arguments.
     pub commands: BTreeMap<String, Vec<String>>,
-    /// The most that a plugin may be granted.
+    /// The widest grants that a plugin from the hub may have.
     pub plugin_allow: Grants,
-    /// The node's own plugins that checks and templates may use, whatever their grants.
+    /// The node's own plugins that the hub's checks and templates may use, whatever grants those plugins have.
     pub usable_plugins: BTreeSet<String>,
     /// The node's own plugins for which the hub may also supply the file.
     pub replaceable_plugins: BTreeSet<String>,
@@ -29,7 +29,7 @@ pub struct FleetLimits {
     pub http_methods: BTreeSet<String>,
     /// Whether services may be mesh proxies or have sidecars.
     pub allow_proxies: bool,
-    /// Whether HTTP checks may call the API of agents, without the default token.
+    /// Whether HTTP checks from the hub may call the API of agents. Such requests do not get the agent's default token.
     pub allow_agent_api: bool,
 }
 

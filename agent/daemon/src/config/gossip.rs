@@ -20,7 +20,7 @@ use super::fallback::Fallbacks;
 use super::raw::Document;
 use super::{ConfigError, address};
 
-/// The minimum for gossip and retry intervals. Shorter ones would only waste CPU.
+/// The minimum for gossip and retry intervals. Shorter intervals would only waste CPU.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
 /// Reads the gossip settings. Parse errors are collected in `reader`.
@@ -65,8 +65,8 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
     })
 }
 
-/// The entries of a join list, with go-sockaddr expressions expanded. An expression without a result remains, so that
-/// each join attempt reports it.
+/// Returns the entries of a join list, with go-sockaddr expressions expanded. An expression that matches no address is
+/// left unexpanded, so that each join attempt reports it.
 pub(super) fn join_list(document: &Document, key: &str, host: &[Interface]) -> Vec<String> {
     let expand = |entry: String| {
         let is_expression = entry.contains("{{") && provider_name(&entry).is_none();
@@ -76,7 +76,8 @@ pub(super) fn join_list(document: &Document, key: &str, host: &[Interface]) -> V
     document.list(key).into_iter().flat_map(expand).collect()
 }
 
-/// One warning for each join entry that cannot work. It is not an error, because other entries may work.
+/// Returns a warning for each join entry that cannot work. Such an entry is not an error, because other entries may
+/// work.
 pub(super) fn provider_warnings(document: &Document) -> Vec<String> {
     let lan = document.list("retry_join");
     let errors = lan.iter().filter_map(|entry| Provider::parse(entry)?.err());
@@ -88,7 +89,7 @@ pub(super) fn provider_warnings(document: &Document) -> Vec<String> {
         );
     }
     for key in ["retry_join", "start_join", "retry_join_wan", "start_join_wan"] {
-        // The entry is not quoted: a mistyped auto-join entry may contain credentials.
+        // The warning does not quote the entry, because a mistyped auto-join entry may contain credentials.
         for (position, _) in document.list(key).iter().enumerate().filter(|(_, entry)| !is_join_entry(entry)) {
             warnings.push(format!(
                 "{key}[{position}] is not an address or a host name: use HOST, HOST:PORT, an invitation or, in \
@@ -118,7 +119,7 @@ pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str
 /// Returns the invitation among the join addresses, if any.
 ///
 /// # Errors
-/// The invitation is unusable, or there is more than one.
+/// The invitation is unusable, or there is more than one invitation.
 pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, ConfigError> {
     let written = [document.list("start_join"), document.list("retry_join")].concat();
     let mut found = written.iter().filter(|address| invitation::looks_like_invitation(address));

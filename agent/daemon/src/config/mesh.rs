@@ -13,7 +13,8 @@ use super::raw::Document;
 /// The config key of the bootstrap config entries.
 const ENTRIES: &str = "config_entries.bootstrap";
 
-/// Kinds of config entries that exist to restrict something. Skipping an invalid one would fail open.
+/// The kinds of config entries that exist to restrict something. Skipping an invalid entry of such a kind would fail
+/// open.
 const RESTRICTIVE_KINDS: [&str; 3] = ["service-intentions", "mesh", "control-plane-request-limit"];
 
 /// The settings of an agent that runs gateways.
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_without_effect_are_warnings_and_the_key_is_not_shown() {
+    fn ca_settings_without_effect_cause_warnings_and_the_private_key_is_hidden() {
         let read = |connect: Value| {
             let mut warnings = Vec::new();
             let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");

@@ -1,8 +1,8 @@
 //! The agent configuration: from flags and files to validated values.
 //!
-//! [`load`] is the entry point. `raw` decodes the sources into one tree of known keys, and `build` turns that into a
-//! [`Config`] with defaults and Consul's validation errors. Reading files blocks, so call [`load`] before the runtime
-//! starts or on a blocking thread. This module never acts on a value.
+//! [`load`] is the entry point. `raw` decodes the sources into one tree of known keys, and `build` turns that tree into
+//! a [`Config`] with defaults and Consul's validation errors. Reading files blocks, so call [`load`] before the runtime
+//! starts or on a blocking thread. This module only reads and validates settings; it never applies them.
 
 mod access;
 mod address;
@@ -81,7 +81,7 @@ impl ConfigError {
 /// A valid configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LoadedConfig {
-    /// The values.
+    /// The validated settings.
     pub config: Config,
     /// The IDs of the services whose `sidecar_service` is invalid and was left out, each with the error.
     pub invalid_sidecars: Vec<(String, String)>,
@@ -107,7 +107,8 @@ pub enum Format {
 }
 
 impl Format {
-    /// Parses the value of `-config-format`. If it is empty, each file's extension decides.
+    /// Parses the value of `-config-format`. Returns `None` for an empty value, in which case each file's extension
+    /// decides the format.
     ///
     /// # Errors
     /// The value is not `hcl`, `json` or empty. The message matches Consul's.
@@ -162,7 +163,7 @@ pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
         return None;
     }
     let network = load(given).ok()?.config.network;
-    // The interface that came up may not be the configured one.
+    // The interface that came up may not be the configured interface.
     let is_there = !network.is_fallback && UdpSocket::bind((network.bind, 0)).is_ok();
     is_there.then_some(network.advertise)
 }

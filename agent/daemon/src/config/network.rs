@@ -26,7 +26,8 @@ pub(super) fn config(
     let ports = ports(reader);
     let mut fallbacks = Fallbacks::on(host);
     let bind = bind(reader, &mut fallbacks)?;
-    // The gossip settings read this key and apply the same fallback. Here it is only recorded as missing.
+    // The gossip settings read `serf_lan` and apply the same fallback. This call only records the address if it is
+    // missing.
     if let Some(text) = document.text("serf_lan") {
         fallbacks.loopback_fallback("serf_lan", text);
     }
@@ -89,7 +90,7 @@ fn bind(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, Co
     if let Some(loopback) = fallbacks.loopback_fallback("bind_addr", text) {
         return Ok(loopback);
     }
-    // Consul reports a host name as an empty address.
+    // For a host name, Consul reports the error for an empty address.
     address::single("bind_addr", text, fallbacks.host).map_err(|error| match error {
         AddressError::InvalidIp(key, _) => AddressError::Empty(key).into(),
         other => other.into(),
@@ -174,7 +175,7 @@ fn port(reader: &mut Reader<'_>, key: &str, default: i64) -> Option<u16> {
 /// Checks that no two listeners share an address and port.
 ///
 /// # Errors
-/// Two listeners conflict. As in Consul, the message names the second one.
+/// Two listeners conflict. As in Consul, the message names the second listener.
 pub(super) fn refuse_duplicates(network: &NetworkConfig) -> Result<(), ConfigError> {
     let mut taken: BTreeMap<String, &'static str> = BTreeMap::new();
     let mut claim = |name: &'static str, address: String| match taken.insert(address.clone(), name) {

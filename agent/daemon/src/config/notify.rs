@@ -17,7 +17,7 @@ const QUEUE_SIZE_MAX: u64 = 100_000;
 
 const NEEDS_NAME: &str = "a notify block needs a name, such as notify \"ops\" { plugin = \"webhook\" }";
 
-/// Reads the blocks. Errors go to the reader.
+/// Reads the `notify` blocks. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> NotifierDeclarations {
     let blocks = reader.document.definitions("notify");
     if !blocks.is_empty() && reader.document.bool("server") != Some(true) {

@@ -1,12 +1,14 @@
-//! The origins of every kind of definition. `agent-api` has the table of their fields and effects.
+//! Tests that list the possible origins of every kind of definition. `agent-api` has the table of the definitions'
+//! fields and effects.
 
 use agent_core::fleet::desired::ItemKind;
 use agent_endpoints::routes;
 
 use super::schema::{self, Kind, Tier};
 
-/// Each block of the configuration, whether a hub can assign it, and the route that registers it. A block with
-/// neither comes only from the node's files, so it may use all permissions of the agent.
+/// Each block of the configuration, with its item kind if a hub can assign the block, and the HTTP route that registers
+/// it, if any. A block with no item kind and no route comes only from the node's files, so it may use all permissions
+/// of the agent.
 const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 13] = [
     ("service services", Some(ItemKind::Service), Some("/v1/agent/service/register")),
     ("check checks", Some(ItemKind::Check), Some("/v1/agent/check/register")),
@@ -31,7 +33,7 @@ fn every_kind_of_definition_has_its_origins_listed() {
     assert_eq!(blocks.map(|(path, _)| path).collect::<Vec<_>>(), listed);
 
     let assigned: Vec<ItemKind> = BLOCKS.iter().filter_map(|(_, kind, _)| *kind).collect();
-    // The first variant index that does not decode ends the list, so a new kind appears in it.
+    // The loop ends at the first variant index that does not decode, so it also covers a newly added kind.
     for kind in (0..).map_while(|index: u8| postcard::from_bytes::<ItemKind>(&[index]).ok()) {
         use ItemKind::{Key, PluginFile, PluginSignature, Policy, Prefix};
         let is_data = [Prefix, Key, Policy, PluginFile, PluginSignature].contains(&kind);

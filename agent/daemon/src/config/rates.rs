@@ -4,7 +4,7 @@ use agent_cluster::load_shedding::rate::{Mode, RateLimits};
 
 use super::build::Reader;
 
-/// Reads the limits. A negative rate means no limit. Errors go to the reader.
+/// Reads the rate limits. A negative rate means no limit. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>) -> RateLimits {
     let document = reader.document;
     let rate = |key: &str| document.float(key).filter(|rate| *rate >= 0.0);
@@ -23,7 +23,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> RateLimits {
         mode,
         read_rate: rate("limits.request_limits.read_rate"),
         write_rate: rate("limits.request_limits.write_rate"),
-        // Consul treats zero as unset for these two.
+        // Consul treats zero as unset for `rpc_rate` and `rpc_max_burst`.
         rpc_rate: rate("limits.rpc_rate").filter(|rate| *rate > 0.0),
         rpc_burst: document.int("limits.rpc_max_burst").filter(|burst| *burst > 0).unwrap_or(1000) as f64,
     }

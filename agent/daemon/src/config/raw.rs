@@ -1,7 +1,7 @@
 //! The decoded configuration: one tree of known keys with values of the right type.
 //!
 //! [`Document::decode`] checks a file against [`super::schema`], with Consul's error messages. [`Document::merge`]
-//! overlays a later document on an earlier one. Defaults and validation are in `build`.
+//! overlays a later document on an earlier document. Defaults and validation are in `build`.
 
 use std::collections::BTreeMap;
 
@@ -200,7 +200,7 @@ fn go_type(value: &Value) -> &'static str {
     }
 }
 
-/// Returns the valid fields of the object at `path`, and records the others in `mistakes`.
+/// Returns the valid fields of the object at `path`, and records the invalid fields in `mistakes`.
 fn group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -> Map<String, Value> {
     let mut known = Map::new();
     for (name, value) in members {
@@ -262,7 +262,7 @@ fn checked(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors) ->
         Kind::List => list(path, value, mistakes),
         Kind::Map => map(path, value, mistakes),
         Kind::Any => match value {
-            // Merging two such objects would join their commands and grants.
+            // Wrap `fleet` objects in a list, because merging two of them would combine their commands and grants.
             Value::Object(_) if path.starts_with("fleet.") => Some(Value::Array(vec![value])),
             Value::Object(_) | Value::Array(_) => Some(value),
             other => {
@@ -319,7 +319,7 @@ fn map(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     Some(Value::Object(members))
 }
 
-/// Unwraps a single-item list, because HCL 1 represents every object as a list of one.
+/// Unwraps a single-item list, because HCL 1 represents every object as a list with one item.
 fn only_item(value: Value) -> Value {
     match value {
         Value::Array(mut items) if items.len() == 1 => items.pop().unwrap_or(Value::Null),

@@ -1,4 +1,4 @@
-//! Separates the changes that a reload applies from those that require a restart.
+//! Separates the changes that a reload applies from the changes that require a restart.
 //!
 //! [`Reloadable`] lists the reloadable values. Service and check definitions are always reloadable and are not part of
 //! [`Config`].
@@ -16,8 +16,8 @@ use agent_tls::{AgentTlsSettings, PortTlsSettings};
 use super::checked::{Config, Http};
 use super::{FleetLimits, SharedResources};
 
-/// The settings that a reload applies; all others require a restart. Destructure this without `..` when applying it, so
-/// that no field is missed.
+/// The settings that a reload applies; all other settings require a restart. Destructure this struct without `..` when
+/// applying it, so that no field is missed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reloadable {
     /// Metadata of the node.
@@ -114,7 +114,7 @@ impl Reloadable {
 /// The outcome of comparing two configurations.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReloadDiff {
-    /// The old configuration with everything reloadable taken from the new one.
+    /// The old configuration, with all reloadable settings taken from the new configuration.
     pub config: Config,
     /// The changed settings that require a restart. Each gets a warning.
     pub ignored: Vec<&'static str>,
@@ -132,7 +132,8 @@ pub fn reloadable_diff(old: &Config, new: &Config) -> ReloadDiff {
     ReloadDiff { config, ignored }
 }
 
-/// The groups in which two configurations differ. Destructured, so that a new group cannot be forgotten.
+/// Returns the names of the setting groups in which two configurations differ. `Config` is destructured, so that a new
+/// group cannot be forgotten.
 fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
     let Config {
         identity,

@@ -1,6 +1,6 @@
 //! The resource limits of each `profile`.
 //!
-//! A limit that has its own configuration key is only that key's default here.
+//! If a limit has its own configuration key, the value here is only the default of that key.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use agent_raft::disk::file::Tuning;
 /// An agent's limits on threads, sockets and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resources {
-    /// The maximum number of worker threads, further capped by the CPU count. More would only cost memory, because a
-    /// server's throughput is bound by its Raft log.
+    /// The maximum number of worker threads, further capped by the CPU count. More threads would only cost memory,
+    /// because a server's throughput is bound by its Raft log.
     pub worker_threads_max: usize,
     /// The maximum number of threads for blocking file I/O and name resolution.
     pub blocking_threads_max: usize,

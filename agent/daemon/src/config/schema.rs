@@ -1,9 +1,9 @@
 //! The table of all configuration keys, with their types and whether they have an effect.
 //!
-//! The names are those of Consul 1.8 and later, including deprecated ones. An unknown key is rejected by name. A key in
-//! [`Tier::Ignored`] is type-checked and causes a warning. [`super::raw`] and [`super::checked`] read the values. An
-//! unimplemented key that would restrict something is rejected by [`super::unsupported`], whose tests classify all such
-//! keys.
+//! The key names are those of Consul 1.8 and later, including deprecated names. An unknown key is rejected by name. A
+//! key in [`Tier::Ignored`] is type-checked and causes a warning. [`super::raw`] and [`super::checked`] read the
+//! values. An unimplemented key that would restrict something is rejected by [`super::unsupported`], whose tests
+//! classify all such keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -42,7 +42,7 @@ pub(crate) enum Tier {
 pub(crate) struct Key {
     pub kind: Kind,
     pub tier: Tier,
-    /// The default value as a string. Setting it causes no warning.
+    /// The default value as a string. Setting the key to this value causes no warning.
     pub default: &'static str,
 }
 
@@ -97,7 +97,7 @@ static ROWS: &[Row] = &[
     Row("telemetry", Bool, Used, &["disable_hostname", "filter_default"]),
     Row("telemetry", List, Used, &["prefix_filter"]),
     Row("telemetry", Text, Used, &["metrics_prefix"]),
-    // In Consul this enables the Prometheus format, which is always available here.
+    // In Consul this key enables the Prometheus format, which is always available in lictor.
     Row("telemetry", Text, NotApplicable, &["prometheus_retention_time"]),
     Row("telemetry", Text, Used, &["statsd_address", "statsite_address", "dogstatsd_addr"]),
     Row("telemetry", List, Used, &["dogstatsd_tags"]),
@@ -159,8 +159,8 @@ static ROWS: &[Row] = &[
     Row("containers", List, Used, &["tags"]),
     // Service discovery by plugins.
     Row("", Any, Used, &["discover"]),
-    // Templates, in consul-template's syntax. The other blocks apply only together with a template. The agent needs
-    // neither its own address (`consul`) nor query deduplication (`deduplicate`).
+    // Templates, in consul-template's syntax. consul-template's other blocks apply only together with a template. The
+    // agent needs neither its own address (`consul`) nor query deduplication (`deduplicate`).
     Row("", Any, Used, &["template", "templates"]),
     Row("", Any, NotApplicable, &["exec", "template_group", "vault", "wait", "consul", "deduplicate"]),
     // DNS.

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::build::Reader;
 
-/// What this node offers to definitions.
+/// The secrets and local ports that this node makes available to service and check definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SharedResources {
     /// The `secret` blocks, by name.
@@ -23,7 +23,7 @@ pub struct SharedResources {
 }
 
 impl SharedResources {
-    /// One error for each reference to a secret with which the agent would not start.
+    /// Returns an error for each check whose secret references would keep the agent from starting.
     pub fn reference_errors(&self, definitions: &Definitions) -> Vec<String> {
         let policy = Arc::new(Policy { secrets: self.secrets.clone(), ..Policy::default() });
         let view = LocalView { policy, ..LocalView::default() };
@@ -39,7 +39,7 @@ impl SharedResources {
         checks.filter_map(error).collect()
     }
 
-    /// A warning if `shared_ports` opens the agent's API.
+    /// Returns a warning if `shared_ports` includes a port of the agent's API.
     pub(super) fn api_warning(&self, api_ports: [Option<u16>; 2]) -> Option<String> {
         let port = api_ports.into_iter().flatten().find(|port| self.ports.contains(*port))?;
         Some(format!(

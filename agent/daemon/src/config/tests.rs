@@ -72,7 +72,7 @@ fn a_discover_block_is_loaded() {
 }
 
 #[test]
-fn files_of_client_test_suites_load() {
+fn the_config_files_of_consul_client_test_suites_load() {
     for name in ["accepted/go_client.json", "accepted/python_client.json", "accepted/nested_lists.json"] {
         let loaded = loaded_file(name);
         assert!(loaded.config.network.bind.is_loopback(), "{name}");
@@ -357,7 +357,7 @@ fn command_line_errors_match_consuls_messages() {
 }
 
 #[test]
-fn validation_needs_no_flags() {
+fn a_config_directory_can_be_validated_without_flags() {
     let warnings = validate(&[testdata("folder")], None).expect("a good folder").warnings;
     assert_eq!(warnings.len(), 1);
     let text = validate(&[testdata("folder/30-notes.txt")], Some(Format::Hcl)).expect_err("not HCL").to_string();

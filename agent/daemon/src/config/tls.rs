@@ -23,7 +23,7 @@ impl RawTlsSettings<'_> {
         written.next().unwrap_or_default().to_owned()
     }
 
-    /// Reads a boolean setting. If it is unset, any of the legacy keys in `old` enables it.
+    /// Reads a boolean setting. If the setting is unset, it is on if any of the legacy keys in `old` is on.
     fn is_on(&self, name: &str, old: &[&str]) -> bool {
         let keys = [format!("tls.{}.{name}", self.kind), format!("tls.defaults.{name}")];
         let written = keys.iter().find_map(|key| self.document.bool(key));
@@ -66,7 +66,8 @@ fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) ->
             Err(_) => report(reader, format!("auto_encrypt.ip_san: {text:?} is not an IP address")),
         }
     }
-    // Servers often share a file with their clients, and never request these names.
+    // Check the names only with `auto_encrypt.tls`. Servers often share a config file with their clients, but never
+    // request these names.
     if reader.document.bool("auto_encrypt.tls") == Some(true) {
         reader.mistakes.extend(names.check(datacenter, domain).err());
     }

@@ -1,6 +1,6 @@
 //! Rejects settings that would restrict something but are not implemented.
 //!
-//! Other settings without effect only cause a warning. The tests classify all of them.
+//! Other settings without effect only cause a warning. The tests classify every setting without effect.
 
 use agent_compat::duration;
 use agent_compat::go::error_list;
@@ -13,7 +13,7 @@ use super::{Config, ConfigError};
 /// The age of a server's data above which Consul refuses to rejoin by default.
 const REJOIN_AGE_DEFAULT: i64 = 168 * duration::HOUR;
 
-/// The settings that can be rejected, each with its condition as the reference states it.
+/// The settings that can be rejected, each with the condition for rejection as the reference manual states it.
 pub(crate) const REJECTED_SETTINGS: [(&str, &str); 10] = [
     ("partition", "unless it is `default`"),
     ("segment", "unless it is empty"),
@@ -27,7 +27,7 @@ pub(crate) const REJECTED_SETTINGS: [(&str, &str); 10] = [
     ("connect.ca_provider", "unless it is `consul`, on a server with the mesh enabled"),
 ];
 
-/// Fails if the configuration asks for a restriction that this agent would drop.
+/// Fails if the configuration requests a restriction that this agent would not enforce.
 pub(super) fn check(document: &Document, config: &Config) -> Result<(), ConfigError> {
     let text = |key: &str| document.text(key).unwrap_or_default();
     let is_on = |key: &str| document.bool(key) == Some(true);

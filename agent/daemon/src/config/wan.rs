@@ -20,7 +20,8 @@ use super::gossip::{allowed, join_list, own_address};
 /// Reads the WAN settings. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     let mut join = ["start_join_wan", "retry_join_wan"].map(|key| join_list(reader.document, key, host)).concat();
-    // Such an entry causes a warning. It may contain credentials, which a failed join would log.
+    // Drop auto-join entries, which cause a warning instead. They may contain credentials, which a failed join would
+    // log.
     join.retain(|entry| provider_name(entry).is_none());
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
     let primary = reader.document.text("primary_datacenter").unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Finds a bundled plugin by name in the directory that packages and images install.
 //!
-//! The directory is part of the agent's installation, so its precompiled files are trusted like a `path`.
+//! The directory is part of the agent's installation, so its precompiled files are trusted like the file in a plugin
+//! block's `path`.
 
 use std::io;
 use std::path::Path;
@@ -13,14 +14,14 @@ use super::offer::{NO_COMPILER, Offer};
 /// The default of `plugin_dir`.
 pub const DEFAULT_DIRECTORY: &str = "/usr/lib/lictor/plugins";
 
-/// Reads the first of `NAME.ARCHITECTURE.cwasm`, `NAME.wasm` and `NAME.portable.cwasm` that runs on `platform`.
-/// Returns `None` if none of these files exists. `name` must be a valid plugin name. Blocks.
+/// Reads the first of `NAME.ARCHITECTURE.cwasm`, `NAME.wasm` and `NAME.portable.cwasm` that runs on `platform`. Returns
+/// `None` if none of these files exists. `name` must be a valid plugin name. Performs blocking I/O.
 ///
 /// # Errors
 /// A file exists, but no file is usable.
 pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
     let extensions = [format!("{}.cwasm", platform.architecture), "wasm".to_owned(), format!("{PORTABLE}.cwasm")];
-    // Cargo names the output of the package `http-json` `http_json.wasm`.
+    // Cargo replaces hyphens: the package `http-json` is built as `http_json.wasm`.
     let stems = [name.to_owned(), name.replace('-', "_")];
     let mut first_error = None;
     for (extension, stem) in extensions.iter().flat_map(|extension| stems.iter().map(move |stem| (extension, stem))) {
@@ -46,7 +47,7 @@ fn usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
     Ok(offer)
 }
 
-/// The error for a name that is not in the directory.
+/// Returns the error message for a plugin that is not in the directory.
 pub fn not_found(directory: &Path, name: &str) -> String {
     format!(
         "there is no bundled plugin {name:?} in {}: install the plugin there, or set plugin_dir",

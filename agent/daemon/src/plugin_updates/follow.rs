@@ -30,16 +30,16 @@ struct Loop {
     slot: Arc<Slot>,
     rollout: Rollout<Digest>,
     saved: SavedState,
-    /// The fingerprint under which rejections are saved.
+    /// The fingerprint of the agent version, platform and plugin settings. A rejection is saved with this fingerprint.
     conditions: Digest,
     /// Whether the active version comes from the data directory and the source has not offered any version since.
     is_restored: bool,
-    /// The files of the candidate, until it is activated or rejected.
+    /// The files of the candidate version, until that version is activated or rejected.
     offered: Option<Offer>,
     /// The candidate, once it is loaded.
     candidate: Option<Loaded>,
     work: JoinSet<Done>,
-    /// When to start over, because a version failed to load for a temporary reason.
+    /// When to restart the loop, because a version failed to load for a temporary reason.
     retry_at: Option<Instant>,
 }
 
@@ -77,7 +77,8 @@ impl Loop {
     async fn step(&mut self, input: Option<Input<Digest>>) {
         let is_trial = matches!(input, Some(Input::Tried { .. }));
         let output = input.and_then(|input| self.rollout.step(input));
-        // A failure to load is not saved: it may be temporary, and otherwise it recurs with the same effect.
+        // Only a failed trial is saved as a rejection. A load failure may be temporary, and a permanent load failure
+        // recurs after a restart anyway.
         if let (true, Some(Output::Refuse { version, reason })) = (is_trial, &output) {
             let (version, reason) = (*version, reason.clone());
             self.saved.rejection = Some(Rejection { version, reason, conditions: self.conditions });
@@ -153,7 +154,7 @@ impl Loop {
         }
     }
 
-    /// Schedules the retry of a temporary failure, and returns the message.
+    /// Schedules a retry if the load failure is temporary, and returns the failure's message.
     fn failed(&mut self, failure: LoadFailure) -> String {
         self.retry_at = self.retry_at.into_iter().chain(failure.retry_at).min();
         failure.reason
@@ -207,7 +208,7 @@ impl Loop {
         self.deps.store.save(&self.slot.name, &self.saved, offer).await;
     }
 
-    /// Gives the active config schemas to the validation of new checks.
+    /// Sends the config schemas of the active plugins to the local state, which validates new checks against them.
     async fn publish_schemas(&self) {
         // Sending fails only while the agent shuts down.
         let _ = self.deps.api.local.send(local::Input::Plugins(self.deps.plugins.config_schemas())).await;

@@ -43,7 +43,7 @@ pub struct Deps {
 }
 
 impl Deps {
-    /// Returns `None` for an agent that cannot run plugins.
+    /// Collects the dependencies from the agent. Returns `None` for an agent that cannot run plugins.
     pub fn new(api: &Arc<Api>, data_dir: Option<&Path>) -> Option<Deps> {
         let plugins = Arc::clone(api.plugins.as_ref()?);
         let fetcher = Arc::new(Fetcher::new(Arc::clone(api), data_dir, api.limits.plugin_trust.clone()));

@@ -18,13 +18,13 @@ use flate2::write::DeflateEncoder;
 
 use super::Deps;
 
-/// Why an agent without a compiler cannot run a component.
+/// The error message for a component on an agent without a compiler.
 pub(super) const NO_COMPILER: &str = "this agent does not compile plugins (edge binary, or plugin_compile = false)";
 
 /// A version that a source provides.
 #[derive(Clone)]
 pub struct Offer {
-    /// The version. Its first artifact is the one to run.
+    /// The version. The agent runs its first artifact.
     pub version: Version,
     /// The content of each artifact.
     pub files: Vec<Bytes>,
@@ -46,7 +46,7 @@ impl Offer {
         }
     }
 
-    /// Reads a local file. Blocks.
+    /// Creates an offer from a local file. Performs blocking I/O.
     pub(super) fn read(path: &Path, provenance: Provenance) -> io::Result<Offer> {
         let file = read_bounded(File::open(path)?)?;
         Host::check_file_name(path, &file).map_err(io::Error::other)?;
@@ -57,9 +57,9 @@ impl Offer {
 /// A version that is ready to run.
 pub(super) struct Loaded {
     pub(super) version: Arc<LoadedVersion>,
-    /// `published`, `path` or `bundled`.
+    /// The source of the version: `published`, `path` or `bundled`.
     pub(super) source: &'static str,
-    /// `component`, `precompiled`, or the variant.
+    /// The kind of code that runs: `component`, `precompiled`, or the name of a release variant.
     pub(super) code: String,
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Load
     let (digest, artifact, file) = (offer.version.digest, &offer.version.artifacts[0], offer.files[0].clone());
     let trust = Trust { keys: deps.fetcher.trusted(), has_path: matches!(slot.settings.origin, Origin::File(_)) };
     let may_be_native = artifact.authorize(&digest, trust).map_err(|error| signature_error_message(&error))?;
-    // An earlier version of the agent may have saved such a file.
+    // Check the file name again, because an earlier version of the agent may have saved a file that fails this check.
     if let (Origin::File(path), Provenance::Path) = (&slot.settings.origin, &artifact.provenance) {
         Host::check_file_name(path, &file).map_err(|error| error.to_string())?;
     }
@@ -105,7 +105,7 @@ pub(super) fn read_bounded(reader: impl Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Runs file operations off the runtime.
+/// Runs file operations on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -1,7 +1,7 @@
 //! The cluster's plugin store as a source of versions.
 //!
-//! An agent that compiles plugins downloads only the published file. Any other agent also watches the plugin's releases,
-//! and downloads only its own variants.
+//! An agent that compiles plugins downloads only the published file. Any other agent also watches the plugin's
+//! releases, and downloads only the variants for its own platform.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,14 +39,15 @@ pub(super) struct StoreSource {
     /// Watches the plugin's releases, if this agent needs variants.
     releases: Option<Query>,
     is_first_query: bool,
-    /// Whether the latest response or its cached copy had a record.
+    /// Whether the latest response, or its cached copy, contained a record of the plugin.
     has_record: bool,
     /// The response that was processed last. `None` after a failure that is retried.
     processed: Option<Option<PublishedPlugin>>,
 }
 
 impl StoreSource {
-    /// Watches the version that the plugin's KV key selects, or else the version with the digest `pinned`.
+    /// Creates a source that watches the version with the digest `pinned`, or without `pinned`, the version that the
+    /// plugin's KV key selects.
     pub(super) fn new(deps: &Deps, name: &str, pinned: Option<Digest>) -> StoreSource {
         let (fetcher, platform) = (Arc::clone(&deps.fetcher), deps.plugins.options().platform);
         let watch = |name: &str| fetcher.published(name).watch().backoff(|failures| BACKOFF.doubled(failures));
@@ -155,7 +156,8 @@ impl StoreSource {
     }
 }
 
-/// Waits for the next result of a query. Errors are ignored, because the query of the plugin itself reports them.
+/// Waits for the next result of the releases query. Errors are ignored, because the query for the plugin itself reports
+/// them.
 async fn changed(query: Option<&mut Query>) {
     let Some(query) = query else { return std::future::pending().await };
     while query.next().await.is_err() {}
@@ -183,7 +185,7 @@ fn explain(error: VariantError, component: &Digest, platform: &Platform) -> Stri
     }
 }
 
-/// Names the missing variant and the remedy.
+/// Returns the error message for a missing variant, with the remedy.
 pub(super) fn missing_variant(component: &Digest, platform: &Platform) -> String {
     format!(
         "version {component} has no precompiled variant for {} and WebAssembly engine {}: run `lictor plugin push \

@@ -43,7 +43,7 @@ pub(super) enum Source {
         path: PathBuf,
         watch: Option<FileWatch>,
     },
-    /// Bundled plugins change only with the agent's package, so they are read once.
+    /// A bundled plugin. It is read only once, because bundled plugins change only with the agent's package.
     Bundled(Option<(Deps, String)>),
     Store(Box<StoreSource>),
 }

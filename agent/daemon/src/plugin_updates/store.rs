@@ -1,8 +1,9 @@
 //! Saves each plugin's last good version and last rejection in the data directory.
 //!
 //! `plugins/state/NAME.json` has the state, and `plugins/active/NAME/` has the files that the state refers to, named by
-//! digest. Files are written before the state and deleted after it, so a power cut leaves one complete version. Unchanged
-//! content is not written again. Without a data directory, the state lasts until the agent stops.
+//! digest. New files are written before the state, and old files are deleted after the state is written, so a power cut
+//! leaves one complete version. Unchanged content is not written again. Without a data directory, the state lasts until
+//! the agent stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -66,7 +67,8 @@ impl Store {
         state.map_or_else(|| SavedState::new(origin), |state| state.at_start(origin, conditions))
     }
 
-    /// Saves a state. `offer` has the files of the active version, unless those are already saved.
+    /// Saves a plugin's state. `offer` has the files of the active version, or is `None` if those files are already
+    /// saved.
     pub(super) async fn save(&self, name: &str, state: &SavedState, offer: Option<&Offer>) {
         let mut states = Arc::clone(&self.states).lock_owned().await;
         if states.insert(name.to_owned(), state.clone()).as_ref() == Some(state) && offer.is_none() {
@@ -91,7 +93,7 @@ impl Store {
         blocking(move || directory.file(&name, &digest)).await
     }
 
-    /// Deletes the state and files of all plugins except these.
+    /// Deletes the state and files of all plugins that are not in `names`.
     pub(super) async fn retain(self, names: BTreeSet<String>) {
         let mut states = self.states.lock_owned().await;
         states.retain(|name, _| names.contains(name));
@@ -115,7 +117,8 @@ impl Directory {
         Directory(data_dir.join("plugins"))
     }
 
-    /// Reads a state without repairing its copies, so it is safe while an agent uses the directory.
+    /// Reads a plugin's state without repairing the mirrored copies of its file, so this is safe while an agent uses
+    /// the directory.
     pub(super) fn inspect(&self, name: &str) -> io::Result<Option<SavedState>> {
         let path = self.state_path(name);
         decode(&path, mirrored::inspect(&path).map(|(_, content)| content))

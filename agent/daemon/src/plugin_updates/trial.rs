@@ -1,4 +1,5 @@
-//! Trial runs: compares the results of a candidate version with those of the active one, without using the results.
+//! Trial runs: compares the results of a candidate version with the results of the active version. The results have no
+//! other effect.
 
 use std::sync::Arc;
 
@@ -41,7 +42,8 @@ impl Trial {
         Trial { checks, discoverers, notifiers, sample }
     }
 
-    /// Runs everything with the active version and then with the candidate. Returns the reason to reject the candidate.
+    /// Runs each check, discoverer and notifier with the active version and then with the candidate. Returns the reason
+    /// to reject the candidate, if any.
     pub(super) async fn run(self, slot: &Slot, serving: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
         for spec in &self.checks {
             let Some(run) = Run::of(spec) else { continue };

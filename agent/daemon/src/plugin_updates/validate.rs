@@ -1,7 +1,7 @@
 //! The plugin checks of `lictor validate`: whether this binary can load the code that each plugin would start with.
 //!
-//! Run with a new binary before an upgrade, they report a missing variant for the new engine. They read only local
-//! files, write nothing and run no plugin code.
+//! When a new binary runs these checks before an upgrade, they report a missing variant for the new engine. The checks
+//! read only local files, write nothing and run no plugin code.
 
 use std::io;
 use std::path::Path;
@@ -82,7 +82,7 @@ impl Installation<'_> {
         if let Some(version) = state.and_then(|state| state.active).filter(Version::is_published) {
             return self.check_version(&version, |digest| directory.file(name, digest)).map(|()| true);
         }
-        // An agent of 0.6, or one that could not load any version, has only its download cache.
+        // An agent of version 0.6, or an agent that could not load any plugin version, has only its download cache.
         let cache = Files::new(data_dir);
         let record = cache.inspect_record(name).and_then(|body| PublishedPlugin::read(body.into()).ok());
         let selected = record.as_ref().and_then(|record| match origin {

@@ -1,4 +1,4 @@
-//! Checks that cached answers match uncached ones.
+//! Checks that cached answers match uncached answers.
 
 use std::collections::BTreeSet;
 
@@ -179,7 +179,7 @@ fn a_large_service_is_sampled_within_the_limits_of_each_client() {
     assert_eq!(whole.iter().filter(|line| line.starts_with("answer")).count(), 199);
     assert!(!whole[0].contains("tc"));
 
-    // An empty answer would take a scan of all instances each time, so it is cached.
+    // Computing an empty answer scans all instances, so the empty answer is cached.
     cached.ask("web.service.consul AAAA");
     assert_eq!(cached.hits, 1);
     (100..200).for_each(|number| cached.instance(number, "critical"));
@@ -188,7 +188,7 @@ fn a_large_service_is_sampled_within_the_limits_of_each_client() {
 }
 
 #[test]
-fn a_cache_is_bounded() {
+fn the_cache_stays_within_its_size_limit() {
     let mut cached = CachedWorld::default();
     for number in 0..20 {
         let tags: Vec<String> = (0..500).map(|tag| format!("\"t{tag}\"")).collect();

@@ -6,8 +6,9 @@
 //! slots.rs  the connection limit: a new connection evicts the oldest
 //! ```
 //!
-//! hickory-server does not limit connections, so a bounded proxy sits in front of it. Its QUIC listener performs
-//! handshakes sequentially, so one stalled client would block all others; the agent uses its own.
+//! hickory-server does not limit connections, so a proxy with a connection limit sits in front of it. hickory-server's
+//! QUIC listener performs handshakes sequentially, so one stalled client would block all others. The agent therefore
+//! has its own QUIC listener.
 
 mod front;
 mod handler;
@@ -26,7 +27,7 @@ use tokio::task::JoinSet;
 use super::stream::{STREAM_IDLE_TIMEOUT, StreamHandler};
 use handler::Handler;
 
-/// The URL path of DNS over HTTPS. RFC 8484 does not fix it, but clients assume this one.
+/// The URL path of DNS over HTTPS. RFC 8484 does not prescribe a path, but clients assume this path.
 const HTTPS_PATH: &str = "/dns-query";
 
 /// The listen addresses of encrypted DNS. An empty list disables that protocol.

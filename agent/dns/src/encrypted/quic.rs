@@ -44,7 +44,7 @@ pub(super) fn listen(address: SocketAddr, tls: Arc<rustls::ServerConfig>) -> io:
 pub(super) async fn serve(endpoint: Endpoint, answers: StreamHandler) {
     let mut places = ConnectionSlots::default();
     while let Some(incoming) = endpoint.accept().await {
-        // A spoofed source address must cost no handshake and no connection slot.
+        // Validate the source address first, so that a spoofed address costs no handshake and no connection slot.
         if !incoming.remote_address_validated() {
             let _ = incoming.retry();
             continue;
@@ -65,7 +65,8 @@ async fn serve_quic_connection(incoming: Incoming, answers: &StreamHandler) -> R
         while questions.try_join_next().is_some() {}
         let answers = answers.clone();
         questions.spawn(async move {
-            // Errors need no handling: the client closed the stream, or sees it close when it is dropped.
+            // Errors need no handling: either the client closed the stream, or the client sees it close when the stream
+            // is dropped.
             let _ = answer(to, from, &answers).await;
         });
     }

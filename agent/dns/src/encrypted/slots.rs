@@ -8,7 +8,7 @@ use tokio::task::{AbortHandle, JoinSet};
 /// The maximum number of open connections per listen address.
 pub(super) const CONNECTIONS_MAX: usize = 512;
 
-/// The connections of one listen address. Dropping this closes them.
+/// The connections of one listen address. Dropping this value closes the connections.
 #[derive(Default)]
 pub(super) struct ConnectionSlots {
     open: JoinSet<()>,
@@ -17,13 +17,13 @@ pub(super) struct ConnectionSlots {
 }
 
 impl ConnectionSlots {
-    /// Whether the next connection must evict another.
+    /// Whether the next connection must evict an open connection.
     fn is_at_capacity(&mut self) -> bool {
         while self.open.try_join_next().is_some() {}
         self.open.len() >= CONNECTIONS_MAX
     }
 
-    /// Serves a connection, and closes the oldest if there are too many.
+    /// Serves a connection, and closes the oldest connection if the limit is reached.
     pub(super) fn admit(&mut self, connection: impl Future<Output = ()> + Send + 'static) {
         if self.is_at_capacity() {
             while let Some(oldest) = self.by_age.pop_front() {

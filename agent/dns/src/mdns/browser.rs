@@ -23,7 +23,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts without records.
+    /// Creates a browser that has no records yet.
     ///
     /// # Errors
     /// The query's name is not a valid DNS name.
@@ -34,7 +34,7 @@ impl Browser {
         Ok(Browser { service, families, instances: BTreeMap::new(), hosts: BTreeMap::new() })
     }
 
-    /// One packet for each missing record, and with `browses` one for the list of instances.
+    /// Returns a query packet for each missing record. With `browses`, also returns a query for the list of instances.
     pub fn queries(&self, browses: bool) -> Vec<Vec<u8>> {
         let mut questions = Vec::from_iter(browses.then_some((&self.service, RecordType::PTR)));
         let unresolved = self.instances.iter().filter(|(_, target)| target.is_none());
@@ -55,7 +55,7 @@ impl Browser {
         let mut records = decode_records(packet).unwrap_or_default();
         // A TTL of zero withdraws a record.
         records.retain(|record| record.ttl > 0);
-        // A record is stored only after the one that refers to it.
+        // Sort as PTR, SRV, then addresses, because a record is stored only after the record that refers to it.
         records
             .sort_by_key(|record| (record.record_type() != RecordType::PTR, record.record_type() != RecordType::SRV));
         records.into_iter().for_each(|record| self.store(record));
@@ -100,8 +100,8 @@ impl Browser {
     }
 }
 
-/// The records of a response, up to the first malformed one. [`Message`] would reject a whole response that has an
-/// empty TXT record, which is common in mDNS.
+/// Decodes the records of a response, up to the first malformed record. [`Message`] is not used, because it would
+/// reject a whole response that has an empty TXT record, which is common in mDNS.
 fn decode_records(packet: &[u8]) -> Option<Vec<Record>> {
     let mut decoder = BinDecoder::new(packet);
     let Header { metadata, counts } = Header::read(&mut decoder).ok()?;

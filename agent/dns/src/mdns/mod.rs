@@ -1,7 +1,8 @@
 //! The multicast DNS client of `retry_join` (RFC 6762 and RFC 6763). It browses one service on every interface.
 //!
-//! Each query is sent from port 5353 and from an ephemeral port. Responses to the first are multicast, which host
-//! firewalls usually accept. Responses to the second are unicast, which is all that some responders send.
+//! Each query is sent from port 5353 and from an ephemeral port. Responses to port 5353 are multicast, which host
+//! firewalls usually accept. Responses to the ephemeral port are unicast, and some responders send only unicast
+//! responses.
 
 mod browser;
 
@@ -26,7 +27,7 @@ const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 /// The time between queries. A responder multicasts each record at most once per second.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// The most pairs of an interface and an address family that are queried.
+/// The maximum number of combinations of interface and address family that are queried.
 const LINKS_MAX: usize = 32;
 
 /// The size limit of an mDNS message.
@@ -66,7 +67,7 @@ pub async fn browse(query: &MdnsQuery) -> Result<Vec<SocketAddr>, String> {
     Ok(browser.addresses())
 }
 
-/// The length of the next packet on any socket; `None` if it is not from an mDNS responder.
+/// Receives the next packet on any socket, and returns its length; `None` if the packet is not from an mDNS responder.
 async fn receive(links: &[Link], buffer: &mut [u8]) -> Option<usize> {
     poll_fn(|context| {
         for (socket, _) in links {
@@ -80,7 +81,8 @@ async fn receive(links: &[Link], buffer: &mut [u8]) -> Option<usize> {
     .await
 }
 
-/// Skips the sockets that cannot be opened: an interface may lack multicast, or another process may own port 5353.
+/// Opens the sockets for every interface. Skips the sockets that cannot be opened: an interface may lack multicast, or
+/// another process may own port 5353.
 fn open_links(query: &MdnsQuery) -> Vec<Link> {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let usable = interfaces.iter().filter(|interface| !interface.is_loopback());
@@ -94,7 +96,8 @@ fn open_links(query: &MdnsQuery) -> Vec<Link> {
     links.flat_map(|(index, is_v4)| [true, false].map(|is_member| open(index, is_v4, is_member))).flatten().collect()
 }
 
-/// The default hop limit of 1 keeps the packets on the local link.
+/// Opens a socket that sends multicast on one interface. The default hop limit of 1 keeps the packets on the local
+/// link.
 fn open(interface: u32, is_v4: bool, is_member: bool) -> io::Result<Link> {
     let family = if is_v4 { AddressFamily::INET } else { AddressFamily::INET6 };
     let fd = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;

@@ -60,7 +60,8 @@ fn resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
 /// Returns all permissions of the request's token, so that a client agent can authorize requests while the servers are
 /// unreachable.
 pub(super) async fn rights(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    // Only servers authorize requests about intentions.
+    // Omit the rule kinds that older agents cannot decode. Client agents need no intention rules, because only servers
+    // authorize requests about intentions.
     let resolved = request
         .authorizer
         .resolved()

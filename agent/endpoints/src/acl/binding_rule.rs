@@ -48,7 +48,8 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
     super::show(api, request, Missing::NotFound, &|state| find(state, request.rest())).await
 }
 
-/// The stored form of `BindVars`. `Name` is a case-insensitive field, but a login looks for this spelling.
+/// Returns `BindVars` in its stored form, with the variable `Name` in exactly this spelling. Requests may use any
+/// letter case, but a login looks up only `Name`.
 fn canonical_variables(variables: BTreeMap<String, String>) -> Value {
     let canonical = |key: String| if key.eq_ignore_ascii_case("Name") { "Name".to_owned() } else { key };
     let variables: Map<_, _> = variables.into_iter().map(|(key, value)| (canonical(key), value.into())).collect();
@@ -105,7 +106,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return invalid(&why);
     }
     if kind == "policy" {
-        // A 0.6 server would grant the role of that name instead.
+        // A 0.6 server does not know the bind type `policy`, and would grant the role with the same name instead.
         api.levels.reach(ROLLOUTS).await.map_err(|outdated| RULE.invalid(format!("BindType policy: {outdated}")))?;
     }
     write_documents(api, vec![rule.put()]).await?;

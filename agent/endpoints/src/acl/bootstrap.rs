@@ -1,4 +1,4 @@
-//! `/v1/acl/bootstrap`: creates the first management token, once, unless the configuration provides it.
+//! `/v1/acl/bootstrap`: creates the first management token, once, unless the configuration provides that token.
 
 use std::path::{Path, PathBuf};
 
@@ -40,7 +40,7 @@ async fn create_bootstrap_token(
         return Ok(Err(before));
     }
     let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
-    // A token with this secret may have been created while the datacenter was open.
+    // A token with this secret may have been created while the datacenter did not enforce ACLs.
     let existing = api.store.read(|state| Record::named(state, Collection::AclToken, &secret));
     let (id, modify_index) = existing.map_or_else(|| (api.env.uuid(), 0), |token| (token.id, token.modify_index));
     let mut first = Record { modify_index, ..Record::new(Collection::AclToken, &id, &secret) };
@@ -81,7 +81,7 @@ pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
 pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     if !api.access.settings.first_secret.0.is_empty() {
-        // Create the configured token first, so that this request cannot preempt it.
+        // Create the configured token first, so that this request cannot bootstrap ACLs ahead of that token.
         create_configured_token(api).await?;
     }
     let primary = &api.access.settings.primary;
@@ -118,7 +118,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     match made {
         Ok(id) => {
             if let Some(file) = file.filter(|_| reset > 0) {
-                // A failure is harmless, because the reset index in the file is no longer valid.
+                // A failure to remove the file is harmless, because the reset index in the file is no longer valid.
                 let _ = spawn_blocking(move || std::fs::remove_file(file)).await;
             }
             Ok(token::shown(api, request, &id))
@@ -130,7 +130,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
     }
 }
 
-/// Reads the reset index that an operator wrote after losing all tokens. Returns zero if there is none.
+/// Reads the reset index that an operator wrote after losing all tokens. Returns zero if there is no reset index.
 async fn reset_index(file: PathBuf) -> Index {
     let read = spawn_blocking(move || read_reset(&file)).await;
     read.unwrap_or_default()

@@ -32,7 +32,7 @@ fn view(token: &Record) -> Value {
     })
 }
 
-/// Writes the legacy token with this secret, and responds with the secret as its ID.
+/// Writes the legacy token with this secret, and responds with the secret as the token's ID.
 async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> Result<Response, ApiError> {
     let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
     let is_taken = api.store.read(|state| Record::by_id(state, Collection::AclToken, &secret)).is_some();

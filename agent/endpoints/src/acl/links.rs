@@ -13,7 +13,7 @@ use super::templated_policy::validation_error;
 use super::{Kind, put};
 use crate::ServerApi;
 
-/// Adds the IDs and names of a record's linked policies and roles to `view`, skipping deleted ones.
+/// Adds the IDs and names of a record's linked policies and roles to `view`. Skips links to deleted policies and roles.
 pub(super) fn show(state: &State, record: &Record, view: &mut Map<String, Value>) {
     for (member, collection) in [("Policies", Collection::AclPolicy), ("Roles", Collection::AclRole)] {
         let linked = record.texts(member).filter_map(|id| Record::by_id(state, collection, id));
@@ -94,9 +94,9 @@ impl LinkOwner {
         })
     }
 
-    /// Copies the `Datacenters` of an identity or templated policy. A local token cannot have any.
+    /// Copies the `Datacenters` of an identity or templated policy. A local token must not list any datacenters.
     ///
-    /// Without that list, the permissions apply in every datacenter, so a malformed one is rejected.
+    /// Without that list, the permissions apply in every datacenter, so a malformed list is rejected.
     fn with_datacenters(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
         let remedy = r#"use a list of names, such as "Datacenters": ["dc1"]"#;
         if field_of(one, "Datacenter").is_some_and(|name| *name != "") {

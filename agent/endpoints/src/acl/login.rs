@@ -23,7 +23,7 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
     let method = api.store.read(find).ok_or(UnknownToken)?;
     let identity = api.authenticator.authenticate(&api.env, &api.store, &method, text_of(&body, "BearerToken"));
     let identity = Box::pin(identity).await.map_err(ApiError::internal)?;
-    // The method may have been changed or deleted while its issuer was responding.
+    // The auth method may have been changed or deleted while the server waited for the identity provider.
     let members = api.store.read(|state| match find(state) {
         Some(current) if current.members == method.members => {
             Ok(grants(state, name, &identity, &api.identity.datacenter))

@@ -17,7 +17,8 @@ const METHOD: Kind = Kind {
     collection: Collection::AuthMethod,
     name: "auth method",
     title: "Auth Method",
-    // `NamespaceRules` is rejected unless it is empty: ignoring it would not confine the tokens of a login.
+    // `NamespaceRules` is rejected unless it is empty, because ignoring the rules would leave login tokens less
+    // restricted than the operator intended.
     besides: &["Namespace"],
 };
 
@@ -112,7 +113,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// Deletes an auth method, its binding rules and the tokens that it issued.
+/// Deletes an auth method, its binding rules and the tokens that were created through the method.
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     let name = request.rest();
@@ -121,7 +122,7 @@ pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Respons
             |collection| Record::all(state, collection).into_iter().filter(|record| record.text("AuthMethod") == name);
         of(Collection::BindingRule).chain(of(Collection::AclToken)).collect::<Vec<_>>()
     });
-    // Delete the method first, so that no login can succeed while the rest is deleted.
+    // Delete the method first, so that no login can succeed while its rules and tokens are being deleted.
     gone.insert(0, Record::new(Collection::AuthMethod, name, ""));
     for some in gone.chunks(agent_core::state::document::OPS_MAX) {
         write_documents(api, some.iter().map(|record| deletion(record.collection, &record.id)).collect()).await?;

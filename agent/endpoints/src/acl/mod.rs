@@ -1,7 +1,7 @@
 //! `/v1/acl`: tokens, policies, roles, auth methods and binding rules.
 //!
 //! Records are documents with the fields of Consul's API ([`agent_core::acl::record`]). This module has the shared code
-//! that decodes, finds, writes, encodes and deletes them.
+//! that decodes, finds, writes, encodes and deletes the records.
 
 mod agent_token;
 mod authorize;
@@ -109,8 +109,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/token/" => agent_token::set).needs_agent(Access::Write),
 ];
 
-/// Rejects the request if ACLs are disabled, with the error that clients use to distinguish this from a missing
-/// endpoint.
+/// Rejects the request if ACLs are disabled, with the error that clients use to distinguish disabled ACLs from a
+/// missing endpoint.
 fn enabled(api: &AgentApi) -> Result<(), ApiError> {
     match api.access.settings.enabled {
         true => Ok(()),
@@ -133,7 +133,7 @@ struct Kind {
     name: &'static str,
     /// The name in title case.
     title: &'static str,
-    /// Extra fields that a request body may have, beyond those in responses.
+    /// Extra fields that a request body may have, beyond the fields of responses.
     besides: &'static [&'static str],
 }
 
@@ -176,7 +176,7 @@ impl Kind {
         }
     }
 
-    /// Returns the record to write: the one named in the path, or a new one.
+    /// Returns the record to write: the record that the path names, or a new record.
     fn target(&self, api: &ServerApi, request: &Request, fields: &Fields<'_>) -> Result<Record, ApiError> {
         let (id, given) = (request.rest(), self.text(fields, "ID")?);
         if id.is_empty() {
@@ -259,9 +259,9 @@ fn changed(state: &State) -> Index {
 /// The response for a missing record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Missing {
-    /// 403, as for a token.
+    /// Status 403, as for an unknown token.
     Unknown,
-    /// 404.
+    /// Status 404.
     NotFound,
 }
 

@@ -30,7 +30,7 @@ pub async fn changes_since(
     let options = ReadOptions::parse(api, request)?;
     let since = uint(request, "since")?.unwrap_or(0);
     let topics = || collections.iter().copied().map(Topic::documents).collect();
-    // The index that the caller presents may be that of its token, which is not an index of these collections.
+    // The caller's `since` may be the modify index of the caller's token, which is not an index of these collections.
     let ask = |state: &State| {
         let changed = collections.iter().map(|collection| state.documents_changed(*collection)).max().unwrap_or(0);
         record_changes_since(state, collections, if since == options.index_min { since.min(changed) } else { since })

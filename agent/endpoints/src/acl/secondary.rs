@@ -1,4 +1,5 @@
-//! A secondary datacenter that does not replicate tokens: the primary resolves its tokens and serves its ACL API.
+//! ACLs in a secondary datacenter that does not replicate tokens. The primary datacenter resolves the secondary's
+//! tokens and serves the secondary's ACL API.
 
 use std::sync::{Arc, Weak};
 
@@ -25,7 +26,8 @@ use crate::ServerApi;
 /// The largest encoded set of rules that is accepted for one token, in bytes.
 const RULES_BYTES_MAX: usize = 8 << 20;
 
-/// Reaches the primary datacenter through a server's WAN connections. Weak, because the server owns it.
+/// The primary datacenter, as reached through a server's WAN connections. The reference is weak, because the server
+/// owns this value.
 pub struct PrimaryOverWan(pub Weak<ServerApi>);
 
 impl Primary for PrimaryOverWan {
@@ -50,17 +52,19 @@ impl PrimaryOverWan {
         match response.status {
             StatusCode::OK => {
                 let body = response.body.collect_limited(RULES_BYTES_MAX).await.ok()?;
-                // Rules of a later version must not count as an outage, which the down policy might allow.
+                // Rules from a later version that cannot be decoded count as an unknown token. They must not count as
+                // an outage, in which the down policy might allow the request.
                 Some(postcard::from_bytes(&body).map_or(Lookup::Unknown, |token| Lookup::Found(Arc::new(token))))
             }
-            // ACLs are disabled, the token is unknown, or the version has no such endpoint.
+            // The primary has ACLs disabled, does not know the token, or runs a version without this endpoint.
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => Some(Lookup::Unknown),
             _ => None,
         }
     }
 }
 
-/// The permissions of the request's token in the datacenter that `for` names. Local tokens are not valid there.
+/// Returns the permissions that the request's token has in the datacenter that the `for` parameter names. Local tokens
+/// are not valid in that datacenter.
 pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     enabled(api)?;
     let datacenter = request
@@ -69,14 +73,14 @@ pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) ->
     let place = TokenScope { datacenter: datacenter.to_owned(), default: api.access.settings.default };
     let (state, secret) = (api.store.snapshot(), request.authorizer.token());
     let is_local = Record::named(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));
-    // Any caller can create a token in a datacenter that was left open.
+    // No token is valid while this datacenter does not enforce ACLs, because any caller can then create a token.
     let is_valid = !is_local && api.access.enforces_acls(&api.store);
     let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;
     let body = postcard::to_allocvec(&token).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(Response::text(StatusCode::OK, body))
 }
 
-/// The primary datacenter, if it has the tokens, policies or roles that a request is about.
+/// Returns the primary datacenter if the request is about tokens, policies or roles that only the primary stores.
 ///
 /// # Errors
 /// 400 for a local token, whose policies this datacenter would not have.
@@ -94,7 +98,7 @@ pub fn delegated_to<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<
         path if path.starts_with("/v1/internal/ui/rights/") => (Collection::AclToken, request.rest()),
         _ => return Ok(None),
     };
-    // Tokens from a login are stored here in any case.
+    // Tokens from a login are always stored in this datacenter.
     let is_own = api.store.read(|state| is_bootstrapped(state) || state.document(collection, id).value.is_some());
     if is_own || request.has("authmethod") || !api.access.enforces_acls(&api.store) {
         return Ok(None);

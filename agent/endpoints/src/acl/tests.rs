@@ -163,7 +163,7 @@ async fn a_transaction_reports_denied_operations_and_filters_its_results() {
     let operation =
         |verb: &str, key: &str| format!(r#"{{"KV": {{"Verb": "{verb}", "Key": "{key}", "Value": "eA=="}}}}"#);
     let body = format!("[{},{},{}]", operation("set", "a/c"), operation("set", "b"), operation("get", "a/b"));
-    // The response of Consul 1.8.7.
+    // This is the response of Consul 1.8.7.
     let refused = r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"Permission denied"}]}"#;
     assert_eq!(world.ask(Some(&some), Method::PUT, "/v1/txn", &body).await, (409, refused.to_owned()));
     let body = format!("[{}]", operation("get-tree", "a/"));
@@ -207,7 +207,7 @@ async fn service_write_permits_catalog_changes_to_that_service_only() {
 }
 
 #[tokio::test]
-async fn acls_are_enforced_before_the_bootstrap_which_can_be_reset() {
+async fn acls_are_enforced_before_bootstrap_and_the_bootstrap_can_be_reset() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let api = agent(Some(folder.path().to_owned())).await;
     let Api::Server(server) = &*api else { unreachable!("it is a server") };

@@ -25,7 +25,7 @@ pub(super) const TOKEN: Kind = Kind {
     besides: &["ExpirationTTL", "Namespace", "Rules"],
 };
 
-/// A token in the format of Consul's API. `secret` is the value to show as its secret, if any.
+/// Returns a token in the format of Consul's API. `secret` is the value to show as the token's secret, if any.
 pub(super) fn view(state: &State, token: &Record, secret: Option<&str>) -> Value {
     let mut view = hashed(token);
     links::show(state, token, &mut view);
@@ -72,7 +72,8 @@ fn has_service_identity(token: &Record, service: &str) -> bool {
         || token.list("TemplatedPolicies").iter().any(is_templated)
 }
 
-/// Adds the fields of `?expanded`: the token's roles, the policies of both, and the defaults of this server.
+/// Adds the fields of `?expanded`: the token's roles, the policies of the token and of its roles, and the defaults of
+/// this server.
 fn expand(api: &ServerApi, state: &State, token: &Record, view: &mut Value) {
     let roles = Vec::from_iter(token.texts("Roles").filter_map(|id| Record::by_id(state, Collection::AclRole, id)));
     let ids: BTreeSet<&str> = roles.iter().chain([token]).flat_map(|holder| holder.texts("Policies")).collect();
@@ -141,7 +142,7 @@ fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
     })
 }
 
-/// Consul reports these errors with status 500.
+/// Converts a token error to an API error with status 500, as Consul does.
 fn rejected(error: TokenError) -> ApiError {
     ApiError::internal(error.to_string())
 }
@@ -151,7 +152,7 @@ async fn written(api: &ServerApi, request: &Request, token: &Record) -> Result<R
     Ok(shown(api, request, &token.id))
 }
 
-/// A token that was just written, with its secret.
+/// Builds the response for a token that was just written, including its secret.
 pub(super) fn shown(api: &ServerApi, request: &Request, id: &str) -> Response {
     let view = api.store.read(|state| {
         let token = Record::by_id(state, Collection::AclToken, id)?;

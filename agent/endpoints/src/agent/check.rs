@@ -61,7 +61,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
-/// Deregistering what is not there is done already.
+/// Deregisters a check. An unknown check is not an error.
 async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if request.rest().is_empty() {
@@ -96,7 +96,7 @@ async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
     tell(api, request, status, output).await
 }
 
-/// Updates a TTL check. Clients register a check again when its update returns 404.
+/// Updates a TTL check. Clients register a check again when an update of the check returns 404.
 async fn tell(api: &Api, request: &Request, status: Status, output: String) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let update = Input::TtlUpdate { id: request.rest().to_owned(), status, output };

@@ -1,4 +1,4 @@
-//! `/v1/agent/discovery`: the status of this agent's `discover` blocks, and its metrics.
+//! `/v1/agent/discovery`: the status and metrics of this agent's `discover` blocks.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[route!(here GET "/v1/agent/discovery" => list).needs_agent(Access::Read)];
 
-/// Omits the block's config and token, which may be secret.
+/// The status of one `discover` block. It omits the block's config and token, which may be secret.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct DiscovererView {
@@ -84,7 +84,7 @@ pub(super) fn gauges(api: &Api) -> Vec<Gauge> {
     gauges.collect()
 }
 
-/// The facts for `lictor doctor`.
+/// Returns the facts about the `discover` blocks that `lictor doctor` checks.
 pub(super) fn facts(api: &Api) -> Vec<doctor::Discoverer> {
     let facts = views(api).into_iter().map(|DiscovererView { name, error, blocked, rejected, rejections, .. }| {
         let first = rejections.into_iter().next();

@@ -27,7 +27,8 @@ struct Report<'a> {
     checks: Option<Vec<AgentCheckView<'a>>>,
 }
 
-/// The status includes the node's checks, which are listed only if the token may read the node.
+/// Builds the health report of one service instance. The status includes the node's checks, which are listed only if
+/// the token may read the node.
 fn report<'a>(
     api: &'a Api,
     request: &Request,

@@ -1,7 +1,7 @@
 //! The recent values that a plugin check has measured, for the web UI's plots.
 //!
-//! Only the agent that runs a check has its values. Servers accept RPC, so any agent can get those of a server. Client
-//! agents accept no RPC, so their values are available only from their own HTTP API.
+//! Only the agent that runs a check has the check's values. Servers accept RPC, so any agent can get the values of a
+//! server. Client agents accept no RPC, so their values are available only from their own HTTP API.
 
 use std::time::Duration;
 
@@ -27,7 +27,8 @@ pub(crate) const ROUTES: &[Route] =
 /// The deadline for another server's response.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// With `?node=` and `?dc=`, a caller that may not read `/v1/agent/self` can make sure that it reaches the right agent.
+/// Serves the measurements of a check on this agent. With `?node=` and `?dc=`, a caller that may not read
+/// `/v1/agent/self` can make sure that it has reached the right agent.
 async fn of_agent(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if let Some(node) = request.parameter("node") {
@@ -39,7 +40,8 @@ async fn of_agent(api: &Api, request: &Request) -> Result<Response, ApiError> {
     local(api, request)
 }
 
-/// A check that the token may not read gets the same response as one that does not exist.
+/// Returns the measurements of a local check. A check that the token may not read gets the same response as a check
+/// that does not exist.
 fn local(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     let id = required(request, "check")?;
     let view = api.local.view();

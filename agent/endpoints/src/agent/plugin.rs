@@ -23,7 +23,7 @@ struct PluginView {
     name: String,
     /// `file`, `digest`, `published`, `bundled` or `hub`.
     origin: &'static str,
-    /// The file's path or the digest, if the declaration names one.
+    /// The file's path or the digest, if the plugin's declaration has a path or a digest.
     #[serde(skip_serializing_if = "String::is_empty")]
     source: String,
     serving: Option<VersionView>,
@@ -42,9 +42,9 @@ struct VersionView {
     name: String,
     version: String,
     summary: String,
-    /// `published`, `path` or `bundled`.
+    /// The source of the version: `published`, `path` or `bundled`.
     source: &'static str,
-    /// `component`, `precompiled`, or a variant such as `aarch64/48.1`.
+    /// The kind of code that runs: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
     code: String,
     /// The grants that the plugin requests.
     wants: WantsView,

@@ -16,7 +16,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/force-leave/" => force_leave).needs(Access::Write, Resource::Operator),
 ];
 
-/// The LAN members, or the WAN members, which only servers know.
+/// Lists the LAN members, or with `?wan` the WAN members, which only servers know.
 async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if !matches!(request.parameter("segment"), None | Some("" | "_all")) {
@@ -46,7 +46,7 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
             return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));
         };
         if is_invitation {
-            // Accepting an invitation trusts the CA of another datacenter, just as creating one does.
+            // Accepting an invitation, like creating an invitation, trusts the CA of another datacenter.
             request.require(Access::Write, Resource::Acl)?;
         }
         server.wan.join(request.rest()).await.map_err(|error| ApiError::internal(error.to_string()))?;
@@ -78,7 +78,7 @@ async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError>
     Err(ApiError::internal(format!("agent: No node found with name '{name}'")))
 }
 
-/// An empty `wan` means the LAN, as in Consul.
+/// Whether the request is for the WAN pool. An empty `wan` parameter means the LAN pool, as in Consul.
 fn is_wan(request: &Request) -> bool {
     request.parameter("wan").is_some_and(|value| !value.is_empty())
 }

@@ -28,7 +28,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/service/maintenance/" => maintenance),
 ];
 
-/// Wraps an input with the request's permissions, which the local state checks before applying it.
+/// Wraps an input with the request's permissions, which the local state checks before it applies the input.
 pub(super) fn restricted(request: &Request, input: Input) -> Result<Input, ApiError> {
     Ok(match request.limits()? {
         Some(token) => Input::Restricted { token: Arc::clone(token), input: Box::new(input) },
@@ -36,15 +36,15 @@ pub(super) fn restricted(request: &Request, input: Input) -> Result<Input, ApiEr
     })
 }
 
-/// The origin of a definition that a request registers. Without ACLs the caller is unknown, which matters once they are
-/// enabled.
+/// Returns the origin of a definition that a request registers. Without ACLs the caller is unknown, and so is not
+/// recorded as an administrator. This matters if ACLs are enabled later.
 pub(super) fn origin(api: &Api, request: &Request) -> Origin {
     let agent = Resource::Agent(&api.identity.node_name);
     let is_administrator = api.access.settings.enabled && request.authorizer.allows(Access::Write, agent);
     if is_administrator { Origin::Administrator } else { Origin::Token }
 }
 
-/// Returns the token for syncing a definition: its own token, or else the request's.
+/// Returns the token for syncing a definition: the definition's own token, or else the request's token.
 pub(super) fn token(own: String, request: &Request) -> String {
     if own.is_empty() { request.authorizer.token().to_owned() } else { own }
 }
@@ -115,7 +115,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     };
     let inputs: Vec<Input> = specs.into_iter().map(input).collect();
     if let Some(token) = request.limits()? {
-        // A service is not registered if its sidecar is denied.
+        // A service is not registered if ACLs deny the registration of its sidecar.
         let writer = Writer::new(&token.rights);
         let decision = inputs.iter().try_for_each(|input| writer.local(&view, &api.identity.node_name, input));
         decision.map_err(|missing| LocalError::Refused(Refusal::Denied(missing)))?;

@@ -55,7 +55,8 @@ impl AggregatedStatus {
     }
 }
 
-/// Returns the checks that determine a local service's health: its own and the node's, sorted by ID.
+/// Returns the checks that determine a local service's health: the service's checks and the node's checks, sorted by
+/// ID.
 pub fn deciding_checks<'a>(view: &'a LocalView, service_id: &str) -> Vec<&'a Check> {
     let decides = |check: &Check| check.service_id.is_empty() || check.service_id == service_id;
     view.checks.values().map(|local: &'a Arc<_>| &local.check).filter(|check| decides(check)).collect()

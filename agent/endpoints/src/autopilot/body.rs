@@ -43,7 +43,7 @@ fn set(config: &mut AutopilotConfig, name: &str, value: &Value) -> Result<(), St
         "redundancyzonetag" => config.redundancy_zone_tag = text("RedundancyZoneTag", value)?,
         "disableupgrademigration" => config.disable_upgrade_migration = flag("DisableUpgradeMigration", value)?,
         "upgradeversiontag" => config.upgrade_version_tag = text("UpgradeVersionTag", value)?,
-        // Clients send back the indexes that they read. They are ignored, because the state machine sets them.
+        // Clients send back the indexes that they read. The indexes are ignored, because the state machine sets them.
         "createindex" => drop(number("CreateIndex", "uint64", value)?),
         "modifyindex" => drop(number("ModifyIndex", "uint64", value)?),
         _ => return Err(format!("json: unknown field {name:?}")),

@@ -108,8 +108,8 @@ struct ServerView {
     stable_since: String,
 }
 
-/// Returns server health, with status 429 unless all servers are healthy. Served by the leader, because only it is in
-/// contact with every server.
+/// Returns server health, with status 429 unless all servers are healthy. Served by the leader, because only the leader
+/// is in contact with every server.
 async fn health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
     let view = health_view(api);
@@ -143,7 +143,7 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
             "ReadReplica": false,
             "Status": if server.leader { "leader" } else { voter },
             "Meta": {},
-            // The role that autopilot intends for the server. `Status` has the current one.
+            // The role that autopilot intends for the server. `Status` has the current role.
             "NodeType": "voter",
         });
         (server.id.clone(), state)
@@ -210,7 +210,8 @@ impl ServerView {
         }
     }
 
-    /// Fills in the leader's last term and index from its own Raft statistics, because it has no follower entry.
+    /// Fills in the leader's last term and index from the leader's own Raft statistics, because Raft tracks that
+    /// position only for followers.
     fn with_leader_log_position(self, stats: &agent_raft::Stats) -> Self {
         match self.leader {
             // A new leader first appends an entry, so its last log term is the current term.
@@ -261,7 +262,7 @@ mod tests {
         assert_eq!((&state["Healthy"], &server["Healthy"]), (&json!(true), &json!(true)), "{state}");
     }
 
-    /// No recorded case covers this, because Consul takes 2 s to report any server.
+    /// No response recorded from Consul covers this case, because Consul takes 2 s to report any server.
     #[tokio::test]
     async fn a_single_server_is_healthy_with_zero_failure_tolerance() {
         let response = asked("/v1/operator/autopilot/health").await;

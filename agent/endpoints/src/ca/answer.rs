@@ -1,4 +1,4 @@
-//! The server's side: authorizes a request for a certificate, and signs it.
+//! The server side of enrollment: authorizes a certificate request, and signs the certificate.
 //!
 //! | credential | certificate |
 //! |---|---|
@@ -23,7 +23,8 @@ use base64::engine::general_purpose::STANDARD;
 use crate::ServerApi;
 use crate::read::{Consistency, barrier};
 
-/// Marks certificates from `auto_encrypt`. They cannot renew themselves, or they would outlive the token.
+/// The URI that marks certificates from `auto_encrypt`. Such a certificate cannot authorize its own renewal, because it
+/// would then outlive the ACL token.
 const AUTO_ENCRYPT_URI: &str = "lictor:auto-encrypt";
 
 /// The credential that authorized a request.
@@ -37,7 +38,7 @@ enum Credential {
 /// Answers an [`EnrollRequest`] with an [`EnrollResponse`].
 ///
 /// # Errors
-/// Why there is no certificate, for the log of the applicant.
+/// The reason why no certificate was issued, which the requesting agent logs.
 pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> {
     let request: EnrollRequest = serde_json::from_slice(request)
         .map_err(|error| format!("could not decode the certificate request: {error}"))?;
@@ -45,7 +46,7 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
         .decode(&request.public_key)
         .map_err(|error| format!("could not decode the public key in the certificate request: {error}"))?;
     check_request(api, &request)?;
-    // The invitation or token may be a moment old, and this server a moment behind.
+    // The invitation or token may have been created so recently that this server has not applied it yet.
     barrier(api, Consistency::Default).await.map_err(|error| error.to_string())?;
     let authority = api.store.read(|state| issuer(state, &request)).ok_or("this datacenter has no built-in CA")?;
     let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
@@ -77,14 +78,15 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
     serde_json::to_vec(&answer).map_err(|error| error.to_string())
 }
 
-/// The CA for a request. A client pins its CA, so it renews with that one even after a restore has replaced it.
+/// Returns the CA that signs a request. A client pins its CA, so the client renews with that CA even after a snapshot
+/// restore has replaced the CA.
 fn issuer(state: &State, request: &EnrollRequest) -> Option<agent_core::ca::enrollment::AgentCa> {
     let chain = request.renewal.as_ref().map_or("", |renewed| &renewed.certificate);
     let former = state.former_cas().into_iter().find(|former| chain.ends_with(&former.certificate));
     former.or_else(|| state.authority())
 }
 
-/// Rejects roles and names that the applicant may not have, before an invitation is used up.
+/// Rejects roles and names that the requesting agent may not have. This runs before an invitation is redeemed.
 fn check_request(api: &ServerApi, request: &EnrollRequest) -> Result<(), String> {
     let EnrollRequest { node, server, invitation, https, .. } = request;
     check_node_name(node)?;
@@ -138,7 +140,7 @@ fn check_not_revoked(api: &ServerApi, node: &str) -> Result<(), String> {
     if api.store.read(|state| state.is_revoked(node)) { Err(Refusal::Revoked.to_string()) } else { Ok(()) }
 }
 
-/// Uses an invitation up.
+/// Redeems an invitation, and records its use.
 async fn redeem(
     api: &ServerApi,
     invited: &InvitationCredential,
@@ -149,7 +151,7 @@ async fn redeem(
         let known = api.store.read(|state| state.invitation(invited.id)).ok_or(Refusal::Unknown.to_string())?;
         let now_ms = api.env.clock.wall_ms();
         let used = known.content.known.redeem(&invited.secret, (&request.node, key), request.server, now_ms);
-        // Only the first use lifts a revocation.
+        // Only the first use of an invitation lifts a node's revocation.
         let Some(used) = used.map_err(|refusal| refusal.to_string())? else {
             return check_not_revoked(api, &request.node);
         };
@@ -163,7 +165,8 @@ async fn redeem(
     }
 }
 
-/// Verifies that an earlier certificate belongs to this client. Returns whether it goes back to an invitation.
+/// Verifies that an earlier certificate belongs to this client. Returns whether the client originally enrolled with an
+/// invitation.
 fn is_invited_client(
     api: &ServerApi,
     authority: &str,
@@ -187,7 +190,8 @@ fn is_invited_client(
     Ok(api.servers.tls().settings().cert_file.is_empty() && !names.iter().any(|name| name == AUTO_ENCRYPT_URI))
 }
 
-/// Signs with the mesh CA if there is a mesh, so that `/v1/connect/ca/roots` verifies the certificate as in Consul.
+/// Signs an HTTPS certificate. Uses the mesh CA if there is a mesh, so that the roots from `/v1/connect/ca/roots`
+/// verify the certificate, as in Consul.
 async fn sign_for_https(
     api: &ServerApi,
     agent_ca: &SigningCa,

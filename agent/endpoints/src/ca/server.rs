@@ -1,4 +1,5 @@
-//! A server issues its own certificate as soon as the built-in CA exists, and the next one at half its lifetime.
+//! A server issues its own certificate as soon as the built-in CA exists, and renews the certificate at half its
+//! lifetime.
 //!
 //! After a power cut the CA may be missing from the state until a leader is elected, and the election needs
 //! certificates. The server then takes the CA from the part of its Raft log that is not applied yet. A server whose
@@ -22,16 +23,17 @@ use tokio::time::{Instant, sleep};
 
 use crate::ServerApi;
 
-/// The pause after the CA could not be written to the log.
+/// The retry delay after the CA could not be written to the Raft log.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a server may lack a certificate before it logs an error. A single server has one sooner.
+/// How long a server may lack a certificate before it logs an error. A single server gets its certificate within this
+/// time.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How often that error is repeated.
+/// How often the error about a missing certificate is repeated.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
 
-/// The CA in this server's Raft log, including entries that it does not know to be committed.
+/// Returns the CA in this server's Raft log, even if the server does not know whether the CA's entry is committed.
 pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
     let examined = Survivor::examine(disk, node_id).await;
     examined
@@ -41,9 +43,10 @@ pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
         .authority()
 }
 
-/// Runs for as long as it is polled. `logged` comes from [`logged_ca`], and is used until the state has a CA.
+/// Issues and renews this server's certificate until the future is dropped. `logged` comes from [`logged_ca`], and is
+/// used until the state has a CA.
 pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa>) {
-    // An entry that was never committed must not override a later invitation.
+    // A CA from a log entry that was never committed must not override the CA of a later invitation.
     let logged = logged.filter(|logged| tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
     if api.store.is_behind()
         && api.store.read(State::authority).is_none()
@@ -74,7 +77,7 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa
     }
 }
 
-/// Creates the built-in CA and this server's certificate now. A reload does so before it starts to require
+/// Creates the built-in CA and this server's certificate now. A reload calls this before the server starts to require
 /// certificates, while the other servers can still replicate the CA.
 ///
 /// # Errors
@@ -85,7 +88,7 @@ pub async fn prepare(api: &ServerApi, tls: &AgentTls) -> Result<(), String> {
     certify(api, tls, &authority).await
 }
 
-/// Returns once the settings need the CA and it exists.
+/// Creates the built-in CA when the TLS settings need it. Returns once the CA is needed and exists.
 async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
     let mut changes = tls.changes();
     let mut report_at = Instant::now() + GRACE;
@@ -119,7 +122,8 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &AgentCa) -> Result
     let made = signer.issue(&names, validity)?;
     let current_ca = &authority.certificate;
     let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
-    // After a restore, some agents know only the CA that it replaced. So does a follower that has not applied it yet.
+    // After a snapshot restore, some agents know only the CA that the restore replaced. The same is true of a follower
+    // that has not applied the restore yet.
     for former in api.store.read(State::former_cas) {
         let cross_signer = issue::SigningCa::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
         chain.push_str(&cross_signer.cross_sign(&signer, validity)?);
@@ -129,7 +133,7 @@ async fn certify(api: &ServerApi, tls: &AgentTls, authority: &AgentCa) -> Result
     let mut issued = IssuedCertificate { chain, key: made.key, authority, holders: CaCoverage::InitialServers };
     tls.install_issued(issued.clone()).await?;
     if let Some(file) = certificate_file(api) {
-        // The last certificate in the file is the one that is trusted.
+        // The last certificate in the file is the trusted CA.
         if !issued.chain.ends_with(current_ca) {
             issued.chain.push_str(current_ca);
         }

@@ -8,7 +8,8 @@ use crate::state::trial::{StateHarness, check, id, node, node_with_id, registrat
 
 const UNKNOWN: &str = "11111111-1111-1111-1111-111111111111";
 
-/// Node `tn` (index 10) with service `web1`, check `c1`, session `s` (11), key `b` (12), key `held` by `s` (13).
+/// Returns a state with node `tn` (index 10), its service `web1` and check `c1`, session `s` (index 11), key `b` (index
+/// 12), and key `held`, which `s` has locked (index 13).
 fn world() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("c1", "web1", Passing), check("serfHealth", "", Passing)];

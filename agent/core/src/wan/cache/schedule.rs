@@ -1,4 +1,4 @@
-//! Rations the writes of the cache file.
+//! Rate-limits the writes of the cache file.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ pub(super) const HOUR: Duration = Duration::from_secs(3600);
 /// How long changes are collected before a write.
 const DELAY: Duration = Duration::from_secs(10);
 
-/// The budget of writes. One is added back each hour.
+/// The number of writes in a full budget. The budget regains one write each hour.
 const BURST: u32 = 10;
 
 /// How soon a change must reach the disk.

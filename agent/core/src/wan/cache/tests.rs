@@ -27,7 +27,7 @@ fn restart(cache: &mut RemoteCache, now: Now) -> RemoteCache {
     RemoteCache::new(Instant::START, postcard::from_bytes(&stored).unwrap())
 }
 
-/// Counts the writes in a day with one response each minute.
+/// Counts the disk writes in a day during which the cache receives one response each minute.
 fn writes_per_day(cache: &mut RemoteCache, response: impl Fn(u64) -> (u64, u64)) -> usize {
     let writes = |second: &u64| {
         let (query, content) = response(*second);
@@ -39,7 +39,7 @@ fn writes_per_day(cache: &mut RemoteCache, response: impl Fn(u64) -> (u64, u64))
 }
 
 #[test]
-fn writes_follow_changes_and_are_rationed() {
+fn disk_writes_happen_only_after_changes_and_are_rate_limited() {
     assert!(empty().save(at(0)).is_none());
     assert_eq!(writes_per_day(&mut empty(), |_| (0, 0)), 1);
     assert_eq!(writes_per_day(&mut empty(), |second| (second, 0)), 10 + 23);
@@ -50,7 +50,7 @@ fn writes_follow_changes_and_are_rationed() {
 }
 
 #[test]
-fn the_age_includes_the_downtime_unless_a_clock_is_wrong() {
+fn the_age_of_a_response_includes_the_downtime_unless_a_clock_is_wrong() {
     let age = |saved_ms, wall_ms| {
         let mut cache = empty();
         insert(&mut cache, 0, 0, 0);

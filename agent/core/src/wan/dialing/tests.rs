@@ -50,7 +50,7 @@ fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &Outcom
 }
 
 #[test]
-fn a_rejection_backs_off_further_than_silence_until_the_certificate_changes() {
+fn a_rejection_backs_off_longer_than_a_timeout_until_the_certificate_changes() {
     let (mut schedule, rejection) = (dialing(Origin::Configured, 0), Outcome::Rejected("removed".to_owned()));
     assert_delays(&mut schedule, at(0), &silence(), &[1, 2, 4, 8, 16, 30, 30]);
     assert_delays(&mut schedule, at(100), &rejection, &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
@@ -109,7 +109,7 @@ fn a_second_server_is_dialed_while_it_is_a_member() {
 }
 
 #[test]
-fn a_failed_join_and_the_own_address_are_not_retried() {
+fn a_failed_operator_join_and_the_servers_own_address_are_not_retried() {
     for (origin, outcome) in [(Origin::Operator, silence()), (Origin::Configured, Outcome::OwnAddress)] {
         let mut schedule = dialing(origin, 0);
         schedule.ended(at(0), "hub", outcome);

@@ -33,7 +33,7 @@ fn an_idle_pool_sends_one_probe_per_server_and_minute_and_its_digests_match() {
 }
 
 #[test]
-fn a_hub_restart_causes_no_storm_and_no_failures() {
+fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
     let mut world = star(41);
     world.stop(&name(0, 0));
     world.run(5 * SECOND);
@@ -44,7 +44,7 @@ fn a_hub_restart_causes_no_storm_and_no_failures() {
 }
 
 #[test]
-fn a_server_that_was_cut_off_does_not_make_others_fail() {
+fn a_partitioned_server_does_not_get_other_servers_marked_as_failed() {
     let mut world = star(5);
     set_uplink(&mut world, 1, false);
     world.run(20 * SECOND);
@@ -70,7 +70,7 @@ fn force_leave_reaches_all_servers_and_a_live_server_refutes_it() {
 }
 
 #[test]
-fn an_excluded_datacenter_stays_out_until_it_is_readmitted() {
+fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
     let mut world = star(3);
     let outdated = world.pools[&name(2, 0)].exchange();
     world.excluded = "dc1";
@@ -91,7 +91,7 @@ fn an_excluded_datacenter_stays_out_until_it_is_readmitted() {
     assert_eq!(world.disagreements(), Vec::<String>::new());
 }
 
-/// Version 0.6 passes gossip messages directly to foca.
+/// Batches must be in foca's format, because version 0.6 passes gossip messages directly to foca.
 #[test]
 fn foca_reads_a_batch_that_needs_several_messages() {
     let member = |number| server(&name(number, 0), Instant::START);

@@ -1,4 +1,4 @@
-//! Decodes a definition from the hub, and enforces the `fleet` block and `wan.hub_policy` on it.
+//! Decodes a definition from the hub, and enforces the `fleet` block and `wan.hub_policy` on the definition.
 //!
 //! The ordinary decoders reject unknown fields. The results are destructured here without `..`, so a new field does not
 //! compile until it has been classified.
@@ -26,7 +26,7 @@ pub(super) enum Block {
     Template(Box<TemplateSettings>),
 }
 
-/// Returns why the site does not accept the definition, if it does not.
+/// Decodes a definition from the hub. The error says why the site does not accept the definition.
 pub(super) fn decode(named: &NamedDefinition, limits: &FleetLimits, hub: &HubPermissions) -> Result<Block, String> {
     let body = Some(&named.definition.body).filter(|body| body.is_object()).ok_or("the definition is not a block")?;
     match named.kind {
@@ -37,7 +37,8 @@ pub(super) fn decode(named: &NamedDefinition, limits: &FleetLimits, hub: &HubPer
         }
         ItemKind::Check => {
             let spec = decode_check(body, &Defaults::file()).map_err(|error| error.to_string())?;
-            // Only the node knows the name of the service that has this ID.
+            // Only the node knows which service name `service_id` belongs to, so the hub needs permission for all
+            // services.
             match spec.service_id.is_empty() {
                 true => hub.require_all(Access::Write, |name| Resource::Node(name), "write on all nodes")?,
                 false => hub.require_all(Access::Write, |name| Resource::Service(name), "write on all services")?,
@@ -45,7 +46,7 @@ pub(super) fn decode(named: &NamedDefinition, limits: &FleetLimits, hub: &HubPer
             check(spec, limits).map(Block::Check)
         }
         ItemKind::Template => {
-            // A template reads with the agent's token, and its errors can quote the data.
+            // A template reads with the agent's token, and the template's errors can quote the data that it read.
             hub.require_all(Access::Read, |name| Resource::Key(name), "read on all keys")?;
             hub.require_all(Access::Read, |name| Resource::Node(name), "read on all nodes")?;
             hub.require_all(Access::Read, |name| Resource::Service(name), "read on all services")?;
@@ -61,7 +62,7 @@ fn forbid(is_set: bool, field: &str) -> Result<(), String> {
 }
 
 fn plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettings, String> {
-    // `plugin_memory_max` bounds the limits of all plugins together.
+    // `limits` needs no check here, because `plugin_memory_max` bounds the memory of all plugins together.
     let PluginSettings { origin, grants, limits: _, trials: _, usable_by: _ } = &settings;
     forbid(matches!(origin, Origin::File(_)), "path")?;
     match grants.exceeds(&limits.plugin_allow) {
@@ -90,7 +91,8 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
         kind,
         token,
         deregister_critical_service_after_ms,
-        // The local state sets the origin, and decides what it may cause (`agent_core::origin`).
+        // The local state sets the origin, and decides which effects that origin is allowed to cause
+        // (`agent_core::origin`).
         origin: _,
         permit: _,
         name: _,
@@ -106,7 +108,7 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
     } = &mut spec;
     restrictions::check_check_id(id)?;
     forbid(!token.is_empty(), "token")?;
-    // The service would disappear from the site's report instead of failing.
+    // With this field, a failing service would disappear from the site's report instead of being reported as failing.
     forbid(*deregister_critical_service_after_ms > 0, "deregister_critical_service_after")?;
     match kind {
         CheckKind::Http { method, url: _, header: _, body: _, disable_redirects: _, tls: _ } => {
@@ -122,7 +124,7 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
         }
         CheckKind::Docker { .. } => forbid(true, "docker_container_id")?,
         CheckKind::Fixed => forbid(true, "os_service")?,
-        // Each node decides whether the hub may use a plugin of its own configuration.
+        // Each node decides whether the hub may use a plugin that the node's own configuration declares.
         CheckKind::Plugin { plugin: _, config: _ }
         | CheckKind::Tcp { address: _, use_tls: _, tls: _ }
         | CheckKind::Udp { address: _ }
@@ -134,7 +136,8 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
     Ok(spec)
 }
 
-/// The site's command that `words` name. The hub cannot add arguments.
+/// Looks up a command in the site's `fleet.commands`. `words` must be only the command's name, so the hub cannot add
+/// arguments.
 fn named_command<'a>(words: &[String], limits: &'a FleetLimits) -> Result<&'a [String], String> {
     let command = if let [name] = words { limits.commands.get(name) } else { None };
     command
@@ -194,7 +197,8 @@ fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<Temp
     Ok(settings)
 }
 
-/// The allowed directory that contains a destination. Symbolic links are checked when the file is written.
+/// Returns the allowed directory that contains a template's destination. Symbolic links are checked when the file is
+/// written.
 fn directory_of(destination: &str, directories: &[PathBuf]) -> Result<String, String> {
     let mut below = directories.iter().filter_map(|directory| {
         let rest = destination.strip_prefix(directory.to_str()?.trim_end_matches('/'))?.strip_prefix('/')?;

@@ -1,4 +1,5 @@
-//! Runs the plugins, services, checks and templates that a hub has assigned to this node, next to the node's own.
+//! Runs the plugins, services, checks and templates that a hub has assigned to this node, in addition to those in the
+//! node's own configuration.
 //!
 //! ```text
 //! source.rs    gets the definitions from the servers, and stores them in the data directory
@@ -33,7 +34,7 @@ use plan::Plan;
 use super::Settings;
 use crate::plugin_updates;
 
-/// The stored definitions, which are loaded before the agent's services are.
+/// The hub's definitions as stored in the data directory. They are loaded before the agent's services.
 pub(super) struct Restored {
     config: NodeConfig,
     received: NodeDefinitions,
@@ -42,7 +43,8 @@ pub(super) struct Restored {
 }
 
 impl Restored {
-    /// Adds the definitions to `settings` and `plugins`. Otherwise anti-entropy would deregister them at each start.
+    /// Loads the stored definitions and adds them to `settings` and `plugins`. Otherwise anti-entropy would deregister
+    /// the hub's services and checks at each start.
     pub async fn load(settings: &mut Settings, plugins: Option<&Plugins>, access: &AccessControl) -> Restored {
         let slots = plugins.map(Plugins::slots).unwrap_or_default();
         let config = NodeConfig {
@@ -83,23 +85,24 @@ impl Restored {
 struct Inputs {
     config: NodeConfig,
     received: NodeDefinitions,
-    /// The update loops of the hub's plugins and of the node's own.
+    /// The update loops of the hub's plugins and of the node's own plugins.
     plugin_loops: JoinSet<()>,
 }
 
-/// The definitions from the hub on a running agent. It also owns the plugin declarations, which have both sources.
+/// The definitions from the hub on a running agent. Also owns the plugin declarations, which come from both the hub and
+/// the node's configuration.
 pub(super) struct HubDefinitions {
     api: Arc<Api>,
     data_dir: Option<PathBuf>,
-    /// `None` in the simulator.
+    /// The dependencies of the plugin update loops; `None` in the simulator.
     plugin_updates: Option<plugin_updates::Deps>,
-    /// Locked while a change takes effect.
+    /// The inputs of the plan. They stay locked while a change takes effect.
     inputs: Mutex<Inputs>,
     plan: watch::Sender<Arc<Plan>>,
 }
 
 impl HubDefinitions {
-    /// Follows the applied revision for as long as it is polled.
+    /// Watches the site's applied revision and runs its definitions, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let has_templates = !self.plan.borrow().templates.is_empty();
         let receipts = source::load_receipts(self.data_dir.as_deref().filter(|_| has_templates)).await;
@@ -134,7 +137,8 @@ impl HubDefinitions {
         }
         let plugins =
             self.api.plugins.as_ref().zip(self.plugin_updates.as_ref()).filter(|_| old.plugins != new.plugins);
-        // Sending fails only while the agent shuts down. The policy goes first, so that it covers each new grant.
+        // Sending fails only while the agent shuts down. The policy is sent first, so that it already covers each new
+        // grant.
         if old.policy != new.policy {
             let _ = self.api.local.send(Input::Policy(Arc::clone(&new.policy))).await;
         }
@@ -154,7 +158,7 @@ impl HubDefinitions {
     }
 }
 
-/// Tells a server what to accept from the hub while it is the leader.
+/// On a server, sets the limits that the server enforces on the hub's definitions while it is the leader.
 fn set_site_limits(api: &Api, config: &NodeConfig) {
     let Api::Server(server) = api else { return };
     let limits = config.limits.clone();

@@ -34,15 +34,15 @@ pub(in crate::agent) struct NodeConfig {
     pub template_destinations: Vec<PathBuf>,
 }
 
-/// What the node runs.
+/// The plugins, services, checks and templates that the node runs for one revision.
 #[derive(Default, PartialEq)]
 pub(super) struct Plan {
     pub revision: RevisionId,
-    /// The node's own plugins and the hub's.
+    /// The node's own plugins and the hub's plugins.
     pub plugins: PluginDeclarations,
     /// The plugins whose version the hub chooses.
     pub hub_plugins: BTreeSet<String>,
-    /// What the definitions of every origin may cause.
+    /// The effects that the definitions of each origin are allowed to cause.
     pub policy: Arc<Policy>,
     pub definitions: Arc<Definitions>,
     pub templates: Vec<TemplateSettings>,
@@ -120,7 +120,7 @@ impl Plan {
             }
             settings = PluginSettings { origin: settings.origin, ..own.clone() };
         }
-        // The hub chooses the code, whichever check runs it.
+        // The hub chooses the plugin's code, so the hub's limits on API ports apply whichever check runs the plugin.
         let is_closed = |port: &u16| !self.policy.allows(HUB, Effect::ConnectToApi(*port));
         settings.grants.closed_ports = self.policy.api_ports.iter().copied().filter(is_closed).collect();
         self.declare(config, name, settings);
@@ -142,7 +142,8 @@ impl Plan {
         }
     }
 
-    /// The hub chooses the plugin's config, and with it what the plugin does with its grants.
+    /// Checks that the hub may use a plugin. The hub chooses the plugin's config, and so controls how the plugin uses
+    /// its grants.
     fn admit_use(&self, plugin: &str) -> Result<(), String> {
         if !self.plugins.contains_key(plugin) {
             return Err(format!("plugin {plugin:?} is not declared on this node"));

@@ -31,7 +31,8 @@ const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 const BLOCKED: &str = "ACLs deny the registration: grant write on it to acl.tokens.config_file_service_registration, \
     or to the agent's default token";
 
-/// The result of each plugin's wanted version. `None` while it is being loaded or tested.
+/// The result of loading each plugin's wanted version, by plugin name. `None` while the version is being loaded or
+/// tested.
 type PluginOutcomes = BTreeMap<String, Option<Result<Digest, String>>>;
 
 pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>, receipts: &Receipts) {
@@ -68,7 +69,8 @@ impl<'a> Attempt<'a> {
         Attempt { api, plan, receipts, slots }
     }
 
-    /// Publishes the progress until the outcome of a plugin changes, which makes the other results outdated.
+    /// Publishes the node's progress until the outcome of a plugin changes, which makes the template and check results
+    /// outdated.
     async fn settle(&self, templates: &mut Option<Templates>) {
         let outcomes = self.plugins_where(|outcomes| outcomes.values().all(Option::is_some)).await;
         let rest = async {
@@ -87,7 +89,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Runs the checks again, and publishes their progress. Returns when the templates that were waiting for data have
-    /// been rendered, because the results then predate their files.
+    /// been rendered, because the check results then predate the rendered files.
     async fn run_checks(&self, outcomes: &PluginOutcomes) {
         let mut template_changes = self.api.hub_templates.changes();
         let are_rendered = || self.api.hub_templates.all().iter().all(TemplateState::is_settled);
@@ -127,7 +129,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// A new runner reads the keys of this revision. It does not touch files that are unchanged.
+    /// Starts a new template runner, which reads the keys of this revision. The runner does not rewrite unchanged
+    /// files.
     async fn start_templates(&self, templates: &mut Option<Templates>) {
         let states = &self.api.hub_templates;
         let is_removed = |destination: &String| self.plan.templates.iter().all(|kept| kept.destination != *destination);

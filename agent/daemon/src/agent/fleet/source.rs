@@ -1,4 +1,4 @@
-//! Gets the applied definitions from the servers, and keeps a copy for starts without a server.
+//! Gets the applied definitions from the servers, and stores a copy so that the agent can start without a server.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ use super::HubDefinitions;
 /// The wait time of a client agent's blocking query.
 const WAIT: Duration = Duration::from_secs(600);
 
-/// How often a server asks for a leader.
+/// The delay between a server's attempts to reach the leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const RECEIPTS_FILE: &str = "hub-template-receipts.json";
@@ -57,7 +57,8 @@ pub(super) async fn store(data_dir: Option<&Path>, definitions: &NodeDefinitions
     }
 }
 
-/// Without a readable file, every template runs its commands once more.
+/// Loads the receipts of the template commands that have succeeded. Without a readable file, every template runs its
+/// commands once more.
 pub(super) async fn load_receipts(data_dir: Option<&Path>) -> Receipts {
     let Some(path) = data_dir.map(|directory| directory.join(RECEIPTS_FILE)) else { return Receipts::default() };
     let read = spawn_blocking(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok()).await;
@@ -91,7 +92,7 @@ async fn follow_state(hub: &HubDefinitions, server: &ServerApi) {
     loop {
         let has_received = hub.inputs.lock().await.received != NodeDefinitions::default();
         if has_received || server.store.read(|state| state.applied().is_some()) {
-            // A server that is catching up must not run the revisions that it passes.
+            // A server that is catching up must not run the old revisions that it replays.
             while server.server().barrier().await.is_err() {
                 sleep(RETRY_INTERVAL).await;
             }

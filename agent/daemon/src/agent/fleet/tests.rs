@@ -28,7 +28,7 @@ fn named(kind: ItemKind, name: &str, body: Value) -> NamedDefinition {
     NamedDefinition { kind, name: name.to_owned(), definition: Definition { body, ..Definition::default() } }
 }
 
-/// A valid block of a kind, with more fields.
+/// Returns a valid definition of the given kind, with `fields` added.
 fn block(kind: ItemKind, fields: Value) -> NamedDefinition {
     let mut body = match kind {
         Template => json!({"contents": "x", "destination": "/etc/till/till.conf"}),
@@ -59,7 +59,7 @@ fn by_default_the_hub_gets_no_file_command_or_grant() {
 }
 
 #[test]
-fn a_definition_cannot_exceed_the_limits() {
+fn a_hub_definition_cannot_exceed_the_fleet_limits_of_the_site() {
     let nested = r#"{{ define "t" }}{{ plugin "true" }}{{ end }}{{ executeTemplate "t" }}"#;
     for (kind, fields, expected) in [
         (Template, json!({"destination": "/etc/tillage"}), "fleet.template_directories"),
@@ -99,7 +99,7 @@ fn a_definition_cannot_exceed_the_limits() {
 }
 
 #[test]
-fn a_name_becomes_the_command_of_the_site() {
+fn a_command_name_resolves_to_the_command_that_the_site_configured() {
     let decoded = |kind, fields| decode(&block(kind, fields), &limits(), &HubPermissions::default());
     let Ok(Block::Template(template)) = decoded(Template, json!({"check": "test", "command": "test"})) else {
         panic!()

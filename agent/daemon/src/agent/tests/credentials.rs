@@ -1,4 +1,5 @@
-//! Every path to a certificate or into the federation, with requests that a well-behaved agent never sends.
+//! Tests every way to obtain a certificate or to join the WAN federation, with requests that a well-behaved agent never
+//! sends.
 
 use agent_cluster::ca::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential};
 use agent_cluster::wan::exchange;
@@ -37,7 +38,7 @@ async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() 
 }
 
 #[tokio::test]
-async fn an_invitation_and_its_certificate_are_good_for_one_node_and_role() {
+async fn an_invitation_and_its_certificate_are_valid_for_only_one_node_and_role() {
     let (server, root) = with_acls().await;
     let Invitation { id, secret, .. } = invite(&server, &root, json!({})).await.unwrap();
     let key = NewKey::generate().unwrap();
@@ -110,7 +111,7 @@ async fn an_invited_datacenter_cannot_return_under_another_name() {
     join(&files, "dc2", &invitation).await.unwrap();
 }
 
-/// A server with `auto_encrypt` and default deny, and its management token.
+/// Starts a server with `auto_encrypt` and a default ACL policy of `deny`. Returns the server and its management token.
 async fn with_acls() -> (Secured, String) {
     let server = Secured::start(built_in(), |settings| {
         settings.agent_tls.gives_certificates = true;

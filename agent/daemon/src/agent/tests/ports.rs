@@ -25,7 +25,7 @@ use super::*;
 
 const TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
 
-/// Errors of handlers about the sample payloads: the message was accepted.
+/// The errors that handlers return for the sample payloads. Such an error shows that the port accepted the message.
 const HANDLER_ERRORS: [&str; 6] = [
     "could not decode the Raft message",
     "could not decode the certificate request",
@@ -35,7 +35,7 @@ const HANDLER_ERRORS: [&str; 6] = [
     "peer nowhere",
 ];
 
-/// Errors that reject the caller.
+/// The errors that show that the port rejected the caller.
 const REJECTIONS: [&str; 9] = [
     "presented no certificate",
     "does not permit this request",
@@ -49,7 +49,7 @@ const REJECTIONS: [&str; 9] = [
 ];
 
 #[test]
-fn every_message_is_listed() {
+fn the_port_table_lists_every_rpc_and_wan_message() {
     let nested = |name: String| match name.as_str() {
         "Raft" => variants::<Rpc>("Raft."),
         "Catalog" | "CatalogAs" => variants::<CatalogHead>(&format!("{name}.")),
@@ -143,7 +143,7 @@ async fn serf_wan_allowed_cidrs_applies_in_both_directions() {
 }
 
 #[tokio::test]
-async fn quic_ports_validate_the_address_before_the_handshake() {
+async fn quic_ports_validate_the_client_address_before_the_handshake() {
     const RETRY: u8 = 0b1011_0000;
     let files = Files::new();
     let tls = certified(&files, "server.dc1.consul");
@@ -189,7 +189,7 @@ fn rows(port: &str) -> impl Iterator<Item = Vec<&'static str>> {
     TABLE.lines().filter_map(move |line| Some(line.strip_prefix(port)?.split_whitespace().collect()))
 }
 
-/// Describes a result that differs from the table. An unexpected error matches neither `yes` nor `no`.
+/// Describes how `result` differs from the table, if it does. An unexpected error matches neither `yes` nor `no`.
 fn mismatch(row: &[&str], column: usize, result: &Result<(), String>) -> Option<String> {
     let is_among =
         |errors: &[&str]| result.as_ref().is_err_and(|error| errors.iter().any(|known| error.contains(known)));
@@ -198,14 +198,14 @@ fn mismatch(row: &[&str], column: usize, result: &Result<(), String>) -> Option<
     (!matches).then(|| format!("{} from caller {column}: expected {}, got {result:?}", row[0], row[column]))
 }
 
-/// Every caller claims to be in the server's datacenter.
+/// Sends the message `name` to the RPC port. The caller always claims to be in the server's datacenter.
 async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Result<(), String> {
     let tls = Arc::new(AgentTls::open(settings.clone(), None).await.unwrap());
     let identity = PeerIdentity { datacenter: "dc1".into(), node: "caller".into(), cluster: Arc::new(|| None), tls };
     let (env, pool) = (Env::real(), Pool::new(Env::real(), identity));
     let result = match name {
         "Enrol" => enroll(pool.tls().connect(&*env.network, to).await?, "".into()).await.map(drop),
-        // The pool sends it first, and the request only if it is accepted.
+        // The pool sends `Hello` first, and sends the request only if `Hello` is accepted.
         "Hello" => pool.call(to, Lane::Requests, &Head::Http(http_head()), "".into()).await.map(drop),
         "Tunnel.Datacenter" => pool.tunnel(to, &TunnelTarget::Datacenter("nowhere".into()), &proxy()).await.map(drop),
         "Tunnel.Peer" => pool.tunnel(to, &TunnelTarget::Peer("nowhere".into()), &proxy()).await.map(drop),
@@ -283,7 +283,7 @@ fn proxy() -> ProxyAddress<'static> {
     ProxyAddress { service: "web".into(), host: "127.0.0.1".into(), port: 0, token: "".into() }
 }
 
-/// The variants of an enum, which serde lists when it meets an unknown one.
+/// Returns the variant names of an enum, taken from serde's error for an unknown variant.
 fn variants<'a, T: serde::Deserialize<'a>>(prefix: &str) -> Vec<String> {
     let error = serde_json::from_str::<T>("\"?\"").err().expect("no variant has this name").to_string();
     error.split('`').skip(3).step_by(2).map(|name| format!("{prefix}{name}")).collect()

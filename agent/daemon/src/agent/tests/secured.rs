@@ -60,13 +60,13 @@ impl Secured {
     }
 }
 
-/// Settings that verify servers, without any file.
+/// Returns TLS settings that verify servers and name no certificate file.
 pub fn built_in() -> AgentTlsSettings {
     let (datacenter, domain) = ("dc1".to_owned(), "consul".to_owned());
     AgentTlsSettings { verify_outgoing: true, verify_server_name: true, datacenter, domain, ..Default::default() }
 }
 
-/// The same with a new certificate for `name`.
+/// Returns the settings of `built_in` plus a new certificate for `name`.
 pub fn certified(files: &Files, name: &str) -> AgentTlsSettings {
     files.write_certificate(name, &files.issue(name));
     let (cert_file, key_file) = (files.path(&format!("{name}.pem")), files.path(&format!("{name}.key")));
@@ -89,7 +89,7 @@ impl WanCaller {
         Ok(WanCaller { connection, authority: tls.authority.to_vec() })
     }
 
-    /// Introduces itself as a server of this datacenter.
+    /// Performs the handshake as a server of `datacenter`.
     pub async fn greet(&self, datacenter: &str, invitation: Option<WanInvitation>) -> Result<(), String> {
         let server = Server {
             name: format!("caller.{datacenter}").into(),
@@ -103,7 +103,8 @@ impl WanCaller {
         self.send(Vec::new(), WanRequest::Handshake(Box::new(Handshake { server, cluster: None, invitation }))).await
     }
 
-    /// Sends a message with an empty member list as its payload. Fails with the refusal, or with `disconnected`.
+    /// Sends a message with an empty member list as its payload. The error is the server's rejection, or
+    /// `disconnected`.
     pub async fn send(&self, through: Vec<Arc<str>>, asks: WanRequest<'_>) -> Result<(), String> {
         let has_response = !matches!(asks, WanRequest::Pool);
         let exchange = async {
@@ -113,7 +114,8 @@ impl WanCaller {
         };
         let response: Bytes = match exchange.await {
             Ok(response) => response,
-            // The stream of a message without a response just ends. The connection tells whether it was accepted.
+            // For a message that has no response, the stream just ends. A second request on the connection shows
+            // whether the message was accepted.
             Err(error) if !has_response && error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Box::pin(self.send(Vec::new(), WanRequest::Exchange))
                     .await

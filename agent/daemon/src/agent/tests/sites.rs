@@ -1,4 +1,4 @@
-//! Compromised sites: they speak the wire protocol directly, and skip every check that an honest site makes.
+//! Tests with compromised sites, which use the wire protocol directly and skip every check that an honest site makes.
 
 mod quotas;
 mod reports;
@@ -76,7 +76,7 @@ impl RawSite {
         RawSite { uplink, verdict, _endpoint: endpoint }
     }
 
-    /// Claims unlimited permissions.
+    /// Sends an HTTP request that claims unlimited permissions, and returns its stream.
     async fn send(&self, to: &str, method: &str, uri: &str, body: &Value) -> Box<dyn agent_runtime::env::Stream> {
         let operation = Operation::Http { method: method.to_owned(), uri: uri.to_owned() };
         let call = SiteRequest::Call(Call { to: to.to_owned(), caller: Caller::default(), operation });
@@ -85,7 +85,7 @@ impl RawSite {
         stream
     }
 
-    /// Returns the status and the body.
+    /// Sends an HTTP request, and returns the status and body of the response.
     async fn http(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
         let mut stream = self.send(to, method, uri, body).await;
         let (status, mut body) = (status(&mut stream).await, Vec::new());
@@ -104,7 +104,7 @@ impl RawSite {
     }
 }
 
-/// Reads the start of an HTTP reply.
+/// Reads the start of an HTTP reply, and returns its status.
 async fn status(stream: &mut Box<dyn agent_runtime::env::Stream>) -> u16 {
     let (_, status, ..): ReplyStart = split_message(&read(stream).await.unwrap()).unwrap().0;
     status
@@ -124,7 +124,7 @@ async fn planted(server: &Secured) -> [Value; 2] {
     [get("/v1/kv/?recurse").await, get("/v1/health/service/target").await]
 }
 
-/// Calls every route, and returns those that are not rejected outright.
+/// Calls every route, and returns the routes that are not rejected outright.
 async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     for route in agent_endpoints::routes::all() {
@@ -223,7 +223,7 @@ async fn a_site_receives_no_secret_and_cannot_inject_headers() {
 }
 
 #[tokio::test]
-async fn a_site_key_is_good_for_one_name_and_not_for_the_wan_pool() {
+async fn a_site_key_is_valid_for_only_one_site_name_and_not_for_the_wan_pool() {
     let ((hub, invitation), files) = (hub(false).await, Files::new());
     let own = certified(&files, "server.shop.consul");
     assert!(matches!(RawSite::connect(&hub, &invitation, "shop", &own).await.verdict, Verdict::Accepted(_)));
@@ -316,7 +316,7 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
 }
 
 #[tokio::test]
-async fn a_site_with_too_many_open_requests_is_told_so() {
+async fn a_site_with_too_many_open_requests_receives_status_429() {
     let (hub, invitation) = hub(false).await;
     let (site, mut open) = (RawSite::join(&hub, &invitation, "shop").await, Vec::new());
     for _ in 0..256 {

@@ -21,7 +21,8 @@ pub(super) fn page(commands: &[&Command]) -> String {
     format!("{INTRODUCTION}\n{}\n## HTTP API options\n\n{shared}{sections}", index(commands, ""))
 }
 
-/// Links to the commands directly below a group, or to the top-level commands if `group` is empty.
+/// Returns an index that links to the commands directly below `group`, or to the top-level commands if `group` is
+/// empty.
 fn index(commands: &[&Command], group: &str) -> String {
     let children = commands.iter().filter(|command| command.name.rsplit_once(' ').unwrap_or_default().0 == group);
     let rows = children.map(|Command { name, synopsis, .. }| {
@@ -67,7 +68,7 @@ fn code(text: &str) -> String {
     format!("```text\n{text}\n```")
 }
 
-/// Keeps help text from being read as HTML or emphasis.
+/// Escapes help text, so that Markdown does not interpret it as HTML or emphasis.
 fn escape(text: &str) -> String {
     text.replace('<', "&lt;").replace('*', "\\*")
 }

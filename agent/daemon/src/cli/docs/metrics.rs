@@ -31,7 +31,8 @@ mod tests {
 
     use super::*;
 
-    /// Identifies the source files that name metrics. Gauges have no central table: they are built on request.
+    /// The strings that identify the source files that name metrics. Gauges have no central table: they are built on
+    /// request.
     const MARKERS: [&str; 4] = ["Gauge", "const COUNTERS", "\"wan.link.", "\"plugin.check."];
 
     fn collect_names(path: &Path, names: &mut BTreeSet<String>) {

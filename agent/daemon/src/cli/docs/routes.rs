@@ -1,6 +1,6 @@
 //! `http-api.md`: every route with its ACL permission.
 //!
-//! Fixed permissions come from the route table. `routes.txt` adds those that a handler checks itself.
+//! Fixed permissions come from the route table. `routes.txt` adds the permissions that a handler checks itself.
 
 use agent_endpoints::routes::{self, Route, RoutePermission};
 

@@ -4,7 +4,7 @@ use agent_cli::command::Command;
 
 use crate::cli::help;
 
-/// Returns the subcommands of `group`, or the top-level commands if it is empty.
+/// Returns the subcommands of `group`, or the top-level commands if `group` is empty.
 fn subcommands_of<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'a str)> {
     let prefix = if group.is_empty() { String::new() } else { format!("{group} ") };
     commands
@@ -14,7 +14,7 @@ fn subcommands_of<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'
         .collect()
 }
 
-/// Returns the empty name of the top level, then every command name.
+/// Returns the empty string, which stands for the top level, followed by every command name.
 fn names<'a>(commands: &[&'a Command]) -> impl Iterator<Item = &'a str> {
     std::iter::once("").chain(commands.iter().map(|command| command.name))
 }

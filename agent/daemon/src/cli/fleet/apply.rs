@@ -1,7 +1,7 @@
 //! `fleet plan` and `fleet apply`.
 //!
-//! The hub stores a revision, and starts its rollout, only if the revision that the plan was compared with is still the
-//! stable one. Of two concurrent applies, one therefore fails.
+//! The hub stores a revision and starts its rollout only if the stable revision is still the one that the plan was
+//! compared with. If two applies run concurrently, one of them therefore fails.
 
 use agent_api::revision::RevisionRequest;
 use agent_api::rollout::{RolloutRequest, RolloutStatus};
@@ -20,7 +20,7 @@ use super::{load, rejection, warn};
 /// The exit code of `-detailed-exitcode` if there are changes.
 const HAS_CHANGES: u8 = 2;
 
-/// The number of blocks without a matching site that are named.
+/// The maximum number of warnings about blocks that match no site.
 const WARNINGS_MAX: usize = 20;
 
 /// `fleet plan`.

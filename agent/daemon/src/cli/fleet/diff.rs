@@ -3,19 +3,19 @@
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem};
 use serde_json::Value;
 
-/// Stands for a value that is not shown.
+/// The placeholder for a value that is not shown.
 pub const CONCEALED: &str = "(sensitive)";
 
-/// A field is concealed, with everything inside it, if its name contains one of these.
+/// The substrings that mark a field name as secret. Such a field is concealed, with everything inside it.
 const SECRET_NAMES: [&str; 9] = ["token", "secret", "passw", "credential", "key", "auth", "header", "body", "config"];
 
-/// Comparing takes time and memory in proportion to the square of this.
+/// The maximum number of lines to compare. The time and memory of a comparison grow with the square of the line count.
 const LINES_MAX: usize = 2000;
 
 /// The number of unchanged lines that are shown around a change.
 const CONTEXT: usize = 2;
 
-/// A line. It differs from another one if only its concealed part differs.
+/// A line of a diff. Two lines also count as different if only their concealed parts differ.
 #[derive(PartialEq)]
 struct Line {
     shown: String,
@@ -26,7 +26,7 @@ fn plain(text: &str) -> Line {
     Line { shown: text.to_owned(), concealed: String::new() }
 }
 
-/// The difference between two versions of an item. `None` if one is not text, or is too long.
+/// Returns the diff between two versions of an item. `None` if either version is not text, or is too long.
 pub fn of_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
     let (before, after) = (old.map_or(Some(Vec::new()), |old| lines(kind, old))?, lines(kind, new)?);
     if old.is_some() && before == after {
@@ -87,7 +87,8 @@ fn without_credentials(text: &str) -> String {
     }
 }
 
-/// All lines of both versions, marked by their longest common subsequence.
+/// Returns all lines of `old` and `new`, each marked as removed, added or unchanged according to their longest common
+/// subsequence.
 fn edits<'a>(old: &'a [Line], new: &'a [Line]) -> Vec<(char, &'a Line)> {
     let mut common = vec![vec![0_u16; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {

@@ -1,7 +1,7 @@
 //! The requests of the fleet commands.
 //!
-//! Every request here is idempotent, so one with an unknown outcome is retried. The hub reports which blobs it lacks,
-//! so an upload resumes even in a later run of the command.
+//! Every request here is idempotent, so a request with an unknown outcome is retried. The hub reports which blobs it
+//! lacks, so an upload resumes even in a later run of the command.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -21,14 +21,14 @@ use serde_json::{Value, json};
 
 use super::count;
 
-/// The number of attempts of one request, which covers the election of a new leader.
+/// The maximum number of attempts of one request. It is large enough to outlast the election of a new leader.
 const ATTEMPTS_MAX: u32 = 20;
 
 /// The backoff after a failure.
 const BACKOFF: Duration = Duration::from_secs(1);
 
-/// A revision takes three rounds: its manifest, its content, and its header. More are needed if a concurrent apply
-/// deletes the uploaded blobs.
+/// The maximum number of rounds for storing a revision. A revision normally takes three: for its manifest, its content
+/// and its header. More rounds are needed if a concurrent apply deletes the uploaded blobs.
 const ROUNDS_MAX: u32 = 10;
 
 /// A client of the hub.
@@ -56,7 +56,8 @@ impl Hub {
         self.client.wait_for(self.client.api().send(call.clone()))
     }
 
-    /// `action` completes "Error ...".
+    /// Sends a GET request and decodes the JSON response. `action` describes the request in errors, as in "Error
+    /// listing the sites".
     pub fn get<T: DeserializeOwned>(&self, action: &str, path: &str) -> Result<T, Failure> {
         self.send(&Call::get(path)).and_then(|response| response.json()).map_err(|error| failure(action, &error))
     }
@@ -72,7 +73,7 @@ impl Hub {
         Ok(admitted.map(|site| (site.name, site.labels)).collect())
     }
 
-    /// The content of an item. `None` if the token may not read it.
+    /// Downloads the content of an item. `None` if the token may not read the content.
     pub fn content(&self, blob: &BlobRef) -> Result<Option<Vec<u8>>, Failure> {
         match self.send(&Call::get(format!("/v1/fleet/blob/{}", blob.digest))).and_then(RawResponse::ok) {
             Ok(response) => Ok(Some(response.body.to_vec())),

@@ -112,7 +112,7 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// The only argument.
+/// Returns the command's only positional argument.
 fn argument(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [only] if !only.is_empty() => Ok(only.clone()),

@@ -10,15 +10,15 @@ use super::directory::Directory;
 use super::hub::Hub;
 use super::{count, diff, printable};
 
-/// Larger content is shown only by its size and digest.
+/// The size limit for showing a diff, in bytes. Larger content is shown only by its size and digest.
 const DIFF_BYTES_MAX: u64 = 32 << 10;
 
-/// The two sides of a plan.
+/// The two sides of a plan: the old revision on the hub, and the local directory.
 pub struct Report<'a> {
     hub: &'a Hub,
     old: &'a Revision,
     directory: &'a Directory,
-    /// The prefixes and templates that either side marks as sensitive, for any site.
+    /// The key prefixes and templates that the old revision or the directory marks as sensitive, for any site.
     sensitive: BTreeSet<&'a str>,
 }
 
@@ -29,7 +29,7 @@ impl<'a> Report<'a> {
         Report { hub, old, directory, sensitive }
     }
 
-    /// `sites` is the number of all sites.
+    /// Prints the plan. `sites` is the total number of sites.
     pub fn print(&self, run: &mut Invocation, plan: &Plan, sites: usize) -> Result<(), Failure> {
         let shows_diffs = !run.flags.is_set("diff") || run.flags.bool("diff");
         run.line(&format!("Changes from revision {}:\n", self.old.id));
@@ -61,7 +61,8 @@ impl<'a> Report<'a> {
         Ok(())
     }
 
-    /// Omits a prefix that an override only repeats, if that changes nothing for any site.
+    /// Returns the changes to print. Omits a key prefix that an override only repeats, if the repetition changes
+    /// nothing for any site.
     fn relevant<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p Audience)> {
         let [before, after]: [BTreeSet<&str>; 2] = [self.old, &self.directory.revision].map(|revision| {
             revision.items().filter(|item| item.kind == ItemKind::Prefix).map(|item| item.name.as_str()).collect()

@@ -1,8 +1,8 @@
 //! For `lictor validate`: checks the `config` of each plugin check against the plugin's schema, as a reload does.
 //!
-//! A plugin reports its own schema, so it has to be loaded. It runs in the sandbox without grants. Precompiled files are
-//! native code and are skipped. The servers select the version of a published plugin, so a mismatch with
-//! the bundled version is only a warning.
+//! A plugin reports its own schema, so the plugin has to be loaded. It runs in the sandbox without grants. Precompiled
+//! files are native code and are skipped. The servers select the version of a published plugin, so a config that does
+//! not match the schema of the bundled version causes only a warning.
 
 use agent_core::local::Definitions;
 use agent_core::plugin::Schema;
@@ -12,10 +12,10 @@ use agent_wasm::Host;
 
 use crate::config::Config;
 
-/// Larger files are not loaded.
+/// The size limit of a plugin file, in bytes. Larger files are not loaded.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// One error or warning for each check whose config is invalid. Returns the errors.
+/// Validates the config of each plugin check. Returns the errors, and adds the warnings to `warnings`.
 pub fn errors(config: &Config, definitions: &Definitions, warnings: &mut Vec<String>) -> Vec<String> {
     let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
     let runs: Vec<Run> = checks.filter_map(Run::of).collect();
@@ -39,7 +39,8 @@ pub fn errors(config: &Config, definitions: &Definitions, warnings: &mut Vec<Str
     errors
 }
 
-/// `None` if the plugin has no local WebAssembly file that this binary can load.
+/// Loads a plugin and returns its config schema. `None` if the plugin has no local WebAssembly file that this binary
+/// can load.
 fn schema(config: &Config, name: &str, origin: &Origin) -> Option<Schema> {
     let bundled = |stem: &str| config.plugins.directory.join(format!("{stem}.wasm"));
     let paths = match origin {

@@ -7,8 +7,8 @@ pub type File = (&'static str, &'static str);
 /// The files of every Rust project.
 pub const RUST: &[File] = &[
     ("Cargo.lock", "sdk/templates/rust/Cargo.lock"),
-    // The template has another name because Cargo parses every Cargo.toml in a repository that it installs from, and
-    // would reject the placeholder package name.
+    // The template is not named Cargo.toml, because Cargo parses every Cargo.toml in a repository that it installs
+    // from, and would reject the placeholder package name.
     ("Cargo.toml", "sdk/templates/rust/manifest.toml"),
     ("README.md", "sdk/templates/rust/README.md"),
     (".gitignore", "sdk/templates/rust/gitignore"),

@@ -35,7 +35,7 @@ pub use rows::COMMANDS;
 
 use crate::plugin_updates::bundled;
 
-/// Returns the command's only positional argument. `what` names it in errors.
+/// Returns the command's only positional argument. `what` names the argument in errors.
 fn single_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [] => Err(Failure::new(format!("Missing {what} argument"))),
@@ -99,7 +99,8 @@ fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
 /// The memory limit for one plugin run, in bytes.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
 
-/// Loads a plugin in this process. Native code is trusted, so the caller must have checked the file's name.
+/// Loads a plugin in this process. Precompiled native code is trusted, so the caller must have checked that the file's
+/// name permits native code.
 async fn load(component: Vec<u8>) -> Result<Plugin, String> {
     let settings = HostSettings {
         cache: None,

@@ -33,7 +33,7 @@ struct Kind {
     world: &'static str,
     /// The flags of `plugin run` for the example.
     flags: &'static str,
-    /// The service that the example needs to be running.
+    /// The service that must be running for the example to work.
     peer: &'static str,
 }
 

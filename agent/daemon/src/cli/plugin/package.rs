@@ -44,7 +44,7 @@ pub(super) struct SignedFile {
 }
 
 impl SignedFile {
-    /// Signs the bytes if there is a key.
+    /// Creates a file from `bytes`, and signs the file if `key` is given.
     pub(super) fn new(bytes: Vec<u8>, key: Option<&SigningKey>) -> SignedFile {
         let digest = Digest::of(&bytes);
         SignedFile { bytes, digest, signature: key.map(|key| key.sign(&digest)) }
@@ -77,8 +77,8 @@ pub(super) struct Package {
 }
 
 impl Package {
-    /// Reads the signature and release that are stored next to a plugin, or creates both if `-key` is given. Also returns
-    /// that key.
+    /// Reads the signature and release that are stored next to a plugin, or creates both if `-key` is given. Also
+    /// returns the signing key from `-key`.
     pub(super) fn prepare(
         run: &mut Invocation,
         path: &str,
@@ -103,7 +103,8 @@ impl Package {
         Ok((package, key))
     }
 
-    /// Writes the files, and deletes those of another version. The plugin is last, because an agent may be watching it.
+    /// Writes the package's files, and deletes leftover files of another version. The plugin file is written last,
+    /// because an agent may be watching that file.
     pub(super) fn write(&self, path: &str) -> Result<(), Failure> {
         let release_path = release_path(path);
         match &self.release {
@@ -176,7 +177,7 @@ pub(super) fn describe(component: &[u8]) -> Result<Description, String> {
     Ok(block_on(super::load(component.to_vec()))?.description().clone())
 }
 
-/// Replaces a file atomically, or deletes it.
+/// Replaces a file atomically, or deletes the file if `content` is `None`.
 fn replace(path: &str, content: Option<&[u8]>) -> Result<(), Failure> {
     let draft = format!("{path}.tmp");
     let result = match content {

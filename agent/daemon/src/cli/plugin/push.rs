@@ -75,7 +75,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
 /// The name, version and summary to publish: from the flags, or else as the component declares them.
 fn labels(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
     let mut labels = match &package.release {
-        // The manifest makes it possible to push without a compiler.
+        // The release's manifest has the labels, so the push needs no plugin compiler.
         Some(file) => {
             let manifest = Release::decode(&file.bytes)?.manifest().clone();
             [manifest.name, manifest.version, manifest.summary]
@@ -95,7 +95,7 @@ fn labels(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
 struct ReleasePush<'a> {
     plugin: &'a str,
     component: Digest,
-    /// With the key, the release can be extended by the variants that are already published.
+    /// The signing key, which is needed to extend the release with the variants that are already published.
     key: Option<&'a SigningKey>,
     variants_only: bool,
 }
@@ -121,7 +121,7 @@ impl ReleasePush<'_> {
         uploader.publish(&name, &file, &self.component.hex(), &summary)
     }
 
-    /// Adds the variants of the published release that `file` lacks, such as those for another engine.
+    /// Extends `file` with the variants that only the published release has, such as variants for another engine.
     fn extend(&self, uploader: &mut Uploader, file: SignedFile, earlier: &PluginVersion) -> Result<SignedFile, String> {
         if earlier.digest == file.digest {
             return Ok(file);
@@ -147,10 +147,10 @@ impl ReleasePush<'_> {
         }
     }
 
-    /// Makes the servers retain the releases of the same versions as they retain of the plugin.
+    /// Makes the servers retain the release of each plugin version that they retain.
     ///
-    /// After a rollback, the selected version of a plugin outlives newer ones. Its release would be pruned as the oldest,
-    /// so it is published again first.
+    /// After a rollback, the selected version of a plugin outlives newer versions. That version's release would be
+    /// pruned as the oldest, so the release is published again first.
     fn retain_like(
         &self,
         uploader: &mut Uploader,

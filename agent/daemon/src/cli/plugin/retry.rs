@@ -1,4 +1,4 @@
-//! `plugin retry`: makes an agent test a version that it rejected again.
+//! `plugin retry`: makes an agent retest a plugin version that the agent has rejected.
 
 use agent_cli::client::Call;
 use agent_cli::command::{Failure, Invocation};

@@ -138,7 +138,8 @@ fn notify(
     Ok(())
 }
 
-/// Prints one line of JSON per service, which also escapes any control characters that a device sent.
+/// Runs a discoverer, and prints one line of JSON per service. JSON also escapes any control characters that a device
+/// sent.
 fn discover(
     call: &mut Invocation,
     client: &Client,

@@ -1,7 +1,7 @@
 //! Uploads a file to the plugin store in chunks, and publishes it under a name.
 //!
-//! Every request is idempotent, so one with an unknown outcome (after a leader failure) is retried. The servers report
-//! how much they have, and the upload resumes from there, even in a later run of the command.
+//! Every request is idempotent, so a request with an unknown outcome (after a leader failure) is retried. The servers
+//! report how many bytes they have stored, and the upload resumes from there, even in a later run of the command.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const FAILURES_MAX: u32 = 30;
 /// The backoff after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Progress is printed for files larger than this many bytes.
+/// The file size in bytes above which the upload prints its progress.
 const QUICK_BYTES_MAX: u64 = 4 * CHUNK_BYTES;
 
 /// Sends requests to the plugin store, with retries.
@@ -77,7 +77,7 @@ impl<'a, 'b> Uploader<'a, 'b> {
         }
     }
 
-    /// The record of a published plugin.
+    /// Fetches the record of a published plugin; `None` if the plugin does not exist.
     pub(super) fn record(&mut self, name: &str) -> Result<Option<PublishedPlugin>, String> {
         match self.send(&Call::get(format!("/v1/plugin/name/{name}")))? {
             response if response.status == 404 => Ok(None),

@@ -1,4 +1,5 @@
-//! The audit of settings without effect. A new one must be classified here. Flags set the same keys.
+//! The audit of settings without effect. Each new setting without effect must be classified here. This covers flags
+//! too, because they set the same keys.
 
 use std::collections::BTreeSet;
 
@@ -62,7 +63,7 @@ const TUNING: &str = "
     gossip_wan.retransmit_mult gossip_wan.suspicion_mult http_config.read_timeout http_config.read_header_timeout
     http_config.write_timeout http_config.idle_timeout";
 
-/// Settings that bound the age of DNS answers, not access to them. They cause a warning.
+/// Settings that limit the age of DNS answers, but not access to the answers. These settings cause a warning.
 const FRESHNESS: &str = "dns_config.allow_stale dns_config.max_stale";
 
 /// Settings that take effect together with a `template` block.

@@ -1,4 +1,4 @@
-//! Chooses the version that a plugin starts with: the saved one, or the bundled one if none is published.
+//! Chooses the version that a plugin starts with: the saved version, or the bundled version if no version is published.
 
 use std::sync::Arc;
 
@@ -28,10 +28,12 @@ impl Loop {
         if let (None, Some(version)) = (this.slot.serving(), this.saved.active.clone()) {
             this.is_restored = this.restore(&version).await;
         }
-        // A bundled plugin that runs only because the servers were unreachable is not saved, and is no baseline for trials.
+        // A bundled plugin that runs only because the servers were unreachable is not saved, and trials do not compare
+        // against it.
         let active = this.slot.serving().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
         let rejection = this.saved.rejection.clone().map(|rejection| (rejection.version, rejection.reason));
-        // An undo must not fail because the version that it removes reports better results.
+        // When the hub rolls back to the previous version, that version is forced: it must not be rejected because the
+        // current version reports better results.
         let is_undo_to = |digest: &Digest| this.slot.settings.origin == Origin::Hub { digest: *digest, is_undo: true };
         let forced = this.saved.previous.filter(is_undo_to);
         this.rollout = Rollout::new(active, this.slot.settings.trials).with_rejection(rejection).with_forced(forced);
@@ -39,7 +41,7 @@ impl Loop {
         this
     }
 
-    /// Loads the last good version from the disk, or else from the servers. Returns whether it is active.
+    /// Loads the last good version from the disk, or else from the servers. Returns whether that version is now active.
     async fn restore(&mut self, version: &Version) -> bool {
         let mut restored = match self.read_saved(version).await {
             Ok(offer) => self.resume(offer, version.is_bundled()).await,
@@ -77,7 +79,7 @@ impl Loop {
         Ok(Offer { version: Version { digest: version.digest, artifacts: vec![artifact.clone()] }, files: vec![file] })
     }
 
-    /// Retries until the servers either send the version or respond that they cannot.
+    /// Downloads a version, and retries until the servers either send it or respond that they cannot provide it.
     async fn fetch_again(&self, digest: Digest) -> Result<Offer, SourceError> {
         let mut source = StoreSource::new(&self.deps, &self.slot.name, Some(digest));
         loop {
@@ -101,7 +103,7 @@ impl Loop {
         Ok(())
     }
 
-    /// Handles the response that the plugin is not published. Returns the bundled plugin if that one should run.
+    /// Handles the response that the plugin is not published. Returns the bundled plugin if it should run instead.
     pub(super) async fn not_published(&mut self, error: SourceError) -> Result<Offer, SourceError> {
         if self.saved.active.as_ref().is_some_and(|active| !active.is_bundled()) {
             if self.is_restored || self.slot.serving().is_none() {

@@ -1,4 +1,4 @@
-//! The facts that need no network: certificates, ACL state, disks, backups, templates and plugins.
+//! Collects the doctor's facts that need no network: certificates, ACL state, disks, backups, templates and plugins.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::Api;
 
-/// A backup directory may be on a network file system that hangs.
+/// The timeout for measuring a directory's file system. A backup directory may be on a network file system that hangs.
 const DISK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The facts that the agent has in memory.

@@ -24,7 +24,7 @@ use crate::{Api, ServerApi};
 /// The deadline of each probe. All probes run concurrently.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most servers that one request probes.
+/// The maximum number of servers that one request probes.
 const SERVERS_MAX: usize = 32;
 
 /// The response of `/v1/status/server`.
@@ -46,7 +46,8 @@ impl StatusView {
     }
 }
 
-/// Needs no token, like the other status routes, so that an agent with an unusable token can be diagnosed.
+/// Serves `/v1/status/server`. Like the other status routes, it needs no token, so that an agent with an unusable token
+/// can be diagnosed.
 pub(super) async fn status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &StatusView::of(api)))
 }
@@ -82,7 +83,7 @@ async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, 
         let clock_offset_ms = Some(offset(api.env.clock.wall_ms())..=offset(sent_ms));
         return Ok(ServerStatus { has_leader, voters, clock_offset_ms });
     }
-    // A server older than 0.7. Its list of peers includes servers that are not yet voters.
+    // The server is older than 0.7. Its list of peers includes servers that are not yet voters.
     let leader: String = get(api, address, "/v1/status/leader").await?.unwrap_or_default();
     let voters = get(api, address, "/v1/status/peers").await?.unwrap_or_default();
     Ok(ServerStatus { has_leader: !leader.is_empty(), voters, clock_offset_ms: None })

@@ -5,10 +5,10 @@ use tokio::task::JoinSet;
 
 use super::*;
 
-/// A request may have 1 MiB of data after a head of 64 KiB.
+/// The size limit of a site's request: a head of 64 KiB plus 1 MiB of data.
 const REQUEST_BYTES_MAX: u32 = (1 << 20) + (64 << 10);
 
-/// Announces a request of this size and sends none of it, so that the hub keeps a buffer reserved.
+/// Announces a request of `bytes` bytes but sends no data, so that the hub keeps a buffer reserved.
 async fn announce(site: &RawSite, bytes: u32) -> Box<dyn Stream> {
     let mut stream = site.uplink.open().await.unwrap();
     stream.write_u32(bytes).await.unwrap();
@@ -27,7 +27,7 @@ async fn fill_buffers(site: &RawSite) -> JoinSet<u16> {
     requests
 }
 
-/// The status of a read whose request has this many bytes of data.
+/// Lists the hub's nodes with a request body of about `bytes` bytes, and returns the response status.
 async fn read_nodes(site: &RawSite, bytes: usize) -> u16 {
     site.http("dc1", "GET", "/v1/catalog/nodes", &"x".repeat(bytes).into()).await.0
 }
@@ -98,7 +98,8 @@ async fn fill_forwarding(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn Stream
     streams
 }
 
-/// The status of one more request to the silent site, which responds if the hub forwards it.
+/// Sends one more request to the silent site, and returns the response status. The site responds if the hub forwards
+/// this request.
 async fn forward_one(from: &RawSite, silent: &RawSite) -> u16 {
     let respond = async {
         silent.receive(&[]).await;
@@ -125,7 +126,7 @@ async fn a_hub_forwards_64_requests_of_one_site_at_once() {
 }
 
 #[tokio::test]
-async fn a_hub_forwards_512_requests_to_one_site_and_still_sends_its_own() {
+async fn a_hub_forwards_512_requests_to_one_site_and_still_sends_its_own_requests() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
     let mut open = Vec::new();
     for number in 0..8 {

@@ -1,4 +1,4 @@
-//! The reports and agent endpoints of a site that skips the checks of an honest one.
+//! Tests of the reports and agent endpoints of a compromised site, which skips the checks that an honest site makes.
 
 use agent_cluster::wan::RefreshError;
 use agent_core::fleet::report::{Delta, Problem, ProblemKind, Report, ReportUpdate};
@@ -23,7 +23,7 @@ async fn send(stream: &mut Box<dyn Stream>, request: u64, old: &Report, new: &Re
 }
 
 #[tokio::test]
-async fn reports_are_cleaned_throttled_and_limited() {
+async fn site_reports_are_sanitized_throttled_and_limited() {
     let ((hub, invitation), empty) = (hub(false).await, Report::default());
     let (site, fleet) = (RawSite::join(&hub, &invitation, "shop").await, &hub.api().fleet);
     let (mut stream, mut changes) = (open_reports(&site).await, fleet.site_changes());

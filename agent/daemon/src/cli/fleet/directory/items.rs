@@ -22,7 +22,7 @@ type SignedBlob = (BlobRef, Option<BlobRef>);
 pub(super) struct Contents {
     blobs: BTreeMap<BlobRef, Vec<u8>>,
     bytes: u64,
-    /// The file and the release at each path, so that many blocks can name a large plugin.
+    /// The plugin file and its release, cached by path, so that many blocks can name the same large plugin.
     plugins: BTreeMap<String, (SignedBlob, Option<SignedBlob>)>,
 }
 
@@ -31,7 +31,8 @@ impl Contents {
         self.blobs.get(blob).map(Vec::as_slice)
     }
 
-    /// Content beyond the limit of a revision is dropped, because the directory will be rejected.
+    /// Stores an item's content and returns its reference. Content beyond the size limit of a revision is dropped,
+    /// because the directory will be rejected.
     fn add(&mut self, content: Vec<u8>) -> BlobRef {
         let blob = BlobRef::of(&content);
         if self.bytes <= REVISION_BYTES_MAX && self.blobs.insert(blob, content).is_none() {
@@ -203,7 +204,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Reads a plugin, and the release and signatures next to it, as `plugin push` does.
+    /// Reads a plugin file, and the release and signature files next to it, as `plugin push` does.
     fn package(&mut self, path: &str) -> Result<(SignedBlob, Option<SignedBlob>), String> {
         if let Some(package) = self.contents.plugins.get(path) {
             return Ok(*package);
@@ -214,7 +215,8 @@ impl<'a> Draft<'a> {
         Ok((plugin, release))
     }
 
-    /// `component` is set if the file is the release of that component.
+    /// Reads a file and its `.sig` file. If the file is a release, `component` is the plugin component that it belongs
+    /// to.
     fn signed_file(&mut self, path: &str, component: Option<BlobRef>) -> Result<SignedBlob, String> {
         let (file, beside) = (self.tree.read(path, bytes_max(ItemKind::PluginFile))?, format!("{path}.sig"));
         let signature =

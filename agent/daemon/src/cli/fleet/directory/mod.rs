@@ -1,7 +1,7 @@
 //! Turns a fleet directory into a revision and its content.
 //!
-//! The result depends only on what the files say, not on their names, order or line endings. Reading continues after
-//! an error, so that one run reports an error for every invalid block.
+//! The result depends only on the contents of the files, not on their names, order or line endings. Reading continues
+//! after an error, so that one run reports an error for every invalid block.
 
 mod items;
 mod syntax;
@@ -57,7 +57,7 @@ pub struct Diagnostic {
     message: String,
 }
 
-/// Where an assignment and its items are written.
+/// The source locations of an assignment and its items.
 struct Origin {
     location: Location,
     lines: BTreeMap<(ItemKind, String), usize>,
@@ -70,7 +70,7 @@ pub struct Directory {
     /// The warnings, sorted by file and line.
     pub warnings: Vec<Diagnostic>,
     root: Location,
-    /// In the order of the assignments.
+    /// The source location of each assignment, in the order of the assignments.
     origins: Vec<Origin>,
     contents: Contents,
 }
@@ -107,7 +107,7 @@ impl Directory {
         self.contents.get(blob)
     }
 
-    /// The conflicts and exceeded limits at these sites.
+    /// Returns an error for each conflict or exceeded limit that the revision would cause at `sites`.
     pub fn check(&self, sites: &Sites) -> Vec<Diagnostic> {
         let diagnose = |Violation { assignment, item, other, message }| {
             let locate = |position: usize| {
@@ -134,7 +134,7 @@ impl Directory {
 /// The results of the files that have been read so far.
 #[derive(Default)]
 struct Reader {
-    /// In the order of a revision's assignments.
+    /// The assignments and their source locations, in the order that they have in a revision.
     blocks: BTreeMap<(Tier, String), (Assignment, Origin)>,
     errors: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
@@ -206,7 +206,7 @@ fn misplaced(name: &str, node: &Node) -> LineError {
     )
 }
 
-/// An assignment without its items.
+/// Parses the fields of an assignment other than its items.
 fn heading(is_site: bool, name: String, block: &mut Block) -> Result<Assignment, LineError> {
     let mut assignment = Assignment { name, tier: Tier::Site, ..Assignment::default() };
     if !is_site {

@@ -1,4 +1,4 @@
-//! Reads blocks and attributes from a parsed file. Each error has a line.
+//! Reads blocks and attributes from a parsed file. Each error has a line number.
 
 use agent_compat::hcl::outline::{Content, Node};
 use agent_core::fleet::Labels;
@@ -28,7 +28,7 @@ impl Block {
         Ok(block)
     }
 
-    /// Opens an object whose field names are data.
+    /// Opens an object whose field names are user data, and so keep their case.
     fn verbatim(node: Node, what: &str) -> Result<Block, LineError> {
         match node.content {
             Content::Object(fields) => Ok(Block { line: node.line, fields }),
@@ -45,7 +45,7 @@ impl Block {
         }
     }
 
-    /// A string and its line.
+    /// Takes the string field `name`, and returns its line number and value.
     pub(super) fn text(&mut self, name: &str) -> Result<Option<(usize, String)>, LineError> {
         self.take(name)?.map(|node| Ok((node.line, text(name, node)?))).transpose()
     }
@@ -96,7 +96,8 @@ impl Block {
         Node { line: self.line, content: Content::Object(self.fields.clone()) }.into()
     }
 
-    /// Attaches the message of one of the agent's decoders to the field that it names, or else to the block.
+    /// Converts an error message from one of the agent's decoders to an error at the line of the field that the message
+    /// names, or else at the line of the block.
     pub(super) fn locate(&self, message: &str) -> LineError {
         let words = message.strip_prefix("invalid config key ").unwrap_or(message);
         let (mut line, mut scope) = (self.line, self.fields.iter().collect::<Vec<_>>());
@@ -133,7 +134,8 @@ fn repeated(name: &str, first: &Node, second: &Node) -> LineError {
     error(second.line, format!("{name} is already set in line {}", first.line))
 }
 
-/// A number is not converted, because `0600` or `1.10` would not keep its spelling.
+/// Returns the value of a string node. A number is not converted to a string, because `0600` or `1.10` would not keep
+/// its spelling.
 fn text(name: &str, node: Node) -> Result<String, LineError> {
     match node.content {
         Content::Scalar(Value::String(text)) => Ok(text),

@@ -1,4 +1,4 @@
-//! Fleet directories on disk: their items, their errors, and the files that they cannot reach.
+//! Tests of fleet directories on disk: their items, their errors, and the files that they must not be able to read.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -144,7 +144,7 @@ fn every_invalid_block_is_reported_with_its_line() {
 }
 
 #[test]
-fn errors_across_files_name_both_places() {
+fn an_error_that_involves_two_files_names_both_locations() {
     let found = errors(&tree(&[
         ("a.hcl", b"assignment \"a\" {\nkeys \"c/\" { values = { k = \"1\" } } }\nsite \"s\" {}"),
         (

@@ -1,7 +1,7 @@
-//! Reads the files of a fleet directory, and no others.
+//! Reads the files of a fleet directory, and no files outside it.
 //!
-//! A directory may come from a pull request, and its content is sent to sites. Paths and symbolic links therefore cannot
-//! leave it, or lead to hidden files such as `.git/config`.
+//! A directory may come from a pull request, and its content is sent to sites. Paths and symbolic links therefore must
+//! not leave the directory, or lead to hidden files such as `.git/config`.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -10,10 +10,10 @@ use std::path::{Component, Path, PathBuf};
 use agent_compat::go::io_error;
 use agent_compat::text;
 
-/// The number of directory entries that one listing visits.
+/// The maximum number of directory entries that one listing visits.
 const ENTRIES_MAX: usize = 100_000;
 
-/// The depth of subdirectories, which also ends a loop of symbolic links.
+/// The maximum depth of subdirectories. The limit also ends a loop of symbolic links.
 const DEPTH_MAX: usize = 24;
 
 /// The root of a fleet directory. All other paths are relative to it.
@@ -35,12 +35,12 @@ impl Tree {
         }
     }
 
-    /// A path for messages.
+    /// Formats a relative path for messages.
     pub(super) fn display(&self, path: &str) -> String {
         self.given.join(path).display().to_string()
     }
 
-    /// Whether anything has this path, even a broken link.
+    /// Whether any directory entry exists at `path`, even a broken symbolic link.
     pub(super) fn exists(&self, path: &str) -> bool {
         self.canonical.join(path).symlink_metadata().is_ok()
     }
@@ -80,7 +80,8 @@ impl Tree {
         Ok(text::decode(&self.read(path, bytes_max)?).map_err(|error| format!("{path}: {error}"))?.into_owned())
     }
 
-    /// The files below a directory, sorted and relative to it. Omits hidden names, and the subdirectory `except`.
+    /// Returns the sorted paths of the files below `directory`, relative to `directory`. Omits hidden names, and the
+    /// subdirectory `except`.
     pub(super) fn list(&self, directory: &str, except: Option<&str>) -> Result<Vec<String>, String> {
         let (mut files, mut pending, mut visited) = (Vec::new(), vec![(String::new(), 0)], 0);
         while let Some((below, depth)) = pending.pop() {

@@ -1,7 +1,8 @@
 //! The layout of a plugin in a registry: a CNCF Wasm OCI artifact, with the component as its only layer.
 //!
-//! Other tools reject a Wasm artifact with more layers, so the release is a second artifact. An annotation has its digest,
-//! which pins the release too. Each layer has its signature in an annotation.
+//! Other tools reject a Wasm artifact with more layers, so the release is a second artifact. An annotation on the
+//! plugin's manifest holds the release's digest, so the plugin's digest pins the release too. Each layer has its
+//! signature in an annotation.
 
 use std::collections::BTreeMap;
 
@@ -109,7 +110,7 @@ pub(super) async fn upload(
         annotations.insert(RELEASE_ANNOTATION.to_owned(), digest.to_string());
     }
     let config = json!({
-        // Some clients require a time. With a fixed one, the same files always have the same digest.
+        // Some clients require a creation time. With a fixed time, the same files always have the same digest.
         "created": "1970-01-01T00:00:00Z",
         "architecture": "wasm",
         "os": "wasip2",

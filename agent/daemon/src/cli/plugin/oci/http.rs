@@ -56,7 +56,8 @@ impl Response {
     }
 }
 
-/// The scheme, host and port of a URL. Errors omit the rest, which may contain a signed token.
+/// Returns the scheme, host and port of a URL. Error messages omit the rest of the URL, which may contain a signed
+/// token.
 pub(super) fn origin(url: &Url) -> String {
     url.origin().ascii_serialization()
 }
@@ -67,7 +68,7 @@ pub(super) struct Http {
 }
 
 impl Http {
-    /// Trusts the CAs in `ca_file`, or the system's CAs if that is empty.
+    /// Creates a client that trusts the CAs in `ca_file`, or the system's CAs if `ca_file` is empty.
     pub(super) async fn new(ca_file: &str, allows_plain_http: bool) -> Result<Http, String> {
         let connector = TrustedRoots::read(ca_file, "")?.map_or_else(TlsConnector::default, TlsConnector::trusting);
         Ok(Http { tls: connector.client_config().await?, allows_plain_http })

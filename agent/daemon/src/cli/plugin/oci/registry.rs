@@ -27,7 +27,7 @@ pub(super) struct Credentials {
 
 pub(super) struct Options {
     pub(super) credentials: Option<Credentials>,
-    /// Empty for the system's CAs.
+    /// The file with the trusted CAs; empty for the system's CAs.
     pub(super) ca_file: String,
     pub(super) plain_http: bool,
     /// The actions to request a token for: `pull` or `pull,push`.
@@ -41,15 +41,15 @@ pub(super) struct Registry {
     scope: String,
     /// The credentials as a Basic authorization.
     basic: Option<HeaderValue>,
-    /// The response to the registry's last challenge.
+    /// The `Authorization` header that answers the registry's last challenge.
     authorization: Option<HeaderValue>,
 }
 
 impl Registry {
-    /// Opens no connection yet.
+    /// Creates a client for the repository in `reference`, without opening a connection.
     pub(super) async fn new(reference: &Reference, options: Options) -> Result<Registry, String> {
         let scheme = if options.plain_http { "http" } else { "https" };
-        // Docker Hub serves its API under another name.
+        // Docker Hub serves its API under another host name.
         let host = if reference.registry == "docker.io" { "registry-1.docker.io" } else { &reference.registry };
         let base = Url::parse(&format!("{scheme}://{host}/v2/{}/", reference.repository));
         let basic =
@@ -157,7 +157,7 @@ fn secret(scheme: &str, value: &str) -> Result<HeaderValue, String> {
     Ok(header)
 }
 
-/// Makes text from a registry safe to print.
+/// Truncates and quotes text from a registry, so that the text is safe to print.
 pub(super) fn quoted(text: &str) -> String {
     format!("{:?}", text.chars().take(QUOTED_CHARS_MAX).collect::<String>())
 }
