@@ -73,7 +73,7 @@ fn network_address(address: IpAddr, prefix: u8) -> IpAddr {
 mod tests {
     use super::*;
 
-    /// Consul 1.8.7 gives the same results for this host's addresses in `allow_write_http_from`.
+    /// Consul 1.8.7 gives the same results when `allow_write_http_from` is tested with the local host's addresses.
     #[test]
     fn contains_matches_go() {
         for (range, address, expected) in [
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_covers_narrower_ones() {
+    fn a_range_covers_the_narrower_ranges_inside_it() {
         let covers = |wide, narrow| Cidr::parse(wide).expect(wide).covers(Cidr::parse(narrow).expect(narrow));
         assert!(covers("10.0.0.0/8", "10.1.0.0/16") && covers("10.0.0.0/8", "10.0.0.0/8"));
         assert!(!covers("10.0.0.0/8", "10.0.0.0/7") && !covers("10.0.0.0/8", "11.0.0.0/16"));

@@ -27,7 +27,7 @@ pub enum DurationError {
     /// A unit other than `ns us µs ms s m h`. Holds the unit and the whole input.
     #[error("time: unknown unit {0:?} in duration {1:?}")]
     UnknownUnit(String, String),
-    /// A negative duration where none is allowed.
+    /// The duration is negative, but only non-negative durations are allowed.
     #[error("duration {0:?} must not be negative")]
     Negative(String),
 }
@@ -63,12 +63,12 @@ pub fn parse(text: &str) -> Result<i64, DurationError> {
     }
 }
 
-/// Infers the unit of a bare number that is used as a duration, in nanoseconds.
+/// Infers the unit of a bare number that is used as a duration, and returns the length of that unit in nanoseconds.
 ///
 /// Go clients send nanoseconds. An operator who writes `5` or `500` means another unit, because no agent setting is
 /// below 1 ms. Numbers below 1,000 are seconds, as in Consul's lock delays, and numbers below 1,000,000 are
-/// milliseconds. Rejecting such numbers would break clients that work with Consul, which raises short intervals. They
-/// are accepted, and the caller reports the inferred unit.
+/// milliseconds. Rejecting such numbers would break clients that work with Consul, because Consul increases intervals
+/// that are too short. The numbers are therefore accepted, and the caller reports the inferred unit.
 #[must_use]
 pub fn unit_of_number(number: f64) -> i64 {
     match number.abs() {
@@ -122,7 +122,7 @@ pub fn format_ms(milliseconds: u64) -> String {
     format(i64::try_from(milliseconds).unwrap_or(i64::MAX).saturating_mul(MILLISECOND))
 }
 
-/// The magnitude of the most negative duration: one more than the largest positive one.
+/// The magnitude of the most negative duration, which exceeds the largest positive duration by 1 ns.
 const MAGNITUDE_MAX: u64 = 1 << 63;
 
 /// Parses one number and its unit from the start of `rest`. Returns the nanoseconds and the remaining input.
@@ -153,7 +153,7 @@ fn parse_term<'a>(rest: &'a str, whole: &str) -> Result<(u64, &'a str), Duration
     Ok((nanoseconds, after))
 }
 
-/// Nanoseconds in a unit.
+/// Returns the number of nanoseconds in a unit such as `ms`.
 fn unit_ns(unit: &str) -> Option<u64> {
     let nanoseconds = match unit {
         "ns" => 1,
@@ -197,7 +197,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn parses_what_go_parses() {
+    fn durations_are_parsed_as_in_go() {
         for (text, expected) in [
             ("0", 0),
             ("-0", 0),
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn prints_what_go_prints() {
+    fn durations_are_formatted_as_in_go() {
         for (nanoseconds, expected) in [
             (0, "0s"),
             (1, "1ns"),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn milliseconds_are_never_negative() {
+    fn parse_ms_rejects_negative_durations() {
         assert_eq!(parse_ms("1.9999ms"), Ok(1));
         assert!(parse_ms("-1ns").is_err());
         assert_eq!(format_ms(90_000), "1m30s");

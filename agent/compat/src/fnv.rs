@@ -1,4 +1,5 @@
-//! The 64-bit FNV-1a hash. It is the same on every host and in every version, so stored IDs are derived from it.
+//! The 64-bit FNV-1a hash. Its results are the same on every host and in every version, so it is used to derive stored
+//! IDs.
 
 const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const PRIME: u64 = 0x0100_0000_01b3;

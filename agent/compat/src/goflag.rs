@@ -13,13 +13,13 @@ const HELP_WIDTH: usize = 67;
 /// The type of a flag's argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlagArgument {
-    /// Nothing, or `=true`, `=false` and their short forms.
+    /// No argument, or `=true`, `=false` and their short forms.
     Bool,
     /// Any string.
     Value,
     /// An unsigned 64-bit number in Go's notation (`10`, `0x0a`, `1_000`).
     Uint,
-    /// A signed 64-bit number in the same notation.
+    /// A signed 64-bit number in Go's notation.
     Int,
     /// `key=value`.
     Pair,
@@ -32,7 +32,7 @@ pub struct FlagSpec {
     pub name: &'static str,
     /// The type of the flag's argument.
     pub takes: FlagArgument,
-    /// Whether all occurrences are kept; otherwise the last one wins.
+    /// Whether all occurrences of the flag are kept. Otherwise, the last occurrence wins.
     pub repeatable: bool,
     /// The name of the value in the help, such as `value` or `string`; unused for booleans.
     pub value_name: &'static str,
@@ -75,7 +75,7 @@ impl FlagSpec {
 /// An invalid command line. The messages match Go's `flag` package, because scripts depend on them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FlagError {
-    /// `-h` or `-help`, where the table has no such flag.
+    /// `-h` or `-help` was given, and the flag table does not define that flag.
     #[error("flag: help requested")]
     Help,
     /// A dash without a valid flag name, such as `---x` or `-=x`.
@@ -116,12 +116,13 @@ pub struct ParsedFlags {
 }
 
 impl ParsedFlags {
-    /// The value given last; booleans read `true` or `false`. `None` when the flag is absent.
+    /// Returns the last value of a flag, or `None` if the flag is absent. The value of a boolean flag is `true` or
+    /// `false`.
     pub fn last(&self, name: &str) -> Option<&str> {
         self.all(name).last().map(String::as_str)
     }
 
-    /// Every value of a repeatable flag in the order given, or the last value of another one.
+    /// Returns every value of a repeatable flag in the order given. For any other flag, returns only the last value.
     pub fn all(&self, name: &str) -> &[String] {
         self.flags.get(name).map_or(&[], Vec::as_slice)
     }
@@ -208,7 +209,7 @@ fn split(specs: &[FlagSpec], args: &[String], anywhere: bool) -> Result<ParsedFl
     Ok(parsed)
 }
 
-/// Name and inline value of `-name` or `--name=value`.
+/// Splits `-name` or `--name=value` into the name and the inline value.
 fn split_flag(word: &str) -> Result<(&str, Option<&str>), FlagError> {
     let name = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or(word);
     if name.is_empty() || name.starts_with(['-', '=']) {
@@ -306,7 +307,7 @@ fn sorted(specs: &[FlagSpec]) -> Vec<&FlagSpec> {
     sorted
 }
 
-/// Lines of at most `width` characters, broken at spaces; a longer word gets its own line.
+/// Wraps `text` at spaces into lines of at most `width` characters. A longer word gets its own line.
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {

@@ -11,7 +11,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// A backoff without failures. If the maximum is below the minimum, every delay is the maximum.
+    /// Creates a backoff with no recorded failures. If the maximum is below the minimum, every delay is the maximum.
     #[must_use]
     pub const fn new(minimum: Duration, maximum: Duration) -> Backoff {
         Backoff { minimum, maximum, failures: 0 }
@@ -34,18 +34,20 @@ impl Backoff {
         delay
     }
 
-    /// The minimum doubled this many times, up to the maximum. For callers that count the failures themselves.
+    /// Returns the minimum delay doubled `times` times, capped at the maximum. For callers that count the failures
+    /// themselves.
     pub fn doubled(&self, times: u32) -> Duration {
         self.minimum.saturating_mul(2_u32.saturating_pow(times)).min(self.maximum)
     }
 
-    /// Returns to the minimum after a success.
+    /// Resets the delay to the minimum after a success.
     pub fn reset(&mut self) {
         self.failures = 0;
     }
 }
 
-/// Between 50% and 100% of a delay, so that agents that failed together do not retry together.
+/// Returns a random duration between 50% and 100% of `delay`, so that agents that failed together do not retry
+/// together.
 pub fn jittered(delay: Duration, random: u64) -> Duration {
     delay / 1000 * (500 + (random % 501) as u32)
 }

@@ -145,7 +145,7 @@ impl Container {
                 _ if shares_host => ("", number),
                 _ => return None,
             };
-            // A wildcard bind includes the node's address, so that is used.
+            // A wildcard bind includes the node's address, so the service uses the node's address.
             let address = if matches!(address, "0.0.0.0" | "::") { "" } else { address };
             let address = if rules.address.is_empty() { address } else { &rules.address };
             Some(Port { number, is_udp: protocol == "udp", address: address.to_owned(), port: port.parse().ok()? })

@@ -1,8 +1,8 @@
-//! Decides which plugins and templates the agent starts without, because they were running when it crashed.
+//! Decides which plugins and templates are disabled at startup, because they were running when the agent crashed.
 //!
-//! The agent keeps a [`Record`] in a file, and erases it when it exits in order. A record of the current boot that is
-//! found at startup therefore means a crash, while one of an earlier boot means a power cut and is ignored. Times
-//! are measured from the boot.
+//! The agent keeps a [`Record`] in a file, and erases the record on a clean exit. A record of the current boot that is
+//! found at startup therefore means a crash. A record of an earlier boot means a power cut and is ignored. Times are
+//! measured from the boot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,17 +11,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 
-/// How many crashes a subject must be involved in. One can be a coincidence.
+/// The number of crashes that a subject must be involved in before it is quarantined. A single crash can be a
+/// coincidence.
 const CRASHES_MIN: u32 = 2;
 
-/// The first quarantine. Each further crash doubles it, up to the maximum.
+/// The duration of the first quarantine. Each further crash doubles the duration, up to the maximum.
 const QUARANTINE_MIN: Duration = Duration::from_secs(10 * 60);
 const QUARANTINE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// How long a crash is remembered, after any quarantine that it has caused.
+/// How long a crash is remembered after the end of any quarantine that the crash has caused.
 const PROBATION: Duration = Duration::from_secs(3600);
 
-/// The most subjects whose crashes are counted.
+/// The maximum number of subjects whose crashes are counted.
 const SUSPECTS_MAX: usize = 32;
 
 /// A plugin file or a template, identified by its content, so that a corrected version runs at once.
@@ -37,14 +38,14 @@ impl From<Digest> for Subject {
 /// The crashes that a subject was involved in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspicion {
-    /// How many there were.
+    /// The number of crashes.
     pub crashes: u32,
-    /// When the last one was noticed, in seconds.
+    /// When the last crash was noticed, in seconds since the boot.
     last_s: u64,
 }
 
 impl Suspicion {
-    /// For how long after the last crash the subject must not run.
+    /// Returns how long after the last crash the subject must not run.
     pub fn quarantine(&self) -> Duration {
         let doublings = self.crashes.checked_sub(CRASHES_MIN);
         doublings.map_or(Duration::ZERO, |doublings| (QUARANTINE_MIN * (1 << doublings.min(8))).min(QUARANTINE_MAX))
@@ -60,19 +61,20 @@ impl Suspicion {
     }
 }
 
-/// What a running agent leaves behind if it crashes.
+/// The crash record that a running agent keeps on disk, and leaves behind if it crashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The kernel's ID of the boot.
+    /// The kernel's boot ID.
     pub boot: String,
-    /// The subjects that are using a CPU, once for each thread.
+    /// The subjects that are using a CPU. A subject is listed once for each of its threads.
     pub running: Vec<Subject>,
     /// The subjects of recent crashes.
     pub suspects: BTreeMap<Subject, Suspicion>,
 }
 
 impl Record {
-    /// The record of the next start, if the agent that left this one crashed during the boot `boot`.
+    /// Counts a crash for each subject that was running, and returns the record to start with. Returns `None` if this
+    /// record is not from the current boot, `boot`.
     pub fn after_crash(mut self, boot: &str, now: Duration) -> Option<Record> {
         self.suspects.retain(|_, suspicion| now < suspicion.forgotten_at());
         for subject in BTreeSet::from_iter(std::mem::take(&mut self.running)) {
@@ -84,12 +86,12 @@ impl Record {
         (self.boot == boot).then_some(self)
     }
 
-    /// Why a subject must not run at `now`, if it must not.
+    /// Returns the crash history of a subject that is quarantined at `now`, or `None` if the subject may run.
     pub fn quarantine(&self, subject: Subject, now: Duration) -> Option<Suspicion> {
         self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.until())
     }
 
-    /// Until when an agent that started after a crash at `now` records what is running.
+    /// Returns the time until which an agent that started at `now`, after a crash, must record the running subjects.
     pub fn probation_end(&self, now: Duration) -> Duration {
         self.suspects.values().map(Suspicion::forgotten_at).fold(now + PROBATION, Duration::max)
     }
@@ -101,7 +103,8 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// The record after crashes, each with its minute and what was running.
+    /// Returns the record after a series of crashes. Each crash is given as its minute and the subjects that were
+    /// running.
     fn after(crashes: &[(u32, &[u64])]) -> Record {
         crashes.iter().fold(Record::default(), |record, (minute, running)| {
             let running = running.iter().copied().map(Subject).collect();
@@ -114,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_subject_of_repeated_crashes_is_quarantined() {
+    fn only_a_subject_involved_in_repeated_crashes_is_quarantined() {
         let record = after(&[(0, &[1, 2, 2]), (1, &[3]), (2, &[1])]);
         assert_eq!([1, 2, 3].map(|subject| is_disabled(&record, subject, 2)), [true, false, false]);
         assert!(!is_disabled(&after(&[(0, &[1]), (60, &[1])]), 1, 60), "the first crash is forgotten");
     }
 
     #[test]
-    fn other_crashes_do_not_prolong_a_quarantine() {
+    fn crashes_that_do_not_involve_a_subject_do_not_prolong_its_quarantine() {
         let record = after(&[(0, &[1]), (1, &[1]), (9, &[])]);
         assert_eq!([10, 11].map(|minute| is_disabled(&record, 1, minute)), [true, false]);
     }
@@ -135,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_is_no_crash() {
+    fn a_power_cut_does_not_count_as_a_crash() {
         assert_eq!(after(&[(0, &[1])]).after_crash("another boot", MINUTE), None);
     }
 }

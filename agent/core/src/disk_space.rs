@@ -1,35 +1,38 @@
 //! How a server divides the free space of its disk between new data, deletions and the next Raft snapshot.
 //!
-//! The log shrinks only after a snapshot has been written next to the previous one. A server that lets its data fill
-//! that space can never free any, so it rejects growth while the space is still there.
+//! The log shrinks only after a new snapshot has been written next to the previous snapshot. A server whose data fills
+//! the space for the new snapshot can never free any space, so the server rejects growth while that space is still
+//! available.
 
 use crate::state::growth::Growth;
 
-/// The journal holds up to this much of the log, which takes new space only when it moves to the database.
+/// The maximum amount of the log that the journal holds. Those entries take new space only when they move to the
+/// database.
 const JOURNAL_BYTES: u64 = 1 << 20;
 
-/// The database rounds an entry up to a power of two.
+/// The worst-case ratio of disk space to log entry size: the database rounds an entry up to a power of two.
 const LOG_FACTOR: u64 = 2;
 
 /// Space that only deletions and updates of existing records may use.
 const RESERVE_BYTES: u64 = 256 << 10;
 
-/// The least log growth that justifies an early snapshot.
+/// The minimum log growth that justifies an early snapshot.
 const LOG_BYTES_MIN: u64 = 32 << 10;
 
-/// The sizes that decide what fits, in bytes.
+/// The disk usage figures that decide whether a write is accepted, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// The free space of the file system.
     pub free: u64,
-    /// The current snapshot.
+    /// The size of the current snapshot.
     pub snapshot: u64,
-    /// The log entries after that snapshot.
+    /// The size of the log entries after the current snapshot.
     pub log: u64,
 }
 
 impl Usage {
-    /// The log growth between two snapshots when space is short. It limits write amplification to 16.
+    /// Returns the minimum log growth between two snapshots when space is short. This minimum limits write
+    /// amplification to 16.
     fn log_min(&self) -> u64 {
         LOG_BYTES_MIN.max(self.snapshot / 16)
     }
@@ -51,7 +54,8 @@ impl Usage {
         self.free >= self.required(growth, bytes)
     }
 
-    /// Whether the log must be compacted before its usual size, so that it does not take the space for new data.
+    /// Whether the log must be compacted before it reaches its usual size, so that the log does not use up the space
+    /// for new data.
     pub fn needs_early_snapshot(&self) -> bool {
         let headroom = self.free.saturating_sub(self.required(Growth::Data, 0));
         self.log > self.log_min().max(headroom / 4)
@@ -65,7 +69,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn data_is_rejected_first_and_deletions_never() {
+    fn a_filling_disk_rejects_new_data_first_and_never_rejects_deletions() {
         let admitted = |free| {
             let usage = Usage { free, snapshot: 10 * MIB, log: 0 };
             [Growth::Data, Growth::Control, Growth::Steady, Growth::Shrinks].map(|growth| usage.admits(growth, 100))

@@ -29,10 +29,11 @@ use crate::rpc::frame::ReplyHead;
 /// The time limit for the QUIC handshake.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The largest handshake, in bytes: thousands of servers with their connections.
+/// The size limit of a handshake, in bytes. It is enough for thousands of servers with their connections.
 const HANDSHAKE_BYTES_MAX: usize = 4 << 20;
 
-/// The largest handshake with a certificate that is not trusted yet: from a newly invited datacenter, or a peer.
+/// The size limit of a handshake from a server whose certificate is not trusted yet: a server of a newly invited
+/// datacenter or of a cluster peer.
 const UNTRUSTED_BYTES_MAX: usize = 256 << 10;
 
 /// The time limit for the handshake, which may include a Raft write.
@@ -66,7 +67,7 @@ impl ConnectError {
         }
     }
 
-    /// Its effect on the dial schedule.
+    /// Returns the effect of this error on the dial schedule.
     pub fn outcome(&self) -> Outcome {
         match self {
             ConnectError::OwnAddress | ConnectError::Hub => Outcome::OwnAddress,
@@ -118,14 +119,14 @@ where
 /// The authenticated end of an outbound connection.
 pub(super) struct OutboundPeer {
     pub server: Server,
-    /// Its CA, if that is trusted only because of the invitation.
+    /// The remote server's CA, if that CA is trusted only because of the invitation.
     pub new_ca: Option<Digest>,
 }
 
 /// Performs the handshake on an outbound connection.
 ///
 /// # Errors
-/// The remote server could not be verified, or rejected this one.
+/// The remote server could not be verified, or rejected this server.
 pub(super) async fn initiate(
     links: &Arc<Links>,
     uplink: &Uplink,
@@ -212,7 +213,7 @@ pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) ->
     if uplink.is_site() {
         return Ok(InboundPeer::Site(Box::new(super::fleet::handshake(links, uplink, tls).await?)));
     }
-    // Boxed, so that a site's handshake does not reserve memory for this one.
+    // Boxed, so that a site's handshake does not reserve memory for the future of `respond`.
     timeout(HANDSHAKE_TIMEOUT, Box::pin(respond(links, uplink, tls))).await.map_err(|_| timed_out())?
 }
 
@@ -254,7 +255,7 @@ async fn authorize(
     let server = &handshake.server;
     let is_duplicate = |cluster| match *server.datacenter == links.identity.datacenter {
         true => (links.deps.cluster)().is_some_and(|own| own != cluster),
-        // With a shared CA, only the cluster ID tells two datacenters of one name apart.
+        // With a shared CA, only the cluster ID distinguishes two datacenters with the same name.
         false => trusted.is_ok() && links.has_other_cluster(server, cluster),
     };
     if handshake.cluster.is_some_and(is_duplicate) {
@@ -283,7 +284,7 @@ fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> 
     let is_namesake = |(known, status): &(Server, Status)| {
         known.name == server.name && known.id != server.id && *status == Status::Alive
     };
-    // An unreachable namesake is the server that this one replaces.
+    // An unreachable member with the same name is the server that the joining server replaces.
     if server.name == me.name || (links.members().iter().any(is_namesake) && links.path(&server.name).is_some()) {
         return Err(
             format!("another server named {} is already in the WAN pool: rename one of them", server.name).into()

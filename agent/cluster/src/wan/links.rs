@@ -26,7 +26,7 @@ use super::{Deps, FailureView, Identity, LinkView, Wan};
 /// A server's name: `n1.dc1`.
 pub(super) type Name = Arc<str>;
 
-/// A connection, and the rest of a route.
+/// A path to a server: the connection to the first hop, and the rest of the route.
 #[derive(Clone)]
 pub(super) struct Path {
     pub uplink: Uplink,
@@ -52,7 +52,7 @@ impl Path {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
     Outbound,
-    /// The remote server, which sent its cluster ID if it has one.
+    /// The remote server dialed. The value is its cluster ID, if it has one.
     Inbound(Option<u128>),
 }
 
@@ -66,7 +66,7 @@ struct Link {
     registry_index: Option<Index>,
 }
 
-/// The connections and the pool.
+/// The WAN gossip pool, and this server's open connections to its members.
 pub(super) struct Links {
     pub env: Env,
     pub identity: Identity,
@@ -80,7 +80,7 @@ pub(super) struct Links {
     pub failures: ArcSwap<BTreeMap<String, String>>,
     /// Counts changes of the connections, the members and the exclusions.
     pub changed: watch::Sender<u64>,
-    /// Each gossip message in flight holds a permit.
+    /// Limits the gossip messages in flight: each message holds a permit.
     messages: Arc<Semaphore>,
     /// The connections to cluster peers, which are not members of the pool.
     pub peers: Peers,
@@ -111,7 +111,7 @@ impl Links {
         self.open.lock()
     }
 
-    /// This server.
+    /// Returns this server's own member record.
     pub fn me(&self) -> Server {
         self.pool().me().clone()
     }
@@ -123,7 +123,7 @@ impl Links {
         [(pool.me().clone(), Status::Alive)].into_iter().chain(others).collect()
     }
 
-    /// Why a datacenter may not be in the pool, if so.
+    /// Returns the reason why a datacenter is excluded from the pool, or `None` if it is not excluded.
     pub fn exclusion(&self, datacenter: &str) -> Option<Exclusion> {
         self.deps
             .store
@@ -149,12 +149,12 @@ impl Links {
         Some(Path { uplink: self.link(first)?, behind: behind.to_vec(), rtt_us: route.rtt_us })
     }
 
-    /// Whether another member is in this datacenter.
+    /// Whether the pool has a member in `datacenter`, other than this server.
     pub fn has_members_in(&self, datacenter: &str) -> bool {
         self.pool().members().any(|(server, _)| *server.datacenter == *datacenter)
     }
 
-    /// Whether this is an equal datacenter, even if it has been unreachable since this server started.
+    /// Whether `datacenter` belongs to the WAN pool, even if it has been unreachable since this server started.
     pub fn knows(&self, datacenter: &str) -> bool {
         self.cache.relation(datacenter) == Some(Relation::Pool) || self.has_members_in(datacenter)
     }
@@ -239,7 +239,7 @@ impl Links {
         self.announce();
     }
 
-    /// The index of the last removal or readmission of a name.
+    /// Returns the Raft index at which a datacenter name was last removed or readmitted.
     fn registry_index(&self, datacenter: &str) -> Option<Index> {
         let document = self.deps.store.read(|state| state.site_document(&datacenter.to_ascii_lowercase()));
         document.map(|document| document.modify_index)
@@ -277,7 +277,7 @@ impl Links {
     /// Reports the current connections to the pool.
     fn announce(self: &Arc<Self>) {
         let rtt_us = |links: &Vec<Link>| links.last().map_or(0, |link| link.uplink.rtt_us());
-        // Read under the pool's lock, so that an older list cannot overtake a newer one.
+        // Read the connections under the pool's lock, so that an older list cannot overtake a newer list.
         self.step_with(|| {
             Input::Links(self.open().iter().map(|(name, links)| (name.clone(), rtt_us(links))).collect())
         });

@@ -20,7 +20,7 @@
 //! A request lists its whole route of at most four hops, so it cannot loop. Each gossip message has its own stream, so
 //! packet loss delays a probe but does not fail it. On a lossy connection, a read is sent again after one round trip. A
 //! write that may have been applied is never retried. The dialing side sends a packet every second while a connection
-//! is in use, because a NAT with a new address admits nothing before that.
+//! is in use, because a NAT whose address has changed blocks inbound packets until it has seen an outbound packet.
 //!
 //! The rules are in [`agent_core::wan`]. The port stays closed, and almost no memory is used, until federation or
 //! peering is configured.
@@ -73,7 +73,7 @@ pub use peers::PEER_PARAMETERS;
 pub use remote::RemoteError;
 pub use views::{FailureView, LinkView};
 
-/// The memory for cached responses of cluster peers, in bytes.
+/// The memory limit for cached responses of cluster peers, in bytes.
 const PEER_CACHE_BYTES_MAX: usize = 1 << 20;
 
 /// The limit on pending `join -wan` requests.
@@ -161,9 +161,9 @@ pub struct Wan {
     env: Env,
     settings: WanSettings,
     identity: Identity,
-    /// Set when the port is open.
+    /// The WAN pool and its connections. Set when the port is open.
     links: OnceLock<Weak<Links>>,
-    /// Set before the server accepts requests.
+    /// The site connections. Set before the server accepts requests.
     fleet: OnceLock<Arc<Fleet>>,
     is_wanted: watch::Sender<bool>,
     /// The port, once it is open.
@@ -185,13 +185,13 @@ impl fmt::Debug for Wan {
 
 /// The parts of the agent that WAN connections use.
 pub struct Deps {
-    /// The certificates between agents.
+    /// The TLS certificates for connections between agents.
     pub tls: Arc<AgentTls>,
     /// The CAs of admitted datacenters.
     pub sites: DatacenterCas,
-    /// The replicated state, which knows the peers.
+    /// The replicated state, which lists the cluster peers.
     pub store: Arc<Store>,
-    /// The LAN pool, which knows the siblings.
+    /// The LAN pool, which lists the other servers of this datacenter.
     pub gossip: GossipHandle,
     /// The site connections.
     pub fleet: Arc<Fleet>,
@@ -202,8 +202,9 @@ pub struct Deps {
 }
 
 impl Wan {
-    /// `None` unless the WAN port is open. The connector owns the links: they refer to the handlers, which refer to this
-    /// value, and a cycle would keep the agent's other tasks from ending.
+    /// Returns the links, or `None` unless the WAN port is open. The connector owns the links, because the links refer
+    /// to the handlers, the handlers refer to this `Wan`, and a reference cycle would keep the agent's other tasks from
+    /// ending.
     fn open_links(&self) -> Option<Arc<Links>> {
         self.links.get()?.upgrade()
     }
@@ -231,7 +232,7 @@ impl Wan {
         })
     }
 
-    /// Creates this server's part in a fleet, which needs the running Raft node.
+    /// Creates this server's fleet state. The Raft node must already be running.
     pub fn attach_fleet(&self, deps: FleetDeps) -> Arc<Fleet> {
         let store = Arc::clone(&deps.store);
         let fleet = self.fleet.get_or_init(|| Arc::new(Fleet::new(self, deps)));
@@ -239,8 +240,8 @@ impl Wan {
         Arc::clone(fleet)
     }
 
-    /// The hubs, and then the equal datacenters by distance. Sites are not trusted, so they receive failover traffic
-    /// only if they are named.
+    /// Returns the hubs, and then the datacenters of the WAN pool sorted by distance. Sites are not trusted, so they
+    /// receive failover traffic only if they are named explicitly.
     pub fn trusted_datacenters(&self) -> Vec<String> {
         let mut names = self.fleet.get().map(|fleet| fleet.hubs()).unwrap_or_default();
         names.extend(self.datacenters().into_iter().map(|(name, _)| name));
@@ -270,7 +271,7 @@ impl Wan {
         self.cache.update(RemoteCache::clear);
     }
 
-    /// This server as others see it.
+    /// Returns the member record that this server advertises to the WAN pool.
     fn me(&self) -> Server {
         let Identity { node, datacenter, id, tags, .. } = &self.identity;
         Server {
@@ -289,7 +290,7 @@ impl Wan {
         self.settings.bind.port()
     }
 
-    /// The WAN port, once it is open.
+    /// Returns a receiver that holds the WAN port number once the port is open.
     pub fn opened(&self) -> watch::Receiver<Option<u16>> {
         self.opened.subscribe()
     }
@@ -312,7 +313,7 @@ impl Wan {
     /// Connects to a server of another datacenter.
     ///
     /// # Errors
-    /// The server does not respond or rejects this one, or the WAN port is disabled.
+    /// The remote server does not respond or rejects this server, or the WAN port is disabled.
     pub async fn join(&self, address: &str) -> Result<(), JoinError> {
         let refused = |why: &str| JoinError { reasons: vec![why.to_owned()] };
         if self.port() == 0 {
@@ -328,7 +329,7 @@ impl Wan {
         joined.await.unwrap_or_else(|_| Err(refused("the agent is shutting down")))
     }
 
-    /// Maintains the connections for as long as it is polled.
+    /// Maintains the WAN connections for as long as the future is polled.
     ///
     /// # Errors
     /// The port cannot be opened. The message gives the cause.
@@ -344,7 +345,8 @@ impl Wan {
         self.open_links().map_or_else(|| vec![(self.me(), Status::Alive)], |links| links.members())
     }
 
-    /// The node IDs of a datacenter's known servers, including failed ones. For a site or a hub, its cluster ID.
+    /// Returns the node IDs of a datacenter's known servers, including failed servers. For a site or a hub, returns its
+    /// cluster ID.
     pub(crate) fn server_ids(&self, datacenter: &str) -> BTreeSet<Arc<str>> {
         let cluster = self.fleet.get().and_then(|fleet| fleet.cluster_of(datacenter));
         let servers = self.members().into_iter().map(|(server, _)| server);

@@ -11,14 +11,15 @@ use super::failover::instance;
 pub struct RemoteQueryResult {
     /// The datacenter's name.
     pub datacenter: String,
-    /// The instances: at least one.
+    /// The service instances. The list is never empty.
     pub instances: Vec<HealthInstance>,
     /// Whether to return the addresses tagged `wan`.
     pub wan_addresses: bool,
 }
 
 impl Wan {
-    /// Runs a prepared query in its failover datacenters or at its peer. `None` if they have no instances.
+    /// Runs a prepared query in its failover datacenters or at its cluster peer. Returns `None` if no instances are
+    /// found there.
     pub async fn execute_for_dns(&self, query: &Query, token: &str) -> Option<RemoteQueryResult> {
         if !query.service.failover.peer.is_empty() {
             let (instances, datacenter) = (self.peer_instances(query).await, self.identity.datacenter.clone());

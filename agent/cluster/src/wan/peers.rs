@@ -1,8 +1,8 @@
 //! Connections to peers. Each server of the cluster that redeemed the peering token dials every server that the token
 //! lists. Both sides send requests over these connections.
 //!
-//! A peer is not a member of the WAN pool and learns nothing about it. Its requests have only that peer's permissions,
-//! and its CA authenticates only its own servers.
+//! A peer is not a member of the WAN pool and learns nothing about the pool. A request from a peer has only that peer's
+//! permissions, and a peer's CA authenticates only that peer's servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +52,7 @@ const LINKS_MAX: usize = 64;
 pub const PEER_PARAMETERS: [&str; 8] =
     ["consistent", "filter", "index", "node-meta", "passing", "stale", "tag", "wait"];
 
-/// Path and query of a request for a peer.
+/// Returns the path and query string of a request that is forwarded to a peer.
 pub(super) fn target(request: &Request) -> String {
     let told = request.query.iter().filter(|(name, _)| PEER_PARAMETERS.contains(&name.as_str()));
     let query = encode_query(&told.cloned().collect::<Vec<_>>());
@@ -60,7 +60,8 @@ pub(super) fn target(request: &Request) -> String {
 }
 
 struct PeerConnection {
-    /// The local ID of the peering. The name is not enough, because another token may reassign it to another cluster.
+    /// The local ID of the peering. The name is not enough, because another peering token may reassign the name to
+    /// another cluster.
     id: String,
     server: Name,
     uplink: Uplink,
@@ -159,8 +160,8 @@ impl Target {
     }
 }
 
-/// Maintains connections to all peers that this cluster dials, and closes those of deleted peerings, for as long as it
-/// is polled.
+/// Maintains connections to all peers that this cluster dials, and closes the connections of deleted peerings, for as
+/// long as the future is polled.
 pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
     let mut tasks = JoinSet::new();
     let mut reached: BTreeMap<Target, AbortHandle> = BTreeMap::new();

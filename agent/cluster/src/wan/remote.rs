@@ -28,13 +28,13 @@ use crate::rpc::forward::header_map;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply, ProxyAddress, ReplyHead};
 use crate::rpc::{CallError, HttpHead};
 
-/// The number of servers that a request tries.
+/// The maximum number of servers that a request tries.
 const SERVERS_MAX: usize = 4;
 
 /// The time limit for a read that does not block.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same limit if there is a cached response.
+/// The time limit for a read that does not block, if a cached response is available.
 const CACHED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time limit for a DNS query. Resolvers give up after a few seconds.
@@ -52,14 +52,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The size in bytes from which a response body is streamed.
 const WHOLE_BYTES_MAX: usize = 256 << 10;
 
-/// The answer to a query whose token was rejected. An agent returns SERVFAIL for the empty packet. Unlike an error, it
-/// does not make a client agent fall back to its cache.
+/// The answer to a DNS query whose token was rejected. An agent returns SERVFAIL for the empty packet. Unlike an error,
+/// this answer does not make a client agent fall back to its cache.
 pub(super) const DNS_DENIED: DnsAnswer = DnsAnswer { head: DnsReply::Whole, packet: Bytes::new() };
 
 /// Why a remote request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemoteError {
-    /// The name is unknown.
+    /// The name of the datacenter or peer is unknown.
     NoPath,
     /// No server responded.
     NoResponse(ForwardError),
@@ -88,7 +88,7 @@ fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(Name, Path)> {
     }
 }
 
-/// The head of a request. A peer receives neither the caller's token nor its name.
+/// Builds the head of a remote request. A cluster peer receives neither the caller's token nor the agent's name.
 fn head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
     match to {
         RemoteTarget::Datacenter(_) => HttpHead::of(request, agent),
@@ -110,7 +110,7 @@ impl Wan {
         request: &Request,
         has_cached: bool,
     ) -> Result<Response, RemoteError> {
-        // A request that came over a site connection goes no further.
+        // A request that came over a site connection is not forwarded again.
         if is_delegated(request.authorizer.token()) {
             return Err(RemoteError::NoPath);
         }
@@ -145,7 +145,7 @@ impl Wan {
             return if is_hub { Ok(answer) } else { without_recursion(answer).map_err(failed) };
         }
         let to = RemoteTarget::Datacenter(datacenter);
-        // DNS also counts a configured datacenter that has never been reached.
+        // For DNS, a configured datacenter that has never been reached is unreachable, not unknown.
         let links = self
             .links_to(to)
             .map_err(|error| if self.knows(datacenter) { RemoteError::NoResponse(no_route(to)) } else { error })?;
@@ -177,8 +177,8 @@ impl Wan {
         try_servers(&links, target, true, Some(READ_TIMEOUT), ask).await
     }
 
-    /// Sends a DNS query with a token. It travels as an HTTP request, which 0.6 relays, or answers with 404: then the
-    /// result is `None`.
+    /// Sends a DNS query with a token, as an HTTP request. A server that runs version 0.6 either relays that request or
+    /// responds with 404. After a 404, the result is `None`.
     async fn dns_with_token(
         &self,
         path: Path,
@@ -214,7 +214,7 @@ impl Wan {
         }
     }
 
-    /// The connections to use for an equal datacenter or a peer.
+    /// Returns the connections to use for a datacenter of the WAN pool or for a cluster peer.
     fn links_to(&self, to: RemoteTarget<'_>) -> Result<Arc<Links>, RemoteError> {
         let links = self.open_links();
         let is_known = match to {
@@ -226,7 +226,8 @@ impl Wan {
         if is_known { links.ok_or_else(|| RemoteError::NoResponse(no_route(to))) } else { Err(RemoteError::NoPath) }
     }
 
-    /// The site connections to use for a target; `None` if it is not reached through any.
+    /// Returns the site connections that lead to a target, or `None` if the target is not reached over a site
+    /// connection.
     pub(super) fn via_fleet<'a>(&'a self, to: RemoteTarget<'a>) -> Option<Destination<'a>> {
         let (RemoteTarget::Datacenter(datacenter), Some(fleet)) = (to, self.fleet.get()) else { return None };
         let next_hops = fleet.next_hops(datacenter, || self.is_in_pool(datacenter));
@@ -261,8 +262,8 @@ fn dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     }
 }
 
-/// Tries the nearest servers until one responds. Each gets half of the time that remains of `limit`. A request
-/// that may have been applied is retried only if it `reads`.
+/// Tries the nearest servers until one responds. Each server gets half of the time that remains of `limit`. A request
+/// that may have been applied is retried only if `reads` is true.
 async fn try_servers<T, F>(
     links: &Links,
     to: RemoteTarget<'_>,
@@ -305,8 +306,8 @@ async fn begin(path: &Path, asks: WanRequest<'_>, payload: &[u8]) -> Result<(Byt
     Ok((answer, stream))
 }
 
-/// Sends a read. On a lossy connection, sends it again if the response has not started after one round trip,
-/// because both are unlikely to be lost.
+/// Sends a read request. On a lossy connection, sends the request again if the response has not started after one round
+/// trip, because it is unlikely that both copies are lost.
 async fn hedged<T, F>(path: &Path, ask: impl Fn() -> F) -> Result<T, CallError>
 where
     F: Future<Output = Result<T, CallError>>,
@@ -327,7 +328,7 @@ where
     }
 }
 
-/// The paths to a target. Waits briefly if there are none, because connections are reopened.
+/// Returns the paths to a target. Waits briefly if there are none, because a closed connection may be about to reopen.
 async fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(Name, Path)> {
     let until = Instant::now() + ROUTE_GRACE;
     loop {

@@ -32,8 +32,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of the relay buffer in each direction, in bytes. It is allocated when data first arrives.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// Serves requests until the connection closes, and returns the reason. A server of the named `peer` can access only
-/// the services exported to it.
+/// Serves requests until the connection closes, and returns the reason why it closed. If `peer` names a cluster peer,
+/// the remote server can access only the services exported to that peer.
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
     let streams_max = if peer.is_some() { PEER_STREAMS_MAX } else { STREAMS_MAX };
     uplink.widen();
@@ -196,7 +196,7 @@ async fn begin(
     Ok(Dispatched::Done)
 }
 
-/// Resolves when the other side has closed its half.
+/// Resolves when the remote side has closed its half of the stream.
 pub(super) async fn until_closed(from: &mut (impl AsyncRead + Unpin)) {
     while matches!(from.read(&mut [0; 16]).await, Ok(1..)) {}
 }

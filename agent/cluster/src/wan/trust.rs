@@ -36,7 +36,7 @@ fn server(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
 }
 
 /// Identifies a server by its certificate. The issuer must be a CA that all datacenters share, or the CA of an admitted
-/// datacenter, which is trusted only for that datacenter.
+/// datacenter. The CA of an admitted datacenter is trusted only for that datacenter.
 pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links) -> Result<VerifiedServer, String> {
     let (ours, clock) = (&links.identity, &*links.env.clock);
     let by_ours = tls.names(chain, clock).and_then(|names| server(&names, ours));
@@ -53,7 +53,8 @@ pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links
     Err(format!("could not verify the remote server's certificate with any trusted CA ({why})"))
 }
 
-/// Verifies that `authority` issued this certificate for `server_name`. That CA is trusted only for a peer's servers.
+/// Verifies that the CA `authority` issued the certificate in `chain` for `server_name`. That CA is trusted only for
+/// the servers of a cluster peer.
 pub(super) fn verify_peer_server(
     authority: &[u8],
     chain: &[CertificateDer<'_>],
@@ -85,7 +86,8 @@ pub(super) fn identify_by_digest(
     server(&verify_with_ca(sent, chain, &*links.env.clock)?, &links.identity)
 }
 
-/// Verifies that `ca` has issued a server certificate for `datacenter`. Returns its validity without checking it.
+/// Verifies that `ca` has issued a server certificate for `datacenter`. Returns the certificate's validity period
+/// without checking that period.
 pub(super) fn verify_pinned(
     ca: &[u8],
     chain: &[CertificateDer<'_>],

@@ -17,7 +17,7 @@ pub struct LinkView {
     server: Name,
     datacenter: Arc<str>,
     address: SocketAddr,
-    /// Whether the remote server dialed.
+    /// Whether the remote server opened the connection.
     opened_there: bool,
     up_seconds: u64,
     round_trip_ms: f64,

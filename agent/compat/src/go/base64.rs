@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_length_is_decoded_and_line_breaks_are_skipped() {
+    fn input_of_any_length_is_decoded_and_line_breaks_are_skipped() {
         for (text, bytes) in [
             ("", ""),
             ("aA==", "h"),

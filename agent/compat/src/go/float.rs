@@ -7,11 +7,11 @@ pub enum Notation {
     Exponent,
     /// `1500000`
     Plain,
-    /// Whichever is shorter: an exponent for large and for tiny numbers.
+    /// The shorter of the other two notations: large and tiny numbers get an exponent.
     Shorter,
 }
 
-/// More fractional digits than any `f64` needs. All further digits are zero.
+/// A number of fractional digits that exceeds the needs of any `f64`. All further digits are zero.
 const DIGITS_MAX: usize = 1_100;
 
 /// Formats a number with `precision` fractional digits (significant digits for [`Notation::Shorter`]). Without a
@@ -49,8 +49,8 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
             let (digits, exponent) = written.split_once('e').unwrap_or((&written, "0"));
             let exponent: i32 = exponent.parse().unwrap_or(0);
             let count = digits.bytes().filter(u8::is_ascii_digit).count();
-            // Without a precision, Go chooses the notation as if it were 6. With one, the limit is never below the
-            // digit count.
+            // `limit` is the exponent from which Go uses exponent notation. Without a precision, the limit is 6. With a
+            // precision, the limit is never below the digit count.
             let limit = match precision {
                 None => 6,
                 Some(precision)
@@ -69,7 +69,8 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
     }
 }
 
-/// The zeros that pad a large precision, because the standard library supports at most 65,535.
+/// Returns the zeros that pad a number to a large precision, because the standard library supports a precision of at
+/// most 65,535.
 fn padding_zeros(precision: usize) -> String {
     "0".repeat(precision.saturating_sub(DIGITS_MAX))
 }

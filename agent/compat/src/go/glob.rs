@@ -35,7 +35,7 @@ pub fn matches(pattern: &str, text: &str) -> bool {
     }
 }
 
-/// The length of the pattern's first element, which matches one character.
+/// Returns the length of the pattern's first element. An element is the part of a pattern that matches one character.
 fn element_length(pattern: &[char]) -> usize {
     match pattern.first() {
         Some('\\') => 2,

@@ -97,8 +97,8 @@ fn number(before: &str) -> &'static str {
     }
 }
 
-/// Puts a character in single quotes. For a non-ASCII character, Go shows only its first byte (`ï` for a byte order
-/// mark); this shows the whole character, which is more useful.
+/// Puts a character in single quotes. For a non-ASCII character, Go shows only the first byte (`ï` for a byte order
+/// mark). This function shows the whole character, which is more useful.
 fn character(found: char) -> String {
     match found {
         '"' => "'\"'".to_owned(),

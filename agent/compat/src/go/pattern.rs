@@ -40,7 +40,7 @@ pub fn regex(pattern: &str) -> Result<Regex, RegexError> {
     RegexCompiler::new(DEFAULT_BYTES_MAX).compile(pattern)
 }
 
-/// Compiles the patterns of one input, such as a filter. They share one budget for character classes.
+/// Compiles the patterns of one input, such as a filter. The patterns share one cost budget for character classes.
 #[derive(Debug)]
 pub struct RegexCompiler {
     bytes_max: usize,
@@ -73,7 +73,7 @@ impl RegexCompiler {
             return Err(RegexError("the regular expression has too many large character classes".to_owned()));
         }
         RegexBuilder::new(&rewritten).size_limit(self.bytes_max).nest_limit(self.depth_max).build().map_err(|error| {
-            // The preceding lines quote the rewritten pattern.
+            // Keep only the last line of the error, because the preceding lines quote the rewritten pattern.
             RegexError(error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned())
         })
     }
@@ -88,7 +88,7 @@ struct Rewriter<'a> {
     output: String,
     /// Whether `(?i)` has occurred. Its scope is ignored, which only overestimates the cost.
     folds_case: bool,
-    /// The number of enclosing nested classes and set operations. Each folds its contents again.
+    /// The number of enclosing nested classes and set operations. Each of them case-folds its contents again.
     class_depth: u64,
     cost: u64,
 }
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_what_they_match_in_go() {
+    fn patterns_match_the_same_strings_as_in_go() {
         let cases = [
             (r"^\d+$", "123", "١٢٣"),
             (r"^\w+$", "a_1", "é"),
@@ -255,13 +255,13 @@ mod tests {
     }
 
     #[test]
-    fn size_and_depth_are_limited() {
+    fn pattern_size_and_nesting_depth_are_limited() {
         assert!(RegexCompiler::new(1 << 10).compile("a{1000}").is_err());
         assert!(RegexCompiler::new(1 << 20).with_depth_max(2).compile("(((a)))").is_err());
     }
 
     #[test]
-    fn other_syntax_is_not_rewritten() {
+    fn syntax_with_the_same_meaning_in_go_is_not_rewritten() {
         for pattern in ["", "a.*b", "^web-[0-9]+$", "(?:a|b)+?", "(?P<n>x){2,3}", "(?i)é[^a]", "a(?s).(?-s)."] {
             assert_eq!(regex(pattern).unwrap().as_str(), pattern);
         }

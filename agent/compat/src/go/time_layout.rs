@@ -10,7 +10,8 @@ use jiff::tz::TimeZone;
 
 use super::time_parse::{Field, Part};
 
-/// The layout elements, each with its `strftime` format and its parser. An element precedes any that is a prefix of it.
+/// The layout elements, each with its `strftime` format and its parser. If one element is a prefix of another, the
+/// longer element comes first.
 const LAYOUT_ELEMENTS: &[(&str, &str, Part)] = &[
     ("January", "%B", Part::Month { is_short: false }),
     ("Jan", "%b", Part::Month { is_short: true }),

@@ -186,7 +186,8 @@ impl Time {
         }
     }
 
-    /// Parses a fraction with as many digits as the layout has zeros, or with any number if the layout has nines.
+    /// Parses fractional seconds with as many digits as the layout has zeros, or with any number of digits if the
+    /// layout has nines.
     fn written_fraction<'t>(&mut self, written: &str, text: &'t str) -> Option<&'t str> {
         match written.ends_with('0') {
             true => self.fraction(text, Some(written.len() - 1)),
@@ -233,7 +234,7 @@ impl Time {
     }
 }
 
-/// Parses a number of `least` to `most` digits. Returns it with the remaining input.
+/// Parses a number of `least` to `most` digits. Returns the number and the remaining input.
 fn number(text: &str, least: usize, most: usize) -> Option<(i16, &str)> {
     let count = text.bytes().take(most).take_while(u8::is_ascii_digit).count();
     let (digits, rest) = text.split_at(count);

@@ -94,7 +94,7 @@ fn usage_after_an_error_uses_the_go_layout() {
 
 proptest! {
     #[test]
-    fn never_panics(args in prop::collection::vec("(--?|---)?[a-z=\\PC]{0,6}", 0..8)) {
+    fn parsing_arbitrary_arguments_never_panics(args in prop::collection::vec("(--?|---)?[a-z=\\PC]{0,6}", 0..8)) {
         let words = args.len();
         if let Ok(parsed) = parse(TABLE, &args) {
             prop_assert!(parsed.positional.len() <= words);
@@ -111,7 +111,7 @@ proptest! {
 }
 
 #[test]
-fn signed_numbers_and_pairs_are_checked() {
+fn signed_number_and_key_value_flags_are_validated() {
     let table = [FlagSpec::int("port", "A number."), FlagSpec::pair("meta", "Metadata.").repeated()];
     let read = |line: &str| parse(&table, &line.split(' ').map(str::to_owned).collect::<Vec<_>>());
     let parsed = read("-port=-0x10 -meta a=b=c -meta=d=").unwrap();

@@ -251,7 +251,7 @@ impl<'a> Lexer<'a> {
             }
             let line = self.bump_while(|next| next != '\n');
             let trimmed = line.trim_matches([' ', '\t', '\r']);
-            // The newline after the marker is not consumed; nothing depends on it.
+            // The newline after the marker is not consumed, because the parser does not depend on newlines.
             if trimmed == marker {
                 let indent = &line[..line.len() - line.trim_start_matches([' ', '\t']).len()];
                 return Ok(join_lines(&lines, if indented { indent } else { "" }));

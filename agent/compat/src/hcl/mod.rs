@@ -5,7 +5,7 @@
 //!
 //! A block becomes an object, and each label adds a level: `service "web" {}` is `{"service": {"web": {}}}`. A repeated
 //! key becomes an array if its values are objects or arrays; otherwise the last value wins. A caller that expects one
-//! object should also accept an array of one.
+//! object should also accept an array that contains one object.
 
 mod lexer;
 pub mod outline;
@@ -48,7 +48,8 @@ pub fn parse(text: &str) -> Result<Value, ParseError> {
     parser::document(text).map(Value::from)
 }
 
-/// As [`parse`], but a repeated JSON field is collected like a repeated HCL block instead of replacing the first.
+/// Like [`parse`], but a repeated JSON field is collected like a repeated HCL block instead of replacing the earlier
+/// value.
 ///
 /// # Errors
 /// As [`parse`].

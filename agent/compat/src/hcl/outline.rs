@@ -1,4 +1,5 @@
-//! A document as it is written: every value has its line, and repeated keys stay separate.
+//! A parse tree that preserves the layout of a document: every value has its line number, and repeated keys stay
+//! separate.
 
 use serde_json::{Deserializer, Map, Value};
 
@@ -58,7 +59,7 @@ pub fn parse(text: &str) -> Result<Node, ParseError> {
 /// # Errors
 /// As [`parse_json`].
 pub fn from_json(text: &str) -> Result<Node, ParseError> {
-    // This validates the syntax and the depth, so the scanner needs to check neither.
+    // `parse_json` validates the syntax and the nesting depth, so the scanner does not need to check them.
     parse_json(text)?;
     let mut scanner = Scanner { rest: text, line: 1 };
     match text.trim().is_empty() {

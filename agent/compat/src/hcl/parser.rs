@@ -17,7 +17,7 @@ pub(super) fn document(text: &str) -> Result<Node, ParseError> {
     Ok(Node { line: 1, content: Content::Object(members) })
 }
 
-/// One token of lookahead is enough for HCL 1.
+/// The parser state. It has one token of lookahead, which is enough for HCL 1.
 struct Parser<'a> {
     lexer: Lexer<'a>,
     token: Token,

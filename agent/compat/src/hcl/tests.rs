@@ -100,7 +100,7 @@ fn errors_include_the_position() {
 }
 
 #[test]
-fn nesting_and_size_are_bounded() {
+fn nesting_depth_and_document_size_are_limited() {
     for text in [
         "a = ".to_owned() + &"[".repeat(100_000),
         "a {".repeat(100_000),

@@ -1,8 +1,9 @@
 //! Authorizes a write by its effect: the token needs write access to the old and the new owner of every record that
 //! changes.
 //!
-//! A service instance is owned by its service name. A check is owned by its service, or by its node if it has none. An
-//! ID confers nothing. The catalog, transaction and agent endpoints and anti-entropy all decide here.
+//! A service instance is owned by its service name. A check is owned by its service, or by its node if the check has no
+//! service. A service ID or check ID grants no permissions. The catalog, transaction and agent endpoints and
+//! anti-entropy all use this module to authorize writes.
 
 #[cfg(test)]
 mod tests;
@@ -35,14 +36,14 @@ type Decision = Result<(), MissingPermission>;
 /// The sender of a write.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'a> {
-    /// The permissions of its token.
+    /// The permissions of the sender's token.
     pub rights: &'a Permissions,
-    /// The node that its certificate names. It has `node:write` there without a token.
+    /// The node that the sender's certificate names. The sender has `node:write` on that node without a token.
     pub own_node: Option<&'a str>,
 }
 
 impl<'a> Writer<'a> {
-    /// A sender that is identified only by its token.
+    /// Creates a sender that is identified only by its token.
     #[must_use]
     pub fn new(rights: &'a Permissions) -> Self {
         Writer { rights, own_node: None }
@@ -67,7 +68,8 @@ impl<'a> Writer<'a> {
             Command::SessionCreate(session) => self.require(Access::Write, Resource::Session(&session.node)),
             Command::SessionDestroy { id } => self.session(state, id),
             Command::Txn(ops) => self.transaction(state, ops).into_iter().collect(),
-            // These have endpoints with permissions of their own. Sent any other way, they could change anything.
+            // These commands have endpoints with their own permissions. If they were accepted through any other
+            // endpoint, they could change anything.
             Command::TombstoneReap { .. }
             | Command::Autopilot { .. }
             | Command::PluginChunk { .. }
@@ -80,8 +82,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// One decision per operation, each against the state that the operations before it leave. Reads are allowed: the
-    /// caller filters their results.
+    /// Authorizes a transaction and returns one decision per operation. Each operation is checked against the state
+    /// that results from the preceding operations. Reads are allowed: the caller filters their results.
     pub fn transaction(&self, state: &State, ops: &[TxnOp]) -> Vec<Decision> {
         let mut draft = state.clone();
         let decide = |op: &TxnOp| {
@@ -111,7 +113,7 @@ impl<'a> Writer<'a> {
             }
             Input::RemoveService { id } => {
                 self.existing_service(records, id)?;
-                // The sidecar is removed too, which the owner of its destination may do.
+                // The sidecar is removed too. Write access to the sidecar's destination service is sufficient for that.
                 let Some(sidecar) = view.sidecar_of(id) else { return Ok(()) };
                 let destination = sidecar.proxy_destination().unwrap_or_default();
                 self.service(records, &destination).or_else(|_| self.service(records, &sidecar.name))
@@ -180,7 +182,8 @@ impl<'a> Writer<'a> {
             TxnOp::Check { check, .. } => {
                 let records = Records::Catalog(state, &check.node);
                 self.owner(records, &check.service_id)?;
-                // The stored name comes from the instance, but Consul authorizes the one that the request claims.
+                // The stored service name comes from the instance, but Consul authorizes the service name in the
+                // request.
                 if !check.service_id.is_empty() && !check.service_name.is_empty() {
                     self.service(records, &check.service_name)?;
                 }
@@ -190,14 +193,16 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// A known ID under a new name removes the node that had it.
+    /// Authorizes a node write. Registering a known node ID under a new name removes the old node, so the old node must
+    /// be writable too.
     fn put_node(&self, state: &State, node: &Node) -> Decision {
         self.node(&node.name)?;
         let renamed = state.node_ids.get(&fold(&node.id)).filter(|name| **name != fold(&node.name));
         renamed.and_then(|name| state.nodes.get(name)).map_or(Ok(()), |old| self.node(&old.name))
     }
 
-    /// A proxy receives the traffic of its destination, so it is a write to that service too.
+    /// Authorizes a service write. A proxy receives the traffic of its destination service, so registering a proxy also
+    /// requires write access to the destination.
     fn put_service(&self, records: Records<'_>, service: &Service) -> Decision {
         self.service(records, &service.name)?;
         let id = id_or_name(&service.id, &service.name);
@@ -208,7 +213,8 @@ impl<'a> Writer<'a> {
         service.proxy_destination().map_or(Ok(()), |name| self.require(Access::Write, Resource::Service(&name)))
     }
 
-    /// An alias check copies the status and output of its target, so the target must be readable.
+    /// Authorizes a check on an agent. An alias check copies the status and output of its target, so the target must be
+    /// readable.
     fn local_check(&self, records: Records<'_>, spec: &CheckSpec) -> Decision {
         self.check_id(records, &spec.id, None)?;
         let CheckKind::Alias { node, service } = &spec.kind else { return Ok(()) };
@@ -238,7 +244,7 @@ impl<'a> Writer<'a> {
         records.service(id).map_or(Ok(()), |service| self.service(records, &service.name))
     }
 
-    /// Requires write access to the instance with this ID, or to the node if there is none.
+    /// Requires write access to the service of the instance `service_id`, or to the node if there is no such instance.
     fn owner(&self, records: Records<'_>, service_id: &str) -> Decision {
         self.service(records, records.service(service_id).map_or("", |service| &service.name))
     }
@@ -309,7 +315,7 @@ impl<'a> Records<'a> {
     }
 }
 
-/// A record without an ID is stored under its name.
+/// Returns `id`, or `name` if `id` is empty, because a record without an ID is stored under its name.
 fn id_or_name<'a>(id: &'a str, name: &'a str) -> &'a str {
     if id.is_empty() { name } else { id }
 }
@@ -320,7 +326,8 @@ fn is_same_node(known: &Node, node: &Node) -> bool {
         == (&node.id, &node.name, &node.address, &node.tagged_addresses, &node.meta)
 }
 
-/// A catalog write without its check-and-set condition: a transaction takes effect only if every condition holds.
+/// Returns a catalog write without its check-and-set condition. The condition can be dropped because a transaction
+/// takes effect only if every condition holds.
 fn unconditional_catalog_write(op: &TxnOp) -> Option<TxnOp> {
     let mut op = op.clone();
     let (TxnOp::Node { verb, .. } | TxnOp::Service { verb, .. } | TxnOp::Check { verb, .. }) = &mut op else {

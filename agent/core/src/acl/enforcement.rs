@@ -1,8 +1,9 @@
 //! Whether ACLs are enforced in a datacenter that has them enabled.
 //!
-//! They are, with one exception. Up to 0.6, a datacenter that had data when ACLs were enabled stayed open until it was
-//! bootstrapped. An upgrade must not lock out its clients, so the first upgraded server records whether the datacenter
-//! was in that state. Without that record, ACLs are enforced.
+//! ACLs are enforced, with one exception. Up to version 0.6, a datacenter that had data when ACLs were enabled stayed
+//! open (did not enforce ACLs) until it was bootstrapped. An upgrade must not lock out the clients of such a
+//! datacenter, so the first upgraded server records whether the datacenter was open. Without that record, ACLs are
+//! enforced.
 
 use serde_json::json;
 
@@ -24,8 +25,8 @@ pub fn is_bootstrapped(state: &State) -> bool {
     state.document(Collection::Setting, BOOTSTRAP_ID).value.is_some()
 }
 
-/// The index at which `acl bootstrap` became unavailable; `None` while any caller can run it. A site whose hub has
-/// created a token has an administrator, although it was never bootstrapped.
+/// Returns the index at which `acl bootstrap` became unavailable, or `None` while any caller can run that command. A
+/// site whose hub has created a token has an administrator, although the site was never bootstrapped.
 #[must_use]
 pub fn bootstrap_closed_at(state: &State) -> Option<Index> {
     if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_ID).value {
@@ -35,15 +36,16 @@ pub fn bootstrap_closed_at(state: &State) -> Option<Index> {
     tokens.iter().map(|token| token.create_index).min().filter(|_| !is_left_open(state))
 }
 
-/// Whether the datacenter was open when it was upgraded, and has not been bootstrapped since.
+/// Whether the datacenter did not enforce ACLs when it was upgraded, and has not been bootstrapped since.
 #[must_use]
 pub fn is_left_open(state: &State) -> bool {
     let was_open = |record: Record| record.members.get("Open").is_some_and(|open| *open == true);
     !is_bootstrapped(state) && Record::by_id(state, Collection::Setting, UPGRADE_ID).is_some_and(was_open)
 }
 
-/// The command that a server proposes on its first start after an upgrade, before it raises the feature level: a level
-/// below [`ACLS`] shows that the previous version ran without ACLs. `None` if there is nothing to record.
+/// Returns the command that records whether the datacenter was open, or `None` if there is nothing to record. A server
+/// proposes the command on its first start after an upgrade, before raising the feature level, because a level below
+/// [`ACLS`] shows that the previous version ran without ACLs.
 #[must_use]
 pub fn record_upgrade(state: &State) -> Option<Command> {
     if is_bootstrapped(state) || state.document(Collection::Setting, UPGRADE_ID).value.is_some() {
@@ -87,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn services_and_sessions_count_as_data_but_the_servers_do_not() {
+    fn services_and_sessions_count_as_existing_data_but_server_registrations_do_not() {
         let cases = [(SERVER_SERVICE, false, false), ("web", false, true), (SERVER_SERVICE, true, true)];
         for (name, has_session, expected) in cases {
             let mut state = State::default();

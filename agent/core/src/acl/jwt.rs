@@ -119,7 +119,7 @@ fn static_keys(pems: &[String]) -> Result<KeySet, String> {
     pems.iter().enumerate().map(parse).collect()
 }
 
-/// Rejects settings of the wrong type, which would otherwise restrict nothing.
+/// Rejects settings of the wrong type. Such a setting would otherwise be ignored, and its restriction not enforced.
 fn check_types(settings: &Map<String, Value>) -> Result<(), String> {
     for (name, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
         let (is_valid, expected) = match name.as_str() {
@@ -140,7 +140,7 @@ fn check_types(settings: &Map<String, Value>) -> Result<(), String> {
     Ok(())
 }
 
-/// The items of a list. A single value is a list of one.
+/// Returns the items of a list. A single value is treated as a list with one item.
 fn items(value: Option<&Value>) -> &[Value] {
     match value {
         Some(Value::Array(items)) => items,
@@ -193,7 +193,7 @@ impl<'a> Jwt<'a> {
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
         };
         let header = object(header).ok_or_else(|| parse("the JWT header is not valid JSON"))?;
-        // RFC 7515, section 4.1.11: a critical extension must be understood, and none is implemented.
+        // RFC 7515, section 4.1.11: a critical extension must be understood, and this module implements no extensions.
         if header.contains_key("crit") {
             return Err(parse("the JWT has a crit header, which is not supported"));
         }
@@ -313,7 +313,8 @@ fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u
     }
 }
 
-/// The mapped claims. A claim of the wrong type is an error: dropping it could satisfy a negative selector.
+/// Builds an identity from the mapped claims. A claim of the wrong type is an error, because dropping the claim could
+/// satisfy a negative selector.
 fn identity(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, String> {
     let claim = |path: &str| if path.starts_with('/') { claims.pointer(path) } else { claims.get(path) };
     let mapped = |setting: &str| {

@@ -1,7 +1,7 @@
 //! Decides when an issuer's key set is fetched again, and how long cached keys stay valid.
 //!
-//! Only a token triggers a fetch, so an unused issuer costs no traffic. Any client can send a token with an unknown
-//! key, so the interval between fetches doubles while they return nothing new.
+//! Only a login token triggers a fetch, so an unused issuer costs no traffic. Any client can send a token with an
+//! unknown key, so the interval between fetches doubles as long as the fetches return no new keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub const STALE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The time between fetches that bring no new keys.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The longest that a token waits for the backoff to end.
+/// The maximum time that the verification of a token waits for the backoff to end.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ impl KeyCache {
         self.younger_than(self.max_age, now)
     }
 
-    /// The keys to use after a fetch was attempted or skipped. Without any, tokens are rejected.
+    /// Returns the keys to use after a fetch was attempted or skipped. If the result is `None`, tokens are rejected.
     #[must_use]
     pub fn usable(&self, now: Instant) -> Option<Arc<KeySet>> {
         self.younger_than(STALE_MAX.max(self.max_age), now)
@@ -67,7 +67,8 @@ impl KeyCache {
         self.last.is_some_and(|last| last.has_failed)
     }
 
-    /// When to fetch for a token that `arrived` and that no fresh key verifies; `None` to decide without a fetch.
+    /// Returns when to fetch keys for a token that no fresh key verifies, or `None` if the token must be verified
+    /// without a fetch. `arrived` is the token's arrival time.
     #[must_use]
     pub fn next_fetch(&self, arrived: Instant, now: Instant) -> Option<Instant> {
         let Some(last) = self.last else { return Some(now) };
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_tokens_share_a_fetch_unless_it_may_predate_their_key() {
+    fn waiting_tokens_share_a_key_fetch_unless_the_fetch_may_predate_their_key() {
         let mut cache = KeyCache::new(MAX_AGE);
         cache.record(at(10), at(12), keys("a"));
         assert_eq!(cache.next_fetch(at(9), at(12)), None);

@@ -9,7 +9,7 @@ use x509_parser::oid_registry::{OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIS
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 use x509_parser::public_key::PublicKey as X509Key;
 
-/// The most keys in a key set. A token without a key ID is tested against all of them.
+/// The maximum number of keys in a key set. A token without a key ID is tested against every key.
 pub const KEYS_MAX: usize = 100;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,8 @@ impl Material {
         Material::Rsa { modulus: unpadded(modulus), exponent: unpadded(exponent) }
     }
 
-    /// Each algorithm belongs to one key type, so a token cannot choose how a key is interpreted.
+    /// Whether `signed` is a valid signature of `message`. Each algorithm belongs to one key type, so a token cannot
+    /// choose how a key is interpreted.
     fn verifies(&self, algorithm: &str, message: &[u8], signed: &[u8]) -> bool {
         let (verifier, key): (&'static dyn VerificationAlgorithm, _) = match (self, algorithm) {
             (Material::P256(point), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, point),
@@ -154,7 +155,7 @@ impl KeySet {
         KeySet { issuer: Some(issuer), ..self }
     }
 
-    /// The `iss` claim that tokens must have, if discovery named one.
+    /// Returns the `iss` claim that tokens must have, if OpenID Connect discovery named an issuer.
     #[must_use]
     pub fn issuer(&self) -> Option<&str> {
         self.issuer.as_deref()
@@ -166,7 +167,7 @@ impl KeySet {
         self.keys.is_empty()
     }
 
-    /// Whether one of the keys signed `message`. Key IDs must match if both the token and the key have one.
+    /// Whether one of the keys signed `message`. If both the token and the key have a key ID, the IDs must match.
     #[must_use]
     pub fn verifies(&self, algorithm: &str, key_id: Option<&str>, message: &[u8], signature: &[u8]) -> bool {
         self.keys.iter().any(|key| {
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn other_documents_are_errors() {
+    fn invalid_key_sets_and_discovery_documents_are_rejected() {
         let many = json!({"keys": vec![json!({}); KEYS_MAX + 1]}).to_string();
         for document in ["", "<html>", "{}", "[[]]", r#"{"keys": {}}"#, many.as_str()] {
             assert!(KeySet::parse(document.as_bytes()).is_err(), "{document}");

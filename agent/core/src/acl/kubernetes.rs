@@ -13,13 +13,14 @@ pub const REVIEW_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 /// The annotation that replaces a service account's name in binding rules.
 const NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";
 
-/// How to reach an API server. It has no `Debug`, because it holds a secret.
+/// The connection settings for a Kubernetes API server. This type does not implement `Debug`, because it holds a
+/// secret.
 pub struct ApiServer {
     /// The base URL.
     pub url: String,
     /// The CAs to trust, in PEM format; empty for the system's CAs.
     pub ca_pem: String,
-    /// The token that authorizes the servers' requests.
+    /// The token that authorizes the requests of lictor's servers to the API server.
     pub token: String,
 }
 

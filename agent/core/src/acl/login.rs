@@ -92,7 +92,7 @@ pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str
         }
         let kind = rule.text("BindType");
         let name = match kind {
-            // The name is ignored for a template that takes none.
+            // The bind name is ignored if the template takes no name.
             TEMPLATED_POLICY_BIND_TYPE => {
                 rule.members.get("BindVars").and_then(|all| all["Name"].as_str()).unwrap_or("-")
             }

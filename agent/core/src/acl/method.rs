@@ -7,13 +7,13 @@ use super::login::Identity;
 use super::record::Record;
 use super::{jwt, kubernetes};
 
-/// The type that verifies JSON Web Tokens.
+/// The auth method type that verifies JSON Web Tokens.
 pub const JWT: &str = "jwt";
 
-/// The type that has a Kubernetes API server verify service account tokens.
+/// The auth method type that asks a Kubernetes API server to verify service account tokens.
 pub const KUBERNETES: &str = "kubernetes";
 
-/// The supported types.
+/// The supported auth method types.
 pub const TYPES: [&str; 2] = [JWT, KUBERNETES];
 
 /// Gives settings their documented spelling, because Consul ignores the letter case of their names.

@@ -1,8 +1,8 @@
 //! Stored ACL records: tokens, policies, roles, auth methods and binding rules.
 //!
-//! Each is a document with the fields of Consul's API, except those in the document header: the ID, the name (a token's
-//! secret), the indexes and the expiration time. Links to policies and roles are IDs. A dangling link grants nothing,
-//! so a deletion needs no cleanup. A built-in record is stored only after it has been modified.
+//! Each record is a document with the fields of Consul's API, except the fields in the document header: the ID, the
+//! name (a token's secret), the indexes and the expiration time. Links to policies and roles are IDs. A dangling link
+//! grants nothing, so a deletion needs no cleanup. A built-in record is stored only after it has been modified.
 
 use serde_json::{Map, Value};
 
@@ -300,7 +300,7 @@ impl Record {
         self.list(member).iter().filter_map(Value::as_str)
     }
 
-    /// Sets a field. Null or an empty list removes it.
+    /// Sets a field. Null or an empty list removes the field.
     pub fn set(&mut self, member: &str, value: Value) {
         let is_empty = match &value {
             Value::Null => true,

@@ -28,13 +28,14 @@ pub struct TokenScope {
 pub struct ResolvedToken {
     /// The token's permissions.
     pub rights: Permissions,
-    /// A fingerprint of the permissions. Two tokens share it only if their permissions are identical.
+    /// A fingerprint of the permissions. Two tokens have the same fingerprint only if their permissions are identical.
     pub mark: Digest,
     /// The accessor ID, which is not secret.
     pub accessor: String,
     /// The expiration time; zero if the token never expires.
     pub expires_ms: UnixMs,
-    /// The last change of the token, its roles or its policies. Not sent: an index has no meaning in another cluster.
+    /// The index of the last change to the token, its roles or its policies. It is not serialized, because an index has
+    /// no meaning in another cluster.
     #[serde(skip)]
     pub modify_index: Index,
 }
@@ -48,13 +49,13 @@ impl ResolvedToken {
         ResolvedToken { rights, mark, accessor: accessor.to_owned(), expires_ms: 0, modify_index: 0 }
     }
 
-    /// The permissions of a token that could not be resolved.
+    /// Returns the permissions that the down policy gives to a token that could not be resolved.
     #[must_use]
     pub fn by_down_policy(default: Default) -> ResolvedToken {
         ResolvedToken::new(Vec::new(), default, "")
     }
 
-    /// Whether this came from [`ResolvedToken::by_down_policy`].
+    /// Whether this token was created by [`ResolvedToken::by_down_policy`].
     #[must_use]
     pub fn is_by_down_policy(&self) -> bool {
         self.accessor.is_empty()
@@ -79,7 +80,8 @@ pub fn version(state: &State) -> Index {
     state.permissions_index()
 }
 
-/// The topics that signal a change of a token's permissions, or of any token's if the accessor is not known.
+/// Returns the topics that signal a change to a token's permissions. Without an accessor ID, the topics cover all
+/// tokens.
 #[must_use]
 pub fn topics(accessor: Option<&str>) -> [Topic; 3] {
     let token = accessor.map_or(Topic::documents(Collection::AclToken), |id| Topic::document(Collection::AclToken, id));
@@ -95,7 +97,7 @@ pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) 
     let mut modify_index = token.modify_index;
     let resolved = match token_rules(state, &token, &place.datacenter, &mut modify_index) {
         Some(rules) => ResolvedToken::new(rules, place.default, &token.id),
-        // A rule that this version cannot parse may be a restriction.
+        // Deny everything, because a rule that this version cannot parse may be a restriction.
         None => {
             let denied = management_rules().into_iter().map(|rule| Rule { grant: Grant::Deny, ..rule });
             ResolvedToken::new(denied.collect(), Default::Deny, &token.id)
@@ -104,7 +106,8 @@ pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) 
     Some(ResolvedToken { expires_ms: token.expires_ms, modify_index, ..resolved })
 }
 
-/// All rules of a token, or `None` if some cannot be parsed. Raises `modify_index` to that of each role and policy.
+/// Returns all rules of a token, or `None` if some rules cannot be parsed. Raises `modify_index` to the highest modify
+/// index of the token's roles and policies.
 fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &mut Index) -> Option<Vec<Rule>> {
     match token.text("Type") {
         "" => {}
@@ -275,7 +278,7 @@ mod tests {
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_ID).expect("it is built in");
         let mut read = parse(built_in.text("Rules"), Notation::Current).expect("they are right");
-        // Implied by `operator`, unless another policy of the token has a narrower rule.
+        // The `operator` rule implies these rules, unless another policy of the token has a narrower rule.
         read.extend([Kind::Mesh, Kind::Peering].map(|kind| Rule::exact(kind, "", Grant::Write)));
         assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
         put(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_policy_overrides_the_other_policies_of_its_token() {
+    fn an_unparsable_policy_overrides_the_other_policies_of_its_token() {
         let mut state = State::default();
         put(&mut state, Collection::AclPolicy, "p1", "p1", json!({"Rules": "key \"a\" { policy = \"read\" }"}));
         put(&mut state, Collection::AclPolicy, "p2", "p2", json!({"Rules": "key \"a\" { policy = \"never\" }"}));

@@ -16,10 +16,11 @@ pub enum Default {
     Allow,
 }
 
-/// The permissions of a token. An exact name takes precedence over a prefix, and a long prefix over a short one.
+/// The permissions of a token. An exact name takes precedence over a prefix, and a longer prefix over a shorter prefix.
 ///
 /// The catalog, certificates and intentions treat `db` and `DB` as one name. A request must therefore be allowed both
-/// as written and with case ignored: a grant applies to its own spelling, a restriction to every spelling.
+/// as written and with case ignored: a grant applies only to the spelling in its rule, but a restriction applies to
+/// every spelling.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "RuleTable")]
 pub struct Permissions {
@@ -27,7 +28,7 @@ pub struct Permissions {
     /// The rules with lowercase names, if any name differs from its lowercase form.
     #[serde(skip)]
     folded: Option<Box<RuleTable>>,
-    /// See [`Permissions::intersection`].
+    /// The permission sets that must all allow a request. See [`Permissions::intersection`].
     #[serde(skip)]
     all_of: Option<Box<[Permissions]>>,
 }
@@ -58,7 +59,8 @@ impl Permissions {
         Permissions { all_of: Some(limits.into()), ..Permissions::new([], Default::Deny) }
     }
 
-    /// Whether these are the permissions of a caller behind a site connection, which nothing may widen.
+    /// Whether these permissions are an intersection, as used for a caller behind a site connection. Such permissions
+    /// must never be widened.
     #[must_use]
     pub fn is_intersection(&self) -> bool {
         self.all_of.is_some()
@@ -264,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_prefix_is_writable_unless_a_rule_under_it_is_stricter() {
+    fn a_key_prefix_is_writable_unless_a_rule_for_a_key_below_it_is_stricter() {
         for (narrower, expected) in [
             (r#"key "a/" { policy = "read" }"#, false),
             (r#"key "a/b" { policy = "read" }"#, false),
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_and_read_only_checks_consider_the_rules_and_the_default_policy() {
+    fn deny_all_and_read_only_detection_consider_the_rules_and_the_default_policy() {
         for (policy, default, expected) in [
             ("deny", Default::Deny, [true, true]),
             ("list", Default::Deny, [false, true]),

@@ -1,12 +1,12 @@
-//! Merged rules, sorted for lookup by exact name and longest prefix. Names are compared byte by byte: case is the
-//! concern of [`super::Permissions`].
+//! Merged rules, sorted for lookup by exact name and longest prefix. Names are compared byte by byte;
+//! [`super::Permissions`] handles letter case.
 
 use serde::{Deserialize, Serialize};
 
 use super::rules::{Grant, Kind, Rule};
 use super::{Access, Default};
 
-/// Sent to client agents: the layout must not change.
+/// The merged rules of a token. The table is sent to client agents, so its layout must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RuleTable {
     pub(super) default: Default,
@@ -65,8 +65,8 @@ impl RuleTable {
         grant.map_or(self.default == Default::Allow, |grant| grant_allows(grant, access))
     }
 
-    /// Reading a wildcard intention requires read access for at least one service. Writing it requires write access for
-    /// all services.
+    /// Authorizes access to a wildcard intention. A read requires read access for at least one service, and a write
+    /// requires write access for all services.
     fn allows_wildcard_intention(&self, access: Access) -> bool {
         let unmatched = self.prefix(Kind::Service, "").is_none().then_some(self.default == Default::Allow);
         let grants = [&self.exact, &self.prefixes].into_iter().flat_map(|table| {
@@ -143,7 +143,8 @@ fn find(table: &[Entry], kind: Kind, name: &str) -> Option<Grant> {
     position.ok().map(|position| table[position].2)
 }
 
-/// The `intentions` of a service rule. Without that field, intentions are readable if the service is.
+/// Returns the grant in the `intentions` field of a service rule. Without that field, the intentions are readable if
+/// the service is readable.
 fn intention_grant(table: &[Entry], name: &str) -> Option<Grant> {
     find(table, Kind::Intention, name).or_else(|| Some(find(table, Kind::Service, name)?.stricter(Grant::Read)))
 }

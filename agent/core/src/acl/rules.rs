@@ -1,13 +1,13 @@
 //! Parses ACL rules such as `key_prefix "app/" { policy = "read" }` from HCL or JSON.
 //!
-//! Keywords and policy values are case-insensitive, as in Consul. An unknown resource grants nothing; [`validate`]
-//! rejects one that denies something, because that restriction would not be enforced.
+//! Keywords and policy values are case-insensitive, as in Consul. A rule for an unknown resource grants nothing.
+//! [`validate`] rejects such a rule if it denies access, because that restriction would not be enforced.
 
 use agent_compat::hcl;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The resource type of a rule. Sent between agents: variants are only appended.
+/// The resource type of a rule. It is sent between agents, so new variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     /// Tokens, policies and roles.
@@ -39,7 +39,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Whether its rules apply to names or prefixes, rather than to the resource as a whole.
+    /// Whether rules of this kind apply to names or prefixes, rather than to the resource as a whole.
     #[must_use]
     pub fn has_names(self) -> bool {
         !matches!(self, Kind::Acl | Kind::Keyring | Kind::Operator | Kind::Mesh | Kind::Peering)
@@ -189,7 +189,7 @@ fn is_unenforced(kind: Kind, field: &str, value: &Value) -> bool {
     }
 }
 
-/// Whether `deny` occurs at any depth, which the parser has bounded.
+/// Whether `deny` occurs at any depth in `value`. The parser has limited the depth, so the recursion is bounded.
 fn denies(value: &Value) -> bool {
     match value {
         Value::String(text) => text.eq_ignore_ascii_case("deny"),
@@ -253,7 +253,8 @@ fn fields<'a>(block: &'a Map<String, Value>, name: &str) -> impl Iterator<Item =
     block.iter().filter(move |(written, _)| written.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
-/// The strictest grant among the spellings of a field; `None` if it is absent or empty. The error is an invalid value.
+/// Returns the strictest grant among all spellings of a field, or `None` if the field is absent or empty. An invalid
+/// value is returned as the error.
 fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result<Option<Grant>, &'a Value> {
     let mut strictest: Option<Grant> = None;
     for value in fields(block, name).filter(|value| **value != "") {
@@ -284,7 +285,7 @@ fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Ma
     Ok(found)
 }
 
-/// Returns the items of a list, or a single value as a list of one. Repeated blocks are parsed as a list.
+/// Returns the items of a list, or a single value as a list with one item. Repeated blocks are parsed as a list.
 fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
@@ -389,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deny_that_would_be_ignored_is_rejected() {
+    fn a_deny_rule_that_would_be_ignored_is_rejected() {
         for (text, named) in [
             (r#"key-prefix "a" { policy = "deny" }"#, "key-prefix"),
             (r#"namespace_prefix "" { key "a" { policy = "deny" } }"#, "namespace_prefix"),

@@ -6,7 +6,7 @@ use Grant::{Read, Write};
 /// The name placeholder, as in Consul's templates.
 const NAME_PLACEHOLDER: &str = "{{.Name}}";
 
-/// Matches every name of a kind.
+/// The empty prefix, which matches every resource name.
 const ALL: &str = "";
 
 /// A built-in template.
@@ -14,7 +14,7 @@ const ALL: &str = "";
 pub struct Template {
     /// The name by which tokens, roles and binding rules refer to the template.
     pub name: &'static str,
-    /// A description of its purpose.
+    /// A description of the template's purpose.
     pub about: &'static str,
     rules: &'static [(Kind, &'static str, Grant)],
 }

@@ -17,7 +17,7 @@ const RESERVED_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
 
 /// The fields of a token write, except links and identities. An empty string means that the field is unset.
 ///
-/// It has no `Debug` because it contains the secret.
+/// This type does not implement `Debug`, because it contains the secret.
 #[derive(Clone, Default)]
 pub struct TokenRequest {
     /// `AccessorID`.
@@ -130,7 +130,7 @@ pub fn create(
     with_mutable_fields(token, request)
 }
 
-/// Builds the updated version of a token. A legacy token loses its rules and becomes an ordinary one.
+/// Builds the updated version of a token. A legacy token loses its rules and becomes an ordinary token.
 ///
 /// # Errors
 /// The token does not exist, or the request changes an immutable field.
@@ -155,7 +155,8 @@ pub fn update(state: &State, accessor: &str, request: &TokenRequest, now_ms: Uni
     with_mutable_fields(token, request)
 }
 
-/// Builds a copy with new IDs and the same permissions and expiration time. An empty description keeps the original's.
+/// Builds a copy of a token with new IDs and the same permissions and expiration time. If `description` is empty, the
+/// copy keeps the original's description.
 ///
 /// # Errors
 /// The original is a legacy token.
@@ -179,7 +180,7 @@ pub fn clone(
 /// Validates the deletion of a token.
 ///
 /// # Errors
-/// The token is the caller's own.
+/// The token is the caller's own token.
 pub fn check_deletion(state: &State, accessor: &str, caller_secret: &str, now_ms: UnixMs) -> Result<(), TokenError> {
     match find(state, accessor, now_ms) {
         Some(token) if token.name == caller_secret => Err(TokenError::SelfDeletion),
@@ -187,7 +188,7 @@ pub fn check_deletion(state: &State, accessor: &str, caller_secret: &str, now_ms
     }
 }
 
-/// Validates the ID in `field`, if the caller chose one.
+/// Validates the ID in `field`, if the caller supplied an ID.
 fn chosen_id(state: &State, id: &str, field: &'static str) -> Result<Option<String>, TokenError> {
     if id.is_empty() {
         return Ok(None);

@@ -1,6 +1,8 @@
-//! Tokens that another agent resolves: a server for a client agent, the primary datacenter for a secondary one.
+//! A cache of tokens that another agent resolves. A server resolves tokens for a client agent, and the primary
+//! datacenter resolves them for a secondary datacenter.
 //!
-//! Decides when a token must be looked up again, and what it may do while lookups fail. Bounded in bytes.
+//! The cache decides when a token must be looked up again, and which permissions the token has while lookups fail. The
+//! cache size is limited in bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +15,14 @@ use crate::state::tables::UnixMs;
 /// How long the down policy applies after a failed lookup before the next attempt.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What a token may do while it cannot be resolved (`acl.down_policy`).
+/// The permissions of a token while it cannot be resolved (`acl.down_policy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DownPolicy {
     /// Everything except managing ACLs.
     Allow,
     /// Nothing.
     Deny,
-    /// What it was last allowed; nothing if it is not cached.
+    /// The token's last known permissions, or no permissions if the token is not cached.
     ExtendCache,
 }
 
@@ -35,12 +37,13 @@ pub enum Lookup {
     Unreachable,
 }
 
-/// The last lookup of each token.
+/// A cache of the last lookup result for each token.
 pub struct TokenCache {
     ttl: Duration,
     down_policy: DownPolicy,
     found: StaleCache<Lookup>,
-    /// Separate, so that invalid secrets cannot evict valid tokens during an outage.
+    /// The unsuccessful lookups. They are cached separately, so that invalid secrets cannot evict valid tokens during
+    /// an outage.
     failed: StaleCache<Lookup>,
 }
 
@@ -58,7 +61,8 @@ impl TokenCache {
         Some((lookup, now.saturating_since(at) < ttl))
     }
 
-    /// Stores a lookup and returns the one that applies: with `extend-cache`, a failure renews the cached entry.
+    /// Stores a lookup result and returns the result that applies. With `extend-cache`, a failed lookup renews the
+    /// cached entry.
     pub fn record(&mut self, now: Instant, secret: &str, mut lookup: Lookup) -> Lookup {
         let key = secret.as_bytes();
         if lookup == Lookup::Unreachable && self.down_policy == DownPolicy::ExtendCache {
@@ -100,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_down_policy_decides_once_an_entry_is_stale() {
+    fn the_down_policy_applies_once_a_cached_token_is_stale() {
         let policies = [DownPolicy::ExtendCache, DownPolicy::Deny, DownPolicy::Allow];
         for (policy, expected) in policies.into_iter().zip([[true, false], [false, false], [true, true]]) {
             let (mut cache, start) = (TokenCache::new(TTL, policy, 1 << 20), Instant::default());

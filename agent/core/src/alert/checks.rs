@@ -1,7 +1,7 @@
 //! The alert source for health checks: one subject for each check in the catalog.
 //!
-//! An unreachable node is one cause. Its `serfHealth` check stands for all selected checks of the node, which are
-//! silenced because their results are stale. Maintenance mode silences the checks of a node or a service.
+//! An unreachable node raises one alert. The node's `serfHealth` check represents all selected checks of the node,
+//! which are silenced because their results are stale. Maintenance mode silences the checks of a node or a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,13 +15,13 @@ use crate::state::State;
 use crate::state::catalog::{NodeTable, SERF_HEALTH};
 use crate::state::tables::{Check, CheckId, NodeName, Status, fold};
 
-/// The longest name or ID in a message, in bytes.
+/// The maximum length of a name or ID in a message, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// The longest check output in a message, in bytes.
+/// The maximum length of check output in a message, in bytes.
 const OUTPUT_BYTES_MAX: usize = 2048;
 
-/// The most services that the alert of an unreachable node lists.
+/// The maximum number of services listed in the alert for an unreachable node.
 const SERVICES_MAX: usize = 20;
 
 type Key = (NodeName, CheckId);
@@ -52,7 +52,8 @@ impl CheckSource {
         self.needs_rescan = true;
     }
 
-    /// Reports the subjects that the changes since the last call affect. The cost is proportional to those changes.
+    /// Reports the subjects affected by state changes since the last call. The cost is proportional to the number of
+    /// changes.
     pub fn observe(&mut self, state: &State, mut report: impl FnMut(String, Observation)) {
         let before = std::mem::replace(&mut self.known, state.checks.clone());
         let key_of = |check: &Check| (fold(&check.node), check.id.clone());
@@ -68,7 +69,7 @@ impl CheckSource {
         for key @ (node, id) in affected.iter().filter(|(_, id)| !is_maintenance(id)) {
             let check = state.checks.get(key);
             let observation = check.map_or_else(Observation::removed, |check| self.observation(state, node, check));
-            // Names are unbounded, but document IDs are not.
+            // Hash the names, because their length is unbounded but the length of a document ID is limited.
             let digest = Digest::of(format!("{}/{node}/{id}", node.len()).as_bytes());
             report(format!("check/{}", digest.hex()), observation);
         }
@@ -111,8 +112,8 @@ impl CheckSource {
         }
     }
 
-    /// An unreachable node is failing if the filter would select any of its checks in the critical state. Appends the
-    /// services of those checks to `output`.
+    /// Returns the condition of an unreachable node. The node is failing if the filter would select any of its checks
+    /// in the critical state. Appends the services of those checks to `output`.
     fn unreachable_node(&self, state: &State, node: &str, output: &mut String) -> Condition {
         let is_selected = |check: &&Check| {
             !is_maintenance(&check.id)

@@ -1,8 +1,8 @@
 //! Records which servers declare which notifiers, and deletes the state of a notifier that no server declares.
 //!
-//! The leader's own configuration cannot decide this, because the servers differ during a rolling change. Each server
-//! therefore writes the names of its `notify` blocks to one document when they change. A server that is down keeps its
-//! entry.
+//! The leader's own configuration cannot show which notifiers are unused, because the servers' configurations differ
+//! during a rolling change. Each server therefore writes the names of its `notify` blocks to one document when the
+//! names change. A server that is down keeps its entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::state::State;
 use crate::state::document::{Content, OPS_MAX};
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 
-/// The ID of the document.
+/// The ID of the document that lists each server's notifiers.
 pub const DOCUMENT_ID: &str = "servers";
 
 /// How long the entry of a server outlives its Raft membership. The server may rejoin, or be replaced.
@@ -25,7 +25,7 @@ pub const DEPARTED_GRACE: Duration = Duration::from_secs(3600);
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Servers {
-    /// By node ID.
+    /// The entry of each server, by node ID.
     servers: BTreeMap<String, Content<Server>>,
 }
 
@@ -77,8 +77,8 @@ pub fn declare(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>)
 
 /// The alert documents after a restore of `saved` over `live`.
 ///
-/// Receivers have seen the messages of the running cluster, so a notifier that has state there keeps it. Any other
-/// notifier continues from the backup, as on a replacement cluster.
+/// Receivers have seen the messages of the running cluster, so a notifier that has state in the running cluster keeps
+/// that state. Any other notifier continues from the backup, as on a replacement cluster.
 pub(crate) fn after_restore(saved: &State, live: &State) -> Vec<Arc<Document>> {
     let mut documents = live.document_list(Collection::Alert).value;
     for name in Queue::names(saved).difference(&Queue::names(live)) {
@@ -90,7 +90,7 @@ pub(crate) fn after_restore(saved: &State, live: &State) -> Vec<Arc<Document>> {
     documents
 }
 
-/// The leader's state machine that deletes unused state.
+/// The leader's state machine that deletes the state of unused notifiers.
 #[derive(Default)]
 pub struct Cleanup {
     /// When each recorded server was first found missing from Raft.

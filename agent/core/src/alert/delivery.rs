@@ -1,4 +1,4 @@
-//! Sends the messages of a queue one at a time, and retries the oldest until the receiver accepts it.
+//! Sends the messages of a queue one at a time, and retries the oldest message until the receiver accepts it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::state::tables::{Document, DocumentOp};
 /// The longest backoff during about the first hour of an outage.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// After this many failed attempts, [`LONG_OUTAGE_BACKOFF`] applies, which saves metered traffic.
+/// The number of failed attempts after which [`LONG_OUTAGE_BACKOFF`] applies. The longer backoff saves metered traffic.
 const LONG_OUTAGE_ATTEMPTS: u32 = 65;
 const LONG_OUTAGE_BACKOFF: Duration = Duration::from_secs(300);
 

@@ -3,13 +3,13 @@
 //! The leader runs one [`Notifier`] for each `notify` block. It has three stages:
 //!
 //! 1. A source turns changes of the state into [`tracker::Observation`]s. [`checks`] is the source for health checks,
-//!    and [`sites`] for a hub's fleet. The later stages do not depend on them.
+//!    and [`sites`] for a hub's fleet. The later stages do not depend on the kind of source.
 //! 2. The [`tracker`] applies the `for` delay and flap suppression, and decides which messages to add to the [`queue`].
 //! 3. [`delivery`] sends the oldest message, retries it, and then removes it from the queue.
 //!
 //! Open alerts and queued messages are replicated, and change together in one write. Timers are monotonic and exist
 //! only in the leader's memory: a clock step does not affect them, a flapping check causes no writes, and a new leader
-//! restarts them. [`declarations`] decides when the state of a removed notifier is deleted.
+//! restarts the timers. [`declarations`] decides when the state of a removed notifier is deleted.
 
 pub mod checks;
 pub mod declarations;
@@ -45,7 +45,7 @@ pub struct Notifier {
 }
 
 impl Notifier {
-    /// Creates the machine of a new leader. `seed` must be random, because message IDs derive from it.
+    /// Creates the state machine on a new leader. `seed` must be random, because message IDs are derived from the seed.
     pub fn new(name: &str, datacenter: &str, settings: &NotifierSettings, seed: u64) -> Notifier {
         Notifier {
             name: name.to_owned(),
@@ -64,14 +64,16 @@ impl Notifier {
         self.delivery.retry_now();
     }
 
-    /// Replaces the sites of a hub. If the notifier watches sites, call it before the first [`Notifier::plan`].
+    /// Replaces the sites of a hub. If the notifier watches sites, call this method before the first
+    /// [`Notifier::plan`].
     pub fn set_sites(&mut self, sites: Vec<SiteState>) {
         self.fleet.set_sites(sites);
     }
 
     /// Reads the changes since the last call, and returns the next write, which may be empty.
     ///
-    /// Call it again after the write, whatever the outcome: the machine learns the outcome only from the state.
+    /// Call this method again after the write, whatever the outcome: the state machine learns the outcome only from the
+    /// replicated state.
     pub fn plan(&mut self, now: Instant, wall_ms: UnixMs, state: &State) -> Vec<DocumentOp> {
         let queue = Queue::new(state, &self.name);
         if self.tracker.read_alerts(now, &queue) {
@@ -110,7 +112,7 @@ impl Notifier {
     }
 }
 
-/// Shortens `text` to about `bytes_max` bytes, and marks the cut.
+/// Shortens `text` to about `bytes_max` bytes, and marks it as truncated.
 fn truncated(text: &str, bytes_max: usize) -> String {
     match text.len() <= bytes_max {
         true => text.to_owned(),

@@ -6,7 +6,7 @@
 //! | `alert/NAME/KEY` | An [`OpenAlert`] |
 //! | `message/NAME/SEQUENCE` | A [`QueuedMessage`] |
 //!
-//! Every `Batch` is a check-and-set on the first document. A write of a former leader, or the repetition of a write
+//! Every `Batch` is a check-and-set on the `queue/NAME` document. A write by a former leader, or the retry of a write
 //! with an unknown outcome, therefore cannot queue a message twice. Messages are removed only from the front.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,18 +22,18 @@ use crate::state::tables::{Collection, Document, DocumentOp, Documents, UnixMs};
 
 const HEADER_PREFIX: &str = "queue/";
 
-/// An alert whose failure is queued or delivered, and whose recovery is not queued yet.
+/// An alert whose failure message is queued or delivered, and whose recovery message is not queued yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct OpenAlert {
-    /// The alert ID in its messages.
+    /// The ID in the alert's messages.
     #[serde(rename = "ID")]
     pub id: String,
-    /// What is failing, such as `node n1 is unreachable`.
+    /// A description of the failure, such as `node n1 is unreachable`.
     pub subject: String,
-    /// The severity in its latest message.
+    /// The severity in the alert's latest message.
     pub severity: Severity,
-    /// The labels in its messages.
+    /// The labels in the alert's messages.
     pub labels: BTreeMap<String, String>,
     /// When the failure started.
     pub started_at_ms: UnixMs,
@@ -43,9 +43,9 @@ pub struct OpenAlert {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct QueuedMessage {
-    /// When it was queued.
+    /// When the message was queued.
     pub queued_at_ms: UnixMs,
-    /// The input of the plugin.
+    /// The notification that is passed to the plugin.
     pub notification: Notification,
 }
 
@@ -109,7 +109,8 @@ impl<'a> Queue<'a> {
         parse(&*self.state.document(Collection::Alert, &self.alert_id(key)).value?)
     }
 
-    /// The keys of the alerts that differ from those in `known`. Replaces `known` with the current documents.
+    /// Returns the keys of the alerts that differ from the alerts in `known`. Replaces `known` with the current
+    /// documents.
     pub(super) fn changed_alerts(&self, known: &mut Documents) -> Vec<String> {
         let (prefix, before) = (self.alert_id(""), std::mem::replace(known, self.state.documents.clone()));
         let changed = before.changed_ids(&self.state.documents, Collection::Alert);
@@ -166,12 +167,13 @@ impl<'a> Batch<'a> {
         self.length
     }
 
-    /// Whether another message fits, together with its alert, the header and an acknowledgment.
+    /// Whether the batch has capacity for another message, together with that message's alert, the header and an
+    /// acknowledgment.
     pub(super) fn has_capacity(&self) -> bool {
         self.ops.len() + 4 <= OPS_MAX && self.text_bytes < TEXT_BYTES_MAX / 2
     }
 
-    /// Queues a message. A recovery deletes the alert, and any other message stores it.
+    /// Queues a message. A recovery message deletes the alert, and any other message stores the alert.
     pub(super) fn push(&mut self, key: &str, alert: &Content<OpenAlert>, message: &QueuedMessage) {
         let id = self.queue.alert_id(key);
         match message.notification.event {
@@ -183,7 +185,8 @@ impl<'a> Batch<'a> {
         self.length += 1;
     }
 
-    /// The operations, with `dropped` as the new count. Empty if there is no message, unless `saves_count` is set.
+    /// Returns the batch's operations, with `dropped` as the new count of dropped failures. The result is empty if the
+    /// batch has no message, unless `saves_count` is set.
     pub(super) fn finish(mut self, dropped: u64, saves_count: bool) -> Vec<DocumentOp> {
         if !self.ops.is_empty() || saves_count {
             self.header.known.dropped = dropped;

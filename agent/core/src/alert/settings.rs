@@ -10,7 +10,8 @@ use crate::filter::{Family, Filter, FilterError};
 use crate::secret::HIDDEN;
 use crate::state::tables::Check;
 
-/// Shorter values occur in ordinary words, so they are hidden only if their key marks them as credentials.
+/// The minimum length of a config value that is always redacted. Shorter values occur in ordinary words, so they are
+/// redacted only if their key marks them as credentials.
 const SECRET_BYTES_MIN: usize = 6;
 
 /// The notifiers of one server, by name.
@@ -23,16 +24,17 @@ pub struct NotifierSettings {
     pub plugin: String,
     /// The plugin's config.
     pub config: SecretConfig,
-    /// What the notifier watches.
+    /// The kinds of subjects that the notifier watches.
     pub sources: Sources,
-    /// Selects the checks.
+    /// The filter that selects the checks.
     pub filter: CheckFilter,
     /// The delays and the queue size.
     pub policy: Policy,
 }
 
 impl NotifierSettings {
-    /// Selects the checks that the notifier watches, which may be none.
+    /// Returns the filter for the checks that the notifier watches. The filter selects no checks if the `checks` source
+    /// is disabled.
     pub(super) fn check_filter(&self) -> CheckFilter {
         if self.sources.checks { self.filter.clone() } else { CheckFilter(None) }
     }
@@ -78,17 +80,17 @@ impl Sources {
     }
 }
 
-/// When messages are queued.
+/// The settings that decide when messages are queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// How long a failure must last before it is reported (`for`).
     pub delay: Duration,
     /// How long an improvement must last before it is reported.
     pub flap_window: Duration,
-    /// The queue length at which only recoveries are still added.
+    /// The queue length from which only recovery messages are added.
     pub queue_size: u64,
-    /// How long a site must be disconnected before it counts as failing. It covers the reconnection of all sites after
-    /// a hub server has restarted.
+    /// How long a site must be disconnected before it counts as failing. This delay gives all sites time to reconnect
+    /// after a hub server has restarted.
     pub offline_after: Duration,
 }
 
@@ -108,7 +110,7 @@ impl Default for Policy {
 pub struct CheckFilter(Option<(String, Filter)>);
 
 impl CheckFilter {
-    /// Compiles a filter. An empty one selects every check.
+    /// Compiles a filter. An empty filter selects every check.
     ///
     /// # Errors
     /// The expression is invalid.
@@ -155,7 +157,7 @@ impl SecretConfig {
         let mut secrets = Vec::new();
         self.0.iter().for_each(|(key, value)| collect_values(key, value, &mut secrets));
         environment.iter().for_each(|(name, value)| collect_secrets(name, value, &mut secrets));
-        // A secret may contain a shorter one.
+        // Replace the longest secrets first, because a secret may contain a shorter secret.
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         let error = secrets.iter().fold(error.to_owned(), |error, secret| error.replace(secret, HIDDEN));
         let words: Vec<String> = error.split_whitespace().map(without_url_secrets).collect();
@@ -212,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_keep_their_cause_and_lose_their_secrets() {
+    fn redaction_removes_secrets_from_an_error_but_keeps_its_cause() {
         let config = json!({
             "url": "https://user:hunter22@hooks.example.com/services/T01/XXSECRETXX?sig=abcdefgh",
             "password": "pw1",

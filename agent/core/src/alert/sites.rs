@@ -1,7 +1,8 @@
 //! The alert sources of a hub: offline sites, unhealthy sites and stopped rollouts.
 //!
-//! A site gets its own alert while few sites fail. When many fail together, one alert stands for all of them, so an
-//! outage cannot fill the queue. That alert is replaced when their number gains or loses a digit.
+//! A site gets its own alert while few sites fail. When many sites fail together, one group alert represents all of
+//! them, so an outage cannot fill the queue. The group alert is replaced when the number of sites gains or loses a
+//! digit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,16 +18,16 @@ use crate::state::State;
 use crate::state::tables::{Collection, Index};
 use crate::token_bucket::{Rate, TokenBucket};
 
-/// How fast sites get alerts of their own.
+/// The rate limit on new alerts for individual sites.
 const OWN_ALERTS: Rate = Rate { per_second: 1.0 / 30.0, burst: 20.0 };
 
-/// How often the sites of a small group are considered for alerts of their own.
+/// How often the sites of a small group are considered for individual alerts.
 const PROMOTION_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The number of digits of the largest group.
+/// The maximum number of digits in the size of a group of failing sites.
 const DIGITS_MAX: usize = 6;
 
-/// The most sites or problems that one message lists.
+/// The maximum number of sites or problems that one message lists.
 const SITES_LISTED: usize = 20;
 const PROBLEMS_LISTED: usize = 5;
 
@@ -48,7 +49,7 @@ impl Kind {
     }
 }
 
-/// How the tracker has been told about a site.
+/// How a site was last reported to the tracker: individually, or as part of the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Own(Condition),
@@ -97,7 +98,7 @@ impl SiteAlerts {
         Observation { checks, ..observation(condition, format!("site {} is {word}", site.name), &labels) }
     }
 
-    /// Takes `count` alerts from the allowance, or none.
+    /// Takes `count` alerts from the rate limit's allowance. Returns false, and takes nothing, if fewer are available.
     fn allows(&mut self, now: Instant, count: usize) -> bool {
         let mut allowance = self.allowance;
         let is_allowed = (0..count).all(|_| allowance.try_take(OWN_ALERTS, now));
@@ -107,7 +108,8 @@ impl SiteAlerts {
         is_allowed
     }
 
-    /// Reports the sites whose condition has changed, and returns the grouped ones.
+    /// Reports the sites whose condition has changed, and returns the names of the sites that belong to the group
+    /// alert.
     fn observe_sites<'a>(
         &mut self,
         (now, queue): (Instant, &Queue<'_>),
@@ -126,7 +128,7 @@ impl SiteAlerts {
                 _ => new.push(site),
             }
         }
-        // A new failure comes before the remains of an outage.
+        // Newly failing sites get individual alerts before the sites that are still failing after a larger outage.
         let mut remaining = Vec::new();
         for sites in [new, grouped] {
             match self.allows(now, sites.len()) {
@@ -135,7 +137,8 @@ impl SiteAlerts {
             }
         }
         for (site, condition, known) in own {
-            // The problems in a message are those at the time when it is queued.
+            // Report an unhealthy site again, so that its message lists the problems at the time when the message is
+            // queued.
             if known != Some(Standing::Own(condition)) || condition == FAILING && kind == Kind::Unhealthy {
                 report(kind.key(&site.name), self.of_site(site, condition));
             }
@@ -149,7 +152,8 @@ impl SiteAlerts {
         remaining
     }
 
-    /// While `is_starting`, the group may still be incomplete, so an open alert stays open.
+    /// Reports the group alert for `sites`. While `is_starting` is true, the group may still be incomplete, so an open
+    /// alert stays open.
     fn observe_group(&self, sites: &[&str], is_starting: bool, report: &mut impl FnMut(String, Observation)) {
         let (word, count) = (self.kind.word(), sites.len());
         let current = count.checked_ilog10().map_or(0, |log| (log as usize + 1).min(DIGITS_MAX));
@@ -174,7 +178,7 @@ impl SiteAlerts {
     }
 }
 
-/// Reports the subjects of a hub's fleet.
+/// The alert source for a hub's fleet: its sites and its rollout.
 pub struct FleetSource {
     datacenter: String,
     sources: Sources,

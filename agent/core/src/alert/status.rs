@@ -15,7 +15,7 @@ use crate::state::tables::UnixMs;
 pub struct Progress {
     /// The number of consecutive failed delivery attempts.
     pub failed_attempts: u32,
-    /// The error of the last attempt; empty if it succeeded.
+    /// The error of the last delivery attempt; empty if the attempt succeeded.
     pub last_error: String,
     /// The dropped failures that the replicated count does not include yet.
     pub unsaved_drops: u64,
@@ -27,9 +27,9 @@ pub struct Progress {
 pub struct NotifierStatus {
     /// The name of the `notify` block.
     pub name: String,
-    /// The plugin; `None` if this server lacks the block.
+    /// The plugin name; `None` if this server does not have the `notify` block.
     pub plugin: Option<String>,
-    /// The servers that have the block.
+    /// The servers that have the `notify` block.
     pub servers: Vec<String>,
     /// The number of queued messages.
     pub queued: u64,
@@ -45,11 +45,11 @@ pub struct NotifierStatus {
     pub last_error: String,
     /// The number of open alerts.
     pub open_alerts: usize,
-    /// The open alerts that the caller may read. [`statuses`] leaves it empty.
+    /// The open alerts that the caller may read. [`statuses`] leaves this list empty.
     pub alerts: Vec<OpenAlert>,
 }
 
-/// The result of sending a sample with one notifier.
+/// The result of sending a sample message with one notifier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TestResult {
@@ -61,7 +61,7 @@ pub struct TestResult {
     pub error: Option<String>,
 }
 
-/// The status of every notifier that is in `declared`, is declared on another server, or has state.
+/// Returns the status of every notifier that is in `declared`, is declared on another server, or has replicated state.
 pub fn statuses(
     state: &State,
     declared: &NotifierDeclarations,

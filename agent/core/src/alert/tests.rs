@@ -1,4 +1,4 @@
-//! A notifier, the replicated state and a receiver, on virtual time.
+//! Tests of a notifier together with the replicated state and a receiver, on virtual time.
 
 mod sites;
 
@@ -71,7 +71,7 @@ impl World {
         World::new("", DELAY_S, 1000)
     }
 
-    /// Sets the check of a service on `n1`. Both have the same name.
+    /// Registers the service `name` on `n1`, with a check of the same name that has `status`.
     fn set(&mut self, name: &str, status: Status) {
         self.trial.add(registration(node("n1"), Some(service(name, name)), vec![check(name, name, status)]));
         self.settle();
@@ -111,7 +111,7 @@ impl World {
         }
     }
 
-    /// Wakes the machine only at its deadlines, as the agent does.
+    /// Advances the time by `seconds`. Runs the notifier only at its deadlines, as the agent does.
     fn wait(&mut self, seconds: u64) {
         let end = self.now + Duration::from_secs(seconds);
         while self.now < end {
@@ -156,7 +156,7 @@ fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window(
 }
 
 #[test]
-fn short_failures_and_steady_failures_write_nothing() {
+fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
     let mut world = World::standard();
     for status in [Critical, Passing, Warning, Passing] {
         world.set("web", status);
@@ -187,7 +187,7 @@ fn a_change_of_severity_updates_the_alert() {
 }
 
 #[test]
-fn an_unreachable_node_is_one_alert_if_the_filter_selects_any_of_its_checks() {
+fn an_unreachable_node_raises_one_alert_if_the_filter_selects_any_of_its_checks() {
     for (filter, count) in [("", 2), (r#"ServiceName == web and Status == critical"#, 2), ("ServiceName == other", 0)] {
         let mut world = World::new(filter, DELAY_S, 1000);
         world.set("web", Passing);
@@ -204,7 +204,7 @@ fn an_unreachable_node_is_one_alert_if_the_filter_selects_any_of_its_checks() {
 }
 
 #[test]
-fn maintenance_postpones_failures_and_recoveries() {
+fn maintenance_mode_postpones_failure_and_recovery_messages() {
     for (id, service) in [(NODE_MAINTENANCE_ID.to_owned(), ""), (format!("{SERVICE_MAINTENANCE_PREFIX}web"), "web")] {
         let mut world = World::standard();
         world.set("web", Passing);
@@ -249,7 +249,7 @@ fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
 }
 
 #[test]
-fn an_outage_backs_off_and_a_new_leader_delivers_the_same_messages_in_order() {
+fn delivery_backs_off_in_an_outage_and_a_new_leader_sends_the_messages_in_order() {
     let mut world = World::new("", 0, 1000);
     world.is_online = false;
     world.set("web", Critical);
@@ -265,7 +265,7 @@ fn an_outage_backs_off_and_a_new_leader_delivers_the_same_messages_in_order() {
 }
 
 #[test]
-fn a_repeated_write_queues_nothing_twice() {
+fn a_repeated_write_does_not_queue_a_message_twice() {
     let mut world = World::new("", 0, 1000);
     world.trial.add(registration(node("n1"), None, vec![check("disk", "", Critical)]));
     let late = world.notifier.plan(world.now, world.wall_ms, &world.trial.state);
@@ -276,7 +276,7 @@ fn a_repeated_write_queues_nothing_twice() {
 }
 
 #[test]
-fn a_full_queue_accepts_recoveries_and_counts_the_failures_that_end_while_waiting() {
+fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
     let mut world = World::new("", 0, 1);
     world.set("web", Critical);
     world.is_online = false;
@@ -314,7 +314,7 @@ fn a_clock_step_changes_no_timer_and_no_recovery_precedes_its_failure() {
 }
 
 #[test]
-fn many_failures_with_huge_fields_fit_into_several_writes() {
+fn many_failures_with_huge_fields_are_split_into_several_writes() {
     let mut world = World::new("", 0, 1000);
     let huge = "\u{1}".repeat(5000);
     let large = |number| Check { output: huge.clone(), ..check(&format!("{number}{huge}"), "", Critical) };
@@ -325,7 +325,7 @@ fn many_failures_with_huge_fields_fit_into_several_writes() {
 }
 
 #[test]
-fn one_change_among_many_checks_is_one_observation() {
+fn changing_one_of_many_checks_produces_one_observation() {
     let mut trial = StateHarness::new();
     trial.add(registration(node("n1"), None, (0..500).map(|id| check(&id.to_string(), "", Passing)).collect()));
     let mut source = CheckSource::new("dc1", CheckFilter::compile("").unwrap());
@@ -363,7 +363,7 @@ fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
     }
 }
 
-/// A world with one open alert and one queued message, whose notifier the servers `s1` and `s2` declare.
+/// Returns a world with one open alert and one queued message. The servers `s1` and `s2` declare the notifier.
 fn declared_world() -> World {
     let mut world = World::new("", 0, 1000);
     for id in ["s1", "s2"] {
@@ -377,7 +377,7 @@ fn declared_world() -> World {
 }
 
 #[test]
-fn state_is_deleted_only_when_no_server_declares_the_notifier() {
+fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
     let (mut world, mut cleanup) = (declared_world(), Cleanup::default());
     let mut clean = |world: &mut World, after: Duration, members: &[&str]| {
         let members: BTreeSet<String> = members.iter().map(|id| (*id).to_owned()).collect();
@@ -396,7 +396,7 @@ fn state_is_deleted_only_when_no_server_declares_the_notifier() {
 }
 
 #[test]
-fn a_restore_keeps_the_running_queue_and_fills_a_new_cluster_from_the_backup() {
+fn a_restore_keeps_a_live_alert_queue_and_gives_a_new_cluster_the_saved_queue() {
     let mut world = declared_world();
     let saved = world.trial.state.clone();
     world.is_online = true;
@@ -414,7 +414,8 @@ fn status() -> impl Strategy<Value = Status> {
     prop_oneof![Just(Passing), Just(Warning), Just(Critical)]
 }
 
-/// The status that a receiver infers from the messages about each check. Panics if they are inconsistent.
+/// Returns the status that a receiver infers from the messages about each check. Panics if the messages are
+/// inconsistent.
 fn inferred(received: &[Notification]) -> BTreeMap<&str, &str> {
     let mut open: BTreeMap<&str, &Notification> = BTreeMap::new();
     for message in received {

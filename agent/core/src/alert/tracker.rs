@@ -1,11 +1,12 @@
-//! Decides when the condition of an alert's subject becomes a message.
+//! Decides when a change in the condition of an alert's subject is reported in a message.
 //!
-//! A worse condition is reported after [`Policy::delay`]. A better one is reported only after it has stayed the same
-//! for [`Policy::flap_window`]. A subject that keeps changing within the window can therefore only get worse, which
-//! takes at most 2 messages, and its final condition takes at most 1 more.
+//! A worse condition is reported after [`Policy::delay`]. A better condition is reported only after it has stayed the
+//! same for [`Policy::flap_window`]. While a subject keeps changing within the window, its reported condition can
+//! therefore only get worse, which takes at most 2 messages. Reporting the final condition takes at most 1 more
+//! message.
 //!
-//! A full queue accepts only recoveries, so that every reported failure has an end. Other messages wait here. A failure
-//! that ends while it waits is counted as dropped.
+//! A full queue accepts only recovery messages, so that every reported failure has an end. Other messages wait in the
+//! tracker. A failure that ends while its message is waiting is counted as dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,18 +38,18 @@ pub enum Condition {
 pub struct Observation {
     /// The current condition.
     pub condition: Condition,
-    /// Describes the subject in the title of a message.
+    /// The description of the subject for the title of a message.
     pub subject: String,
     /// Why the condition is clear although the subject did not recover.
     pub remark: Option<&'static str>,
-    /// Identifies the subject for the receiver.
+    /// The labels that identify the subject for the receiver.
     pub labels: BTreeMap<String, String>,
     /// The health checks to include in a message.
     pub checks: Vec<AffectedCheck>,
 }
 
 impl Observation {
-    /// The subject does not exist anymore.
+    /// Returns the observation of a subject that no longer exists.
     pub fn removed() -> Observation {
         let (subject, labels, checks) = Default::default();
         Observation { condition: Condition::Clear, subject, remark: Some("deregistered"), labels, checks }
@@ -90,7 +91,8 @@ impl Entry {
     }
 }
 
-/// The timers of one notifier. Subjects are identified by keys of at most 256 bytes that start with the source's name.
+/// The message timers of one notifier. Subjects are identified by keys of at most 256 bytes that start with the
+/// source's name.
 pub struct Tracker {
     policy: Policy,
     random: SplitMix64,
@@ -182,7 +184,7 @@ impl Tracker {
         batch.finish(self.saved_drops + self.unsaved_drops, self.save_drops_at.is_some_and(|at| at <= now))
     }
 
-    /// When [`Tracker::plan`] returns the next write if nothing changes.
+    /// Returns the time at which [`Tracker::plan`] will have the next write, if no subject changes before then.
     pub fn deadline(&self) -> Option<Instant> {
         let failure = self.failures.first().filter(|_| !self.is_full);
         failure.into_iter().chain(self.recoveries.first()).map(|(due, _)| *due).chain(self.save_drops_at).min()
@@ -193,7 +195,7 @@ impl Tracker {
         self.unsaved_drops
     }
 
-    /// Changes an entry, and keeps the indexes consistent with it.
+    /// Changes an entry, and updates the due time indexes to match.
     fn update(&mut self, now: Instant, key: String, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.entries.remove(&key).unwrap_or_else(|| Entry::new(now));
         if let Some(due) = entry.due {
@@ -214,7 +216,7 @@ impl Tracker {
     }
 }
 
-/// The message that is due for `entry`, and the alert after that message.
+/// Returns the message that is due for `entry`, and the state of the alert after that message.
 fn message(
     entry: &Entry,
     open: Option<Content<OpenAlert>>,

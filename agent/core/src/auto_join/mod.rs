@@ -1,6 +1,6 @@
 //! Auto-join: `retry_join` entries such as `provider=k8s label_selector="app=lictor"`, in the syntax of go-discover.
 //!
-//! The entries of other providers contain credentials. No error therefore includes the value of an unknown argument.
+//! The entries of unsupported providers contain credentials, so errors never include the value of an unknown argument.
 
 pub mod pods;
 
@@ -34,7 +34,7 @@ pub struct MdnsQuery {
     pub v6: bool,
 }
 
-/// The Kubernetes pods to join. An empty string means unset.
+/// A query for the Kubernetes pods to join. An empty string means that a field is unset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodQuery {
     /// The path of the kubeconfig file.

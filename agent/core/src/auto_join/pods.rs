@@ -7,7 +7,8 @@ use serde_json::Value;
 /// The pod annotation with the gossip port: a number, or the name of a container port.
 const PORT_ANNOTATION: &str = "consul.hashicorp.com/auto-join-port";
 
-/// The addresses of the pods that are running and not unready. An address has a port only if its pod has the annotation.
+/// Returns the addresses of the running pods that are not marked as unready. An address has a port only if its pod has
+/// the port annotation.
 pub fn addresses(pod_list: &Value, host_network: bool) -> impl Iterator<Item = String> {
     items(&pod_list["items"]).filter_map(move |pod| address(pod, host_network))
 }

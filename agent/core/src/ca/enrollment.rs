@@ -23,13 +23,14 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The document ID of the signing CA. There is only one; any other ID would be a previous CA.
+/// The document ID of the signing CA. There is only one signing CA; any other ID would belong to a previous CA.
 pub const AUTHORITY_ID: &str = "current";
 
 /// The ID prefix of other datacenters' CAs.
 const SITE_PREFIX: &str = "site/";
 
-/// How long an expired invitation is retained, so that a late agent learns why it is rejected.
+/// How long an expired invitation is retained, so that an agent that presents it late learns the reason for the
+/// rejection.
 pub(crate) const INVITATION_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The CA's certificate and private key, both in PEM format.
@@ -50,7 +51,7 @@ pub struct StoredInvitation {
     pub secret: Digest,
     /// Whether the invitation is for a server.
     pub server: bool,
-    /// Whether the invitation is for another datacenter rather than a member of this one.
+    /// Whether the invitation is for another datacenter rather than a member of this datacenter.
     #[serde(default)]
     pub site: bool,
     /// The expiration time.
@@ -58,7 +59,7 @@ pub struct StoredInvitation {
     /// The key of the agent that redeemed the invitation. That agent may retry, in case the response was lost.
     #[serde(default)]
     pub used_by: Option<Digest>,
-    /// The node that it was used for. A repeated request must name the same one.
+    /// The node that the invitation was used for. A repeated request must name the same node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_for: Option<String>,
 }
@@ -115,7 +116,8 @@ impl fmt::Display for Refusal {
 }
 
 impl StoredInvitation {
-    /// Redeems the invitation for the agent with this key. Returns the updated record, or `None` if it is unchanged.
+    /// Redeems the invitation for the agent with this key. Returns the updated record, or `None` if the record is
+    /// unchanged.
     ///
     /// # Errors
     /// The reason the agent is rejected.
@@ -139,7 +141,8 @@ impl StoredInvitation {
         }
     }
 
-    /// Redeems the invitation for the datacenter with this CA. All of that datacenter's servers may present it.
+    /// Redeems the invitation for the datacenter with this CA. All of that datacenter's servers may present the
+    /// invitation.
     ///
     /// # Errors
     /// The reason the datacenter is rejected.
@@ -190,7 +193,7 @@ impl State {
         Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
     }
 
-    /// The invitations for agents and equal datacenters, with their IDs in hexadecimal.
+    /// Returns the invitations for agents and for WAN-federated datacenters, with their IDs in hexadecimal.
     pub fn invitations(&self) -> impl Iterator<Item = (&str, StoredInvitation)> {
         let documents = self.documents_below(Collection::Invitation, "");
         documents.filter_map(|(id, document)| Some((id, Content::parse(&document.text).ok()?.known)))
@@ -234,7 +237,7 @@ fn text<T: Serialize>(content: &Content<T>) -> Arc<str> {
     content.text().expect("a struct is an object")
 }
 
-/// Stores the CA, unless one already exists.
+/// Returns the operation that stores the CA, unless a CA already exists.
 pub fn store_initial_ca(authority: AgentCa) -> DocumentOp {
     let document = Document::new(Collection::Authority, AUTHORITY_ID, text(&Content::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
@@ -245,7 +248,8 @@ pub fn distrust_datacenter(datacenter: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Authority, id: format!("{SITE_PREFIX}{datacenter}"), cas: None }
 }
 
-/// Stores an invitation. For an update, `index` is the index at which it was read.
+/// Returns the operation that stores an invitation. For an update, `index` is the index at which the invitation was
+/// read.
 pub fn invite(id: u64, invited: &Content<StoredInvitation>, index: Index) -> DocumentOp {
     let mut document = Document::new(Collection::Invitation, &invitation_id(id), text(invited));
     document.expires_ms = invited.known.until_ms.saturating_add(INVITATION_RETENTION_MS);

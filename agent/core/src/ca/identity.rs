@@ -20,7 +20,7 @@ pub enum Name<'a> {
 }
 
 impl<'a> From<&'a str> for Name<'a> {
-    /// Treats a string with a colon as a URI, since a DNS name has none.
+    /// Treats a string with a colon as a URI, since a DNS name contains no colon.
     fn from(text: &'a str) -> Name<'a> {
         if text.contains(':') { Name::Uri(text) } else { Name::Dns(text) }
     }
@@ -29,7 +29,7 @@ impl<'a> From<&'a str> for Name<'a> {
 /// The identity in a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Principal {
-    /// No certificate, or one that names no agent.
+    /// No certificate, or a certificate that names no agent.
     #[default]
     Anonymous,
     /// A client agent.
@@ -78,7 +78,8 @@ impl Principal {
     /// Returns the identity of a certificate with these names under the DNS domain `domain`.
     ///
     /// A certificate may name several datacenters, or both a server and a client: the identity that ranks highest in
-    /// `our_datacenter` is used. If it names several nodes, the first is used, so that extra names add no permissions.
+    /// `our_datacenter` is used. If the certificate names several nodes, the first node is used, so that extra names
+    /// add no permissions.
     pub fn of<'a>(names: impl IntoIterator<Item = Name<'a>>, domain: &str, our_datacenter: &str) -> Principal {
         let mut found = Principal::Anonymous;
         for name in names {
@@ -96,8 +97,9 @@ impl Principal {
         found
     }
 
-    /// The identity of an RPC caller with a verified certificate. One that names no agent, such as a certificate for a
-    /// hostname, is a client of this datacenter. A certificate of a mesh service is not.
+    /// Returns the identity of an RPC caller with a verified certificate. A certificate that names no agent, such as a
+    /// certificate for a hostname, identifies a client agent of this datacenter. The certificate of a mesh service is
+    /// anonymous.
     pub fn of_caller<'a>(
         names: impl Iterator<Item = Name<'a>> + Clone,
         domain: &str,
@@ -159,8 +161,8 @@ pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter
     }
 }
 
-/// Whether a certificate was issued to a client agent or a mesh service. Obtaining one takes few permissions, so it is
-/// never accepted as a server's, even without `verify_server_hostname`.
+/// Whether a certificate was issued to a client agent or a mesh service. Obtaining such a certificate takes few
+/// permissions, so it is never accepted as a server certificate, even without `verify_server_hostname`.
 pub fn is_never_server<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
     names.into_iter().any(|name| {
         let Name::Uri(uri) = name else { return false };

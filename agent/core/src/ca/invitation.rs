@@ -14,8 +14,8 @@ use crate::digest::Digest;
 /// The prefix of every invitation.
 pub const PREFIX: &str = "lictor-invitation:";
 
-/// The newest format, which is the first byte after the prefix. Format 2 appends `is_site` and `addresses`. It is
-/// written only if they are set, because 0.6 reads only format 1.
+/// The newest format version, which is stored in the first byte after the prefix. Format 2 appends `is_site` and
+/// `addresses`. Format 2 is written only if one of those fields is set, because lictor 0.6 reads only format 1.
 const VERSION: u8 = 2;
 
 /// The maximum number of hub addresses.
@@ -24,10 +24,10 @@ pub const ADDRESSES_MAX: usize = 8;
 /// The length in bytes of the checksum, a truncated digest that shows the line is intact.
 const CHECKSUM_BYTES: usize = 4;
 
-/// The maximum number of servers listed. A new agent needs only one that responds.
+/// The maximum number of servers listed in an invitation. A new agent needs only one server that responds.
 pub const SERVERS_MAX: usize = 5;
 
-/// Whether a join address is meant as an invitation, even a damaged one. Such text must never be logged.
+/// Whether a join address is meant as an invitation, even if it is malformed. Such an address must never be logged.
 pub fn looks_like_invitation(text: &str) -> bool {
     // A host name ending in "invitation" is followed by a port, not a secret.
     let is_secret = |(_, rest): (&str, &str)| rest.trim().parse::<u16>().is_err();
@@ -46,7 +46,7 @@ pub struct ServerEndpoint {
 }
 
 impl ServerEndpoint {
-    /// The address to dial, in an invitation for another datacenter.
+    /// Returns the WAN address to dial, if the endpoint comes from an invitation for another datacenter.
     pub fn wan_address(&self) -> String {
         SocketAddr::new(self.address, self.gossip_port).to_string()
     }
@@ -55,7 +55,7 @@ impl ServerEndpoint {
 /// Validates the public addresses of a datacenter.
 ///
 /// # Errors
-/// There are too many, or one is not a host with an optional port.
+/// There are too many addresses, or an address is not a host with an optional port.
 pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
     let is_valid = |address: &&String| {
         let (host, port) = address.split_once(':').unwrap_or((address, "1"));
@@ -79,7 +79,7 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
 /// Checks that `datacenter` can be a site of `hub`.
 ///
 /// # Errors
-/// Names the setting to change.
+/// The datacenter cannot be a site of `hub`. The message names the setting to change.
 pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), String> {
     if hub.eq_ignore_ascii_case(datacenter) {
         return Err(format!(
@@ -101,7 +101,7 @@ pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> R
 /// A decoded invitation.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// The datacenter.
+    /// The datacenter that issued the invitation.
     pub datacenter: String,
     /// Some or all of the datacenter's servers.
     pub servers: Vec<ServerEndpoint>,
@@ -142,7 +142,7 @@ impl fmt::Display for Invitation {
 }
 
 impl Invitation {
-    /// The site invitation in a join address, if there is one.
+    /// Parses a join address as a site invitation. Returns `None` if the address is anything else.
     pub fn for_site(text: &str) -> Option<Invitation> {
         Invitation::parse(text).ok().filter(|invitation| invitation.is_site)
     }
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn format_2_is_used_only_where_it_is_needed() {
+    fn format_2_is_used_only_for_site_invitations_and_explicit_addresses() {
         let site = Invitation { is_site: true, ..invitation() };
         let named = Invitation { addresses: vec!["hub.example.com:443".into()], ..invitation() };
         for (invitation, version) in [(invitation(), 1), (site, 2), (named, 2)] {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_reported_as_such() {
+    fn an_invitation_in_a_newer_format_is_reported_as_newer() {
         let line = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([VERSION + 1, 1, 2, 3]));
         assert!(Invitation::parse(&line).unwrap_err().contains("newer lictor"));
     }

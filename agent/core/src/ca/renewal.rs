@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use crate::state::tables::UnixMs;
 
-/// Certificates are valid from this long before they are issued, to allow for clock skew.
+/// How long before its issue time a certificate becomes valid, to allow for clock skew.
 pub const BACKDATING_MS: u64 = 60 * 60 * 1000;
 
-/// A wall clock that shows an earlier time than this (2026-01-01) has not been set.
+/// The earliest plausible wall clock time (2026-01-01). A clock that shows an earlier time has not been set.
 pub const CLOCK_SET_FROM_MS: UnixMs = 1_767_225_600_000;
 
 /// The validity of a certificate from the built-in CA.
@@ -28,14 +28,16 @@ impl ValidityPeriod {
         (self.from_ms..self.until_ms).contains(&now_ms)
     }
 
-    /// The time until a stored certificate has reached half its lifetime; zero if it is not valid.
+    /// Returns the time until a stored certificate has reached half its lifetime, or zero if the certificate is not
+    /// valid.
     pub fn delay_at_startup(self, now_ms: UnixMs, random: u64) -> Duration {
         let age = self.lifetime().saturating_sub(self.remaining(now_ms));
         jittered_half(self.lifetime(), random).saturating_sub(age)
     }
 
-    /// The time until a certificate that was just issued is due. It is based on the remaining validity, because a
-    /// client whose clock is ahead of the server's would otherwise find every new certificate due at once.
+    /// Returns the time until a newly issued certificate is due for renewal. The delay is based on the remaining
+    /// validity, because a client whose clock is ahead of the server's would otherwise find every new certificate due
+    /// at once.
     pub fn delay_after_renewal(self, now_ms: UnixMs, random: u64) -> Duration {
         jittered_half(self.lifetime().min(self.remaining(now_ms)), random)
     }
@@ -51,7 +53,8 @@ impl ValidityPeriod {
     }
 }
 
-/// Between 45% and 55% of a lifetime, so that agents that started together do not renew together.
+/// Returns a random duration between 45% and 55% of `lifetime`, so that agents that started together do not renew
+/// together.
 pub fn jittered_half(lifetime: Duration, random: u64) -> Duration {
     lifetime.mul_f64(0.45 + 0.1 * (random >> 32) as f64 / f64::from(u32::MAX))
 }
@@ -68,7 +71,7 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    /// Issued at hour 1000, for 100 hours.
+    /// The validity of a certificate that was issued at hour 1000, for 100 hours.
     const PERIOD: ValidityPeriod = ValidityPeriod { from_ms: 999 * HOUR_MS, until_ms: 1100 * HOUR_MS };
 
     fn hours(delay: Duration) -> f64 {
@@ -76,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_certificate_is_due_at_half_its_lifetime_or_when_it_is_not_valid() {
+    fn a_stored_certificate_is_renewed_at_half_its_lifetime_or_at_once_if_invalid() {
         let delays = [0, 999, 1000, 1040, 1060, 2000].map(|hour| hours(PERIOD.delay_at_startup(hour * HOUR_MS, 0)));
         assert_eq!(delays, [0.0, 45.0, 45.0, 5.0, 0.0, 0.0]);
     }

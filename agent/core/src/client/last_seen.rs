@@ -1,7 +1,7 @@
 //! A cache of the latest responses, which a client agent serves while no server is reachable.
 //!
-//! The cache is bounded in bytes and evicts the least recently used entry. Negative answers go first, so that lookups
-//! of nonexistent names cannot evict the answers that an outage needs. Values are opaque.
+//! The cache is bounded in bytes and evicts the least recently used entry. Negative answers are evicted first, so that
+//! lookups of nonexistent names cannot evict the answers that are needed during an outage. Values are opaque.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,7 @@ impl<V: Clone> StaleCache<V> {
     }
 
     /// Caches a response of `size` bytes, replacing any older response to the same request. An entry larger than a
-    /// quarter of the capacity is not cached, but still evicts the older one.
+    /// quarter of the capacity is not cached, but still evicts the older response.
     pub fn insert(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
         self.evict(question);
         let bytes = size.saturating_add(2 * question.len()).saturating_add(OVERHEAD_BYTES);

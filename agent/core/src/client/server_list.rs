@@ -11,8 +11,8 @@ use crate::leader::autopilot::Candidate;
 use crate::leader::reconcile::Presence;
 use crate::split_mix::mix_bits;
 
-/// How long an unresponsive server stays at the end of the list, and so how often clients rebalance onto recovered
-/// servers. Consul rebalances every two minutes or more.
+/// How long an unresponsive server stays at the end of the list. This is also how often clients rebalance onto
+/// recovered servers. Consul rebalances every two minutes or more.
 pub const REBALANCE_EVERY: Duration = Duration::from_secs(120);
 
 /// An event that affects the server list.
@@ -142,8 +142,8 @@ impl ServerList {
             entry.has_failed = true;
             self.rebalance_at.get_or_insert(now + REBALANCE_EVERY);
         }
-        // If every server has failed, the failures carry no information. Only the latest one is kept, so that server
-        // stays last.
+        // If every server has failed, the failures carry no information. Only the latest failure is kept, so that the
+        // server that failed most recently stays last.
         if self.order.iter().all(|entry| entry.has_failed) {
             self.order.iter_mut().for_each(|entry| entry.has_failed = entry.address == address);
         }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_failed_in_gossip_are_tried_last_and_departed_ones_are_removed() {
+    fn servers_failed_in_gossip_are_tried_last_and_servers_that_left_are_removed() {
         let mut list = ServerList::new(1);
         list.step(Instant::START, Input::Servers(three()));
         let first = order(&list)[0];

@@ -58,7 +58,8 @@ pub struct ConsulState {
     pub intentions: Vec<Value>,
     /// The mesh CA, if the snapshot has its private key.
     pub mesh_ca: Option<MeshCa>,
-    /// The names of skipped records, by reason. A name is empty if the record has none, and is never a secret.
+    /// The names of skipped records, grouped by reason. A record without a name is listed as an empty string. Secrets
+    /// are never listed.
     pub skipped: BTreeMap<String, Vec<String>>,
 }
 
@@ -152,7 +153,7 @@ impl ConsulState {
         let of = |wanted| records.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, record)| record);
         for root in of(kind::CA_ROOT) {
             let certificate = root.text("RootCert");
-            // In a secondary datacenter, the key belongs to an intermediate certificate.
+            // In a secondary datacenter, the provider's private key belongs to an intermediate certificate.
             let has_key = |provider: &&Item| {
                 provider.text("RootCert").trim() == certificate.trim() && provider.text("IntermediateCert").is_empty()
             };
@@ -185,7 +186,7 @@ impl ConsulState {
     }
 }
 
-/// Why a record is skipped, and the field that names it.
+/// Returns the reason why a record is skipped, and the field that holds the record's name.
 fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> {
     let has = |field| !record.text(field).is_empty();
     let is_binary = |field| matches!(record.get(field), Some(Item::Bytes(bytes)) if str::from_utf8(bytes).is_err());
@@ -251,13 +252,13 @@ fn entry(record: &Item) -> Option<Value> {
     Some(entry)
 }
 
-/// The kind of a config entry, which is readable even if the entry is not.
+/// Returns the kind of a config entry. The kind is readable even if the rest of the entry is not.
 fn entry_kind(record: &Item) -> Option<String> {
     let Item::Bytes(packed) = record else { return None };
     Reader::new(packed).item()?.json().as_str().map(str::to_owned)
 }
 
-/// Removes unset fields. Consul stores some that its API omits.
+/// Removes unset fields. Consul stores some unset fields that its API omits.
 fn remove_nulls(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_nulls),
@@ -276,8 +277,8 @@ fn has_no_links(token: &Item) -> bool {
 }
 
 /// Converts a node, or one of its services or checks. The `consul` service and the `serfHealth` checks are dropped,
-/// because they describe the old cluster's members. Node IDs are omitted: the next agent with that name supplies its
-/// own.
+/// because they describe the old cluster's members. Node IDs are omitted, because the next agent with the same node
+/// name supplies its own ID.
 fn registration(record: &Item) -> Option<Value> {
     let mut wanted = json!({"Node": record.text("Node"), "Address": record.text("Address")});
     for name in ["TaggedAddresses", "NodeMeta"] {
@@ -338,7 +339,7 @@ mod tests {
     const SMALL: &[u8] = include_bytes!("../../../../tests/fuzz/seeds/consul_snapshot/small");
 
     #[test]
-    fn a_consul_snapshot_is_parsed_and_a_truncated_one_is_rejected() {
+    fn a_consul_snapshot_is_parsed_and_a_truncated_snapshot_is_rejected() {
         let saved = read(SMALL).expect("Consul 1.8.7 has written it");
         assert_eq!(saved.keys, [Key { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
         assert_eq!((saved.queries.len(), saved.skipped["sessions"].len()), (1, 1));
@@ -348,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_newer_versions_are_listed_and_reading_continues() {
+    fn records_from_newer_consul_versions_are_listed_as_skipped_and_reading_continues() {
         let records: [&[u8]; 5] = [
             SMALL,
             b"\x63\xc4\x02\xff\xfe",

@@ -36,7 +36,7 @@ impl Item {
         let convert = |value| Item::convert(value, depth);
         let field = |(name, value)| match convert(name)? {
             Item::Bytes(name) => Some((String::from_utf8_lossy(&name).into_owned(), convert(value)?)),
-            // JSON cannot represent these keys, and quoting nested ones would take exponential space.
+            // JSON cannot represent list or map keys, and quoting nested keys would take exponential space.
             Item::List(_) | Item::Map(_) => Some((String::new(), Item::Nil)),
             scalar => Some((scalar.json().to_string(), convert(value)?)),
         };

@@ -9,7 +9,7 @@ use crate::origin::Origin;
 use crate::secret::reference::{self, Part};
 use crate::state::tables::Service;
 
-/// Separates a service's ID from the number of an attached check.
+/// The separator between a service's ID and the number of an attached check.
 const ID_INFIX: &str = ":check:";
 
 /// A check whose target contains `${address}` and `${port}`.
@@ -34,7 +34,7 @@ impl CheckTemplate {
         }
     }
 
-    /// The check of one service. `number` counts the block's checks from 1.
+    /// Instantiates the check for one service. `number` is the check's position in the `discover` block, starting at 1.
     pub(super) fn attach(&self, service: &Service, number: usize) -> CheckSpec {
         let CheckTemplate(spec) = self;
         CheckSpec {
@@ -73,7 +73,7 @@ fn substitute(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, S
             substitute_json(&mut value, address, port)?;
             *config = value.to_string();
         }
-        // A command must never receive a device's text, and the other types have no target.
+        // A command must never receive text from a device, and the other check types have no target.
         CheckKind::Script { .. }
         | CheckKind::Docker { .. }
         | CheckKind::Ttl { .. }
@@ -94,7 +94,8 @@ fn substitute_json(value: &mut Value, address: &str, port: u16) -> Result<(), St
     Ok(())
 }
 
-/// References to secrets stay, because they are resolved for each run.
+/// Substitutes the address and port in a string. References to secrets are kept, because they are resolved each time
+/// the check runs.
 fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, String> {
     let substitute = |part| match part {
         Part::Text(text) => substitute_variables(text, address, port),

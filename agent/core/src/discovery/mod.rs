@@ -14,12 +14,13 @@ pub use reconcile::{Plan, Reconciler, remove_undeclared};
 
 use crate::local::{ExternalSource, Input, LocalService, LocalView, Refusal, Source};
 
-/// The start of the IDs of a discoverer's services and checks.
+/// Returns the ID prefix of a discoverer's services and checks.
 fn id_prefix(discoverer: &str) -> String {
     format!("discover:{discoverer}:")
 }
 
-/// The discoverer that registered a service. A copy of its metadata under another ID or in a file has no owner.
+/// Returns the name of the discoverer that registered a service. A service that only copies a discoverer's metadata,
+/// under another ID or in a configuration file, has no owner.
 fn owner(local: &LocalService) -> Option<&str> {
     let name = ExternalSource::DISCOVERERS.owner(&local.service)?;
     (local.source == Source::Api && local.service.id.starts_with(&id_prefix(name))).then_some(name)

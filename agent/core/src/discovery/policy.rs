@@ -18,10 +18,10 @@ const ID_BYTES_MAX: usize = 512;
 const TAGS_MAX: usize = 64;
 const TAG_BYTES_MAX: usize = 256;
 
-/// The most bytes of a device's metadata, keys included.
+/// The maximum size of a device's metadata in bytes, including the keys.
 const META_BYTES_MAX: usize = 4096;
 
-/// The most characters of a device's text that appear in an ID or a message.
+/// The maximum number of characters from a device's text that appear in an ID or a message.
 const SHOWN_CHARS_MAX: usize = 64;
 
 /// The rules of one `discover` block.
@@ -39,7 +39,7 @@ pub struct Policy {
     pub checks: Vec<CheckTemplate>,
     /// How long a missing service stays registered.
     pub grace_period: Duration,
-    /// The most registered services, including those in their grace period.
+    /// The maximum number of registered services, including services in their grace period.
     pub services_max: usize,
 }
 
@@ -95,7 +95,7 @@ pub enum Rejection {
     /// The operator has registered a service with this name.
     #[error("the service name {0:?} is in use on this agent: list it in allow.services to add instances to it")]
     NameInUse(String),
-    /// The address is malformed, or cannot be that of one host.
+    /// The address is malformed, or does not identify a single host.
     #[error("the address {0:?} is not a unicast IP address or a host name")]
     InvalidAddress(String),
     /// `allow.addresses` excludes the address.
@@ -159,7 +159,8 @@ impl Policy {
         if is_allowed { Ok(()) } else { Err(Rejection::ForbiddenAddress(truncate(address))) }
     }
 
-    /// An ID that is safe in URLs and commands. A digest keeps IDs distinct that differ only in replaced characters.
+    /// Derives a service ID that is safe in URLs and commands. A digest distinguishes IDs that differ only in the
+    /// replaced characters.
     fn service_id(&self, id: &str) -> ServiceId {
         let safe = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c.to_ascii_lowercase() } else { '-' };
         let readable: String = id.chars().take(SHOWN_CHARS_MAX).map(safe).collect();
@@ -171,7 +172,8 @@ impl Policy {
         format!("{prefix}{readable}-{}", &digest[digest.len() - 8..])
     }
 
-    /// Sorted, so that a different order is not a change.
+    /// Returns the device's valid tags and the operator's tags. The tags are sorted, so that a different order does not
+    /// count as a change.
     fn tags(&self, found: &[String]) -> Vec<String> {
         let is_valid = |tag: &&String| (1..=TAG_BYTES_MAX).contains(&tag.len()) && !tag.contains(char::is_control);
         let mut tags: Vec<String> = found.iter().filter(is_valid).take(TAGS_MAX).chain(&self.tags).cloned().collect();
@@ -181,7 +183,8 @@ impl Policy {
     }
 }
 
-/// The valid pairs that fit the limits, with capacity left for the owner's two.
+/// Returns the valid metadata pairs that are within the limits. Leaves capacity for the two pairs that identify the
+/// owning discoverer.
 fn meta(found: &[(String, String)]) -> BTreeMap<String, String> {
     let (mut meta, mut bytes) = (BTreeMap::new(), 0);
     for (key, value) in found {
@@ -209,7 +212,8 @@ fn is_label(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// The last label must start with a letter, because resolvers read names such as `0x7f.1` as IP addresses.
+/// Whether `text` is a valid host name. The last label must start with a letter, because resolvers read names such as
+/// `0x7f.1` as IP addresses.
 fn is_host_name(text: &str) -> bool {
     let last = text.rsplit('.').next().unwrap_or_default();
     text.len() <= 253 && text.split('.').all(is_label) && last.starts_with(|c: char| c.is_ascii_alphabetic())

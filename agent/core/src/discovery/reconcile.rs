@@ -14,7 +14,7 @@ use crate::state::tables::{Service, ServiceId, fold};
 /// The state of one discoverer between runs. It is not persisted, so a restart begins each grace period again.
 #[derive(Clone, Debug, Default)]
 pub struct Reconciler {
-    /// For each missing service, the time of the first successful run that did not return it.
+    /// For each missing service, the time of the first successful run that did not return the service.
     missing_since: BTreeMap<ServiceId, Instant>,
 }
 
@@ -42,7 +42,8 @@ impl Reconciler {
         Plan { changes: changes(policy, token, view, wanted), rejected: Vec::new() }
     }
 
-    /// Processes the results of a successful run. A failed run changes nothing, so it has no method.
+    /// Processes the results of a successful run. There is no method for a failed run, because a failed run changes
+    /// nothing.
     pub fn found(
         &mut self,
         now: Instant,
@@ -79,7 +80,7 @@ impl Reconciler {
 type Admitted = BTreeMap<ServiceId, (String, Service)>;
 
 fn admit(policy: &Policy, view: &LocalView, results: &[DiscoveredService]) -> (Admitted, Vec<(String, Rejection)>) {
-    // An instance under the name of the operator's service would receive part of its traffic.
+    // A discovered instance with the same name as an operator's service would receive part of that service's traffic.
     let undiscovered = view.services.values().filter(|local| owner(local).is_none());
     let mut in_use: BTreeSet<String> = undiscovered.map(|local| fold(&local.service.name)).collect();
     in_use.retain(|name| !policy.services.iter().flatten().any(|listed| listed == name));
@@ -96,7 +97,7 @@ fn admit(policy: &Policy, view: &LocalView, results: &[DiscoveredService]) -> (A
     (admitted, rejected)
 }
 
-/// The inputs after which exactly the `wanted` services are registered. Unchanged services need none.
+/// Returns the inputs after which exactly the `wanted` services are registered. An unchanged service needs no input.
 fn changes(
     policy: &Policy,
     token: &str,

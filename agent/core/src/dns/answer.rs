@@ -1,8 +1,8 @@
 //! Answers a question from a state snapshot.
 //!
-//! Pure: the same view gives the same answer. Names outside the domain that an
-//! answer points to can only be resolved by recursors; [`Answer::unresolved`]
-//! lists them, and a second call with [`View::resolved`] fills them in.
+//! The functions are pure: the same view gives the same answer. If an answer points to names outside the domain, only
+//! recursors can resolve them. [`Answer::unresolved`] lists those names, and a second call with [`View::resolved`] adds
+//! their records.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -53,7 +53,7 @@ impl View<'_> {
 pub(super) struct Scope {
     /// The requested record type.
     pub kind: Kind,
-    /// The number of names that were followed to get here.
+    /// The number of names that were followed to reach this lookup.
     pub depth: usize,
     /// The maximum number of service records needed.
     pub answers_max: usize,
@@ -84,7 +84,7 @@ pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
 
 /// As [`answer`], for a client with a size limit. Records that [`super::trim::trim`] would surely drop are not built.
 pub fn answer_within(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) -> Decision {
-    // One record more than fits tells `trim` that the answer is incomplete.
+    // Build one record more than can fit, so that `trim` detects that the answer is incomplete.
     let scope = Scope { kind, depth: 0, answers_max: limit.records_max() + 1 };
     let question = parse(name, kind, view.config);
     if question == Question::Foreign {
@@ -115,8 +115,8 @@ pub fn answer_within(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) 
     Decision::Answer(answer)
 }
 
-/// Renames records owned by the main domain to the alternate domain if `name` is in it. Resolvers reject records for a
-/// different domain.
+/// Moves records from the main domain to the alternate domain if `name` is in the alternate domain. Resolvers reject
+/// records for a different domain than the question's.
 pub(super) fn rewrite_to_alt_domain(config: &DnsConfig, name: &str, answer: &mut Answer) {
     let (main, second) = (&config.domain, &config.alt_domain);
     if strip_domain(name, main).is_some() || strip_domain(name, second).is_none() {
@@ -312,7 +312,7 @@ fn add_unresolved(unresolved: &mut Vec<String>, name: String) {
     }
 }
 
-/// Makes the owner of a nested lookup's record explicit, since it is not the outer question's name.
+/// Gives a record from a nested lookup an explicit owner name, since its owner is not the name in the outer question.
 fn with_explicit_owner(record: Record, asked: &str) -> Record {
     match record.owner {
         Owner::Question => Record { owner: Owner::Name(asked.to_owned()), ..record },
@@ -320,7 +320,8 @@ fn with_explicit_owner(record: Record, asked: &str) -> Record {
     }
 }
 
-/// Answers a reverse lookup with the first node, by name, that has this address, or else the first such service.
+/// Answers a reverse lookup with the first node, in name order, that has this address, or else with the first service
+/// that has this address.
 fn reverse(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
     let ip = ip?;
     let same = |address: &str| address.parse::<IpAddr>() == Ok(ip);

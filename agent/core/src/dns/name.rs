@@ -129,7 +129,7 @@ fn parse_inside(inside: &str, kind: Kind) -> Question<'_> {
     }
 }
 
-/// A service lookup, in which `NAME.port` may precede the datacenter.
+/// Parses a service lookup, in which `NAME.port` may precede the datacenter.
 fn with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
     let mut labels = back.splitn(3, '.');
     let (port, back) = match (labels.next(), labels.next()) {
@@ -139,7 +139,7 @@ fn with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
     with_datacenter(back, |datacenter| service(front, port, datacenter))
 }
 
-/// Parses the location suffix: `dc`, `dc.dc` as in later versions, or a peer name followed by `peer`.
+/// Parses the location suffix: `dc`, `dc.dc` as in later Consul versions, or a peer name followed by `peer`.
 fn with_datacenter<'n>(back: &'n str, form: impl FnOnce(Option<&'n str>) -> Question<'n>) -> Question<'n> {
     if back.is_empty() {
         return form(None);

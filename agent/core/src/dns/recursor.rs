@@ -66,7 +66,7 @@ pub struct KnownAddresses {
 }
 
 impl KnownAddresses {
-    /// Returns the addresses, starting with the one that responded most recently.
+    /// Returns the addresses, starting with the address that responded most recently.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
@@ -82,8 +82,9 @@ impl KnownAddresses {
         self.looked_up.is_some() && !self.in_doubt
     }
 
-    /// Returns how much of `limit` a query waits for the lookup in flight: zero if the addresses are reliable, and a
-    /// fraction if the last lookup did not help. The system resolver may hang while other recursors could answer.
+    /// Returns how much of `limit` a query waits for the name lookup in flight: zero if the addresses are reliable, and
+    /// only a fraction if they are still unreliable after an earlier lookup. The system resolver may hang while other
+    /// recursors could answer.
     pub fn lookup_timeout(&self, limit: Duration) -> Duration {
         match self.looked_up {
             None => limit,
@@ -92,7 +93,8 @@ impl KnownAddresses {
         }
     }
 
-    /// Records the result of a lookup. `None` means that it failed, and keeps the previous addresses.
+    /// Records the result of a name lookup. `None` means that the lookup failed, in which case the previous addresses
+    /// are kept.
     pub fn record_lookup(&mut self, now: Instant, addresses: Option<Vec<SocketAddr>>) {
         self.looked_up = Some(now);
         let Some(mut addresses) = addresses else {

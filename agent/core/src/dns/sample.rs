@@ -2,7 +2,7 @@
 
 use crate::split_mix::SplitMix64;
 
-/// Every element once, in an order that follows from `seed`. All orders are equally likely (Fisher and Yates).
+/// Yields every element once, in an order determined by `seed`. All orders are equally likely (Fisher-Yates shuffle).
 pub(super) fn in_random_order<T>(mut elements: Vec<T>, seed: u64) -> impl Iterator<Item = T> {
     let mut random = SplitMix64::new(seed);
     std::iter::from_fn(move || (!elements.is_empty()).then(|| elements.swap_remove(random.below(elements.len()))))

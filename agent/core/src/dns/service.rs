@@ -15,7 +15,7 @@ use crate::split_mix::shuffle;
 use crate::state::catalog::{HealthInstance, tagged};
 use crate::state::tables::{Status, fold};
 
-/// The answer for a service. It stops after `answers_max` records.
+/// Builds the answer for a service, with at most `answers_max` records.
 pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: Scope) -> Answer {
     instances_answer(view, healthy(view, name, tag), view.config.service_ttl_s(name), scope)
 }
@@ -69,8 +69,8 @@ pub(super) fn prepared_query_answer(view: &View<'_>, name: &str, scope: Scope) -
     answer
 }
 
-/// Answers for a peer's service. Its instances are not stored locally, so the lookup is forwarded like a prepared
-/// query's failover.
+/// Answers a lookup of a peer's service. The instances are not stored locally, so the lookup is forwarded like a
+/// prepared query's failover.
 pub(super) fn peer_service_answer(
     view: &View<'_>,
     peer: &str,
@@ -142,8 +142,8 @@ fn instances_answer(
     answer
 }
 
-/// Returns the eligible instances, shuffled by the view's seed. Instances are examined only as the caller consumes
-/// them.
+/// Returns the eligible instances, shuffled by the view's seed. Each instance is examined only when the caller consumes
+/// it.
 pub(super) fn healthy<'a>(
     view: &'a View<'_>,
     name: &str,

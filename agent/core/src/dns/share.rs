@@ -1,10 +1,9 @@
 //! The cacheable part of a service answer: the records that each instance contributes (its share).
 //!
-//! Shares stay valid until the service's index changes. Shuffling, deduplicating and trimming them gives the same
-//! result as [`super::answer()`]. They exist only for answers that depend solely on the service and the DNS settings,
-//! which excludes services without healthy instances and instances whose address is a host name. Large
-//! answers have none either: sampling a few instances for each question costs less than rebuilding all shares after
-//! each change.
+//! Shares stay valid until the service's index changes. Shuffling, deduplicating and trimming the shares gives the same
+//! result as [`super::answer()`]. Shares exist only for answers that depend solely on the service and the DNS settings,
+//! which excludes services without healthy instances and instances whose address is a host name. Large answers have no
+//! shares either: sampling a few instances for each question costs less than rebuilding all shares after each change.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,7 +19,7 @@ use crate::state::tables::{Index, ServiceName, fold};
 /// The maximum number of shares in one answer.
 const SHARES_MAX: usize = 128;
 
-/// A service answer that has no shares until the service changes.
+/// Marks a service answer that cannot be cached as shares until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unshared {
     /// The lowercase service name.
@@ -34,7 +33,7 @@ pub struct Unshared {
 pub struct Shares {
     /// The lowercase service name.
     pub service: ServiceName,
-    /// The service's [`crate::state::tables::State::service_index`]. The shares are valid until it changes.
+    /// The service's [`crate::state::tables::State::service_index`]. The shares are valid until this index changes.
     pub index: Index,
     /// One share for each instance that has a record of the requested type.
     pub list: Vec<Share>,
@@ -49,7 +48,7 @@ pub struct Shares {
 pub struct Share {
     /// The record for the answer section.
     pub answer: Record,
-    /// The additional records. The first is for the answer record's target.
+    /// The additional records. The first record is for the target of the answer record.
     pub behind: Vec<Record>,
     /// The deduplication key. A client sees only the first of the shares that have the same key.
     pub same: usize,

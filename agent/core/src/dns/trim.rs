@@ -1,8 +1,9 @@
 //! Trims an answer to the client's size limit.
 //!
-//! Records are in random order, so they are dropped from the end, along with additional records that only they refer
-//! to. As in Consul, a trimmed answer has one additional record per name. CNAMEs that precede addresses are not counted
-//! as answers. An incomplete CNAME chain is useless, so the client is then told to retry over TCP.
+//! Records are in random order, so they are dropped from the end, along with the additional records that only the
+//! dropped records refer to. As in Consul, a trimmed answer has one additional record per name. CNAMEs that precede
+//! addresses are not counted as answers. An incomplete CNAME chain is useless, so a client whose chain was trimmed is
+//! told to retry over TCP.
 
 use std::collections::BTreeMap;
 
@@ -49,8 +50,8 @@ impl SizeLimit {
     }
 }
 
-/// Drops the records that do not fit. `measure` returns the encoded packet size in bytes. It is called at most once for
-/// an answer that fits, and O(log n) times otherwise.
+/// Drops the records that exceed the size limit. `measure` returns the encoded packet size in bytes, and is called at
+/// most once for an answer that fits, and O(log n) times otherwise.
 pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measure: impl FnMut(&Answer) -> usize) {
     if !answer.trims {
         return;

@@ -4,7 +4,7 @@ use super::Severity::{Critical, Warning};
 use super::{Facts, Findings, approximately, list};
 use crate::alert::status::NotifierStatus;
 
-/// A queue is stuck if its oldest message is older than this.
+/// The age of the oldest message above which a queue counts as stuck.
 const STUCK_AFTER_MS: u64 = 10 * 60_000;
 
 pub(super) fn notifiers(facts: &Facts, findings: &mut Findings<'_>) {

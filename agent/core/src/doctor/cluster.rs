@@ -3,13 +3,13 @@
 use super::Severity::{Critical, Warning};
 use super::{Facts, Failure, Findings, ServerProbe, ServerStatus, approximately, list};
 
-/// Skew above this indicates that NTP is not working.
+/// The clock skew above which NTP is assumed not to work.
 const SKEW_WARNING_MS: u64 = 5000;
 
-/// Skew above this breaks short-lived tokens and logins.
+/// The clock skew above which short-lived tokens and logins break.
 const SKEW_CRITICAL_MS: u64 = 5 * 60_000;
 
-/// 2026-01-01. An earlier time predates this software, so the clock was never set.
+/// The earliest plausible time, 2026-01-01. An earlier time predates this software, so the clock was never set.
 const EARLIEST_MS: u64 = 1_767_225_600_000;
 
 const NO_OPERATOR_READ: &str = "The ACL token lacks the operator:read permission.";

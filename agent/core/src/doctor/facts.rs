@@ -18,11 +18,11 @@ pub struct Facts {
     pub now_ms: UnixMs,
     /// The relevant parts of the configuration.
     pub config: ConfigSummary,
-    /// The servers of the datacenter, including this agent if it is one.
+    /// The servers of the datacenter, including this agent if it is a server.
     pub servers: Vec<ServerProbe>,
     /// The LAN gossip pool.
     pub gossip: Gossip,
-    /// `None` if the caller lacks `operator:read`.
+    /// The state of WAN federation; `None` if the caller lacks `operator:read`.
     pub federation: Option<Federation>,
     /// The certificates in use.
     pub certificates: Vec<Certificate>,
@@ -40,7 +40,7 @@ pub struct Facts {
     pub backup: Option<Backup>,
     /// The templates whose last rendering failed.
     pub failed_templates: Vec<Failure>,
-    /// The templates that have never been rendered, each with the data that it waits for.
+    /// The templates that have never been rendered, each with the data that the template is waiting for.
     pub waiting_templates: Vec<WaitingTemplate>,
     /// The templates whose data cannot be read.
     pub template_data_errors: Vec<(Failure, DataFault)>,
@@ -84,14 +84,14 @@ pub struct ServerProbe {
     pub address: SocketAddr,
     /// Whether the server is this agent.
     pub is_self: bool,
-    /// The server's response, or why there was none.
+    /// The server's response, or the reason why the server did not respond.
     pub status: Result<ServerStatus, String>,
 }
 
 /// A server's view of the cluster.
 #[derive(Clone, Debug)]
 pub struct ServerStatus {
-    /// Whether the server is the leader or is in contact with it.
+    /// Whether the server is the leader or is in contact with the leader.
     pub has_leader: bool,
     /// The RPC addresses of the voters.
     pub voters: Vec<SocketAddr>,
@@ -140,11 +140,11 @@ pub struct Failure {
 /// A template that has never been rendered.
 #[derive(Clone, Debug)]
 pub struct WaitingTemplate {
-    /// Its output file.
+    /// The template's output file.
     pub destination: String,
-    /// The data that it waits for.
+    /// The data that the template is waiting for.
     pub data: String,
-    /// Whether some of that data is in Vault.
+    /// Whether some of the missing data is in Vault.
     pub needs_vault: bool,
 }
 
@@ -164,7 +164,7 @@ pub enum DataFault {
 /// A certificate in use.
 #[derive(Clone, Debug)]
 pub struct Certificate {
-    /// Its role, such as `HTTPS certificate`.
+    /// The certificate's role, such as `HTTPS certificate`.
     pub name: &'static str,
     /// The expiration time.
     pub until_ms: UnixMs,
@@ -177,7 +177,7 @@ pub struct Certificate {
 pub enum CertificateSource {
     /// The operator replaces a file.
     File,
-    /// The agent renews it halfway through its lifetime.
+    /// The agent renews the certificate halfway through its lifetime.
     BuiltInCa {
         /// The validity period, including the backdating.
         validity_ms: u64,
@@ -209,7 +209,7 @@ pub struct Disk {
     pub free_bytes: u64,
     /// The size of the file system.
     pub total_bytes: u64,
-    /// Whether it is mounted read-only, as happens after I/O errors.
+    /// Whether the file system is mounted read-only, as happens after I/O errors.
     pub is_read_only: bool,
 }
 
@@ -227,20 +227,20 @@ pub struct Backup {
 pub struct Discoverer {
     /// The block's name.
     pub name: String,
-    /// Why the last run failed, if it did.
+    /// The error of the last run; `None` if there was no error.
     pub error: Option<String>,
     /// The number of services that ACLs keep out of the catalog.
     pub blocked: usize,
     /// The number of results that were not registered.
     pub rejected: usize,
-    /// The first of those results.
+    /// The first result that was not registered.
     pub first_rejection: Option<Failure>,
 }
 
 /// A declared plugin.
 #[derive(Clone, Debug)]
 pub struct Plugin {
-    /// Its name in the configuration.
+    /// The plugin's name in the configuration.
     pub name: String,
     /// Whether any version is loaded.
     pub is_running: bool,

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::shortage::{Resource, Shortage};
 
-/// Time for a backup to complete, so that a short interval causes no false alarm.
+/// The extra time allowed for a backup to complete, so that a short backup interval causes no false alarm.
 const BACKUP_GRACE: Duration = Duration::from_secs(60);
 
 pub(super) fn settings(facts: &Facts, findings: &mut Findings<'_>) {

@@ -18,7 +18,7 @@ pub use facts::{
     Federation, Gossip, Plugin, ServerProbe, ServerStatus, WaitingTemplate,
 };
 
-/// The most names that one message lists.
+/// The maximum number of names that one message lists.
 const NAMES_MAX: usize = 10;
 
 type Rule = fn(&Facts, &mut Findings<'_>);
@@ -51,7 +51,7 @@ const CHECKS: [(&str, Rule); 18] = [
 pub struct Report {
     /// The agent's node name.
     pub node: String,
-    /// The problems, critical ones first.
+    /// The problems found. Critical problems come first.
     pub problems: Vec<Problem>,
     /// The checks that did not run, or ran only in part.
     pub skipped: Vec<SkippedCheck>,
@@ -61,11 +61,11 @@ pub struct Report {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Problem {
-    /// The check that found it. A newer agent may have checks that are not in [`check_names`].
+    /// The check that found the problem. A newer agent may have checks that are not in [`check_names`].
     pub check: String,
-    /// How urgent it is.
+    /// How urgent the problem is.
     pub severity: Severity,
-    /// What is wrong.
+    /// A description of the problem.
     pub message: String,
     /// What the operator should do.
     pub remedy: String,
@@ -87,7 +87,7 @@ pub enum Severity {
 pub struct SkippedCheck {
     /// The name of the check.
     pub check: String,
-    /// Why it did not run.
+    /// Why the check did not run.
     pub reason: String,
 }
 
@@ -131,7 +131,7 @@ fn list(names: &[String]) -> String {
     }
 }
 
-/// A duration in the largest unit that it contains at least twice.
+/// Formats a duration in the largest unit that fits into it at least twice.
 fn approximately(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "seconds")];
     let (unit, name) = units.into_iter().find(|(unit, _)| ms >= 2 * unit).unwrap_or((1, "ms"));

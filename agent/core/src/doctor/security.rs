@@ -3,7 +3,7 @@
 use super::Severity::{Critical, Warning};
 use super::{AclState, Certificate, CertificateSource, Facts, Findings, approximately, list};
 
-/// The notice that an operator gets before a manually replaced certificate expires.
+/// How long before a manually replaced certificate expires the operator is warned.
 const NOTICE_MS: u64 = 30 * 24 * 3_600_000;
 
 /// How far the built-in CA backdates a certificate.

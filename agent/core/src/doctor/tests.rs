@@ -1,4 +1,4 @@
-//! Each rule on both sides of its threshold, starting from a healthy server.
+//! Tests each rule on both sides of its threshold, starting from a healthy server.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -86,7 +86,7 @@ fn checks_without_data_are_listed_as_skipped() {
 }
 
 #[test]
-fn a_renewed_certificate_is_reported_only_when_renewal_is_overdue() {
+fn an_auto_renewed_certificate_is_reported_only_when_renewal_is_overdue() {
     let built_in = |lifetime_ms| CertificateSource::BuiltInCa { validity_ms: lifetime_ms + HOUR_MS };
     for (source, remaining_ms, severity) in [
         (CertificateSource::File, 30 * 24 * HOUR_MS, None),
@@ -130,7 +130,7 @@ fn disk_thresholds_suit_small_and_large_file_systems() {
 }
 
 #[test]
-fn a_backup_is_old_after_two_intervals() {
+fn a_backup_is_overdue_after_two_intervals() {
     for (minutes, failures, severity) in [(120, 0, None), (61, 1, Some(Warning)), (122, 0, Some(Critical))] {
         let backup = Backup { age: Duration::from_secs(minutes * 60), failures };
         expect(severity.map(|severity| ("backups", severity)).as_slice(), |facts| facts.backup = Some(backup));
@@ -138,13 +138,13 @@ fn a_backup_is_old_after_two_intervals() {
 }
 
 #[test]
-fn a_large_outage_is_one_short_problem() {
+fn a_large_outage_is_reported_as_one_problem_with_a_short_message() {
     let report = expect(&[("gossip", Warning)], |facts| facts.gossip.failed = vec!["node".to_owned(); 5000]);
     assert!(report.problems[0].message.ends_with("node and 4990 more."));
 }
 
 #[test]
-fn a_notifier_is_reported_if_it_fails_is_stuck_or_is_missing_here() {
+fn a_notifier_is_reported_if_it_is_failing_stuck_or_missing_on_this_server() {
     let busy = NotifierStatus {
         plugin: Some("webhook".to_owned()),
         servers: vec!["s2".to_owned()],

@@ -41,8 +41,8 @@ pub const REGEX_BYTES_MAX: usize = 1 << 20;
 pub enum FilterError {
     /// The string is not a valid expression.
     Malformed(String),
-    /// The expression does not match the record schema. Most of Consul's endpoints report this before they examine any
-    /// record, but `/v1/agent/checks` reports it at the first record.
+    /// The expression does not match the record schema. Most of Consul's endpoints report this error before they
+    /// examine any record, but `/v1/agent/checks` reports the error at the first record.
     SchemaMismatch(String),
 }
 
@@ -103,7 +103,7 @@ enum Test {
 enum Operand {
     None,
     Text(String),
-    /// Takes the type of the value that it is compared with.
+    /// An operand that takes the type of the value that it is compared with.
     Untyped(String),
     Int(i64),
     Bool(bool),
@@ -140,7 +140,7 @@ impl Filter {
         self.root.iter().flat_map(Test::fields).collect()
     }
 
-    /// Whether `record` passes the filter. It must belong to the family that the filter was compiled for.
+    /// Whether `record` passes the filter. The record must belong to the family that the filter was compiled for.
     pub fn matches(&self, record: &dyn Selectable) -> bool {
         self.root.as_ref().is_none_or(|test| test.passes(record))
     }

@@ -33,7 +33,7 @@ pub(super) enum Expression {
 pub(super) struct Match {
     pub path: Vec<String>,
     pub operator: Operator,
-    /// Empty for the operators that take none.
+    /// The value to compare with. Empty for operators that take no value.
     pub value: String,
 }
 
@@ -65,7 +65,7 @@ impl Operator {
         }
     }
 
-    /// Returns Consul's result for a missing map key. `matches` passes, deliberately, because it does in Consul.
+    /// Returns Consul's result for a missing map key. The `matches` operator deliberately passes, as it does in Consul.
     pub(super) fn matches_missing_key(self) -> bool {
         match self {
             Operator::Equal | Operator::In | Operator::IsNotEmpty => false,
@@ -95,7 +95,7 @@ const SPACE: &str = r"[ \t\r\n]";
 
 struct Parser<'t> {
     text: &'t str,
-    /// The furthest position at which a terminal failed to match. `expected` holds those terminals.
+    /// The furthest position at which a terminal failed to match. `expected` holds the terminals that failed there.
     furthest: usize,
     expected: BTreeSet<&'static str>,
     /// Errors raised explicitly by rules. They are reported even if another branch matches.
@@ -237,7 +237,7 @@ impl Parser<'_> {
         self.words(at, &[r#""not""#, r#""in""#], true).map(|after| (Operator::NotIn, after))
     }
 
-    /// Matches keywords with whitespace before each, and after the last one if `trailing`.
+    /// Matches keywords with whitespace before each keyword, and after the last keyword if `trailing` is true.
     fn words(&mut self, at: usize, words: &[&'static str], trailing: bool) -> Option<usize> {
         let mut at = at;
         for word in words {

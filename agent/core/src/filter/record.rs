@@ -177,7 +177,7 @@ fn ports<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     select_json(&serde_json::json!(service.listeners().ports), rest)
 }
 
-/// `Proxy` is stored as the client sent it, so it is parsed on demand.
+/// Reads a selector below `Proxy`. That field is stored as the client sent it, so it is parsed on demand.
 fn proxy<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     if service.proxy_json.is_empty() {
         return unset(rest);
@@ -209,7 +209,8 @@ fn unset<'a>(path: &[String]) -> Value<'a> {
     Value::Unset
 }
 
-/// Clients may write request keys in any case and in snake_case.
+/// Whether a key that a client wrote refers to the field `name`. Clients may write keys in any letter case and in
+/// snake_case.
 fn same_key(written: &str, name: &str) -> bool {
     written
         .bytes()

@@ -36,7 +36,7 @@ fn an_empty_filter_matches_everything() {
 }
 
 #[test]
-fn a_regular_expression_that_does_not_compile_is_refused() {
+fn a_regular_expression_that_does_not_compile_is_rejected() {
     let refused = Filter::compile(Family::Checks, "Name matches `(`").expect_err("the parenthesis is open");
     assert!(
         refused.to_string().starts_with(

@@ -1,7 +1,7 @@
 //! Decides whether a device may connect as a site.
 //!
-//! Every device of a fleet may hold the same invitation, so an invitation alone never takes over a name that is or was
-//! in use. Only a valid invitation or ticket causes a write.
+//! Every device of a fleet may hold the same invitation, so an invitation is never enough to claim a site name that is
+//! or was in use. Only a valid invitation or ticket causes a write.
 
 use std::net::SocketAddr;
 
@@ -14,10 +14,10 @@ use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, UnixMs};
 
-/// The devices that may wait for one name.
+/// The maximum number of devices that may wait for approval under one site name.
 pub(super) const PENDING_MAX: usize = 4;
 
-/// Why the hub rejects a site. Sent to the site: variants are only appended.
+/// Why the hub rejects a site. It is sent to the site, so new variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// The site's name or description is invalid.
@@ -26,7 +26,7 @@ pub enum Rejection {
     /// The TLS chain does not authenticate the name.
     #[error("the hub rejected the site's certificate: it has expired or was not issued to a server of this site")]
     Certificate,
-    /// There is neither a record, an invitation nor a ticket.
+    /// The site has no record at the hub, no invitation and no ticket.
     #[error("the site is not registered: create an invitation with `lictor invite -site`")]
     NotInvited,
     /// The invitation's ID or secret is wrong.
@@ -41,7 +41,7 @@ pub enum Rejection {
     /// The invitation does not allow the name.
     #[error("the site's name does not match the invitation's -names pattern: change -datacenter")]
     NameNotAllowed,
-    /// The name is that of the hub or of an equal datacenter.
+    /// The site name is already used by the hub or by a WAN-federated datacenter.
     #[error("the site's name is already used by the hub or a federated datacenter: choose another with -datacenter")]
     NameReserved,
     /// The device was renamed, or cloned after its first start.
@@ -56,7 +56,7 @@ pub enum Rejection {
      the hub"
     )]
     Revoked,
-    /// Too many devices wait for the name.
+    /// Too many devices are waiting for approval under this site name.
     #[error(
         "too many devices with this site name are waiting for approval: give each device a unique -datacenter \
          name"
@@ -73,13 +73,13 @@ pub enum Rejection {
 /// A device whose TLS chain was verified with `ca` for the name in `hello`.
 #[derive(Clone, Copy, Debug)]
 pub struct Applicant<'a> {
-    /// Its handshake.
+    /// The device's handshake.
     pub hello: &'a Hello,
-    /// Its CA.
+    /// The device's CA.
     pub ca: &'a PinnedCa,
-    /// Its address.
+    /// The device's address.
     pub address: SocketAddr,
-    /// Whether the name belongs to a datacenter that the replicated state may not know.
+    /// Whether the site name belongs to another datacenter, which may not be recorded in the replicated state.
     pub is_name_reserved: bool,
 }
 
@@ -88,20 +88,20 @@ pub struct Applicant<'a> {
 pub enum Decision {
     /// The device is registered.
     Accept,
-    /// The device waits for an operator.
+    /// The device must wait for an operator's approval.
     Wait,
-    /// Write this, then decide again.
+    /// The caller must write these operations, and then request a new decision.
     Write(Vec<DocumentOp>),
 }
 
-/// What an invitation or a ticket entitles a device to.
+/// The terms on which an invitation or a ticket admits a device.
 struct Entitlement {
     labels: Labels,
     needs_approval: bool,
     invitation_update: Option<DocumentOp>,
 }
 
-/// Decides about an applicant.
+/// Decides whether an applicant is admitted.
 ///
 /// # Errors
 /// Why the applicant is rejected.
@@ -158,7 +158,7 @@ fn redeem_invitation(
     if !agent_compat::go::matches(&invitation.names, name) {
         return Err(Rejection::NameNotAllowed);
     }
-    // A replacement that was flashed from the same image does not count as another site.
+    // A replacement device that was flashed from the same image does not count as another use of the invitation.
     let devices = site.device.iter().chain(site.pending.iter().map(|pending| &pending.device));
     let mut counted = devices.map(|device| device.invitation).chain(site.revoked.iter().map(|old| old.invitation));
     if !counted.any(|counted| counted == Some(id)) {
@@ -168,11 +168,12 @@ fn redeem_invitation(
         invitation.used += 1;
     }
     let (labels, needs_approval) = (invitation.labels.clone(), invitation.approve);
-    // Written even if unchanged, so that a concurrent cancellation wins.
+    // The invitation is written even if it is unchanged, so that a concurrent cancellation wins.
     Ok(Entitlement { labels, needs_approval, invitation_update: Some(invitation::update(id, &record)) })
 }
 
-/// The site was admitted after the backup from which the hub was restored. It may also have been removed since.
+/// Validates the ticket of a site that was admitted after the backup from which the hub was restored. The site may also
+/// have been removed since then, so it needs approval.
 fn redeem_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<Entitlement, Rejection> {
     let expected = state.site_ticket(&hello.site, ca).ok_or(Rejection::NotInvited)?;
     // Comparing digests reveals nothing about the ticket through timing.

@@ -11,10 +11,10 @@ use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 
-/// The size of every chunk except the last one. Five chunks fit into one command.
+/// The size of every chunk except the last chunk of a blob. Five chunks fit into one Raft command.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
-/// The size of the largest blob.
+/// The maximum size of a blob.
 pub const BLOB_BYTES_MAX: u64 = crate::state::plugin::FILE_BYTES_MAX;
 
 /// Identifies a blob. The digest is a string in JSON.
@@ -61,7 +61,7 @@ impl BlobRef {
         BlobRef { digest: Digest::of(content), size: content.len() as u64 }
     }
 
-    /// The number of chunks. An empty blob has none.
+    /// Returns the number of chunks. An empty blob has no chunks.
     pub fn chunks(&self) -> u32 {
         u32::try_from(self.size.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
     }
@@ -89,7 +89,7 @@ pub enum SealError {
     /// A chunk has not been stored.
     #[error("chunk {0} is missing")]
     Missing(u32),
-    /// The chunks have another size or digest.
+    /// The stored chunks do not match the blob's size or digest.
     #[error("the content does not match its digest")]
     Mismatch,
 }
@@ -116,8 +116,8 @@ pub fn put_small(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
     chunk.into_iter().chain([put(&digest.hex(), &Seal { size, sealed_ms: now_ms })]).collect()
 }
 
-/// Verifies the stored chunks and seals the blob. This hashes the whole blob, so call it off the runtime. The caller
-/// must not write or delete chunks of the blob until the operation has been applied.
+/// Verifies the stored chunks and seals the blob. This function hashes the whole blob, so do not call it on an async
+/// runtime thread. The caller must not write or delete chunks of the blob until the operation has been applied.
 ///
 /// # Errors
 /// A chunk is missing or wrong.
@@ -129,7 +129,8 @@ pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<DocumentOp,
     Ok(put(&blob.digest.hex(), &Seal { size: blob.size, sealed_ms: now_ms }))
 }
 
-/// Deletes a blob, the seal first. Write the operations in order, in as many commands as necessary.
+/// Returns the operations that delete a blob, starting with its seal. Write the operations in order, in as many
+/// commands as necessary.
 pub fn delete(state: &State, digest: &Digest) -> Vec<DocumentOp> {
     let documents = state.documents_below(Collection::Blob, digest.hex());
     documents
@@ -157,13 +158,13 @@ impl State {
         self.has_blob(blob).then(|| self.joined_chunks(blob).ok())?
     }
 
-    /// One chunk of a blob, which may be incomplete.
+    /// Returns one chunk of a blob, even if the blob is incomplete.
     pub fn blob_chunk(&self, digest: &Digest, number: u32) -> Option<Vec<u8>> {
         let document = self.document(Collection::Blob, &chunk_id(digest, number)).value?;
         STANDARD.decode(serde_json::from_str::<Chunk>(&document.text).ok()?.data).ok()
     }
 
-    /// The first chunk of a blob that has not been stored.
+    /// Returns the number of a blob's first missing chunk.
     pub fn first_missing_chunk(&self, blob: &BlobRef) -> Option<u32> {
         (0..blob.chunks())
             .find(|number| self.document(Collection::Blob, &chunk_id(&blob.digest, *number)).value.is_none())

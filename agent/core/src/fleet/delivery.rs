@@ -1,8 +1,9 @@
 //! The messages that deliver a site's desired state.
 //!
-//! The site opens one stream with its [`Position`]. The hub responds with an [`Update`], and sends another one whenever
-//! the site's bundle changes. Each update is the difference from the previous one, and needs no acknowledgment. Small
-//! contents travel in the update. The site requests the others by [`ChunkId`] on other streams.
+//! The site opens one stream with its [`Position`]. The hub responds with an [`Update`], and sends another update
+//! whenever the site's bundle changes. Each update is the difference from the previous bundle, and needs no
+//! acknowledgment. The content of small items is inlined in the update. The site requests larger contents by
+//! [`ChunkId`] on other streams.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +13,19 @@ use super::blob::BlobRef;
 use super::desired::{Bundle, ItemKind, Items, RevisionId};
 use crate::digest::Digest;
 
-/// The largest encoded [`Update`].
+/// The maximum size of an encoded [`Update`].
 pub const UPDATE_BYTES_MAX: usize = 16 << 20;
 
-/// The largest content in an update, and the limit for all contents in one update.
+/// The size limits for inlined content: per item, and for all items in one update.
 const INLINE_BYTES_MAX: u64 = 4 << 10;
 const INLINE_TOTAL_MAX: u64 = 64 << 10;
 
-/// The limits of one request for chunks. The response fits into one Raft command.
+/// The maximum number of chunks in one fetch request. Within the fetch limits, a response fits into one Raft command.
 pub const FETCH_CHUNKS_MAX: usize = 30;
-/// See [`FETCH_CHUNKS_MAX`].
+/// The maximum total size of the chunks in one fetch request. See [`FETCH_CHUNKS_MAX`].
 pub const FETCH_BYTES_MAX: usize = 256 << 10;
 
-/// The contents that arrived in an update.
+/// The item contents that were inlined in an update, by digest.
 pub type InlineContents = BTreeMap<Digest, Vec<u8>>;
 
 /// Identifies a bundle. A revision number is not enough: labels change, and a restored hub reuses numbers.
@@ -54,12 +55,12 @@ enum Content {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
     target: Position,
-    /// The removed items. `None` removes all of them.
+    /// The removed items. `None` removes all previous items.
     removed: Option<Vec<(ItemKind, String)>>,
     changed: Vec<(ItemKind, String, Content)>,
 }
 
-/// An update was computed against another bundle.
+/// The error for an update that was computed against a different bundle than the site has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the hub's update does not match the desired state that this site has")]
 pub struct UpdateMismatch;
@@ -67,7 +68,8 @@ pub struct UpdateMismatch;
 impl Update {
     /// The difference between two bundles. `read` returns the content of a small blob.
     ///
-    /// Without a `base`, the update lists every item and has no contents, because the site may have most of them.
+    /// Without a `base`, the update lists every item but inlines no contents, because the site may already have most of
+    /// the contents.
     pub fn between(base: Option<&Items>, target: &Bundle, read: impl Fn(&BlobRef) -> Option<Vec<u8>>) -> Update {
         let mut budget = INLINE_TOTAL_MAX;
         let mut content = |blob: &BlobRef| {
@@ -84,10 +86,10 @@ impl Update {
         }
     }
 
-    /// Turns the previous bundle into the new one.
+    /// Applies the update to the previous bundle in place, and returns the inlined contents.
     ///
     /// # Errors
-    /// The result is not the hub's bundle. Discard it.
+    /// The resulting bundle differs from the hub's bundle. The caller must discard `bundle`.
     pub fn apply_to(self, bundle: &mut Bundle) -> Result<InlineContents, UpdateMismatch> {
         match &self.removed {
             Some(removed) => removed.iter().for_each(|key| _ = bundle.items.remove(key)),
@@ -120,7 +122,7 @@ pub struct ChunkId {
     pub number: u32,
 }
 
-/// The response to a request for chunks. Variants are only appended.
+/// The response to a request for chunks. New variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FetchReply {
     /// The payload has the chunks, in the requested order.

@@ -1,7 +1,7 @@
-//! When a site dials its hub, and at which address.
+//! Decides when a site dials its hub, and at which address.
 //!
 //! Every attempt costs several kilobytes of a metered uplink. Attempts are therefore frequent only at the start of an
-//! outage. All delays are random, so that the sites of a restarted hub do not return together.
+//! outage. All delays are random, so that the sites of a restarted hub do not reconnect at the same time.
 
 use std::time::Duration;
 
@@ -11,20 +11,21 @@ use crate::backoff::{Backoff, jittered};
 const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// The longest delay while the hub is unreachable, by the duration of the outage.
+/// The maximum retry delay while the hub is unreachable. Each pair is an outage duration and the maximum delay until
+/// the outage has lasted that long.
 const UNREACHABLE: [(Duration, Duration); 3] = [
     (Duration::from_secs(15 * 60), Duration::from_secs(5)),
     (DAY, MINUTE),
     (Duration::MAX, Duration::from_secs(5 * 60)),
 ];
 
-/// The longest delay after a rejection.
+/// The maximum retry delay after a rejection.
 const REJECTED: Duration = Duration::from_secs(15 * 60);
 
-/// How an attempt ended.
+/// How a connection attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// No server of the hub responded, or it had no leader.
+    /// No server of the hub responded, or the hub had no leader.
     Unreachable,
     /// The hub rejected the site.
     Rejected,
@@ -32,7 +33,7 @@ pub enum Outcome {
     Closed(Duration),
 }
 
-/// The attempts of one site to reach one hub.
+/// The schedule of one site's connection attempts to one hub.
 #[derive(Clone, Debug)]
 pub struct HubSchedule {
     /// The position in the address list.
@@ -46,12 +47,12 @@ pub struct HubSchedule {
     /// Rejections since the last connection.
     rejections: u32,
     outage_start: Option<Instant>,
-    /// When the last connection ended, however short it was.
+    /// When the last connection ended, even if that connection was very short.
     last_closed: Option<Instant>,
 }
 
 impl HubSchedule {
-    /// `random` selects the first address, which spreads the sites over the hub's servers.
+    /// Creates a schedule. `random` selects the first address, which spreads the sites over the hub's servers.
     pub fn new(random: u64) -> HubSchedule {
         let cursor = (random % (1 << 16)) as usize;
         HubSchedule {
@@ -67,7 +68,8 @@ impl HubSchedule {
 
     /// The address for the next attempt; `None` if the list is empty.
     pub fn address<'a>(&mut self, addresses: &'a [String]) -> Option<&'a String> {
-        // Once all addresses have failed, the uplink is probably down: every second attempt uses the one that worked.
+        // Once all addresses have failed, the uplink is probably down, so every second attempt uses the address that
+        // last worked.
         self.is_returning = self.failures as usize > addresses.len() && !self.is_returning && self.responsive.is_some();
         if !self.is_returning {
             self.cursor = self.cursor.wrapping_add(1);
@@ -79,7 +81,7 @@ impl HubSchedule {
         self.responsive.filter(|_| self.is_returning).unwrap_or(self.cursor)
     }
 
-    /// Records how an attempt ended, and returns the delay before the next one.
+    /// Records how an attempt ended, and returns the delay before the next attempt.
     pub fn ended(&mut self, now: Instant, outcome: Outcome, random: u64) -> Duration {
         if outcome != Outcome::Unreachable {
             self.responsive = Some(self.position());
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_become_rare_however_they_fail() {
+    fn dial_attempts_back_off_whether_the_hub_is_unreachable_or_disconnects_at_once() {
         for outcome in [Outcome::Unreachable, Outcome::Closed(Duration::ZERO)] {
             assert!((290..310).contains(&attempts_within(1, outcome)));
             assert_eq!(attempts_within(72, outcome) - attempts_within(48, outcome), 384);
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_connection_ends_a_long_outage() {
+    fn the_first_short_connection_after_a_long_outage_resets_the_backoff() {
         let (mut schedule, later) = (HubSchedule::new(0), Instant::START + 7 * DAY);
         schedule.ended(Instant::START, Outcome::Closed(MINUTE), 0);
         (0..30).for_each(|_| _ = schedule.ended(later, Outcome::Unreachable, 0));
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn other_servers_are_tried_first_and_then_the_last_one_most_often() {
+    fn other_servers_are_tried_first_and_then_the_last_working_server_most_often() {
         let (mut schedule, addresses) = (HubSchedule::new(7), ["a", "b", "c", "d"].map(String::from));
         let mut attempt = |outcome| {
             let address = schedule.address(&addresses).unwrap();

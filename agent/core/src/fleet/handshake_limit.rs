@@ -8,7 +8,8 @@ use crate::Instant;
 
 const PER_SECOND: u32 = 200;
 
-/// One address cannot use up the whole rate, but thousands of sites behind one NAT still connect within minutes.
+/// The handshake limit per second for one IP address. One address cannot use up the total rate, but thousands of sites
+/// behind one NAT still connect within minutes.
 const PER_SECOND_AND_ADDRESS: u32 = 50;
 
 /// Counts the handshakes of the current second.
@@ -20,7 +21,7 @@ pub struct HandshakeLimit {
 }
 
 impl HandshakeLimit {
-    /// Counts a handshake if it may start now.
+    /// Returns whether a handshake from `address` may start now, and counts the handshake if so.
     pub fn admit(&mut self, now: Instant, address: IpAddr) -> bool {
         if now >= self.until {
             *self = HandshakeLimit { until: now + Duration::from_secs(1), ..HandshakeLimit::default() };
@@ -40,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_leaves_capacity_for_others() {
+    fn one_address_cannot_use_up_the_total_handshake_rate() {
         let mut limit = HandshakeLimit::default();
         let mut flood = |(second, host)| {
             let now = Instant::from_start(Duration::from_secs(second));

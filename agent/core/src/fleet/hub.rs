@@ -1,4 +1,5 @@
-//! A site's record of its hub. It is replicated, so whichever server is the leader can connect.
+//! A site's record of its hub. The record is replicated, so that any server can connect to the hub once it is the
+//! leader.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -14,7 +15,7 @@ use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 
 const PREFIX: &str = "hub/";
 
-/// How far the time must advance before it is stored again, so that reconnecting normally writes nothing.
+/// How far `passed_ms` must advance before it is stored again, so that reconnecting normally writes nothing.
 const TIME_STEP_MS: u64 = 24 * 3600 * 1000;
 
 const SEEN_INVITATIONS_MAX: usize = 32;
@@ -31,7 +32,7 @@ pub enum Stage {
     Left,
 }
 
-/// What a site knows about a hub. It has no `Debug`, because the invitation is a secret.
+/// A site's record of a hub. This type does not implement `Debug`, because the invitation is a secret.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Hub {
@@ -46,7 +47,7 @@ pub struct Hub {
     pub cas: Vec<PinnedCa>,
     /// The addresses in the invitation.
     initial_addresses: Vec<String>,
-    /// The addresses that the hub has sent since.
+    /// The addresses that the hub has announced in its handshakes.
     announced_addresses: Vec<String>,
     /// The hub's proof of admission.
     pub ticket: String,
@@ -71,16 +72,17 @@ impl Hub {
         validity.contains(&now_ms) || validity.end >= self.passed_ms
     }
 
-    /// Takes in the hub's handshake, which arrived from `address` with the CA `ca`.
+    /// Updates the record from the hub's handshake, which arrived from `address` with the CA `ca`.
     pub fn welcomed(&mut self, welcome: &Welcome, ca: PinnedCa, address: SocketAddr, now_ms: UnixMs) {
         (self.stage, self.invitation) = (Stage::Joined, None);
         self.ticket.clone_from(&welcome.ticket);
-        // During a rolling change of the CA, the servers that have switched announce the old CA as the next one.
+        // During a rolling change of the CA, the servers that have switched announce the old CA as `next_ca`.
         self.cas = [ca].into_iter().chain(welcome.next_ca.clone()).collect();
         if !welcome.configured_addresses.is_empty() {
             self.announced_addresses.clone_from(&welcome.configured_addresses);
         } else if welcome.server_addresses.contains(&address.to_string()) {
-            // Otherwise the hub is behind port forwarding, and its own addresses are of no use here.
+            // If the dialed address is not among the servers' addresses, the hub is behind port forwarding, and this
+            // site cannot use those addresses.
             for address in welcome.server_addresses.iter().take(ADDRESSES_MAX) {
                 if !self.addresses().any(|known| known == address) {
                     self.announced_addresses.insert(0, address.clone());
@@ -120,7 +122,7 @@ impl State {
     }
 }
 
-/// Changes the record of a hub, or creates it. Returns `None` if `change` leaves it as it is.
+/// Changes the record of a hub, or creates the record. Returns `None` if `change` leaves the record unchanged.
 pub fn update(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Option<DocumentOp> {
     let mut record = state.hub(name).unwrap_or_else(|| unwritten(Hub::default()));
     let before = record.content.known.clone();
@@ -128,7 +130,8 @@ pub fn update(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Optio
     (record.content.known != before).then(|| store(&format!("{PREFIX}{name}"), &record))
 }
 
-/// Stores an invitation. One that was stored before is ignored unless an operator passes it `again`.
+/// Stores an invitation. An invitation that was stored before is ignored, unless `again` shows that an operator has
+/// passed it again.
 pub fn join(state: &State, invitation: &Invitation, again: bool) -> Option<DocumentOp> {
     update(state, &invitation.datacenter, |hub| {
         if !hub.seen_invitations.contains(&invitation.id) {
@@ -142,7 +145,7 @@ pub fn join(state: &State, invitation: &Invitation, again: bool) -> Option<Docum
     })
 }
 
-/// Prepares an equal datacenter to become a site of `name`.
+/// Prepares this WAN-federated datacenter to become a site of the hub `name`.
 pub fn convert(state: &State, name: &str, ca: PinnedCa, initial_addresses: Vec<String>) -> Option<DocumentOp> {
     update(state, name, |hub| {
         (hub.stage, hub.cas, hub.initial_addresses) = (Stage::Converting, vec![ca], initial_addresses)

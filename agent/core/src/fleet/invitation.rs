@@ -26,11 +26,11 @@ pub struct SiteInvitation {
     pub until_ms: UnixMs,
     /// The number of sites that may use the invitation.
     pub uses: u32,
-    /// The number of sites that have used it.
+    /// The number of sites that have used the invitation.
     pub used: u32,
-    /// The glob pattern that their names must match.
+    /// The glob pattern that the site names must match.
     pub names: String,
-    /// The labels that they receive.
+    /// The labels that the invited sites receive.
     pub labels: Labels,
     /// Whether each site waits for `site approve`.
     pub approve: bool,
@@ -40,7 +40,7 @@ impl SiteInvitation {
     /// Validates a new invitation.
     ///
     /// # Errors
-    /// Names the invalid field.
+    /// A field is invalid. The message names the field.
     pub fn check(&self) -> Result<(), String> {
         if !(1..=USES_MAX).contains(&self.uses) {
             return Err(format!("Uses must be from 1 to {USES_MAX}"));
@@ -71,7 +71,7 @@ pub(super) fn update(id: u64, record: &Record<SiteInvitation>) -> DocumentOp {
     DocumentOp::Put { document: Box::new(document), cas: Some(record.index) }
 }
 
-/// Deletes an invitation of any kind. Returns `None` if there is none with this ID.
+/// Deletes an invitation of any kind. Returns `None` if no invitation has this ID.
 pub fn cancel(state: &State, id: u64) -> Option<DocumentOp> {
     let candidates = [(Collection::Site, document_id(id)), (Collection::Invitation, format!("{id:016x}"))];
     let (collection, id) = candidates.into_iter().find(|(of, id)| state.document(*of, id).value.is_some())?;
@@ -84,12 +84,12 @@ struct TicketKey {
     key: [u64; 4],
 }
 
-/// Makes this datacenter a hub by creating its ticket key. Returns `None` if it is a hub already.
+/// Makes this datacenter a hub by creating its ticket key. Returns `None` if the datacenter is already a hub.
 pub fn become_hub(state: &State, random: [u64; 4]) -> Option<DocumentOp> {
     (!state.is_hub()).then(|| store(KEY_ID, &unwritten(TicketKey { key: random })))
 }
 
-/// Signals that [`State::is_hub`] has changed.
+/// Returns the topic that signals a change of [`State::is_hub`].
 pub fn hub_topic() -> Topic {
     Topic::document(Collection::Site, KEY_ID)
 }

@@ -1,10 +1,10 @@
 //! The rules for a hub and its sites.
 //!
-//! A site is a datacenter with one connection to its hub. It is not a member of the WAN gossip pool, so its traffic
-//! does not depend on the number of sites. The hub trusts it only as far as [`policy`] says.
+//! A site is a datacenter with one connection to its hub. A site is not a member of the WAN gossip pool, so its traffic
+//! does not depend on the number of sites. The hub grants a site only the permissions that [`policy`] defines.
 //!
-//! The registry and the site policies are documents of [`Collection::Site`]. The pool never reads CAs from there, so a site cannot
-//! authenticate as an equal datacenter.
+//! The registry and the site policies are documents of [`Collection::Site`]. The WAN pool never reads CAs from that
+//! collection, so a site cannot authenticate as a member of the pool.
 
 pub mod admission;
 pub mod applied;
@@ -57,7 +57,7 @@ fn is_name_byte(byte: u8) -> bool {
 /// Validates labels before they are stored.
 ///
 /// # Errors
-/// There are too many, or a key or value is invalid.
+/// There are too many labels, or a key or value is invalid.
 pub fn check_labels(labels: &Labels) -> Result<(), String> {
     if labels.contains_key(NAME_LABEL) {
         return Err(format!("the label {NAME_LABEL:?} is reserved for the site's name: choose another key"));
@@ -103,7 +103,7 @@ impl PinnedCa {
         PinnedCa(STANDARD.encode(der))
     }
 
-    /// The certificate. It is empty, and so verifies nothing, if the stored text is invalid.
+    /// Returns the certificate as DER. If the stored text is invalid, the result is empty and so verifies nothing.
     pub fn der(&self) -> Vec<u8> {
         STANDARD.decode(&self.0).unwrap_or_default()
     }
@@ -117,19 +117,20 @@ impl PinnedCa {
 /// Why a datacenter may not be a member of the WAN gossip pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Exclusion {
-    /// `site remove` was run for it.
+    /// `site remove` was run for the datacenter.
     #[error("was removed from the federation: create a new invitation with `lictor invite -wan`")]
     Removed,
-    /// It is a site of this datacenter.
+    /// The remote datacenter is a site of the local datacenter.
     #[error("is registered as a site and cannot join the WAN pool")]
     Site,
-    /// It is a hub of this datacenter.
+    /// The remote datacenter is a hub of the local datacenter.
     #[error("is registered as a hub and cannot join the WAN pool")]
     Hub,
 }
 
 impl State {
-    /// Why `datacenter` may not be a member of the WAN pool, if so. Topic: `documents` of [`Collection::Site`].
+    /// Returns the reason why `datacenter` is excluded from the WAN pool, or `None` if it is not excluded. Topic:
+    /// `documents` of [`Collection::Site`].
     pub fn pool_exclusion(&self, datacenter: &str) -> Option<Exclusion> {
         let name = datacenter.to_ascii_lowercase();
         match self.site(&name).map(|record| record.content.known) {

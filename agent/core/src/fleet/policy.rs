@@ -1,4 +1,4 @@
-//! Site policies: what sites may do at the hub and at each other. They apply with or without ACLs.
+//! Site policies: the permissions of sites at the hub and at other sites. The policies apply with or without ACLs.
 //!
 //! A policy selects sites by label, so one write covers a whole fleet, including sites that join later.
 
@@ -20,7 +20,7 @@ use crate::watch::Topic;
 
 const DOCUMENT_ID: &str = "policies";
 
-/// Stands for the name of the requesting site.
+/// The placeholder for the name of the requesting site.
 const PLACEHOLDER: &str = "${site}";
 
 const RULES_BYTES_MAX: usize = 32 << 10;
@@ -121,7 +121,7 @@ pub fn list(state: &State) -> BTreeMap<String, SitePolicy> {
 /// Creates or replaces a policy.
 ///
 /// # Errors
-/// Names the invalid field.
+/// A field is invalid. The message names the field.
 pub fn write(state: &State, name: &str, policy: SitePolicy) -> Result<DocumentOp, String> {
     if !is_name(name) {
         return Err("a policy name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
@@ -139,12 +139,12 @@ pub fn delete(state: &State, name: &str) -> Option<DocumentOp> {
     Some(store(DOCUMENT_ID, &record))
 }
 
-/// Signals a change to any policy.
+/// Returns the topic that signals a change to any policy.
 pub fn topic() -> Topic {
     Topic::document(Collection::Site, DOCUMENT_ID)
 }
 
-/// The index of the last change to a policy; zero if there was none.
+/// Returns the index of the last change to a policy, or zero if no policy was ever written.
 pub fn index(state: &State) -> Index {
     state.document(Collection::Site, DOCUMENT_ID).value.map_or(0, |document| document.modify_index)
 }
@@ -154,20 +154,21 @@ pub fn index(state: &State) -> Index {
 pub struct Policies(Vec<(SitePolicy, Vec<Rule>)>);
 
 impl Policies {
-    /// Parses the stored policies. If one cannot be parsed, none applies: it may contain a restriction.
+    /// Parses the stored policies. If any policy cannot be parsed, no policy applies, because the unparsable policy may
+    /// contain a restriction.
     pub fn compile(state: &State) -> Policies {
         let compiled = list(state).into_values().map(|policy| policy.compile().map(|rules| (policy, rules)));
         Policies(compiled.collect::<Result<_, _>>().unwrap_or_default())
     }
 
-    /// What a site may do at the hub. Every site may download published plugins.
+    /// Returns a site's permissions at the hub. Every site may download published plugins.
     pub fn at_hub(&self, from: (&str, &Labels)) -> RuleSet {
         let mut rules = self.rules(from, Labels::is_empty);
         rules.push(Rule { kind: Kind::Key, name: KEY_PREFIX.to_owned(), is_prefix: true, grant: Grant::List });
         RuleSet::only(rules)
     }
 
-    /// What a site may do at another site. `None` if it may not learn that the other site exists.
+    /// Returns the permissions of the site `from` at the site `to`, or `None` if `from` may not learn that `to` exists.
     pub fn at_site(&self, from: (&str, &Labels), to: (&str, &Labels)) -> Option<RuleSet> {
         let rules = self.rules(from, |selector| !selector.is_empty() && selects(selector, to.0, to.1));
         (from.0 != to.0 && rules.iter().any(|rule| rule.grant != Grant::Deny)).then(|| RuleSet::only(rules))
@@ -190,7 +191,7 @@ pub fn forbids_connection(state: &State, datacenter: &str, service: &str) -> boo
         .is_some_and(|record| is_forbidden(&Policies::compile(state), &name, &record.content.known, service))
 }
 
-/// Every site for which [`forbids_connection`] holds.
+/// Returns every site for which [`forbids_connection`] is true.
 pub fn forbidden_sites(state: &State, service: &str) -> BTreeSet<String> {
     let policies = Policies::compile(state);
     let forbids = |name: &&str| {
@@ -204,7 +205,8 @@ fn is_forbidden(policies: &Policies, name: &str, site: &Site, service: &str) -> 
 }
 
 impl Caller {
-    /// The permissions that all limits have in common. `modify_index` is the local index at which they last changed.
+    /// Resolves the caller to the permissions that all of its limits have in common. `modify_index` is the local index
+    /// at which the permissions last changed.
     pub fn resolve(self, modify_index: Index) -> ResolvedToken {
         let encoded = postcard::to_allocvec(&self.limits).expect("postcard supports every type in a rule");
         let limits = self.limits.into_iter().map(|RuleSet { rules, default }| Permissions::new(rules, default));

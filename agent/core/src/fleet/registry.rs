@@ -1,4 +1,4 @@
-//! The site registry: the hub's record of each site name, and the operator's changes to it.
+//! The site registry: the hub's record of each site name, and the operator's changes to those records.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use crate::watch::Topic;
 
 const PREFIX: &str = "site/";
 
-/// The revoked keys that are kept for a name. An older one is treated as a new device, which needs approval.
+/// The maximum number of revoked keys that are kept for a site name. An older key is treated as a new device, which
+/// needs approval.
 const REVOKED_MAX: usize = 32;
 
 /// A site's hardware, identified by the CA that it created at its first start.
@@ -24,16 +25,16 @@ pub struct Device {
     /// The CA of the site's servers.
     #[serde(rename = "CA")]
     pub ca: PinnedCa,
-    /// Whether the CA comes from `ca_file`, so that other sites may share it.
+    /// Whether the CA comes from `ca_file`, in which case other sites may share the CA.
     #[serde(rename = "ExternalCA")]
     pub external_ca: bool,
     /// The ID of the invitation that the device presented.
     pub invitation: Option<u64>,
     /// The server that connected.
     pub server: ServerInfo,
-    /// The address from which it connected.
+    /// The address from which the server connected.
     pub address: SocketAddr,
-    /// When the device was admitted, or began to wait.
+    /// When the device was admitted, or began to wait for approval.
     pub since_ms: UnixMs,
 }
 
@@ -43,7 +44,7 @@ pub struct Device {
 pub struct PendingDevice {
     /// The device.
     pub device: Device,
-    /// The labels of its invitation.
+    /// The labels from the device's invitation.
     pub labels: Labels,
 }
 
@@ -51,13 +52,13 @@ pub struct PendingDevice {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RevokedDevice {
-    /// The fingerprint of its CA.
+    /// The fingerprint of the device's CA.
     pub fingerprint: String,
-    /// The invitation that is stored on the device, and so cannot bring it back.
+    /// The ID of the invitation that is stored on the device. That invitation cannot be used to readmit the device.
     pub invitation: Option<u64>,
 }
 
-/// Everything that the hub stores about one name.
+/// The hub's record of one site name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Site {
@@ -71,7 +72,8 @@ pub struct Site {
     pub pending: Vec<PendingDevice>,
     /// The devices that have lost this name, the oldest first.
     pub revoked: Vec<RevokedDevice>,
-    /// Whether the name was removed. Its next device needs approval, because policies may grant it the old site's data.
+    /// Whether the site was removed. The next device with this name needs approval, because policies may grant that
+    /// device access to the old site's data.
     pub removed: bool,
 }
 
@@ -134,12 +136,12 @@ impl Site {
 }
 
 impl State {
-    /// The record of a name, which may be pending or removed. Topic: [`topic`].
+    /// Returns the record of a site, even if the site is pending or removed. Topic: [`topic`].
     pub fn site(&self, name: &str) -> Option<Record<Site>> {
         load(self, &document_id(name))
     }
 
-    /// The undecoded record of a name.
+    /// Returns the undecoded record of a site.
     pub fn site_document(&self, name: &str) -> Option<Arc<Document>> {
         self.document(Collection::Site, &document_id(name)).value
     }
@@ -156,7 +158,7 @@ impl State {
     }
 }
 
-/// Signals a change to the record of a name.
+/// Returns the topic that signals a change to the record of a site.
 pub fn topic(name: &str) -> Topic {
     Topic::document(Collection::Site, &document_id(name))
 }
@@ -173,7 +175,8 @@ fn existing(state: &State, name: &str) -> Result<Record<Site>, ChangeError> {
     state.site(name).ok_or_else(|| ChangeError::Unknown(name.to_owned()))
 }
 
-/// Writes a record. The fingerprint is a unique document name, so one built-in CA cannot hold two sites.
+/// Writes a site's record. The CA fingerprint is a unique document name, so one built-in CA cannot be registered for
+/// two sites.
 pub(super) fn save(name: &str, record: &Record<Site>) -> DocumentOp {
     let own_ca = record.content.known.device.iter().filter(|device| !device.external_ca);
     let names = own_ca.map(|device| device.ca.fingerprint()).collect();
@@ -182,7 +185,7 @@ pub(super) fn save(name: &str, record: &Record<Site>) -> DocumentOp {
 }
 
 /// Admits the pending device whose fingerprint starts with `fingerprint`. With `replace`, the registered device is
-/// revoked and the labels stay.
+/// revoked and the site keeps its labels.
 ///
 /// # Errors
 /// See [`ChangeError`].
@@ -214,7 +217,7 @@ pub fn approve(
     Ok(save(name, &record))
 }
 
-/// Revokes one pending device and leaves the site as it is.
+/// Revokes one pending device and leaves the rest of the site's record unchanged.
 ///
 /// # Errors
 /// No single pending device has a fingerprint that starts with `fingerprint`.
@@ -225,8 +228,8 @@ pub fn reject(state: &State, name: &str, fingerprint: &str) -> Result<DocumentOp
     Ok(save(name, &record))
 }
 
-/// Removes a site with its pending devices, or an equal datacenter. `is_in_pool` covers datacenters with a shared CA,
-/// which have no record.
+/// Removes a site with its pending devices, or a WAN-federated datacenter. `is_in_pool` identifies federated
+/// datacenters with a shared CA, which have no record.
 ///
 /// # Errors
 /// The name is unknown.
@@ -242,14 +245,14 @@ pub fn remove(state: &State, name: &str, is_in_pool: bool) -> Result<Vec<Documen
     Ok(vec![save(name, &record), distrust_datacenter(name)])
 }
 
-/// Lets a removed name join the WAN pool again. Returns `None` unless the name was removed.
+/// Lets a removed datacenter join the WAN pool again. Returns `None` unless the datacenter was removed.
 pub fn readmit(state: &State, name: &str) -> Option<DocumentOp> {
     let mut record = state.site(name).filter(|record| record.content.known.removed)?;
     record.content.known.removed = false;
     Some(save(name, &record))
 }
 
-/// Turns an equal datacenter into a site.
+/// Turns a WAN-federated datacenter into a site.
 pub fn convert(state: &State, name: &str, device: Device) -> Vec<DocumentOp> {
     let mut record = load_or_new(state, name);
     record.content.known.device = Some(device);
@@ -281,7 +284,7 @@ pub enum Observation {
     Offline(UnixMs),
 }
 
-/// Stores an observation if the site's status or server has changed. A new address alone causes no write.
+/// Stores an observation if the site's status or server has changed. A change of only the address causes no write.
 pub fn checkpoint(state: &State, name: &str, site: &Site, observed: Observation) -> Option<DocumentOp> {
     let is_current = match &observed {
         Observation::Online(server, _) => site.offline_since_ms.is_none() && site.device.as_ref()?.server == *server,

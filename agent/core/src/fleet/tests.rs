@@ -1,4 +1,4 @@
-//! The life of a site, against the replicated state.
+//! Tests of a site's lifecycle against the replicated state.
 
 use super::admission::{Applicant, Decision, PENDING_MAX, Rejection, decide};
 use super::invitation::{SiteInvitation, become_hub, cancel};
@@ -26,7 +26,7 @@ fn invitation(uses: u32) -> SiteInvitation {
     SiteInvitation { secret, until_ms: 1_000, uses, used: 0, names: "shop*".into(), labels, approve: false }
 }
 
-/// A hub whose invitation 1 has this many uses.
+/// Returns the state of a hub with one invitation, which has the ID 1 and allows `uses` uses.
 fn hub(uses: u32) -> State {
     let mut state = State::default();
     write(&mut state, |state| vec![become_hub(state, [1, 2, 3, 4]).unwrap(), invitation(uses).create(1)]);
@@ -64,7 +64,7 @@ fn connect(state: &mut State, site: &str, key: u8, invitation: Option<u64>) -> R
 }
 
 #[test]
-fn an_invitation_admits_only_what_it_says() {
+fn admission_enforces_the_invitations_secret_expiry_name_pattern_and_use_limit() {
     let state = &mut hub(2);
     let expired = SiteInvitation { until_ms: 499, ..invitation(1) };
     let other_secret = SiteInvitation { secret: Digest::of(b"other"), ..invitation(1) };
@@ -85,7 +85,7 @@ fn an_invitation_admits_only_what_it_says() {
 }
 
 #[test]
-fn a_replacement_waits_and_keeps_the_labels() {
+fn a_replacement_device_waits_for_approval_and_keeps_the_site_labels() {
     let state = &mut hub(1);
     connect(state, "shop1", 1, Some(1)).unwrap();
     write(state, |state| vec![relabel(state, "shop1", &labels("ring= city=oslo")).unwrap()]);
@@ -106,7 +106,7 @@ fn a_replacement_waits_and_keeps_the_labels() {
 }
 
 #[test]
-fn nothing_on_a_stolen_device_regains_its_name() {
+fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
     let state = &mut hub(100);
     connect(state, "shop1", 1, Some(1)).unwrap();
     let ticket = state.site_ticket("shop1", &ca(1)).unwrap();
@@ -123,7 +123,7 @@ fn nothing_on_a_stolen_device_regains_its_name() {
 }
 
 #[test]
-fn a_ticket_lets_only_its_own_device_wait_at_a_restored_hub() {
+fn a_restored_hub_accepts_a_ticket_for_approval_only_from_the_ticketed_device() {
     let restored = &mut hub(1);
     let ticket = restored.site_ticket("shop1", &ca(1)).unwrap();
     let results = [("shop2", 1), ("shop1", 2), ("shop1", 1)]
@@ -132,7 +132,7 @@ fn a_ticket_lets_only_its_own_device_wait_at_a_restored_hub() {
 }
 
 #[test]
-fn a_checkpoint_writes_only_changes() {
+fn a_checkpoint_is_written_only_when_the_site_status_changes() {
     let state = &mut hub(1);
     connect(state, "shop1", 1, Some(1)).unwrap();
     let online = || Observation::Online(ServerInfo::default(), ([192, 0, 2, 9], 9).into());
@@ -144,7 +144,7 @@ fn a_checkpoint_writes_only_changes() {
 }
 
 #[test]
-fn policies_apply_by_label_and_are_narrowed_by_the_caller() {
+fn site_policies_apply_by_label_and_are_narrowed_by_the_callers_permissions() {
     let state = &mut hub(1);
     let rules = r#"key_prefix "sites/${site}/" { policy = "write" }"#.to_owned();
     let own_keys = SitePolicy { from: labels("ring=2"), rules, ..SitePolicy::default() };
@@ -167,7 +167,7 @@ fn policies_apply_by_label_and_are_narrowed_by_the_caller() {
 }
 
 #[test]
-fn unsafe_rules_are_rejected() {
+fn site_policies_with_unsafe_rules_are_rejected() {
     for (rules, error) in [
         (r#"operator = "read""#, "operator:read is not"),
         (r#"acl = "write""#, "acl:write is not"),

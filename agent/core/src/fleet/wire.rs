@@ -1,4 +1,4 @@
-//! The messages of a site connection, encoded with postcard. Variants are only appended.
+//! The messages of a site connection, encoded with postcard. New enum variants must be appended at the end.
 //!
 //! The site sends [`Hello`] on the first stream, and the hub responds with a [`Verdict`]. Every later stream, in either
 //! direction, starts with a [`SiteRequest`]. No message has a field for an ACL token.
@@ -23,7 +23,7 @@ pub struct ServerInfo {
     pub node: String,
     /// The lictor version.
     pub version: String,
-    /// The ID of its Raft cluster in hexadecimal. Indexes of different clusters cannot be compared.
+    /// The ID of the server's Raft cluster in hexadecimal. Indexes of different clusters cannot be compared.
     pub cluster: String,
 }
 
@@ -57,11 +57,11 @@ pub struct Hello {
     pub site: String,
     /// The connecting server.
     pub server: ServerInfo,
-    /// Random for each process. It distinguishes a reconnection from a cloned disk.
+    /// A random ID of the connecting process. It distinguishes a reconnection from a cloned disk.
     pub instance: u64,
     /// The digest of the site's CA certificate, which is part of its TLS chain.
     pub ca: Digest,
-    /// Whether the CA comes from `ca_file`, so that other sites may share it.
+    /// Whether the CA comes from `ca_file`, in which case other sites may share the CA.
     pub external_ca: bool,
     /// The invitation, until the site has been admitted.
     pub invitation: Option<Credential>,
@@ -78,7 +78,7 @@ pub enum Verdict {
     Accepted(Box<Welcome>),
     /// An operator must approve the site. The hub closes the connection after the decision.
     Pending,
-    /// This server has no leader. Another server may have one.
+    /// This hub server has no leader. Another hub server may have a leader.
     Unavailable,
     /// The site is not authorized to connect.
     Rejected(Rejection),
@@ -99,7 +99,8 @@ pub struct Welcome {
     pub ca: Digest,
     /// The CA that the hub will use next (`wan.next_ca_file`).
     pub next_ca: Option<PinnedCa>,
-    /// Proves this admission to a hub that was restored from an older backup. It is useless without the site's key.
+    /// A ticket that proves this admission to a hub that was restored from an older backup. The ticket is useless
+    /// without the site's key.
     pub ticket: String,
 }
 
@@ -143,9 +144,9 @@ pub enum Operation {
     Tunnel {
         /// The destination service.
         service: String,
-        /// The registered host of its proxy.
+        /// The registered host of the service's proxy.
         host: String,
-        /// The registered port of its proxy.
+        /// The registered port of the service's proxy.
         port: u16,
     },
 }
@@ -155,9 +156,9 @@ pub enum Operation {
 pub struct Caller {
     /// The accessor ID of the client's token; empty if its datacenter has no ACLs.
     pub accessor: String,
-    /// The site at which the request started. Only the hub sets it.
+    /// The site at which the request started. Only the hub sets this field.
     pub site: Option<String>,
-    /// The request must be allowed by each of these.
+    /// The rule sets that limit the request. Every rule set must allow the request.
     pub limits: Vec<RuleSet>,
 }
 

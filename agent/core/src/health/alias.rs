@@ -1,7 +1,7 @@
 //! Computes an alias check's status: the worst status of its target checks.
 //!
 //! A service alias covers the checks of the service and its node. A node alias covers the node's checks. The node's own
-//! alias checks are excluded, because aliases of each other would never leave their initial critical state.
+//! alias checks are excluded, because two aliases that cover each other would never leave their initial critical state.
 
 use crate::health::spec::Outcome;
 use crate::state::tables::{Check, Status};

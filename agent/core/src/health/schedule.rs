@@ -1,6 +1,6 @@
 //! Schedules check runs.
 //!
-//! The first run starts at a random time within the interval. Each later run starts one interval after the previous one
+//! The first run starts at a random time within the interval. Each later run starts one interval after the previous run
 //! ended, aligned to a shared tick. A check has at most one run in flight, and results of canceled runs are discarded.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,8 +10,8 @@ use crate::Instant;
 use crate::local::RunId;
 use crate::state::tables::CheckId;
 
-/// The tick to which runs are aligned, so that many start in one process wakeup. On a mostly idle machine, a wakeup
-/// costs several times as much as a short check. No run is shifted by more than half a tick.
+/// The tick to which runs are aligned, so that many runs start in one process wakeup. On a mostly idle machine, a
+/// wakeup costs several times as much as a short check. No run is shifted by more than half a tick.
 const SCHEDULER_TICK: Duration = Duration::from_millis(100);
 
 /// The shortest interval whose runs are aligned to a tick.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// What counts as available includes the code of running programs, which takes about this much.
+/// The approximate size of the code of running programs, which the kernel counts as available memory.
 const CODE_KIB: u64 = 24 << 10;
 
 /// How fast a process can fill memory: 2 GB a second.
@@ -13,7 +13,7 @@ const FILL_KIB_PER_MS: u64 = 2_000;
 pub struct Memory {
     /// All memory that programs can use.
     pub total_kib: u64,
-    /// The part that is free or can be reclaimed.
+    /// The memory that is free or can be reclaimed.
     pub available_kib: u64,
 }
 
@@ -27,12 +27,13 @@ impl Memory {
         self.headroom_kib().is_none()
     }
 
-    /// Whether a script of this size is a main cause of that.
+    /// Whether memory is exhausted and a script that uses `script_kib` is a main cause.
     pub fn is_exhausted_by(self, script_kib: u64) -> bool {
         self.is_exhausted() && script_kib >= self.total_kib / 4
     }
 
-    /// The time until the next measurement, in which a script cannot use much more than the headroom.
+    /// Returns the time until the next measurement. The time is so short that a script cannot use much more than the
+    /// remaining headroom.
     pub fn poll_interval(self) -> Duration {
         Duration::from_millis((self.headroom_kib().unwrap_or(0) / FILL_KIB_PER_MS).clamp(10, 1_000))
     }

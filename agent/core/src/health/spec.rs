@@ -56,7 +56,7 @@ pub enum CheckKind {
     Grpc {
         /// `host:port` or `host:port/service`.
         target: String,
-        /// Over TLS.
+        /// Whether to connect over TLS.
         use_tls: bool,
         /// TLS options.
         tls: TlsOptions,
@@ -65,7 +65,7 @@ pub enum CheckKind {
     H2ping {
         /// `host:port`.
         address: String,
-        /// Over TLS.
+        /// Whether to connect over TLS.
         use_tls: bool,
         /// TLS options.
         tls: TlsOptions,
@@ -96,7 +96,7 @@ pub enum CheckKind {
     },
     /// Mirrors the worst check of another service or node.
     Alias {
-        /// The target node; empty for the local one.
+        /// The target node; empty for the local node.
         node: String,
         /// The target service ID; empty for the node's own checks.
         service: String,
@@ -162,7 +162,7 @@ pub struct CheckSpec {
     pub deregister_critical_service_after_ms: u64,
     /// The maximum stored output, in bytes; zero for the agent's default.
     pub output_bytes_max: usize,
-    /// ACL token to sync with, empty for the agent's.
+    /// The ACL token for syncing the check to the catalog; empty for the agent's token.
     pub token: String,
     /// The source of the definition.
     pub origin: Origin,
@@ -193,7 +193,7 @@ pub struct ServiceSpec {
     pub service: Service,
     /// The service's checks, with IDs and `service_id` filled in.
     pub checks: Vec<CheckSpec>,
-    /// ACL token to sync with, empty for the agent's.
+    /// The ACL token for syncing the service to the catalog; empty for the agent's token.
     pub token: String,
     /// The source of the service definition and its checks.
     #[serde(default)]
@@ -201,7 +201,7 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
-    /// A service without a token, from an API caller.
+    /// Creates a service definition that comes from an API caller and has no token.
     pub fn new(service: Service, checks: Vec<CheckSpec>) -> Self {
         ServiceSpec { service, checks, token: String::new(), origin: Origin::Token }
     }

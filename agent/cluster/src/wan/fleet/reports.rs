@@ -1,4 +1,5 @@
-//! The hub's side of reports: receives them, shares them between the hub's servers, and writes them to Raft seldom.
+//! The hub's side of site reports: receives them, shares them between the hub's servers, and occasionally writes them
+//! to Raft.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,21 +25,23 @@ use super::siblings::{SiblingRequest, request};
 use crate::wan::exchange::{read_exactly, read_up_to, split_message, write};
 use crate::wan::links::Name;
 
-/// How fast the hub reads the reports of one site, apart from those that it requests. An honest site sends fewer.
+/// The rate limit on the reports of one site, except for reports that the hub requests. A well-behaved site stays below
+/// this limit.
 const RATE: Rate = Rate { per_second: 0.2, burst: 30.0 };
 
-/// A delta adds a few bytes to each entry of a report.
+/// The size limit of a report update. It exceeds that of a report, because a delta adds a few bytes to each entry.
 const UPDATE_BYTES_MAX: usize = 2 * REPORT_BYTES_MAX;
 
-/// A stored report also lists its causes.
+/// The size limit of a stored report that hub servers share. It exceeds that of a report, because a stored report also
+/// lists its causes.
 const SHARED_BYTES_MAX: usize = 8 * REPORT_BYTES_MAX;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The least time between two passes of the leader over all reports.
+/// The minimum time between two passes of the leader over all reports.
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
-/// The reports in one Raft entry. Together they stay below the size limit of a command.
+/// The maximum number of reports in one Raft entry. This many reports stay below the size limit of a command.
 const BATCH: usize = 8;
 
 /// Why a site did not send its report on request.
@@ -52,7 +55,8 @@ pub enum RefreshError {
     NoResponse,
 }
 
-/// The numbers of the last request for a report on one stream, and of the last one that the site has answered.
+/// The sequence numbers of the report requests on one stream: the last request sent, and the last request that the site
+/// has answered.
 #[derive(Default)]
 struct Requests {
     sent: watch::Sender<u64>,
@@ -63,7 +67,7 @@ struct Requests {
 struct Table {
     /// The reports that a hub server has received since it started.
     received: BTreeMap<Name, StoredReport>,
-    /// The decoded documents, with their indexes.
+    /// The reports saved in Raft, decoded, each with the modify index of its document.
     saved: BTreeMap<Name, (Index, SavedReport)>,
     /// The report streams that this server holds.
     streams: BTreeMap<Name, Weak<Requests>>,
@@ -115,12 +119,13 @@ impl From<io::Error> for StreamEnd {
 }
 
 impl Fleet {
-    /// The last report of a site. Every hub server has it, whichever holds the connection.
+    /// Returns the last report of a site. Every hub server has the report, not only the server that the site is
+    /// connected to.
     pub fn report(&self, site: &str) -> Option<StoredReport> {
         self.reports.current(&self.deps.store.snapshot(), site, &*self.site(site)?)
     }
 
-    /// Asks a site for a report that it builds now, regardless of its pacing.
+    /// Asks a site to build and send a report now, regardless of the site's report pacing.
     ///
     /// # Errors
     /// See [`RefreshError`].
@@ -160,7 +165,7 @@ impl Fleet {
         timeout(REFRESH_TIMEOUT, exchange).await.ok()?
     }
 
-    /// Serves the report stream of a site. A newer stream of the same site replaces it.
+    /// Serves the report stream of a site. A newer stream from the same site replaces this stream.
     pub(super) async fn receive_reports(
         &self,
         site: &str,
@@ -208,7 +213,7 @@ impl Fleet {
         }
     }
 
-    /// Returns `None` if the stream or the device has been replaced.
+    /// Stores a report received from a site. Returns `None` if the stream or the site's device has been replaced.
     fn store_received(
         &self,
         name: &str,
@@ -230,7 +235,8 @@ impl Fleet {
         Some(())
     }
 
-    /// The site's record may not have reached this server yet, so the device is checked when the report is read.
+    /// Stores a report shared by another hub server. The site's record may not have reached this server yet, so the
+    /// device is checked when the report is read.
     fn store_shared(&self, name: Name, stored: StoredReport) {
         let current_ms = self.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
         let received = &mut self.reports.0.lock().received;
@@ -243,7 +249,7 @@ impl Fleet {
         }
     }
 
-    /// Sends another hub server all reports that this one has in memory, and then each that it receives from a site.
+    /// Sends another hub server all reports that this server has in memory, and then each new report from a site.
     pub(super) async fn share_reports(&self, stream: &mut Box<dyn Stream>) -> io::Result<()> {
         let subscription = Arc::<Subscription>::default();
         {
@@ -261,7 +267,7 @@ impl Fleet {
         }
     }
 
-    /// Receives the reports of another hub server until the connection to it ends.
+    /// Receives reports from another hub server until the connection to that server ends.
     pub(super) async fn follow_reports(&self, sibling: &Uplink) -> io::Result<()> {
         self.until_hub().await;
         let mut stream = request(sibling, SiblingRequest::Reports).await?;
@@ -299,7 +305,7 @@ impl Fleet {
         }
     }
 
-    /// On the leader, writes every changed report, as before a shutdown.
+    /// On the leader, writes every changed report to Raft at once, for example before a shutdown.
     pub async fn save_reports(&self) {
         if !self.deps.consensus.leadership().is_self {
             return;
@@ -315,13 +321,14 @@ impl Fleet {
         let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
         table.streams.retain(|_, stream| stream.strong_count() > 0);
         table.saved.retain(|name, _| state.report_document(name).is_some());
-        // The record of a connected site may still be on its way to this server.
+        // The record of a connected site may not have been replicated to this server yet.
         let is_current =
             |name: &str, stored: &StoredReport| self.site(name).is_some_and(|site| stored.belongs_to(&site));
         table.received.retain(|name, stored| is_current(name, stored) || self.is_connected(name));
     }
 
-    /// The writes that are due, and the time until the next one. With `is_final`, every change is due.
+    /// Returns the report writes that are due, and the time until the next write is due. With `is_final`, every changed
+    /// report is due.
     fn report_writes(&self, is_final: bool) -> (Vec<DocumentOp>, Option<Duration>) {
         let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
         let (mut ops, mut next_ms) = (Vec::new(), None::<UnixMs>);

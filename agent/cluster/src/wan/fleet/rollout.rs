@@ -15,15 +15,16 @@ use tokio::time::{sleep, sleep_until, timeout};
 use super::Fleet;
 use crate::wan::links::Links;
 
-/// The shortest time between two steps that write nothing. A step visits every site, so it handles changes in batches.
+/// The minimum time between two rollout steps that write nothing. A step visits every site, so changes are handled in
+/// batches.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The requests for a new report that are in flight at the same time.
+/// The maximum number of probes (requests for a new report) in flight.
 const PROBES_MAX: usize = 256;
 
-/// Runs on every server, and works while that server is the leader.
+/// Drives rollouts while this server is the leader. This task runs on every server.
 pub(super) async fn run(links: &Arc<Links>) {
     let fleet = &links.deps.fleet;
     let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Rollout)]);
@@ -41,7 +42,7 @@ pub(super) async fn run(links: &Arc<Links>) {
     }
 }
 
-/// Cancelling this is safe, because every write is a check-and-set.
+/// Runs the rollout controller on the leader. Canceling the future is safe, because every write is a check-and-set.
 async fn lead(links: &Arc<Links>) {
     let fleet = &links.deps.fleet;
     let mut records =
@@ -93,7 +94,8 @@ struct Probes {
 }
 
 impl Probes {
-    /// Sends queued probes, and passes the next result to the controller. Never resolves without a probe.
+    /// Sends queued probes, and passes the next result to the controller. Never resolves if no probe is queued or in
+    /// flight.
     async fn answer_one(&mut self, links: &Arc<Links>, controller: &mut Controller) {
         while self.in_flight.len() < PROBES_MAX
             && let Some(probe) = self.queued.pop_front()
@@ -126,7 +128,7 @@ fn log_change(before: &Rollout, after: &Rollout) {
 }
 
 impl Fleet {
-    /// The admitted sites, as rollouts see them.
+    /// Returns the admitted sites in the form that the rollout controller uses.
     pub fn rollout_sites(&self) -> Sites {
         let admitted = self.all_records().into_iter().filter(|(_, record)| record.device.is_some());
         let facts = admitted.map(|(name, record)| {

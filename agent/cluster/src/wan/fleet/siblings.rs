@@ -23,30 +23,30 @@ use super::connections::Route;
 use crate::wan::exchange::{Envelope, WanRequest, read_up_to, split_message, write};
 use crate::wan::links::Name;
 
-/// How long a connected site may take to show that it is alive.
+/// The time limit for a connected site to respond to a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same through another local server.
+/// The time limit for having another server of this datacenter ping a site.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
 
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
-/// A request of another server of this datacenter. Variants are only appended.
+/// A request from another server of this datacenter. New variants must be appended at the end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SiblingRequest {
-    /// Streams this server's connections: first all, then each change.
+    /// Streams this server's connections: first all current connections, then each change.
     Subscribe,
     /// Joins the rest of the stream to a new stream of the connection to this site or hub.
     Relay(String),
-    /// Asks whether this server's connection to a site still works. If not, it is closed.
+    /// Asks whether this server's connection to a site still works. A connection that does not work is closed.
     Challenge(Challenge),
-    /// Streams the reports of sites: first all that this server has, then each that it receives.
+    /// Streams the reports of sites: first all reports that this server has, then each new report.
     Reports,
-    /// Asks a site that is connected to this server for its report, and returns it.
+    /// Requests a new report from a site that is connected to this server, and returns the report.
     RefreshReport(String),
 }
 
-/// A second connection of a site.
+/// Describes a second connection from a site, so that the server with the first connection can check for a duplicate.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Challenge {
     site: String,
@@ -81,8 +81,8 @@ impl Route {
 }
 
 impl Fleet {
-    /// Tracks the connections and reports of another local server until the connection to it ends. A 0.6 server ends
-    /// the stream at once.
+    /// Tracks the connections and reports of another server of this datacenter until the connection to that server
+    /// ends. A server that runs version 0.6 ends the stream at once.
     pub(in crate::wan) async fn follow_sibling(self: Arc<Self>, sibling: Uplink) {
         let reports = async {
             let _ = self.follow_reports(&sibling).await;
@@ -108,7 +108,8 @@ impl Fleet {
         }
     }
 
-    /// Two servers have accepted the same site, at the same moment or during a partition.
+    /// Resolves the conflict that arises when two servers have accepted the same site, at the same moment or during a
+    /// partition.
     async fn resolve_conflict(self: Arc<Self>, name: Name) {
         if let Some(own) = self.connections.local(&name)
             && ping(&own.uplink).await
@@ -117,7 +118,8 @@ impl Fleet {
         }
     }
 
-    /// Closes this server's connection to a site if a server with a lesser name has a working one.
+    /// Closes this server's connection to a site if a server whose name sorts earlier has a working connection to the
+    /// same site.
     pub(super) async fn close_if_duplicate(&self, name: &str) {
         let Some(own) = self.connections.local(name) else { return };
         let routes = self.connections.routes(name);
@@ -150,7 +152,8 @@ impl Fleet {
         is_alive
     }
 
-    /// Serves a request. The caller has verified that it comes directly from a server of this datacenter.
+    /// Serves a sibling request. The caller has verified that the request comes directly from a server of this
+    /// datacenter.
     pub(in crate::wan) async fn serve_sibling(
         &self,
         request: SiblingRequest,

@@ -19,17 +19,17 @@ use tokio::sync::watch;
 use super::Fleet;
 use crate::wan::{FailureView, LinkView};
 
-/// How long a duplicate stays listed. A rejected device tries again within 15 minutes.
+/// How long a duplicate device stays listed. A rejected device retries within 15 minutes.
 const DUPLICATE_MS: u64 = 20 * 60 * 1000;
 
 /// How far the clock of another hub server may be ahead.
 const SKEW_MS_MAX: u64 = 60 * 60 * 1000;
 
-/// What would be too slow to compute for each site in each query.
+/// A cache of the values that would be too slow to compute for each site in each query.
 #[derive(Default)]
 pub(super) struct ViewCache {
     targets: Mutex<(Index, Option<Arc<Targets>>)>,
-    /// Each view has the record that it was computed from.
+    /// The device views by site name, each with the site record that the view was computed from.
     devices: Mutex<BTreeMap<String, (Weak<Site>, DeviceView)>>,
 }
 
@@ -93,12 +93,13 @@ fn member(datacenter: &str, server: &ServerInfo, address: SocketAddr) -> Server 
 }
 
 impl Fleet {
-    /// Ticks when a report or a connection changes on any local server.
+    /// Returns a receiver that is notified when a report or a connection changes on any server of this datacenter.
     pub fn site_changes(&self) -> watch::Receiver<u64> {
         self.connections.changes.subscribe()
     }
 
-    /// The index of fleet queries on this server. It passes a plausible index that a client has from another server.
+    /// Returns the blocking query index of fleet queries on this server. If the client's index, which may come from
+    /// another server, is higher and plausible, this server's index advances past it.
     pub fn query_index(&self, of_client: Index) -> Index {
         let replicated =
             self.deps.store.read(|state| state.documents_changed(Collection::Site) + Targets::index(state));
@@ -130,7 +131,7 @@ impl Fleet {
         }
     }
 
-    /// Every name in the registry, sorted.
+    /// Returns the state of every site in the registry, sorted by name.
     pub fn site_states(&self) -> Vec<SiteState> {
         let state = self.deps.store.snapshot();
         let targets = self.current_targets(&state);
@@ -138,13 +139,13 @@ impl Fleet {
         records.map(|(name, record)| self.state_of(&state, targets.as_deref(), name, record)).collect()
     }
 
-    /// One name in the registry.
+    /// Returns the state of one site in the registry.
     pub fn site_state(&self, name: &str) -> Option<SiteState> {
         let state = self.deps.store.snapshot();
         Some(self.state_of(&state, self.current_targets(&state).as_deref(), name.to_owned(), self.record(name)?))
     }
 
-    /// One name in the registry, with all its services.
+    /// Describes one site in the registry, with all its services.
     pub fn view(&self, name: &str) -> Option<SiteView> {
         Some(self.describe(&self.site_state(name)?, |_| true))
     }
@@ -222,7 +223,7 @@ impl Fleet {
         self.hubs().into_iter().chain(self.sites()).filter_map(listed).collect()
     }
 
-    /// This server's connections to hubs, and with `sites` also those to sites.
+    /// Returns this server's connections to hubs. If `sites` is true, its connections to sites are included.
     pub fn links(&self, sites: bool) -> Vec<LinkView> {
         let hubs = self.hubs();
         let views = self.connections.all_local().into_iter().filter_map(|(name, route)| {

@@ -1,4 +1,4 @@
-//! The hub's periodic work: stores which sites are offline, and sends sites away from an isolated server.
+//! The hub's periodic work: stores which sites are offline, and disconnects sites from an isolated server.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use super::Fleet;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// The records in one Raft entry. Together they stay below the size limit of a command.
+/// The maximum number of site records in one Raft entry. This many records stay below the size limit of a command.
 const BATCH: usize = 16;
 
-/// A server that has not heard from a leader for this long disconnects its sites. The limit bounds how long a removed
-/// site is served, so it does not scale with `raft_multiplier`.
+/// How long a server may be without contact to a leader before it disconnects its sites. The limit bounds how long a
+/// removed site is served, so it does not scale with `raft_multiplier`.
 const ISOLATION_LIMIT: Duration = Duration::from_secs(20);
 
 const ISOLATION_CHECK_MIN: Duration = Duration::from_secs(1);
@@ -59,7 +59,8 @@ impl Fleet {
         }
     }
 
-    /// An isolated server learns of no removal, and the other servers cannot reach its sites.
+    /// Disconnects this server's sites when the server has lost contact with the leader. An isolated server does not
+    /// learn that a site was removed, and the other servers cannot reach its sites.
     async fn watch_isolation(&self) {
         loop {
             let remaining = ISOLATION_LIMIT.saturating_sub(self.deps.consensus.silence().unwrap_or(Duration::MAX));

@@ -12,7 +12,7 @@ use super::{Links, Name, Path};
 use crate::rpc::frame::ReplyHead;
 use crate::wan::exchange::{WanRequest, read, split_message};
 
-/// The limit on gossip messages in flight. A batch has one for each neighbor.
+/// The limit on gossip messages in flight. A batch has one message for each neighbor.
 pub(super) const MESSAGES_MAX: u32 = 4_096;
 
 /// The time limit for sending a gossip message.
@@ -24,7 +24,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time limit for announcing that this server leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a neighbor that runs 0.6 is polled: its own probe interval.
+/// How often a neighbor that runs version 0.6 is polled. This equals the probe interval of that version.
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Links {
@@ -85,7 +85,7 @@ impl Links {
         }
     }
 
-    /// Polls a neighbor that runs 0.6 until its connection closes. See [`Input::Poll`].
+    /// Polls a neighbor that runs version 0.6 until its connection closes. See [`Input::Poll`].
     pub async fn poll_legacy(self: Arc<Self>, name: Name, uplink: Uplink) {
         while timeout(LEGACY_POLL_INTERVAL, uplink.closed()).await.is_err() {
             self.step(Input::Poll(Arc::clone(&name)));
@@ -96,7 +96,7 @@ impl Links {
         self.link(name).map(|uplink| Path { rtt_us: uplink.rtt_us().into(), uplink, behind: Vec::new() })
     }
 
-    /// Sends a gossip message. The state sync makes up for one that is dropped.
+    /// Sends a gossip message. If the message is dropped, the state sync makes up for the loss.
     fn send(&self, to: &str, bytes: Vec<u8>) {
         let Some(path) = self.direct_path(to).or_else(|| self.path(to)) else { return };
         let Ok(permit) = Arc::clone(&self.messages).try_acquire_owned() else { return };
@@ -111,7 +111,7 @@ impl Links {
         self.pool().exchange()
     }
 
-    /// Merges another server's encoded view. Returns the digest that came with it.
+    /// Merges another server's encoded view of the pool. Returns the digest that was sent with the view.
     pub fn merge(self: &Arc<Self>, encoded: &[u8]) -> Result<Option<[u8; 32]>, String> {
         let (view, digest) = Exchange::decode(encoded).map_err(|error| format!("invalid WAN pool state: {error}"))?;
         self.step(Input::Exchange(view));
@@ -125,7 +125,8 @@ impl Links {
         Ok(response.encode(None))
     }
 
-    /// Compares digests with a neighbor, and exchanges views if they differ. Version 0.6 always sends its view.
+    /// Compares digests with a neighbor, and exchanges views of the pool if the digests differ. A neighbor that runs
+    /// version 0.6 always sends its view.
     pub async fn sync(self: Arc<Self>, name: Name) {
         let syncing = async {
             if self.request_sync(&name, Exchange::default()).await? {
@@ -158,7 +159,7 @@ impl Links {
         let _ = timeout(LEAVE_TIMEOUT, self.messages.acquire_many(MESSAGES_MAX)).await;
     }
 
-    /// Marks a member as left. Returns whether it is known.
+    /// Marks a member as left. Returns whether the member is known.
     pub fn force_leave(self: &Arc<Self>, name: &str, prune: bool) -> bool {
         let is_known = self.pool().members().any(|(server, _)| *server.name == *name);
         self.step(Input::ForceLeave { name: name.into(), prune });

@@ -1,7 +1,8 @@
 //! The permissions that each write requires, as the "Writes" section of `docs/access.md` states them.
 //!
-//! The tables list the requirements of a write, and [`assert_requires`] shows that they are sufficient and that each is
-//! necessary. The HTTP endpoints are tested against a running agent in `tests/real/tests/authorization`.
+//! The tables list the permissions that a write requires, and [`assert_requires`] shows that the permissions are
+//! sufficient and that each is necessary. The HTTP endpoints are tested against a running agent in
+//! `tests/real/tests/authorization`.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::state::command::KvWrite;
 use crate::state::tables::{Session, Status};
 
 #[test]
-fn a_catalog_registration_requires_the_old_and_the_new_owner() {
+fn a_catalog_registration_requires_write_access_to_the_old_and_new_owner() {
     let on_n1 = |service, checks| Register { node: node("n1", "id-1"), service, checks, skip_node_update: false };
     let of_node = |node| Register { node, ..Register::default() };
     let of_service = |service| on_n1(Some(service), vec![]);
@@ -53,7 +54,7 @@ fn a_catalog_registration_requires_the_old_and_the_new_owner() {
 }
 
 #[test]
-fn other_commands_require_the_owner_of_their_record() {
+fn a_command_requires_write_access_to_the_owner_of_the_record_it_changes() {
     let deregister = |service_id: Option<&str>, check_id: Option<&str>| Command::Deregister {
         node: "n1".into(),
         service_id: service_id.map(String::from),
@@ -79,7 +80,7 @@ fn other_commands_require_the_owner_of_their_record() {
 }
 
 #[test]
-fn deleting_a_tree_requires_every_key_below_it() {
+fn deleting_a_kv_tree_requires_write_access_to_every_key_in_it() {
     let rules = [Rule::all(Kind::Key, Grant::Write), Rule::exact(Kind::Key, "a/b", Grant::Read)];
     let rights = Permissions::new(rules, ByDefault::Deny);
     let delete = |prefix: &str| Command::Kv(KvOp::DeleteTree { prefix: prefix.into() });
@@ -88,7 +89,7 @@ fn deleting_a_tree_requires_every_key_below_it() {
 }
 
 #[test]
-fn each_operation_of_a_transaction_is_authorized_against_the_result_of_the_earlier_ones() {
+fn each_transaction_operation_is_authorized_against_the_preceding_operations_result() {
     use CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
     let of_service = |verb, id, name| TxnOp::Service { verb, service: service(id, name) };
     let of_check = |verb, id, service_id| TxnOp::Check { verb, check: check(id, service_id) };
@@ -117,7 +118,7 @@ fn each_operation_of_a_transaction_is_authorized_against_the_result_of_the_earli
 }
 
 #[test]
-fn a_change_at_an_agent_requires_the_old_and_the_new_owner() {
+fn a_change_at_an_agent_requires_write_access_to_the_old_and_new_owner() {
     let add_service = |service, checks| Input::AddService {
         spec: Box::new(ServiceSpec::new(service, checks)),
         source: Source::Api,
@@ -154,7 +155,7 @@ fn a_change_at_an_agent_requires_the_old_and_the_new_owner() {
 }
 
 #[test]
-fn a_certificate_grants_its_own_node_and_no_other() {
+fn a_certificate_grants_write_access_only_to_its_own_node() {
     let register = |node, service| Command::Register(Box::new(Register { node, service, ..Register::default() }));
     let db = Service { name: "db".to_owned(), ..Service::default() };
     let mut state = State::default();
@@ -180,8 +181,8 @@ fn a_certificate_grants_its_own_node_and_no_other() {
 
 const SESSION_ID: &str = "00000000-0000-0000-0000-000000000001";
 
-/// Spaces separate the requirements, and `|` the alternatives of one. A permission is `kind:name` for write access, or
-/// `kind:name:read`.
+/// Asserts that a write requires exactly the permissions in `required`. Spaces separate the requirements, and `|`
+/// separates the alternatives within a requirement. A permission is `kind:name` for write access, or `kind:name:read`.
 fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(Writer<'_>) -> Decision) {
     let requirements: Vec<Vec<Rule>> =
         required.split_whitespace().map(|alternatives| alternatives.split('|').map(rule).collect()).collect();
@@ -214,7 +215,7 @@ fn rule(permission: &str) -> Rule {
     }
 }
 
-/// The nodes `n1` and `n2`. The first has two services, two checks and a session.
+/// Returns a catalog with the nodes `n1` and `n2`. Node `n1` has two services, two checks and a session.
 fn catalog() -> State {
     let register = |node, service, checks| {
         Command::Register(Box::new(Register { node, service, checks, skip_node_update: false }))
@@ -232,7 +233,8 @@ fn catalog() -> State {
     state
 }
 
-/// The records of `n1`, a sidecar of `web-1`, and `cache-1` with a sidecar whose destination is another service.
+/// Returns an agent's view with the services and checks of `n1`, a sidecar of `web-1`, and `cache-1` with a sidecar
+/// whose destination is another service.
 fn local_view() -> LocalView {
     let mut view = LocalView::default();
     let services = [service("web-1", "web"), service("db-1", "db"), service("cache-1", "cache")];
@@ -255,7 +257,7 @@ fn service(id: &str, name: &str) -> Service {
     Service { node: "n1".into(), id: id.into(), name: name.into(), ..Service::default() }
 }
 
-/// The sidecar of an instance. Its own service name is `proxy`.
+/// Returns the sidecar proxy of an instance. The sidecar's own service name is `proxy`.
 fn proxy(parent_id: &str, destination: &str) -> Service {
     let proxy = serde_json::json!({"DestinationServiceID": parent_id, "DestinationServiceName": destination});
     let sidecar = service(&format!("{parent_id}-sidecar-proxy"), "proxy");

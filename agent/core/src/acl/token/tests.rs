@@ -51,7 +51,7 @@ fn a_new_token_needs_valid_unused_ids() {
 }
 
 #[test]
-fn a_lifetime_is_between_a_minute_and_a_day() {
+fn a_token_lifetime_must_be_between_a_minute_and_a_day() {
     let cases = [
         (MINUTE, None, Ok(Some(NOW_MS + TTL_MIN_MS))),
         (24 * HOUR, None, Ok(Some(NOW_MS + TTL_MAX_MS))),
@@ -88,7 +88,7 @@ fn an_update_can_repeat_immutable_fields_but_not_change_them() {
 }
 
 #[test]
-fn a_clone_expires_with_its_original() {
+fn a_cloned_token_expires_at_the_same_time_as_the_original() {
     let original = find(&state_with(&[("Description", "first")]), &id('a'), NOW_MS).unwrap();
     let token = clone(original, "", NOW_MS + 1, ids_from('c')).unwrap();
     assert_eq!(token.text("Description"), "first");

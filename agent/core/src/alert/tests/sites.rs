@@ -5,7 +5,7 @@ use crate::fleet::PinnedCa;
 use crate::fleet::registry::{Device, Site};
 use crate::fleet::report::{Presence, Report, StoredReport};
 
-/// `offline_after` and `for` together.
+/// The seconds until an offline site is reported: the sum of the `offline_after` and `for` settings.
 const OFFLINE_S: u64 = 120 + DELAY_S;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -107,7 +107,7 @@ fn a_report_from_an_earlier_connection_does_not_alert() {
 }
 
 #[test]
-fn a_mass_outage_is_one_alert_and_hides_no_later_failure() {
+fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
     let mut world = World::hub(5000);
     for step in 1..=10 {
         world.observe(5000, |number| if number < step * 400 { Is::Offline } else { Is::Healthy }, 2);

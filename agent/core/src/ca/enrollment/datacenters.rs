@@ -1,4 +1,4 @@
-//! The CAs of equal datacenters, and the rules for admitting one with an invitation.
+//! The CAs of WAN-federated datacenters, and the rules for admitting a datacenter with an invitation.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,24 +15,25 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 pub struct DatacenterCa {
     /// The certificate, as DER in base64.
     pub authority: String,
-    /// Whether that datacenter invited this one. Accepting another invitation from it replaces the CA.
+    /// Whether the remote datacenter invited the local datacenter. Accepting another invitation from the inviter
+    /// replaces the CA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub inviter: bool,
 }
 
-/// A datacenter that presents an invitation. It has no `Debug`, because it contains the secret.
+/// A datacenter that presents an invitation. This type does not implement `Debug`, because it contains the secret.
 pub struct DatacenterApplicant<'a> {
-    /// The name in its certificate.
+    /// The datacenter name in the applicant's certificate.
     pub name: &'a str,
-    /// Its CA certificate, as DER in base64.
+    /// The applicant's CA certificate, as DER in base64.
     pub ca: String,
-    /// The digest of that certificate.
+    /// The digest of the CA certificate.
     pub ca_digest: Digest,
     /// The invitation ID.
     pub invitation: u64,
     /// The invitation secret.
     pub secret: [u8; 16],
-    /// Whether a shared or stored CA already verifies it.
+    /// Whether a shared or stored CA already verifies the applicant's certificate.
     pub is_trusted: bool,
     /// Whether the WAN pool has a different datacenter of this name.
     pub is_name_in_use: bool,
@@ -86,7 +87,8 @@ pub fn trust_inviter(state: &State, datacenter: &str, authority: &str) -> Option
     }
 }
 
-/// The writes that admit a datacenter; none if it is already admitted. A rejection leaves the invitation unused.
+/// Returns the writes that admit a datacenter, or an empty list if the datacenter is already admitted. A rejection
+/// leaves the invitation unused.
 ///
 /// # Errors
 /// See [`AdmissionError`].
@@ -102,7 +104,7 @@ pub fn admit_datacenter(
         if refusal == Refusal::Used { AdmissionError::Used } else { AdmissionError::Invitation(refusal) }
     })?;
     let exclusion = state.pool_exclusion(name);
-    // Only the first use of an invitation lifts a removal.
+    // Only the first use of an invitation readmits a removed datacenter.
     if let Some(exclusion) = exclusion.filter(|exclusion| *exclusion != Exclusion::Removed || redeemed.is_none()) {
         return Err(AdmissionError::Excluded(name.to_owned(), exclusion));
     }

@@ -1,4 +1,5 @@
-//! The names that an applicant may have in its certificate. None of them may widen its role.
+//! Validates the names that an applicant requests for its certificate. No name may give the applicant a more privileged
+//! role.
 
 use std::net::IpAddr;
 
@@ -7,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::ca::identity::{Name, Principal};
 use agent_gossip::NAME_BYTES_MAX;
 
-/// The most alternative names in a certificate.
+/// The maximum number of alternative names in a certificate.
 const NAMES_MAX: usize = 32;
 
-/// The total length of the DNS names. The request must fit the 4 KiB that an anonymous caller may send.
+/// The maximum total length of the DNS names. The request must fit into the 4 KiB that an anonymous caller may send.
 const DNS_BYTES_MAX: usize = 1536;
 
 /// Additional names for the HTTPS certificate of an `auto_encrypt` client.
@@ -27,7 +28,7 @@ impl AlternativeNames {
     /// Checks that a client of this datacenter may have these names.
     ///
     /// # Errors
-    /// There are too many, one is malformed, or one identifies another agent.
+    /// There are too many names, or a name is malformed or identifies another agent.
     pub fn check(&self, datacenter: &str, domain: &str) -> Result<(), String> {
         let bytes: usize = self.dns_names.iter().map(String::len).sum();
         if self.dns_names.len() + self.addresses.len() > NAMES_MAX || bytes > DNS_BYTES_MAX {
@@ -52,7 +53,7 @@ impl AlternativeNames {
     }
 }
 
-/// Checks the node name of an applicant. A certificate without one would be valid for every node.
+/// Checks the node name of an applicant. A certificate without a node name would be valid for every node.
 ///
 /// # Errors
 /// The name is empty, too long, or contains control characters.

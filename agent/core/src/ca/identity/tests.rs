@@ -34,7 +34,7 @@ fn parses_names_in_consul_and_lictor_certificates() {
 }
 
 #[test]
-fn other_names_are_anonymous() {
+fn certificate_names_that_identify_no_agent_are_anonymous() {
     let names = [
         Name::Dns("localhost"),
         Name::Dns("consul"),
@@ -59,7 +59,7 @@ fn other_names_are_anonymous() {
 }
 
 #[test]
-fn a_hostname_is_a_client_and_an_issued_certificate_is_never_a_server() {
+fn a_hostname_identifies_a_client_and_client_or_mesh_certificates_are_not_servers() {
     let cases: [(&[&str], _); 4] = [
         (&["web1.example.test"], client("dc1", None)),
         (&["client.dc2.consul"], client("dc2", None)),
@@ -80,7 +80,7 @@ fn a_custom_domain_is_supported() {
 }
 
 #[test]
-fn the_highest_ranking_of_several_names_is_used() {
+fn the_highest_ranking_name_in_a_certificate_determines_its_identity() {
     let [ours, theirs] = [Name::Dns("server.dc1.consul"), Name::Dns("server.dc2.consul")];
     let [a, b] = [Name::Dns("a.client.dc1.consul"), Name::Dns("b.client.dc1.consul")];
     let [node, any] = [Name::Dns("n1.server.dc1.consul"), Name::Dns("client.dc1.consul")];

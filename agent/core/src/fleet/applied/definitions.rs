@@ -1,4 +1,4 @@
-//! The part of the applied bundle that nodes run. Each node also stores it in its data directory.
+//! The definitions in the applied bundle, which nodes run. Each node also stores the definitions in its data directory.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,8 @@ impl State {
     pub fn node_definitions(&self) -> NodeDefinitions {
         let applied = self.applied().unwrap_or_default();
         let items = |kind| self.applied_items(item_id(kind, ""));
-        // The leader has decoded every definition. One that is unreadable here has no body, so nodes report it.
+        // The leader has decoded every definition. A definition that this node cannot decode gets an empty body, so
+        // that the node reports it.
         let decode = |Item { kind, name, content }| {
             let definition = self.blob(&content).and_then(|bytes| serde_json::from_slice(&bytes).ok());
             NamedDefinition { kind, name, definition: definition.unwrap_or_default() }

@@ -18,24 +18,24 @@ use crate::state::State;
 use crate::state::plugin::key as plugin_key;
 use crate::state::tables::Collection;
 
-/// Validates a definition against the `fleet` block and the hub's permissions. The agent's configuration code provides
-/// it, because only that code can decode all blocks.
+/// A function that validates a definition against the `fleet` block and the hub's permissions. The agent's
+/// configuration code provides the function, because only that code can decode all blocks.
 pub type DefinitionValidator = Arc<dyn Fn(&NamedDefinition, &HubPermissions) -> Result<(), String> + Send + Sync>;
 
-/// What `wan.hub_policy` allows. The default allows everything.
+/// The permissions that `wan.hub_policy` grants to the hub. The default allows everything.
 #[derive(Clone, Default)]
 pub struct HubPermissions(Option<Arc<Permissions>>);
 
 impl HubPermissions {
-    /// The permissions of these rules, if the setting has any.
+    /// Creates the permissions from the rules in `wan.hub_policy`. `None` allows everything.
     pub fn new(rules: Option<&[Rule]>) -> HubPermissions {
         HubPermissions(rules.map(|rules| Arc::new(Permissions::new(rules.iter().cloned(), DefaultPolicy::Deny))))
     }
 
-    /// Requires one permission. `needed` names it for the operator.
+    /// Requires one permission. `needed` describes the permission in the error message.
     ///
     /// # Errors
-    /// The policy does not grant it.
+    /// The policy does not grant the permission.
     pub fn require(&self, access: Access, resource: Resource<'_>, needed: &str) -> Result<(), String> {
         match self.0.as_ref().is_none_or(|permissions| permissions.allows(access, resource)) {
             true => Ok(()),
@@ -43,12 +43,13 @@ impl HubPermissions {
         }
     }
 
-    /// Requires a permission for every name.
+    /// Requires a permission for every name of a resource kind.
     ///
     /// # Errors
-    /// The policy does not grant it, or has an exception.
+    /// The policy does not grant the permission, or excludes some names.
     pub fn require_all(&self, access: Access, resource: fn(&str) -> Resource<'_>, needed: &str) -> Result<(), String> {
-        // Each rule decides for its own name or for the longer names that no other rule matches.
+        // Two samples per rule are enough: a rule applies to its own name, or to longer names that no other rule
+        // matches.
         let names = self.0.iter().flat_map(|permissions| permissions.rules()).map(|rule| rule.name);
         let mut samples = names.chain([String::new()]).flat_map(|name| [format!("{name}\0"), name]);
         samples.try_for_each(|name| self.require(access, resource(&name), needed))
@@ -82,11 +83,12 @@ pub struct SiteLimits {
     pub kv_value_bytes_max: u64,
     /// `fleet.replaceable_plugins`.
     pub replaceable_plugins: BTreeSet<String>,
-    /// The rest of the `fleet` block.
+    /// The validator that applies the other settings of the `fleet` block.
     pub definitions: DefinitionValidator,
 }
 
-/// Whether [`SiteLimits::check`] reads the content of an item. Other contents can be transferred after the validation.
+/// Whether [`SiteLimits::check`] reads the content of items of this kind. The content of other items can be transferred
+/// after the validation.
 pub fn is_validated(kind: ItemKind) -> bool {
     KINDS.contains(&kind) || matches!(kind, ItemKind::Policy | ItemKind::PluginSignature)
 }

@@ -33,23 +33,23 @@ const ITEM_PREFIX: &str = "item/";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Applied {
-    /// The hub that provided it.
+    /// The hub that provided the bundle.
     pub hub: String,
     /// The revision.
     pub revision: RevisionId,
-    /// Whether the revision replaced a newer one.
+    /// Whether the revision replaced a newer revision.
     pub is_undo: bool,
-    /// The digest of the list of items, so that this record changes with every item.
+    /// The digest of the list of items, so that this record changes whenever an item changes.
     items: String,
 }
 
-/// Signals a change of the applied bundle.
+/// Returns the topic that signals a change of the applied bundle.
 pub fn topic() -> Topic {
     Topic::document(Collection::Applied, HEAD_ID)
 }
 
-/// The name in a site's plugin store of a plugin file from the hub. It differs from the plugin's name, so the file
-/// neither replaces a local one nor runs with the grants of a local `plugin` block.
+/// Returns the name under which a site's plugin store holds a plugin file from the hub. The name differs from the
+/// plugin's name, so the file neither replaces a local file nor runs with the grants of a local `plugin` block.
 pub fn plugin_store_name(plugin: &str) -> String {
     release::with_suffix(plugin, "--hub")
 }
@@ -60,7 +60,7 @@ pub(crate) fn item_id(kind: ItemKind, name: &str) -> String {
 }
 
 impl State {
-    /// `None` if no hub has provided a desired state. Topic: [`topic`].
+    /// Returns the record of the applied bundle, or `None` if no hub has provided a desired state. Topic: [`topic`].
     pub fn applied(&self) -> Option<Applied> {
         serde_json::from_str(&self.document(Collection::Applied, HEAD_ID).value?.text).ok()
     }
@@ -86,7 +86,7 @@ impl State {
         documents.filter_map(|(_, document)| serde_json::from_str(&document.text).ok())
     }
 
-    /// The blobs of the applied revision and of the one before it.
+    /// Returns the blobs of the applied revision and of the previous revision.
     pub fn applied_blobs(&self) -> BTreeSet<Digest> {
         let previous = self.document(Collection::Applied, PREVIOUS_ID).value;
         let previous: PreviousBlobs =
@@ -95,8 +95,8 @@ impl State {
         previous.digests.iter().filter_map(|text| Digest::parse(text).ok()).chain(current).collect()
     }
 
-    /// The hub that provides the desired state: the `configured` one, or else the one that has provided it so far, or
-    /// else the one that this site joined first.
+    /// Returns the hub that provides the desired state: the `configured` hub, or else the hub that has provided the
+    /// desired state so far, or else the hub that this site joined first.
     pub fn desired_state_hub(&self, configured: Option<&str>) -> Option<String> {
         let hubs: Vec<&str> = self.hubs().map(|(name, _)| name).collect();
         if let Some(configured) = configured {

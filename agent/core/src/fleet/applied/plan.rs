@@ -1,7 +1,7 @@
 //! Plans the command that makes a site's state match a bundle.
 //!
-//! The plan compares the bundle with the keys, policies and plugins that the site actually has. It therefore also
-//! reverts local changes to them.
+//! The plan compares the bundle with the keys, policies and plugins that the site actually has. The plan therefore also
+//! reverts local changes to those items.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +20,8 @@ use crate::state::tables::{Collection, Document, DocumentOp, PluginVersion};
 use crate::state::{Command, State};
 use crate::watch::Topic;
 
-/// The ID of a policy from a hub. It depends only on the name, so tokens stay linked even if the policy is removed and
-/// added again.
+/// Returns the ID of a policy from a hub. The ID depends only on the name, so tokens stay linked even if the policy is
+/// removed and added again.
 pub fn policy_id(name: &str) -> String {
     let hex = Digest::of(format!("lictor fleet policy\n{name}").as_bytes()).hex();
     format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
@@ -36,7 +36,7 @@ pub fn apply(state: &State, hub: &str, bundle: &Bundle, allowed: &HubPermissions
     let mut ops = Vec::new();
     for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
         ops.push(delete(Collection::Applied, item_id(*kind, name)));
-        // An item that the hub may no longer write stays as the site's own.
+        // An item that the hub may no longer write is not deleted, and now belongs to the site.
         match (kind, allowed.require_item(*kind, name)) {
             (ItemKind::Key, Ok(())) => ops.push(BundleOp::DeleteKey(name.clone())),
             (ItemKind::Policy, Ok(())) => ops.push(delete(Collection::AclPolicy, policy_id(name))),
@@ -59,7 +59,8 @@ pub fn apply(state: &State, hub: &str, bundle: &Bundle, allowed: &HubPermissions
     Ok(command(state, ops))
 }
 
-/// The command that ends the management by a hub that the site has left. Keys, policies and plugin files stay.
+/// Returns the command that stops managing the items from a hub that the site has left. Keys, policies and plugin files
+/// are kept.
 pub fn release(state: &State) -> Option<Command> {
     let hub = state.applied()?.hub;
     if state.hubs().any(|(name, _)| name == hub) {
@@ -83,7 +84,8 @@ pub fn managed_topics(bundle: &Bundle) -> Vec<Topic> {
     topics.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Makes the operations conditional on the bundle that is applied now, so that a former leader changes nothing.
+/// Returns the operation that makes a command conditional on the currently applied bundle, so that a former leader
+/// changes nothing.
 pub(super) fn expect_head(state: &State) -> DocumentOp {
     let index = state.document(Collection::Applied, HEAD_ID).value.map_or(0, |head| head.modify_index);
     DocumentOp::Expect { collection: Collection::Applied, id: HEAD_ID.to_owned(), index }
@@ -129,8 +131,8 @@ fn prune_prefixes<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item 
     with_extra_keys.map(|prefix| BundleOp::PrunePrefix(prefix.clone()))
 }
 
-/// The plugin files by their names in the site's store, each with its item name and its version text. The version of
-/// a release is the digest of its component, as in [`crate::plugin::release`].
+/// Returns the plugin files by their names in the site's store, each with its item name and its version string. The
+/// version of a release is the digest of its component, as in [`crate::plugin::release`].
 fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
     let files = || names(items, ItemKind::PluginFile);
     let components: BTreeMap<String, _> = files().map(|file| (release::store_name(file.0), file)).collect();

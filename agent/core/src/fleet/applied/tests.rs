@@ -84,7 +84,7 @@ fn policy(site: &StateHarness, name: &str) -> Option<Record> {
 }
 
 #[test]
-fn an_update_carries_only_the_change_and_is_verified() {
+fn a_bundle_update_contains_only_the_changed_items_and_is_verified() {
     let (value, names) = ([7; 1024], (0..1000).map(|number| format!("config/{number}")).collect::<Vec<_>>());
     let mut contents: Vec<_> = names.iter().map(|name| (Key, name.as_str(), &b"old"[..])).collect();
     let old = bundle(1, &contents);
@@ -104,7 +104,7 @@ fn an_update_carries_only_the_change_and_is_verified() {
 }
 
 #[test]
-fn a_revision_replaces_the_previous_one_in_one_command() {
+fn a_revision_replaces_the_previous_revision_in_a_single_command() {
     let mut site = site();
     ["a/local", "b/local"].iter().for_each(|key| site.set(key, "own"));
     let first = [(Prefix, "a/", &b""[..]), (Key, "a/1", b"1"), (Key, "c", b"1"), (Policy, "till", READER)];
@@ -140,7 +140,7 @@ fn a_command_that_fails_or_is_outdated_changes_nothing() {
 }
 
 #[test]
-fn local_changes_are_noticed_and_reverted() {
+fn local_changes_to_managed_items_are_detected_and_reverted() {
     let mut site = site();
     let applied = apply(&mut site, 1, &[(Prefix, "a/", b""), (Key, "a/1", b"1"), (Key, "b", b"1")]);
     let index = site.state.applied_index();
@@ -154,7 +154,7 @@ fn local_changes_are_noticed_and_reverted() {
 }
 
 #[test]
-fn the_blobs_of_the_previous_revision_stay_for_an_undo() {
+fn the_blobs_of_the_previous_revision_are_kept_for_an_undo() {
     let mut site = site();
     for (revision, value) in [(1, b"1"), (2, b"2"), (3, b"3")] {
         apply(&mut site, revision, &[(Key, "a", value)]);
@@ -182,7 +182,7 @@ fn a_transfer_continues_at_the_first_missing_chunk() {
 }
 
 #[test]
-fn the_limits_of_the_site_reject_a_bundle() {
+fn a_bundle_that_violates_the_site_limits_is_rejected() {
     let mut site = site();
     site.apply(Command::Documents(vec![Record::new(Collection::AclPolicy, "local-id", "own").put()]));
     let keys_only = Some(r#"key_prefix "a/" { policy = "write" } key "a/x/secret" { policy = "deny" }"#);
@@ -208,7 +208,7 @@ fn the_limits_of_the_site_reject_a_bundle() {
 }
 
 #[test]
-fn a_permission_for_all_names_has_no_exception() {
+fn requiring_a_permission_for_all_names_fails_if_a_rule_excludes_a_name() {
     let all = r#"node_prefix "" { policy = "read" }"#;
     for (rules, is_allowed) in [
         (all.to_owned(), true),
@@ -222,7 +222,7 @@ fn a_permission_for_all_names_has_no_exception() {
 }
 
 #[test]
-fn one_hub_provides_the_desired_state_until_the_site_leaves_it() {
+fn one_hub_provides_the_desired_state_until_the_site_leaves_that_hub() {
     let mut site = site();
     join(&mut site, "backup");
     let provider = |site: &StateHarness, configured| site.state.desired_state_hub(configured);

@@ -1,6 +1,6 @@
 //! Plans the transfer of blobs into a site's Raft log, and their deletion.
 //!
-//! The stored chunks are the only record of a transfer, so any leader continues where the last one stopped.
+//! The stored chunks are the only record of a transfer, so a new leader continues where the previous leader stopped.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,8 @@ fn chunk_size(blob: &BlobRef, number: u32) -> usize {
     blob.size.saturating_sub(u64::from(number) * CHUNK_BYTES as u64).min(CHUNK_BYTES as u64) as usize
 }
 
-/// The batches that complete these blobs. A blob of several chunks must be sealed afterward.
+/// Returns the batches of chunks that are still missing from these blobs. A blob of several chunks must be sealed
+/// afterward.
 pub fn batches<'a>(state: &State, blobs: impl IntoIterator<Item = &'a BlobRef>) -> Vec<Batch> {
     let mut batches = Vec::<Batch>::new();
     for blob in blobs.into_iter().filter(|blob| !state.has_blob(blob)) {
@@ -73,8 +74,8 @@ pub fn has_leftovers(state: &State) -> bool {
     has_blobs && state.has_left_all_hubs() && !state.is_hub()
 }
 
-/// The commands that delete the blobs that neither `target` nor the last two revisions need. A former hub also keeps
-/// the blobs of its own revisions.
+/// Returns the commands that delete the blobs that neither `target` nor the last two revisions need. A former hub also
+/// keeps the blobs of its own revisions.
 pub fn sweep(state: &State, target: &Bundle) -> Vec<Vec<DocumentOp>> {
     let mut kept: BTreeSet<_> = state.applied_blobs();
     kept.extend(state.revision_blobs());

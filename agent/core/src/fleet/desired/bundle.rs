@@ -8,11 +8,12 @@ use super::RevisionId;
 use crate::fleet::Labels;
 use crate::fleet::blob::BlobRef;
 
-/// The type of an item, which determines the format of its content. Variants are only appended.
+/// The type of an item, which determines the format of its content. New variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ItemKind {
-    /// A KV prefix that belongs to the hub: other keys below it are deleted. The content is empty.
+    /// A KV prefix that the hub owns: keys below the prefix that are not in the bundle are deleted. The content is
+    /// empty.
     Prefix,
     /// A KV entry, named by its key. The content is the value.
     Key,
@@ -33,7 +34,7 @@ pub enum ItemKind {
 }
 
 impl ItemKind {
-    /// The name in messages.
+    /// Returns the name of the item type, as used in messages.
     pub fn name(self) -> &'static str {
         match self {
             ItemKind::Prefix => "prefix",
@@ -55,7 +56,7 @@ impl ItemKind {
 pub struct Item {
     /// The type.
     pub kind: ItemKind,
-    /// Unique among the items of this type in a bundle.
+    /// The name, which is unique among the items of this type in a bundle.
     pub name: String,
     /// The content.
     pub content: BlobRef,
@@ -69,7 +70,7 @@ pub type Items = BTreeMap<(ItemKind, String), BlobRef>;
 pub struct Bundle {
     /// The revision that the items come from.
     pub revision: RevisionId,
-    /// The items. They also change within a revision if the site's labels change.
+    /// The items. They can change without a new revision if the site's labels change.
     pub items: Items,
 }
 
@@ -80,7 +81,7 @@ pub struct Definition {
     /// Selects nodes by `name` and node metadata, as [`crate::fleet::selects`] does. Empty selects all nodes.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub nodes: Labels,
-    /// The body of the block, as in a JSON configuration file. It refers to no file of the hub.
+    /// The body of the block, as in a JSON configuration file. The body does not refer to files on the hub.
     pub body: serde_json::Value,
 }
 

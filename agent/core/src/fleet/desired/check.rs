@@ -18,7 +18,7 @@ pub struct Violation {
     pub assignment: Option<usize>,
     /// The item within that assignment.
     pub item: Option<(ItemKind, String)>,
-    /// The position of an earlier assignment that conflicts with it.
+    /// The position of an earlier assignment that conflicts with the assignment at `assignment`.
     pub other: Option<usize>,
     /// The cause and the remedy.
     pub message: String,
@@ -74,7 +74,7 @@ fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
 /// Validates the name and the selector of an assignment.
 ///
 /// # Errors
-/// One of them is invalid.
+/// The name or the selector is invalid.
 pub fn check_heading(assignment: &Assignment) -> Result<(), String> {
     if !is_name(&assignment.name) {
         return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
@@ -125,9 +125,9 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
 
 /// Sites that the same shared assignments select.
 struct Group {
-    /// Describes one of the sites.
+    /// A description of one site in the group, for error messages.
     example: String,
-    /// The positions of their `site` blocks.
+    /// The positions of the `site` blocks of the group's sites.
     site_blocks: Vec<usize>,
 }
 
@@ -144,7 +144,7 @@ fn groups(revision: &Revision, sites: &Sites) -> BTreeMap<Vec<usize>, Group> {
     for (name, labels) in sites.iter().chain(unregistered) {
         add(revision.shared_selection(name, labels), format!("site {name}"), revision.position(Tier::Site, name));
     }
-    // A site that matches a selector also matches every selector that is a subset of it.
+    // A site that matches a selector also matches every selector that has a subset of that selector's labels.
     for assignment in shared {
         let is_implied = |other: &Assignment| other.sites.iter().all(|(key, is)| assignment.sites.get(key) == Some(is));
         let selection = (0..shared.len()).filter(|position| is_implied(&shared[*position])).collect();
@@ -153,7 +153,8 @@ fn groups(revision: &Revision, sites: &Sites) -> BTreeMap<Vec<usize>, Group> {
     groups
 }
 
-/// The items to which two selected assignments of the same tier give different content. The later assignment wins.
+/// Returns a violation for each item to which two selected assignments of the same tier give different content. In such
+/// a conflict, the later assignment wins.
 pub fn conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<Violation> {
     let (mut earlier, mut violations) = (BTreeMap::new(), Vec::new());
     for &position in selection {
@@ -183,7 +184,8 @@ pub fn conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<V
     violations
 }
 
-/// Merges the shared assignments once, so the cost of a `site` block depends only on its own items.
+/// Checks the bundle limits for a group of sites. Merges the shared assignments once, so the cost of checking a `site`
+/// block depends only on the block's own items.
 fn check_usage(revision: &Revision, selection: &[usize], group: &Group) -> Vec<Violation> {
     let items = revision.merge(selection);
     let shared = Usage::of(&items);

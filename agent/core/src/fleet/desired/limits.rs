@@ -1,7 +1,7 @@
 //! The permitted names and sizes of items, bundles and revisions.
 //!
-//! A site holds its bundle twice (as blobs, and as keys and plugin files), and two bundles while it changes to another
-//! revision. The limits of a bundle keep that below the memory of a 256 MB device.
+//! A site holds its bundle twice (as blobs, and as keys and plugin files), and holds two bundles while it changes to
+//! another revision. The bundle limits keep the total within the memory of a 256 MB device.
 
 use super::{ItemKind, Items};
 use crate::fleet::blob::{BLOB_BYTES_MAX, BlobRef};
@@ -12,28 +12,29 @@ use crate::state::plugin::check_name;
 /// The KV prefix of lictor's own keys, such as plugin versions and reload locks.
 pub const RESERVED_PREFIX: &str = "lictor/";
 
-/// The length of an item's name, in bytes.
+/// The maximum length of an item's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 480;
 
-/// The number of items of one site.
+/// The maximum number of items in one site's bundle.
 pub const BUNDLE_ITEMS_MAX: u64 = 10_000;
 
-/// The size of one site's items together, except plugin files.
+/// The maximum total size of one site's items, except plugin files.
 pub const BUNDLE_BYTES_MAX: u64 = 8 << 20;
 
-/// The size of one site's plugin files together.
+/// The maximum total size of one site's plugin files.
 pub const BUNDLE_PLUGIN_BYTES_MAX: u64 = 24 << 20;
 
-/// The number of assignments of a revision, except `site` blocks. Each is matched against every site.
+/// The maximum number of assignments in a revision, except `site` blocks. Each assignment is matched against every
+/// site.
 pub const ASSIGNMENTS_MAX: usize = 500;
 
-/// The number of plugin declarations in one assignment.
+/// The maximum number of plugin declarations in one assignment.
 pub const PLUGINS_MAX: usize = 64;
 
-/// The size of a manifest, which allows about 50,000 items.
+/// The maximum size of a manifest, which allows about 50,000 items.
 pub const MANIFEST_BYTES_MAX: u64 = 8 << 20;
 
-/// The storage of one revision, as [`cost`] counts it.
+/// The maximum storage of one revision, as [`cost`] counts it.
 pub const REVISION_BYTES_MAX: u64 = 48 << 20;
 
 /// The overhead of one document of a blob, in bytes.
@@ -105,7 +106,7 @@ pub fn check_bundle(items: &Items) -> Result<(), String> {
     Usage::of(items).check()
 }
 
-/// The totals of a bundle.
+/// The item count and total sizes of a bundle.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
     items: u64,

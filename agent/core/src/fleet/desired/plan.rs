@@ -1,4 +1,4 @@
-//! The difference between two revisions, as the sites experience it.
+//! The difference between two revisions, in terms of the changes to each site's bundle.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::fleet::blob::BlobRef;
 
 type ItemKey = (ItemKind, String);
 
-/// A change of one item. It is added if it has no old content, and removed if it has no new content.
+/// A change of one item. An item without old content is added, and an item without new content is removed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
     /// The type of the item.
@@ -46,7 +46,7 @@ impl Audience {
     }
 }
 
-/// What changes if one revision replaces another.
+/// The changes that result from replacing one revision with another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The changes. An item appears several times if its change differs between sites. A change of an assignment that
@@ -54,7 +54,7 @@ pub struct Plan {
     pub changes: BTreeMap<Change, Audience>,
     /// The number of sites whose bundle changes.
     pub sites: usize,
-    /// Whether some site had items, and no site will have any.
+    /// Whether at least one site has items in the old revision, and no site has any items in the new revision.
     pub removes_everything: bool,
 }
 
@@ -109,7 +109,7 @@ impl Plan {
         }
     }
 
-    /// Adds the edits that no current site receives, because they matter to future sites.
+    /// Adds the changes that no current site receives, because they matter to future sites.
     fn add_unused(&mut self, old: &Revision, new: &Revision) {
         let content = |change: &Change| [(true, change.new), (false, change.old)].map(|side| (key(change), side));
         let reached: BTreeSet<_> = self.changes.keys().flat_map(content).collect();

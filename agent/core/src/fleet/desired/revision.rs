@@ -1,4 +1,4 @@
-//! Revisions, and the bundle that each site gets from one.
+//! Revisions, and the bundle that each site gets from a revision.
 //!
 //! The list of assignments is the revision's *manifest*. It can exceed the size of a document, so it is stored as a
 //! blob. The revision's document is a [`RevisionHeader`].
@@ -14,7 +14,7 @@ use crate::plugin::release::store_name;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, UnixMs};
 
-/// The precedence of an assignment. The items of a higher tier replace those of a lower one.
+/// The precedence of an assignment. The items of a higher tier replace the items of a lower tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Tier {
@@ -23,7 +23,7 @@ pub enum Tier {
     Ordinary,
     /// An assignment with `override = true`.
     Override,
-    /// A `site` block. It selects only the site that has its name.
+    /// A `site` block. It selects only the site with the same name as the block.
     Site,
 }
 
@@ -45,11 +45,12 @@ pub struct Assignment {
     pub items: Vec<Item>,
 }
 
-/// What an assignment does to the items of earlier ones: it sets their content, or removes them.
+/// The effect of an assignment on the items of earlier assignments: the new content of each item, or `None` to remove
+/// the item.
 pub(super) type Effects = BTreeMap<(ItemKind, String), Option<BlobRef>>;
 
 impl Assignment {
-    /// The block in messages, such as `assignment "base"`.
+    /// Returns the name of the block for messages, such as `assignment "base"`.
     pub fn title(&self) -> String {
         format!("{} {:?}", if self.tier == Tier::Site { "site" } else { "assignment" }, self.name)
     }
@@ -64,7 +65,8 @@ impl Assignment {
         if self.tier == Tier::Site { self.name == site } else { selects(&self.sites, site, labels) }
     }
 
-    /// A plugin file also replaces the signature and release of an earlier file, which would not match it.
+    /// Returns the items that the assignment sets or removes. A plugin file also removes the signature and release of
+    /// an earlier plugin file, which would not match the new file.
     pub(super) fn effects(&self) -> Effects {
         let mut effects = Effects::new();
         let has_plugin = |name: &str| self.items.iter().any(|item| item.kind == ItemKind::Plugin && item.name == name);
@@ -82,12 +84,13 @@ impl Assignment {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Revision {
-    /// The number.
+    /// The revision number.
     #[serde(rename = "ID")]
     pub id: RevisionId,
     /// When the revision was stored.
     pub created_ms: UnixMs,
-    /// Sorted by [`Assignment::order`]. An item of a later assignment replaces one of the same type and name.
+    /// The assignments, sorted by [`Assignment::order`]. An item of a later assignment replaces an earlier item of the
+    /// same type and name.
     pub assignments: Vec<Assignment>,
 }
 
@@ -95,21 +98,21 @@ pub struct Revision {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RevisionHeader {
-    /// The number.
+    /// The revision number.
     #[serde(rename = "ID")]
     pub id: RevisionId,
     /// When the revision was stored.
     pub created_ms: UnixMs,
-    /// The revision that was stable at that time.
+    /// The revision that was stable when this revision was stored.
     pub base: RevisionId,
-    /// The user, as the client names them.
+    /// The user who stored the revision, as reported by the client.
     pub author: String,
     /// The accessor ID of the ACL token that stored the revision. Empty without ACLs.
     #[serde(rename = "AccessorID")]
     pub accessor: String,
     /// The user's description of the change.
     pub message: String,
-    /// The assignments in JSON.
+    /// The blob that holds the assignments in JSON.
     pub manifest: BlobRef,
 }
 
@@ -184,7 +187,7 @@ impl Revision {
 }
 
 impl State {
-    /// Decodes a revision, which can have megabytes. Topic: `documents` of [`Collection::Revision`].
+    /// Decodes a revision, which can be several megabytes in size. Topic: `documents` of [`Collection::Revision`].
     pub fn revision(&self, id: RevisionId) -> Option<Revision> {
         if id == 0 {
             return Some(Revision::default());

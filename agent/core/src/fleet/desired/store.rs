@@ -1,7 +1,7 @@
 //! The hub's store of revisions and their blobs: uploads, retention and the deletion of unused blobs.
 //!
-//! Storing a revision and deleting blobs both increment a *guard* document with a check-and-set. A write that was
-//! computed from a state in which a blob existed, or was unused, therefore fails if that may have changed. Chunks are
+//! Storing a revision and deleting blobs both increment a *guard* document with a check-and-set. A write that assumes
+//! that a blob exists, or that a blob is unused, therefore fails if the assumption may no longer hold. Chunks are
 //! written only once, so the guard also proves that the chunks of a blob have not changed since they were hashed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,16 +15,18 @@ use crate::state::State;
 use crate::state::document::{OPS_MAX, TEXT_BYTES_MAX};
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The number of revisions that are retained, in addition to those of the latest rollout.
+/// The number of revisions that are retained, in addition to the revisions of the latest rollout.
 pub const REVISIONS_MAX: usize = 20;
 
-/// The storage of the retained revisions. It fits the newest revision and the two of the latest rollout.
+/// The storage limit for the retained revisions. It is enough for the newest revision and the two revisions of the
+/// latest rollout.
 const RETAINED_BYTES_MAX: u64 = 3 * REVISION_BYTES_MAX;
 
-/// The storage of all blobs. The upload of a revision always fits after unused blobs have been deleted.
+/// The storage limit for all blobs. The upload of a revision always fits after unused blobs have been deleted.
 pub const STORE_BYTES_MAX: u64 = RETAINED_BYTES_MAX + REVISION_BYTES_MAX + (8 << 20);
 
-/// An unused blob may belong to an upload in progress, so it survives until this many later revisions exist.
+/// The number of later revisions that must exist before an unused blob is deleted, because the blob may belong to an
+/// upload in progress.
 const GRACE_REVISIONS: usize = 3;
 
 const GUARD_ID: &str = "guard";
@@ -59,7 +61,7 @@ pub fn put_revision(state: &State, header: &RevisionHeader) -> Vec<DocumentOp> {
     vec![advance_guard(state), DocumentOp::Put { document: Box::new(header.document()), cas: Some(0) }]
 }
 
-/// Stores consecutive chunks of a blob, except those that exist. `data` has at most five chunks.
+/// Stores consecutive chunks of a blob, except chunks that already exist. `data` has at most five chunks.
 pub fn put_chunks(state: &State, digest: &Digest, first: u32, data: &[u8]) -> Vec<DocumentOp> {
     let chunks = (first..).zip(data.chunks(CHUNK_BYTES));
     let missing = chunks.filter(|(number, _)| state.blob_chunk(digest, *number).is_none());
@@ -110,8 +112,8 @@ impl State {
     }
 }
 
-/// The deletion of old revisions and unused blobs, in steps. It ends early if a revision is stored, or if a rollout of
-/// an expired revision starts. The next sweep completes the work.
+/// The deletion of old revisions and unused blobs, in steps. A sweep ends early if a revision is stored, or if a
+/// rollout of an expired revision starts. The next sweep completes the work.
 #[derive(Debug)]
 pub struct Sweep {
     /// The newest revision when the sweep was planned.
@@ -121,7 +123,8 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    /// The sweep after a revision has been stored. It spares recent uploads. This decodes every revision.
+    /// Plans the sweep that follows the storing of a revision. The sweep keeps recent uploads. Planning decodes every
+    /// revision.
     pub fn routine(state: &State) -> Sweep {
         let headers = state.revision_headers();
         let oldest_recent = headers.iter().rev().nth(GRACE_REVISIONS - 1);
@@ -130,12 +133,13 @@ impl Sweep {
         Sweep::plan(state, |_, written| written > recent)
     }
 
-    /// The sweep of a full store. It spares only the blobs of one upload. This decodes every revision.
+    /// Plans the sweep of a full store. Among the unused blobs, the sweep keeps only the blobs of `upload`. Planning
+    /// decodes every revision.
     pub fn urgent(state: &State, upload: &BTreeSet<Digest>) -> Sweep {
         Sweep::plan(state, |digest, _| upload.contains(digest))
     }
 
-    /// Discards the chunks of an upload that did not match its digest.
+    /// Plans a sweep that discards the chunks of an upload that did not match its digest.
     pub fn damaged(state: &State, digest: Digest) -> Sweep {
         let blobs = state.blob_seal(&digest).is_none().then_some(digest).into_iter().collect();
         Sweep { newest: newest(state), revisions: Vec::new(), blobs }
@@ -166,7 +170,8 @@ impl Sweep {
         sweep
     }
 
-    /// The next command, which is empty at the end. Call this with a new state after each attempt to write one.
+    /// Returns the next command, which is empty when the sweep is done. Call this method with the new state after each
+    /// attempt to write a command.
     pub fn next(&mut self, state: &State) -> Vec<DocumentOp> {
         let head = state.rollout_head().unwrap_or_default();
         if newest(state) != self.newest || self.revisions.iter().any(|id| head.pinned().contains(id)) {
@@ -183,7 +188,8 @@ impl Sweep {
             while self.blobs.last().is_some_and(|digest| blob::delete(state, digest).is_empty()) {
                 self.blobs.pop();
             }
-            // Another upload may seal a blob again between two commands. It must not lose chunks afterward.
+            // Another upload may seal a blob again between two commands. The sealed blob must not lose chunks
+            // afterward.
             let delete = |digest: &Digest| {
                 [unchanged(state, Collection::Blob, &digest.hex())].into_iter().chain(blob::delete(state, digest))
             };
@@ -207,8 +213,8 @@ fn last_writes(state: &State) -> BTreeMap<Digest, Index> {
 }
 
 impl Revision {
-    /// The documents that store this revision and its manifest, but not the content of its items. They bypass
-    /// validation and the guard, so they are only for tests and benchmarks.
+    /// Returns the documents that store this revision and its manifest, but not the content of its items. Writing them
+    /// bypasses validation and the guard, so this method is only for tests and benchmarks.
     pub fn documents(&self) -> Vec<Document> {
         let content = self.manifest();
         let manifest = BlobRef::of(&content);

@@ -33,7 +33,7 @@ fn messages(revision: &Revision, sites: &Sites) -> String {
 }
 
 #[test]
-fn the_highest_tier_wins_and_then_the_last_name() {
+fn the_assignment_of_the_highest_tier_wins_and_ties_go_to_the_last_name() {
     let revision = Revision::new(
         1,
         vec![
@@ -59,7 +59,7 @@ fn a_replaced_plugin_file_loses_its_signature_and_release() {
 }
 
 #[test]
-fn overlaps_are_conflicts_if_a_site_matches_both_or_must_match_both() {
+fn assignments_conflict_if_a_site_matches_both_or_one_selector_implies_the_other() {
     let pair = |tier, sites, pairs| {
         Revision::new(1, vec![keys(Tier::Ordinary, "one", "ring=1", "a=1"), keys(tier, "two", sites, pairs)])
     };
@@ -72,7 +72,7 @@ fn overlaps_are_conflicts_if_a_site_matches_both_or_must_match_both() {
 }
 
 #[test]
-fn names_order_and_sizes_are_checked() {
+fn the_names_order_and_sizes_in_a_revision_are_validated() {
     let with = |extra: Vec<Item>| {
         let mut own = keys(Tier::Site, "shop", "", "");
         own.items.extend(extra);
@@ -101,7 +101,7 @@ fn names_order_and_sizes_are_checked() {
 }
 
 #[test]
-fn thousands_of_site_blocks_and_keys_fit() {
+fn a_revision_with_thousands_of_site_blocks_and_keys_is_within_the_limits() {
     let pairs: String = (0..3000).map(|key| format!("settings/group/key-{key}={key} ")).collect();
     let sites: Sites = (0..5000).map(|site| (format!("shop-{site}"), labels(&format!("ring={}", site % 4)))).collect();
     let own = sites.keys().map(|site| keys(Tier::Site, site, "", &format!("name={site} settings/group/key-1=own")));
@@ -128,7 +128,7 @@ fn any_revision() -> impl Strategy<Value = Revision> {
 
 proptest! {
     #[test]
-    fn a_plan_equals_the_comparison_of_every_bundle(old in any_revision(), new in any_revision()) {
+    fn a_plan_matches_a_site_by_site_comparison_of_the_bundles(old in any_revision(), new in any_revision()) {
         let sites = [("a", "ring=1"), ("b", "ring=1"), ("c", "ring=1"), ("d", "ring=2")];
         let sites: Sites = sites.into_iter().map(|(name, pairs)| (name.to_owned(), labels(pairs))).collect();
         let (mut expected, mut changed) = (BTreeMap::new(), BTreeSet::new());
@@ -149,7 +149,7 @@ proptest! {
     }
 }
 
-/// Returns whether the conditions of the command held.
+/// Applies `ops` as one command, and returns whether its check-and-set conditions held.
 fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
     let (index, command) = (state.index + 1, Command::Documents(ops));
     let reply = apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply;
@@ -157,7 +157,7 @@ fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
     reply == Reply::Bool(true)
 }
 
-/// Uploads a revision with one value, and returns the command that stores it.
+/// Uploads the blobs of a revision with one value, and returns the command that stores the revision.
 fn upload(state: &mut State, value: &str) -> Vec<DocumentOp> {
     let manifest = Revision::new(0, vec![keys(Tier::Ordinary, "all", "", &format!("a={value}"))]).manifest();
     for ops in store::put_small(state, &[manifest.clone(), value.into(), Vec::new()], 1) {
@@ -214,7 +214,7 @@ fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
 }
 
 #[test]
-fn a_sweep_loses_the_race_against_a_rollout() {
+fn a_sweep_does_not_delete_a_revision_that_a_concurrent_rollout_pins() {
     let mut state = hub(REVISIONS_MAX + 1);
     let mut sweep = Sweep::routine(&state);
     let ops = sweep.next(&state);
@@ -225,7 +225,7 @@ fn a_sweep_loses_the_race_against_a_rollout() {
 }
 
 #[test]
-fn a_sweep_and_a_revision_that_needs_its_blobs_exclude_each_other() {
+fn storing_a_revision_and_sweeping_its_blobs_cannot_both_succeed() {
     let mut state = hub(1);
     let revision = upload(&mut state, "new");
     let mut sweep = Sweep::urgent(&state, &BTreeSet::new());

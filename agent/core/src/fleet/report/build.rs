@@ -12,31 +12,32 @@ use crate::state::State;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{Check, Status, fold};
 
-/// What a site's leader knows in addition to its catalog.
+/// The inputs of a report that the site's leader has in addition to the catalog.
 pub struct SiteFacts<'a> {
     /// The revision in the site's Raft log.
     pub applied: RevisionId,
     /// The revision that the site has rejected.
     pub rejected: Option<RejectedRevision>,
-    /// The members that have not left. Read them before the state, so that the state has the check results of every
-    /// settled node.
+    /// The gossip members that have not left. Take this list before the state snapshot, so that the snapshot has the
+    /// check results of every settled node.
     pub nodes: &'a BTreeMap<String, NodeState>,
     /// Whether the applied revision has a definition for a node.
     pub has_definitions: &'a dyn Fn(&str) -> bool,
-    /// The site's `wan.hub_policy`. The report counts, but does not list, what the hub may not read.
+    /// The site's `wan.hub_policy`. The report counts, but does not list, the services and problems that the hub may
+    /// not read.
     pub hub_policy: Option<&'a Permissions>,
     /// The leader's node, if any caller can get a management token with `acl bootstrap`.
     pub open_to_bootstrap: Option<&'a str>,
 }
 
 impl SiteFacts<'_> {
-    /// After this long, a node without a status is taken to have the default one.
+    /// The time after which a node that has sent no status is assumed to have the default status.
     pub const STATUS_DELAY: Duration = Duration::from_secs(10);
 
-    /// After this long, a node that should have sent a status is a problem.
+    /// The time after which a node that should have sent a status is reported as a problem.
     pub const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
-    /// Whether a status may still be on its way, as after an election.
+    /// Whether a node's status may still be in flight, for example after an election.
     pub fn awaits_statuses(&self) -> bool {
         self.nodes.values().any(|node| matches!(node, NodeState::Silent(silence) if *silence < Self::STATUS_DELAY))
     }
@@ -57,7 +58,8 @@ impl SiteFacts<'_> {
         self.hub_policy.is_none_or(|policy| policy.allows(Access::Read, resource))
     }
 
-    /// The part of a problem that the hub may see. The hub wrote the definitions, so it sees their errors.
+    /// Returns the part of a problem that the hub may see. The hub wrote the definitions, so it always sees errors in
+    /// definitions.
     fn disclosed(&self, mut problem: Problem) -> Option<Problem> {
         let is_shortage = problem.kind == ProblemKind::Check && problem.name.starts_with(crate::shortage::CHECK_PREFIX);
         let is_local = is_shortage || matches!(problem.kind, ProblemKind::Template | ProblemKind::Plugin);
@@ -114,7 +116,8 @@ impl Findings {
         }
     }
 
-    /// A failed node is one problem, because the results of its checks are stale.
+    /// Adds the findings for a node in the catalog. A failed node counts as one problem, because the results of its
+    /// checks are stale.
     fn add_catalog_node(&mut self, state: &State, facts: &SiteFacts<'_>, folded: &String, name: &str) {
         let member = facts.nodes.get(name);
         let has_failed_in_gossip = member == Some(&NodeState::Failed);
@@ -166,7 +169,7 @@ impl Findings {
     }
 }
 
-/// Puts one problem of each cause first, so that one cause with many instances does not hide the others.
+/// Puts one problem of each cause first, so that a cause with many problems does not hide the other causes.
 fn interleaved(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems.sort_by(|one, other| one.identity().cmp(&other.identity()));
     let mut counts: BTreeMap<Cause, usize> = BTreeMap::new();
@@ -180,7 +183,7 @@ fn interleaved(mut problems: Vec<Problem>) -> Vec<Problem> {
     ranked.into_iter().map(|(_, problem)| problem).collect()
 }
 
-/// The current report, within its size limit.
+/// Builds the current report, truncated to its size limit.
 pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     let mut found = Findings::default();
     for (name, node) in facts.nodes.iter().filter(|(name, _)| !is_in_maintenance(state, name)) {

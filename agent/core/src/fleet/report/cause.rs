@@ -1,4 +1,4 @@
-//! Groups the problems of all sites by what is failing.
+//! Groups the problems of all sites by their cause.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use super::{Problem, ProblemKind, Report, SiteState};
 use crate::fleet::desired::RevisionId;
 use crate::state::tables::UnixMs;
 
-/// The type of a [`Cause`]. Variants are only appended.
+/// The type of a [`Cause`]. New variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CauseKind {
@@ -40,7 +40,8 @@ const KINDS: [(CauseKind, &str); 7] = [
     (CauseKind::Revision, "revision"),
 ];
 
-/// Something that can fail in the same way at many sites. It prints as `KIND:NAME`.
+/// A component, such as a service or a template, that can fail in the same way at many sites. It is displayed as
+/// `KIND:NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Cause {
@@ -76,7 +77,8 @@ impl Cause {
         Cause { kind, name: name.to_owned() }
     }
 
-    /// The causes in a report. A service also fails with its node, and when its problem did not fit into the report.
+    /// Returns the causes in a report. A service with critical instances is a cause even if no listed problem names it,
+    /// as when its node has failed or the report was truncated.
     pub(super) fn all_of(report: &Report) -> BTreeSet<Cause> {
         let services = report.services.iter().filter(|service| service.critical > 0);
         let services = services.map(|service| Cause { kind: CauseKind::Service, name: service.name.clone() });
@@ -86,7 +88,7 @@ impl Cause {
         report.problems.iter().map(Cause::of).chain(services).chain(rejected).collect()
     }
 
-    /// Says what is wrong, such as `till is failing`.
+    /// Describes the failure, such as `till is failing` for the service `till`.
     pub fn description(&self) -> String {
         let name = &self.name;
         match self.kind {
@@ -117,20 +119,20 @@ pub struct CauseGroup<'a> {
     pub cause: &'a Cause,
     /// The sites.
     pub sites: Vec<&'a SiteState>,
-    /// The earliest onset.
+    /// The earliest time at which the cause appeared at any of the sites.
     pub since_ms: UnixMs,
-    /// The number of sites by the revision after which the failure started there.
+    /// For each revision, the number of sites at which the failure started after that revision was applied.
     revisions: BTreeMap<RevisionId, usize>,
 }
 
 impl CauseGroup<'_> {
-    /// The revision after which the failure started at the most sites, and their number.
+    /// Returns the revision after which the failure started at the most sites, and the number of those sites.
     pub fn since_revision(&self) -> Option<(RevisionId, usize)> {
         let most = self.revisions.iter().max_by_key(|(_, count)| **count).map(|(revision, count)| (*revision, *count));
         most.filter(|_| self.cause.kind != CauseKind::Revision)
     }
 
-    /// A sentence, such as `till is failing at 14 sites since revision 42`.
+    /// Summarizes the group in a sentence, such as `till is failing at 14 sites since revision 42`.
     pub fn text(&self) -> String {
         let count = self.sites.len();
         let since = match self.since_revision() {
@@ -142,7 +144,8 @@ impl CauseGroup<'_> {
     }
 }
 
-/// The causes at the online sites, the most widespread first. The problems of an offline site may be long gone.
+/// Groups the online sites by cause, with the most widespread cause first. Offline sites are skipped, because their
+/// problems may have ended long ago.
 pub fn group_by_cause(sites: &[SiteState]) -> Vec<CauseGroup<'_>> {
     let mut groups: BTreeMap<&Cause, CauseGroup<'_>> = BTreeMap::new();
     for site in sites.iter().filter(|site| site.connection.is_some()) {

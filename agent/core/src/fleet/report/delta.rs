@@ -1,4 +1,4 @@
-//! The difference between two reports. Its size follows the change, not the number of services.
+//! The difference between two reports. The size of a delta depends on the change, not on the number of services.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,12 +6,13 @@ use super::limits::{PROBLEMS_MAX, SERVICES_MAX};
 use super::{InvalidReport, Problem, RejectedRevision, Report, ServiceHealth};
 use crate::fleet::desired::RevisionId;
 
-/// A message of the site on its report stream. The hub's only message is a request number.
+/// A message from the site on its report stream. The hub sends only request numbers on that stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportUpdate {
-    /// The last request of the hub that the site had received before it built this report; 0 for none.
+    /// The number of the last hub request that the site had received before it built this report; 0 if there was no
+    /// request.
     pub request: u64,
-    /// The difference from the stream's previous report. The first one starts from the default report.
+    /// The difference from the stream's previous report. The first delta is relative to the default report.
     pub delta: Delta,
 }
 
@@ -25,7 +26,7 @@ enum Edit<T> {
     Insert(T),
 }
 
-/// Turns one report into the next.
+/// The changes that turn one report into the next report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
     applied: RevisionId,
@@ -84,7 +85,7 @@ impl Delta {
         }
     }
 
-    /// The next report, made safe to store and to print.
+    /// Applies the delta to `old`. Returns the new report, sanitized so that it is safe to store and to print.
     ///
     /// # Errors
     /// The result is too large, or the delta was not computed from `old`.

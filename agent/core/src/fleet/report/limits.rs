@@ -1,11 +1,12 @@
-//! The size of a report, and the text that it may contain. The site applies the limits, and the hub enforces them.
+//! The limits on the size of a report and on the text that it may contain. The site applies the limits, and the hub
+//! enforces them.
 
 use super::{Problem, Report, ServiceHealth};
 
-/// The largest encoded report.
+/// The maximum size of an encoded report.
 pub const REPORT_BYTES_MAX: usize = 4 << 10;
 
-/// The most problems and services that a report lists.
+/// The maximum numbers of problems and services that a report lists.
 pub(super) const PROBLEMS_MAX: usize = 32;
 pub(super) const SERVICES_MAX: usize = 256;
 
@@ -13,20 +14,20 @@ const NAME_BYTES_MAX: usize = 128;
 const DETAIL_BYTES_MAX: usize = 160;
 const REJECTION_BYTES_MAX: usize = 400;
 
-/// The part of a report that problems may use. Services use the rest.
+/// The maximum number of bytes in a report that problems may use. Services use the rest.
 const PROBLEMS_BYTES_MAX: usize = 2560;
 
-/// Covers the numbers and lengths of a report, and of a problem.
+/// The bytes reserved for the encoded numbers and lengths in a report, and in each problem.
 const REPORT_OVERHEAD_BYTES: usize = 48;
 const PROBLEM_OVERHEAD_BYTES: usize = 9;
 
 /// Why a hub rejects a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidReport {
-    /// It exceeds a limit.
+    /// The report exceeds a size limit.
     #[error("the site's report is too large")]
     TooLarge,
-    /// Its delta does not fit the previous report.
+    /// The delta does not match the previous report.
     #[error("the site's report refers to entries that its previous report did not have")]
     Mismatch,
 }
@@ -52,7 +53,8 @@ impl Problem {
         clean(&mut self.detail, DETAIL_BYTES_MAX);
     }
 
-    /// Assumes the longest detail, so that a change of check output never changes which problems fit.
+    /// Returns the bytes reserved for the problem in a report. Assumes the longest detail, so that a change of check
+    /// output never changes which problems are listed.
     fn reserved_bytes(&self) -> usize {
         self.node.len() + self.service.len() + self.name.len() + DETAIL_BYTES_MAX + PROBLEM_OVERHEAD_BYTES
     }
@@ -62,7 +64,7 @@ fn encoded_bytes(value: &impl serde::Serialize) -> usize {
     postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default()).unwrap_or(usize::MAX)
 }
 
-/// Keeps the first items that fit, and returns their size.
+/// Keeps the first items that are within `count_max` and `bytes_max`, and returns their total size.
 fn keep_fitting<T>(items: &mut Vec<T>, count_max: usize, bytes_max: usize, size: impl Fn(&T) -> usize) -> usize {
     let totals = items.iter().take(count_max).scan(0, |total, item| {
         *total += size(item);
@@ -80,7 +82,8 @@ impl Report {
         self.rejected.iter_mut().for_each(|rejected| clean(&mut rejected.error, REJECTION_BYTES_MAX));
     }
 
-    /// Drops the last problems and services until the report fits. The counts stay.
+    /// Drops the last problems and services until the report is within its size limit. The problem and service counts
+    /// are unchanged.
     pub(super) fn truncated(mut self) -> Report {
         self.problems.truncate(PROBLEMS_MAX);
         self.clean();

@@ -22,7 +22,7 @@ pub enum SiteStatus {
     /// The site is admitted but not connected.
     #[default]
     Offline,
-    /// No device is admitted, and at least one waits for approval.
+    /// No device is admitted, and at least one device is waiting for approval.
     Pending,
     /// No device is admitted or waiting.
     Removed,
@@ -54,9 +54,9 @@ pub struct Presence {
     pub instance: u64,
     /// The address of the other end during the handshake.
     pub address: SocketAddr,
-    /// Whether it uses TCP instead of QUIC.
+    /// Whether the connection uses TCP instead of QUIC.
     pub is_tcp: bool,
-    /// When it was opened.
+    /// When the connection was opened.
     pub since_ms: UnixMs,
     /// How far ahead the remote clock was during the handshake.
     pub clock_skew_ms: i64,
@@ -64,7 +64,7 @@ pub struct Presence {
     pub duplicate: Option<(SocketAddr, UnixMs)>,
 }
 
-/// One name in the registry, with its connection and its last report.
+/// One site in the registry, with its connection and its last report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiteState {
     /// The name.
@@ -126,7 +126,8 @@ impl SiteState {
 /// The conditions of a fleet query. A site must meet all of them.
 #[derive(Debug, Default)]
 pub struct SiteQuery {
-    /// The status; `None` for any except removed. Pending also matches a site with a replacement device.
+    /// The required status; `None` for any status except removed. Pending also matches a site with a replacement device
+    /// that is waiting for approval.
     pub status: Option<SiteStatus>,
     /// A label selector.
     pub labels: Labels,
@@ -134,7 +135,7 @@ pub struct SiteQuery {
     pub search: Vec<String>,
     /// Whether the site must be failing. With `service`, that service must be failing.
     pub failing: bool,
-    /// Whether the site must be behind.
+    /// Whether to select only sites that have not applied their desired revision.
     pub behind: bool,
     /// A service that the site must have.
     pub service: Option<String>,
@@ -166,7 +167,7 @@ impl SiteQuery {
             && self.filter.as_ref().is_none_or(|filter| filter.matches(site))
     }
 
-    /// Whether this is the service that the query names. As in the catalog, letter case is ignored.
+    /// Whether `service` is the service that the query names. As in the catalog, letter case is ignored.
     pub fn names(&self, service: &str) -> bool {
         self.service.as_ref().is_some_and(|wanted| wanted.eq_ignore_ascii_case(service))
     }

@@ -35,7 +35,7 @@ pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};
 pub use pacing::{Pacer, Step};
 pub use stored::{Onset, SavedReport, StoredReport};
 
-/// The part of a site that has a problem. Variants are only appended.
+/// The part of a site that has a problem. New variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProblemKind {
@@ -45,7 +45,7 @@ pub enum ProblemKind {
     Check,
     /// A template cannot be rendered, or its command fails.
     Template,
-    /// A plugin cannot be loaded, or a node rejected its selected version.
+    /// A plugin cannot be loaded, or a node rejected the plugin's selected version.
     Plugin,
     /// A node cannot use a definition from the hub.
     Definition,
@@ -63,7 +63,7 @@ pub struct Problem {
     pub service: String,
     /// The check ID, template destination, plugin name or definition name.
     pub name: String,
-    /// The beginning of the check output or error message.
+    /// The check output or error message, truncated.
     pub detail: String,
 }
 
@@ -94,30 +94,30 @@ pub struct ServiceHealth {
 pub struct RejectedRevision {
     /// The revision.
     pub revision: RevisionId,
-    /// Why the site rejected it.
+    /// Why the site rejected the revision.
     pub error: String,
 }
 
-/// What a site's leader reports to its hubs.
+/// The status report that a site's leader sends to the site's hubs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Report {
     /// The revision in the site's Raft log.
     pub applied: RevisionId,
-    /// Whether every live node runs the applied revision, and this report includes the first results of its checks and
-    /// templates.
+    /// Whether every live node runs the applied revision, and this report includes the first results of that revision's
+    /// checks and templates.
     pub converged: bool,
-    /// The current target of the site, if the site has rejected it.
+    /// The site's current target revision, if the site has rejected that revision.
     pub rejected: Option<RejectedRevision>,
-    /// The services, those with failing instances first.
+    /// The services. Services with failing instances come first.
     pub services: Vec<ServiceHealth>,
-    /// The first problems.
+    /// The problems, truncated to the report's size limit.
     pub problems: Vec<Problem>,
     /// The number of problems, including those that are not listed.
     pub problem_count: u32,
     /// The number of services, including those that are not listed.
     pub service_count: u32,
-    /// The number of critical checks, without those in maintenance mode.
+    /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
 }
 
@@ -161,13 +161,13 @@ impl Report {
     }
 }
 
-/// What one node has done with the definitions from the hub.
+/// One node's progress in applying the definitions from the hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeProgress {
     /// The revision whose definitions the node has loaded.
     pub revision: RevisionId,
-    /// Whether each of its plugins has been tried, each template has been rendered or has failed, and the catalog has
-    /// the first result of each check.
+    /// Whether the node has tried to load each plugin, each template has been rendered or has failed, and the catalog
+    /// has the first result of each check.
     pub settled: bool,
     /// The definitions that the node cannot use.
     pub problems: Vec<Problem>,

@@ -1,7 +1,8 @@
 //! The status of each node, in the memory of the site's leader.
 //!
-//! A node sends its status in a request that the leader holds open until its term ends. An open request shows that the
-//! status is current. A node with the default status sends nothing, so other datacenters pay nothing for this.
+//! A node sends its status in a request that the leader holds open until the leader's term ends. An open request shows
+//! that the status is current. A node with the default status sends nothing, so datacenters that are not sites have no
+//! overhead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,14 +17,14 @@ use crate::fleet::desired::RevisionId;
 /// How long a status stays current after its request has ended.
 const GRACE: Duration = Duration::from_secs(20);
 
-/// What a node knows about itself that the catalog does not have.
+/// The status of a node, beyond the information in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// See [`NodeProgress::revision`].
     pub revision: RevisionId,
     /// See [`NodeProgress::settled`].
     pub settled: bool,
-    /// The first problems of its definitions, plugins and templates.
+    /// The problems of the node's definitions, plugins and templates, truncated to the limit.
     pub problems: Vec<Problem>,
     /// The number of problems that are not listed.
     pub omitted: u32,
@@ -40,18 +41,19 @@ impl NodeStatus {
         NodeStatus { revision, settled: settled || revision == 0, problems, omitted: 0 }.bounded(node)
     }
 
-    /// Whether the leader assumes this status for a node that sends none.
+    /// Whether this is the status that the leader assumes for a node that sends no status.
     pub fn is_default(&self) -> bool {
         self.revision == 0 && self.problems.is_empty()
     }
 
-    /// Whether the two differ in more than the details of their problems.
+    /// Whether the two statuses differ in more than the details of their problems.
     pub fn differs_from(&self, other: &NodeStatus) -> bool {
         (self.revision, self.settled, self.omitted) != (other.revision, other.settled, other.omitted)
             || self.problems.iter().map(Problem::identity).ne(other.problems.iter().map(Problem::identity))
     }
 
-    /// A node reports only its own problems.
+    /// Truncates and cleans the problems, and attributes them all to `node`, because a node may report only its own
+    /// problems.
     fn bounded(mut self, node: &str) -> NodeStatus {
         let excess = self.problems.len().saturating_sub(PROBLEMS_MAX);
         self.omitted = self.omitted.saturating_add(u32::try_from(excess).unwrap_or(u32::MAX));
@@ -68,9 +70,9 @@ impl NodeStatus {
 /// A node's request to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMessage {
-    /// Random for each process.
+    /// A random ID of the sending process.
     pub instance: u64,
-    /// Orders the messages of a process, which may arrive through different servers.
+    /// The sequence number that orders the messages of a process, which may arrive through different servers.
     pub sequence: u64,
     /// The status.
     pub status: NodeStatus,
@@ -81,7 +83,7 @@ pub struct NodeMessage {
 pub enum NodeState {
     /// Gossip has marked the node as failed.
     Failed,
-    /// The agent is older than 0.7, so it neither runs definitions nor reports.
+    /// The agent is older than version 0.7, so it neither runs definitions nor sends a status.
     TooOld,
     /// The leader has had no status from the node for this long.
     Silent(Duration),
@@ -107,7 +109,7 @@ impl NodeStatuses {
         self.0.entry(node.to_owned()).or_insert(Entry { message: None, requests: 0, since: now })
     }
 
-    /// Records the start of a node's request. A message that was overtaken does not replace the newer one.
+    /// Records the start of a node's request. A message that arrives out of order does not replace a newer message.
     pub fn request_started(&mut self, node: &str, message: NodeMessage, now: Instant) {
         let entry = self.entry(node, now);
         entry.requests += 1;
@@ -135,12 +137,13 @@ impl NodeStatuses {
         }
     }
 
-    /// Evicts the nodes that have failed or left, unless a request of theirs is open.
+    /// Evicts the nodes that have failed or left, except nodes with an open request.
     pub fn retain(&mut self, is_alive: impl Fn(&str) -> bool) {
         self.0.retain(|node, entry| entry.requests > 0 || is_alive(node));
     }
 
-    /// Whether the state of a node may change with time alone, within `horizon` of its last request.
+    /// Whether the state of some node may change through the passage of time: the node has no open request, and its
+    /// last request ended less than `horizon` ago.
     pub fn has_timers(&self, now: Instant, horizon: Duration) -> bool {
         self.0.values().any(|entry| entry.requests == 0 && now < entry.since + horizon)
     }

@@ -1,8 +1,8 @@
 //! Decides when a site sends its report on one connection.
 //!
-//! Changes are sent at most every 10 seconds. Every report adds to a debt that time pays off, and the interval doubles
-//! as the debt grows, so a flapping check costs one report in 5 minutes. The progress of a revision is sent at once,
-//! and a problem that is new to the hub does not wait for the longer interval.
+//! Changes are sent at most every 10 seconds. Every report adds to a debt that decreases over time, and the interval
+//! doubles as the debt grows, so a flapping check costs one report in 5 minutes. The progress of a revision is sent at
+//! once, and a problem that is new to the hub does not wait for the longer interval.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,35 +14,36 @@ use crate::token_bucket::{Rate, TokenBucket};
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// The debt of one report. The interval grows only while reports are more frequent than this.
+/// The debt that one report adds. The interval grows only while reports are sent more often than once in this duration.
 const COST: Duration = Duration::from_secs(600);
 
-/// The debt, in reports, above which the interval doubles with each report, and the largest debt.
+/// Two thresholds of the debt, counted in reports: the debt above which the interval doubles with each report, and the
+/// maximum debt.
 const FREE_REPORTS: u32 = 2;
 const DEBT_REPORTS_MAX: u32 = 8;
 
-/// Limits the reports that skip the backoff, other than those of a new revision. A node in a crash loop, or checks
-/// with ever new IDs, would otherwise defeat the backoff.
+/// The rate limit on reports that skip the backoff, except reports of a new revision. A node in a crash loop, or checks
+/// whose IDs keep changing, would otherwise defeat the backoff.
 const EXCEPTIONS: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
 
-/// The most problems that are remembered as recently sent.
+/// The maximum number of problems that are remembered as recently sent.
 const RECENT_MAX: usize = 256;
 
-/// What to do with the current report.
+/// The pacer's decision about the current report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The hub has it.
+    /// The hub already has the current report.
     Idle,
     /// Call again at this time, or when the report changes.
     Wait(Instant),
-    /// Send this now.
+    /// Send this delta now.
     Send(Delta),
 }
 
-/// The reports that one connection has carried.
+/// The pacing state of the reports on one connection.
 #[derive(Debug, Default)]
 pub struct Pacer {
-    /// The hub's copy.
+    /// The last report sent, which is the report that the hub has.
     sent: Option<Report>,
     sent_at: Instant,
     /// The debt at `sent_at`.
@@ -59,7 +60,8 @@ fn without_detail(problem: &Problem) -> Problem {
     Problem { detail: String::new(), ..problem.clone() }
 }
 
-/// Gives the problems that the hub already has their old details. A check that had no output yet gets its first.
+/// Restores the previously sent detail of each problem that the hub already knows. If the sent detail was empty, the
+/// new detail is kept, so that a check's first output is reported.
 fn keep_details(report: &mut Report, sent: &Report) {
     for problem in &mut report.problems {
         let known = sent.problems.iter().find(|known| known.identity() == problem.identity());
@@ -80,7 +82,7 @@ impl Pacer {
         self.sent.is_none()
     }
 
-    /// Decides about the current report.
+    /// Decides whether to send the current report now, later or not at all.
     pub fn plan(&mut self, now: Instant, mut report: Report) -> Step {
         let Some(sent) = &self.sent else { return Step::Send(self.send(now, report)) };
         keep_details(&mut report, sent);
@@ -95,7 +97,8 @@ impl Pacer {
         let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
         let is_exception = is_prompt || has_new_problem && now >= earliest;
         if now >= paced || is_exception && self.exceptions.try_take(EXCEPTIONS, now) {
-            // The exceptions limit early prompt reports. Only the debt limits the others.
+            // A prompt report that is sent early counts only against the exception rate. All other reports add to the
+            // debt.
             if !is_prompt || now >= paced {
                 self.debt = (self.debt_at(now) + COST).min(COST * DEBT_REPORTS_MAX);
                 self.sent_at = now;
@@ -105,7 +108,7 @@ impl Pacer {
         Step::Wait(if has_new_problem && now < earliest { earliest } else { paced })
     }
 
-    /// Sends a report regardless of the pacing, as when the hub asks for it.
+    /// Returns the delta that sends a report regardless of the pacing, for example when the hub requests a report.
     pub fn send(&mut self, now: Instant, report: Report) -> Delta {
         let sent = self.sent.take().unwrap_or_default();
         let is_new_revision = is_other_revision(&report, &sent);

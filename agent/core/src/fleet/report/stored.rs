@@ -1,4 +1,5 @@
-//! A report at the hub. Hub servers share reports in memory, and the leader writes them to Raft only seldom.
+//! Site reports as the hub stores them. Hub servers share reports in memory, and the leader writes them to Raft only
+//! occasionally.
 
 use std::sync::Arc;
 
@@ -12,14 +13,15 @@ use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 
 const PREFIX: &str = "report/";
 
-/// A failure that starts within this time after a revision is attributed to the revision.
+/// The time after a revision is applied during which a new failure is attributed to that revision.
 const ATTRIBUTION_MS: u64 = 10 * 60 * 1000;
 
-/// The least time between two writes of one site's report, while the site is online and while it is offline.
+/// The minimum times between two writes of one site's report: while the site is online, and while it is offline.
 const ONLINE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 const OFFLINE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
-/// After this many prompt writes in a row, the next waits for `BACKOFF_MS`, which then doubles with each write.
+/// The number of consecutive prompt writes after which the next write waits for `BACKOFF_MS`. The wait then doubles
+/// with each write.
 const PROMPT_WRITES: u32 = 3;
 const BACKOFF_MS: u64 = 4 * 60 * 1000;
 
@@ -27,9 +29,9 @@ const BACKOFF_MS: u64 = 4 * 60 * 1000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Onset {
-    /// What is failing.
+    /// The cause of the failure.
     pub cause: Cause,
-    /// When the hub received the first report with it.
+    /// When the hub received the first report with this cause.
     pub since_ms: UnixMs,
     /// The revision that the site had just applied, if any.
     pub revision: Option<RevisionId>,
@@ -41,13 +43,13 @@ pub struct Onset {
 pub struct StoredReport {
     /// The report.
     pub report: Arc<Report>,
-    /// When the hub received it.
+    /// When the hub received the report.
     pub received_ms: UnixMs,
-    /// Orders the reports of a site, even if the hub's clock is set back.
+    /// The sequence number that orders the reports of a site, even if the hub's clock is set back.
     pub sequence: u64,
-    /// When the reporting device was admitted. It distinguishes the device from its replacement.
+    /// When the reporting device was admitted. This time distinguishes the device from its replacement.
     pub device_ms: UnixMs,
-    /// When the applied revision last changed, if the hub saw that.
+    /// When the applied revision last changed, if the hub observed the change.
     pub applied_ms: Option<UnixMs>,
     /// The causes of the report's problems, sorted.
     pub onsets: Arc<[Onset]>,
@@ -80,7 +82,7 @@ impl StoredReport {
         self.sequence > other.sequence
     }
 
-    /// The seconds since the hub received it.
+    /// Returns the seconds since the hub received the report.
     pub fn age_seconds(&self, now_ms: UnixMs) -> u64 {
         now_ms.saturating_sub(self.received_ms) / 1000
     }
@@ -92,9 +94,9 @@ impl StoredReport {
 pub struct SavedReport {
     /// The report.
     pub stored: StoredReport,
-    /// When it was written.
+    /// When the report was written to Raft.
     pub written_ms: UnixMs,
-    /// Whether the site was online then.
+    /// Whether the site was online when the report was written.
     pub was_online: bool,
     /// The number of writes since the site applied a revision or was quiet for 2 hours.
     #[serde(default)]
@@ -107,7 +109,7 @@ impl SavedReport {
         serde_json::from_str(&document.text).ok()
     }
 
-    /// When to write `current` in place of this report; `None` if their content is the same.
+    /// Returns when to write `current` in place of this report, or `None` if both reports have the same content.
     pub fn replace_at(&self, current: &StoredReport, is_online: bool, now_ms: UnixMs) -> Option<UnixMs> {
         if self.stored.device_ms != current.device_ms {
             return Some(0);
@@ -122,8 +124,8 @@ impl SavedReport {
         (self.stored.report != current.report).then_some(due_ms)
     }
 
-    /// When to write `current` because its revision or health differs; `None` if neither does. A flapping site backs off
-    /// to one write in an hour.
+    /// Returns when to write `current` because its revision or health differs from this report, or `None` if neither
+    /// differs. A flapping site backs off to one write in an hour.
     pub fn correct_at(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
         let (saved, report) = (&self.stored.report, &current.report);
         let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES) {
@@ -140,7 +142,8 @@ impl SavedReport {
         if was_quiet || self.gains_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
     }
 
-    /// Only the desired revision counts, so that a site cannot cause writes by reporting arbitrary ones.
+    /// Whether `current` newly reports the desired revision. Only the desired revision counts, so that a site cannot
+    /// cause writes by reporting arbitrary revisions.
     fn gains_revision(&self, current: &StoredReport, desired: Option<RevisionId>) -> bool {
         desired == Some(current.report.applied) && desired != Some(self.stored.report.applied)
     }

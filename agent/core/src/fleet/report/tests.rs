@@ -57,7 +57,7 @@ fn problem(name: &str, detail: &str) -> Problem {
     Problem { kind: ProblemKind::Check, node, service, name: name.to_owned(), detail: detail.to_owned() }
 }
 
-/// A converged site with 50 services, of which these fail.
+/// Returns the report of a converged site with 50 healthy services, and the `failing` services.
 fn report(applied: u64, failing: &[&str]) -> Report {
     let health = |name: String, critical| ServiceHealth { name, passing: 1 - critical, warning: 0, critical };
     let healthy = (0..50).map(|number| health(format!("service-{number:02}"), 0));
@@ -98,7 +98,7 @@ fn a_site_converges_only_when_every_live_node_has_settled() {
 }
 
 #[test]
-fn a_status_lasts_while_its_request_is_open_and_is_not_replaced_by_an_older_one() {
+fn a_node_status_lasts_while_its_request_is_open_and_older_messages_are_ignored() {
     let message = |instance, sequence, revision| NodeMessage {
         instance,
         sequence,
@@ -117,7 +117,7 @@ fn a_status_lasts_while_its_request_is_open_and_is_not_replaced_by_an_older_one(
 }
 
 #[test]
-fn maintenance_is_no_problem_and_a_failed_node_is_one() {
+fn maintenance_mode_is_not_a_problem_and_a_failed_node_counts_as_one_problem() {
     let mut trial = StateHarness::new();
     for (on, name, status) in [("n1", "till", Critical), ("n1", "scale", Warning), ("n1", "door", Critical)] {
         add(&mut trial, on, name, status);
@@ -172,7 +172,7 @@ fn the_hub_policy_hides_names_and_errors_but_not_counts() {
 }
 
 #[test]
-fn the_hub_cleans_text_and_rejects_what_does_not_fit() {
+fn the_hub_sanitizes_reports_and_rejects_oversized_reports_and_mismatched_deltas() {
     let empty = Report::default();
     let receive = |report: &Report| Delta::between(&empty, report).apply(&empty);
     let received = receive(&Report { problems: vec![problem("a\x1b[2Jb", "c\r\n\u{9b}\u{202e}d")], ..empty.clone() });
@@ -193,7 +193,7 @@ fn a_delta_does_not_repeat_unchanged_services() {
 
 proptest! {
     #[test]
-    fn the_hub_rebuilds_every_report(history in prop::collection::vec(prop::collection::vec("[a-f]", 0..8), 1..8)) {
+    fn the_hub_reconstructs_every_report_from_its_delta(history in prop::collection::vec(prop::collection::vec("[a-f]", 0..8), 1..8)) {
         let mut at_hub = Report::default();
         for failing in history {
             let next = report(1, &failing.iter().map(String::as_str).collect::<Vec<_>>());
@@ -203,7 +203,7 @@ proptest! {
     }
 }
 
-/// Offers the report of each second, and returns the seconds at which one was sent.
+/// Offers the pacer the current report once a second, and returns the seconds at which a report was sent.
 fn sent(pacer: &mut Pacer, seconds: std::ops::Range<u64>, current: impl Fn(u64) -> Report) -> Vec<u64> {
     let is_sent = |second: &u64| match pacer.plan(at(*second), current(*second)) {
         Step::Wait(due) => {
@@ -220,7 +220,7 @@ fn flapping(second: u64, period: u64) -> Report {
 }
 
 #[test]
-fn check_output_alone_sends_nothing() {
+fn no_report_is_sent_if_only_check_output_changes() {
     let current = |second: u64| {
         let detail = if second < 3 { String::new() } else { second.to_string() };
         Report { problems: vec![problem("till", &detail)], ..report(1, &["till"]) }
@@ -229,7 +229,7 @@ fn check_output_alone_sends_nothing() {
 }
 
 #[test]
-fn flapping_is_reported_ever_more_seldom_and_the_backoff_ends_with_it() {
+fn reports_of_a_flapping_check_back_off_until_the_flapping_stops() {
     for period in [1, 7, 30, 120] {
         let mut pacer = Pacer::default();
         let times = sent(&mut pacer, 0..7200, |second| flapping(second, period));
@@ -242,7 +242,7 @@ fn flapping_is_reported_ever_more_seldom_and_the_backoff_ends_with_it() {
 }
 
 #[test]
-fn a_revision_and_new_problems_do_not_wait_for_the_backoff() {
+fn reports_of_a_new_revision_or_new_problems_do_not_wait_for_the_backoff() {
     let mut pacer = Pacer::default();
     sent(&mut pacer, 0..3600, |second| flapping(second, 1));
     let current = |second| match second {
@@ -256,7 +256,7 @@ fn a_revision_and_new_problems_do_not_wait_for_the_backoff() {
 }
 
 #[test]
-fn a_crash_loop_or_ever_new_checks_do_not_defeat_the_backoff() {
+fn a_crash_loop_or_constantly_changing_check_ids_do_not_defeat_the_report_backoff() {
     let restarting = |second: u64| Report { converged: second.is_multiple_of(2), ..report(1, &[]) };
     assert!(sent(&mut Pacer::default(), 0..3600, restarting).len() < 30);
     assert!(sent(&mut Pacer::default(), 0..3600, |second| report(1, &[&second.to_string()])).len() < 30);
@@ -310,7 +310,7 @@ fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
 }
 
 #[test]
-fn a_check_without_a_result_is_no_problem_until_its_node_has_settled() {
+fn a_check_without_a_result_is_not_reported_until_its_node_has_settled() {
     let mut trial = StateHarness::new();
     add(&mut trial, "n1", "till", Critical);
     add_check(&mut trial, "n1", "new", "");
@@ -320,7 +320,7 @@ fn a_check_without_a_result_is_no_problem_until_its_node_has_settled() {
 }
 
 #[test]
-fn a_report_is_saved_seldom_and_only_when_it_has_changed() {
+fn a_report_is_saved_at_long_intervals_and_only_when_it_has_changed() {
     let (old, same) = ([(0, report(1, &[]))], [(0, report(1, &[])), (9, report(1, &[]))]);
     let changed = stored(&[(0, report(1, &[])), (1, report(1, &["till"]))]).unwrap();
     let expected = BTreeMap::from([((true, true), 60), ((true, false), 0), ((false, false), 10), ((false, true), 60)]);

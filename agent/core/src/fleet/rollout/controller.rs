@@ -18,33 +18,34 @@ use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 
 const BATCH_MEMBERS: usize = 64;
 
-/// The batches in one write. They stay below the size limit of a command, even if every member has a long failure.
+/// The maximum number of member batches in one write. This many batches stay below the size limit of a command, even if
+/// every member has a long failure message.
 const BATCHES_PER_WRITE: usize = 8;
 
-/// The shortest time between two writes that only update the displayed progress.
+/// The minimum time between two writes that only update the displayed progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the leader must do.
+/// The actions that the leader must take after one step of the controller.
 #[derive(Debug, Default)]
 pub struct Step {
-    /// One command. If it is not empty, take another step after writing it.
+    /// The operations of one command. If the list is not empty, take another step after writing the command.
     pub ops: Vec<DocumentOp>,
     /// The sites to ask for a new report. Pass each result to [`Controller::answer`].
     pub probes: Vec<Probe>,
-    /// When to take the next step, unless the records or the sites change before.
+    /// When to take the next step, unless the records or the sites change earlier.
     pub deadline: Option<Instant>,
 }
 
 /// Identifies the stage that a [`Progress`] belongs to: the rollout, its stage and its attempt.
 type StageKey = (u64, usize, u32);
 
-/// The leader's memory of the current stage.
+/// The leader's in-memory state for the current stage.
 struct Progress {
     key: StageKey,
     gate: Gate,
-    /// Failures that are not stored yet. The gate has forgotten these members.
+    /// The failure reasons that are not stored yet, by site. The gate no longer tracks these members.
     unsaved: BTreeMap<String, String>,
-    /// The affected sites, with the index of the registry that they were computed from.
+    /// The affected sites, with the registry index from which the list was computed.
     candidates: Option<(Index, Candidates)>,
 }
 
@@ -101,7 +102,8 @@ impl Controller {
 }
 
 impl Progress {
-    /// Returns the write that the rollout needs. If there is none, `head` has changed only in its displayed progress.
+    /// Returns the write that the rollout needs. If no write is needed, `head` has changed only in its displayed
+    /// progress.
     fn decide(&mut self, inputs: &Inputs<'_>, head: &mut Head, probes: &mut Vec<Probe>) -> Vec<DocumentOp> {
         let mut batches = inputs.state.rollout_batches(head.rollout.id);
         self.observe(inputs, &mut head.rollout, &batches);
@@ -194,7 +196,7 @@ impl Progress {
             head.rollout.activity = Some(Activity::Updates);
             return head.store_targets().into_iter().chain(added).collect();
         }
-        // Some sites must test the revision, however long they take to come online.
+        // At least one site must test the revision, so wait for as long as it takes a site to come online.
         let is_untested = match stage.scope {
             Scope::Labels(_) => stage.counts.total() == 0,
             Scope::Total(_) => members.is_empty(),
@@ -212,7 +214,7 @@ impl Progress {
         head.store()
     }
 
-    /// `None` if a revision cannot be read.
+    /// Returns the affected sites, or `None` if a revision cannot be read.
     fn candidates(&mut self, inputs: &Inputs<'_>, rollout: &Rollout) -> Option<&Candidates> {
         let registry = inputs.state.documents_changed(Collection::Site);
         if self.candidates.as_ref().is_none_or(|(index, _)| *index != registry) {
@@ -223,7 +225,8 @@ impl Progress {
     }
 }
 
-/// Why the rollout must stop, if it must. A stage in which every site failed stops it whatever the limit is.
+/// Returns the reason why the rollout must stop, or `None` if it may continue. A stage in which every site failed stops
+/// the rollout regardless of the failure limit.
 fn excess_failures(rollout: &Rollout, batches: &[Batch]) -> Option<String> {
     let members = || batches.iter().flatten();
     let failed: Vec<(&String, &Member)> =

@@ -1,4 +1,4 @@
-//! The timers of one stage: when a member has failed, and when the stage has passed its gate.
+//! The timers of one rollout stage. They decide when a member has failed, and when the stage has passed its gate.
 //!
 //! Reports can be minutes old, and a dead site counts as online until its connection times out. The gate therefore asks
 //! every member for a new report once the wait time is over.
@@ -16,21 +16,22 @@ use crate::fleet::desired::RevisionId;
 use crate::fleet::report::Report;
 use crate::state::tables::UnixMs;
 
-/// How long a site may be away. 5,000 sites need about 100 seconds to move from a failed hub server to others.
+/// How long a site may be disconnected before it fails. 5,000 sites need about 100 seconds to move from a failed hub
+/// server to the other servers.
 const RECONNECT_TIME: Duration = Duration::from_secs(120);
 
-/// How long a new problem may last, unless the wait time is shorter.
+/// How long a new problem may last before the member fails. The rollout's wait time applies instead if it is shorter.
 const RECOVERY_TIME: Duration = Duration::from_secs(60);
 
 /// The delay before a member is asked for its report again.
 const PROBE_RETRY: Duration = Duration::from_secs(5);
 
-/// A request for a new report. Pass it back with the result.
+/// A request for a new report from a site. Pass the probe back to the controller together with its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
     /// The site to ask.
     pub site: String,
-    /// Identifies the gate, which ignores the results of other gates.
+    /// When the gate was opened. This time identifies the gate, which ignores the probe results of other gates.
     pub(super) opened_at: Instant,
     pub(super) stage: usize,
 }
@@ -66,7 +67,7 @@ pub(super) struct Gate {
     revision: RevisionId,
     policy: Policy,
     opened_at: Instant,
-    /// The end of the wait time, on both clocks.
+    /// The end of the wait time, on the monotonic clock and on the wall clock.
     wait_until: Option<(Instant, UnixMs)>,
     /// The members that have not failed.
     watches: BTreeMap<String, Watch>,
@@ -78,7 +79,7 @@ impl Gate {
         Gate { stage, revision, policy, opened_at: now, wait_until: None, watches: BTreeMap::new() }
     }
 
-    /// Until when the stage waits for expected sites that are offline.
+    /// Returns the time until which the stage waits for expected sites that are offline.
     pub(super) fn fill_deadline(&self) -> Instant {
         self.opened_at + self.silence_limit()
     }
@@ -115,7 +116,7 @@ impl Gate {
         Ok(condition)
     }
 
-    /// Forgets a member whose failure is stored.
+    /// Stops tracking a member whose failure is stored.
     pub(super) fn remove(&mut self, site: &str) {
         self.watches.remove(site);
     }
@@ -131,7 +132,8 @@ impl Gate {
         };
     }
 
-    /// Advances a stage that has all its members. Returns what it waits for, or `None` once it has passed.
+    /// Advances a stage that has all its members. Returns the activity that the stage is waiting for, or `None` once
+    /// the stage has passed its gate.
     pub(super) fn advance(&mut self, now: Instant, wall_ms: UnixMs, probes: &mut Vec<Probe>) -> Option<Activity> {
         if self.wait_until.is_none() && !self.watches.values().all(|watch| watch.has_updated) {
             return Some(Activity::Updates);
@@ -165,7 +167,8 @@ impl Gate {
         RECONNECT_TIME.min(Duration::from_millis(self.policy.timeout_ms))
     }
 
-    /// The timeout also ends a member that keeps changing between bad conditions.
+    /// Returns when a member fails unless its condition changes. The rollout's timeout also fails a member that keeps
+    /// alternating between unhealthy conditions.
     fn fails_at(&self, watch: &Watch) -> Option<Instant> {
         let timeout = watch.unhealthy_since + Duration::from_millis(self.policy.timeout_ms);
         let limit = match watch.condition {

@@ -6,10 +6,11 @@ use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::report::{Problem, ProblemKind, Report};
 
-/// A site with more problems is compared only by their number.
+/// The maximum number of problems that a baseline identifies individually. A site with more problems is compared only
+/// by its problem count.
 const KNOWN_MAX: usize = 16;
 
-/// The longest reason for a failure, which is stored with the member.
+/// The maximum length of a failure reason, which is stored with the member.
 const REASON_BYTES_MAX: usize = 300;
 
 /// The problems that a site had when it became a member.
@@ -63,7 +64,7 @@ impl Baseline {
     }
 }
 
-/// Identifies a problem across reports, in which its detail may differ.
+/// Returns a hash that identifies a problem across reports, even if the problem's detail changes.
 fn fingerprint(problem: &Problem) -> u32 {
     let identity = format!("{}\0{}\0{}\0{}", problem.kind as u8, problem.node, problem.service, problem.name);
     let [a, b, c, d, ..] = *Digest::of(identity.as_bytes()).as_bytes();
@@ -94,7 +95,7 @@ mod tests {
     use crate::fleet::report::RejectedRevision;
 
     #[test]
-    fn a_site_with_many_problems_is_compared_by_their_number() {
+    fn a_site_with_many_problems_is_compared_with_its_baseline_by_problem_count() {
         let baseline = Baseline::of(&report(0..20));
         let rose = Condition::Unhealthy("the number of problems rose from 20 to 21".into());
         for (checks, expected) in [(0..19, Condition::Healthy), (5..25, Condition::Healthy), (0..21, rose)] {

@@ -3,8 +3,8 @@
 //! All sites get the *stable* revision, except the members of the active rollout. A site becomes a member only while it
 //! is online, and only by a Raft write. A site that is offline therefore never gets a revision that is later undone.
 //!
-//! Members, failures and passed gates are replicated. Timers are not: a new leader starts the wait time of the current
-//! stage again, so neither a leader change nor a clock step can shorten it.
+//! Members, failures and passed gates are replicated. Timers are not: a new leader restarts the wait time of the
+//! current stage, so neither a leader change nor a clock step can shorten the wait.
 //!
 //! ```text
 //! policy.rs      stages and limits, as the operator writes them

@@ -1,4 +1,5 @@
-//! An operator's changes to rollouts. Each returns one command, which fails if the records have changed meanwhile.
+//! An operator's changes to rollouts. Each function returns one command, which fails if the records have changed in the
+//! meantime.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ pub enum RolloutError {
     /// A stage's selector matches no registered site.
     #[error("stage {0} matches no site: check the labels with `lictor site list`")]
     EmptyStage(Scope),
-    /// Another change came first.
+    /// The stable revision has changed since the caller planned this change.
     #[error(
         "the stable revision is {stable}, but this change was planned against revision {base}: run `lictor fleet plan` \
         again, and review the result"
@@ -33,7 +34,7 @@ pub enum RolloutError {
         /// The stable revision.
         stable: RevisionId,
     },
-    /// The revision is the stable one.
+    /// The revision is already the stable revision.
     #[error("revision {0} is already the stable revision")]
     AlreadyStable(RevisionId),
     /// Only one rollout can be active.
@@ -44,7 +45,7 @@ pub enum RolloutError {
     Active {
         /// The revision of the active rollout.
         to: RevisionId,
-        /// Its phase.
+        /// The phase of the active rollout.
         phase: Phase,
     },
     /// The operation does not apply to the rollout's phase.
@@ -54,10 +55,10 @@ pub enum RolloutError {
         action: &'static str,
         /// The revision of the rollout.
         to: RevisionId,
-        /// Its phase.
+        /// The phase of the rollout.
         phase: Phase,
     },
-    /// The caller meant another rollout.
+    /// The caller named a rollout that is not the latest rollout.
     #[error("rollout {0} is not the latest rollout: run `lictor rollout status`")]
     Superseded(u64),
 }
@@ -80,7 +81,8 @@ pub struct Start {
 pub enum Action {
     /// Stops a running rollout.
     Pause,
-    /// Continues a paused or halted rollout. The sites that halted it stop counting against the limit.
+    /// Continues a paused or halted rollout. The sites whose failures halted the rollout no longer count against the
+    /// failure limit.
     Resume,
     /// Returns all sites to the previous revision.
     Undo,
@@ -140,7 +142,8 @@ fn count(sites: usize) -> u32 {
     u32::try_from(sites).unwrap_or(u32::MAX)
 }
 
-/// Adds a stage of one site if the revision affects no site of the early stages, and would reach all others untested.
+/// Adds a canary stage of one site if the revision affects no site of the early stages, and would otherwise reach all
+/// remaining sites untested.
 fn with_canary(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Vec<Scope> {
     let is_empty = |scope: &Scope| candidates.remaining(scope, &BTreeSet::new(), sites).next().is_none();
     match scopes {
@@ -166,7 +169,7 @@ fn plan_stages(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Resu
     scopes.iter().map(plan).collect()
 }
 
-/// Changes the latest rollout. `id`, if given, must be its number.
+/// Changes the latest rollout. `id`, if given, must be that rollout's number.
 ///
 /// # Errors
 /// [`RolloutError`].

@@ -39,7 +39,7 @@ impl Amount {
         points.filter(|points| !whole.is_empty() && fraction.len() <= 2 && *points <= ALL).map(Amount::BasisPoints)
     }
 
-    /// The amount out of `total` sites, rounded up.
+    /// Converts the amount to a number of sites out of `total`, rounded up.
     pub(super) fn at_least(self, total: usize) -> usize {
         match self {
             Amount::Count(count) => total.min(count as usize),
@@ -47,7 +47,7 @@ impl Amount {
         }
     }
 
-    /// The amount out of `total` sites, rounded down.
+    /// Converts the amount to a number of sites out of `total`, rounded down.
     pub(super) fn at_most(self, total: usize) -> usize {
         match self {
             Amount::Count(count) => count as usize,
@@ -70,7 +70,7 @@ impl fmt::Display for Amount {
 pub enum Scope {
     /// The sites that match a selector.
     Labels(Labels),
-    /// As many sites as it takes to reach this amount, together with the earlier stages.
+    /// As many sites as are needed for this stage and the earlier stages together to reach this amount.
     Total(Amount),
 }
 
@@ -107,7 +107,7 @@ impl fmt::Display for Scope {
     }
 }
 
-/// What happens when too many sites fail.
+/// The action to take when too many sites fail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnFailure {
@@ -132,13 +132,13 @@ impl OnFailure {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Policy {
-    /// How long the sites of a stage run the revision before the gate.
+    /// How long the sites of a stage must run the revision before the gate checks their health.
     pub wait_ms: u64,
     /// How long a site may take to apply the revision.
     pub timeout_ms: u64,
     /// How many members may fail.
     pub failures: Amount,
-    /// What happens when more members fail.
+    /// The action to take when more members fail than `failures` allows.
     pub on_failure: OnFailure,
 }
 
@@ -158,7 +158,7 @@ pub struct PolicyText<'a> {
 }
 
 impl PolicyText<'_> {
-    /// Validates the options. If there are stages, the last one is 100%.
+    /// Validates the options. If there are stages, the last stage is 100%.
     ///
     /// # Errors
     /// The first invalid option.

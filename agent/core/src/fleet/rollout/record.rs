@@ -1,7 +1,7 @@
 //! The replicated records of rollouts.
 //!
-//! Every write replaces the [`Head`] with a check-and-set, which orders the leader's and the operators' changes. Members
-//! are stored in batches, because all of them would not fit into one command.
+//! Every write replaces the [`Head`] with a check-and-set, which orders the leader's and the operators' changes.
+//! Members are stored in batches, because the full list would not fit into one command.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ pub enum Phase {
     Paused,
     /// Too many sites failed. The members keep the new revision.
     Halted,
-    /// The new revision is the stable one.
+    /// The new revision has become the stable revision.
     #[default]
     Complete,
     /// The previous revision is the target of all sites again.
@@ -51,7 +51,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// Whether the members of the rollout get another revision than the other sites.
+    /// Whether the members of the rollout get a different revision than the other sites.
     pub fn is_active(self) -> bool {
         matches!(self, Phase::Running | Phase::Paused | Phase::Halted)
     }
@@ -68,7 +68,7 @@ impl Phase {
     }
 }
 
-/// What a running rollout is waiting for.
+/// The event that a running rollout is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Activity {
@@ -82,7 +82,7 @@ pub enum Activity {
     Gate,
 }
 
-/// The members of a stage by condition.
+/// The number of a stage's members in each condition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Counts {
@@ -94,7 +94,7 @@ pub struct Counts {
     pub unhealthy: u32,
     /// The sites that do not respond, and may still recover.
     pub silent: u32,
-    /// The sites that count against the failure limit, or did before the rollout was resumed.
+    /// The failed sites, including sites that stopped counting against the failure limit when the rollout was resumed.
     pub failed: u32,
 }
 
@@ -109,9 +109,9 @@ impl Counts {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Stage {
-    /// The sites that the stage may take.
+    /// The sites that may become members of the stage.
     pub scope: Scope,
-    /// The number of members that the stage would have had when the rollout started.
+    /// The number of members that the stage was expected to have when the rollout started.
     pub expected: u32,
     /// The progress, which is only for display.
     pub counts: Counts,
@@ -130,7 +130,7 @@ pub struct Rollout {
     pub to: RevisionId,
     /// The state.
     pub phase: Phase,
-    /// Why a gate stopped the rollout. It is cleared when an operator resumes or undoes the rollout.
+    /// Why a gate stopped the rollout. The reason is cleared when an operator resumes or undoes the rollout.
     pub failure: Option<String>,
     /// The limits of the gates.
     pub policy: Policy,
@@ -144,7 +144,7 @@ pub struct Rollout {
     pub attempt: u32,
     /// The number of sites whose bundles differed between the revisions at the start.
     pub affected: u32,
-    /// What the rollout is waiting for, which is only for display.
+    /// The event that the rollout is waiting for. Only for display.
     pub activity: Option<Activity>,
     /// When the wait time ends, which is only for display.
     pub wait_until_ms: Option<UnixMs>,
@@ -164,14 +164,15 @@ impl Rollout {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Member {
-    /// The position of its stage.
+    /// The position of the member's stage.
     pub stage: usize,
-    /// Its problems before it got the revision.
+    /// The site's problems before it got the revision.
     pub(super) baseline: Baseline,
-    /// Why it failed. A failure is final.
+    /// Why the member failed. A failure is final.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// The [`Rollout::attempt`] in which it failed. Failures of earlier attempts do not count against the limit.
+    /// The [`Rollout::attempt`] in which the member failed. Failures of earlier attempts do not count against the
+    /// limit.
     pub(super) attempt: u32,
 }
 
@@ -197,7 +198,7 @@ impl Head {
         [self.stable, self.rollout.from, self.rollout.to]
     }
 
-    /// Fails a command if the head has changed since it was read.
+    /// Returns an operation that fails its command if the head has changed since it was read.
     pub fn expect_unchanged(&self) -> DocumentOp {
         DocumentOp::Expect { collection: Collection::Rollout, id: HEAD_ID.to_owned(), index: self.index }
     }
@@ -207,7 +208,7 @@ impl Head {
         vec![put(HEAD_ID, self, Some(self.index))]
     }
 
-    /// As [`Head::store`], for a change that gives some site another target.
+    /// Like [`Head::store`], for a change that gives at least one site a different target revision.
     pub(super) fn store_targets(&self) -> Vec<DocumentOp> {
         let marker = put(TARGETS_ID, &BTreeMap::from([("After", self.index)]), None);
         self.store().into_iter().chain([marker]).collect()
@@ -228,7 +229,8 @@ impl Head {
 }
 
 impl State {
-    /// `None` until the first rollout. Topic: `documents` of [`Collection::Rollout`].
+    /// Returns the stable revision and the latest rollout, or `None` until the first rollout. Topic: `documents` of
+    /// [`Collection::Rollout`].
     pub fn rollout_head(&self) -> Option<Head> {
         let document = self.document(Collection::Rollout, HEAD_ID).value?;
         Some(Head { index: document.modify_index, ..serde_json::from_str(&document.text).ok()? })

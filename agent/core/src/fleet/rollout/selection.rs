@@ -13,12 +13,12 @@ use crate::fleet::registry::Site;
 use crate::fleet::report::Report;
 use crate::fleet::selects;
 
-/// What the hub knows about an admitted site.
+/// The hub's information about an admitted site.
 #[derive(Clone, Debug, Default)]
 pub struct SiteFacts {
-    /// Its record in the registry.
+    /// The site's record in the registry.
     pub record: Arc<Site>,
-    /// Its latest report. `None` while the site is offline.
+    /// The site's latest report. `None` while the site is offline.
     pub report: Option<Arc<Report>>,
 }
 
@@ -32,8 +32,9 @@ pub(super) struct Candidates {
 }
 
 impl Candidates {
-    /// The order is the same in every rollout, so a repeated attempt reaches the same sites first. It is not
-    /// alphabetical, because similar names often mean similar sites.
+    /// Lists the sites that the change from `from` to `to` affects. The order is the same in every rollout, so a
+    /// repeated attempt reaches the same sites first. The order is not alphabetical, because similar names often mean
+    /// similar sites.
     pub(super) fn new(from: &Revision, to: &Revision, sites: &Sites) -> Candidates {
         let mut differs = BTreeMap::new();
         let affected = sites.iter().filter(|(name, site)| {

@@ -8,7 +8,8 @@ use crate::state::State;
 use crate::state::tables::{Collection, Index};
 use crate::watch::Topic;
 
-/// The decoded targets of all sites. Loading visits every member of the rollout, so cache it by [`Targets::index`].
+/// The target revisions of all sites. Loading them visits every member of the rollout, so cache the result by
+/// [`Targets::index`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Targets {
     stable: RevisionId,
@@ -17,7 +18,8 @@ pub struct Targets {
 }
 
 impl Targets {
-    /// `None` if the hub has never had a desired state. Sites then keep what they have.
+    /// Loads the targets. Returns `None` if the hub has never had a desired state, in which case sites keep their
+    /// current state.
     pub fn load(state: &State) -> Option<Targets> {
         let head = state.rollout_head()?;
         let members = head.rollout.phase.is_active().then(|| state.rollout_members(head.rollout.id));
@@ -30,7 +32,7 @@ impl Targets {
         state.document(Collection::Rollout, TARGETS_ID).value.map_or(0, |marker| marker.modify_index)
     }
 
-    /// Fires when the targets may have changed.
+    /// Returns the topic that fires when the targets may have changed.
     pub fn topic() -> Topic {
         Topic::document(Collection::Rollout, TARGETS_ID)
     }

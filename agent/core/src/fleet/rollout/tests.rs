@@ -1,4 +1,4 @@
-//! Rollouts against the replicated state, with sites that follow their targets.
+//! Tests of rollouts against the replicated state, with simulated sites that apply their target revisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,11 +21,11 @@ struct Device {
     labels: Labels,
     applied: RevisionId,
     is_offline: bool,
-    /// The hub still has its connection and its last report.
+    /// Whether the site has stopped responding while the hub still has its connection and its last report.
     is_frozen: bool,
     never_converges: bool,
     rejects: Option<RevisionId>,
-    /// The revision that makes its check fail.
+    /// The revision that makes the site's check fail.
     breaks_on: Option<RevisionId>,
     old_problems: Vec<&'static str>,
     history: BTreeSet<RevisionId>,
@@ -62,7 +62,8 @@ struct Hub {
 }
 
 impl Hub {
-    /// Sites `s0` and `s1` have the label `ring=0`. Revision 1 changes all sites, and revision 2 those of `ring=1`.
+    /// Creates a hub with `sites` sites. Sites `s0` and `s1` have the label `ring=0`, and the others `ring=1`. Revision
+    /// 1 changes all sites, and revision 2 changes the sites with `ring=1`.
     fn new(sites: usize) -> Hub {
         let ring = |ring: u8| Labels::from([("ring".into(), ring.to_string())]);
         let device = |number| (format!("s{number}"), Device { labels: ring((number > 1).into()), ..Device::default() });
@@ -159,7 +160,7 @@ const DEFAULTS: PolicyText<'static> = PolicyText { stages: &[], wait: "", timeou
 const QUICK: PolicyText<'static> = PolicyText { wait: "10s", ..DEFAULTS };
 
 #[test]
-fn each_stage_waits_for_the_previous_one_and_offline_sites_get_only_the_result() {
+fn stages_run_in_order_and_offline_sites_get_the_revision_only_once_it_is_stable() {
     let mut hub = Hub::new(20);
     hub.site("s19").is_offline = true;
     hub.start(1, "ring=0,50%", QUICK);
@@ -218,7 +219,7 @@ fn a_site_fails_exactly_at_the_time_limit_of_its_condition() {
         hub.start(1, "ring=0", PolicyText { wait: "1h", timeout, ..DEFAULTS });
         hub.run(40);
         fault(hub.site("s1"));
-        // The hub sees the fault in the first of these seconds.
+        // The hub sees the fault in the first second of this run.
         hub.run(limit_seconds);
         assert_eq!(hub.rollout().phase, Phase::Running, "{limit_seconds}");
         hub.run(1);
@@ -296,14 +297,14 @@ fn only_a_new_problem_that_lasts_is_a_failure() {
     hub.site("s1").breaks_on = None;
     hub.run(300);
     assert_eq!(hub.position(), (Phase::Running, 1));
-    // A member of a passed stage still counts, and a solved problem does not hide a new one.
+    // A member of a passed stage still counts, and a solved problem does not hide a new problem.
     hub.site("s0").old_problems = vec!["scanner"];
     hub.run(62);
     assert_eq!(hub.position(), (Phase::Undone, 1));
 }
 
 #[test]
-fn a_new_leader_or_a_pause_starts_the_wait_time_again() {
+fn a_new_leader_or_a_pause_restarts_the_wait_time() {
     let mut hub = Hub::new(4);
     hub.start(1, "1", QUICK);
     hub.run(9);
@@ -383,7 +384,7 @@ fn a_halted_rollout_can_be_resumed_and_then_undone() {
 }
 
 #[test]
-fn concurrent_changes_cannot_overwrite_each_other() {
+fn concurrent_rollout_changes_cannot_overwrite_each_other() {
     let mut hub = Hub::new(4);
     let (first, second) = (hub.plan(1, "", DEFAULTS).unwrap(), hub.plan(2, "", DEFAULTS).unwrap());
     assert_eq!((hub.write(first), hub.write(second)), (true, false));
@@ -400,7 +401,7 @@ fn concurrent_changes_cannot_overwrite_each_other() {
 }
 
 #[test]
-fn the_records_of_thousands_of_failed_sites_fit_into_commands_and_are_deleted_later() {
+fn records_of_thousands_of_failed_sites_fit_into_raft_commands_and_are_deleted() {
     let mut hub = Hub::new(1500);
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(1));
     hub.start(1, "100%", PolicyText { wait: "1s", ..DEFAULTS });
@@ -413,7 +414,7 @@ fn the_records_of_thousands_of_failed_sites_fit_into_commands_and_are_deleted_la
 }
 
 #[test]
-fn options_are_validated() {
+fn rollout_stages_and_gate_options_are_validated() {
     let parse = |stages: &str, text: PolicyText<'_>| {
         let stages: Vec<String> = stages.split(',').map(String::from).collect();
         let (stages, _) = PolicyText { stages: &stages, ..text }.parse()?;
