@@ -17,7 +17,7 @@ use crate::plugins::{Case, component};
 use crate::pool::until;
 use crate::readme::blocks;
 
-/// Includes the time for an unoptimized agent to compile a plugin on a busy machine.
+/// The timeout for each wait. It includes the time for an unoptimized agent to compile a plugin on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A development agent with one plugin.
@@ -27,8 +27,8 @@ pub struct CheckAgent {
     _directory: TempDir,
 }
 
-/// The `hcl` block with this index in a plugin's README, after the replacements. The block's `plugin` uses the built
-/// component, with limits that suit a busy machine.
+/// Returns the `hcl` block with this index in a plugin's README, with `replacements` applied. The block's `plugin` uses
+/// the built component, with limits that suit a busy machine.
 ///
 /// # Panics
 /// If the block does not contain a string that is to be replaced.
@@ -66,7 +66,7 @@ impl CheckAgent {
         assert_eq!(response.status, 200, "{check}: {}", response.text());
     }
 
-    /// Runs one check for each case until it has the expected result, and removes the checks.
+    /// Registers one check for each case, waits until each check has its expected result, and removes the checks.
     pub fn expect(&self, cases: &[Case]) {
         let id = |index| format!("case-{index}");
         cases.iter().enumerate().for_each(|(index, (config, ..))| self.register(&id(index), config));
@@ -86,7 +86,7 @@ impl CheckAgent {
 
     /// Waits until a check has this status and its output contains `part`. Returns the output.
     pub fn wait_for(&self, id: &str, status: &str, part: &str) -> String {
-        // The last attempt fails with the check's output, before `until` fails without it.
+        // The last attempt panics with the check's output, before `until` would time out without showing the output.
         let last_attempt = Instant::now() + TIMEOUT / 2;
         until(TIMEOUT, "check result", || {
             let (found, output) = self.result(id);

@@ -29,7 +29,7 @@ struct Run {
     ours_alone: bool,
     /// The output expected from Consul, and from lictor unless `ours` is set.
     expected: Vec<String>,
-    /// The reason that lictor differs, and its expected output.
+    /// The reason that lictor's output differs from Consul's, and the output expected from lictor.
     ours: Option<(String, Vec<String>)>,
 }
 

@@ -1,5 +1,5 @@
 //! Real peers for the check plugins: snmpd, pymodbus on a pseudo-terminal, and systemd with its own bus.
-//! Each has a temporary directory, and stops when it is dropped.
+//! Each peer has a temporary directory, and stops when it is dropped.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ impl Drop for Device {
         if !self.exits_by_itself {
             let _ = self.process.kill();
         }
-        // Waiting closes the standard input first.
+        // `wait` first closes the process's standard input.
         let _ = self.process.wait();
     }
 }
@@ -50,7 +50,8 @@ impl Device {
         Device::start(command, directory, false, |device| device.output().contains("ready"))
     }
 
-    /// Starts `peers/systemd` with these units, each a name and the content after `[Unit]`. Its bus is the file `bus`.
+    /// Starts `peers/systemd` with these units, each a name and the content after `[Unit]`. The bus socket is the file
+    /// `bus`.
     pub fn systemd(units: &[(&str, &str)]) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(directory.path().join("units")).expect("the directory is writable");

@@ -75,7 +75,7 @@ pub fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> String
     found[0]["Output"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Builds the guests. Tests run as concurrent processes; cargo's lock ensures that only one of them builds.
+/// Builds the guests. Tests run as concurrent processes; cargo's lock ensures that only one process builds the guests.
 fn build() -> PathBuf {
     let target = target_dir().join("guests");
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../guests/Cargo.toml");

@@ -134,7 +134,7 @@ impl Connection {
         }
     }
 
-    /// Reads the next chunk of a body; the last one is empty.
+    /// Reads the next chunk of a body. The last chunk is empty.
     ///
     /// # Errors
     /// The connection closed, or the chunk is malformed.

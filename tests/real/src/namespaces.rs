@@ -8,8 +8,8 @@
 //!
 //! Nothing changes outside these namespaces, so concurrent tests are isolated although they use the same addresses.
 //! Packets are dropped between the hosts, so the sender gets no error, as in a real network. Namespace names include
-//! the process ID, and the next test removes those that a killed test left behind. Requires root, Debian's iproute2 and
-//! nftables.
+//! the process ID, and the next test removes the namespaces that a killed test left behind. Requires root, Debian's
+//! iproute2 and nftables.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -41,13 +41,13 @@ const NETNS_DIR: &str = "/run/netns";
 /// The timeout for connecting to an agent on the same host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Hosts and their switch. Dropping it removes them.
+/// A set of hosts and their switch. Dropping the network removes the hosts and the switch.
 pub struct Network {
     prefix: String,
     hosts: Vec<Host>,
 }
 
-/// One host.
+/// A simulated host: a network namespace with its own address.
 #[derive(Clone, Debug)]
 pub struct Host {
     namespace: String,
@@ -151,7 +151,7 @@ impl Network {
     }
 
     /// Puts a host behind NAT with the external address 10.77.0.`number`. Calling this again changes the external
-    /// address, and the previous one becomes unreachable.
+    /// address, and the previous address becomes unreachable.
     pub fn set_nat_address(&self, place: usize, number: u8) {
         assert!(usize::from(number) > HOSTS_MAX, "up to {HOSTS_MAX} hosts may have that address");
         let Host { namespace, address } = &self.hosts[place];
@@ -266,7 +266,7 @@ impl Host {
         self.on(|| TcpListener::bind((self.address, port)))
     }
 
-    /// Opens a socket in this host's namespace. Any thread may then use it.
+    /// Calls `open` in this host's namespace to open a socket. Any thread may then use the socket.
     fn on<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         let open = || {
             self.enter();
@@ -276,7 +276,7 @@ impl Host {
     }
 }
 
-/// A file system of a fixed size for one data directory. Dropping it removes it with all it holds.
+/// A file system of a fixed size for one data directory. Dropping it removes the file system and its contents.
 pub struct SmallDisk {
     path: PathBuf,
 }
@@ -337,7 +337,7 @@ fn unmount(path: &Path) {
     let _ = fs::remove_dir(path);
 }
 
-/// Kills the processes in a namespace and removes it.
+/// Kills the processes in a namespace and removes the namespace.
 fn remove(namespace: &str) {
     let listed = installed("ip").args(["netns", "pids", namespace]).output();
     for process in listed.iter().flat_map(|output| output.stdout.split(|byte| *byte == b'\n')) {

@@ -1,5 +1,5 @@
 //! Runs this repository's plugins on agents: locates the components, grants capabilities and verifies check results.
-//! `servers.rs` provides the servers that they are tested against.
+//! `servers.rs` provides the servers that the plugins are tested against.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! A cluster of servers and clients, each on its own host, that can be killed, paused, partitioned or restarted.
 //!
 //! Every agent keeps its data directory and arguments across restarts. Requests to an agent come from its own host, so
-//! faults in the network between hosts do not affect them.
+//! faults in the network between hosts do not affect those requests.
 
 use std::fs;
 use std::io;
@@ -28,7 +28,7 @@ pub struct Pool {
     agents: Vec<Option<Agent>>,
     members: Vec<Member>,
     network: Network,
-    /// Holds the configuration and the data directories, `s1` and so on.
+    /// The directory that holds the configuration and the data directories, `s1` and so on.
     _folder: TempDir,
     servers: usize,
 }
@@ -132,7 +132,7 @@ impl Pool {
         self.agents[place] = Some(Agent::start_on(self.network.host(place), variables, arguments));
     }
 
-    /// Sets the wall clock of an agent, relative to the real one: `+1d`, `-30s`, `+0`.
+    /// Sets the wall clock of an agent to an offset from the real time: `+1d`, `-30s`, `+0`.
     ///
     /// # Panics
     /// If the plan did not enable `clocks`.
@@ -228,7 +228,7 @@ impl Pool {
         self.servers().find(|server| self.host(*server).address == address)
     }
 
-    /// Waits until all running servers agree on the leader, and returns it.
+    /// Waits until all running servers agree on the leader, and returns the leader's index.
     pub fn leader(&self) -> usize {
         until(AGENT_TIMEOUT, "servers that agree on a leader", || {
             let mut running = self.servers().filter(|place| self.agents[*place].is_some());
@@ -238,7 +238,7 @@ impl Pool {
         })
     }
 
-    /// Returns a member's status (`alive`, `failed`, `left`…) as seen by an agent, or `None` if it is unknown.
+    /// Returns a member's status (`alive`, `failed`, `left`…) as seen by an agent, or `None` if the status is unknown.
     pub fn status_of(&self, member: usize, seen_by: usize) -> Option<&'static str> {
         let members = self.get(seen_by, "/v1/agent/members")?;
         let found = members.as_array()?.iter().find(|found| found["Name"] == self.name(member))?;
@@ -275,7 +275,7 @@ fn member(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member
 /// Polls `look` until it returns a value.
 ///
 /// # Panics
-/// If it returns none within `patience`.
+/// If `look` returns no value within `patience`.
 #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "processes run in real time")]
 pub fn until<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let began = std::time::Instant::now();
@@ -288,8 +288,8 @@ pub fn until<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Option
     }
 }
 
-/// Returns whether every thread of a process is stopped. In proc(5), the state follows the name, which may contain any
-/// character.
+/// Returns whether every thread of a process is stopped. In proc(5), a thread's state follows its name, which may
+/// contain any character.
 fn is_stopped(id: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{id}/task")).expect("our own child has threads");
     threads.flatten().all(|thread| {

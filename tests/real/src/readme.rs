@@ -5,7 +5,7 @@
 pub struct Block {
     /// The language after the opening fence, such as `sh`.
     pub language: String,
-    /// Its lines, without the indentation of the fence.
+    /// The block's lines, without the indentation of the fence.
     pub text: String,
 }
 

@@ -8,7 +8,7 @@ use crate::pool::until;
 
 /// A hub and two datacenters behind NAT, each on its own host.
 pub struct NatDatacenters {
-    /// The hosts. The first is the hub.
+    /// The network of hosts. The first host is the hub.
     pub network: Network,
     /// The agent on each host.
     pub agents: [Agent; 3],

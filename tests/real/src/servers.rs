@@ -18,7 +18,7 @@ use crate::tools::{expect_success, installed};
 
 /// A process that listens on loopback.
 pub struct Server {
-    /// Where it listens.
+    /// The address that the server listens on.
     pub address: SocketAddr,
     process: Child,
     folder: TempDir,
@@ -63,7 +63,7 @@ impl Server {
     }
 }
 
-/// A Redis server with a password.
+/// Starts a Redis server with a password.
 pub fn redis(password: &str) -> Server {
     Server::start(|folder, address| {
         let mut command = installed("redis-server");
@@ -90,7 +90,8 @@ pub fn mosquitto() -> Server {
     })
 }
 
-/// Directives for the `http` block of nginx that keep it out of `/var`, where it logs and buffers by default.
+/// Returns directives for the `http` block of nginx that keep nginx out of `/var`, where it logs and buffers by
+/// default.
 pub fn nginx_paths(directory: &Path) -> String {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|module| format!("{module}_temp_path {}/{module};", directory.display()));
@@ -168,7 +169,7 @@ pub fn modbus(holding: Vec<u16>) -> SocketAddr {
     })
 }
 
-/// An HTTP server that answers every request with this status line and body.
+/// Starts an HTTP server that responds to every request with this status line and body.
 pub fn http(status: &'static str, body: &'static str) -> SocketAddr {
     mock_server(move |mut stream| {
         let mut head = [0; 4096];

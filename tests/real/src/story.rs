@@ -85,7 +85,7 @@ impl Story {
     /// Runs the story against a fresh agent and returns the transcript.
     ///
     /// # Panics
-    /// If the client fails. The message includes its output.
+    /// If the client fails. The panic message includes the client's output.
     pub fn run_against(self, binary: Binary) -> String {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let agent = Agent::start(

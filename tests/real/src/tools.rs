@@ -21,7 +21,8 @@ pub fn tool(program: &str) -> PathBuf {
     tools_dir().join("bin").join(program)
 }
 
-/// A command for a program that `tests/setup` provides. Its child processes find those programs too.
+/// Returns a command for a program that `tests/setup` provides. The program's child processes also find the programs
+/// that `tests/setup` provides.
 pub fn installed(program: &str) -> Command {
     let mut command = Command::new(program);
     let inherited = env::var("PATH").unwrap_or_default();
@@ -42,7 +43,7 @@ pub fn faketime_library() -> String {
 /// Returns the stdout and stderr of a successful process.
 ///
 /// # Panics
-/// If the process failed. The message includes its output.
+/// If the process failed. The panic message includes the process's output.
 pub fn expect_success(done: Output) -> String {
     let said = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert!(done.status.success(), "{}: {said}", done.status);
@@ -53,7 +54,7 @@ pub fn expect_success(done: Output) -> String {
 pub fn binaries_dir() -> PathBuf {
     let program = env::current_exe().expect("a running program has a path");
     let folder = program.parent().expect("a program lies in a folder");
-    // Test binaries are in its `deps` subdirectory.
+    // Test binaries are in the `deps` subdirectory of `<target>/<profile>`.
     let programs = if folder.ends_with("deps") { folder.parent() } else { Some(folder) };
     programs.expect("cargo builds into a target folder").to_owned()
 }

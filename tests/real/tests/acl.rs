@@ -1,4 +1,4 @@
-//! ACL tests against real processes. lictor must respond as recorded, and so must Consul, which validates the
+//! ACL tests against real processes. lictor must respond as recorded. The same tests run against Consul to validate the
 //! recordings.
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ fn with_token_param(token: &str, path: &str) -> String {
     if token.is_empty() { path.to_owned() } else { format!("{path}{separator}token={token}") }
 }
 
-/// Returns the argument for a configuration with a default ACL policy of `deny`.
+/// Returns the command-line argument for a configuration with a default ACL policy of `deny`.
 fn default_deny_argument(folder: &Path) -> String {
     let config = json!({
         "ports": {"grpc": -1}, "primary_datacenter": "dc1",
@@ -73,7 +73,7 @@ fn stories(binary: Binary) {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Runs the CLI cases with `program` against a `binary` agent.
+/// Runs the CLI cases with the CLI of `program` against an agent of `binary`.
 fn command_lines(program: Binary, binary: Binary) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let agent = start(binary, &[]);
@@ -151,14 +151,14 @@ struct MatrixTarget {
 }
 
 impl MatrixTarget {
-    /// Targets a single agent, with all tokens.
+    /// Creates a target that sends the requests to the agent that holds the fixture, with all tokens.
     fn only(binary: Binary, agent: &Agent) -> MatrixTarget {
         MatrixTarget { binary, world: agent.address, by: (agent.address, ""), tokens: tokens(agent.address) }
     }
 }
 
-/// Sends every request of a matrix with every token. Returns the differences, the number of responses, and the file
-/// re-recorded with this agent's responses.
+/// Sends every request of a matrix file with every token. Returns the differences, the number of responses, and the
+/// file re-recorded with this agent's responses.
 fn matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
     let MatrixTarget { binary, world, by: (address, parameter), tokens } = asked;
     let text = fs::read_to_string(file(name)).expect("the matrix is text");
@@ -286,7 +286,8 @@ fn a_client_agent_enforces_acls_like_a_server() {
         "/v1/operator/autopilot/state",
         "/v1/internal/acl/records",
         "/v1/internal/config/records",
-        // This route has only the measurements of servers. /v1/agent/measurements has those of the client.
+        // This route returns only the measurements of servers. /v1/agent/measurements returns the client's
+        // measurements.
         "/v1/internal/ui/measurements?node=n1&check=web-check",
     ];
     differences.retain(|difference| !of_servers.iter().any(|path| difference.contains(&format!("{path} by"))));

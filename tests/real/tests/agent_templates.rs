@@ -137,7 +137,7 @@ fn a_group_rolls_back_when_its_reload_fails() {
     wait_for(&folder.join("log"), "1;broken;1;");
     put(&agent, "/v1/kv/release", b"2;");
     until(AGENT_TIMEOUT, "the next release", || (files(folder) == all("2;")).then_some(()));
-    // Three files, the log and the configuration.
+    // The directory holds the group's three files, the log and the configuration.
     let count = || fs::read_dir(folder).expect("it is there").count();
     until(AGENT_TIMEOUT, "nothing else in the folder", || (count() == 5).then_some(()));
     until(AGENT_TIMEOUT, "a status without the error", || error().is_empty().then_some(()));
@@ -225,7 +225,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
         });
         assert!(!folder.join("outside").exists());
     }
-    // The list of generated files survives a restart. The new agent has only a different site.
+    // The list of generated files survives a restart. The new agent has only the site `c`.
     let agent = start(&config, &[]);
     put(&agent, "/v1/kv/sites/c", b"3");
     wait_for_names(&["c.conf"]);
@@ -260,7 +260,7 @@ fn a_group_waits_while_its_reload_limit_is_reached() {
         sessions.as_array()?.iter().any(|session| session["Name"] == "reload of group web").then_some(())
     });
     assert!(!folder.join("release").exists());
-    // The agent renders the newest release, not the one that was current when it started waiting.
+    // The agent renders the newest release, not the release that was current when the agent started waiting.
     put(&agent, "/v1/kv/release", b"2");
     lock("release");
     wait_for(&folder.join("release"), "2");
@@ -287,7 +287,7 @@ fn instance(address: Ipv4Addr, port: u16, name: &'static str) {
     });
 }
 
-/// A server that receives `SIGTERM` on drop, which also stops its workers.
+/// A proxy process that receives `SIGTERM` on drop, which also stops the proxy's workers.
 struct Proxy(Child);
 
 impl Drop for Proxy {

@@ -1,4 +1,4 @@
-//! The parts of the Consul 1.22 API reference that Consul 1.8.7 lacks. See `tests/cases/current`.
+//! Tests the parts of the Consul 1.22 API reference that Consul 1.8.7 lacks. See `tests/cases/current`.
 
 use std::net::Ipv4Addr;
 use std::{fs, thread};
@@ -39,7 +39,7 @@ fn write(address: Ipv4Addr, line: &str) {
 }
 
 #[test]
-fn responses_follow_the_reference() {
+fn responses_match_the_consul_api_reference() {
     let mut differences = Vec::new();
     for file in cases::files("current", "json") {
         let agent = start(&[]);
@@ -87,7 +87,7 @@ fn every_parameter_works_or_is_rejected_by_name_or_is_listed_as_ignored() {
 }
 
 #[test]
-fn a_filtered_list_of_services_wakes_when_only_metadata_changes() {
+fn a_filtered_service_list_query_unblocks_when_only_metadata_changes() {
     let agent = start(&[]);
     let address = agent.address;
     let register = |env: &str| {
@@ -156,7 +156,7 @@ fn the_agent_reports_the_settings_that_nomad_fingerprints() {
 }
 
 #[test]
-fn local_service_health_is_text_if_the_accept_header_starts_with_it() {
+fn local_service_health_is_plain_text_if_accept_starts_with_text_plain() {
     let agent = start(&[]);
     write(agent.address, r#"PUT agent/service/register {"Name": "web"}"#);
     let mut connection = Connection::open(agent.address).unwrap();

@@ -111,7 +111,7 @@ fn a_device_starts_before_its_static_address_is_assigned() {
 }
 
 #[test]
-fn a_device_with_a_link_local_address_joins_once_it_gets_a_real_one() {
+fn a_device_with_a_link_local_address_joins_once_it_gets_a_routable_address() {
     let network = Network::of(2);
     let (host, other) = (network.host(0), network.host(1));
     ip(host, "address flush dev eth0");

@@ -1,5 +1,5 @@
-//! Replays every recorded case against real processes. lictor must respond as recorded, and so must Consul, which
-//! validates the recordings.
+//! Replays every recorded case against real processes. lictor must respond as recorded. The same cases run against
+//! Consul to validate the recordings.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -32,8 +32,8 @@ fn consul_answers_dns_as_recorded() {
     assert_same("dns", "txt", |file| replay_dns(Binary::Consul, file));
 }
 
-/// Replays each case file of a kind against its own agent. Several run concurrently, because startup is mostly idle
-/// time.
+/// Replays each case file of a kind against a separate agent, and asserts that no response differs from the recording.
+/// Several agents run concurrently, because startup is mostly idle time.
 fn assert_same(kind: &str, extension: &str, tell: impl Fn(&Path) -> String + Sync) {
     let files = cases::files(kind, extension);
     let mut differences = String::new();

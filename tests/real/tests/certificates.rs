@@ -40,7 +40,7 @@ fn a_client_reaches_its_server_with_each_kind_of_certificate() {
 }
 
 #[test]
-fn a_version_1_client_certificate_needs_the_signature_of_a_ca() {
+fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
     let site = Site::new();
     // All self-signed certificates of a site have the same subject.
     site.self_sign("impostor", "");
@@ -57,7 +57,7 @@ fn a_version_1_client_certificate_needs_the_signature_of_a_ca() {
 }
 
 #[test]
-fn a_ca_signs_with_a_traditional_key_and_repeated_name_parts() {
+fn a_ca_with_a_non_pkcs8_key_and_repeated_subject_attributes_can_sign() {
     for generate in ["genrsa -traditional -out old.key 2048", "ecparam -genkey -name secp384r1 -out old.key"] {
         let site = Site::new();
         site.openssl(generate);
@@ -110,7 +110,7 @@ fn only_the_configured_cipher_suites_are_negotiated() {
 }
 
 #[test]
-fn checks_use_the_agents_certificates_only_if_enabled() {
+fn checks_use_the_agents_certificates_only_with_enable_agent_tls_for_checks() {
     let site = Site::new();
     let files = site.files("ca", "server");
     let target = site.start("target", &[], &[ALONE, HTTPS, "verify_incoming = true", &files]);
@@ -277,7 +277,7 @@ impl Site {
         self.openssl(&format!("req -x509 {EC} -keyout {name}.key -out {name}.pem -days 30 -subj /CN=root {options}"));
     }
 
-    /// Without extensions the certificate is of version 1.
+    /// Issues the certificate `name` from the CA `ca`. Without extensions, the certificate is X.509 version 1.
     fn issue(&self, name: &str, ca: &str, extensions: &str) {
         self.write("extensions", extensions);
         let options = if extensions.is_empty() { "" } else { "-extfile extensions" };

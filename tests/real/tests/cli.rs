@@ -13,7 +13,7 @@ fn files() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/cli");
     let entries = fs::read_dir(folder).expect("the cases are there").map(|entry| entry.expect("readable").path());
     let mut files: Vec<PathBuf> = entries.filter(|path| path.extension().is_some_and(|kind| kind == "txt")).collect();
-    // After `leave` there is no agent to talk to.
+    // Run `leave.txt` last, because it stops the agent.
     files.sort_by_key(|path| (path.ends_with("leave.txt"), path.clone()));
     files
 }
@@ -25,7 +25,7 @@ fn wait_for_registration(address: Ipv4Addr) {
     for _ in 0..20 {
         let path = format!("/v1/health/service/consul?passing&wait=10s&index={index}");
         let response = connection.request("GET", &path, b"").expect("the agent answers");
-        // The network segment is metadata that comes with the agent's own first sync.
+        // The agent's first anti-entropy sync adds the network segment to the node metadata.
         if response.text().contains("consul-network-segment") {
             return;
         }

@@ -174,7 +174,7 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
         assert_eq!(server.wait().0, 1, "a server that is stopped is expected back");
         let mut again = start(place);
         again.wait_for_line("agent running!");
-        // The server has caught up once it can serve the key itself.
+        // The restarted server has caught up once it can serve the key itself.
         let read = request(again.address, "GET", "/v1/kv/count?raw", b"");
         assert_eq!(read.status, 200, "{}", read.text());
         restarted.push(again);
@@ -184,7 +184,7 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
     assert!(count > 10, "{count} while {} servers were restarted", restarted.len());
 }
 
-/// Waits until the server's health response for a service satisfies `wanted`, and returns it.
+/// Waits until the server's health response for a service satisfies `wanted`, and returns the response.
 fn until_service(server: &Agent, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let path = format!("/v1/health/service/{name}?stale");
     until(AGENT_TIMEOUT, "service as it should be", || {

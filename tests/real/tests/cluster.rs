@@ -23,7 +23,7 @@ fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> A
     server_with(FAST_ELECTIONS, folder, name, address, seeds)
 }
 
-/// Like `server`, with these settings in the `performance` block.
+/// Starts a server like `server`, with these settings in the `performance` block.
 fn server_with(performance: &str, folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
     let quick = config_file(folder, &format!("{name}.hcl"), &format!("performance {{ {performance} }}"));
     let data_dir = format!("-data-dir={}", folder.join(name).display());
@@ -91,7 +91,7 @@ fn leader(address: Ipv4Addr) -> Option<Ipv4Addr> {
     text(&leader).split(':').next()?.parse().ok()
 }
 
-/// Waits until all servers agree on the leader, and returns it and the followers.
+/// Waits until all servers agree on the leader, and returns the leader and the followers.
 fn split(mut servers: Vec<Agent>) -> (Agent, Vec<Agent>) {
     let leading = until(AGENT_TIMEOUT, "servers that agree on a leader", || {
         let leading = leader(servers[0].address)?;

@@ -17,7 +17,7 @@ fn lictor(host: &Host, arguments: &[&str]) -> Output {
     command.args(arguments).output().expect("the binary starts")
 }
 
-/// Runs `doctor` until its problems satisfy `is_expected`. Returns the exit code and the report.
+/// Runs `doctor` until the reported problems satisfy `is_expected`. Returns the exit code and the report.
 fn wait_for_report(host: &Host, is_expected: impl Fn(&[Value]) -> bool) -> (Option<i32>, Value) {
     let mut previous = Value::Null;
     until(AGENT_TIMEOUT * 3, "expected report", || {
@@ -38,7 +38,7 @@ fn has(problems: &[Value], check: &str, text: &str) -> bool {
 
 #[test]
 fn a_healthy_secured_cluster_has_no_problems() {
-    // A disk of its own makes the result independent of the free space on this machine.
+    // A dedicated disk makes the result independent of the free space on this machine.
     let (network, disk) = (Network::of(4), SmallDisk::of(512));
     let start = |index: usize, flags: &[&str]| {
         let data = disk.path().join(index.to_string()).display().to_string();
@@ -83,7 +83,7 @@ fn a_healthy_secured_cluster_has_no_problems() {
 }
 
 #[test]
-fn each_planted_problem_is_named() {
+fn each_planted_problem_is_reported_by_doctor() {
     let (directory, disk) = (tempfile::tempdir().unwrap(), SmallDisk::of(128));
     for line in ["tls ca create", "tls cert create -server -days=3"] {
         expect_success(
@@ -142,7 +142,7 @@ fn each_planted_problem_is_named() {
 }
 
 #[test]
-fn the_exit_code_follows_reloads_and_skipped_checks() {
+fn the_doctor_exit_code_reflects_reloaded_settings_and_skipped_checks() {
     let directory = tempfile::tempdir().unwrap();
     let file = config_file(directory.path(), "agent.hcl", "");
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-config-file", &file]);

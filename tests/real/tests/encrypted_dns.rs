@@ -14,7 +14,8 @@ use tempfile::TempDir;
 /// The `dig` options that verify the server name against the CA in the working directory.
 const VERIFY_SERVER_OPTIONS: [&str; 2] = ["+tls-ca=consul-agent-ca.pem", "+tls-hostname=server.dc1.consul"];
 
-/// Starts an agent with the service `web`. Also returns the directory with its certificate and the CA certificate.
+/// Starts an agent with the service `web`. Also returns the directory with the agent's certificate and the CA
+/// certificate.
 fn agent() -> (Agent, TempDir) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
@@ -30,7 +31,7 @@ fn agent() -> (Agent, TempDir) {
     );
     let config = format!("-config-file={}", config_file(folder.path(), "agent.hcl", &config));
     let mut agent = Agent::start_at(unique_address(), Binary::Lictor, &["-dev", &config]);
-    // This is the last step of startup, after the election.
+    // Syncing the service is the last step of startup, after the election.
     agent.wait_for_line("Synced service");
     (agent, folder)
 }
@@ -64,7 +65,7 @@ fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
         for number in 0..10_000 {
             let port = if number % 2 == 0 { 8853 } else { 8443 };
             open.push_back(TcpStream::connect((address, port)).expect("it listens"));
-            // Above the agent's connection limit, and below the file descriptor limit.
+            // 700 connections are above the agent's connection limit, and below the file descriptor limit.
             if open.len() > 700 {
                 open.pop_front();
             }
@@ -97,6 +98,6 @@ fn a_stalled_handshake_does_not_block_other_clients() {
     silent.send_to(&first[..length], (agent.address, 8853)).expect("the agent listens");
     let (answered, from) = silent.recv_from(&mut first).expect("it goes on with the handshake");
     assert!(answered > 0 && from.port() == 8853);
-    // A timeout after 1 second would mean that the stalled handshake blocks this one.
+    // A timeout after 1 second would mean that the stalled handshake blocks this client's handshake.
     assert_eq!(ask("kdig", folder.path(), agent.address, 8853, &["+quic", "+retry=0", "+time=1"]), "10.1.2.3\n");
 }

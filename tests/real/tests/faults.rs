@@ -15,19 +15,20 @@ use serde_json::Value;
 /// The maximum time from losing the leader to accepting writes again, if the first election succeeds.
 const FAILOVER_MAX: Duration = Duration::from_secs(3);
 
-/// The longest election timeout at default timing. Each split vote costs one more.
+/// The longest election timeout at default timing. Each split vote adds one election timeout to a failover.
 const ELECTION_MAX: Duration = Duration::from_millis(1200);
 
-/// The timeout for everything else.
+/// The timeout for every wait that has no limit of its own.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Enough for each of the connections between three servers to lose some packets.
+/// The number of writes during packet loss. It is enough for each connection between three servers to lose some
+/// packets.
 const WRITES_UNDER_LOSS: usize = 30;
 
 /// Gossip settings that mark a dead member as failed within a few seconds.
 const QUICK_GOSSIP: &str = r#"gossip_lan { probe_interval = "200ms", probe_timeout = "100ms", suspicion_mult = 3 }"#;
 
-/// Three servers at default timing.
+/// Starts three servers at default timing.
 fn start_three_servers() -> Pool {
     Pool::start(&Plan { servers: 3, ..Plan::default() })
 }
@@ -74,7 +75,7 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
     let mut asleep: Vec<Connection> = (0..20).map(|_| connect()).collect();
 
     pool.signal(sleeper, Signal::STOP);
-    // These requests are queued, so they are the first that it handles on resuming.
+    // These requests are queued, so they are the first that the paused leader handles when it resumes.
     for connection in &mut asleep {
         connection.send(b"GET /v1/kv/key?raw HTTP/1.1\r\nHost: agent\r\n\r\n").expect("the kernel takes it");
     }
@@ -88,7 +89,8 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
         .collect();
     assert!(answers.iter().all(|(status, text)| *status != 200 || text == "new"), "{answers:?}");
     until(TIMEOUT, "answer of the one that slept", || pool.value(sleeper, "key", "").filter(|value| value == "new"));
-    // If the election was slow, the others marked it as failed. It refutes that once it finds out.
+    // If the election was slow, the other servers marked the paused server as failed. That server refutes the failure
+    // when it learns of it.
     until(TIMEOUT, "member that is alive", || pool.status_of(sleeper, others[0]).filter(|status| *status == "alive"));
 }
 
@@ -124,7 +126,7 @@ fn a_partitioned_leader_rejects_writes_and_default_reads() {
     let cut = Instant::now();
     let is_written = until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
     println!("writes were accepted again {} ms after the leader was cut off", is_written.as_millis());
-    // Send these concurrently, because each one waits for a leader until its hold timeout.
+    // Send these requests concurrently, because each request waits for a leader until its hold timeout.
     let ask = |head: &str, body: &str| {
         let mut connection = pool.host(lost).connect().expect("the agent accepts connections");
         let message = format!("{head} HTTP/1.1\r\nHost: agent\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -144,7 +146,7 @@ fn a_partitioned_leader_rejects_writes_and_default_reads() {
     assert_eq!(pool.value(others[1], "key", "").as_deref(), Some("new"));
 }
 
-/// A leader that can send but not receive must not prevent the followers from electing another.
+/// A leader that can send but not receive must not prevent the followers from electing a new leader.
 #[test]
 fn a_leader_that_receives_no_packets_is_replaced() {
     let pool = start_three_servers();
@@ -203,7 +205,8 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     let other = others(&pool, leader)[0];
     let term = || pool.get(other, "/v1/agent/self").map(|about| about["Stats"]["raft"]["term"].clone());
     let before = term();
-    // A session needs its node in the catalog, and a new leader registers nodes only after it is known as the leader.
+    // A session needs its node in the catalog, and a new leader registers nodes only after the other servers know that
+    // it is the leader.
     let health = format!("/v1/health/node/{}", pool.name(other));
     until(TIMEOUT, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
     let created = pool.request(other, "PUT", "/v1/session/create", br#"{"TTL": "10s"}"#).expect("it answers").text();
@@ -240,7 +243,7 @@ fn no_request_through_a_client_fails_during_a_rolling_restart() {
             pool.start_agent(place);
             until(TIMEOUT, "server that caught up", || pool.value(place, &written, "&stale"));
             until(TIMEOUT, "member that is alive", || pool.status_of(place, client).filter(|is| *is == "alive"));
-            // Restart the next server only when this one is healthy again.
+            // Restart the next server only when the restarted server is healthy again.
             until(TIMEOUT, "healthy cluster", || pool.get(client, "/v1/operator/autopilot/health"));
         }
         drop(end);
@@ -250,7 +253,7 @@ fn no_request_through_a_client_fails_during_a_rolling_restart() {
     });
 }
 
-/// Stops the client thread on drop, even if the test fails.
+/// A guard that stops the client thread on drop, even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {

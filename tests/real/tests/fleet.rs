@@ -122,7 +122,7 @@ fn a_hub_and_a_site_stop_without_waiting_for_a_timeout() {
 }
 
 #[test]
-fn a_site_sees_only_what_a_policy_grants() {
+fn a_site_can_access_other_datacenters_only_as_a_site_policy_allows() {
     let disks = Disks::new();
     let hub = disks.start("hub", "hub", &[]);
     let [shop, depot] = ["shop", "depot"].map(|name| disks.site(&hub, name, &[]));
@@ -167,7 +167,7 @@ fn a_site_sees_only_what_a_policy_grants() {
 }
 
 #[test]
-fn permissions_reach_a_site_but_tokens_do_not() {
+fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
     let disks = Disks::new();
     let hub = disks.start("hub", "hub", &[&acls(ROOT)]);
     let mut open = disks.site(&hub, "open", &["-log-level=debug"]);
@@ -215,7 +215,7 @@ fn a_hub_without_acls_is_anonymous_at_a_site_with_acls() {
 }
 
 #[test]
-fn removal_and_offline_status_survive_restarts() {
+fn the_removal_and_the_offline_status_of_a_site_survive_restarts() {
     let disks = Disks::new();
     let hub = disks.start("hub", "hub", &[]);
     let image = ["-retry-join-wan", &invite(&hub, &["-uses=3"])];
@@ -299,7 +299,7 @@ fn sites_return_to_a_hub_that_was_restored_on_a_new_machine() {
 }
 
 #[test]
-fn every_server_uses_the_one_connection_and_survives_the_loss_of_either_end() {
+fn all_servers_share_one_site_connection_that_fails_over_when_either_end_is_lost() {
     let disks = Disks::new();
     let mut hubs = disks.three_servers("hub", &[]);
     let mut shops = disks.three_servers("shop", &["-retry-join-wan", &invite(&hubs[0], &[])]);
@@ -318,7 +318,7 @@ fn every_server_uses_the_one_connection_and_survives_the_loss_of_either_end() {
 }
 
 #[test]
-fn a_converted_datacenter_loses_its_access_and_can_leave() {
+fn a_datacenter_converted_to_a_site_loses_access_to_the_hub_and_can_leave_it() {
     let disks = Disks::new();
     let hub = disks.start("hub", "hub", &[]);
     let invitation = run(&hub, &["invite", "-wan"]);
@@ -340,7 +340,7 @@ fn a_converted_datacenter_loses_its_access_and_can_leave() {
 }
 
 #[test]
-fn a_site_replicates_from_one_hub_and_relays_nothing_to_another() {
+fn a_site_replicates_from_one_hub_and_relays_nothing_to_another_hub() {
     let disks = Disks::new();
     let [first, second] = ["first", "second"].map(|name| disks.start(name, name, &[]));
     run(&first, &["site", "policy", "write", "config", r#"-rules=key_prefix "config/" { policy = "list" }"#]);
@@ -354,7 +354,7 @@ fn a_site_replicates_from_one_hub_and_relays_nothing_to_another() {
 }
 
 #[test]
-fn invalid_settings_and_invitations_are_rejected() {
+fn invalid_site_settings_and_invitations_are_rejected() {
     let disks = Disks::new();
     let hub = disks.start("hub", "hub", &[]);
     for (flag, error) in [

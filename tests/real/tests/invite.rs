@@ -1,4 +1,4 @@
-//! A new machine joins with a one-line invitation. A server that requires certificates rejects all other agents.
+//! A new machine joins with a one-line invitation. A server that requires certificates rejects uninvited agents.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use real::pool::until;
 
 const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 
-/// Starts a server that requires a certificate from the datacenter's built-in CA from every agent.
+/// Starts a server that requires every agent to present a certificate from the datacenter's built-in CA.
 fn server(folder: &Path) -> Agent {
     let settings = format!(
         r#"encrypt = "{KEY}"
@@ -29,7 +29,7 @@ fn server(folder: &Path) -> Agent {
 fn invite(server: &Agent, words: &[&str]) -> String {
     let (succeeded, said) = server.command(&[&["invite"], words].concat());
     assert!(succeeded, "{said}");
-    // A note follows the invitation, because these servers listen on loopback.
+    // The output has a note after the invitation, because these servers listen on loopback.
     said.lines().next().expect("it says something").to_owned()
 }
 

@@ -47,7 +47,7 @@ fn put(agent: &Agent, path: &str, body: &str) -> u16 {
 }
 
 #[test]
-fn interrupt_exits_as_consul_does() {
+fn the_agent_exits_on_sigint_as_consul_does() {
     for binary in [Binary::Consul, Binary::Lictor] {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();
@@ -159,7 +159,7 @@ fn the_api_answers_on_a_unix_socket() {
 }
 
 #[test]
-fn a_port_in_use_fails_startup_with_the_address() {
+fn a_port_in_use_fails_startup_and_the_error_names_the_address() {
     let mut first = Agent::start(Binary::Lictor, &["-dev"]);
     first.wait_for_leadership();
     let (code, said) = Agent::start_at(first.address, Binary::Lictor, &["-dev"]).wait();
@@ -223,7 +223,8 @@ fn an_idle_server_writes_nothing() {
     let agent = start_persistent_server(folder.path(), &[]);
     wait_until(&agent, "/v1/catalog/node/life", "consul-network-segment");
     wait_until(&agent, "/v1/health/node/life", "serfHealth");
-    // The first leader also writes the autopilot configuration, concurrently. Until then it has no index.
+    // The first leader also writes the autopilot configuration, concurrently. The configuration has no index until that
+    // write.
     until(AGENT_TIMEOUT, "settings of autopilot", || {
         let settings = get(&agent, "/v1/operator/autopilot/configuration");
         let settings: serde_json::Value = serde_json::from_str(&settings).expect("JSON");

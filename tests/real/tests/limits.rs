@@ -33,11 +33,11 @@ fn put_chunks(address: Ipv4Addr, path: &str, chunk: &[u8], count: usize) -> Resp
     connection.response().expect("the agent answers")
 }
 
-/// The amount that clients keep sending after the response starts. It far exceeds the kernel's socket buffers.
+/// The number of bytes that clients keep sending after the response starts. It far exceeds the kernel's socket buffers.
 const TRAILING_BYTES: usize = 16 << 20;
 
-/// Sends `head`, waits for the response to start, and sends more data before reading it. This mimics clients that write
-/// the whole request first.
+/// Sends `head`, waits for the response to start, and sends more data before reading the response. This mimics clients
+/// that write the whole request first.
 fn response_after_sending_body(address: Ipv4Addr, head: &str) -> Response {
     let mut stream = TcpStream::connect((address, 8500)).expect("the agent accepts connections");
     stream.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a good timeout");
@@ -113,7 +113,7 @@ fn an_oversized_content_length_is_rejected_with_consuls_message() {
     assert_eq!(said[0], said[1]);
 }
 
-/// Consul stores such values in full, and reads other bodies until it runs out of memory.
+/// Consul stores an oversized chunked KV value in full, and reads other chunked bodies until it runs out of memory.
 #[test]
 fn an_oversized_chunked_body_is_rejected() {
     let agent = start_leader(Binary::Lictor, &[]);
@@ -155,7 +155,8 @@ fn excess_connections_are_rejected_and_existing_ones_stay_open() {
 fn closing_a_connection_frees_its_slot() {
     let agent = start_leader(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
     for _ in 0..20 {
-        // The agent notices a close slightly after the client, and rejects new connections until then.
+        // The agent notices a closed connection slightly after the client closes it, and rejects new connections until
+        // then.
         loop {
             let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
             if connection.request("GET", "/v1/status/leader", b"").is_ok_and(|response| response.status == 200) {

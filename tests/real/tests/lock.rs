@@ -13,7 +13,7 @@ use serde_json::Value;
 fn start_agent() -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
-    // A session needs its node in the catalog, and the leader registers it only after logging its leadership.
+    // A session needs its node in the catalog, and the leader registers the node only after logging its leadership.
     get_until(agent.address, "/v1/health/service/consul", |found| found[0].is_object());
     agent
 }
@@ -105,7 +105,7 @@ fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
 
 /// Waits until the lock is held, then destroys the holder's session.
 fn revoke_lock(address: Ipv4Addr, prefix: &str) {
-    // The index of a missing key is at least one, so this waits for the lock to be taken.
+    // The index of a missing key is at least 1, so this blocking query waits for the lock to be taken.
     let held = request(address, "GET", &format!("/v1/kv/{prefix}/.lock?index=1&wait=30s"));
     let held: Value = serde_json::from_str(&held).expect("somebody has taken the lock");
     let session = held[0]["Session"].as_str().expect("a session holds it");
@@ -135,8 +135,8 @@ fn a_child_failure_sets_the_exit_code_only_with_child_exit_code() {
 
 #[test]
 fn termination_signals_are_forwarded_and_the_lock_is_released() {
-    // The script sleeps in the background, because a shell handles signals only between commands. The sleep receives
-    // the same signals and ignores them; otherwise it would race with the shell to exit.
+    // The script sleeps in the background, because a shell handles signals only between commands. The `sleep` process
+    // receives the same signals and ignores them; otherwise it would race with the shell to exit.
     const SCRIPT: &str = r#"trap '' INT TERM
         sleep 1000 >/dev/null 2>&1 &
         trap 'echo interrupted' INT
@@ -170,7 +170,8 @@ fn is_gone(pid: &str) -> bool {
     stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))
 }
 
-/// Starts a command whose child spawns another process. Returns the command and both PIDs.
+/// Starts a command whose child spawns another process. Returns the command and the PIDs of the child and the
+/// grandchild.
 fn start_with_children(command: &mut Command) -> (Child, Vec<String>) {
     let mut holder = command.stdout(Stdio::piped()).spawn().expect("it can be started");
     let mut line = String::new();
@@ -180,7 +181,8 @@ fn start_with_children(command: &mut Command) -> (Child, Vec<String>) {
     (holder, pids)
 }
 
-/// A shell script with a background process. Its first line of output is both PIDs.
+/// A shell script with a background process. Its first line of output has the PIDs of the shell and the background
+/// process.
 const PROCESS_TREE_SCRIPT: &str = "sleep 1000 & echo $$ $!; wait";
 
 #[test]

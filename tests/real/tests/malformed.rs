@@ -131,7 +131,7 @@ fn disconnecting_mid_request_leaks_no_file_descriptors() {
     let mut wait_until = |what: &str, done: &dyn Fn(usize) -> bool| {
         let files = format!("/proc/{}/fd", agent.id());
         let mut open = 0;
-        // Each poll is a round trip through the agent, which lets it make progress.
+        // Each poll is a round trip through the agent, which gives the agent time to make progress.
         for _ in 0..20_000 {
             let answer = other.request("GET", "/v1/status/leader", b"").expect("others are served meanwhile");
             assert_eq!(answer.status, 200);
@@ -142,7 +142,8 @@ fn disconnecting_mid_request_leaks_no_file_descriptors() {
         }
         panic!("waited in vain until {what}: {open} files are open");
     };
-    // The agent opens a netlink socket for address changes, possibly after its election. It belongs to the baseline.
+    // The agent opens a netlink socket for address changes, possibly after its election. Wait for that socket, so that
+    // the baseline count of open files includes it.
     real::pool::until(AGENT_TIMEOUT, "netlink socket", || {
         let netlink = fs::read_to_string(format!("/proc/{}/net/netlink", agent.id())).ok()?;
         let inodes = netlink.lines().filter_map(|line| line.split_whitespace().last());
@@ -172,8 +173,8 @@ fn metric_value(address: Ipv4Addr, series: &str) -> u64 {
     metrics.lines().find_map(value).unwrap_or(0.0) as u64
 }
 
-/// Sends garbage to the gossip and RPC ports from varying source ports. All of it is counted, and logged once per
-/// protocol.
+/// Sends garbage to the gossip and RPC ports from varying source ports. The agent counts all the garbage, and logs once
+/// per protocol.
 #[test]
 fn garbage_on_gossip_and_rpc_ports_is_counted_and_logged_once() {
     let agent = start_leader(Binary::Lictor);
@@ -197,7 +198,7 @@ fn garbage_on_gossip_and_rpc_ports_is_counted_and_logged_once() {
             format!("consul_{}_memberlist_refused{{reason=\"malformed\"}}", host.trim().replace(['-', '.'], "_"));
         (metric_value(address, &gossip), metric_value(address, "consul_rpc_request_error"))
     };
-    // Each poll is a round trip through the agent, which lets it make progress.
+    // Each poll is a round trip through the agent, which gives the agent time to make progress.
     assert!((0..20_000).any(|_| now() == (120, 10)), "{:?}", now());
 
     agent.signal(Signal::INT);

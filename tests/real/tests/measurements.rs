@@ -34,7 +34,7 @@ fn current_value(agent: Ipv4Addr, path: &str) -> Value {
 }
 
 #[test]
-fn any_agent_serves_the_values_of_servers_to_tokens_that_may_read_them() {
+fn any_agent_serves_the_measurements_of_servers_to_authorized_tokens() {
     let (folder, device) = (tempfile::tempdir().unwrap(), http("200 OK", r#"{"s1": 1, "s2": 2, "c1": 3}"#));
     let addresses = NODES.map(|_| unique_address());
     let start = |(node, address): (&str, Ipv4Addr)| {

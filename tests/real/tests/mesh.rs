@@ -16,7 +16,7 @@ use real::routed::{NatDatacenters, request_on_host};
 use regex::bytes::Regex;
 use serde_json::{Value, json};
 
-/// The port of the `db` service, followed by the upstream port that `web` uses for it.
+/// The port of the `db` service. The next constant is the upstream port through which `web` reaches `db`.
 const DB: u16 = 9000;
 const WEB_UPSTREAM_PORT: u16 = 9191;
 /// The upstream port for `db` on a client agent.
@@ -45,7 +45,7 @@ fn connect(address: Ipv4Addr) -> Option<TcpStream> {
     verify_round_trip(TcpStream::connect_timeout(&to, AGENT_TIMEOUT).ok()?)
 }
 
-/// Verifies a round trip on `stream` and returns it.
+/// Verifies a round trip on `stream` and returns the stream.
 fn verify_round_trip(mut stream: TcpStream) -> Option<TcpStream> {
     stream.set_read_timeout(Some(AGENT_TIMEOUT)).expect("it is not zero");
     stream.write_all(b"hello").ok()?;
@@ -167,7 +167,7 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
     assert!(connect(address).is_none(), "nobody new comes in either");
 }
 
-/// An agent that runs the proxies of `db` and `web`, with one open connection between them.
+/// Starts an agent that runs the proxies of `db` and `web`, and opens one connection between the two services.
 fn agent_with_proxies() -> (Agent, TcpStream) {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
@@ -211,7 +211,7 @@ fn proxies_enforce_connection_limits() {
 }
 
 #[test]
-fn an_intention_with_a_jwt_denies_and_config_write_warns_about_it() {
+fn a_jwt_intention_denies_tcp_connections_and_config_write_warns_about_it() {
     let (agent, _open) = agent_with_proxies();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let entry = r#"Kind = "service-intentions" Name = "DB" JWT { Providers = [{ Name = "idp" }] }
@@ -236,7 +236,7 @@ fn memory_contains(process: u32, wanted: &str) -> bool {
             [from, to].map(|address| u64::from_str_radix(address, 16).expect("the system writes it") / PAGE_BYTES);
         let mut marks = vec![0; 8 * usize::try_from(to - from).expect("it fits in memory")];
         let known = pages.read_at(&mut marks, from * 8).unwrap_or(0);
-        // The highest bit marks resident pages. Most reserved pages are not resident.
+        // The highest bit of a pagemap entry marks a resident page. Most reserved pages are not resident.
         let is_there: Vec<bool> = marks[..known].chunks(8).map(|mark| mark[7] & 0x80 != 0).collect();
         let mut at = from * PAGE_BYTES;
         is_there.chunk_by(|one, next| one == next).any(|run| {

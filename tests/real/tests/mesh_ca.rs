@@ -13,7 +13,7 @@ const LEAF: &str = "/v1/agent/connect/ca/leaf/web";
 const ROOTS: &str = "/v1/connect/ca/roots";
 
 #[test]
-fn a_leaf_with_the_shortest_lifetime_is_not_signed_again_until_half_of_it_has_passed() {
+fn a_leaf_with_the_minimum_ttl_is_renewed_only_after_half_its_lifetime() {
     let server = Server::start(r#"leaf_cert_ttl = "1h""#);
     let first = server.get(LEAF);
     let next = || server.get(&format!("{LEAF}?index={}&wait=100ms", first["ModifyIndex"]));
@@ -51,7 +51,7 @@ fn a_supplied_root_is_reported_before_it_expires_and_rejected_afterwards() {
 }
 
 #[test]
-fn roots_with_traditional_keys_and_repeated_name_parts_sign_and_cross_sign() {
+fn roots_with_non_pkcs8_keys_and_repeated_subject_attributes_sign_and_cross_sign() {
     let server = Server::start("");
     for (key, subject) in [
         (&["genrsa", "-traditional", "2048"][..], "/DC=com/DC=example/OU=a/OU=b/CN=rsa"),
@@ -105,7 +105,7 @@ impl Server {
         request(self.agent.address, "PUT", "/v1/connect/ca/configuration", body.as_bytes())
     }
 
-    /// A CA configuration with a root that is valid for 10 days.
+    /// Generates a root that is valid for 10 days, and returns a CA configuration with that root.
     fn create_root(&self, key_command: &[&str], subject: &str) -> Value {
         let key = self.openssl(key_command);
         self.save("key.pem", &key);

@@ -24,7 +24,8 @@ fn read(path: &str) -> String {
     fs::read_to_string(project_file(path)).expect("a file of the project")
 }
 
-/// A Prometheus server with the shipped rules. It selects the format by its `Accept` header alone.
+/// Starts a Prometheus server with the shipped rules. Prometheus selects the metrics format only through its `Accept`
+/// header.
 fn prometheus(agents: &[Agent]) -> Server {
     let targets: Vec<String> = agents.iter().map(|agent| format!("{}:8500", agent.address)).collect();
     Server::start(|directory, address| {
@@ -41,7 +42,7 @@ fn prometheus(agents: &[Agent]) -> Server {
     })
 }
 
-/// The series that an expression yields; `None` while Prometheus starts.
+/// Returns the series that an expression yields, or `None` while Prometheus is starting.
 fn query(prometheus: SocketAddr, expression: &str) -> Option<Vec<Value>> {
     let encoded: String = expression.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let mut connection = Connection::over(TcpStream::connect(prometheus).ok()?).ok()?;
@@ -102,7 +103,7 @@ fn prometheus_answers_the_queries_of_the_dashboard() {
 }
 
 #[test]
-fn the_accept_header_selects_the_format_unless_a_parameter_does() {
+fn the_accept_header_selects_the_metrics_format_unless_a_parameter_is_given() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     for (accept, parameter, expected) in [

@@ -96,7 +96,7 @@ impl Cluster {
     }
 }
 
-/// A server with the data directory `disk`.
+/// Starts a server with the data directory `disk`.
 fn server(folder: &Path, disk: &str, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
     let node = format!("-node={name}");
     let mut server = Agent::start_member(folder, disk, address, seeds, &["-server", "-bootstrap-expect=3", &node]);
@@ -171,7 +171,7 @@ fn a_follower_rejoins_as_a_voter_at_a_new_address() {
     until(AGENT_TIMEOUT, "catalog that knows where it is", || {
         (nodes(cluster.address(&moving)) == expected).then_some(())
     });
-    // The moved server counts toward the quorum, so the cluster survives losing another.
+    // The moved server counts toward the quorum, so the cluster survives losing another server.
     let other = NAMES.iter().find(|name| **name != moving).expect("there are three");
     cluster.kill(other);
     put(cluster.address(&moving), "after");
@@ -182,7 +182,7 @@ fn a_server_that_lost_its_disk_rejoins_as_a_voter() {
     assert_rejoins_after(Cluster::lose_disk);
 }
 
-/// The rest of the data directory still identifies the server, but its votes are lost.
+/// The rest of the data directory still identifies the server, but the record of the server's Raft votes is lost.
 #[test]
 fn a_server_that_lost_only_its_raft_log_rejoins_as_a_voter() {
     assert_rejoins_after(Cluster::lose_log);
@@ -243,7 +243,7 @@ fn a_renamed_server_keeps_its_identity() {
     });
 }
 
-/// Simulates a DHCP lease that expires and is replaced by another address.
+/// Simulates a DHCP lease that expires, after which the host gets another address.
 #[test]
 fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
     let (network, folder) = (Network::of(3), tempfile::tempdir().expect("a temporary folder"));

@@ -25,7 +25,8 @@ struct TlsCluster {
 }
 
 impl TlsCluster {
-    /// Writes an agent's configuration, with these TLS settings, and returns the argument that names it.
+    /// Writes an agent's configuration file with these TLS settings, and returns the command-line argument for that
+    /// file.
     fn configure(&self, place: usize, tls: &str) -> String {
         let own = self.folder.join(NAMES[place]);
         let certificates = format!(

@@ -190,7 +190,7 @@ fn disabling_peering_cuts_off_an_existing_peer() {
 }
 
 #[test]
-fn the_services_of_a_peer_are_never_confused_with_local_ones() {
+fn the_services_of_a_peer_are_never_confused_with_local_services() {
     let agent = cluster("w1");
     let body =
         json!({"Target": "db", "Peer": "deleted", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/web"});

@@ -93,7 +93,8 @@ fn manifest_digest(reference: &str) -> &str {
     reference.split_once('@').expect("a pinned reference").1
 }
 
-/// An HTTP server that responds with `respond(request head)`. Also returns the heads that it has received.
+/// Starts an HTTP server that responds with `respond(request head)`. Returns its address and the request heads that it
+/// has received.
 fn http_server(respond: impl Fn(&str) -> (u16, Vec<u8>) + Send + 'static) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let heads = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&heads);
@@ -199,7 +200,8 @@ fn https_is_the_default_and_basic_credentials_are_checked() {
     work.assert_pulled();
 }
 
-/// A token for the repository `acme/pulled`, and the certificate that the registry must trust for it.
+/// Returns a bearer token for the repository `acme/pulled`, and the certificate that the registry must trust to accept
+/// the token.
 fn signed_token(work: &Workspace) -> (String, PathBuf) {
     work.openssl("req -x509 -newkey rsa:2048 -nodes -subj /CN=issuer -keyout issuer.key -out issuer.pem");
     let pem = fs::read_to_string(work.path("issuer.pem")).expect("the certificate");

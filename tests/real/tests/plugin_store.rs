@@ -12,10 +12,10 @@ use real::http::{get, request};
 use real::pool::until;
 use serde_json::Value;
 
-/// Equal to `agent_core::state::plugin::CHUNK_BYTES`.
+/// The size of a plugin chunk. It equals `agent_core::state::plugin::CHUNK_BYTES`.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Three servers that agree on a leader, and a client that knows them.
+/// Starts three servers that agree on a leader, and a client that knows the servers.
 fn cluster(folder: &Path) -> (Vec<Agent>, Agent) {
     let addresses = [unique_address(), unique_address(), unique_address()];
     let server = |(name, address): (&&str, Ipv4Addr)| {

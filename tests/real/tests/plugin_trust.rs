@@ -40,8 +40,8 @@ fn push(agent: &Agent, file: &str) -> Result<(), String> {
     if ok { Ok(()) } else { Err(said) }
 }
 
-/// Starts a server and a client, which trust the given keys. The client has a service checked by the published plugin
-/// `check`.
+/// Starts a server that trusts the keys `by_server`, and a client that trusts the keys `by_client`. The client has a
+/// service checked by the published plugin `check`.
 fn server_and_client(folder: &Path, by_server: &[&Key], by_client: &[&Key]) -> (Agent, Agent) {
     let trust = |keys: &[&Key]| {
         let keys: Vec<&str> = keys.iter().map(|key| key.public.as_str()).collect();

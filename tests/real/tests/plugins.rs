@@ -18,7 +18,7 @@ fn install(file: &Path, component: &[u8]) {
     fs::rename(&draft, file).expect("the file can be renamed");
 }
 
-/// Starts a development agent with the plugin `check` loaded from a file, and a service that it checks.
+/// Starts a development agent with the plugin `check` loaded from a file, and a service that the plugin checks.
 fn agent_with_file(folder: &Path, component: &[u8], config: &str) -> (Agent, PathBuf) {
     let file = folder.join("check.wasm");
     install(&file, component);
@@ -95,7 +95,7 @@ fn the_last_of_many_rapid_changes_is_activated() {
 }
 
 #[test]
-fn a_truncated_or_failing_version_is_rejected_and_the_old_one_stays_active() {
+fn a_truncated_or_failing_version_is_rejected_and_the_old_version_stays_active() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");

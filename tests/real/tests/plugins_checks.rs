@@ -19,7 +19,8 @@ fn config_for(address: SocketAddr, more: Value) -> Value {
     config
 }
 
-/// Asserts that every connecting check is critical for `address`, with `part` in its output.
+/// Asserts that the `redis`, `postgres`, `mqtt`, `modbus` and `tls-expiry` checks are critical for `address`, with
+/// `part` in their output.
 fn each_is_critical_at(address: SocketAddr, part: &'static str) {
     let connecting = [
         ("redis", json!({})),

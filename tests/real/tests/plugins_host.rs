@@ -62,7 +62,8 @@ fn disks_memory_and_load_are_compared_with_thresholds() {
     let path = disk.path().to_str().unwrap();
     expect_success(Command::new("mount").args(["-o", "remount,nr_inodes=20", path]).output().unwrap());
     let agent = CheckAgent::start(lictor(&[]), "host", &example("host", 0, &[("/data", path), ("30s", "1s")]));
-    // The README's check also covers the machine's own disk and load, so only the small disk's line is certain.
+    // The README's check also covers the machine's own disk and load, so only the output line for the small disk is
+    // predictable.
     agent.wait_for("host", "critical", &format!("disk {path} has 4.0 MiB available, below 1000000000 bytes"));
     assert_eq!(agent.gauge("host", "disk_available_bytes", &[("path", path)]), Some(4194304.0));
     assert!(agent.gauge("host", "memory_used_percent", &[]).is_some_and(|used| used > 0.0 && used < 100.0));

@@ -8,7 +8,7 @@ use real::plugins::lictor;
 use real::tools::expect_success;
 use serde_json::json;
 
-/// The agent runs on the first host, and the README's check pings the second host.
+/// Starts an agent on the first host, with the README's check, which pings the second host.
 fn start(network: &Network) -> CheckAgent {
     network.host(0).enter();
     let grants = r#""10.77.0.0/24", "10.78.0.1", "127.0.0.1", "::1", "localhost""#;
@@ -38,7 +38,8 @@ fn packet_loss_is_measured_and_a_silent_host_is_critical() {
     agent.wait_for("gateway", "passing", "5 of 5 replies");
     assert!(agent.gauge("gateway", "rtt_seconds", &[]).is_some_and(|rtt| rtt > 0.0 && rtt < 1.0));
 
-    // Only the large packets of the next check are counted, so that check loses exactly every second request.
+    // The rule counts only large packets, which only the next check sends, so that check loses exactly every second
+    // request.
     let rules = "add table ip loss; add chain ip loss input { type filter hook input priority 0; }; \
                  add rule ip loss input icmp type echo-request ip length > 500 numgen inc mod 2 == 0 drop";
     expect_success(network.host(1).command(Path::new("nft")).arg(rules).output().unwrap());

@@ -59,7 +59,7 @@ fn authenticates_with_scram() {
     assert_authenticates_with("scram-sha-256");
 }
 
-/// A command that runs as a user other than root.
+/// Returns a command that runs as a user other than root.
 fn as_user(name: &str) -> Command {
     if !rustix::process::geteuid().is_root() {
         return installed(name);

@@ -22,7 +22,8 @@ const SECRETS: [(&str, &str); 4] = [
     ("WRONG", "wrong-secret"),
 ];
 
-/// The plugin's and snmpd's names of an authentication protocol, and of a privacy protocol.
+/// The protocol combinations to test. Each has the plugin's and snmpd's names of an authentication protocol, followed
+/// by their names of a privacy protocol.
 const PROTOCOLS: [(&str, &str, &str, &str); 8] = [
     ("md5", "MD5", "des", "DES"),
     ("sha", "SHA", "aes", "AES"),
@@ -68,7 +69,7 @@ fn merged(mut config: Value, more: Value) -> Value {
     config
 }
 
-/// Forwards to `device`. It drops every second request, and sends garbage before each response.
+/// Starts a UDP relay to `device` that drops every second request, and sends garbage before each response.
 fn unreliable_path(device: SocketAddr) -> SocketAddr {
     let (front, back) =
         (UdpSocket::bind("127.0.0.1:0").expect("a local port"), UdpSocket::bind("127.0.0.1:0").expect("a local port"));

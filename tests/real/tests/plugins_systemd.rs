@@ -7,7 +7,7 @@ use real::devices::Device;
 use real::plugins::lictor;
 use serde_json::{Value, json};
 
-/// `nginx.service` fails once the file `crash` exists in the manager's home directory.
+/// The systemd units under test. `nginx.service` fails once the file `crash` exists in the manager's home directory.
 const UNITS: [(&str, &str); 7] = [
     ("test.target", "Wants=dbus.service nginx.service backup.timer fwupd-refresh.service slow.service looping.service"),
     ("nginx.service", "[Service]\nExecStart=/bin/sh -c 'until [ -e %t/crash ]; do sleep 0.2; done; exit 1'"),

@@ -112,7 +112,7 @@ fn gossip_key_rotation_reaches_every_agent() {
 }
 
 #[test]
-fn an_agent_with_a_different_key_is_rejected_and_counted() {
+fn an_agent_with_a_different_gossip_key_is_rejected_and_counted() {
     let [mut one, _two, _three] = start_three_agents(&["-encrypt", KEY]);
     let stranger = start("stranger", &["-encrypt", OTHER_KEY]);
     let joined = lictor(stranger.address, &["join", &one.address.to_string()]);
@@ -150,7 +150,7 @@ fn an_agent_with_a_duplicate_name_or_other_datacenter_is_rejected_and_counted() 
 }
 
 #[test]
-fn peers_and_keys_survive_a_restart() {
+fn gossip_peers_and_keys_survive_a_restart() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data_dir = format!("-data-dir={}", folder.path().display());
     let durable = ["-server", "-bootstrap", "-node=one", &data_dir, "-encrypt", KEY];
@@ -159,7 +159,7 @@ fn peers_and_keys_survive_a_restart() {
     one.wait_for_line("agent running!");
     assert!(lictor(one.address, &["join", &two.address.to_string()]).status.success());
     two.wait_for_line("EventMemberJoin: one");
-    // Peer writes are batched for 500 ms, and shutdown waits only a limited time for them.
+    // Writes of the peer list are batched for 500 ms, and shutdown waits only a limited time for those writes.
     let kept = folder.path().join("serf/local.snapshot");
     until(AGENT_TIMEOUT, "peer on disk", || fs::read_to_string(&kept).ok().filter(|peers| peers.contains("two")));
     let address = one.address;

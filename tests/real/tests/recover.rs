@@ -47,7 +47,7 @@ fn put(address: Ipv4Addr, key: &str) {
     assert_eq!((answer.status, answer.text().trim_end()), (200, "true"), "{key}");
 }
 
-/// Waits for a live leader. It uses a read, because a write to a dead leader may have an unknown outcome.
+/// Waits for a live leader by sending a read, because a write to a dead leader may have an unknown outcome.
 fn wait_for_leader(address: Ipv4Addr) {
     let read = request(address, "GET", "/v1/kv/nothing?consistent", b"");
     assert_eq!(read.status, 404, "{}", read.text());
@@ -83,8 +83,8 @@ fn wait_for_health(address: Ipv4Addr, what: &str, is_wanted: impl Fn(&Response) 
     panic!("no {what}: {last}");
 }
 
-/// Waits until all servers are healthy voters and all of them know it, so that the first one, the leader, can be
-/// killed.
+/// Waits until all servers are healthy voters and every server lists all of them as voters. The first server, which is
+/// the leader, can then be killed.
 fn wait_until_healthy(addresses: [Ipv4Addr; 3]) {
     let all = addresses.len();
     let knows = |address| voters(&request(address, "GET", "/v1/operator/raft/configuration", b"")) == all;
@@ -94,7 +94,7 @@ fn wait_until_healthy(addresses: [Ipv4Addr; 3]) {
 }
 
 #[test]
-fn the_last_of_three_servers_is_recovered_and_new_ones_join_it() {
+fn the_last_of_three_servers_is_recovered_and_new_servers_join_it() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let addresses = [unique_address(), unique_address(), unique_address()];
@@ -162,7 +162,7 @@ fn lost_servers_that_return_cannot_rejoin_the_recovered_cluster() {
     one.wait_for_leadership();
     let _two = server(folder, "two", addresses[1], &addresses);
     let mut three = server(folder, "three", addresses[2], &addresses);
-    // The old servers form a quorum of the old cluster, and stay separate from the recovered one.
+    // The old servers form a quorum of the old cluster, and stay separate from the recovered cluster.
     three.wait_for_line("New leader elected");
     one.wait_for_line("EventMemberJoin: three");
 

@@ -20,7 +20,7 @@ fn the_default_intention_policy_overrides_the_acl_default() {
 }
 
 #[test]
-fn a_client_agent_can_deny_by_default() {
+fn a_client_agent_applies_its_own_default_intention_policy() {
     let server = server("");
     let (client, _data) = client(&server, r#"default_intention_policy = "deny""#);
     let connection = json!({"Target": "db", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/web"});
@@ -55,7 +55,7 @@ fn mesh_and_peering_rules_override_the_operator_rule() {
 }
 
 #[test]
-fn a_token_learns_nothing_about_a_hidden_service() {
+fn a_token_learns_nothing_about_a_service_that_it_cannot_read() {
     let agent = secured_server("");
     let exact = |source: &str| format!("/v1/connect/intentions/exact?source={source}&destination=db");
     body(&send(&agent, &token(ROOT), "PUT", &exact("api"), &json!({"Action": "deny"})));
@@ -117,7 +117,7 @@ fn an_agent_enforces_its_rpc_rate_and_header_size() {
 }
 
 #[test]
-fn a_ui_cookie_leads_to_no_secret() {
+fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
     let server = secured_server("");
     let (client, _data) = client(&server, r#"acl { enabled = true default_policy = "deny" }"#);
     for agent in [&server, &client] {

@@ -1,4 +1,4 @@
-//! Staged rollouts to real sites. `SITES` sets their number; every tenth site is offline during the rollouts.
+//! Staged rollouts to real sites. `SITES` sets the number of sites; every tenth site is offline during the rollouts.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -13,7 +13,7 @@ use real::http::{get, request};
 use real::pool::until;
 use serde_json::Value;
 
-/// A hundred debug builds compile a plugin at the same time.
+/// The timeout for each wait. It allows for 100 debug builds of the agent that compile a plugin at the same time.
 const DEADLINE: Duration = Duration::from_secs(240);
 
 struct Fleet {
@@ -38,7 +38,7 @@ impl Fleet {
         Fleet { root, hub, invitation: invitation.lines().next().expect("an invitation").to_owned() }
     }
 
-    /// All sites share a file system, so each has its own template directory.
+    /// Starts a site. All sites share a file system, so each site has its own template directory.
     fn site(&self, number: usize, address: Ipv4Addr) -> Agent {
         let output = self.output(number);
         fs::create_dir_all(&output).expect("a writable directory");

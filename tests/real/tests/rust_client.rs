@@ -16,7 +16,7 @@ async fn connect(address: &str, token: &str) -> Result<Client, Error> {
 }
 
 #[tokio::test]
-async fn the_example_and_the_typed_endpoints_work_with_both_agents() {
+async fn the_example_and_the_typed_endpoints_work_with_lictor_and_consul() {
     for binary in [Binary::Lictor, Binary::Consul] {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();
@@ -90,7 +90,7 @@ async fn discovery(client: &Client) -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn errors_are_typed() {
+async fn the_client_returns_typed_errors_for_acl_rejections_and_connection_failures() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl=acl { enabled = true, default_policy = \"deny\" }"]);
     agent.wait_for_leadership();
     for (token, expected) in [("", Rejection::PermissionDenied), ("unknown", Rejection::UnknownToken)] {

@@ -71,8 +71,8 @@ fn offline(command: &mut Command) -> &mut Command {
     command.env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS")
 }
 
-/// Returns cargo's build directory for the examples. It is shared with this tree's plugins, which have mostly the same
-/// dependencies.
+/// Returns cargo's build directory for the examples. The directory is shared with this tree's plugins, which have
+/// mostly the same dependencies.
 fn cargo_folder() -> PathBuf {
     let folder = target_dir().join("plugins");
     fs::create_dir_all(&folder).expect("the target folder can be written");
@@ -164,7 +164,7 @@ fn finds_a_device(example: Example) {
     assert_eq!([&service["Name"], &service["Address"]], ["example", "127.0.0.1"]);
     assert_eq!(service["Port"], address.port());
 
-    // The device replies only once.
+    // The device replies only once, so a second run finds no services.
     let output = example.run(|command| at(address, command));
     assert!(output.contains("The plugin found no services."), "{output}");
     let output =
@@ -178,7 +178,7 @@ fn at(peer: SocketAddr, command: &str) -> String {
 }
 
 #[test]
-fn an_unsupported_kind_or_combination_creates_nothing() {
+fn plugin_new_creates_nothing_for_an_unsupported_kind_or_language() {
     let folder = tempfile::tempdir().unwrap();
     for (kind, language, expected) in [
         ("probe", "rust", "use check, renderer, notifier or discoverer"),
@@ -198,7 +198,7 @@ struct Example {
     language: &'static str,
     /// The README's install command, which `tests/setup` has already run.
     install: &'static str,
-    /// The directory that the install command creates, and where `tests/setup` put it.
+    /// The directory that the install command creates, and where `tests/setup` put that directory.
     installed: Option<(&'static str, &'static str)>,
     /// The component that the README's commands build.
     component: &'static str,
@@ -262,7 +262,8 @@ impl Example {
         let folder = target_dir().join("examples").join(format!("{}-{}", self.language, self.kind));
         let kept = folder.join(format!("{:016x}.wasm", fingerprint(&written)));
         if !kept.exists() {
-            // Rust projects share a build directory, in which all of them have the same output file.
+            // Rust projects share a build directory, in which they all have the same output file, so their builds take
+            // a lock.
             let lock =
                 fs::File::create(cargo_folder().join("examples.lock")).expect("the target folder can be written");
             if self.language == "rust" {
@@ -294,10 +295,12 @@ impl Example {
     }
 }
 
-/// Returns the precompiled component, which is cached next to it for as long as this agent accepts it.
+/// Returns the precompiled form of `component`. That file is cached next to the component for as long as this agent
+/// accepts the file.
 fn compiled(component: &Path) -> PathBuf {
     let kept = component.with_extension("cwasm");
-    // The config is validated after the component is loaded, and no kind of plugin accepts this one.
+    // No plugin kind accepts the config `1`. The config is validated after loading, so a config error shows that the
+    // cached file loads.
     let taken = lictor(&["plugin", "run", "-config=1"]).arg(&kept).output().expect("the agent runs");
     if !String::from_utf8_lossy(&taken.stderr).contains("-config: ") {
         let draft = component.with_extension("draft");

@@ -1,4 +1,5 @@
-//! A shortage on the host fails only the work that needs the resource, is visible, and ends without a restart.
+//! A resource shortage on the host fails only the work that needs the resource. The agent reports the shortage, and
+//! recovers without a restart.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
@@ -74,7 +75,7 @@ mod disk {
         assert_eq!(put(&agent, "large", 400_000).status, 200);
 
         disk.fill();
-        // An update is not growth, so it reaches the disk and fails there.
+        // Updating an existing key does not grow the state, so the write reaches the disk and fails there.
         let failed = (0..20).map(|_| put(&agent, "large", 400_000)).find(|response| response.status != 200);
         assert!(failed.expect("the disk is full").text().contains("No space left on device"));
         assert_reads_but_rejects_writes(&mut agent, "No space left on device");
@@ -126,7 +127,7 @@ mod disk {
     }
 
     #[test]
-    fn a_rejected_service_does_not_delay_check_results() {
+    fn a_service_sync_rejected_for_a_full_disk_does_not_delay_check_results() {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
         config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
         let mut agent = start(&disk, unique_address(), &[&format!("-config-dir={}", directory.path().display())]);
@@ -140,13 +141,13 @@ mod disk {
 
         request(agent.address, "PUT", "/v1/agent/check/warn/door", b"");
 
-        // A failed sync delays the next one by at least 15 seconds.
+        // A failed sync delays the next sync by at least 15 seconds.
         let has_result = || (get(agent.address, "/v1/health/state/warning") != json!([])).then_some(());
         until(Duration::from_secs(12), "the check's result", has_result);
     }
 
     #[test]
-    fn updates_leave_space_for_the_snapshot_while_there_are_no_inodes() {
+    fn without_free_inodes_kv_updates_are_rejected_to_leave_space_for_a_snapshot() {
         let disk = SmallDisk::of(16);
         let agent = start(&disk, unique_address(), &[]);
         disk.remount("nr_inodes=100");
@@ -185,7 +186,7 @@ mod disk {
         let _agent = start(&[&log, &pid]);
         assert_eq!(get(address, "/v1/agent/services")["till"]["Service"], "till");
 
-        // A service that is gone before it was saved leaves nothing to save.
+        // If a service is deregistered before it was saved, the agent has nothing left to save.
         assert_eq!(request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "brief"}"#).status, 500);
         assert_eq!(request(address, "PUT", "/v1/agent/service/deregister/brief", b"").status, 200);
         poll(address, SHORTAGES, |all| *all == json!([]));
@@ -316,7 +317,8 @@ mod host {
     #[test]
     fn a_lack_of_threads_neither_ends_the_agent_nor_fails_its_checks() {
         let disk = SmallDisk::of(32);
-        // The limit does not apply to root. The other user may be unable to reach the build directory.
+        // The thread limit does not apply to root, so run as another user. That user may need a capability to reach the
+        // build directory.
         let as_user = |program: &str| {
             let mut command = Command::new("setpriv");
             command.args(["--reuid=54321", "--regid=54321", "--clear-groups"]);
@@ -342,7 +344,7 @@ mod host {
     }
 
     #[test]
-    fn a_large_script_is_killed_when_the_host_is_out_of_memory() {
+    fn a_check_script_that_uses_much_memory_is_killed_when_the_host_is_out_of_memory() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let meminfo = config_file(directory.path(), "meminfo", "MemTotal: 800000 kB\nMemAvailable: 1000 kB\n");
         let mut command = Command::new("unshare");
@@ -463,7 +465,7 @@ fn the_agent_starts_without_a_template_that_crashes_it() {
     agent.wait_for_line("the template is disabled for 10 minutes because it was running during 2 crashes");
     until(AGENT_TIMEOUT, "the other template", || path("harmless").exists().then_some(()));
     assert!(get(address, "/v1/agent/templates")[0]["Error"].to_string().contains("disabled"));
-    // An orderly restart ends the quarantine.
+    // An orderly restart ends the template's quarantine.
     agent.signal(Signal::INT);
     agent.wait();
     let mut agent = start();
@@ -497,7 +499,7 @@ fn a_ca_bundle_that_is_installed_later_needs_no_restart() {
     poll(address, "/v1/agent/checks", |checks| checks["api"]["Status"] == "passing");
 }
 
-/// Sources the service script as OpenRC does, with stand-ins for OpenRC's own commands.
+/// Sources the service script as OpenRC does, with stubs for OpenRC's own commands.
 #[test]
 fn the_openrc_script_fails_for_a_rejected_configuration() {
     let directory = tempfile::tempdir().expect("a temporary directory");

@@ -1,4 +1,5 @@
-//! What a hub knows about its sites, as real processes: reports, fleet queries, the pass-through and permissions.
+//! A hub's view of its sites, with real processes: reports, fleet queries, the pass-through to a site's agent API, and
+//! permissions.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
-/// Covers the pacing of a few reports.
+/// The timeout for each wait. It allows for the delays between a few paced reports.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
 fn acls() -> String {
@@ -143,7 +144,7 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
     let problem = &report["Problems"][0];
     assert_eq!((&problem["Node"], &problem["Name"]), (&json!("till-1"), &json!(file)));
     assert!(problem["Detail"].as_str().unwrap().contains("exit 3"), "{problem}");
-    // A new leader starts without any status, and must not report a recovery.
+    // A new leader starts without any template status, and must not report that the problem is gone.
     let address = shop.address;
     shop.kill();
     let arguments = ["-server", "-bootstrap", "-datacenter=shop", &acls(), mutual_tls];
@@ -157,7 +158,7 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
 }
 
 #[test]
-fn the_pass_through_needs_agent_read_within_the_hub_policy() {
+fn reading_a_sites_agent_api_via_the_hub_needs_agent_read_in_token_and_hub_policy() {
     let directory = tempfile::tempdir().unwrap();
     let hub = server(directory.path(), "hub", &[&acls()]);
     let shop =

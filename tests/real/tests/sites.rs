@@ -1,4 +1,4 @@
-//! WAN federation: a hub, and datacenters that are configured with only an invitation from it.
+//! WAN federation: a hub, and datacenters that are configured with only an invitation from the hub.
 
 use std::process::Command;
 use std::thread;
@@ -14,7 +14,7 @@ use real::routed::{NatDatacenters, request_on_host};
 use real::tools::installed;
 use serde_json::Value;
 
-/// Starts a single-server datacenter with a key and a service named after it.
+/// Starts a single-server datacenter with a key and a service named after the datacenter.
 fn start_datacenter(datacenter: &str, more: &[&str]) -> Agent {
     let (node, dc) = (format!("-node=n-{datacenter}"), format!("-datacenter={datacenter}"));
     let mut agent = Agent::start(Binary::Lictor, &[&["-dev", &node, &dc], more].concat());
@@ -178,7 +178,7 @@ fn stale_queries_for_an_unreachable_datacenter_are_served_from_the_cache() {
 }
 
 #[test]
-fn servers_reach_remote_datacenters_through_the_one_with_a_wan_connection() {
+fn servers_reach_remote_datacenters_through_the_server_with_a_wan_connection() {
     let hub = start_datacenter("hub", &[]);
     let line = invite(&hub);
     let folder = tempfile::tempdir().expect("a temporary folder");

@@ -1,10 +1,10 @@
 //! Regression limits on the agent's memory, when idle and with keys stored.
 //! `cross/check` limits the size of the shipped binary.
 //!
-//! The baselines are in `sizes.txt` next to this file, which also explains the 10% tolerance. The test measures the
-//! test build, because a release build takes minutes and grows along with it. To avoid flakiness, it counts only
-//! `RssAnon` (which excludes debug information and the C library), pins the agent to one CPU (each additional CPU adds
-//! a thread and its stacks), and allows time for excess memory to be released.
+//! The baselines are in `sizes.txt` next to this file; `sizes.txt` also explains the 10% tolerance. The test measures
+//! the test build, because a release build takes minutes and its memory grows along with the test build's. To avoid
+//! flakiness, the test counts only `RssAnon` (which excludes debug information and the C library), pins the agent to
+//! one CPU (each additional CPU adds a thread and its stacks), and allows time for excess memory to be released.
 
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a process of its own runs in real time")]
 

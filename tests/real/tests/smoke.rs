@@ -1,9 +1,9 @@
 //! Smoke tests for every build and platform: startup, registration, checks, DNS, durability after `kill -9`, plugins,
 //! and joining as a client.
 //!
-//! These run with the normal test suite. `just cross` also runs them for each binary in `dist/`, using the variables
-//! `LICTOR` (the build under test), `LICTOR_PEER` (the build that it joins) and `LICTOR_PLUGIN` (a plugin that it can
-//! load).
+//! These tests run with the normal test suite. `just cross` also runs them for each binary in `dist/`, using the
+//! variables `LICTOR` (the build under test), `LICTOR_PEER` (the build that the tested agent joins) and `LICTOR_PLUGIN`
+//! (a plugin that the tested agent can load).
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::{env, fs};

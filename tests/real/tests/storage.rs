@@ -80,7 +80,7 @@ fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
 }
 
 #[test]
-fn a_server_without_a_quorum_serves_no_old_state() {
+fn a_server_without_a_quorum_serves_no_outdated_state() {
     let directory = tempfile::tempdir().unwrap();
     let (root, addresses) = (directory.path(), [(); 3].map(|()| unique_address()));
     let settings = r#"server = true
@@ -110,7 +110,7 @@ fn a_server_without_a_quorum_serves_no_old_state() {
     assert!(health.status == 500 || health.text().contains("127.0.0.8"), "{}", health.text());
     assert!(["SERVFAIL", "127.0.0.8"].iter().any(|text| dig(address).contains(text)));
 
-    // Under repair the state is empty.
+    // While the server waits for a repair, its state is empty.
     server.kill();
     fs::remove_file(root.join("0/raft/journal")).unwrap();
     let _server = start(0);
@@ -183,7 +183,7 @@ fn verify_covers_every_stored_file_and_an_unverifiable_key_stops_the_agent() {
 }
 
 #[test]
-fn verify_reports_an_older_directory_without_its_database() {
+fn verify_reports_an_older_data_directory_whose_raft_database_is_missing() {
     let directory = tempfile::tempdir().unwrap();
     fs::create_dir(directory.path().join("raft")).unwrap();
     fs::write(directory.path().join("raft/journal"), [0; 4096]).unwrap();

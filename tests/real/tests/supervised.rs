@@ -8,7 +8,7 @@ use real::pool::until;
 use rustix::process::Signal;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns the next notification that is not a watchdog ping, and the number of pings before it.
+/// Returns the next notification that is not a watchdog ping, and the number of pings before that notification.
 fn receive_notification(manager: &UnixDatagram) -> (String, usize) {
     let mut beats = 0;
     loop {
@@ -33,7 +33,7 @@ fn the_agent_sends_ready_watchdog_reloading_and_stopping_notifications() {
     let socket = folder.path().join("notify");
     let manager = UnixDatagram::bind(&socket).expect("a free name");
     manager.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a time");
-    // Two pings per second. Linux queues only 10 unread datagrams, and later ones are lost.
+    // The agent sends two pings per second. Linux queues only 10 unread datagrams, and later datagrams are lost.
     let variables = [("NOTIFY_SOCKET", socket.display().to_string()), ("WATCHDOG_USEC", "1000000".to_owned())];
     let mut agent = Agent::start_with(Binary::Lictor, &variables, &["-dev"]);
 
@@ -56,7 +56,7 @@ fn the_agent_sends_ready_watchdog_reloading_and_stopping_notifications() {
 
 #[test]
 fn an_agent_at_its_memory_limit_serves_only_status_endpoints() {
-    // Every agent uses more memory than this.
+    // Every agent uses more memory than this 16 MiB limit.
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl=limits { memory = \"16MiB\" }"]);
     agent.wait_for_line("memory usage is near limits.memory");
 

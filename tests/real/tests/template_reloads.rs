@@ -45,7 +45,7 @@ impl Nginx {
 
 impl Drop for Nginx {
     fn drop(&mut self) {
-        // They may have exited already. nginx needs `SIGTERM` to stop its workers.
+        // Both processes may have exited already. nginx needs `SIGTERM` to stop its workers.
         let _ = self.renders.kill();
         let _ = kill_process(Pid::from_child(&self.server), Signal::TERM);
         for child in [&mut self.renders, &mut self.server] {

@@ -13,7 +13,7 @@ use crate::authorization::api::{Api, ROOT, deny, dig, eventually, root_token, se
 
 const READ_ALL: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
-/// A server and a client agent with ACLs, and their APIs with the management token.
+/// Starts a server and a client agent with ACLs. Also returns their APIs with the management token.
 fn cluster(directory: &Path) -> ([Agent; 2], [Api; 2]) {
     let (server, root) = server(Binary::Lictor, &[]);
     let acl = deny(&format!("tokens {{ agent = {ROOT:?} }}"));
@@ -68,7 +68,7 @@ fn with_cache_control(api: &Api, path: &str, directives: &str) -> Response {
 }
 
 #[test]
-fn watchers_on_a_client_share_one_small_delta() {
+fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = cluster(directory.path());
     (0..100).for_each(|number| register(&root, number, "passing"));
@@ -192,7 +192,8 @@ fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = cluster(directory.path());
     let denied = Api { address: local.address, ..root.token("denied", READ_ALL) };
-    // A watcher that arrives after the change shares nothing, so this repeats until some have arrived in time.
+    // A watcher that arrives after the change shares no request, so repeat until enough watchers have arrived before
+    // the change.
     eventually("a shared response", || {
         root.ok("PUT kv/a old");
         let before = root.call("GET kv/a?raw");
@@ -205,7 +206,7 @@ fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
     });
 }
 
-/// The only server of `dc2`, which joins `dc1` with an invitation of this kind.
+/// Starts the only server of `dc2`, which joins `dc1` with an invitation of this kind.
 fn remote(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
     let (invited, output) = hub.command(&["invite", kind, &format!("-token={ROOT}")]);
     assert!(invited, "{output}");
@@ -218,7 +219,8 @@ fn remote(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
     (agent, root)
 }
 
-/// Watches one change to 100 instances in `dc1`, and returns the index after it.
+/// Registers 100 instances in `dc1`, watches one change to them from the remote datacenter, and returns the index after
+/// the change.
 fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
     (0..100).for_each(|number| register(root, number, "passing"));
     let snapshot = remote.call("GET health/service/web?dc=dc1&cached");
@@ -245,7 +247,7 @@ fn a_federated_server_receives_compressed_deltas_and_serves_them_in_an_outage() 
 }
 
 #[test]
-fn a_site_subscribes_within_its_policy_and_its_own_tokens() {
+fn a_sites_subscription_is_limited_by_the_site_policy_and_the_local_token() {
     let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
     let (_site, remote) = remote(directory.path(), &hub, "-site");
     let allow = |rules: &str| root.ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));

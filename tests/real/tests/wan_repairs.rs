@@ -1,4 +1,5 @@
-//! Equal datacenters through removal, conversion, duplicate names, moves, wrong clocks and restarts without an uplink.
+//! WAN-federated datacenters through removal, conversion to a site, duplicate names, moves, wrong clocks and restarts
+//! without an uplink.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -83,7 +84,7 @@ fn until_unlisted(agent: &Agent, datacenter: &str) {
     until(AGENT_TIMEOUT, "removal from all lists", || (!lists(agent, datacenter)).then_some(()));
 }
 
-/// The response code of a DNS query.
+/// Sends a DNS query and returns the response code.
 fn dns(agent: &Agent, name: &str) -> String {
     let output = installed("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     let output = String::from_utf8(output.expect("dig is installed").stdout).expect("text");
@@ -123,7 +124,7 @@ fn a_removed_datacenter_stays_out_until_it_is_invited_again() {
 }
 
 #[test]
-fn a_taken_name_is_rejected_until_its_holder_is_removed() {
+fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed() {
     let hosts = ["hub", "east", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (_first, second) = (hosts[1].join(&hub), hosts[2].start(&[]));
@@ -136,12 +137,12 @@ fn a_taken_name_is_rejected_until_its_holder_is_removed() {
     until_unlisted(&hub, "east");
     run(&second, &join);
     until(AGENT_TIMEOUT, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
-    // Joining a connected server succeeds too.
+    // `join` also succeeds if the servers are already connected.
     run(&second, &join);
 }
 
 #[test]
-fn with_a_shared_ca_a_name_is_unique_and_only_a_new_invitation_undoes_its_removal() {
+fn a_shared_ca_admits_no_duplicate_datacenter_and_a_removed_one_needs_an_invitation() {
     let hosts = ["hub", "east", "east"].map(Host::new);
     let files = tempfile::tempdir().expect("a temporary directory");
     for words in ["tls ca create", "tls cert create -server -dc=hub", "tls cert create -server -dc=east"] {
@@ -171,7 +172,7 @@ fn with_a_shared_ca_a_name_is_unique_and_only_a_new_invitation_undoes_its_remova
 }
 
 #[test]
-fn a_converted_datacenter_leaves_the_pool_and_keeps_its_name() {
+fn a_datacenter_converted_to_a_site_leaves_the_wan_pool_and_keeps_its_name() {
     let hosts = ["hub", "east", "west", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
@@ -185,7 +186,7 @@ fn a_converted_datacenter_leaves_the_pool_and_keeps_its_name() {
     assert_eq!(dns(&east, "box.node.nowhere.consul"), "NXDOMAIN");
     assert_fails(&hosts[3].start(&[]), &["join", "-wan", &invite(&hub, &["-wan"])], "registered as a site");
 
-    // The responses of a site survive a restart too.
+    // The hub's cached responses from a site also survive a restart of the hub.
     assert_eq!(dns(&hub, "box.node.east.consul"), "NOERROR");
     east.kill();
     stop(hub);
@@ -285,7 +286,7 @@ fn a_configured_datacenter_that_was_never_reached_gets_servfail() {
 }
 
 #[test]
-fn a_first_boot_in_1970_connects_once_the_clock_is_set() {
+fn a_first_boot_in_1970_connects_to_the_hub_once_the_clock_is_set() {
     let hosts = ["hub", "east", "hub"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let [clock, staged] = ["clock", "staged"].map(|name| hosts[0].directory.path().join(name));

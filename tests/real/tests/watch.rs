@@ -37,7 +37,7 @@ fn start_agent() -> Agent {
 struct RunningCommand(Child);
 
 impl RunningCommand {
-    /// Starts the command, and returns it with line readers for its stdout and stderr.
+    /// Starts the command, and returns the running command with line readers for its stdout and stderr.
     fn start(mut command: Command) -> (RunningCommand, Lines<BufReader<ChildStdout>>, Lines<BufReader<ChildStderr>>) {
         let started = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = started.expect("the binary can be started");
@@ -87,7 +87,7 @@ fn the_handler_runs_for_every_change() {
 }
 
 #[test]
-fn a_local_service_is_watched_by_the_command_and_by_the_agent() {
+fn agent_service_watches_work_in_the_watch_command_and_in_the_agent_config() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("service.json");
     let config = format!(
@@ -268,7 +268,7 @@ fn monitor_exits_cleanly_on_sigint_and_sigterm() {
 }
 
 #[test]
-fn the_agent_runs_a_script_for_an_event_and_posts_a_change() {
+fn agent_watches_run_a_script_for_an_event_and_post_a_key_change_over_http() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let url = format!("http://{}/news", listener.local_addr().expect("it is bound"));

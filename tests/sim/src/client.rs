@@ -35,7 +35,7 @@ pub struct Response {
 }
 
 impl Response {
-    /// Parses the body as JSON. Returns null if it is invalid.
+    /// Parses the body as JSON. Returns null if the body is not valid JSON.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
@@ -47,7 +47,7 @@ impl Client {
         Client { name: name.to_owned(), to, network, trace: trace.clone(), token: String::new(), connection: None }
     }
 
-    /// Sends this ACL token with every request.
+    /// Returns a client that sends this ACL token with every request.
     #[must_use]
     pub fn with_token(self, token: &str) -> Self {
         Client { token: token.to_owned(), ..self }
@@ -97,7 +97,7 @@ impl Client {
     async fn open(&self) -> io::Result<SendRequest<Full<Bytes>>> {
         let stream = self.network.connect(self.to).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        // The connection closes when its sender is dropped. Its errors surface as request errors.
+        // The connection closes when its sender is dropped. Connection errors surface as request errors.
         tokio::spawn(async move { drop(connection.await) });
         Ok(sender)
     }

@@ -34,7 +34,7 @@ impl Speed {
     pub const SLOW: Speed = Speed { flush_us_min: 10_000, flush_us_max: 100_000 };
 }
 
-/// Why a disk accepts no writes.
+/// The reason that a disk accepts no writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
     /// Another program has taken all space.
@@ -60,7 +60,7 @@ struct Inner {
 }
 
 impl SimDisks {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(random: SimRandom) -> Self {
         let inner = Inner { durable: Records::default(), speed: Speed::FAST, lies: false, outage: None, open: None };
         SimDisks { random, inner: Arc::new(Mutex::new(inner)) }
@@ -77,7 +77,7 @@ impl SimDisks {
         self.inner().speed = speed;
     }
 
-    /// Starts or ends an outage. The server notices at its next flush or refresh.
+    /// Starts or ends an outage. The server notices the change at its next flush or refresh.
     pub fn set_outage(&self, outage: Option<Outage>) {
         self.inner().outage = outage;
     }
@@ -177,7 +177,7 @@ impl SimDisk {
         outage
     }
 
-    /// Returns whether the disk accepts writes, and suspends them otherwise.
+    /// Returns whether the disk accepts writes. If it does not, suspends the writes.
     fn try_write(&self) -> bool {
         if let (Some(outage), None) = (self.measure(), self.health.fault()) {
             self.health.set_fault(Some(format!("the simulated disk is {outage:?}")));

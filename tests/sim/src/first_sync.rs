@@ -19,13 +19,13 @@ const SERVER: Node = Node { datacenter: Datacenter::Hub, number: 0, is_server: t
 
 const SLOW_DISK: Speed = Speed { flush_us_min: 200_000, flush_us_max: 400_000 };
 
-/// Shorter than the retry of a failed sync.
+/// The time limit for the service to reach the catalog. It is shorter than the retry delay of a failed sync.
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// The token of the server's service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceToken {
-    /// `acl.tokens.initial_management`.
+    /// The token in `acl.tokens.initial_management`.
     InitialManagement,
     /// A planted bug: a token that the sync does not wait for.
     Unknown,

@@ -152,7 +152,7 @@ impl SimNetwork {
                 break;
             }
         }
-        // The remote end may be gone already. It sees EOF either way.
+        // The remote end may be gone already. The remote end sees EOF whether or not the shutdown succeeds.
         let _ = to.shutdown().await;
     }
 

@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::network::SimNetwork;
 
-/// Wall time when every simulation starts: 2026-01-01T00:00:00Z.
+/// The wall time at which every simulation starts: 2026-01-01T00:00:00Z.
 const EPOCH_MS: UnixMs = 1_767_225_600_000;
 
 /// Wall time that follows the runtime's (paused) clock.
@@ -23,7 +23,7 @@ impl Clock for SimClock {
     }
 }
 
-/// A seeded random number generator. All users must draw from it in a deterministic order.
+/// A seeded random number generator. All callers must draw from the generator in a deterministic order.
 #[derive(Clone)]
 pub struct SimRandom {
     rng: Arc<Mutex<StdRng>>,

@@ -1,11 +1,11 @@
-//! Tokio runtimes that repeat a run: one thread, a paused clock and seeded randomness.
+//! Tokio runtimes that make a run repeatable: one thread, a paused clock and seeded randomness.
 //!
-//! Tokio wakes the receivers of a `watch` channel in a random order. Its generator can be seeded only with
-//! `--cfg tokio_unstable`, which `.cargo/config.toml` sets.
+//! Tokio wakes the receivers of a `watch` channel in a random order. Tokio's random number generator can be seeded only
+//! with `--cfg tokio_unstable`, which `.cargo/config.toml` sets.
 
 use tokio::runtime::{Builder, Runtime};
 
-/// A runtime without I/O, whose clock jumps to the next timer when no task can run.
+/// Returns a builder for a runtime without I/O, whose clock jumps to the next timer when no task can run.
 pub(crate) fn builder(seed: u64) -> Builder {
     let mut builder = Builder::new_current_thread();
     builder.enable_time().start_paused(true);
@@ -13,7 +13,7 @@ pub(crate) fn builder(seed: u64) -> Builder {
     builder
 }
 
-/// Builds [`builder`] without further options.
+/// Builds a runtime from [`builder`] without further options.
 pub(crate) fn new(seed: u64) -> Runtime {
     builder(seed).build().expect("a runtime without I/O needs no system resources")
 }
@@ -28,7 +28,7 @@ fn seed_scheduler(builder: &mut Builder, seed: u64) {
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
 }
 
-/// `RUSTFLAGS` replaces the flags of `.cargo/config.toml`.
+/// Warns that the scheduler cannot be seeded. This happens when `RUSTFLAGS` replaces the flags of `.cargo/config.toml`.
 #[cfg(not(tokio_unstable))]
 fn seed_scheduler(_: &mut Builder, _: u64) {
     static WARNING: std::sync::Once = std::sync::Once::new();

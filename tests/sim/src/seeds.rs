@@ -21,9 +21,9 @@ const DETECTION_SEEDS: u64 = 40;
 /// The number of seeds of a test.
 #[derive(Clone, Copy, Debug)]
 pub struct Seeds {
-    /// In an ordinary test run.
+    /// The number of seeds in an ordinary test run.
     pub ci: u64,
-    /// With `SIM_SEEDS=all`.
+    /// The number of seeds with `SIM_SEEDS=all`.
     pub all: u64,
 }
 
@@ -31,7 +31,7 @@ impl Seeds {
     /// Requires that no seed breaks an invariant.
     ///
     /// # Panics
-    /// A seed fails, or a variable has an invalid value.
+    /// A seed fails, or an environment variable has an invalid value.
     pub fn check(self, simulate: impl Fn(u64) -> Report + Sync) {
         self.for_each(|seed| {
             let report = simulate(seed);
@@ -44,7 +44,7 @@ impl Seeds {
     /// Requires that two runs of each seed have the same trace.
     ///
     /// # Panics
-    /// The traces differ, or a variable has an invalid value.
+    /// The traces differ, or an environment variable has an invalid value.
     pub fn check_repeatable(self, simulate: impl Fn(u64) -> Report + Sync) {
         self.for_each(|seed| {
             let (first, second) = (simulate(seed), simulate(seed));
@@ -52,10 +52,10 @@ impl Seeds {
         });
     }
 
-    /// Runs a test for each seed, until the first one panics.
+    /// Runs a test for each seed, until the test panics for a seed.
     ///
     /// # Panics
-    /// The test panics, or a variable has an invalid value.
+    /// The test panics, or an environment variable has an invalid value.
     pub fn for_each(self, test: impl Fn(u64) + Sync) {
         log::init_logging();
         let (seeds, threads) = self.select();
@@ -80,7 +80,8 @@ impl Seeds {
         assert!(!has_failed.into_inner(), "a seed failed");
     }
 
-    /// The seeds, and the number of threads that run them. An ordinary run leaves the other cores to other tests.
+    /// Returns the seeds, and the number of threads that run them. An ordinary run uses one thread and leaves the other
+    /// cores to other tests.
     fn select(self) -> (Range<u64>, usize) {
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
         match (requested(), env::var("SIM_SEEDS").unwrap_or_default().as_str()) {
@@ -107,8 +108,8 @@ pub fn requested() -> Option<Range<u64>> {
     Some(first..first + count.unwrap_or(1))
 }
 
-/// The first failure that the seeds find in a simulation with a planted bug. The search starts at `likely_seed`, which
-/// saves time for as long as that seed detects the bug.
+/// Returns the first failure that the seeds find in a simulation with a planted bug. The search starts at
+/// `likely_seed`, which saves time for as long as that seed detects the bug.
 ///
 /// # Panics
 /// No seed detects the bug.

@@ -37,17 +37,17 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Plan {
     /// The duration of the fault phase, during which clients write.
     pub chaos: Duration,
-    /// The duration of the healing phase. It must be long for sessions to expire.
+    /// The duration of the healing phase. Sessions expire only if this phase is long.
     pub healing: Duration,
-    /// Injects a bug: the disk acknowledges writes before it flushes them.
+    /// Whether to inject a bug: the disk acknowledges writes before it flushes them.
     pub disk_lies: bool,
 }
 
 impl Plan {
-    /// A few crashes.
+    /// A plan with a few crashes.
     pub const SHORT: Plan = Plan { chaos: Duration::from_secs(5), healing: Duration::from_secs(2), disk_lies: false };
 
-    /// A few crashes, then enough time for every session to expire.
+    /// A plan with a few crashes, and then enough time for every session to expire.
     pub const LONG: Plan = Plan { chaos: Duration::from_secs(8), healing: Duration::from_secs(27), disk_lies: false };
 
     /// Derives a plan from a seed. Every tenth seed gets the long plan.

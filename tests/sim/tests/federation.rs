@@ -8,13 +8,13 @@ use sim::seeds::{Seeds, first_failure};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Injects one fault, with the default certificate lifetime.
+/// Injects one fault, with the default certificate lifetime, and asserts that the federation recovers.
 fn recovers_from(fault: Fault) {
     sim::log::init_logging();
     run(0, Plan { faults: vec![fault], ..Plan::of(0) }).assert_passed();
 }
 
-/// Requires that the seeded faults expose a bug to the check with this name.
+/// Asserts that the check named `check` detects the planted bug under the seeded faults.
 fn finds(bug: Bug, likely_seed: u64, check: &str) {
     let failure = first_failure(likely_seed, |seed| run(seed, Plan { bug: Some(bug), ..Plan::of(seed) }));
     assert!(failure.starts_with(check), "{failure}");
@@ -51,7 +51,7 @@ fn replication_status_recovers_without_a_new_write() {
 }
 
 #[test]
-fn replicas_discard_the_index_of_a_lost_cluster() {
+fn replicas_discard_their_replication_index_after_the_hub_is_rebuilt() {
     recovers_from(Fault::RebuildOffline(Hub));
 }
 

@@ -10,7 +10,7 @@ fn passes(plan: Plan) {
     run(0, plan).assert_passed();
 }
 
-/// Requires that the check with this name detects a bug.
+/// Asserts that the check named `check` detects the planted bug.
 fn finds(bug: Bug, changes: &[Change], check: &str) {
     let episodes = changes.iter().map(|change| Episode { change: Some(*change), ..Episode::default() }).collect();
     let failure =
@@ -47,13 +47,13 @@ fn a_device_and_its_clone_reach_two_hub_servers_at_once() {
 }
 
 #[test]
-fn a_tcp_site_notices_a_dead_connection() {
+fn a_site_that_is_connected_over_tcp_detects_a_dead_connection() {
     let episodes = vec![Episode { fault: Some(Fault::Rebind), ..Episode::default() }];
     passes(Plan { sites: [Site { blocks_udp: true, ..Site::default() }; 4], episodes, ..Plan::default() });
 }
 
 #[test]
-fn reports_stay_within_the_monthly_traffic() {
+fn reports_stay_within_the_monthly_traffic_budget_of_a_site() {
     let report = sim::fleet::reports::traffic(0);
     println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
     assert!(report.broken.is_empty(), "{:#?}", report.broken);

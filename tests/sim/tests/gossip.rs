@@ -106,8 +106,8 @@ fn packet_loss_causes_no_false_failures() {
     assert_eq!(world.falsely_failed(Instant::START).0.len(), 0);
 }
 
-/// Loss affects small pools more: there are few members for indirect probes, and a suspicion that needs no
-/// confirmations is short.
+/// Packet loss affects small pools more: there are few members for indirect probes, and the suspicion timeout is short
+/// when a suspicion needs no confirmations.
 #[test]
 fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
     const POOLS: u64 = 200;
@@ -145,8 +145,8 @@ fn slow_members_do_not_mark_healthy_members_as_failed() {
     assert_eq!(healthy, 0);
 }
 
-/// Hosts that stall for longer than the suspicion timeout are correctly marked as failed. The messages that they missed
-/// must not make them mark others as failed.
+/// Hosts that stall for longer than the suspicion timeout are correctly marked as failed. The messages that the stalled
+/// hosts missed must not make them mark other members as failed.
 #[test]
 fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
     let mut weather = NetworkConditions::good(8);
@@ -162,7 +162,7 @@ fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
 }
 
 /// A member that receives every ack too late would suspect every member that it probes. Local health awareness
-/// lengthens its timeouts instead.
+/// lengthens the lagging member's timeouts instead.
 #[test]
 fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
     let healthy_accused = |awareness_max| {

@@ -44,7 +44,7 @@ async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) 
     (Consensus::start(config).await.expect("a crashed disk holds a log that can be read"), store)
 }
 
-/// Writes this writer's keys sequentially, and returns those that were acknowledged.
+/// Writes this writer's keys sequentially, and returns the keys whose writes were acknowledged.
 async fn write(writer: u64, up: RunningServer, trace: Trace) -> Vec<String> {
     let mut acknowledged = Vec::new();
     let ends = tokio::time::Instant::now() + CHAOS;

@@ -1,4 +1,4 @@
-//! DNS test cases: a catalog, questions, and all records of their answers.
+//! DNS test cases. Each case has a catalog, DNS questions, and all records of the expected answers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -36,13 +36,14 @@ pub fn with_actual_answers(case: &str, world: &mut impl DnsTarget) -> String {
     out
 }
 
-/// Returns the answer to one question. Both use the case file notation.
+/// Returns the answer to one question. The question and the answer use the case file notation.
 pub fn ask(question: &str, world: &mut impl DnsTarget) -> Vec<String> {
     let reply = world.ask(&packet(question), question.contains(" tcp"));
     describe(&reply, question.ends_with(" count"))
 }
 
-/// Lists the questions whose answers differ, with both answers. The result is empty if the texts are equal.
+/// Lists the questions whose recorded and actual answers differ, with both answers. The result is empty if the two
+/// texts are equal.
 pub fn differences(recorded: &str, answered: &str) -> String {
     let split = |text: &str| text.split("\n? ").map(str::to_owned).collect::<Vec<_>>();
     let (recorded, answered) = (split(recorded), split(answered));

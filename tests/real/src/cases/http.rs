@@ -59,7 +59,7 @@ fn request(step: &Value, kept: &Captures) -> Request {
     }
 }
 
-/// Compares one response, and captures the values that later steps need.
+/// Compares a response with the step's recorded response, and captures the values that later steps need.
 fn compare(step: &Value, response: &Response, kept: &mut Captures) -> Result<(), String> {
     let text = response.text();
     if step["status"] != response.status {

@@ -29,7 +29,7 @@ fn the_agent_token_deregisters_a_service_whose_token_is_gone() {
     root.at(&client).ok("PUT agent/service/deregister/web");
     eventually("deregistration", || root.list("catalog/service/web").is_empty());
 
-    // As if its file had been deleted while the agent was stopped.
+    // Simulate a service whose definition file was deleted while the agent was stopped.
     root.ok(
         r#"PUT catalog/register {"Node": "c1", "Address": "x", "SkipNodeUpdate": true, "Service": {"Service": "old"}}"#,
     );

@@ -72,7 +72,7 @@ impl Api {
         self.call(line).status
     }
 
-    /// The JSON body of a request that must succeed.
+    /// Sends a request that must succeed, and returns the JSON body of the response.
     #[track_caller]
     pub fn ok(&self, line: &str) -> Value {
         let response = self.call(line);
@@ -80,7 +80,7 @@ impl Api {
         serde_json::from_slice(&response.body).unwrap_or_default()
     }
 
-    /// The items of a list, or the values of an object; none for 404.
+    /// Reads a path, and returns the items of a list or the values of an object. Returns no items for a 404.
     pub fn list(&self, path: &str) -> Vec<Value> {
         let response = self.call(&format!("GET {path}"));
         assert!(matches!(response.status, 200 | 404), "{path}: {}", response.text());
@@ -91,7 +91,7 @@ impl Api {
         }
     }
 
-    /// Creates a policy and a token that has it.
+    /// Creates a policy and a token that is linked to the policy.
     pub fn token(&self, policy: &str, rules: &str) -> Api {
         self.ok(&format!("PUT acl/policy {}", json!({"Name": policy, "Rules": rules})));
         self.token_from(&json!({"Policies": [{"Name": policy}]}))

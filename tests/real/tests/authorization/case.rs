@@ -1,6 +1,6 @@
-//! Generates (policy, state, request) cases from a seed, and sets them up on an agent.
+//! Generates (policy, state, request) cases from a seed, and sets the cases up on an agent.
 //!
-//! Every record of the state carries a unique number, its marker, so that it can be found in any response.
+//! Every record of the state carries a unique number, its marker, so that the record can be found in any response.
 
 use std::ops::Range;
 use std::{env, fmt};
@@ -16,7 +16,7 @@ use super::policy::{KEY_PREFIXES, KEYS, NODES, Policy, SERVICES, pick};
 const SERVICE_IDS: &[&str] = &["s1", "s2", "s3", "web"];
 const CHECK_IDS: &[&str] = &["c1", "c2", "c3", "c4"];
 
-/// The seeds to run: `CASES` of them, starting at `SEED`.
+/// Returns the seeds to run. The environment variable `CASES` is their count, and `SEED` is the first seed.
 pub fn seeds(default_count: u64) -> Range<u64> {
     let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let first = number("SEED").unwrap_or(0);
@@ -34,7 +34,7 @@ pub enum Family {
     Other,
 }
 
-/// A number in a record, and the resource that a token must be able to read to see it.
+/// A unique number in a record, and the resource that a token must be able to read to see that record.
 pub struct Marker {
     pub number: String,
     pub kind: &'static str,
@@ -50,7 +50,7 @@ pub struct Case {
     /// The requests that create the state.
     state: Vec<String>,
     pub markers: Vec<Marker>,
-    /// `$ID` stands for the last ID that the agent generated for the state.
+    /// The request under test. `$ID` stands for the last ID that the agent generated for the state.
     pub request: String,
 }
 
@@ -105,7 +105,7 @@ impl Case {
         number
     }
 
-    /// A service, sometimes a proxy. The catalog and the agent have different fields for the name.
+    /// Generates a service, sometimes a proxy. The catalog API and the agent API use different fields for the name.
     fn service(&mut self, name_field: &str, id: &str, name: &'static str) -> Value {
         let mut service = json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.marker("service", name)]});
         if self.random.random_bool(0.5) {
@@ -122,7 +122,7 @@ impl Case {
 
     fn any_check(&mut self, node: &str) -> Value {
         let (id, service) = (self.pick(CHECK_IDS), self.pick(&["", "s1", "s2", "s3"]));
-        // In a transaction, Consul 1.8.7 authorizes by `ServiceName` alone, and takes an absent one for the name "".
+        // In a transaction, Consul 1.8.7 authorizes only by `ServiceName`, and treats a missing `ServiceName` as "".
         json!({"Node": node, "CheckID": self.pick(&[id, id, ""]), "Name": id, "ServiceID": service,
             "ServiceName": self.pick(SERVICES), "Status": "critical"})
     }
@@ -283,7 +283,8 @@ impl Case {
         let names = [self.pick(SERVICES), self.pick(SERVICES)];
         let [old_entry, entry] = names
             .map(|name| json!({"Kind": "service-defaults", "Name": name, "ExternalSNI": self.marker("service", name)}));
-        // An intention is readable through its source or its destination; one name for both keeps the model simple.
+        // An intention is readable through its source or its destination. Using the same service name for both keeps
+        // the model simple.
         let [old, new] = names.map(|name| {
             let marker = self.marker("intention", name);
             json!({"SourceName": name, "DestinationName": name, "Action": "deny", "Description": marker})
@@ -327,7 +328,7 @@ fn node_id(node: &str) -> String {
     format!("11111111-2222-3333-4444-55555555555{}", &node[1..])
 }
 
-/// Two agents of one binary that run cases: with default deny, and with default allow.
+/// Two agents of the same binary that run cases: one with default deny, and one with default allow.
 pub struct Subject([(Agent, Api, Api); 2]);
 
 impl Subject {
@@ -349,7 +350,7 @@ impl Subject {
     }
 }
 
-/// Removes what earlier cases left of a family.
+/// Removes the records that earlier cases left in one part of the API.
 fn clear(root: &Api, family: Family) {
     let remove = |list: &str, field: &str, request: &str| {
         root.list(list).iter().for_each(|record| drop(root.ok(&format!("{request}/{}", text(&record[field])))));

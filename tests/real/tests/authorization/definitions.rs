@@ -1,4 +1,4 @@
-//! A token for one service cannot make the agent use its own token, grants or local ports.
+//! A token for one service cannot make the agent use the agent's own token, grants or local ports.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,7 +17,7 @@ use super::api::{Api, ROOT, deny, eventually, root_token, server, text};
 
 const WEB: &str = r#"service "web" { policy = "write" } service "web-sidecar-proxy" { policy = "write" }"#;
 
-/// A server that sends this response to every request.
+/// Starts a server that sends this response to every request.
 fn responding(status: &str, headers: &str, body: &str) -> SocketAddr {
     let response =
         format!("HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
@@ -82,7 +82,7 @@ fn a_check_never_gets_the_default_token() {
         output(&web, "plugin", json!({"Plugin": "http-json", "Config": {"url": "http://localhost:8500/v1/kv/pin"}}));
     assert!(output.contains("the agent's own API"), "{output}");
 
-    // The operator's own check has the default token, but not at an address that its target chooses.
+    // A check from the operator's configuration gets the default token, but not after its target redirects it.
     let check =
         |id: &str, url: &str| format!("check {{ id = {id:?} name = {id:?} http = {url:?} interval = \"1s\" }}\n");
     reload(directory.path(), &root, &format!("{config}\n{}{}", check("own", &url), check("moved", &redirect)));
@@ -119,7 +119,7 @@ fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
 }
 
 #[test]
-fn the_local_ports_of_others_cannot_be_published() {
+fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
     let directory = tempfile::tempdir().unwrap();
     let (db, app, metrics) =
         (responding("200 OK", "", "rows"), responding("200 OK", "", "app"), responding("200 OK", "", "up"));
@@ -156,7 +156,7 @@ fn the_local_ports_of_others_cannot_be_published() {
 }
 
 #[test]
-fn a_later_proxy_cannot_fail_the_check_of_another_service() {
+fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
     let directory = tempfile::tempdir().unwrap();
     let (_agent, root) = start(directory.path(), "connect { sidecars = true }");
     let (web, shop) = (root.token("web", WEB), root.token("shop", &WEB.replace("web", "shop")));
@@ -173,7 +173,8 @@ fn a_later_proxy_cannot_fail_the_check_of_another_service() {
     web.ok(&format!("PUT agent/service/register {own}"));
 }
 
-/// 0.7 stored no origin, so its registrations are read like those of a token without `agent:write`.
+/// Version 0.7 did not store a registration's origin, so its registrations are treated as if a token without
+/// `agent:write` had made them.
 #[test]
 fn a_stored_registration_gets_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();

@@ -7,7 +7,8 @@ use real::http::Response;
 
 use super::case::{Case, Subject, seeds};
 
-/// Transactions report a denial with 409, and some endpoints of Consul with 500.
+/// Returns whether a response is an ACL denial. Transactions report a denial with 409, and some Consul endpoints with
+/// 500.
 fn is_denied(response: &Response) -> bool {
     response.status == 403 || response.text().contains("Permission denied")
 }
@@ -30,10 +31,11 @@ fn lictor_allows_nothing_that_consul_denies() {
         let (_, caller, request) = lictor.prepare(&case);
         let ours = caller.call(&request);
         let (root, caller, request) = consul.prepare(&case);
-        // Consul 1.8.7 matches service rules against service IDs at this endpoint. Its sibling uses the names.
+        // Consul 1.8.7 matches service rules against service IDs at `catalog/node`, and against service names at
+        // `catalog/node-services`.
         let request = request.replace("catalog/node/", "catalog/node-services/");
         let theirs = caller.call(&request);
-        // A record that Consul does not return to a management token either is no matter of ACLs.
+        // If Consul omits a record even for a management token, the omission is not caused by ACLs.
         let extra = &returned(&case, &ours) - &returned(&case, &theirs);
         let is_filtered =
             theirs.status < 405 && !extra.is_empty() && !extra.is_disjoint(&returned(&case, &root.call(&request)));

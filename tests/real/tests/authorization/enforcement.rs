@@ -1,4 +1,4 @@
-//! Enabling ACLs on a server that has data, and upgrading one that 0.6 left open.
+//! Enabling ACLs on a server that has data, and upgrading a server on which version 0.6 left ACLs unenforced.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -22,7 +22,8 @@ impl Stopped {
         stopped
     }
 
-    /// What 0.6 leaves with ACLs enabled after the data: a raised feature level, no token and no marker file.
+    /// Returns the state that version 0.6 leaves if ACLs are enabled after data was written: a raised feature level, no
+    /// token and no marker file.
     fn left_open() -> Stopped {
         Stopped::with_data().with_raised_level().last_run_by_0_6()
     }
@@ -58,7 +59,7 @@ fn enabling_acls_enforces_them_at_once() {
 }
 
 #[test]
-fn the_configured_token_is_installed_and_never_returned() {
+fn the_configured_management_token_is_installed_and_not_returned_by_bootstrap() {
     let stopped = Stopped::left_open();
     let (agent, anonymous) = stopped.start(&[&deny(""), &root_token()]);
     assert_eq!(anonymous.status("GET kv/a"), 403);
@@ -68,7 +69,7 @@ fn the_configured_token_is_installed_and_never_returned() {
 }
 
 #[test]
-fn a_datacenter_that_was_left_open_logs_an_error_until_it_is_bootstrapped() {
+fn a_datacenter_with_unenforced_acls_logs_an_error_until_acl_bootstrap() {
     let stopped = Stopped::left_open();
     for _ in 0..2 {
         let (mut agent, anonymous) = stopped.start(&[&deny("")]);
@@ -83,7 +84,7 @@ fn a_datacenter_that_was_left_open_logs_an_error_until_it_is_bootstrapped() {
 }
 
 #[test]
-fn restoring_a_snapshot_without_tokens_does_not_open_the_datacenter() {
+fn restoring_a_snapshot_without_tokens_keeps_acls_enforced() {
     let stopped = Stopped::with_data();
     let snapshot = stopped.start(&[]).1.call("GET snapshot").body;
     let (agent, anonymous) = stopped.start(&[&deny(""), &root_token()]);

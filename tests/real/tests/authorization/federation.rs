@@ -9,7 +9,8 @@ use super::api::{Api, ROOT, deny, dig, eventually, server};
 
 const READ_KEYS: &str = r#"key_prefix "" { policy = "read" }"#;
 
-/// The server `s2` of `dc2`, connected to the primary. It does not replicate tokens, and caches them for 1 ms.
+/// Starts the server `s2` of `dc2`, connected to the primary. The server does not replicate tokens, and caches tokens
+/// for 1 ms.
 fn secondary(primary: &Agent, flags: &[&str]) -> Agent {
     let (invited, output) = primary.command(&["invite", "-wan", &format!("-token={ROOT}")]);
     assert!(invited, "{output}");
@@ -60,7 +61,7 @@ fn a_secondary_resolves_tokens_at_the_primary() {
 }
 
 #[test]
-fn the_down_policy_applies_without_the_primary_and_own_tokens_keep_working() {
+fn without_the_primary_the_down_policy_applies_and_the_secondarys_tokens_work() {
     const OWN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
     for (policy, expected) in [("extend-cache", [200, 403, 200]), ("deny", [403, 403, 200])] {
         let (primary, root) = server(Binary::Lictor, &[]);

@@ -36,7 +36,7 @@ impl SigningKey {
         SigningKey { id, pair: EcdsaKeyPair::from_pkcs8(&P256, document.as_ref(), &random).expect("a valid key") }
     }
 
-    /// A key set with only this key.
+    /// Returns a JSON Web Key Set with only this key.
     pub fn published(&self) -> Value {
         let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
         json!({"keys": [{"kty": "EC", "crv": "P-256", "kid": self.id, "x": encode(x), "y": encode(y)}]})

@@ -20,7 +20,7 @@ fn create(root: &Api, name: &str, config: &Value) {
     root.ok(&format!("PUT acl/binding-rule {}", json!({"AuthMethod": name, "BindType": "service", "BindName": "web"})));
 }
 
-/// The new token, or the error.
+/// Logs in with a JWT, and returns the new token or the error.
 fn login(api: &Api, method: &str, jwt: &str) -> Result<Value, String> {
     let anonymous = Api { secret: String::new(), ..*api };
     let response = anonymous.call(&format!("POST acl/login {}", json!({"AuthMethod": method, "BearerToken": jwt})));
@@ -36,7 +36,7 @@ fn assert_rejected(result: Result<Value, String>, reason: &str) {
 }
 
 #[test]
-fn keys_are_cached_follow_a_rotation_and_outlast_an_outage() {
+fn signing_keys_are_cached_refetched_after_rotation_and_kept_during_an_outage() {
     let (mut agent, root) = server(Binary::Lictor, &[]);
     let issuer = Provider::start("http");
     let [old, new, unknown] = ["old", "new", "unknown"].map(SigningKey::new);
@@ -60,7 +60,7 @@ fn keys_are_cached_follow_a_rotation_and_outlast_an_outage() {
     let warning = agent.wait_for_line(NO_KEYS);
     assert!(warning.contains("unexpected response code 503") && !warning.contains("hunter2"), "{warning}");
 
-    // Any change evicts the cached keys.
+    // Any change to the auth method evicts its cached keys.
     let mut method = root.ok("GET acl/auth-method/m");
     method["Description"] = "changed".into();
     root.ok(&format!("PUT acl/auth-method/m {method}"));
@@ -70,7 +70,7 @@ fn keys_are_cached_follow_a_rotation_and_outlast_an_outage() {
 }
 
 #[test]
-fn discovery_binds_the_issuer_and_requires_a_trusted_certificate() {
+fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     let (issuer, other, key) = (Provider::start("https"), Provider::start("https"), SigningKey::new("a"));
     issuer.serve(DISCOVERY, &json!({"issuer": issuer.url, "jwks_uri": format!("{}/moved", issuer.url)}));
@@ -156,7 +156,7 @@ fn rsa_signatures_made_by_openssl_are_verified() {
 }
 
 #[test]
-fn unsafe_settings_are_rejected_by_name() {
+fn unsafe_auth_method_settings_are_rejected_by_name() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     let (plain, jwt) = (Provider::start("http"), SigningKey::new("a").sign(&json!({})));
     let https = plain.url.replace("http", "https");

@@ -1,15 +1,16 @@
-//! Random policies, and a model of what they allow that shares no code with the agent.
+//! Random ACL policies, and a model of the access that they allow. The model shares no code with the agent.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// Few names, so that rules, records and requests collide. Some differ only in case.
+/// The service names of the generated cases. There are few, so that rules, records and requests collide. Some names
+/// differ only in letter case.
 pub const SERVICES: &[&str] = &["web", "web", "db", "db", "DB", "web-sidecar-proxy"];
 pub const NODES: &[&str] = &["n1", "n1", "n2", "n2", "N2", "n3"];
 pub const KEYS: &[&str] = &["a", "a/x", "a/y/z", "b/x", "b/y"];
 pub const KEY_PREFIXES: &[&str] = &["", "a", "a/", "a/y/", "b/"];
 
-/// In order of precedence among rules for one name.
+/// The access levels of a rule, in order of precedence among rules for the same name.
 const GRANTS: [&str; 3] = ["read", "write", "deny"];
 
 pub fn pick<T: Copy>(random: &mut StdRng, items: &[T]) -> T {

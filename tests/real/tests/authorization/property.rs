@@ -1,4 +1,4 @@
-//! No record changes that the token may not write, and no response contains one that it may not read.
+//! A request changes no record that its token may not write, and returns no record that its token may not read.
 //!
 //! The test compares the agent's records before and after each request. It knows nothing of what a request does.
 
@@ -13,14 +13,15 @@ use super::case::{Case, Subject, seeds};
 
 #[derive(Debug, PartialEq)]
 struct Record {
-    /// The kind and name of the resource that owns it.
+    /// The kind and name of the resource that owns the record.
     owner: (&'static str, String),
-    /// The catalog node whose owner may remove it.
+    /// The catalog node whose owner may remove the record.
     node: Option<String>,
     content: Value,
 }
 
-/// Every record by identity. The agent's own node is read from the agent: its catalog entry follows asynchronously.
+/// Returns every record by identity. The agent's own node is read from the agent, because the node's catalog entry is
+/// updated asynchronously.
 fn records(root: &Api) -> BTreeMap<String, Record> {
     let mut records = BTreeMap::new();
     let mut add = |table: &str, items: Vec<Value>, id: &str, (kind, name): (&'static str, &str), node: Option<&str>| {

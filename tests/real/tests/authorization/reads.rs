@@ -1,4 +1,4 @@
-//! ACL filtering comes first, and watchers see a change of their permissions.
+//! ACL filtering precedes other filtering, and watchers see a change of their permissions.
 
 use std::{fs, thread};
 
@@ -11,7 +11,7 @@ use super::api::{eventually, server};
 const READ_ALL: &str = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 #[test]
-fn hidden_records_do_not_shape_a_result() {
+fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     root.ok("PUT kv/open/secret 1");
     root.ok("PUT kv/closed/public 1");
@@ -57,7 +57,7 @@ fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
 }
 
 #[test]
-fn a_blocking_query_reports_that_its_result_is_filtered() {
+fn a_blocking_query_reports_that_its_result_is_filtered_by_acls() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     let caller = root.token("reader", r#"key "app/open" { policy = "read" }"#);
     root.ok("PUT kv/app/open 1");

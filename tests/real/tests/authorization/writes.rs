@@ -9,7 +9,7 @@ use super::api::{Api, server};
 const WEB: &str = r#"service "web" { policy = "write" }"#;
 const NODE_ID: &str = "11111111-2222-3333-4444-555555555555";
 
-/// Node `n1` with the services `db` and `web`, and a check for each of the three.
+/// Registers node `n1` with the services `db` and `web`, a node check, and a check for each service.
 fn register_n1(root: &Api) {
     for name in ["db", "web"] {
         let checks = json!([{"Name": "disk"}, {"Name": format!("{name}-alive"), "ServiceID": name}]);
@@ -20,7 +20,7 @@ fn register_n1(root: &Api) {
 }
 
 #[test]
-fn creating_or_renaming_a_node_requires_access_to_both_names() {
+fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
     let (agent, root) = server(Binary::Lictor, &[]);
     register_n1(&root);
     let (anonymous, n2) = (Api::of(&agent, ""), root.token("n2", r#"node "n2" { policy = "write" }"#));
@@ -41,7 +41,7 @@ fn creating_or_renaming_a_node_requires_access_to_both_names() {
 }
 
 #[test]
-fn an_id_in_the_catalog_gives_no_access_to_another_owner() {
+fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     register_n1(&root);
     let web = root.token("web", WEB);
@@ -72,7 +72,7 @@ fn an_id_in_the_catalog_gives_no_access_to_another_owner() {
 }
 
 #[test]
-fn an_id_on_the_agent_gives_no_access_to_another_owner() {
+fn an_agent_registration_cannot_take_over_a_protected_service_or_check_by_id() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     root.ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
     let web = root.token("web", WEB);
@@ -97,7 +97,7 @@ fn an_id_on_the_agent_gives_no_access_to_another_owner() {
 }
 
 #[test]
-fn a_deny_cannot_be_bypassed_by_case() {
+fn a_deny_rule_cannot_be_bypassed_by_changing_the_letter_case_of_a_name() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     let rules = r#"service_prefix "" { policy = "write" intentions = "write" } service "db" { policy = "deny" }"#;
     let caller = root.token("not-db", rules);
@@ -128,7 +128,7 @@ fn a_large_body_is_read_only_after_its_token_is_checked() {
     }
     assert_eq!(announce(&anonymous, "snapshot?dc=other", 60 << 20).0, 500, "that datacenter must authorize it first");
 
-    // These can only be authorized by their body, so they share a budget.
+    // These requests can be authorized only after their body is read, so they share a budget.
     let uploads: Vec<_> = (0..9).map(|_| announce(&anonymous, "catalog/register", 1 << 20)).collect();
     assert_eq!((uploads[7].0, uploads[8].0), (100, 429));
     assert_eq!(announce(&root, "catalog/register", 1 << 20).0, 100);

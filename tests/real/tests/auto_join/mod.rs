@@ -28,7 +28,7 @@ fn create_certificates(directory: &Path, address: Ipv4Addr) {
     }
 }
 
-/// The mock API server. Dropping it stops it.
+/// The mock Kubernetes API server. The process is stopped on drop.
 struct ApiServer {
     process: Child,
     port: u16,
@@ -58,7 +58,7 @@ impl Drop for ApiServer {
 }
 
 #[test]
-fn an_agent_joins_the_pods_that_a_kubeconfig_lets_it_list() {
+fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Agent::start(Binary::Lictor, &["-dev", "-node=server"]);
     server.wait_for_leadership();
@@ -80,7 +80,7 @@ fn an_agent_joins_the_pods_that_a_kubeconfig_lets_it_list() {
     };
     let trust = format!("certificate-authority: {CA}");
 
-    // The file is read again for each attempt.
+    // The kubeconfig is read again for each join attempt.
     let mut client = start("token");
     client.wait_for_line("could not use the kubeconfig");
     for (cluster, user, expected) in [
@@ -109,7 +109,7 @@ fn an_agent_joins_the_pods_that_a_kubeconfig_lets_it_list() {
 }
 
 #[test]
-fn an_unsupported_provider_is_named_without_its_credentials() {
+fn the_error_for_an_unsupported_provider_names_it_but_omits_its_credentials() {
     let directory = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "data" bind_addr = "127.0.0.1"
         retry_join = ["provider=aws secret_access_key=hunter2", "provider=mdns servce=a"]

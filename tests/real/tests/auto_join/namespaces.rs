@@ -62,7 +62,7 @@ fn a_pod_joins_with_its_service_account() {
 }
 
 #[test]
-fn an_agent_starts_although_its_join_list_leads_to_itself() {
+fn an_agent_starts_although_its_join_address_is_its_own() {
     let network = Network::of(1);
     let host = network.host(0);
     let own = r#"{{ GetAllInterfaces | include "network" "127.0.0.0/8" | attr "address" }}"#;

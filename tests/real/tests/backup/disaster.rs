@@ -1,4 +1,4 @@
-//! All servers are lost. New ones receive the backup, and no other host is touched.
+//! Disaster recovery after all servers are lost. The backup is restored on new servers, and no other host is touched.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -68,7 +68,7 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
 }
 
 #[test]
-fn clients_of_both_cas_renew_their_certificates_unless_revoked() {
+fn clients_of_the_old_and_the_new_ca_renew_their_certificates_unless_revoked() {
     let (mut lab, flags) = (Lab::new(), [TLS, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
     let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&join(&lab, &server, "invite")]));
@@ -91,7 +91,7 @@ fn clients_of_both_cas_renew_their_certificates_unless_revoked() {
 }
 
 #[test]
-fn an_auto_encrypt_client_reconnects() {
+fn an_auto_encrypt_client_reconnects_after_a_restore() {
     let mut lab = Lab::new();
     let offline = Api { address: real::address::unique_address(), secret: String::new() };
     lab.run(&offline, "tls ca create");
@@ -113,7 +113,7 @@ fn an_auto_encrypt_client_reconnects() {
 }
 
 #[test]
-fn a_bootstrap_token_survives_a_backup_from_before_acls() {
+fn a_bootstrap_token_survives_restoring_a_backup_from_before_acls() {
     let mut lab = Lab::new();
     let anonymous = Api { secret: String::new(), ..lab.bootstrap("server", &[]) };
     anonymous.ok("PUT kv/k v");
@@ -128,7 +128,7 @@ fn a_bootstrap_token_survives_a_backup_from_before_acls() {
     assert_eq!(["GET kv/k", "PUT acl/bootstrap"].map(|line| anonymous.status(line)), [403, 403]);
 }
 
-/// Waits through the backoff of an agent that has lost its servers.
+/// Polls until `holds` is true, allowing for the backoff of an agent that has lost its servers.
 fn reconnects(what: &str, mut holds: impl FnMut() -> bool) {
     until(3 * AGENT_TIMEOUT, what, || holds().then_some(()));
 }
@@ -149,7 +149,7 @@ fn start_hub(lab: &mut Lab) -> Vec<Api> {
     hub
 }
 
-/// Returns the digest. Servers store a plugin without running it.
+/// Publishes a plugin and returns its digest. Servers store a plugin without running it.
 fn publish_plugin(lab: &Lab, root: &Api) -> String {
     let digest = digest(&write(lab.path("").as_ref(), "plugin.wasm", b"component"));
     root.ok(&format!("PUT plugin/chunk/{digest}?offset=0&size=9 component"));
@@ -157,7 +157,7 @@ fn publish_plugin(lab: &Lab, root: &Api) -> String {
     digest
 }
 
-/// Registers `db`, which greets its callers, and `web` with an upstream for it.
+/// Registers the service `db`, which greets its callers, and the service `web` with an upstream for `db`.
 fn register_services(client: &Api) {
     let db = real::servers::mock_server(|mut stream| _ = stream.write_all(b"db"));
     let address = client.address.to_string();

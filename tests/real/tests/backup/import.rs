@@ -1,4 +1,5 @@
-//! `import-consul` with a cluster that has a history. `import_consul.rs` compares the ordinary records.
+//! `import-consul` with a cluster whose records were deleted, renamed or recreated. `import_consul.rs` compares the
+//! ordinary records.
 
 use real::agent::Binary;
 use serde_json::json;
@@ -10,7 +11,7 @@ const READ: &str = r#"key_prefix "" { policy = "read" }"#;
 const WRITE: &str = r#"key_prefix "" { policy = "write" }"#;
 
 #[test]
-fn links_ids_flags_and_the_mesh_ca_are_preserved() {
+fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
     let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
     let policy = |name| format!("acl/policy/{}", text(&old.ok(&format!("GET acl/policy/name/{name}"))["ID"]));
     let [deleted, reused, renamed] = ["deleted", "reused", "renamed"].map(|name| old.token(name, READ));

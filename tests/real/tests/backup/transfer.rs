@@ -28,7 +28,7 @@ fn an_archive_larger_than_any_rpc_message_goes_through_a_client_to_another_datac
 }
 
 #[test]
-fn a_leader_a_follower_and_a_client_all_stream() {
+fn snapshots_stream_through_a_leader_a_follower_and_a_client() {
     let (mut lab, acl, token) = (Lab::new(), deny(""), root_token());
     let leader = lab.bootstrap("leader", &[&acl, &token]);
     let join = format!("-retry-join={}", leader.address);
@@ -82,11 +82,11 @@ fn an_interrupted_or_damaged_restore_changes_nothing() {
 }
 
 #[test]
-fn a_server_that_cannot_spool_still_announces_the_length() {
+fn a_server_that_cannot_spool_a_snapshot_still_sends_its_content_length() {
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[]);
     fill(&server, 4);
-    // Open files keep working, but the spool cannot be created.
+    // The server's open files keep working after the rename, but the spool file cannot be created.
     fs::rename(lab.path("server"), lab.path("moved")).unwrap();
     let saved = server.call("GET snapshot");
     fs::rename(lab.path("moved"), lab.path("server")).unwrap();
@@ -103,7 +103,7 @@ fn a_blocked_endpoint_also_blocks_large_uploads() {
 }
 
 #[test]
-fn an_archive_of_0_6_is_restored_whole_on_a_new_server() {
+fn an_archive_from_version_0_6_is_fully_restored_on_a_new_server() {
     let mut lab = Lab::new();
     let root = lab.bootstrap("server", &[&deny(""), &root_token()]);
     let archive = include_bytes!("../../../cases/data/backup-0.6.snap");
@@ -120,7 +120,7 @@ fn an_archive_of_0_6_is_restored_whole_on_a_new_server() {
     }
 }
 
-/// Equality, except that later versions may add fields.
+/// Returns whether `found` equals `expected`, ignoring extra fields, which later versions may add.
 fn contains(found: &Value, expected: &Value) -> bool {
     match (found, expected) {
         (_, Value::Object(fields)) => fields.iter().all(|(name, value)| contains(&found[name], value)),
@@ -144,7 +144,7 @@ fn begin_upload(api: &Api, length: usize) -> Connection {
     connection
 }
 
-/// Incompressible: the pattern is longer than gzip's window.
+/// Generates an incompressible value: the repeated pattern is longer than gzip's window.
 fn value(seed: u64) -> Vec<u8> {
     let states =
         std::iter::successors(Some(seed), |state| Some(state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1)));

@@ -13,7 +13,7 @@ const DEBUG: &str = "-log-level=debug";
 const SECRET: &str = "5ec2e700-1111-4222-8333-444455556666";
 
 #[test]
-fn a_request_is_followed_from_a_client_to_the_leader() {
+fn one_request_id_links_the_logs_from_a_client_agent_to_the_leader() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     // The second server stays a non-voter, so the leader cannot change.
@@ -45,7 +45,7 @@ fn a_request_is_followed_from_a_client_to_the_leader() {
 }
 
 #[test]
-fn the_id_reaches_another_datacenter_through_a_server_without_debug_logging() {
+fn a_request_id_reaches_another_datacenter_through_a_server_without_debug_logs() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let mut hub = start(root, "hub", &["-server", "-bootstrap"]);
@@ -70,14 +70,14 @@ fn start(root: &Path, name: &str, flags: &[&str]) -> Agent {
     agent
 }
 
-/// Repeats a request until it succeeds, and returns its ID.
+/// Repeats a request until it succeeds, and returns the request ID.
 fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
     let body = if method == "PUT" { SECRET } else { "" };
     let attempt = || Some(request(agent.address, method, path, body.as_bytes())).filter(|reply| reply.status == 200);
     until(AGENT_TIMEOUT, path, attempt).header(HEADER).map(str::to_owned)
 }
 
-/// Sends the agent's first DNS query, and returns its ID.
+/// Sends the first DNS query that the agent receives, and returns the request ID from the agent's log.
 fn dig(agent: &mut Agent, name: &str) -> String {
     let output = installed("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     output.expect("tests/setup has installed dig");

@@ -8,7 +8,7 @@ use super::Shell;
 
 const SECRET: &str = "3f6f1f0c-6a5d-4c1e-9d55-0d1b7c1f5a10";
 
-/// Bootstraps ACLs with the secret in a file.
+/// Starts an agent and bootstraps its ACLs with a secret that is read from a file.
 fn bootstrapped() -> Shell {
     let shell = Shell::with_agent(r#"acl { enabled = true default_policy = "deny" }"#);
     shell.write("secret", &format!("{SECRET}\n"));

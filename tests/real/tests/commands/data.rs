@@ -26,7 +26,7 @@ fn imported_keys_can_be_found_in_a_snapshot() {
 }
 
 #[test]
-fn exports_add_to_the_config_entry() {
+fn services_export_adds_to_the_exported_services_config_entry() {
     let shell = Shell::with_agent("");
     for flags in ["web -consumer-peers=east", "db -consumer-peers=east", "web -consumer-peers=east,west"] {
         shell.ok(&format!("services export -name={flags}"));
@@ -38,7 +38,7 @@ fn exports_add_to_the_config_entry() {
 }
 
 #[test]
-fn filters_and_files_select_records() {
+fn commands_select_records_by_filter_expression_or_file() {
     let shell = Shell::with_agent("");
     for name in ["web", "db"] {
         shell.write(name, &format!(r#"Kind = "service-defaults" Name = "{name}""#));
@@ -56,7 +56,7 @@ fn filters_and_files_select_records() {
 }
 
 #[test]
-fn operators_see_the_servers_and_the_usage() {
+fn operator_commands_print_the_autopilot_state_and_instance_usage() {
     let shell = Shell::with_agent("");
     shell.prints("operator autopilot state", "Name:            n1");
     let state = shell.json("operator autopilot state -format=json");
@@ -66,7 +66,7 @@ fn operators_see_the_servers_and_the_usage() {
 }
 
 #[test]
-fn a_ca_has_the_given_name_and_cluster_id() {
+fn tls_ca_create_uses_the_given_common_name_and_cluster_id() {
     let shell = Shell::without_agent();
     shell.ok("tls ca create -common-name=Example -cluster-id=c1");
     let pem = std::fs::read_to_string(shell.directory.path().join("consul-agent-ca.pem")).unwrap();

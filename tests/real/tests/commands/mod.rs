@@ -1,4 +1,4 @@
-//! The commands, flags and settings that Consul added after 1.8.7, so that no recorded case covers them.
+//! The commands, flags and settings that Consul added after 1.8.7, which no recorded case covers.
 
 mod acl;
 mod data;
@@ -32,7 +32,7 @@ impl Shell {
         config_file(self.directory.path(), name, text);
     }
 
-    /// The output of a command that succeeds, or the error output of one that fails.
+    /// Runs a command. Returns its output if it succeeds, or its error output if it fails.
     fn run(&self, line: &str) -> Result<String, String> {
         let address = self.agent.as_ref().map(|agent| format!("{}:8500", agent.address));
         let mut command = Command::new(Binary::Lictor.path());

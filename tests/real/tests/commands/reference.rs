@@ -30,7 +30,7 @@ fn every_command_and_flag_is_known_or_rejected_by_name() {
 }
 
 #[test]
-fn every_setting_is_known() {
+fn every_setting_in_consuls_reference_is_recognized() {
     let mut config = json!({});
     for (block, keys) in rows(include_str!("../../../cases/reference/settings.txt")) {
         let block = block.split('.').filter(|name| !name.is_empty()).fold(&mut config, |block, name| &mut block[name]);

@@ -1,4 +1,4 @@
-//! Keys, policies, services, checks and templates at a site, within its limits.
+//! Keys, policies, services, checks and templates that a hub assigns to a site, within the site's limits.
 
 use std::os::unix::fs::symlink;
 
@@ -68,7 +68,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let (server, client) = (start_server(), start_client());
     until_json(&server, "/v1/catalog/service/till", |found| found.as_array().is_some_and(|all| all.len() == 2));
 
-    // The hourly check runs again after the template, and the token still has the changed policy.
+    // The hourly check runs again after the template is rendered, and the token stays linked to the changed policy.
     lab.apply(&hub, &till("CHF"));
     until_converged(&hub, 2);
     assert_eq!(json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
@@ -114,7 +114,7 @@ fn a_client_agent_runs_its_definitions_without_a_server() {
 }
 
 #[test]
-fn a_site_rejects_a_whole_revision_until_its_limits_allow_it() {
+fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let config = site_config(&[&hub], 1) + "node_meta { role = \"till\" }\n";
@@ -142,7 +142,7 @@ fn a_site_rejects_a_whole_revision_until_its_limits_allow_it() {
 }
 
 #[test]
-fn a_command_that_a_new_value_breaks_is_reported_with_the_revision() {
+fn a_template_command_that_fails_on_a_new_value_is_reported_with_that_revision() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let limits = LIMITS.replace("echo ran >> $LAB/commands", "grep -q EUR $LAB/out/till.conf");
@@ -160,7 +160,7 @@ fn a_command_that_a_new_value_breaks_is_reported_with_the_revision() {
 }
 
 #[test]
-fn a_failing_command_is_reported_even_if_its_file_is_current() {
+fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let commands = r#"{ good = "echo >> $LAB/good", bad = "echo >> $LAB/bad; false" }"#;
@@ -191,7 +191,7 @@ fn a_failing_command_is_reported_even_if_its_file_is_current() {
 }
 
 #[test]
-fn a_successful_retry_clears_the_problem_and_earns_the_receipt() {
+fn a_template_command_that_succeeds_on_retry_is_recorded_and_clears_its_problem() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let limits = r#"fleet { template_directories = ["$LAB/out"] commands = { reload = "test -e $LAB/flag" } }"#;

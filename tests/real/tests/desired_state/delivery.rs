@@ -1,4 +1,4 @@
-//! Which revision reaches a site, and at what cost.
+//! Delivery of revisions: which revision reaches a site, and how much traffic the delivery causes.
 
 use real::guests::{guest, padded};
 
@@ -41,7 +41,7 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     assert_eq!(json(&client, "/v1/agent/checks")["big"]["Status"], "passing");
     let transferred = relay.bytes() - before;
     eprintln!("5 MB took {transferred} bytes");
-    // A transfer that starts again takes over 8 MB.
+    // A transfer that restarted from the beginning would take over 8 MB.
     assert!((SIZE..7_000_000).contains(&transferred), "{transferred} bytes");
 
     lab.apply(&hub, &value("small"));
@@ -54,7 +54,7 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
 }
 
 #[test]
-fn a_small_change_is_cheap_and_a_returning_site_gets_only_the_last_revision() {
+fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revision() {
     let (lab, relay) = (Lab::new(), Relay::new());
     let hub = lab.hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);
@@ -62,7 +62,7 @@ fn a_small_change_is_cheap_and_a_returning_site_gets_only_the_last_revision() {
     let site = lab.start("site", address, &[], &config);
     let others: String = (0..200).map(|number| format!("key{number} = \"{number}\"\n")).collect();
     let others = format!(r#"assignment "others" {{ keys "others/" {{ values = {{ {others} }} }} }}"#);
-    // The cheapest of several changes has no keepalive or retransmission.
+    // Measure several changes, so that at least one measurement includes no keepalive or retransmission.
     let costs = (1..=4).map(|revision| {
         let before = relay.bytes();
         lab.apply(&hub, &format!("{others}\n{}", value(&revision.to_string().repeat(1024))));
@@ -90,7 +90,7 @@ fn a_small_change_is_cheap_and_a_returning_site_gets_only_the_last_revision() {
 }
 
 #[test]
-fn a_site_follows_one_of_two_hubs_also_after_a_restore() {
+fn a_site_with_two_hubs_applies_the_revisions_of_one_hub_even_after_a_restore() {
     let lab = Lab::new();
     let (first, second) = (lab.hub("west", ""), lab.hub("east", ""));
     lab.apply(&second, &value("east"));

@@ -58,7 +58,7 @@ fn the_hub_replaces_only_the_plugins_that_the_site_lists() {
 }
 
 #[test]
-fn a_token_from_the_hub_closes_the_bootstrap_of_a_site() {
+fn a_token_created_by_the_hub_disables_acl_bootstrap_at_the_site() {
     let lab = Lab::new();
     let acl = r#"acl { enabled = true default_policy = "deny" }"#;
     let hub = lab.hub("hub", "");
@@ -80,7 +80,7 @@ fn a_token_from_the_hub_closes_the_bootstrap_of_a_site() {
 }
 
 #[test]
-fn names_from_a_site_cannot_control_the_terminal() {
+fn the_cli_escapes_control_characters_in_names_from_a_site() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));

@@ -19,7 +19,7 @@ use real::pool::until;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Covers reconnections and compilations on a busy machine.
+/// The timeout for each wait. It allows for reconnections and compilations on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The management token of a site with ACLs.
@@ -39,7 +39,7 @@ impl Lab {
         self.0.path().join(name)
     }
 
-    /// Writes a text file. `$LAB` stands for the directory.
+    /// Writes a text file. `$LAB` in the text stands for the test's directory.
     fn write(&self, name: &str, text: &str) -> String {
         config_file(self.0.path(), name, &text.replace("$LAB", &self.0.path().display().to_string()))
     }
@@ -62,7 +62,7 @@ impl Lab {
         hub
     }
 
-    /// Applies a fleet directory with this file, without stages.
+    /// Applies a fleet directory whose `fleet.hcl` is `text`, without rollout stages.
     fn apply(&self, hub: &Agent, text: &str) {
         self.write("fleet/fleet.hcl", text);
         run(hub, &["fleet", "apply", "-detach", "-allow-empty", &self.path("fleet").display().to_string()]);
@@ -104,14 +104,14 @@ fn until_json(agent: &Agent, path: &str, condition: impl Fn(&Value) -> bool) -> 
     })
 }
 
-/// Waits until every node of `shop` runs a revision, and returns the site's report.
+/// Waits until every node of `shop` runs this revision, and returns the site's report.
 fn until_converged(hub: &Agent, revision: u64) -> Value {
     let is_converged =
         |site: &Value| site["Report"]["AppliedRevision"] == revision && site["Report"]["Converged"] == true;
     until_json(hub, "/v1/site/shop", is_converged)["Report"].take()
 }
 
-/// The value of a key, or the empty string.
+/// Returns the value of a key, or the empty string if the key cannot be read.
 fn key(agent: &Agent, name: &str, token: &str) -> String {
     let response = request(agent.address, "GET", &format!("/v1/kv/{name}?raw&token={token}"), b"");
     if response.status == 200 { response.text() } else { String::new() }

@@ -4,7 +4,7 @@ use real::guests::{another_version, digest, guest, plugin, write};
 
 use super::*;
 
-/// A version that loads, but whose schema rejects the check's config.
+/// Returns a plugin version that loads, but whose schema rejects the check's config.
 fn broken() -> Vec<u8> {
     let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
     let mut component = guest("trivial");
@@ -13,7 +13,7 @@ fn broken() -> Vec<u8> {
     component
 }
 
-/// Returns the key file and the setting that trusts the key.
+/// Generates a signing key, and returns the key file and the setting that trusts the key.
 fn keygen(lab: &Lab, hub: &Agent) -> (String, String) {
     let file = lab.path("release.key").display().to_string();
     let output = run(hub, &["plugin", "keygen", "-out", &file]);
@@ -26,7 +26,7 @@ const FLEET: &str = r#"assignment "all" {
 }"#;
 
 #[test]
-fn a_revision_settles_with_the_result_of_its_own_plugin_version() {
+fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
@@ -41,7 +41,8 @@ fn a_revision_settles_with_the_result_of_its_own_plugin_version() {
     let good = apply(&guest("trivial"));
     assert_eq!((until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
 
-    // A trial would reject the first version, because it is worse.
+    // The undo activates the first version, although a trial would reject that version as worse than the active
+    // version.
     run(&hub, &["rollout", "undo"]);
     assert_eq!((until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
 
@@ -52,7 +53,7 @@ fn a_revision_settles_with_the_result_of_its_own_plugin_version() {
     assert!(problems.contains("a trial run of check"), "{problems}");
     assert_eq!(active(), good);
 
-    // The hub's code does not inherit the grants of a new local block.
+    // A plugin from the hub does not inherit the grants of a new local `plugin` block.
     let own = r#"plugin "trivial" { path = "$LAB/missing.wasm" allow { system = true } }"#;
     let config = fs::read_to_string(lab.path("site.hcl")).expect("it was written");
     lab.write("site.hcl", &(config + own));
@@ -62,7 +63,7 @@ fn a_revision_settles_with_the_result_of_its_own_plugin_version() {
 }
 
 #[test]
-fn signed_releases_reach_agents_without_a_compiler_in_both_ways() {
+fn signed_releases_reach_agents_without_a_compiler_by_revision_and_replication() {
     let lab = Lab::new();
     let hub = lab.hub("hub", "");
     let (key, trust) = keygen(&lab, &hub);

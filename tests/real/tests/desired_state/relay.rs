@@ -1,4 +1,4 @@
-//! A UDP relay in front of a hub. It counts the traffic of the uplink, and can cut it.
+//! A UDP relay in front of a hub. The relay counts the traffic of the uplink, and can cut the uplink.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -8,10 +8,10 @@ use std::thread;
 
 use real::address::unique_address;
 
-/// The IPv4 and UDP headers of a packet.
+/// The combined size of the IPv4 and UDP headers of a packet.
 const HEADER_BYTES: u64 = 28;
 
-/// Its threads end with the test's process.
+/// A UDP relay between a hub and its sites. Its threads run until the test's process exits.
 pub struct Relay {
     socket: UdpSocket,
     hub: OnceLock<SocketAddr>,
@@ -38,7 +38,7 @@ impl Relay {
             while let Ok((size, site)) = relay.socket.recv_from(&mut packet) {
                 let upstream = upstreams.entry(site).or_insert_with(|| relay.upstream(site));
                 if relay.passes(size) {
-                    // UDP may lose it.
+                    // A failed send counts as a lost UDP packet.
                     let _ = upstream.send_to(&packet[..size], relay.hub.wait());
                 }
             }

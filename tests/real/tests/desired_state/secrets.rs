@@ -1,4 +1,5 @@
-//! Plants a distinct marker in every field that can hold a secret, provokes failures, and searches all output for them.
+//! Plants a distinct marker in every field that can hold a secret, provokes failures, and searches all output for the
+//! markers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,14 +13,15 @@ use real::servers::mock_server;
 
 use super::*;
 
-/// Every marker is this and a name in lowercase.
+/// The prefix of every marker. A lowercase name follows the prefix.
 const MARK: &str = "MARK7";
 
-/// The markers that the target must receive, which shows that their definitions have run.
+/// The names of the markers that the target server must receive, which shows that their definitions have run.
 const SENT: &str = "query header body fileurl fileheader filebody pluginquery pluginheader pluginfile apiquery hubquery \
     hubfile watch hook hookenv";
 
-/// `$TARGET` fails every request and quotes it. `$ALERTS` accepts every request.
+/// The site's configuration. `$TARGET` is a server that fails every request and quotes the request in its response.
+/// `$ALERTS` is a server that accepts every request.
 const SITE: &str = r#"
 log_level = "trace"
 acl { enabled = true default_policy = "deny" tokens {
@@ -66,7 +68,7 @@ const FLEET: &str = r#"assignment "all" {
 
 const CHECKS: [&str; 7] = ["http", "refused", "invalid", "file", "plugin", "api", "hub"];
 
-/// The API of both agents. The web UI reads the same routes.
+/// The API routes that are searched on both agents. The web UI reads the same routes.
 const ROUTES: &str = "agent/self agent/checks agent/services agent/service/meter agent/health/service/name/meter \
     agent/plugins agent/templates agent/metrics agent/metrics?format=prometheus agent/members agent/doctor agent/host \
     health/state/any health/service/meter catalog/node/site notify/status internal/ui/nodes internal/ui/services \
@@ -74,7 +76,7 @@ const ROUTES: &str = "agent/self agent/checks agent/services agent/service/meter
 
 type Requests = Arc<Mutex<String>>;
 
-/// A server that records every request, and quotes it in a response with this status.
+/// Starts a server that records every request, and quotes the request in a response with this status.
 fn server(status: u16) -> (SocketAddr, Requests) {
     let requests = Requests::default();
     let recorded = Arc::clone(&requests);

@@ -23,7 +23,7 @@ impl Responder {
         Responder(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Python starts: run tests/setup"))
     }
 
-    /// Publishes an instance, or withdraws it if it is published.
+    /// Publishes an instance, or withdraws the instance if it is already published.
     pub fn toggle(&mut self, instance: &str, service_type: &str, port: u16) {
         writeln!(self.0.stdin.as_mut().expect("the responder is running"), "{}", json!([instance, service_type, port]))
             .expect("the responder is running");

@@ -56,7 +56,7 @@ impl Lab {
         agent
     }
 
-    /// Replaces the plugin's results: ID, name, address and port of each.
+    /// Replaces the devices that the plugin reports. Each device is an ID, a name, an address and a port.
     fn report(&self, devices: &Value) {
         let draft = write(self.folder.path(), "draft", devices.to_string().as_bytes());
         fs::rename(draft, self.folder.path().join("devices.json")).expect("the directory is writable");
@@ -66,7 +66,7 @@ impl Lab {
         fs::remove_file(self.folder.path().join("devices.json")).expect("the directory is writable");
     }
 
-    /// Polls a route until its response is as wanted.
+    /// Polls a route until the response satisfies `is_wanted`.
     fn wait(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
         until(AGENT_TIMEOUT, &format!("expected response from {path}"), || {
             serde_json::from_str(&request(self.address, "GET", path, b"").text()).ok().filter(&is_wanted)
@@ -184,7 +184,7 @@ fn failed_runs_are_reported_and_remove_nothing_even_after_a_restart() {
 }
 
 #[test]
-fn results_outside_the_rules_are_rejected_and_listed() {
+fn discovered_services_that_are_not_allowed_are_rejected_and_listed_in_the_status() {
     let lab = Lab::new();
     let operator = r#"service { id = "discover:lan:taken" name = "db" port = 5432 }"#;
     lab.configure(Some(r#"allow { services = ["c*", "d*"] addresses = ["127.0.0.1"] } grace_period = "0s""#), operator);
@@ -206,7 +206,7 @@ fn results_outside_the_rules_are_rejected_and_listed() {
     assert_eq!(lab.local_ids(), ["discover:lan:good", "discover:lan:taken"]);
     assert!(agent.command(&["doctor"]).1.contains("Discoverer lan did not register 5 of its results"));
 
-    // A narrower rule applies even while the plugin fails.
+    // A narrower `allow` rule applies even while the plugin fails.
     lab.break_plugin();
     lab.configure(Some(r#"allow { services = ["door"] addresses = ["127.0.0.1"] }"#), operator);
     reload(&agent);

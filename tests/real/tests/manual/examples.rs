@@ -16,10 +16,10 @@ use super::{read, task_pages};
 /// Shell functions that set up what a page assumes.
 const FIXTURES: &str = include_str!("fixtures.sh");
 
-/// Printed before each block, to split the output.
+/// The line that is printed before each block, to split the output.
 const SEPARATOR: &str = "=== next block ===";
 
-/// Ends a page whose `until` loop never finishes.
+/// The time limit for a page's script. It stops a page whose `until` loop never finishes.
 const TIMEOUT: &str = "180s";
 
 macro_rules! pages {
@@ -62,7 +62,7 @@ pages! {
 
 #[test]
 fn every_page_with_an_example_is_tested() {
-    // The example of security.md spans four machines; `secure_example` runs it.
+    // The example of security.md spans four machines, so the `secure_example` module runs that example.
     for page in task_pages().iter().filter(|page| *page != "docs/security.md") {
         assert_eq!(TESTED.contains(&page.as_str()), !examples(page).is_empty(), "update `pages!` for {page}");
     }

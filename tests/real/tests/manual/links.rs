@@ -19,7 +19,7 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
 
 /// The relative targets of inline links, link definitions and HTML attributes.
 fn links(text: &str) -> Vec<String> {
-    // The first alternative skips code spans.
+    // The first alternative of the pattern skips code spans.
     let link = Regex::new(r#"`[^`]*`|(?:\]\(|^\[[^\]]+\]: |(?:src|href)=")([^)" ]+)"#).expect("a valid pattern");
     let targets = prose(text).flat_map(|line| link.captures_iter(line)).filter_map(|found| found.get(1));
     targets.map(|target| target.as_str().to_owned()).filter(|target| !target.contains("://")).collect()

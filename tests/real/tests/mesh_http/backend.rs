@@ -1,4 +1,4 @@
-//! An HTTP/1.1 service that responds with the request that it received.
+//! An HTTP/1.1 service that echoes each request in its response.
 //!
 //! `/drop` closes the connection instead, `/hang` never responds, `/bytes/N` sends N bytes, and `/count` responds with
 //! the length of the request body.
@@ -20,7 +20,7 @@ pub struct State {
     /// The method and target of each request.
     requests: Mutex<Vec<String>>,
     pub connections: AtomicUsize,
-    /// Makes every response a 500.
+    /// Whether every response has status 500.
     pub is_failing: AtomicBool,
     /// Whether `/bytes/N` has had to wait for its reader.
     pub has_stalled: AtomicBool,
@@ -83,7 +83,7 @@ fn serve(mut stream: TcpStream, id: &str, state: &State) -> io::Result<()> {
     }
 }
 
-/// Reads up to and including an empty line: a head, or a chunked body of text with its trailers.
+/// Reads up to and including an empty line. The result is a request head, or a chunked text body with its trailers.
 fn read_block(reader: &mut impl BufRead) -> io::Result<String> {
     let mut block = String::new();
     while !block.ends_with("\r\n\r\n") {

@@ -18,7 +18,7 @@ pub(super) fn python(arguments: &[&str]) -> Command {
 pub(super) struct Services(Child);
 
 impl Services {
-    /// Also returns the gRPC port and the WebSocket port.
+    /// Starts the services, and also returns the gRPC port and the WebSocket port.
     pub(super) fn start(host: &str) -> (Services, Vec<u16>) {
         let child = python(&["serve", host]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let (mut services, mut ports) = (Services(child.expect("Python is installed")), String::new());
@@ -45,7 +45,8 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     for name in ["rpc", "chat"] {
         mesh.config(&json!({"Kind": "service-intentions", "Name": name, "Sources": [source]}));
     }
-    // `legacy` has the protocol `http` and `plain` has a proxy that forwards TCP, although both speak gRPC.
+    // Both `legacy` and `plain` speak gRPC, although `legacy` has the protocol `http` and the proxy of `plain` forwards
+    // TCP.
     let tcp = json!({"Config": {"protocol": "tcp"}});
     let cases = [
         ("rpc", ports[0], json!({}), "grpc", 9192),
@@ -56,7 +57,8 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     cases.iter().for_each(|(name, port, proxy, ..)| mesh.register(name, name, *port, proxy.clone()));
     mesh.caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream(name, *port)));
     for (name, .., client, port) in cases {
-        // A service that does not understand the probe causes a 502, which also shows that it was reached.
+        // A service that does not understand this HTTP/1.1 probe causes a 502, which still shows that the service was
+        // reached.
         until(AGENT_TIMEOUT, name, || {
             mesh.send_to(port, "GET /", "", "").ok().filter(|response| response.status != 503)
         });
@@ -101,7 +103,7 @@ fn anonymous_mib(agent: &Agent) -> usize {
 }
 
 #[test]
-fn a_large_body_and_a_slow_reader_leave_memory_flat() {
+fn a_large_body_and_a_slow_reader_do_not_grow_the_agents_memory() {
     const MIB: usize = 128;
     let mesh = Mesh::start();
     let backend = mesh.add("api", "api");

@@ -12,7 +12,8 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
 
-/// An upstream whose proxy forwards plain TCP, like that of 0.6. The inbound proxy receives the client's own bytes.
+/// The port of an upstream whose proxy forwards plain TCP, like the proxy of version 0.6. The inbound proxy therefore
+/// receives the client's bytes unchanged.
 const RAW: u16 = 9192;
 
 fn with_raw_upstream() -> (Mesh, Backend) {
@@ -90,7 +91,7 @@ fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
 }
 
 #[test]
-fn a_deny_ends_a_request_in_flight_and_an_allow_applies_to_the_next_one() {
+fn a_deny_intention_aborts_a_request_in_flight_and_an_allow_applies_to_the_next() {
     let mesh = Mesh::start();
     let backend = mesh.add("api", "api");
     mesh.wait_for_instance("GET /", "api");
@@ -118,7 +119,7 @@ fn a_proxy_that_forwards_tcp_serves_http_callers_and_fails_closed_on_permissions
     assert_eq!(backend.count("GET /denied"), 0);
 }
 
-/// A new Ed25519 key as a key set, and a JWT that it signed.
+/// Generates an Ed25519 key, and returns a key set with that key and a JWT signed by it.
 fn key_set_and_token() -> (Value, String) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let openssl = |arguments: &str| {
@@ -163,7 +164,7 @@ fn a_jwt_is_verified_with_the_current_remote_keys() {
     assert_eq!(mesh.send("GET /", &old).status, 401);
 }
 
-/// An HTTPS server on 127.0.0.1 that responds with a key set, and its self-signed certificate.
+/// Starts an HTTPS server on 127.0.0.1 that responds with a key set. Returns its address and self-signed certificate.
 fn https_provider(keys: &Value) -> (SocketAddr, String) {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
     let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
@@ -179,7 +180,7 @@ fn https_provider(keys: &Value) -> (SocketAddr, String) {
     (address, issued.cert.pem())
 }
 
-/// Requires a JWT for `api`, whose payload the service receives in `x-user`.
+/// Configures `api` to require a JWT. The service receives the JWT's payload in the `x-user` header.
 fn require_jwt(mesh: &Mesh, provider: SocketAddr, ca: &str) {
     let cluster = json!({"TLSCertificates": {"TrustedCA": {"InlineString": ca}}});
     let keys = json!({"Remote": {"URI": format!("https://{provider}/keys"), "JWKSCluster": cluster}});
@@ -192,7 +193,7 @@ fn require_jwt(mesh: &Mesh, provider: SocketAddr, ca: &str) {
 }
 
 #[test]
-fn keys_are_fetched_over_https_only_from_a_trusted_server() {
+fn jwt_keys_are_fetched_over_https_only_from_a_trusted_server() {
     let (mut mesh, (keys, token)) = (Mesh::start(), key_set_and_token());
     let [(provider, ca), (_, other_ca)] = [(); 2].map(|()| https_provider(&keys));
     require_jwt(&mesh, provider, &other_ca);
@@ -243,7 +244,7 @@ fn a_repeated_header_or_another_spelling_of_the_host_does_not_evade_a_deny() {
 }
 
 #[test]
-fn an_http2_request_with_two_lengths_does_not_reach_an_http1_service() {
+fn an_http2_request_with_two_content_lengths_does_not_reach_an_http1_service() {
     let (mesh, backend) = with_raw_upstream();
     for (path, more, expected) in [("one", "X-Other: 1", 1), ("two", "Content-Length: 1", 0)] {
         let mut curl = Command::new("curl");

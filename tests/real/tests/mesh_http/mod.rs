@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use self::backend::Backend;
 
-/// Where `web` reaches `api`, on the test's own address.
+/// The upstream port through which `web` reaches `api`, on the test's own address.
 const UPSTREAM: u16 = 9191;
 
 /// An agent whose services speak HTTP, with the caller `web`.
@@ -98,7 +98,8 @@ impl Mesh {
     }
 }
 
-/// A service with a sidecar that is healthy from the start. Its version is the part of its ID before the hyphen.
+/// Returns the definition of a service with a sidecar that is healthy from the start. The service's version is the part
+/// of its ID before the hyphen.
 fn definition(agent: &Agent, service: &str, id: &str, port: u16, mut proxy: Value) -> Value {
     let address = agent.address.to_string();
     proxy["LocalServiceAddress"] = address.as_str().into();
@@ -109,7 +110,7 @@ fn definition(agent: &Agent, service: &str, id: &str, port: u16, mut proxy: Valu
     })
 }
 
-/// The instance that sent a response; empty if a proxy did.
+/// Returns the ID of the instance that sent a response, or an empty string if a proxy generated the response.
 fn instance(response: &Response) -> &str {
     response.header("x-instance").unwrap_or_default()
 }

@@ -26,7 +26,7 @@ fn an_open_connection_outlives_new_upstreams_and_a_misspelled_sidecar() {
         |ports: &[u16]| json!({"Upstreams": ports.iter().map(|port| mesh.upstream("api", *port)).collect::<Vec<_>>()});
     assert!(reload(json!({}), upstreams(&[UPSTREAM])).0);
     mesh.wait_for_instance("GET /", "api");
-    // The protocol is tcp, so this is one connection from end to end.
+    // The protocol is `tcp`, so the client has a single end-to-end connection to the service.
     let mut open = mesh.open(UPSTREAM).unwrap();
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 

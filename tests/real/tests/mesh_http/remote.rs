@@ -48,7 +48,8 @@ fn a_peer_is_authorized_per_request_until_its_peering_is_deleted() {
     until(AGENT_TIMEOUT, "a response from the peer", || (status("GET /") == 200).then_some(()));
     assert_eq!(status("POST /"), 403);
 
-    // The caller still knows the address, and the service's proxy still has the peer's roots.
+    // After the deletion, the caller still knows the service's address, and the service's proxy still has the peer's
+    // roots.
     run(&west, &["peering", "delete", "-name=east"]);
     until(AGENT_TIMEOUT, "a denied request", || (status("GET /") != 200).then_some(()));
     assert!((0..5).all(|_| status("GET /deleted") != 200));

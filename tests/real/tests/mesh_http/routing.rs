@@ -18,7 +18,7 @@ fn upstream_defaults(defaults: &Value) -> Value {
     json!({"Kind": "service-defaults", "Name": "web", "UpstreamConfig": {"Defaults": defaults}})
 }
 
-/// Two instances of `api` that both receive requests.
+/// Starts a mesh with two instances of `api` that both receive requests.
 fn two_instances() -> (Mesh, [Backend; 2]) {
     let mesh = Mesh::start();
     let backends = ["a", "b"].map(|id| mesh.add("api", id));
@@ -73,7 +73,7 @@ fn a_router_matches_rewrites_and_times_out_requests() {
 }
 
 #[test]
-fn a_post_is_retried_only_if_the_route_says_so() {
+fn a_post_is_retried_only_if_the_route_enables_retries() {
     let (mesh, backends) = two_instances();
     let received = |prefix: &str| backends.iter().map(|backend| backend.count(prefix)).sum::<usize>();
     assert_eq!(mesh.send_to(UPSTREAM, "POST /drop", "", "order").unwrap().status, 502);
@@ -94,7 +94,7 @@ fn a_post_is_retried_only_if_the_route_says_so() {
 }
 
 #[test]
-fn a_request_that_an_instance_did_not_receive_goes_to_another_one() {
+fn a_request_that_an_instance_did_not_receive_is_sent_to_another_instance() {
     let (mesh, backends) = two_instances();
     // No service listens on the discard port.
     mesh.register("api", "a", 9, json!({}));
@@ -168,7 +168,7 @@ fn requests_share_connections_and_wait_or_fail_at_the_limits() {
 }
 
 #[test]
-fn a_prepared_query_and_an_exposed_path_reach_the_service() {
+fn a_service_is_reachable_through_a_prepared_query_upstream_and_an_exposed_path() {
     let mesh = Mesh::start();
     let backend = Backend::start(mesh.agent.address, "api");
     let path = json!({"Path": "/health", "LocalPathPort": backend.port, "ListenerPort": 9300});
@@ -191,7 +191,7 @@ fn a_prepared_query_and_an_exposed_path_reach_the_service() {
     }
 }
 
-/// Clients that send GET and POST requests without a pause. Each panics at its first failed request.
+/// Clients that send GET and POST requests without a pause. Each client panics at its first failed request.
 #[derive(Default)]
 struct Load {
     is_stopped: AtomicBool,
@@ -210,7 +210,7 @@ impl Load {
     }
 }
 
-/// Stops the clients also when the test fails, because the scope waits for them.
+/// A guard that stops the clients on drop, even if the test fails, because the thread scope waits for the clients.
 struct StopOnDrop<'a>(&'a Load);
 
 impl Drop for StopOnDrop<'_> {

@@ -6,7 +6,8 @@ use real::servers::mock_server;
 
 use super::*;
 
-/// A service that remembers a login for its connection, and responds with its name and the user.
+/// Starts a service that remembers a login for each connection, and responds with the service's name and the logged-in
+/// user.
 fn with_connection_login(name: &'static str) -> u16 {
     let serve = move |mut stream: TcpStream| {
         let mut user = "nobody".to_owned();

@@ -15,17 +15,17 @@ use real::plugins::component;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// Covers an election and a backoff on a busy machine.
+/// The timeout for each wait. It allows for an election and a backoff on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Check output that is markup or syntax in every payload format.
+/// Check output that contains markup or special syntax of every payload format.
 const MARKUP: &str = "<!channel> <https://example.com|link> &amp; \"quoted\" {{ .X }}\r\nX-Injected: 1\n\u{1b}[2J é";
 
 fn plugin_block(name: &str, allow: &str) -> String {
     format!("plugin {name:?} {{ path = {:?} allow {{ {allow} }} limits {{ cpu = \"2s\" }} }}\n", component(name))
 }
 
-/// A block without delays that selects the checks of the node `device`.
+/// Returns a `notify` block without delays that selects the checks of the node `device`.
 fn notify_block(name: &str, plugin: &str, config: impl Display) -> String {
     format!(
         "notify {name:?} {{ plugin = {plugin:?} filter = \"Node == device\" for = \"0s\" flap_window = \"0s\" \
@@ -44,7 +44,7 @@ fn set(agent: &Agent, status: &str, output: &str) {
     assert!(try_set(agent, "pressure", status, output));
 }
 
-/// The status of one notifier; null while there is no leader.
+/// Returns the status of one notifier, or null while there is no leader.
 fn status(agent: &Agent, name: &str) -> Value {
     let response = request(agent.address, "GET", "/v1/notify/status", b"");
     let all: Vec<Value> = serde_json::from_str(&response.text()).unwrap_or_default();

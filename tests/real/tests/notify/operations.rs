@@ -10,7 +10,7 @@ use super::receiver::Receiver;
 use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set, status, try_set};
 
 #[test]
-fn check_output_stays_text_in_every_webhook_format() {
+fn markup_in_check_output_is_escaped_in_every_webhook_format() {
     let receiver = Receiver::start();
     let base = format!("http://{}", receiver.address);
     let config = [
@@ -52,7 +52,7 @@ fn check_output_stays_text_in_every_webhook_format() {
 }
 
 #[test]
-fn failing_notifiers_are_reported_without_secrets_and_block_no_other() {
+fn failing_notifiers_are_reported_without_secrets_and_block_no_other_notifier() {
     const SECRET: &str = "XXSECRETXX";
     let receiver = Receiver::start();
     let base = format!("http://{}", receiver.address);
@@ -89,7 +89,7 @@ fn failing_notifiers_are_reported_without_secrets_and_block_no_other() {
         assert!(!text.contains(SECRET), "{text}");
     }
 
-    // A corrected block delivers its queue, and a removed block loses its state.
+    // A corrected notifier delivers its queued messages, and a removed notifier loses its state.
     server.reload(&[plugin, block("rejected", "/ok/fixed")].concat());
     assert_eq!(receiver.wait_for("/ok/fixed", 1)[0].json()["event"], "failure");
     until(TIMEOUT, "deleted state", || (status(&server.agent, "denied") == Value::Null).then_some(()));

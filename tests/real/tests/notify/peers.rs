@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set, status};
 
-/// An Alertmanager without clustering, in which an alert without an end time expires after 2 seconds.
+/// Starts an Alertmanager without clustering, in which an alert without an end time expires after 2 seconds.
 fn alertmanager() -> Peer {
     Peer::start(|directory, address| {
         let config = directory.join("alertmanager.yml");
@@ -53,7 +53,8 @@ fn an_alertmanager_alert_fires_until_its_recovery() {
     let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert_eq!((&alert["annotations"]["description"], &alert["labels"]["service"]), (&json!(MARKUP), &json!("pump")));
 
-    // The sample is newer than the alert. When it has expired, the alert has outlived resolve_timeout too.
+    // The sample alert from `notify test` is newer than the real alert. Once the sample has expired, the real alert has
+    // also outlived `resolve_timeout`.
     until(TIMEOUT, "empty queue", || (status(&server.agent, "am")["Queued"] == 0).then_some(()));
     let (is_ok, output) = server.agent.command(&["notify", "test"]);
     assert!(is_ok, "{output}");

@@ -32,7 +32,8 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// Accepts every path except those below `/missing`, for which it quotes the path in a 404 response.
+    /// Starts the server. It accepts every path except those below `/missing`, for which it quotes the path in a 404
+    /// response.
     pub fn start() -> Receiver {
         let (is_offline, accepted) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<Posted>>>::default());
         let shared = (Arc::clone(&is_offline), Arc::clone(&accepted));

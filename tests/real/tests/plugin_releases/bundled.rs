@@ -44,7 +44,8 @@ fn a_bundled_plugin_runs_until_a_published_version_passes_its_trials() {
 #[test]
 fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respond() {
     let site = Site::new();
-    // The published plugin predates the agent, so it takes over although it would fail a trial.
+    // The plugin was published before the agent started, so it replaces the bundled plugin although it would fail a
+    // trial.
     let (bundled, published) = (install(&site), site.broken());
     let server = site.start_server(&[]);
     site.push(&published);
@@ -59,7 +60,7 @@ fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respo
 }
 
 #[test]
-fn a_block_can_require_the_bundled_plugin() {
+fn a_plugin_block_can_require_the_bundled_plugin() {
     let site = Site::new();
     let (bundled, block) = (install(&site), r#"plugin "trivial" { bundled = true }"#);
     let server = site.start_server(&[PUBLISHED]);
@@ -69,7 +70,8 @@ fn a_block_can_require_the_bundled_plugin() {
 
     assert_eq!(wait_until_running(&site.start_server(&[block, CHECK]), &bundled)["Origin"], "bundled");
 
-    // A component is the fallback for damaged code, unless the agent has no compiler. wasmtime would run this file.
+    // If the precompiled code is damaged, the agent falls back to the component, unless the agent has no compiler.
+    // wasmtime itself would run this damaged file.
     let mut code = std::fs::read(&bundled).unwrap();
     code[20_000..24_000].fill(0);
     std::fs::write(&bundled, code).unwrap();

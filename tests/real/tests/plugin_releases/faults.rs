@@ -1,4 +1,4 @@
-//! A plugin that crashes the agent, or for which the system has no memory, fails no other work.
+//! A plugin that crashes the agent, or for which the system has no memory, does not make other work fail.
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -44,7 +44,7 @@ fn the_agent_starts_without_a_plugin_that_crashes_it() {
 }
 
 #[test]
-fn a_check_waits_while_the_system_denies_memory() {
+fn a_plugin_check_keeps_its_status_while_memory_allocation_fails() {
     let site = Site::new();
     let plugin = site.good(1);
     let mut server = site.start_server(&[&block(&plugin), CHECK]);
@@ -70,13 +70,13 @@ fn plugin_checks_pass_in_a_small_address_space() {
     let site = Site::new();
     let plugin = site.good(1);
     let config = site.config("server", &[&block(&plugin), CHECK]);
-    // For a release binary, this is about `ulimit -v 262144`.
+    // For a release binary, the address space limit below is about `ulimit -v 262144`.
     let binary_kib = fs::metadata(Binary::Peer.path()).expect("the binary exists").len() >> 10;
     let mut command = Command::new("bash");
     command
         .args(["-c", &format!("ulimit -v {}; exec \"$0\" \"$@\"", (230 << 10) + binary_kib)])
         .arg(Binary::Peer.path());
-    // The static binary's C library reserves nothing for each thread.
+    // Use one malloc arena to mimic the static binary, whose C library reserves no memory for each thread.
     command.env("MALLOC_ARENA_MAX", "1");
 
     let server = Agent::spawn(command, site.server, &["-server", "-bootstrap", "-config-file", &config]);

@@ -49,7 +49,7 @@ fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
 }
 
 #[test]
-fn an_edge_agent_names_what_it_lacks_and_loads_variants_that_are_added_later() {
+fn an_edge_agent_reports_a_missing_or_untrusted_variant_and_loads_one_added_later() {
     let site = Site::new();
     let (_server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED, CHECK]));
     let (good, (foreign_key, _)) = (site.good(1), site.keygen("foreign.key"));
@@ -112,7 +112,7 @@ fn a_rollback_keeps_its_variants_through_later_pushes() {
 }
 
 #[test]
-fn a_signed_precompiled_file_is_published_as_before() {
+fn a_signed_precompiled_file_can_be_pushed_and_runs_on_server_and_edge_agent() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED, CHECK];
     let (server, edge) = (site.start_server(&config), site.start_edge(&config));
@@ -125,7 +125,7 @@ fn a_signed_precompiled_file_is_published_as_before() {
     }
 }
 
-/// Writes `FILE.release` with one variant, as a binary whose wasmtime is `offset` major versions newer would.
+/// Writes `FILE.release` with one variant, as if built by a binary whose wasmtime is `offset` major versions newer.
 fn write_release_of_another_engine(site: &Site, file: &str, offset: i32) -> EngineVersion {
     let path = format!("{file}.release");
     site.run(&["plugin", "sign", file, "-key", &site.key, "-release", "-target", ARCH]);

@@ -22,10 +22,10 @@ use real::pool::until;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Covers several compilations on a busy machine.
+/// The timeout for each wait. It allows for several compilations on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A published plugin and a check that uses it.
+/// The configuration of a published plugin. `CHECK` configures a check that uses the plugin.
 const PUBLISHED: &str = r#"plugin "trivial" {}"#;
 const CHECK: &str = r#"service { name = "web" check { plugin = "trivial" interval = "1s" } }"#;
 
@@ -48,7 +48,7 @@ impl Site {
         site
     }
 
-    /// Returns the key file and the setting that trusts the key.
+    /// Generates a signing key, and returns the key file and the setting that trusts the key.
     fn keygen(&self, name: &str) -> (String, String) {
         let file = self.path(name).display().to_string();
         let output = self.run(&["plugin", "keygen", "-out", &file]);
@@ -64,7 +64,7 @@ impl Site {
         write(self.directory.path(), &format!("good-{number}.wasm"), &another_version(&guest("trivial"), number))
     }
 
-    /// Writes a version that loads, but whose schema rejects the check's config.
+    /// Writes a version of the plugin `trivial` that loads, but whose schema rejects the check's config.
     fn broken(&self) -> String {
         let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
         let mut component = guest("trivial");
@@ -103,7 +103,8 @@ impl Site {
         agent
     }
 
-    /// Runs a command against the server. Returns its standard output and error, as `Err` if it fails.
+    /// Runs a command against the server. Returns the command's standard output and error, as `Err` if the command
+    /// fails.
     fn try_run(&self, words: &[&str]) -> Result<String, String> {
         let mut command = Command::new(Binary::Peer.path());
         let done = command.args(words).env("CONSUL_HTTP_ADDR", format!("{}:8500", self.server)).output();
@@ -139,7 +140,7 @@ fn wait_for(agent: &Agent, pointer: &str, part: &str) -> Value {
     })
 }
 
-/// Waits until the agent runs this file and its check passes.
+/// Waits until the agent runs the plugin in `file` and the plugin's check passes.
 fn wait_until_running(agent: &Agent, file: &str) -> Value {
     let status = wait_for(agent, "/Serving/Digest", &digest(file));
     until(PATIENCE, "passing check", || {

@@ -1,4 +1,4 @@
-//! The last good version and the last rejection survive a restart.
+//! A plugin's last good version and its last rejected version are remembered across a restart.
 
 use std::fs;
 
@@ -55,7 +55,8 @@ fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
     install(&site, &good);
     let server = site.start_server(&[&block, CHECK]);
     wait_until_running(&server, &good);
-    // Nothing is saved during trials, so this is the state after a crash at any point in them.
+    // The agent saves nothing during trials, so a kill here leaves the same state as a crash at any point in the
+    // trials.
     server.kill();
     install(&site, &broken);
 
@@ -65,7 +66,7 @@ fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
 }
 
 #[test]
-fn a_changed_block_tests_the_version_again_and_a_changed_source_starts_afresh() {
+fn changed_settings_retest_a_rejected_version_and_a_new_path_resets_the_state() {
     let site = Site::new();
     let (server, good, broken) = after_a_rejection(&site);
     server.kill();
@@ -148,7 +149,7 @@ fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials(
     assert_eq!(status["Serving"]["Digest"], digest(&good));
 }
 
-/// A copy of `component` whose schema requires a field that no config has.
+/// Writes a copy of `component` whose schema requires a field that no config has.
 fn requiring_another_field(site: &Site, component: &[u8], field: &str) -> String {
     let required = format!("\"required\": [\"{field}\"");
     let start = component.windows(required.len()).position(|window| window == required.as_bytes());

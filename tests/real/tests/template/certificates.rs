@@ -1,4 +1,4 @@
-//! Sprig's functions for keys and certificates, with OpenSSL as the judge.
+//! Sprig's functions for keys and certificates. OpenSSL verifies their output.
 
 use real::tools::expect_success;
 

@@ -4,12 +4,13 @@ use real::http::get;
 
 use super::*;
 
-/// Renders `count` keys and a prefix, and changes some of them.
+/// Renders a template that reads `count` keys and a prefix, changes some keys, and waits for each change to be
+/// rendered.
 fn follow_keys(agent: &Agent, folder: &Path, count: usize) -> RunningCommand {
     let mut text = r#"{{ range ls "tree" }}{{ .Value }}{{ end }}"#.to_owned();
     text.extend((0..count).map(|number| format!(r#"{{{{ keyOrDefault "a b/{number}" "" }}}}"#)));
     config_file(folder, "t", &text);
-    // No change may depend on the end of a wait.
+    // Use a long wait time, so that a change cannot be picked up merely because a blocking query timed out.
     config_file(folder, "config.hcl", "block_query_wait = \"10m\"");
     put(agent.address, "/v1/kv/tree/first", "-");
     let running = RunningCommand::start(template(folder, agent.address, &["-config=config.hcl", "-template=t:out"]));
@@ -25,7 +26,7 @@ fn follow_keys(agent: &Agent, folder: &Path, count: usize) -> RunningCommand {
 }
 
 #[test]
-fn many_keys_stay_below_the_connection_limit_and_survive_a_restart() {
+fn a_template_with_many_keys_stays_below_the_connection_limit_across_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, address) = (directory.path(), unique_address());
     let start = || {
@@ -43,7 +44,7 @@ fn many_keys_stay_below_the_connection_limit_and_survive_a_restart() {
 }
 
 #[test]
-fn changes_arrive_from_consul_which_has_no_streams() {
+fn a_template_receives_changes_from_consul_which_has_no_streams() {
     let directory = tempfile::tempdir().unwrap();
     drop(follow_keys(&start_agent(Binary::Consul), directory.path(), 5));
 }

@@ -21,7 +21,8 @@ fn agent_with(folder: &Path, config: &str, templates: &[&str]) -> Agent {
     agent
 }
 
-/// Waits until the first template's error contains `text`, or is empty like it. Returns all states.
+/// Waits until the first template's error contains `text`. An empty `text` waits until there is no error. Returns the
+/// states of all templates.
 fn wait_for_error(agent: &Agent, text: &str) -> Value {
     until(AGENT_TIMEOUT, &format!("the error {text:?}"), || {
         let states = get(agent.address, "/v1/agent/templates");
@@ -38,7 +39,7 @@ fn failing_count(agent: &Agent) -> f64 {
     ours.filter_map(|gauge| gauge["Value"].as_f64()).sum()
 }
 
-/// What `lictor doctor` reports about the first template.
+/// Returns the finding of `lictor doctor` about the first template.
 fn diagnosis(agent: &Agent) -> String {
     let mut command = Command::new(Binary::Lictor.path());
     command.args(["doctor", "-format=json"]).env("CONSUL_HTTP_ADDR", format!("{}:8500", agent.address));

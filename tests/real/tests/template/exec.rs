@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
-/// Logs its signals, and its ID once the traps are set.
+/// The child program: a shell script that logs the signals it receives, and writes its PID once its traps are set.
 const PROGRAM: &str = "#!/bin/sh
 for name in HUP ALRM; do trap \"echo $name >>log\" $name; done
 trap 'echo INT >>log; exit 0' INT
@@ -27,7 +27,7 @@ fn script(folder: &Path, name: &str, text: &str) {
     fs::set_permissions(config_file(folder, name, text), fs::Permissions::from_mode(0o755)).expect("our own file");
 }
 
-/// Renders `t` without a terminal, and logs to the file `stderr`.
+/// Starts `lictor template` for the template file `t`, without a terminal and with its log in the file `stderr`.
 fn start_logged(folder: &Path, words: &[&str]) -> RunningCommand {
     let mut command = template(folder, unique_address(), &[&["-template=t:out"], words].concat());
     command.stdin(Stdio::null()).stderr(fs::File::create(folder.join("stderr")).expect("our own file"));
@@ -93,7 +93,7 @@ fn signals_are_forwarded_in_once_mode_and_during_the_splay() {
 }
 
 #[test]
-fn without_a_program_only_stop_signals_end_the_command() {
+fn without_exec_only_stop_signals_terminate_lictor_template() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     config_file(folder, "input", "1");
@@ -108,7 +108,7 @@ fn without_a_program_only_stop_signals_end_the_command() {
 }
 
 #[test]
-fn all_commands_run_before_a_failure_ends_the_command() {
+fn all_template_commands_run_before_a_failed_command_ends_lictor_template() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     config_file(folder, "t", "x");
@@ -122,14 +122,14 @@ fn a_stop_signal_during_a_reload_is_not_lost() {
     for signal in [Signal::INT, Signal::TERM] {
         let directory = tempfile::tempdir().unwrap();
         let (folder, log) = (directory.path(), directory.path().join("log"));
-        // The child outlasts its kill signal, so that the reload waits for it.
+        // The child survives its kill signal, so that the reload has to wait for the child.
         let words = ["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"];
         let mut running = supervise(folder, &words);
         running.signal(Signal::HUP);
         wait_for(&log, "started\nALRM\n");
         running.signal(signal);
         if signal == Signal::INT {
-            // Unlike SIGTERM, the kill signal is not forwarded.
+            // SIGINT is the kill signal of `lictor template`. Unlike SIGTERM, it is not forwarded to the child.
             kill_process(Pid::from_raw(program_id(folder).parse().unwrap()).unwrap(), Signal::TERM).unwrap();
         }
         assert_eq!(running.code(), Some(12));
@@ -137,7 +137,7 @@ fn a_stop_signal_during_a_reload_is_not_lost() {
 }
 
 #[test]
-fn a_wrapper_receives_signals_alone_and_leaves_no_process_behind() {
+fn signals_reach_only_a_wrapper_script_but_stopping_it_also_ends_its_children() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     let wrapper = "#!/bin/sh\ntrap 'echo wrapper >>log' ALRM\n./program &\nwhile :; do sleep 0.05; done\n";
@@ -167,7 +167,7 @@ fn a_child_that_exits_leaves_no_background_process() {
 }
 
 #[test]
-fn a_reload_with_a_mistake_keeps_the_child_and_missing_data_is_logged() {
+fn a_failed_reload_keeps_the_child_running_and_missing_data_is_logged() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     config_file(folder, "c.hcl", "");
@@ -192,7 +192,7 @@ fn a_reload_with_a_mistake_keeps_the_child_and_missing_data_is_logged() {
 }
 
 #[test]
-fn a_stop_signal_during_a_restart_reaches_the_old_child_and_no_new_one_starts() {
+fn a_stop_signal_during_a_restart_reaches_the_old_child_and_no_new_child_starts() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     let mut running = supervise(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"]);

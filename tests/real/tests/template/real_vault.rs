@@ -36,7 +36,7 @@ impl Vault {
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(std::env::var("VAULT").expect("VAULT is the path of the vault binary"));
         self.connect(command.args(line.split(' ')));
-        // No update checks, cloud probes or desktop keyrings.
+        // Disable update checks, cloud probes and desktop keyrings.
         command.envs([
             ("CHECKPOINT_DISABLE", "1"),
             ("AWS_EC2_METADATA_DISABLED", "true"),
@@ -76,7 +76,8 @@ fn templates_follow_rotating_secrets() {
     let reader = RunningCommand::start(vault.template(text, &words));
     assert_eq!(vault.next_output(""), "[app] one");
 
-    // A template's own token is renewed up to its maximum TTL, which is longer than the reader's period.
+    // A token that a template creates is renewed up to its maximum TTL, which is longer than the period of the reader's
+    // token.
     let text = r#"{{ with secret "auth/token/create" "policies=reader" "ttl=6s" "explicit_max_ttl=15s" }}{{ .Auth.ClientToken }}{{ end }}"#;
     let folder = vault.directory.path();
     config_file(folder, "token.ctmpl", text);

@@ -28,7 +28,7 @@ fn a_restart_does_not_render_a_healthy_service_as_gone() {
     agent.kill();
     fs::remove_file(folder.join("log")).unwrap();
     let _agent = start("1000h");
-    // The agent has compared its checks with the catalog once it syncs another service.
+    // Once the agent has synced another service, it has also compared its checks with the catalog.
     put(address, "/v1/agent/service/register", r#"{"Name": "marker"}"#);
     until(AGENT_TIMEOUT, "the first sync", || get(address, "/v1/catalog/services").get("marker").map(drop));
     put(address, "/v1/kv/k", "!");

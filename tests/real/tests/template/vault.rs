@@ -1,4 +1,4 @@
-//! The Vault functions against a mock server. `real_vault` runs them against Vault itself.
+//! The Vault template functions against a mock server. `real_vault` tests the same functions against Vault itself.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// A Vault that logs each request as `METHOD TARGET TOKEN BODY`.
+/// A mock Vault server that logs each request as `METHOD TARGET TOKEN BODY`.
 pub(super) struct MockVault {
     pub(super) url: String,
     requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl MockVault {
-    /// `respond` receives the path below `/v1/` and the number of earlier requests for it.
+    /// Starts the server. `respond` receives the path below `/v1/` and the number of earlier requests for that path.
     pub(super) fn start(respond: impl Fn(&str, usize) -> (u16, Value) + Send + 'static) -> MockVault {
         let listener = TcpListener::bind((unique_address(), 0)).expect("a free port");
         let vault = MockVault {
@@ -131,7 +131,7 @@ fn a_wrapped_token_is_unwrapped_once_and_a_new_token_file_fetches_secrets_again(
 }
 
 #[test]
-fn a_certificate_in_the_destination_is_reused() {
+fn pki_cert_reuses_the_certificate_in_the_destination_file() {
     let vault = MockVault::start(|_, _| {
         let directory = tempfile::tempdir().unwrap();
         for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
@@ -141,7 +141,7 @@ fn a_certificate_in_the_destination_is_reused() {
         }
         let files = ["dc1-server-consul-0.pem", "dc1-server-consul-0-key.pem", "consul-agent-ca.pem"];
         let [leaf, key, ca] = files.map(|name| fs::read_to_string(directory.path().join(name)).unwrap());
-        // As with `format=pem_bundle`.
+        // Return the key and both certificates in one field, as Vault does for `format=pem_bundle`.
         let bundle = format!("{key}{leaf}{ca}");
         (200, json!({"data": {"certificate": bundle.trim(), "private_key": key.trim(), "issuing_ca": ca.trim()}}))
     });
@@ -241,11 +241,11 @@ fn a_kubernetes_login_is_repeated_with_the_current_file_when_its_token_is_revoke
 }
 
 #[test]
-fn a_connection_error_quotes_no_parameters() {
+fn a_vault_connection_error_omits_the_query_parameters() {
     let directory = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind((unique_address(), 0)).unwrap();
     let vault = MockVault { url: format!("http://{}", listener.local_addr().unwrap()), requests: Arc::default() };
-    // Answers the lookup of the mount, and closes the connection of the read itself.
+    // The server responds to the mount lookup, but closes the connection when the secret itself is read.
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);

@@ -5,7 +5,7 @@ use std::fs;
 
 use super::root;
 
-/// The dependencies of a crate, including those that it has through other crates under `agent/`.
+/// Returns the dependencies of a crate, including its transitive dependencies through other crates under `agent/`.
 fn dependencies(name: &str) -> BTreeSet<String> {
     let manifest = fs::read_to_string(root().join(format!("agent/{name}/Cargo.toml"))).expect("the crate exists");
     let section = manifest.lines().skip_while(|line| *line != "[dependencies]").skip(1);
@@ -31,7 +31,7 @@ fn assert_independent(crates: &[&str], banned: &[&str]) {
 }
 
 #[test]
-fn the_rules_need_no_runtime() {
+fn compat_render_gossip_and_core_depend_on_no_runtime_or_storage_crate() {
     assert_independent(&["compat", "render", "gossip", "core"], &["tokio", "hyper", "redb", "openraft", "wasmtime"]);
 }
 

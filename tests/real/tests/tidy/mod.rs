@@ -72,7 +72,7 @@ fn the_compat_render_and_core_crates_do_no_io() {
     }
     for path in rules {
         let text = fs::read_to_string(&path).expect("source is text");
-        // An injected random number generator is allowed; a self-seeding one is not.
+        // An injected random number generator is allowed; a self-seeding generator is not.
         let seeded = ["rand::rng()", "SysRng", "ThreadRng"];
         let outside = ["std::fs", "std::net::Tcp", "std::net::Udp", "SystemTime::now", "std::time::Instant"];
         for banned in outside.into_iter().chain(seeded) {

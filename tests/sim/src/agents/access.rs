@@ -15,7 +15,7 @@ use crate::world::Report;
 /// The timeout for the cluster to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to watch for a second token.
+/// How long to verify that no second management token appears.
 const QUIET: Duration = Duration::from_secs(2);
 
 fn world(seed: u64) -> World {
@@ -25,7 +25,8 @@ fn world(seed: u64) -> World {
     world
 }
 
-/// Kills the leader while a client bootstraps ACLs, retrying until it gets a response. Call outside a runtime.
+/// Kills the leader while a client bootstraps ACLs. The client retries until it gets a response. Call outside a
+/// runtime.
 ///
 /// # Panics
 /// When a client panics.
@@ -60,7 +61,7 @@ fn management_token_count(host: &Host) -> Option<usize> {
 }
 
 impl World {
-    /// Repeats an anonymous request until its status is one of `statuses`, and returns that response.
+    /// Repeats an anonymous request until the response status is one of `statuses`, and returns that response.
     fn request_until_status(
         &mut self,
         method: &'static str,

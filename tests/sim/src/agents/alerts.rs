@@ -26,19 +26,20 @@ const SERVERS: usize = 3;
 /// The notifier under test.
 const OPS: &str = "ops";
 
-/// A notifier whose receiver never responds. It must not delay the other one.
+/// A notifier whose receiver never responds. It must not delay the notifier under test.
 const HANGING: &str = "hanging";
 
-/// Longer than an election, so that a failover is not a pause in the flapping.
+/// The notifiers' flap window. It is longer than an election, so that a failover does not look like a pause in the
+/// flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(15);
 
-/// Covers an election and the longest backoff.
+/// The timeout for each wait. It allows for an election and the longest backoff.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 struct Inbox {
     is_offline: bool,
-    /// The ID in every attempt, including the failed ones.
+    /// The message IDs of all delivery attempts, including failed attempts.
     attempted: BTreeSet<String>,
     received: Vec<Notification>,
 }
@@ -162,7 +163,7 @@ impl Scenarios<'_> {
             }
         }
         self.expect("link", &[Event::Failure])?;
-        // Neither a steady failure nor a clock step writes anything.
+        // Neither a check that keeps failing nor a clock step writes to the alert collection.
         let index = |this: &Self| this.read(|state| state.documents_changed(Collection::Alert));
         let before = index(self);
         self.world.hosts.iter().for_each(|host| host.wall.set(-86_400_000));
@@ -174,7 +175,8 @@ impl Scenarios<'_> {
         self.expect("link", &[Event::Failure, Event::Recovery])
     }
 
-    /// The backup has neither the check nor its alert, but the receiver still gets the recovery.
+    /// Restores a backup that has neither the failing check nor its alert, and verifies that the receiver still gets
+    /// the recovery.
     fn restore(&mut self) -> Result<(), String> {
         let backup = self.world.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
         self.set("fan", "critical")?;
@@ -201,7 +203,7 @@ impl Scenarios<'_> {
         self.until("the state of the removed notifiers is deleted", |this| this.read(is_empty) == Some(true))
     }
 
-    /// Crashes or isolates the leader until there is another one.
+    /// Crashes or isolates the leader until another server is the leader.
     fn disturb_leader(&mut self) {
         let Some(leader) = self.leader() else { return };
         let ip = self.world.hosts[leader].ip;

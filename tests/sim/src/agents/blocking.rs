@@ -25,7 +25,8 @@ struct Shared {
     changed: Condvar,
 }
 
-/// Lets a runtime and its blocking thread take turns. Must be dropped before the runtime, which joins the thread.
+/// A gate that makes a runtime and its blocking thread take turns. The gate must be dropped before the runtime, which
+/// joins the thread.
 pub(super) struct BlockingGate(Arc<Shared>);
 
 impl BlockingGate {
@@ -35,7 +36,7 @@ impl BlockingGate {
         builder
             .max_blocking_threads(1)
             .thread_keep_alive(Duration::ZERO)
-            // This is the only hook that runs on the spawning thread.
+            // `thread_name_fn` is the only hook that runs on the spawning thread.
             .thread_name_fn(move || {
                 spawn.change(Worker::Absent, Worker::Waiting);
                 "blocking".to_owned()

@@ -1,7 +1,7 @@
 //! The HTTP clients of a simulated cluster. They treat all agents as interchangeable.
 //!
 //! There are KV and lock clients, whose histories must be linearizable; ledger writers, whose acknowledged pages must
-//! survive; a registrar for one service; and watchers. Each reports its requests and responses to the invariant
+//! survive; a registrar for one service; and watchers. Each client reports its requests and responses to the invariant
 //! checkers.
 
 use std::sync::atomic::Ordering;
@@ -148,7 +148,7 @@ async fn change(scene: &ClientContext, client: &mut Client, call: &Call, asked: 
 async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str) -> Option<(Key, u64)> {
     let believes_itself = scene.plan.bugs.stale_leader_reads && scene.believes_is_leader(door);
     let mode = match (believes_itself, scene.plan.freezes_clocks, scene.below(10)) {
-        // The injected bug.
+        // A stale read here is the injected bug `stale_leader_reads`.
         (true, _, _) => "?stale",
         (false, true, _) | (false, false, 0..3) => "?consistent",
         (false, false, _) => "",
@@ -174,7 +174,7 @@ async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str)
     Some((Key { value, holder }, entry["ModifyIndex"].as_u64().unwrap_or(0)))
 }
 
-/// Writes each of its own pages once, and records which writes were acknowledged.
+/// Runs a ledger writer, which writes each of its pages (KV keys) once and records which writes were acknowledged.
 pub async fn ledger(scene: ClientContext, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 250).await;
@@ -221,11 +221,11 @@ pub async fn changer(scene: ClientContext) {
     }
 }
 
-/// Changes the watched key in consecutive log entries, and then leaves it alone, so that no later change hides a lost
-/// wake-up. Runs after the other writers have stopped.
+/// Changes the watched key in consecutive log entries, and then leaves the key alone, so that no later change hides a
+/// lost wake-up. Runs after the other writers have stopped.
 pub async fn last_changes(scene: ClientContext) {
     let (_, mut client) = scene.any("changer");
-    // The first pause lets the other writers finish. The last key moves the log past the watched key.
+    // The first pause lets the other writers finish. The last write moves the log index past the watched key's index.
     for (key, pause_ms) in [("unwatched", 800), (WATCHED, 50), (WATCHED, 0), ("unwatched", 0)] {
         while put(&mut client, &format!("/v1/kv/{key}"), &scene.next_value().to_string()).await.is_none() {}
         scene.pause(pause_ms, pause_ms).await;
@@ -236,12 +236,12 @@ pub async fn last_changes(scene: ClientContext) {
 /// Watches the watched key with blocking queries, switching agents periodically.
 pub async fn watcher(scene: ClientContext, number: u64) {
     while scene.running.load(Ordering::Relaxed) {
-        // Query only servers: a client agent would forward to an arbitrary one.
+        // Query only servers: a client agent would forward the query to an arbitrary server.
         let door = scene.below(scene.plan.servers);
         let mut client = scene.client(&format!("watcher{number}"), door);
         let mut seen = 0;
         for _ in 0..1 + scene.below(20) {
-            // A stale query tests this agent's own state, whether or not it is the newest.
+            // A stale query tests this agent's own state, whether or not that state is the newest.
             let past = if scene.plan.bugs.late_subscriptions { seen + 2 } else { seen };
             let path = format!("/v1/kv/{WATCHED}?stale&wait=60s&index={past}");
             let asleep = scene.register_query(door, seen);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_core::state::tables::UnixMs;
 
-/// Wall time when every world starts: 2026-01-01T00:00:00Z.
+/// The wall time at which every simulation starts: 2026-01-01T00:00:00Z.
 const EPOCH_MS: UnixMs = 1_767_225_600_000;
 
 /// The length of a simulation step, in microseconds. It is the resolution of tokio's timers.

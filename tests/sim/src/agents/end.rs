@@ -82,8 +82,8 @@ impl World {
         wrong.map(|host| format!("serfHealth of {} is {:?}", host.name, healths.get(&host.name)))
     }
 
-    /// Describes a host that this agent does not see as an alive member. An agent that lost its member list in a crash
-    /// may relearn it only at the next state exchange.
+    /// Describes a host that the agent on `host` does not see as an alive member. An agent that lost its member list in
+    /// a crash may relearn the list only at the next state exchange.
     fn missing_member(&self, host: &Host) -> Option<String> {
         let roster = host.life.as_ref()?.with_agent(|agent| agent.gossip().roster())?;
         let lives = |name: &str| {
@@ -122,7 +122,7 @@ impl World {
     }
 }
 
-/// Returns the status of a check on every node that has it.
+/// Returns the status of the check `id` on every node that has this check.
 fn statuses(state: &State, id: &str) -> BTreeMap<String, Status> {
     let of_id = state.checks.iter().filter(|check| check.id.eq_ignore_ascii_case(id));
     of_id.map(|check| (check.node.to_ascii_lowercase(), check.status)).collect()

@@ -1,6 +1,6 @@
 //! One run of an agent process, from its start until it exits or is killed.
 //!
-//! Each run has its own runtime, which gives it its own clock and lets a kill drop all its tasks at once. The disk,
+//! Each run has its own runtime, so the run has its own clock and a kill drops all its tasks at once. The disk,
 //! addresses and wall time belong to the host.
 
 use std::future::Future;
@@ -37,15 +37,15 @@ pub struct AgentDependencies {
     pub network: HostNetwork,
     /// The host's disk.
     pub disks: SimDisks,
-    /// Runs the agent's health checks.
+    /// The prober that runs the agent's health checks.
     pub prober: Arc<dyn Prober>,
-    /// Delivers the messages of its notifiers.
+    /// The sender that delivers the messages of the agent's notifiers.
     pub notification_sender: Option<Arc<dyn NotificationSender>>,
 }
 
 /// One run of an agent process.
 pub struct AgentProcess {
-    /// Declared first, so that it is dropped before the runtime.
+    /// The gate for blocking work. It is declared first, so that it is dropped before the runtime.
     gate: BlockingGate,
     runtime: Runtime,
     seat: AgentSlot,
@@ -164,7 +164,7 @@ impl AgentProcess {
         }
     }
 
-    /// Starts a graceful shutdown. [`AgentProcess::failure`] returns a value once it is complete.
+    /// Starts a graceful shutdown. [`AgentProcess::failure`] returns a value once the shutdown is complete.
     pub fn stop(&self) {
         let running = std::mem::replace(&mut *self.seat(), ProcessState::Stopping);
         let seat = self.seat.clone();

@@ -1,7 +1,7 @@
 //! Sidecar proxies and an API gateway on client agents, through an upgrade, a canary deployment and server outages.
 //!
-//! One client agent runs the gateway `edge` and the callers `shop`, `batch` and `stranger`. The other runs two versions
-//! of the service `api`, whose intentions deny `stranger` and the path `/admin`.
+//! One client agent runs the gateway `edge` and the callers `shop`, `batch` and `stranger`. The other client agent runs
+//! two versions of the service `api`, whose intentions deny `stranger` and the path `/admin`.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -55,7 +55,7 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 /// The time in which a proxy must reject a request that it cannot deliver.
 const REJECTION_LIMIT: Duration = Duration::from_secs(30);
 
-/// The path of the requests that the intentions deny. The service must never receive one.
+/// The path of the requests that the intentions deny. The service must never receive such a request.
 const DENIED_PATH: &str = "/denied";
 
 /// A planted bug in the last step, in which an agent restarts without servers.
@@ -110,7 +110,8 @@ impl World {
         self.restart_without_servers(bug)
     }
 
-    /// Entries that an old server cannot read are rejected until it is upgraded.
+    /// Verifies that a gateway config entry is rejected while the server `old` cannot read it, and then upgrades that
+    /// server.
     fn upgrade_for_gateways(&mut self, old: usize) -> Result<(), String> {
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
         self.put(FRONT, "/v1/config", &defaults)?;
@@ -149,7 +150,7 @@ impl World {
         self.put(FRONT, REGISTER, &json!({"Name": "edge", "Kind": "api-gateway"}))
     }
 
-    /// Moves all traffic to `v2` in steps. The leader loses power at one of them.
+    /// Moves all traffic to `v2` in steps. The leader loses power at one of the steps.
     fn canary_without_a_leader(&mut self) -> Result<(), String> {
         let crash_at = self.scene.below(4);
         for (step, percent) in [10, 50, 90, 100].into_iter().enumerate() {
@@ -167,7 +168,8 @@ impl World {
         Ok(())
     }
 
-    /// `batch` and `stranger` have never connected, so no earlier decision about them can be cached.
+    /// Crashes all servers and verifies that intentions still apply. `batch` and `stranger` have never connected, so no
+    /// earlier decision about them can be cached.
     fn lose_all_servers(&mut self) -> Result<(), String> {
         let power_failed = self.random.below(2) == 0;
         (0..SERVERS).for_each(|place| self.crash(place, power_failed));
@@ -184,8 +186,8 @@ impl World {
         Ok(())
     }
 
-    /// An agent that restarts has no intentions, so it must not deliver any request until a server is back. Its callers
-    /// get an error instead of waiting forever.
+    /// Restarts an agent while all servers are down. The restarted agent has no intentions, so it must not deliver any
+    /// request until a server is back. Its callers get an error instead of waiting forever.
     fn restart_without_servers(&mut self, bug: Option<Bug>) -> Result<(), String> {
         (0..SERVERS).for_each(|place| self.crash(place, false));
         self.crash(BACK, false);
@@ -295,7 +297,7 @@ fn intentions(action_for_shop: &str) -> Value {
     ]})
 }
 
-/// Sends POST requests, which no proxy may repeat. Every one must succeed.
+/// Sends POST requests, which no proxy may repeat. Every request must succeed.
 async fn send_load(scene: ClientContext, address: SocketAddr, is_running: Arc<AtomicBool>) -> Result<(), String> {
     let mut client = scene.client_of("load", address);
     while is_running.load(Ordering::Relaxed) {
@@ -308,7 +310,7 @@ async fn send_load(scene: ClientContext, address: SocketAddr, is_running: Arc<At
     Ok(())
 }
 
-/// An instance of `api`.
+/// Runs an instance of `api` that responds with its version.
 async fn respond_with(version: &'static str, scene: ClientContext, network: HostNetwork, port: u16) {
     let address = ListenAddress::Tcp(SocketAddr::new(network.host.ip(), port));
     let listener = network.listen(&address).await.expect("the port is free");

@@ -157,7 +157,8 @@ impl World {
         }
     }
 
-    /// Runs until `is_done`, which is polled every 100 ms, or until `limit` elapses. Returns whether it is done.
+    /// Runs until `is_done`, which is polled every 100 ms, returns true, or until `limit` elapses. Returns whether
+    /// `is_done` returned true.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut World) -> bool) -> bool {
         let ends = self.ground.clock.after(limit);
         while self.ground.clock.us() < ends {

@@ -1,4 +1,4 @@
-//! Host address changes, and the host names that keep resolving to them.
+//! Host address changes, and the host names that keep resolving to the moved hosts.
 //!
 //! Wildcard listeners move with the host. Existing connections keep the old address and stall unless that address comes
 //! back.
@@ -10,7 +10,7 @@ use super::net::Net;
 use super::sockets::HostAddress;
 
 impl Net {
-    /// Changes the addresses of hosts atomically, so that they can be swapped.
+    /// Changes the addresses of several hosts atomically, so that hosts can swap addresses.
     pub fn relocate(&self, moves: &[(HostAddress, IpAddr)]) {
         let targets: BTreeMap<IpAddr, IpAddr> = moves.iter().map(|(host, to)| (host.ip(), *to)).collect();
         let target = |ip: IpAddr| targets.get(&ip).copied().unwrap_or(ip);

@@ -1,6 +1,7 @@
-//! NATs with metered uplinks. A host's NAT handles its traffic with other /24 networks, except that of the users.
+//! NATs with metered uplinks. A host's NAT handles the host's traffic with other /24 networks, except the network of
+//! the simulated users.
 //!
-//! A NAT admits only responses. It translates the addresses of datagrams, but not those of TCP connections.
+//! A NAT admits only responses. It translates the addresses of datagrams, but not the addresses of TCP connections.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -8,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use super::net::Net;
 use super::scene::CLIENT_IP;
 
-/// A UDP mapping expires this long after the last outbound datagram, in microseconds.
+/// The time after the last outbound datagram at which a UDP mapping expires, in microseconds.
 const MAPPING_US: u64 = 30_000_000;
 
-/// Header sizes, including IPv4's.
+/// The sizes of the UDP and TCP headers, each including the IPv4 header.
 const UDP_HEADER_BYTES: usize = 28;
 const TCP_HEADER_BYTES: usize = 52;
 
@@ -41,7 +42,7 @@ impl Nats {
         self.by_host.contains_key(&host) && is_remote(host, other)
     }
 
-    /// The host behind a public address. Any other address stands for itself.
+    /// Returns the host behind a NAT's public address. Any other address is returned unchanged.
     pub fn host_at(&self, address: IpAddr) -> IpAddr {
         self.by_host.iter().find(|(_, nat)| nat.public == address).map_or(address, |(host, _)| *host)
     }
@@ -50,7 +51,7 @@ impl Nats {
         self.by_host.get_mut(&host).filter(|_| is_remote(host, other))
     }
 
-    /// The source and destination with which a datagram arrives, unless a NAT drops it.
+    /// Returns the source and destination with which a datagram arrives, or `None` if a NAT drops the datagram.
     pub fn translate(
         &mut self,
         mut from: SocketAddr,
@@ -85,7 +86,7 @@ impl Nats {
 }
 
 impl Net {
-    /// Puts a host behind a new NAT with a new public address. Its open TCP connections go silent.
+    /// Puts a host behind a new NAT with a new public address. The host's open TCP connections go silent.
     pub fn replace_nat(&self, host: IpAddr, blocks_udp: bool) {
         let mut inner = self.inner();
         inner.nats.addresses_used += 1;

@@ -2,7 +2,7 @@
 //!
 //! One network carries all traffic, so a partition affects gossip, Raft and requests alike. Datagrams can be delayed,
 //! lost, duplicated and reordered. Stream bytes ([`super::streams`]) are delayed but ordered; they stall during a
-//! partition, and the stream breaks if it lasts. The network does not interpret payloads.
+//! partition, and the stream breaks if the partition lasts. The network does not interpret payloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -90,7 +90,8 @@ pub(super) struct Dial {
     answer: oneshot::Sender<io::Result<SimStream>>,
 }
 
-/// Actions deferred until the lock is released, because each may wake or drop something that reenters the network.
+/// Actions deferred until the network's lock is released, because each action may wake or drop something that reenters
+/// the network.
 #[derive(Default)]
 pub(super) struct Effects {
     pub wake: Vec<Waker>,
@@ -132,7 +133,7 @@ pub struct Net {
 pub(super) struct Inner {
     weather: NetworkConditions,
     pub(super) patience_us: (u64, u64),
-    /// See [`Net::forbid_reconnects`].
+    /// Whether the bug that [`Net::forbid_reconnects`] plants is active.
     pub(super) forbids_reconnects: bool,
     /// The blocked directions, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
@@ -218,8 +219,8 @@ impl Net {
         inner.up.insert(host, life);
     }
 
-    /// Marks a host as down. If only the process died, its kernel resets its connections. After a power failure, peers
-    /// get no reset until the host is up again.
+    /// Marks a host as down. If only the process died, the host's kernel resets the process's connections. After a
+    /// power failure, peers get no reset until the host is up again.
     pub fn crash(&self, host: IpAddr, power_failed: bool) {
         let late = self.delay();
         let mut inner = self.inner();
@@ -373,7 +374,7 @@ impl Net {
             let Some(open) = inner.connections.get(&connection) else { return };
             let (sender, receiver) = (&open.ends[1 - to], &open.ends[to]);
             let is_up = inner.life(receiver.host);
-            // A host that has changed its address sends nothing from the old one.
+            // A host that has changed its address sends nothing from the old address.
             let has_moved = !sender.is_gone && inner.life(sender.host) != Some(sender.life);
             if inner.is_cut(sender.host, receiver.host) || has_moved || open.is_unmapped || is_up.is_none() {
                 let open = inner.connections.get_mut(&connection).expect("it was there");

@@ -9,8 +9,8 @@ use super::hosts::Host;
 use super::life::AgentProcess;
 use crate::invariants::prefix::digest;
 
-/// The maximum time that a blocking query may stay blocked after its agent applies a change, in the agent's
-/// milliseconds.
+/// The maximum time that a blocking query may stay blocked after its agent applies a change, in milliseconds on the
+/// agent's clock.
 pub(super) const WAKE_DEADLINE_MS: u64 = 2_000;
 
 impl World {
@@ -51,7 +51,8 @@ impl World {
         }
     }
 
-    /// Compares an agent's state with other agents' at the same index, and its DNS answers with its state.
+    /// Compares an agent's state with the states of other agents at the same index, and compares the agent's DNS
+    /// answers with its state.
     pub(super) fn check_host_state(&self, host: &Host) {
         let Some(store) = host.life.as_ref().and_then(AgentProcess::store) else { return };
         let state = store.snapshot();
@@ -93,7 +94,8 @@ impl World {
 const QUESTION: &[u8] =
     b"\x00\x01\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03web\x07service\x06consul\x00\x00\x01\x00\x01";
 
-/// Checks that DNS lists the instance exactly when it is not critical. `web` has one instance, with one check.
+/// Checks that DNS lists the instance of `web` exactly when its check is not critical. `web` has one instance, with one
+/// check.
 fn lists_no_critical_instance(host: &Host, state: &State) -> Result<(), String> {
     let Some(answer) = host.life.as_ref().and_then(|life| life.ask_dns(QUESTION)) else { return Ok(()) };
     let check = state.checks.iter().find(|check| check.id == "web1").map(|check| check.status);

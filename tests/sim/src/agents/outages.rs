@@ -9,7 +9,7 @@ use super::{Plan, World};
 use crate::disk::Outage;
 use crate::world::Report;
 
-/// The longest until writes work again after the last outage has ended.
+/// The maximum time until writes work again after the last outage has ended.
 const RESUME: Duration = Duration::from_secs(15);
 
 /// Runs a seed with this number of servers.

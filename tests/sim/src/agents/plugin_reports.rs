@@ -19,7 +19,7 @@ use crate::world::Report as Outcome;
 
 const SERVERS: usize = 3;
 
-/// Covers failure detection, an election and the reporter's longest backoff.
+/// The timeout for each wait. It allows for failure detection, an election and the reporter's longest backoff.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The plugin version that all servers report, and the signals of their reporters.
@@ -50,7 +50,7 @@ impl World {
             fleet.changed.iter().for_each(|changed| changed.notify_one());
             self.expect_reports(0, &version, None)?;
 
-            // The reports do not change, so only the election can make the agents send them again.
+            // The reports do not change, so only the election can make the agents send the reports again.
             let is_leader =
                 |life: &AgentProcess| life.consensus().is_some_and(|consensus| consensus.leadership().is_self);
             let leader = self.hosts.iter().position(|host| host.life.as_ref().is_some_and(is_leader)).unwrap_or(0);
@@ -81,7 +81,7 @@ impl World {
         Ok(())
     }
 
-    /// Queries the server at `place` until every server is listed with `version`, except the one that is down.
+    /// Queries the server at `place` until every server is listed with `version`, except the server `down`.
     fn expect_reports(&mut self, place: usize, version: &str, down: Option<usize>) -> Result<(), String> {
         let entry =
             |server: usize| (self.hosts[server].name.clone(), (Some(server) != down).then(|| version.to_owned()));

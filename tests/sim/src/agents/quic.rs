@@ -15,18 +15,19 @@ use tokio::sync::mpsc;
 
 use super::net::{Datagram, Net};
 
-/// ECDSA signatures vary in length, and their randomness cannot be seeded. With jumbo frames a whole handshake flight
-/// fits one datagram, so that the number of datagrams depends only on the seed.
+/// The MTU of the QUIC socket. ECDSA signatures vary in length, and their randomness cannot be seeded. With jumbo
+/// frames a whole handshake flight fits one datagram, so that the number of datagrams depends only on the seed.
 const MTU: u16 = 9_000;
 
-/// With the planted bug, handshakes with an address stop this long after the first one, in microseconds.
+/// The time after the first datagram from an address in which the planted bug still allows handshakes with that
+/// address, in microseconds.
 const FIRST_CONNECTION_US: u64 = 10_000_000;
 
 struct Socket {
     net: Net,
     address: SocketAddr,
     rx: Mutex<mpsc::Receiver<Datagram>>,
-    /// When each address first sent a datagram.
+    /// The time at which each address first sent a datagram.
     first_contact_us: Mutex<BTreeMap<SocketAddr, u64>>,
 }
 

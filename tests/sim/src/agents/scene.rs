@@ -41,15 +41,15 @@ pub struct ClientContext {
 /// The invariant checkers.
 #[derive(Default)]
 pub struct Checks {
-    /// One leader per term.
+    /// The checker that each term has at most one leader.
     pub leaders: Leaders,
-    /// Equal applied prefixes.
+    /// The checker that all servers apply the same log prefix.
     pub prefixes: Prefixes,
-    /// Acknowledged writes survive.
+    /// The checker that acknowledged writes survive.
     pub durability: Durability,
-    /// Indexes never decrease on one agent.
+    /// The checker that indexes never decrease on one agent.
     pub index: IndexOrder,
-    /// Histories of keys are linearizable.
+    /// The checker that the histories of keys are linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
     pub asleep: Vec<(u64, PendingQuery)>,
@@ -69,9 +69,9 @@ pub struct PendingQuery {
     pub door: usize,
     /// The index that the query is blocking on.
     pub seen: u64,
-    /// The run number of that agent's process.
+    /// The run number of the agent process that received the query.
     pub life: u64,
-    /// The agent's uptime when its state was first found to be past that index.
+    /// The agent's uptime when its state was first found to be past the index `seen`.
     pub overdue_since_ms: Option<u64>,
 }
 
@@ -129,7 +129,7 @@ impl ClientContext {
         Client::new(name, address, self.network.clone(), &self.trace)
     }
 
-    /// Returns the index of a random agent, which may be down, and a client for it.
+    /// Returns the index of a random agent, which may be down, and a client for that agent.
     pub fn any(&self, name: &str) -> (usize, Client) {
         let door = self.below(self.doors.len());
         (door, self.client(name, door))

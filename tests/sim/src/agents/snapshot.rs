@@ -14,7 +14,7 @@ use crate::world::Report;
 /// The timeout for the cluster to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Enough keys, with `VALUE_BYTES` each, for a snapshot of several chunks.
+/// The number of keys. With `VALUE_BYTES` each, they make a snapshot of several chunks.
 const KEYS: usize = 50;
 const VALUE_BYTES: usize = 20_000;
 
@@ -32,7 +32,7 @@ pub fn restore(seed: u64) -> Report {
     world.report()
 }
 
-/// Returns the first letters of a server's values, with consecutive duplicates removed.
+/// Returns the first letters of a server's KV values, with consecutive duplicates removed.
 fn values(host: &Host) -> Option<String> {
     let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
     let value = |number| state.kv.get(&key(number)).and_then(|entry| entry.value.first().copied().map(char::from));
@@ -112,7 +112,7 @@ impl World {
         }
         let status = self.people.block_on(asked).expect("clients do not panic");
 
-        // Once a later write is on every server, so is everything before it.
+        // Once a later write is on every server, all earlier writes are on every server too.
         self.request_until_ok("PUT", "/v1/kv/last".to_owned(), "1".into())?;
         let has_last = |host: &Host| {
             host.life

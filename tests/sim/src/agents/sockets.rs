@@ -1,6 +1,6 @@
 //! One host's view of the network: listening, connecting and name resolution.
 //!
-//! A host's address may change while its processes run. Wildcard listeners move with it.
+//! A host's address may change while its processes run. Wildcard listeners move to the new address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,7 +22,7 @@ const SOCKET_QUEUE_LEN: usize = 1024;
 pub struct HostAddress(Arc<RwLock<IpAddr>>);
 
 impl HostAddress {
-    /// The address.
+    /// Returns the host's current IP address.
     pub fn ip(&self) -> IpAddr {
         *self.0.read().unwrap_or_else(PoisonError::into_inner)
     }

@@ -28,18 +28,18 @@ pub(super) struct End {
     pub is_gone: bool,
 }
 
-/// The state of a connection. Index 0 is the dialer; each direction has the index of its receiving end.
+/// The state of a connection. End 0 is the dialer; each direction has the index of its receiving end.
 pub(super) struct Connection {
     pub ends: [End; 2],
     ways: [Direction; 2],
     is_broken: bool,
-    /// Whether a NAT has lost the connection's mapping, and drops its packets.
+    /// Whether a NAT has lost the connection's mapping, and drops the connection's packets.
     pub is_unmapped: bool,
     /// The time that a direction may stall before the connection breaks, in microseconds.
     breaks_after: u64,
 }
 
-/// One direction of a connection. An empty segment closes it.
+/// One direction of a connection. An empty segment closes the direction.
 #[derive(Default)]
 struct Direction {
     coming: VecDeque<(u64, Bytes)>,
@@ -101,7 +101,7 @@ impl SimStream {
         SimStream { net, connection, side }
     }
 
-    /// Sends a segment. An empty one closes this direction.
+    /// Sends a segment. An empty segment closes this direction.
     fn send(&self, piece: Bytes) {
         let due = self.net.segment_arrival_time();
         let mut inner = self.net.inner();

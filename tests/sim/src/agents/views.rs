@@ -1,8 +1,8 @@
 //! A client agent's views while leaders change, snapshots are restored and permissions change.
 //!
 //! An operator makes one change at a time, and then reads every query directly from a server. Watchers send the same
-//! queries to the client agent. Their responses must equal the direct reads at the same index, their indexes must never
-//! decrease, and in the end they must have the final state.
+//! queries to the client agent. The watchers' responses must equal the direct reads at the same index, their indexes
+//! must never decrease, and in the end every watcher must have the final state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -99,7 +99,8 @@ impl World {
         Ok(())
     }
 
-    /// Crashes or freezes the leader until another server leads. A follower may crash as well, so that subscriptions move.
+    /// Crashes or freezes the leader until another server is the leader. A follower may crash as well, so that
+    /// subscriptions move to another server.
     fn replace_leader(&mut self) {
         let leader = (0..SERVERS).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
         if self.random.below(2) == 0 {
@@ -120,8 +121,8 @@ impl World {
 }
 
 impl Observations {
-    /// A watcher whose last response differs from the last direct read. Unrelated writes advance the index of a mesh
-    /// query without waking it, so indexes are not compared.
+    /// Finds a watcher whose last response differs from the last direct read. Unrelated writes advance the index of a
+    /// mesh query without waking the query, so indexes are not compared.
     fn lagging(&self) -> Option<(usize, Option<&Response>, &Response)> {
         let mut pairs = WATCHERS
             .iter()
@@ -132,8 +133,8 @@ impl Observations {
         })
     }
 
-    /// Returns the number of responses that have a direct read at their index. The cluster's own writes create a few
-    /// other indexes.
+    /// Compares each watcher response with the direct read at the same index, and returns the number of responses
+    /// compared. The cluster's own writes create a few indexes that have no direct read.
     fn compare(&self) -> Result<usize, String> {
         let mut compared = 0;
         for (query, index, body) in &self.watched {

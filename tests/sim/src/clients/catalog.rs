@@ -1,14 +1,16 @@
-//! Registers and deregisters an instance of `web`, changes its health, and reads it back.
+//! Registers and deregisters an instance of `web`, changes its health, and reads the health back.
 
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::ClientContext;
 
-/// The name of the durability record that holds the instance's status. It has no value while deregistered.
+/// The name of the durability record that holds the instance's status. The record has no value while the instance is
+/// deregistered.
 const RECORD: &str = "catalog web";
 
-/// Runs until `writes_end`. Only one instance may run, because each record has a single writer.
+/// Runs the catalog workload until `writes_end`. Only one copy of this task may run, because each record has a single
+/// writer.
 pub async fn run(scene: ClientContext) {
     let mut client = scene.client("catalog");
     while Instant::now() < scene.writes_end {

@@ -1,7 +1,7 @@
 //! A client that writes, check-and-sets, deletes and reads its own keys, and tracks their possible values.
 //!
-//! After a write with an unknown outcome, it switches to a new prefix. The old keys are never written again, so their
-//! possible values stay known.
+//! After a write with an unknown outcome, the client switches to a new prefix. The old keys are never written again, so
+//! their possible values stay known.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +13,7 @@ use crate::client::{Client, Response};
 /// The number of keys under one prefix.
 const KEYS: u64 = 5;
 
-/// Runs until `writes_end`.
+/// Runs a KV client until `writes_end`.
 pub async fn run(scene: ClientContext, number: u64) {
     let mut user = User { client: scene.client(&format!("kv{number}")), scene, number, generation: 0, values: 0 };
     while tokio::time::Instant::now() < user.scene.writes_end {
@@ -74,7 +74,7 @@ impl User {
         Some(())
     }
 
-    /// Performs a check-and-set with either the current index or a deliberately wrong one.
+    /// Performs a check-and-set with either the current index or a deliberately wrong index.
     async fn cas(&mut self) -> Option<()> {
         let (key, value) = (self.key(), self.value());
         let Some(index) = self.modify_index(&key).await else { return Some(()) };

@@ -21,7 +21,7 @@ pub async fn run(scene: ClientContext, number: u64) {
     }
 }
 
-/// Makes up to 10 attempts with one session, then destroys the session.
+/// Makes up to 10 attempts to acquire the lock with one session, then destroys the session.
 async fn compete(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) {
     for _ in 0..10 {
         if Instant::now() > scene.ends {

@@ -49,7 +49,7 @@ impl ClientContext {
         tokio::time::sleep(Duration::from_millis(from_ms + self.random.below(to_ms - from_ms + 1))).await;
     }
 
-    /// Reads `query`, and checks that its index is not lower than that of an earlier read.
+    /// Reads `query`, and checks that the response's index is not lower than the index of an earlier read.
     ///
     /// # Errors
     /// The connection was refused or broke.

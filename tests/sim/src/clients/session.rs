@@ -45,7 +45,7 @@ pub(super) async fn create(scene: &ClientContext, client: &mut Client) -> Option
     })
 }
 
-/// Renews the session. Returns whether that was acknowledged; an unacknowledged renewal may still have applied.
+/// Renews the session. Returns whether the renewal was acknowledged; an unacknowledged renewal may still have applied.
 pub(super) async fn renew(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) -> bool {
     let sent_at = Instant::now();
     let renewed = scene.write(client, &format!("/v1/session/renew/{}", left.session), "").await.is_some();

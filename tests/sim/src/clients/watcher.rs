@@ -45,7 +45,7 @@ pub async fn write(scene: ClientContext) {
     }
 }
 
-/// Repeats blocking queries on `subject`. `quiet` means that it never changes.
+/// Repeats blocking queries on `subject`. `quiet` means that the subject never changes.
 pub async fn watch(scene: ClientContext, number: u64, subject: Subject, quiet: bool) {
     let mut client = scene.client(&format!("watch{number}"));
     let mut known: Option<(u64, Instant)> = None;
@@ -80,7 +80,7 @@ fn check_wakeup(scene: &ClientContext, query: &BlockingQuery<'_>, now: Instant, 
     scene.oracle.record_violation(verdict);
 }
 
-/// Starts blocking queries and disconnects while they are pending.
+/// Starts blocking queries and disconnects while the queries are pending.
 pub async fn abandon_queries(scene: ClientContext) {
     while Instant::now() < scene.ends {
         let mut client = scene.client("leaver");

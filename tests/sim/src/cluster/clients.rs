@@ -1,6 +1,6 @@
 //! The clients of a simulated Raft cluster: KV and lock clients, watchers and an operator.
 //!
-//! Each talks to a random running server without knowing the leader, and reports its requests and responses to the
+//! Each client uses a random running server without knowing the leader, and reports its requests and responses to the
 //! invariant checkers.
 
 use std::sync::Arc;
@@ -87,7 +87,7 @@ pub async fn keys(scene: ClientContext, number: u64) {
     }
 }
 
-/// A linearizable read.
+/// Performs a linearizable read of a key.
 async fn get(scene: &ClientContext, id: &str, life: &ServerProcess, key: &str) -> Option<(Key, u64)> {
     let mode = if scene.random.happens(300) { ReadMode::Quorum } else { ReadMode::Lease };
     let floor = scene.checks().index.floor(id);
@@ -116,7 +116,7 @@ async fn put(scene: &ClientContext, life: &ServerProcess, op: KvOp, call: &Call,
     }
 }
 
-/// Writes each of its own records once, and tracks which writes were acknowledged.
+/// Runs a ledger writer, which writes each of its records once and tracks which writes were acknowledged.
 pub async fn ledger(scene: ClientContext, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 200).await;
@@ -183,9 +183,9 @@ pub struct PendingQuery {
     pub key: &'static str,
     /// The last index that the watcher saw.
     pub seen: u64,
-    /// The store that it watches.
+    /// The store that the watcher watches.
     pub store: Arc<agent_core::store::Store>,
-    /// The time at which the store was first found to be past that index.
+    /// The time at which the store was first found to be past the index `seen`.
     pub overdue_since: Option<Instant>,
 }
 

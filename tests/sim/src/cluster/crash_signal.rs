@@ -1,4 +1,4 @@
-//! A signal that a server has crashed, which cancels all operations waiting on it.
+//! A signal that a server has crashed. The signal cancels all operations that are waiting on that server.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};

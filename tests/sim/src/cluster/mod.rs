@@ -62,7 +62,7 @@ impl Plan {
     }
 }
 
-/// The timeout for a healed cluster to accept a write, and again for all servers to converge.
+/// The timeout for a healed cluster to accept a write. The same timeout then applies for all servers to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all tasks of a run. Cheap to clone.
@@ -88,15 +88,15 @@ pub struct ClientContext {
 /// The invariant checkers.
 #[derive(Default)]
 pub struct Checks {
-    /// One leader per term.
+    /// The checker that each term has at most one leader.
     pub leaders: Leaders,
-    /// Equal applied prefixes.
+    /// The checker that all servers apply the same log prefix.
     pub prefixes: Prefixes,
-    /// Acknowledged writes survive.
+    /// The checker that acknowledged writes survive.
     pub durability: Durability,
-    /// Indexes never decrease on one agent.
+    /// The checker that indexes never decrease on one agent.
     pub index: IndexOrder,
-    /// Histories of keys are linearizable.
+    /// The checker that the histories of keys are linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
     pub asleep: Vec<PendingQuery>,
@@ -310,7 +310,7 @@ fn check_state_digest(scene: &ClientContext, id: &str, state: &State) {
     scene.record_violation(verdict);
 }
 
-/// Makes every server a voter again, and checks that all converge on a state that has every acknowledged write.
+/// Makes every server a voter again, and checks that all servers converge on a state that has every acknowledged write.
 async fn converge(scene: &ClientContext) {
     for id in scene.servers.ids() {
         for change in [Change::Add(Servers::server(&id)), Change::Promote(id.clone())] {

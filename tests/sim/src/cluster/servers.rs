@@ -31,7 +31,7 @@ pub struct ServerProcess {
     pub consensus: Consensus,
     /// The applied state.
     pub store: Arc<Store>,
-    /// Signals when the process crashes.
+    /// The signal that fires when the process crashes.
     pub gone: Arc<CrashSignal>,
 }
 
@@ -194,7 +194,7 @@ impl Servers {
     }
 }
 
-/// Crashes a server whose Raft stops on its own, so that it restarts as under a supervisor.
+/// Crashes a server whose Raft stops on its own, so that the server restarts as under a supervisor.
 async fn crash_when_stopped(servers: Servers, id: String, consensus: Consensus, gone: Arc<CrashSignal>) {
     if let Some(why) = gone.run_until_crashed(consensus.stopped()).await {
         servers.trace.note(format_args!("{id} stopped: {why}"));

@@ -1,7 +1,7 @@
 //! Messages between servers, which may be delayed, lost, duplicated or blocked in one direction.
 //!
 //! This module implements network faults and tracks which servers are up. Each message is handled in its own task, so a
-//! caller's timeout does not cancel it, and a response can be lost after the request took effect.
+//! caller's timeout does not cancel the handling, and a response can be lost after the request took effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -110,11 +110,11 @@ impl RaftNetwork {
     /// Disconnects a server from the network.
     pub fn unplug(&self, id: &str) {
         let unplugged = self.inner().up.remove(id);
-        // Drop it outside the lock, because dropping may send a message.
+        // Drop the consensus handle outside the lock, because dropping it may send a message.
         drop(unplugged);
     }
 
-    /// Returns the one-way delay of a message, or `None` if it is lost.
+    /// Returns the one-way delay of a message, or `None` if the message is lost.
     fn transit_delay(&self, from: &str, to: &str) -> Option<Duration> {
         let (weather, is_cut, until) = {
             let inner = self.inner();
@@ -187,7 +187,7 @@ impl RaftNetwork {
 pub struct SimTransport {
     /// The server's ID.
     pub from: String,
-    /// Signals when the process crashes.
+    /// The signal that fires when the process crashes.
     pub gone: Arc<CrashSignal>,
     /// The network.
     pub wires: RaftNetwork,

@@ -29,16 +29,17 @@ pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_secs(2);
 
-/// A UUID for a number of up to 48 bits.
+/// Formats a number of up to 48 bits as a UUID.
 pub(crate) fn uuid(number: u64) -> String {
     format!("00000000-0000-4000-8000-{number:012x}")
 }
 
-/// Sends requests with one token. Cheap to clone.
+/// An API client that sends requests with one token. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Api {
     network: Arc<HostNetwork>,
-    /// Separate from the run's trace, because bodies contain keys that do not depend on the seed.
+    /// The trace of these requests. It is separate from the run's trace, because bodies contain keys that do not depend
+    /// on the seed.
     trace: Trace,
     token: String,
 }
@@ -68,7 +69,7 @@ impl Api {
         response.ok_or_else(|| format!("{}: {request}: no response", node.name()))
     }
 
-    /// As [`Api::send`], but also fails unless the status is 200.
+    /// Sends a request like [`Api::send`], but also fails unless the status is 200.
     pub async fn ok(&self, node: impl Address, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let response = self.send(node, request, body).await?;
         match response.status {
@@ -77,7 +78,7 @@ impl Api {
         }
     }
 
-    /// Reads a JSON array. `pointer` locates it in the response.
+    /// Reads a JSON array. `pointer` locates the array in the response.
     pub async fn list(&self, node: impl Address, path: &str, pointer: &str) -> Result<Vec<Value>, String> {
         let body = self.ok(node, &format!("GET {path}"), "").await?.json();
         let list = body.pointer(pointer).and_then(Value::as_array).cloned();
@@ -85,7 +86,7 @@ impl Api {
     }
 }
 
-/// Retries until the deadline, and then returns the last error under the name of the check.
+/// Retries `attempt` until the deadline, and then returns the last error, prefixed with the check's `name`.
 pub(crate) async fn retry<T, F>(name: &str, deadline: Instant, attempt: impl Fn() -> F) -> Result<T, String>
 where
     F: Future<Output = Result<T, String>>,

@@ -1,4 +1,4 @@
-//! What must be true after recovery from a fault. The checks use only the HTTP API.
+//! The conditions that must hold after recovery from a fault. The checks use only the HTTP API.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -12,7 +12,7 @@ use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Plan};
 use super::workload::{READERS, Workload};
 
-/// Certificates are valid from this many seconds before they are issued.
+/// The number of seconds before its issuance from which a certificate is valid.
 const BACKDATING: f64 = 3600.0;
 
 pub(super) struct Checks {
@@ -22,7 +22,8 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// Waits for each check in turn, with one deadline for all. An error starts with the name of the check.
+    /// Waits for each check in turn, with one deadline for all checks. An error starts with the name of the failed
+    /// check.
     pub async fn run(self) -> Result<(), String> {
         if let Some(node) = self.workload.ledger().unauthorized {
             return Err(format!("acl: {} accepted an unauthorized write", node.name()));
@@ -49,7 +50,7 @@ impl Checks {
         self.nodes(datacenters).into_iter().filter(|node| node.is_server).collect()
     }
 
-    /// Every agent presents a certificate that is valid now.
+    /// Checks that every agent presents a certificate that is valid now.
     async fn certificates(&self, datacenters: &[Datacenter]) -> Result<(), String> {
         let valid = 1.0..=self.plan.certificate_lifetime.as_secs_f64() + BACKDATING;
         for node in self.nodes(datacenters) {
@@ -63,7 +64,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Every server lists exactly the federated servers as alive.
+    /// Checks that every server lists exactly the federated servers as alive.
     async fn members(&self) -> Result<(), String> {
         let servers = self.servers(&Datacenter::FEDERATED);
         let expected: BTreeSet<_> =
@@ -77,7 +78,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Every agent reaches the leader of every datacenter.
+    /// Checks that every agent reaches the leader of every datacenter.
     async fn routes(&self) -> Result<(), String> {
         for node in self.nodes(&Datacenter::FEDERATED) {
             for dc in Datacenter::FEDERATED.map(Datacenter::name) {
@@ -87,7 +88,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Every server is a voter, so that the next fault may hit any of them.
+    /// Checks that every server is a voter, so that the next fault may hit any server.
     async fn voters(&self) -> Result<(), String> {
         for datacenter in Datacenter::ALL {
             let node = datacenter.first_server();
@@ -98,7 +99,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Replicated keys and config entries equal those of the hub.
+    /// Checks that replicated keys and config entries equal those of the hub.
     async fn replicas(&self) -> Result<(), String> {
         for (replica, path, [name, value]) in [
             (Replica, "kv/app/?recurse", ["Key", "Value"]),
@@ -115,7 +116,7 @@ impl Checks {
         Ok(())
     }
 
-    /// No server reports a replication error or lag.
+    /// Checks that no server reports a replication error or lag.
     async fn replication_status(&self) -> Result<(), String> {
         for node in self.servers(&[Replica, Edge]) {
             let sources = self.api.list(node, "operator/replication", "").await?;
@@ -126,7 +127,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Every agent accepts the tokens that the hub has, and rejects those that it has deleted.
+    /// Checks that every agent accepts the tokens that the hub has, and rejects the tokens that the hub has deleted.
     async fn tokens(&self) -> Result<(), String> {
         let tokens = self.api.list(Hub.first_server(), "acl/tokens", "").await?;
         for reader in READERS {
@@ -139,14 +140,15 @@ impl Checks {
         Ok(())
     }
 
-    /// The peer sees the healthy service of the hub's client.
+    /// Checks that the peer sees the healthy service of the hub's client agent.
     async fn exported_service(&self) -> Result<(), String> {
         let node = Peer.first_server();
         let instances = self.api.list(node, "health/service/web?peer=hub&passing&consistent", "").await?;
         equal(node, "imported instances", &instances.len(), &1)
     }
 
-    /// Each datacenter has all writes that it acknowledged, and none that was addressed to another.
+    /// Checks that each datacenter has all writes that it acknowledged, and no write that was addressed to another
+    /// datacenter.
     async fn ledger(&self) -> Result<(), String> {
         for datacenter in Datacenter::FEDERATED {
             let (node, prefix) = (datacenter.first_server(), format!("ledger/{}/", datacenter.name()));

@@ -1,4 +1,4 @@
-//! Advances hosts and their users in step. The fleet simulation uses this too.
+//! Advances the hosts and their simulated users in lockstep. The fleet simulation also uses this module.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::log;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// The length of a step while a packet is due, and so the minimum one-way latency.
+/// The length of a simulation step while a packet is due, which is also the minimum one-way latency.
 pub(crate) const STEP_MS: u64 = 10;
 
-/// An empty network, the run's randomness, and the runtime for users.
+/// Creates an empty network, the run's random number generator, and the runtime for the simulated users.
 pub(crate) fn environment(seed: u64) -> (SharedEnvironment, SimRandom, Runtime) {
     agent_raft::runtime::seed(seed);
     let (clock, random) = (Clock::default(), SimRandom::new(seed));
@@ -58,7 +58,7 @@ pub(crate) fn advance<N>(
 pub(crate) trait Driver {
     fn ground(&self) -> &SharedEnvironment;
 
-    /// Runs the operator's requests, the workload and the checks.
+    /// Returns the runtime that runs the operator's requests, the workload and the checks.
     fn users(&self) -> &Runtime;
 
     /// Calls [`advance`] once.

@@ -1,4 +1,4 @@
-//! Injects each kind of fault, and ends it.
+//! Injects each kind of fault, and ends the fault.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,14 +13,15 @@ use super::host::{Address, Host};
 use super::plan::{Datacenter, Fault, Node, Scope};
 use crate::agents::net::NetworkConditions;
 
-/// Longer than the default certificate lifetime, and than servers remember an invitation.
+/// The duration of a long outage. It exceeds both the default certificate lifetime and the time for which servers
+/// remember an invitation.
 const LONG_OUTAGE_MS: u64 = 10 * 24 * 3600 * 1000;
 
 /// The time between a backup and its restore. The restore undoes the writes of this period.
 const BACKUP_AGE: Duration = Duration::from_secs(8);
 
 impl Federation {
-    /// Returns when the fault is over.
+    /// Injects a fault, and returns when the fault is over.
     pub(super) fn inject(&mut self, fault: Fault) -> Result<(), String> {
         match fault {
             Fault::PowerCut(scope, time) => {
@@ -81,7 +82,7 @@ impl Federation {
         self.hosts.iter_mut().filter(|host| scope.contains(host.node)).for_each(|host| host.cut_power(&self.ground));
     }
 
-    /// Disconnects these hosts and reconnects all others. Two spokes never reach each other directly.
+    /// Disconnects the `isolated` hosts and reconnects all other hosts. Two spokes never reach each other directly.
     pub(super) fn partition(&self, isolated: Option<Scope>) {
         let nodes = &self.plan.nodes;
         let node = |ip: IpAddr| *nodes.iter().find(|node| node.ip() == ip).expect("a known address");
@@ -94,7 +95,7 @@ impl Federation {
         self.ground.net.cut(&addresses, |from, to| is_cut(node(from), node(to)));
     }
 
-    /// Saves a backup, and restores it after `disaster`, which returns the token to restore with.
+    /// Saves a backup, calls `disaster`, and restores the backup with the token that `disaster` returns.
     fn restore(
         &mut self,
         datacenter: Datacenter,
@@ -112,7 +113,7 @@ impl Federation {
         Ok(())
     }
 
-    /// Installs a new cluster with the same names and addresses. Returns its management token.
+    /// Installs a new cluster with the same names and addresses. Returns the new cluster's management token.
     fn replace_servers(&mut self, datacenter: Datacenter) -> Result<&'static str, String> {
         for node in self.servers(datacenter) {
             self.cut_power(Scope::Node(node));

@@ -35,15 +35,15 @@ pub(crate) struct Host<N = Node> {
     /// The configuration file for the next boot.
     pub config: Value,
     id: String,
-    /// Holds certificates and other small files. The Raft log is in `disks`.
+    /// The data directory, which holds certificates and other small files. The Raft log is in `disks`.
     directory: TempDir,
     random: SimRandom,
-    /// See [`Bug::StaleCertificate`].
+    /// Whether this host has the planted bug [`Bug::StaleCertificate`].
     has_stale_certificate: bool,
 }
 
 impl Host {
-    /// A new machine of the federation.
+    /// Creates a machine of the federation.
     pub fn new(node: Node, plan: &Plan, seed: u64, ground: &SharedEnvironment) -> Host {
         let has_stale_certificate = plan.bug == Some(Bug::StaleCertificate) && !node.is_server;
         Host { has_stale_certificate, ..Host::with_config(node, configuration(node, plan), seed, ground) }
@@ -51,7 +51,7 @@ impl Host {
 }
 
 impl<N: Address> Host<N> {
-    /// A new machine that is switched off.
+    /// Creates a machine with this configuration. The machine is switched off.
     pub fn with_config(node: N, mut config: Value, seed: u64, ground: &SharedEnvironment) -> Self {
         // A RAM disk makes fsync free.
         let directory = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).expect("a temporary directory");
@@ -125,7 +125,7 @@ fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     })
 }
 
-/// Everything except the data directory, invitations and the management token.
+/// Returns a node's agent configuration, without the data directory, invitations and the management token.
 fn configuration(node: Node, plan: &Plan) -> Value {
     let mut config = json!({
         "node_name": node.name(),

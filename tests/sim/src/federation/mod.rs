@@ -36,7 +36,7 @@ struct Federation {
     ground: SharedEnvironment,
     random: SimRandom,
     hosts: Vec<Host>,
-    /// Runs the operator's requests, the workload and the checks.
+    /// The runtime that runs the operator's requests, the workload and the checks.
     users: Runtime,
     api: Api,
     workload: Workload,
@@ -92,7 +92,7 @@ impl Federation {
     fn stop_workload(&mut self) {
         if let Some(writer) = self.writer.take() {
             writer.abort();
-            // The error reports the cancellation.
+            // The join error only reports that the writer was canceled.
             let _ = self.users.block_on(writer);
         }
     }

@@ -15,11 +15,11 @@ pub const DAY: i64 = 24 * 3600;
 /// A cluster, named after its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Datacenter {
-    /// The primary datacenter. The others can reach each other only through it.
+    /// The primary datacenter. The other datacenters can reach each other only through the hub.
     Hub,
-    /// Replicates ACLs, config entries and keys from the hub.
+    /// A secondary datacenter that replicates ACLs, config entries and keys from the hub.
     Replica,
-    /// Resolves tokens at the hub, and replicates keys from the replica.
+    /// A secondary datacenter that resolves tokens at the hub, and replicates keys from the replica.
     Edge,
     /// A cluster peer of the hub, outside the federation.
     Peer,
@@ -41,11 +41,11 @@ impl Datacenter {
 /// One agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Its datacenter.
+    /// The agent's datacenter.
     pub datacenter: Datacenter,
-    /// Whether it is a server.
+    /// Whether the agent is a server.
     pub is_server: bool,
-    /// Its position in the datacenter. Servers come first.
+    /// The agent's position in its datacenter. Servers come first.
     pub number: u8,
 }
 
@@ -97,9 +97,9 @@ pub enum Fault {
     PacketLoss(Duration),
     /// A datacenter restores its own backup.
     Restore(Datacenter),
-    /// All servers of a datacenter are destroyed. New ones restore the backup.
+    /// All servers of a datacenter are destroyed. New servers restore the backup.
     Rebuild(Datacenter),
-    /// Like `Rebuild`, but without WAN connectivity until the new Raft index has passed the old one.
+    /// Like `Rebuild`, but without WAN connectivity until the new cluster's Raft index has passed the old cluster's.
     RebuildOffline(Datacenter),
 }
 
@@ -108,7 +108,7 @@ pub enum Fault {
 pub enum Bug {
     /// Servers never reopen a lost WAN connection.
     NoReconnect,
-    /// A restarted client renews its certificate, but keeps presenting the one that it started with.
+    /// A restarted client renews its certificate, but keeps presenting the certificate that it started with.
     StaleCertificate,
     /// Key replication does not resume on a new leader.
     NoReplicationFailover,
@@ -119,7 +119,7 @@ pub enum Bug {
 pub struct Plan {
     /// All agents.
     pub nodes: Vec<Node>,
-    /// `certificate_lifetime`.
+    /// The agents' `certificate_lifetime` setting.
     pub certificate_lifetime: Duration,
     /// The faults, in order.
     pub faults: Vec<Fault>,
@@ -128,8 +128,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of a seed. Odd seeds renew certificates every 30 seconds. Even seeds have the default lifetime, so that
-    /// a routine renewal cannot hide a bad certificate.
+    /// Derives a plan from a seed. Odd seeds renew certificates every 30 seconds. Even seeds have the default lifetime,
+    /// so that a routine renewal cannot hide a bad certificate.
     pub fn of(seed: u64) -> Plan {
         let (hub, replica) = [(3, 1), (1, 3), (3, 3)][(seed % 3) as usize];
         let sizes = Datacenter::ALL.into_iter().zip([(hub, 1), (replica, 1), (1, 0), (1, 0)]);

@@ -1,4 +1,4 @@
-//! The writes that run during a fault. Each goes through a random agent of the federation.
+//! The writes that run during a fault. Each write goes through a random agent of the federation.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,19 +15,19 @@ use crate::outside::SimRandom;
 /// The read-only tokens that are created and deleted. Token `n` has the secret `uuid(n)`.
 pub(super) const READERS: Range<u64> = 100..103;
 
-/// Enough keys that a later write rarely hides one that was not replicated.
+/// The number of replicated keys. It is large enough that a later write rarely hides a write that was not replicated.
 const KEYS: u64 = 16;
 
-/// What the workload has observed.
+/// The results that the workload has observed.
 #[derive(Default)]
 pub(super) struct Ledger {
-    /// The keys whose writes were acknowledged. Each is written once.
+    /// The keys whose writes were acknowledged. Each key is written once.
     pub acknowledged: BTreeSet<(Datacenter, String)>,
     /// An agent that accepted a write without the permission.
     pub unauthorized: Option<Node>,
 }
 
-/// Cheap to clone.
+/// The writer that sends requests during a fault. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Workload {
     api: Api,
@@ -46,7 +46,7 @@ impl Workload {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes until it is aborted. A request that hangs does not delay the next one.
+    /// Sends writes until the task is aborted. A request that hangs does not delay the next request.
     pub async fn run(self) {
         let mut in_flight = JoinSet::new();
         loop {

@@ -1,4 +1,4 @@
-//! What must be true after an episode. The checks use only the HTTP API.
+//! The conditions that must hold after an episode. The checks use only the HTTP API.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use super::{Episode, Fault};
 use crate::federation::api::{Api, ROOT_TOKEN, retry};
 use crate::federation::checks::{equal, text};
 
-/// The idle timeout of 80 seconds, restarted once by a keepalive, and then a retry that may fall back to TCP.
+/// The time in which a site must reconnect. It allows for the idle timeout of 80 seconds, restarted once by a
+/// keepalive, and then for a retry that may fall back to TCP.
 pub(super) const RECONNECT_TIME: Duration = Duration::from_secs(120);
 
 /// The time in which all sites must be back. After a day without a connection, a site retries every 5 minutes.
@@ -26,10 +27,11 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// Waits for each check in turn, with one deadline for all. An error starts with the name of the check.
+    /// Waits for each check in turn, with one deadline for all checks. An error starts with the name of the failed
+    /// check.
     pub async fn run(self, limit: Duration) -> Result<(), String> {
         let deadline = Instant::now() + limit;
-        // This direction is first, because a request from a site would reopen its NAT.
+        // Check from the hub to the site first, because a request from a site would reopen the site's NAT.
         for device in &self.devices {
             retry("reachability", deadline, || self.hub_reaches(device)).await?;
         }
@@ -46,7 +48,7 @@ impl Checks {
         retry("listing", deadline, || self.listing()).await
     }
 
-    /// Every hub server reaches this device under its site's name.
+    /// Checks that every hub server reaches this device under the name of the device's site.
     pub async fn hub_reaches(&self, device: &Device) -> Result<(), String> {
         let request = format!("GET kv/device?raw&consistent&dc={}", site_name(device.site));
         for node in self.hub.iter().copied() {
@@ -55,7 +57,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Every server of a device can use each site policy that applies to it.
+    /// Checks that every server of a device can use each site policy that applies to the device.
     async fn reaches_hub(&self, device: &Device) -> Result<(), String> {
         let api = self.api.with_token(device.token);
         for node in device.servers.iter().copied() {
@@ -69,20 +71,20 @@ impl Checks {
         Ok(())
     }
 
-    /// Every server is a voter, so that the next fault may hit any of them.
+    /// Checks that every server is a voter, so that the next fault may hit any server.
     async fn voters(&self, servers: &[Node], token: &str) -> Result<(), String> {
         let members = self.api.with_token(token).list(servers[0], "operator/raft/configuration", "/Servers").await?;
         equal(servers[0], "voters", &members.iter().filter(|member| member["Voter"] == true).count(), &servers.len())
     }
 
-    /// All keys of a datacenter. Fails if a forbidden write has taken effect, even without an acknowledgment.
+    /// Returns all keys of a datacenter. Fails if a forbidden write has taken effect, even without an acknowledgment.
     async fn keys(&self, node: Node, token: &str) -> Result<BTreeSet<String>, String> {
         let keys: BTreeSet<_> = self.api.with_token(token).list(node, "kv/?keys", "").await?.iter().map(text).collect();
         equal(node, "forbidden write", &keys.iter().find(|key| key.ends_with("forbidden")), &None)?;
         Ok(keys)
     }
 
-    /// Every hub server lists exactly the admitted sites, as online and without pending devices.
+    /// Checks that every hub server lists exactly the admitted sites, as online and without pending devices.
     async fn listing(&self) -> Result<(), String> {
         let expected: BTreeSet<_> = self.devices.iter().map(|device| site_name(device.site) + " online []").collect();
         for node in self.hub.iter().copied() {

@@ -13,7 +13,8 @@ use crate::federation::DAY;
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
-/// A hub lists a silent site as offline after 80 seconds. The hub's first request restarts that timer once.
+/// The time until the hub notices an outage. A hub lists a silent site as offline after 80 seconds, and the hub's first
+/// request restarts that timer once.
 const OUTAGE_ONSET: Duration = Duration::from_secs(110);
 
 /// The simulated part of each day of a long outage. It covers an election and a connection attempt.
@@ -26,7 +27,7 @@ pub(super) struct ActiveFault {
     offline: Vec<Node>,
     /// The hub server that cannot reach the other hub servers.
     pub isolated: Option<Node>,
-    /// A server that is being installed. The end of a fault does not connect it.
+    /// A server that is being installed. It stays disconnected even when a fault ends.
     pub unplugged: Option<Node>,
 }
 
@@ -42,7 +43,7 @@ impl SiteClock {
 }
 
 impl Fleet {
-    /// Starts a fault. For an outage of a week, this returns shortly before the end.
+    /// Starts a fault. For an outage of a week, returns shortly before the outage ends.
     pub(super) fn inject(&mut self, fault: Fault, site: usize) -> Result<(), String> {
         let servers = self.nodes(|node| node.site() == Some(site));
         let remaining = match fault {

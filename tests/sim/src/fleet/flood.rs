@@ -12,18 +12,19 @@ use crate::federation::api::Api;
 use crate::federation::driver::{Driver, STEP_MS};
 use crate::world::Report;
 
-/// The documented quota of a site.
+/// The burst size in the documented quota of a site. The next two constants belong to the same quota.
 const BURST: u32 = 250;
 const REQUESTS_PER_SECOND: u32 = 50;
 const BYTES_PER_REQUEST: usize = 32 << 10;
 
-/// Covers the latency of the last requests, and the site's own background requests.
+/// The tolerance for the flood's duration. It allows for the latency of the last requests, and for the site's own
+/// background requests.
 const TOLERANCE: Duration = Duration::from_secs(2);
 
 /// The longest time for a request of a site that is not throttled.
 const LATENCY_MAX: Duration = Duration::from_millis(200);
 
-/// Floods the hub with small reads from one site, and then with large reads from another.
+/// Floods the hub with small reads from one site, and then with large reads from another site.
 pub fn run(seed: u64) -> Report {
     simulate(seed, Plan::default(), |fleet| {
         fleet.install()?;
@@ -42,7 +43,8 @@ struct Load {
 }
 
 impl Load {
-    /// The time that the quota allows. The last response of each client is counted only after it was sent.
+    /// Returns the time that this load takes under the quota. The last response of each client counts against the quota
+    /// only after it was sent.
     fn duration(self) -> Duration {
         let for_bytes = u32::try_from(self.value_bytes / BYTES_PER_REQUEST).expect("a small value");
         let requests = self.clients * (self.requests_each + (self.requests_each - 1) * for_bytes);
@@ -56,7 +58,7 @@ impl Fleet {
         let key = format!("kv/sites/{}/value", site_name(site));
         self.manage(&format!("PUT {key}"), "x".repeat(load.value_bytes))?;
         self.manage(&format!("PUT kv/sites/{}/value", site_name(2)), "x")?;
-        // Refills the site's bucket.
+        // Wait for the site's token bucket to refill.
         self.run_for(Duration::from_secs(u64::from(BURST / REQUESTS_PER_SECOND)))?;
         let (elapsed, slowest) = self.complete(measure(self.api.clone(), flooding, bystander, load))?;
         self.ground.trace.note(format_args!("{load:?} took {elapsed:?}; another site waited up to {slowest:?}"));
@@ -71,7 +73,7 @@ impl Fleet {
     }
 }
 
-/// Returns the duration of the flood, and the bystander's slowest request during it.
+/// Runs the flood. Returns its duration, and the duration of the bystander's slowest request during the flood.
 async fn measure(api: Api, flooding: Device, bystander: Device, load: Load) -> Result<(Duration, Duration), String> {
     let (started, mut clients, mut slowest) = (Instant::now(), JoinSet::new(), Duration::ZERO);
     for _ in 0..load.clients {

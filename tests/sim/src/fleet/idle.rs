@@ -16,19 +16,22 @@ use crate::federation::checks::{equal, text};
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
-/// The idle timeout of 80 seconds, with a margin for packets in flight.
+/// The time after which the hub must list a silent site as offline: the idle timeout of 80 seconds, with a margin for
+/// packets in flight.
 const OFFLINE_AFTER: Duration = Duration::from_secs(85);
 
-/// The time in which the hub stores that a site is offline.
+/// The length of the idle period. The hub must store within this time that a site is offline.
 const PERIOD: Duration = Duration::from_secs(600);
 
-/// A site's share of 20 MB in 30 days.
+/// The traffic limit of an idle site for one `PERIOD`, which corresponds to 20 MB in 30 days.
 const BYTES_MAX: usize = (20_000_000 * PERIOD.as_secs() / (30 * DAY.cast_unsigned())) as usize;
 
-/// The keepalive interval, with a margin for validating the new path.
+/// The time in which an idle site must be reachable at a new address: the keepalive interval, with a margin for
+/// validating the new path.
 const REBIND_TIME: Duration = Duration::from_secs(27);
 
-/// The jitter of longer steps causes retransmissions, which would count as idle traffic.
+/// The longest simulation step while traffic is measured. The jitter of longer steps causes retransmissions, which
+/// would count as idle traffic.
 pub(super) const METERED_STEP_MS: u64 = 20;
 
 impl Fleet {
@@ -60,8 +63,9 @@ impl Fleet {
         })
     }
 
-    /// The hub may write one Raft entry with the status of the sites, and one for each report that it had not saved
-    /// yet. No device writes, even if it is being rejected.
+    /// Checks the traffic and the Raft writes of an idle period. The hub may write one Raft entry with the status of
+    /// the sites, and one entry for each report that it had not saved yet. No device writes, even if the hub is
+    /// rejecting it.
     fn check_budgets(&mut self, online: &[Device]) -> Result<(), String> {
         let net = self.ground.net.clone();
         let bytes = |device: &Device| device.servers.iter().map(|node| net.uplink_bytes(node.ip())).sum::<usize>();
@@ -87,7 +91,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Over QUIC, an idle site is reachable at a new address after its next keepalive.
+    /// Checks that an idle site that uses QUIC is reachable at a new address after its next keepalive.
     fn check_idle_rebind(&mut self, device: Device) -> Result<(), String> {
         if self.read_site(device.site)?["Transport"] == "quic" {
             self.rebind(device.site);

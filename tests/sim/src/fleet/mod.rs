@@ -37,7 +37,7 @@ use crate::world::Report;
 const STEP_MS_MAX: u64 = 200;
 
 struct Fleet {
-    /// Faults update the conditions in `plan.sites`.
+    /// The plan of the run. Faults update the conditions in `plan.sites`.
     plan: Plan,
     ground: SharedEnvironment,
     random: SimRandom,
@@ -48,7 +48,7 @@ struct Fleet {
     /// The site invitation in the image of all devices.
     invitation: Value,
     fault: ActiveFault,
-    /// The longest step, and so the longest delay that stepping adds to a packet.
+    /// The longest simulation step, which is also the longest delay that stepping adds to a packet.
     step_ms_max: u64,
 }
 
@@ -90,7 +90,7 @@ impl Fleet {
         }
         self.outlast_fault()?;
         workload.abort();
-        // The error reports the cancellation.
+        // The join error only reports that the workload was canceled.
         let _ = self.users.block_on(workload);
         self.check(checks::recovery_time(episode))
     }

@@ -1,4 +1,4 @@
-//! What the operator expects of the fleet, and the rules for which device the hub may serve.
+//! The state of the fleet that the operator expects, and the rules for which device the hub may serve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::federation::host::Address;
 
-/// Two devices that take turns with gaps below the first value must stop within the second, in microseconds.
+/// The gap below which two devices count as taking turns under one site name, in microseconds. They must stop taking
+/// turns within `CONTEST_US_MAX`.
 const TURN_US: u64 = 10_000_000;
 const CONTEST_US_MAX: u64 = 30_000_000;
 
@@ -60,7 +61,8 @@ pub(super) enum Standing {
     },
 }
 
-/// The servers that share one site CA, or a copy of them. The key `device` in their KV store holds `id`.
+/// A device: the servers that share one site CA, or a copy of those servers. The key `device` in the device's KV store
+/// holds `id`.
 #[derive(Clone)]
 pub(super) struct Device {
     /// The index in [`Model::devices`].
@@ -75,7 +77,7 @@ pub(super) struct Device {
     pub acknowledged: BTreeSet<String>,
 }
 
-/// The device that was last served under a name.
+/// The device that was last served under a site name.
 struct Turn {
     device: usize,
     since_us: u64,
@@ -125,7 +127,7 @@ impl Model {
     }
 }
 
-/// Cheap to clone.
+/// A shared handle to the model. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct SharedModel(Arc<Mutex<Model>>);
 

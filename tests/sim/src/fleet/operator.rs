@@ -15,7 +15,7 @@ use crate::federation::checks::text;
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
-/// How long the workload tests a revoked device after the deadline.
+/// How long the workload keeps testing a revoked device after its revocation deadline.
 const REVOCATION_WATCH: Duration = Duration::from_secs(8);
 
 /// How long a copied device runs before the operator destroys it.
@@ -32,7 +32,7 @@ fn revocation_time(episode: Episode) -> Duration {
 }
 
 impl Fleet {
-    /// Repeats a request until it succeeds.
+    /// Repeats a management request at random hub servers until it succeeds.
     pub(super) fn manage(&mut self, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let (api, hub, random) = (self.api.clone(), self.hub(), self.random.clone());
         let (request, body): (_, Bytes) = (request.to_owned(), body.into());
@@ -95,7 +95,7 @@ impl Fleet {
             return Err(format!("admission: device {} was registered without approval", device.id));
         }
         if self.expect_revoked(episode, |other| other.site == device.site && other.id != device.id) {
-            // A replacement keeps the labels.
+            // A replacement device keeps the site's labels.
             return self.run_for(revocation_time(episode) + REVOCATION_WATCH);
         }
         let labels = json!({ "role": if device.site == DEPOT { "depot" } else { "shop" } });
@@ -112,7 +112,7 @@ impl Fleet {
         self.run_for(revocation_time(episode) + REVOCATION_WATCH)
     }
 
-    /// Starts the deadline for the selected devices. Returns whether any of them was admitted.
+    /// Starts the revocation deadline for the selected devices. Returns whether any selected device had been admitted.
     fn expect_revoked(&self, episode: Episode, is_selected: impl Fn(&Device) -> bool) -> bool {
         let (deadline_us, mut found) = (self.ground.clock.after(revocation_time(episode)), false);
         for device in &mut self.model.lock().devices {
@@ -125,7 +125,7 @@ impl Fleet {
     }
 
     fn run_copy(&mut self, original: &Device, episode: Episode) -> Result<(), String> {
-        // The hub cannot tell the two apart, so the copy may take over if a fault interrupts the original.
+        // The hub cannot tell the copy from the original, so the copy may take over if a fault interrupts the original.
         let standing = if episode.fault.is_some() { Standing::Admitted } else { Standing::Unapproved };
         let copy = self.install_copy(original, standing)?;
         self.run_for(COPY_LIFETIME)?;

@@ -19,7 +19,7 @@ pub enum SiteClock {
     Ahead(i64),
 }
 
-/// The conditions at a site. They apply to each device that is installed there.
+/// The conditions at a site. They apply to each device that is installed at the site.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Site {
     /// Whether the site has three servers instead of one.
@@ -28,26 +28,26 @@ pub struct Site {
     pub has_acls: bool,
     /// Whether the site's NAT blocks UDP.
     pub blocks_udp: bool,
-    /// The clock, starting with the first boot.
+    /// The site's wall clock, from the first boot on.
     pub clock: SiteClock,
 }
 
 /// The part of the fleet that is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// The site's uplink.
+    /// The site's uplink is down.
     Uplink,
-    /// The power of the site.
+    /// The site has no power.
     Site,
-    /// The power of the site's server that holds the connection.
+    /// The site's server that holds the connection to the hub has no power.
     SiteLeader,
-    /// The power of the hub.
+    /// The hub has no power.
     Hub,
-    /// The power of the hub server that holds the site's connection.
+    /// The hub server that holds the site's connection has no power.
     Holder,
-    /// The network between that server and the other hub servers.
+    /// The hub server that holds the site's connection is cut off from the other hub servers.
     HolderLan,
-    /// The same for another hub server.
+    /// A hub server that does not hold the site's connection is cut off from the other hub servers.
     SiblingLan,
 }
 
@@ -62,11 +62,11 @@ pub enum Fault {
     PacketLoss(Duration),
     /// The site gets a new public address.
     Rebind,
-    /// The site gets a new NAT, which blocks UDP if the old one allowed it, and the reverse.
+    /// The site gets a new NAT, which blocks UDP if the old NAT allowed UDP, and vice versa.
     ToggleUdp,
     /// The site's clock steps, and is not corrected.
     StepClock(SiteClock),
-    /// The same during a reboot.
+    /// The site's clock steps during a reboot, and is not corrected.
     RebootWithClock(SiteClock),
 }
 
@@ -75,7 +75,7 @@ pub enum Fault {
 pub enum Change {
     /// A new device is installed. The previous device, if any, keeps running.
     Install,
-    /// The device is destroyed, and a new one is installed.
+    /// The device is destroyed, and a new device is installed.
     ReplaceDisk,
     /// A copy of the device runs for a while.
     CloneDisk,
@@ -83,12 +83,12 @@ pub enum Change {
     Remove,
 }
 
-/// Where the hub restores a backup.
+/// The servers on which the hub restores a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Restore {
-    /// On the running servers.
+    /// The running servers.
     InPlace,
-    /// On new servers, after the old ones were destroyed.
+    /// New servers, after the old servers were destroyed.
     NewServers,
 }
 
@@ -97,11 +97,11 @@ pub enum Restore {
 pub struct Episode {
     /// The affected site, as an index into [`Plan::sites`].
     pub site: usize,
-    /// Starts first.
+    /// The fault, which starts first.
     pub fault: Option<Fault>,
-    /// Starts within a few seconds of the fault.
+    /// The operator's change, which starts within a few seconds of the fault.
     pub change: Option<Change>,
-    /// Follows the change. The backup is older than the episode.
+    /// The restore, which follows the change. The backup is older than the episode.
     pub restore: Option<Restore>,
 }
 
@@ -116,7 +116,7 @@ pub enum Bug {
     FrequentKeepalives,
 }
 
-/// One run.
+/// The parameters of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// Whether the hub has three servers instead of one.
@@ -125,7 +125,8 @@ pub struct Plan {
     pub hub_has_acls: bool,
     /// Whether sites dial DNS names. If so, new hub servers get new addresses.
     pub hub_has_names: bool,
-    /// The sites. The first is the depot, which the others may query. The last has no device at the start.
+    /// The sites. The first site is the depot, which the other sites may query. The last site has no device at the
+    /// start.
     pub sites: [Site; 4],
     /// The episodes, in order.
     pub episodes: Vec<Episode>,
@@ -136,7 +137,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of a seed.
+    /// Derives a plan from a seed.
     pub fn of(seed: u64) -> Plan {
         let random = SimRandom::new(!seed);
         let sites = std::array::from_fn(|_| Site {

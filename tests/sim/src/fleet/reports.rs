@@ -1,4 +1,4 @@
-//! Two stories about the reports of sites: what they cost, and what the hub knows after failures.
+//! Two scenarios for site reports: the traffic that reports cause, and the hub's view of its sites after failures.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ use crate::world::Report;
 
 const SERVICES: usize = 40;
 
-/// How long the flapping check keeps each status. It is not a divisor of the longest report interval.
+/// How long the flapping check keeps each status. This interval is not a divisor of the longest report interval.
 const FLAP_INTERVAL: Duration = Duration::from_secs(7);
 
-/// The time in which the report interval reaches its maximum, and the time in which traffic is counted.
+/// The time in which the report interval reaches its maximum. Traffic is then counted for `PERIOD`.
 const WARM_UP: Duration = Duration::from_secs(600);
 const PERIOD: Duration = Duration::from_secs(1200);
 
-/// Covers an election, a reconnection and the longest backoff of a report.
+/// The timeout for each wait. It allows for an election, a reconnection and the longest backoff of a report.
 const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Measures the monthly traffic of an idle site and of a site with a flapping check. The trace has the figures.
@@ -124,7 +124,7 @@ impl Fleet {
         for site in 0..3 {
             self.until_shown(site, &[("/Health", json!("passing")), ("/Report/Converged", json!(true))])?;
         }
-        // The first reports are saved by now, so the next ones must replace them.
+        // The first reports are saved by now, so the next reports must replace them.
         self.run_for(Duration::from_secs(30))?;
         for site in 0..3 {
             self.set_service(&self.device(site)?, "till", "critical")?;

@@ -1,7 +1,8 @@
 //! A staged rollout during which the hub's leader or a site loses power.
 //!
-//! Faults are triggered by the rollout's own writes, so that the seeds cover each of its steps. After every simulation
-//! step, `rollout/ledger.rs` compares what the sites have applied with the gates that must have passed.
+//! Faults are triggered by the rollout's own writes, so that the seeds cover each step of the rollout. After every
+//! simulation step, `rollout/ledger.rs` compares the revisions that the sites have applied with the gates that must
+//! have passed.
 
 mod ledger;
 
@@ -30,13 +31,13 @@ const WAIT: Duration = Duration::from_secs(4);
 /// About the number of Raft writes of a rollout without faults.
 const WRITES: u64 = 16;
 
-/// Covers the limit for a silent site, twice.
+/// The time limit for a rollout. It allows for twice the time that a rollout waits for a silent site.
 const DURATION_MAX: Duration = Duration::from_secs(400);
 
 /// The target of a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
-    /// The server that leads the hub.
+    /// The hub's leader.
     HubLeader,
     /// All servers of this site.
     Site(usize),
@@ -45,17 +46,17 @@ pub enum Victim {
 /// A power cut during the rollout.
 #[derive(Clone, Copy, Debug)]
 pub struct PowerCut {
-    /// What loses power.
+    /// The hosts that lose power.
     pub victim: Victim,
-    /// The number of the rollout's writes after which the delay starts.
+    /// The number of the rollout's writes after which `delay` starts.
     pub after_writes: u64,
-    /// The delay.
+    /// The time from that write to the power cut.
     pub delay: Duration,
-    /// How long the power is off. `None` until the rollout has ended.
+    /// How long the power is off. `None` means that the power stays off until the rollout has ended.
     pub length: Option<Duration>,
 }
 
-/// One run.
+/// The parameters of a run.
 #[derive(Clone, Debug, Default)]
 pub struct RolloutPlan {
     /// Whether the hub has three servers instead of one.
@@ -73,7 +74,7 @@ pub struct RolloutPlan {
 }
 
 impl RolloutPlan {
-    /// The plan of a seed.
+    /// Derives a plan from a seed.
     pub fn of(seed: u64) -> RolloutPlan {
         let random = SimRandom::new(!seed);
         let site = || random.below(SITES as u64 - 1) as usize;
@@ -140,7 +141,7 @@ impl Fleet {
         self.until_all_run(stable, &mut ledger)
     }
 
-    /// Both keys hold the number of the revision.
+    /// Stores a revision at the hub. The revision sets both of the ledger's keys to the revision number.
     fn store_revision(&mut self, id: RevisionId, broken_site: Option<usize>) -> Result<(), String> {
         let value = id.to_string().into_bytes();
         let body = json!({ "id": "till", "name": "till", "ttl": "1s" });
@@ -162,7 +163,7 @@ impl Fleet {
             .map(drop)
     }
 
-    /// Waits until every site runs a revision, and the hub knows it.
+    /// Waits until every site runs this revision, and the hub lists every site with that revision.
     fn until_all_run(&mut self, revision: RevisionId, ledger: &mut Ledger) -> Result<(), String> {
         let deadline_us = self.ground.clock.after(RECONNECT_TIME + RECONNECT_TIME);
         while !ledger.all_run(revision) {
@@ -211,7 +212,7 @@ impl Fleet {
         }
     }
 
-    /// Returns the event that follows, with its time.
+    /// Executes a pending power cut or boot. Returns the event that follows, with its time.
     fn happen(&mut self, event: Pending, ledger: &mut Ledger) -> Option<(u64, Pending)> {
         let cut = match event {
             Pending::Cut(cut) => cut,

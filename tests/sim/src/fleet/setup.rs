@@ -41,7 +41,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Starts an empty hub in place of the current one.
+    /// Starts an empty hub in place of the current hub.
     pub(super) fn install_hub(&mut self) -> Result<(), String> {
         let subnet = match self.hub().first() {
             Some(Node::Hub { subnet, .. }) => subnet + u8::from(self.plan.hub_has_names),
@@ -54,7 +54,7 @@ impl Fleet {
         self.start_cluster(&servers, ROOT_TOKEN)
     }
 
-    /// Starts a device from the image. Only the first device of a name needs no approval.
+    /// Starts a device from the image. Every device except the first with a given site name needs approval.
     pub(super) fn install_device(&mut self, site: usize) -> Result<Device, String> {
         let is_first = self.model.lock().devices.iter().all(|device| device.site != site);
         let device = self.new_device(site, if is_first { Standing::Admitted } else { Standing::Unapproved });
@@ -62,7 +62,8 @@ impl Fleet {
         self.mark(&device).map(|()| device)
     }
 
-    /// Starts a copy of a device with one server. The copy is offline until it can be told from the original.
+    /// Starts a copy of a single-server device. The copy stays offline until its `device` key distinguishes it from the
+    /// original.
     pub(super) fn install_copy(&mut self, original: &Device, standing: Standing) -> Result<Device, String> {
         let copy = self.new_device(original.site, standing);
         let mut host = self.new_host(copy.servers[0]);
@@ -84,7 +85,7 @@ impl Fleet {
         let id = model.devices.len();
         self.ground.trace.note(format_args!("device {id}: {conditions:?}"));
         let servers = numbers(conditions.is_cluster).map(|number| Node::Site { site, device: id, number }).collect();
-        // The hub's management token must gain a site nothing.
+        // Without ACLs a site uses the hub's management token, which must give the site no extra permissions.
         let token = if conditions.has_acls { SITE_TOKEN } else { ROOT_TOKEN };
         let device = Device { id, site, servers, token, standing, is_destroyed: false, acknowledged: [].into() };
         model.devices.push(device.clone());

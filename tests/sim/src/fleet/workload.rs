@@ -13,7 +13,7 @@ use crate::federation::api::Api;
 use crate::federation::host::Address;
 use crate::outside::SimRandom;
 
-/// Cheap to clone.
+/// The client that sends requests during an episode. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Workload {
     pub api: Api,
@@ -25,7 +25,7 @@ pub(super) struct Workload {
     pub focus: usize,
 }
 
-/// Requests that no site policy allows to a site.
+/// Returns requests that no site policy allows this site to make.
 fn forbidden_requests(site: usize) -> Vec<String> {
     let (sibling, depot) = (site_name(if site == 1 { 2 } else { 1 }), site_name(DEPOT));
     let mut requests = vec![
@@ -48,7 +48,7 @@ fn device_id(entry: &Value) -> Option<usize> {
 }
 
 impl Workload {
-    /// Runs until it is aborted. A request that hangs does not delay the next one.
+    /// Sends requests until the task is aborted. A request that hangs does not delay the next request.
     pub async fn run(self) {
         let mut in_flight = JoinSet::new();
         loop {
@@ -81,7 +81,7 @@ impl Workload {
             }
             6 if device.site != DEPOT => format!("GET kv/device/{unique}?dc={}", site_name(DEPOT)),
             6..8 => format!("PUT kv/sites/{name}/open?dc=hub"),
-            // A hub server needs no leader for this, and the site has no cached response for a new key.
+            // A hub server needs no leader for a stale read, and the site has no cached response for a new key.
             _ => format!("GET kv/sites/{name}/{unique}?dc=hub&stale"),
         };
         if self.is_served(server, device.token, &request).await {
@@ -100,7 +100,7 @@ impl Workload {
         }
     }
 
-    /// Writes a key, and learns in the same transaction which device has stored it.
+    /// Writes a key, and reads in the same transaction which device has stored the key.
     async fn write_to_site(&self, hub: Node, site: usize, key: String) {
         let operations = json!([{ "KV": { "Verb": "get", "Key": "device" } }, { "KV": { "Verb": "set", "Key": key } }]);
         let (request, started_us) = (format!("PUT txn?dc={}", site_name(site)), self.clock.us());

@@ -7,7 +7,7 @@ use agent_core::Instant;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// The limit on TCP retransmissions. It exceeds every gossip stream timeout.
+/// The time limit on TCP retransmissions. It exceeds every gossip stream timeout.
 const TCP_RETRANSMIT_LIMIT: Duration = Duration::from_secs(60);
 
 /// The conditions of a network and its hosts.
@@ -23,7 +23,7 @@ pub struct NetworkConditions {
     pub latency_max: Duration,
     /// Members whose datagrams are dropped in both directions.
     pub blocked: BTreeSet<usize>,
-    /// A partition between the members below this index and all others.
+    /// The index at which the pool is partitioned: members below this index are cut off from all other members.
     pub split: Option<usize>,
     /// Members that receive all messages late, while their timers run on time.
     pub late: BTreeSet<usize>,

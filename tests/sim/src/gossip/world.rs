@@ -40,7 +40,7 @@ pub struct World {
     /// The time of each member's next scheduled wake-up.
     wakes: Vec<Option<Instant>>,
     requests: BTreeMap<RequestId, (usize, StreamId)>,
-    /// The response deadline of each open stream, keyed by its opener and ID.
+    /// The response deadline of each open stream, keyed by the member that opened the stream and the stream ID.
     streams: BTreeMap<(usize, StreamId), Instant>,
     events: Vec<(Instant, usize, Event)>,
     notes: Vec<(usize, Note)>,
@@ -86,7 +86,7 @@ impl World {
         World::settled_as(count, weather, config)
     }
 
-    /// Like `settled`, with a custom configuration for each member.
+    /// Creates a pool like `settled`, with a custom configuration for each member.
     pub fn settled_as(count: usize, weather: NetworkConditions, config: impl Fn(usize) -> Config) -> World {
         let mut world = World::new(weather);
         (0..count).for_each(|number| world.add(config(number)));
@@ -278,7 +278,7 @@ impl World {
         self.push(at, to, arrival);
     }
 
-    /// Sends a stream message, unless the stream would time out before it arrives.
+    /// Sends a stream message, unless the stream would time out before the message arrives.
     fn send_by_stream(&mut self, opened: (usize, StreamId), to: usize, arrival: Arrival, connects: bool) {
         let Some(deadline) = self.streams.get(&opened).copied() else { return };
         let at = self.now + self.weather.retransmission_delay(connects) + self.weather.latency(to);

@@ -1,6 +1,6 @@
 //! Acknowledged writes survive crashes, restarts, broken connections and slow disks.
 //!
-//! Each record has one writer, so a read must return either the last acknowledged value or that of a write with an
+//! Each record has one writer, so a read must return either the last acknowledged value or the value of a write with an
 //! unknown outcome.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ pub struct Durability {
 }
 
 impl Durability {
-    /// Records that a write of `value` (`None` deletes) is in flight, so reads may return it.
+    /// Records that a write of `value` (`None` deletes) is in flight, so reads may return that value.
     pub fn began(&mut self, record: &str, value: Option<&str>) {
         let possible = self.records.entry(record.to_owned()).or_insert_with(|| vec![None]);
         possible.push(value.map(str::to_owned));
@@ -23,14 +23,14 @@ impl Durability {
         self.records.insert(record.to_owned(), vec![value.map(str::to_owned)]);
     }
 
-    /// Records that the last write was rejected, so reads must not return it.
+    /// Records that the last write was rejected, so reads must not return its value.
     pub fn refused(&mut self, record: &str) {
         if let Some(possible) = self.records.get_mut(record) {
             possible.pop();
         }
     }
 
-    /// Returns the value, if only one is possible.
+    /// Returns a record's value, if only one value is possible.
     pub fn known(&self, record: &str) -> Option<Option<&str>> {
         match self.records.get(record).map(Vec::as_slice) {
             None => Some(None),

@@ -1,7 +1,7 @@
 //! A lock has at most one live holder.
 //!
-//! A session definitely holds a lock from the acknowledgment of its acquire until it starts to release the lock or may
-//! have expired.
+//! A session definitely holds a lock from the acknowledgment of its acquire request until the session starts to release
+//! the lock or may have expired.
 
 use std::collections::BTreeMap;
 

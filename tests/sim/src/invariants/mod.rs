@@ -23,15 +23,15 @@ pub struct Oracle {
 
 /// The invariant checkers and the violations found.
 pub struct Checks {
-    /// Acknowledged writes survive.
+    /// The checker that acknowledged writes survive.
     pub durability: durability::Durability,
-    /// Indexes never decrease.
+    /// The checker that indexes never decrease.
     pub index: index::IndexOrder,
-    /// Blocking queries wake for relevant changes only, and miss none.
+    /// The checker that blocking queries wake only for relevant changes, and miss no change.
     pub wake: wake::Wake,
-    /// A lock has one holder.
+    /// The checker that a lock has at most one holder.
     pub lock: lock::Locks,
-    /// Sessions live for their TTL, and not much longer.
+    /// The checker that sessions live for their TTL, and not much longer.
     pub ttl: ttl::Ttl,
     /// The time of the agent's last start.
     pub booted: Instant,

@@ -11,7 +11,7 @@ pub fn digest(state: &State) -> u64 {
     encode(state).iter().fold(0xcbf2_9ce4_8422_2325, fnv)
 }
 
-/// The first state digest observed at each index, and the server that it came from.
+/// The first state digest observed at each index, and the server that the digest came from.
 #[derive(Default)]
 pub struct Prefixes {
     states: BTreeMap<u64, (String, u64)>,

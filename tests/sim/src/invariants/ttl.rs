@@ -19,12 +19,13 @@ pub struct TrackedSession {
     pub ttl: Duration,
     /// The time at which the last renewal was sent.
     pub renewed_from: Instant,
-    /// The time at which that renewal was acknowledged.
+    /// The time at which the last renewal was acknowledged.
     pub renewed_by: Instant,
 }
 
 impl Ttl {
-    /// Checks the result of a session lookup sent at `sent_at`. The agent's start at `booted` restarted the TTL.
+    /// Checks the result of a session lookup sent at `sent_at`. `booted` is the agent's last start, which restarted the
+    /// TTL.
     ///
     /// # Errors
     /// The session expired too early or lived too long.

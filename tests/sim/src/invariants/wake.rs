@@ -1,11 +1,11 @@
-//! A blocking query never misses a relevant change, and nothing else wakes it.
+//! A blocking query never misses a relevant change, and only a relevant change wakes the query.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The maximum delay from the acknowledgment of a change to the response of a query waiting for it.
+/// The maximum delay from the acknowledgment of a change to the response of a query that is waiting for that change.
 const WAKE_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// The send and acknowledgment times of the changes to each subject.
@@ -35,7 +35,7 @@ impl Wake {
     /// Checks a query that has returned.
     ///
     /// # Errors
-    /// The query returned too long after a change that should have woken it.
+    /// The query returned too long after a change that should have woken the query.
     pub fn returned(&self, query: &BlockingQuery<'_>, now: Instant) -> Result<(), String> {
         let changes = self.changes.get(query.subject).map_or(&[][..], Vec::as_slice);
         for (sent_at, acknowledged_at) in changes {

@@ -19,7 +19,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(100);
 type Instances = BTreeSet<SocketAddr>;
 
 impl Week {
-    /// Queries every reachable agent for every service, and writes a key through one of them.
+    /// Queries every reachable agent for every service, and writes a key through one of those agents.
     ///
     /// # Errors
     /// An agent does not respond, or its response is wrong.
@@ -108,7 +108,7 @@ fn addresses(answer: &[u8]) -> BTreeSet<IpAddr> {
     let mut rest = after_name(answer.get(12..).unwrap_or_default()).get(4..).unwrap_or_default();
     let mut found = BTreeSet::new();
     for _ in 0..records {
-        // Type, class, TTL and data length.
+        // The 10 bytes after the name are the type, class, TTL and data length.
         let Some((head, data)) = after_name(rest).split_at_checked(10) else { break };
         let (data, after) = data.split_at(data.len().min(usize::from(u16::from_be_bytes([head[8], head[9]]))));
         found.extend(<[u8; 4]>::try_from(data).map(IpAddr::from));

@@ -12,14 +12,14 @@ pub enum Event {
     Moves(Vec<usize>),
     /// Hosts get new addresses while their agents run. The agents detect the change and restart.
     MovesRunning(Vec<usize>),
-    /// Disks are replaced by empty ones. Names and addresses are unchanged.
+    /// Disks are replaced by empty disks. Names and addresses are unchanged.
     DisksLost {
         /// The affected hosts.
         hosts: Vec<usize>,
         /// How long the hosts are off.
         off: Duration,
     },
-    /// A container without a volume is replaced by a new one with the same name.
+    /// A container without a volume is replaced by a new container with the same name.
     Replaced {
         /// The affected host.
         host: usize,
@@ -91,7 +91,7 @@ impl EventGenerator {
         usize::try_from(self.random.below(end as u64)).expect("a small number")
     }
 
-    /// Returns a random duration in this range, biased toward short ones.
+    /// Returns a random duration in this range, biased toward short durations.
     pub fn time(&self, shortest_s: u64, longest_s: u64) -> Duration {
         let doublings = (longest_s / shortest_s).ilog2();
         let floor_ms = (shortest_s * 1_000) << self.random.below(self.random.below(u64::from(doublings) + 1) + 1);

@@ -109,7 +109,8 @@ impl Week {
         }
     }
 
-    /// Runs for `time` while some hosts are down. In a long outage with a quorum, the remaining hosts must detect it.
+    /// Runs for `time` while some hosts are down. In a long outage with a quorum, the remaining hosts must detect the
+    /// outage.
     fn run_during_outage(&mut self, time: Duration) {
         let has_majority = self.servers().filter(|host| host.is_reachable()).count() > self.servers().count() / 2;
         if time < CONVERGENCE_TIMEOUT || !has_majority {
@@ -136,7 +137,7 @@ impl Week {
         hosts.iter().for_each(|host| self.hosts[*host].boots_at = Some(at));
     }
 
-    /// Assigns unused addresses to hosts. These may be addresses that other hosts had before.
+    /// Assigns unused addresses to hosts. A new address may have belonged to another host before.
     fn assign_new_addresses(&mut self, hosts: &[usize]) {
         let taken = |ip: &IpAddr| {
             self.hosts.iter().enumerate().any(|(place, host)| !hosts.contains(&place) && host.ip() == *ip)
@@ -174,7 +175,7 @@ impl Week {
         self.ground.net.cut(&ips, |from, to| unplugged.contains(&from) || unplugged.contains(&to));
     }
 
-    /// Applies an error to a host's clock, or corrects it if `shows` is `None`.
+    /// Applies an error to a host's clock, or corrects the clock if `shows` is `None`.
     fn set_clock(&self, host: usize, shows: Option<ClockError>) {
         let wall = &self.hosts[host].wall;
         wall.set(0);

@@ -41,7 +41,7 @@ pub struct Host {
     pub hostname: String,
     /// The node ID in the data directory.
     pub id: String,
-    /// Whether its agent is a server.
+    /// Whether the host's agent is a server.
     pub is_server: bool,
     /// The host's current address.
     pub address: HostAddress,
@@ -103,7 +103,7 @@ impl Host {
         self.life.is_some() && self.is_plugged
     }
 
-    /// Starts its agent.
+    /// Starts the host's agent.
     pub fn boot(&mut self, ground: &SharedEnvironment, number: u64) {
         self.name = self.next_name.take().unwrap_or_else(|| std::mem::take(&mut self.name));
         ground.trace.note(format_args!("{} boots at {}", self.name, self.ip()));
@@ -133,7 +133,7 @@ impl Host {
         life.end();
     }
 
-    /// Replaces the disk with an empty one. The agent must not be running.
+    /// Replaces the disk with an empty disk. The agent must not be running.
     pub fn lose_disk(&mut self) {
         self.disks = SimDisks::new(self.random.clone());
         self.id = new_id(&self.random);
@@ -148,7 +148,7 @@ impl Host {
         (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, RPC), everywhere(RPC));
         (settings.expect, settings.elects_itself) = (if self.is_server { SERVERS } else { 0 }, false);
         let Timing { heartbeat, election_min, election_max } = Timing::default();
-        // As with `raft_multiplier = 10`, which is meant for small hosts.
+        // Use the Raft timing of `raft_multiplier = 10`, which is meant for small hosts.
         settings.timing =
             Timing { heartbeat: 4 * heartbeat, election_min: 4 * election_min, election_max: 4 * election_max };
         let who = gossip::MemberIdentity {

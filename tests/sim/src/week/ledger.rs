@@ -110,12 +110,12 @@ impl Users {
         }
     }
 
-    /// Starts a burst of writes, so that the next event happens in the middle of it.
+    /// Starts a burst of writes, so that the next event happens in the middle of the burst.
     pub fn start_write_burst(&self) {
         self.urgent.store(BURST_WRITES, Ordering::Relaxed);
     }
 
-    /// Writes or deletes a key. Returns whether that was acknowledged.
+    /// Writes or deletes a key. Returns whether the request was acknowledged.
     async fn change(&self, key: &str, value: Option<&str>) -> bool {
         lock(&self.written).began(key, value);
         let method = if value.is_some() { "PUT" } else { "DELETE" };
@@ -145,7 +145,7 @@ impl Users {
         self.is_over.store(true, Ordering::Relaxed);
     }
 
-    /// Discards the record of writes, for when all of them may have been lost.
+    /// Discards the record of writes. Call this when all writes may have been lost.
     pub fn forget_written(&self) {
         *lock(&self.written) = Durability::default();
     }

@@ -1,7 +1,7 @@
 //! A week at a small site: three servers and three clients on hosts that change addresses, lose disks, network and
 //! power, and have clock jumps.
 //!
-//! This module drives the week: the cluster forms, events happen in sequence, and after each one the catalog must be
+//! This module drives the week: the cluster forms, events happen in sequence, and after each event the catalog must be
 //! correct within 2 minutes. All acknowledged writes must be present at the end. [`event`] defines the events, `happen`
 //! executes them, `truth` computes the expected catalog, `settle` enforces the deadline, `ask` queries the agents, and
 //! `ledger` writes keys.
@@ -66,7 +66,7 @@ pub struct Week {
     users: Users,
     leaders: Leaders,
     prefixes: Prefixes,
-    /// The number of agent starts so far. `names` counts renames.
+    /// The number of agent starts so far. The next field, `names`, is the number of renames.
     lives: u64,
     names: u64,
     /// The simulation time by which the catalog must be correct.
@@ -85,7 +85,7 @@ pub fn run(seed: u64, events: usize) -> Report {
     week.report()
 }
 
-/// Like `run`, but all servers first lose their disks, and with them all data.
+/// Runs the week like `run`, but all servers first lose their disks, and therefore all data.
 pub fn run_after_loss(seed: u64, events: usize) -> Report {
     let mut week = Week::new(seed);
     if week.begin() {
@@ -103,7 +103,7 @@ impl Week {
         let trace = Trace::of_world(&clock);
         let net = Net::new(&clock, &random, &trace);
         net.boot(CLIENT_IP);
-        // About as long as a kernel retransmits unacknowledged data.
+        // A stream survives a partition for about as long as a kernel retransmits unacknowledged data.
         net.set_stall_timeout(900_000_000, 1_000_000_000);
         let ground = SharedEnvironment { clock, net, trace };
         let host = |number: usize| {
@@ -158,7 +158,7 @@ impl Week {
     fn lose_all_servers(&mut self) {
         let event = Event::DisksLost { hosts: (0..SERVERS).collect(), off: self.fate.time(1, 60) };
         self.ground.trace.note(format_args!("event: {event:?}"));
-        // The new servers' terms and states are not comparable with the old ones.
+        // The new servers' terms and states are not comparable with those of the old servers.
         (self.leaders, self.prefixes) = Default::default();
         self.execute_event(&event);
         self.users.forget_written();
@@ -215,8 +215,8 @@ impl Week {
         verdicts.into_iter().for_each(|verdict| self.record_violation(verdict));
     }
 
-    /// Runs until `is_done`, which is polled every `POLL_INTERVAL_MS`, or until `limit` elapses. Returns whether it is
-    /// done.
+    /// Runs until `is_done`, which is polled every `POLL_INTERVAL_MS`, returns true, or until `limit` elapses. Returns
+    /// whether `is_done` returned true.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut Week) -> bool) -> bool {
         let ends = self.ground.clock.after(limit);
         while self.ground.clock.us() < ends {

@@ -1,7 +1,7 @@
-//! The deadline for the catalog to converge, and the check that it stays correct.
+//! The deadline for the catalog to converge, and the check that the catalog stays correct.
 //!
-//! The catalog must be correct 2 minutes after all hosts are running again. Until then it may regress after being
-//! correct, because hosts that were partitioned still gossip stale information about each other.
+//! The catalog must be correct 2 minutes after all hosts are running again. Until then the catalog may regress after
+//! being correct, because hosts that were partitioned still gossip stale information about each other.
 
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ impl Week {
         self.broken.is_empty()
     }
 
-    /// Runs until every server's catalog is correct or the deadline passes. Returns whether it is correct, and stores
-    /// the last discrepancy in `why`.
+    /// Runs until every server's catalog is correct or the deadline passes. Returns whether the catalogs are correct,
+    /// and stores the last discrepancy in `why`.
     fn run_until_correct(&mut self, why: &mut String) -> bool {
         let left = Duration::from_micros(self.due.saturating_sub(self.ground.clock.us()));
         self.run_until(left, |week| match week.find_discrepancy() {

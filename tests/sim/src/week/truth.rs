@@ -52,7 +52,7 @@ impl Week {
         None
     }
 
-    /// Checks that the Raft members are exactly the site's servers, all as voters, so that any one may be lost next.
+    /// Checks that the Raft members are exactly the site's servers, all as voters, so that any server may be lost next.
     fn membership_discrepancy(&self, mut members: Vec<Server>) -> Option<String> {
         let mut servers: Vec<Server> = self.servers().map(Host::server).collect();
         members.sort_by(|a, b| a.id.cmp(&b.id));

@@ -46,8 +46,8 @@ pub fn sessions(pool: &Pool) -> Vec<String> {
     (0..SESSIONS).map(|_| until(REQUEST_TIMEOUT, "session", create)).collect()
 }
 
-/// Starts the clients of one agent. The returned threads exit when the run ends; the watcher runs until the process
-/// exits.
+/// Starts the workload clients of one agent. The returned threads exit when the run ends; the watcher runs until the
+/// process exits.
 pub fn start(record: &Arc<Record>, place: usize, host: &Host) -> Vec<JoinHandle<()>> {
     let user = |number: u64| User {
         record: Arc::clone(record),
@@ -170,7 +170,7 @@ impl User {
             Ok(answer) if answer.status == 200 => {
                 self.record.answered(&open, KeyResponse::Done(answer.text().trim() == "true"));
             }
-            // This error guarantees that nothing was proposed.
+            // This error guarantees that nothing was proposed to Raft.
             Ok(answer) if answer.text().contains("No cluster leader") => self.record.refused(&open),
             Ok(_) | Err(_) => self.record.unanswered(),
         }

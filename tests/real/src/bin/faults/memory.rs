@@ -10,7 +10,7 @@ use real::pool::Pool;
 /// because it depends on the build.
 const SERVER_MAX: u64 = 20 * 1024;
 
-/// The same limit for a client agent, which uses 6.4 MiB.
+/// The limit on a client agent's peak anonymous memory, in KiB. A client agent uses 6.4 MiB.
 const CLIENT_MAX: u64 = 7 * 1024;
 
 /// The peak memory of each agent.

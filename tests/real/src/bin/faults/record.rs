@@ -1,4 +1,4 @@
-//! Counts requests and responses, stores them, and checks them.
+//! Counts, stores and verifies the workload's requests and responses.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -80,7 +80,8 @@ impl Record {
         self.inner().epoch
     }
 
-    /// Starts a new epoch and checks the one before last, whose requests have completed by now or never will.
+    /// Starts a new epoch and checks the histories of the epoch before last, whose requests have completed by now or
+    /// never will.
     pub fn next_epoch(&self, pool: &Pool) {
         let old = {
             let mut inner = self.inner();
@@ -90,7 +91,7 @@ impl Record {
         };
         if let Some((old, histories)) = old {
             self.check(&histories);
-            // A failure only leaves a few keys behind.
+            // A failed deletion only leaves a few keys behind.
             let _ = pool.request(0, "DELETE", &format!("/v1/kv/linear/{old}/?recurse"), b"");
         }
     }
@@ -124,7 +125,7 @@ impl Record {
         }
     }
 
-    /// Counts a request with no response or an inconclusive one.
+    /// Counts a request that got no response or an inconclusive response.
     pub fn unanswered(&self) {
         self.inner().counts[0].unanswered += 1;
     }

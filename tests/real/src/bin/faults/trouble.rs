@@ -44,7 +44,8 @@ impl FaultInjector {
 
     /// Injects a random fault and returns its description.
     pub fn begin(&mut self, pool: &mut Pool) -> String {
-        // Draw the same numbers regardless of the leader, so that a seed always produces the same faults.
+        // Draw the same random numbers regardless of which server is the leader, so that a seed always produces the
+        // same faults.
         let fault = FAULTS[usize::try_from(self.below(FAULTS.len() as u64)).expect("a small number")];
         let (hits_leader, any) = (self.below(2) == 0, self.below(pool.clients().end as u64));
         let lasts = Duration::from_millis(

@@ -56,7 +56,7 @@ fn routes_match_rewrite_and_time_out() {
 }
 
 #[test]
-fn a_listener_selects_its_certificate_by_name_and_closes_without_one() {
+fn a_listener_selects_its_certificate_by_sni_and_closes_if_one_is_deleted() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let (_backend, hosts) = (mesh.add("api", "api"), ["a.test", "b.test"]);
     mesh.gateway("api-gateway", 0);
@@ -105,7 +105,7 @@ fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
 }
 
 #[test]
-fn a_private_key_needs_mesh_write_or_the_token_of_its_gateway() {
+fn reading_a_private_key_requires_mesh_write_or_the_token_of_its_gateway() {
     let acl = format!(
         r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" default = "{ROOT}" }} }}"#
     );
@@ -148,7 +148,7 @@ fn a_private_key_needs_mesh_write_or_the_token_of_its_gateway() {
 }
 
 #[test]
-fn no_path_leaves_the_prefix_of_its_route() {
+fn path_traversal_cannot_escape_the_prefix_of_a_route() {
     let mesh = Mesh::with_gateways("");
     let _backend = mesh.add("api", "api");
     mesh.gateway("api-gateway", 0);
@@ -179,7 +179,7 @@ fn no_path_leaves_the_prefix_of_its_route() {
 }
 
 #[test]
-fn the_log_shows_when_a_listener_opens_and_why_a_misspelled_kind_closes_it() {
+fn a_gateway_logs_when_its_listener_opens_and_when_an_unknown_kind_closes_it() {
     let mut mesh = Mesh::with_gateways("");
     let occupied = std::net::TcpListener::bind((mesh.agent.address, HTTP)).unwrap();
     mesh.gateway("api-gateway", 0);

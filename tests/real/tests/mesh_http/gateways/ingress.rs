@@ -102,7 +102,8 @@ fn grpcio_and_a_websocket_client_work_through_a_gateway() {
     mesh.config(&ingress(json!(cases.map(listener))));
     for (name, _, local, port) in cases {
         mesh.register(name, name, local, json!({}));
-        // A service that does not understand the probe causes a 502, which also shows that it was reached.
+        // A service that does not understand this HTTP/1.1 probe causes a 502, which still shows that the service was
+        // reached.
         until(AGENT_TIMEOUT, name, || mesh.get_host(port, "any", "/").ok().filter(|response| response.status != 503));
         expect_success(python(&[name, &format!("{host}:{port}")]).output().unwrap());
     }

@@ -22,12 +22,12 @@ const TCP: u16 = 8081;
 const TLS: u16 = 8443;
 
 impl Mesh {
-    /// An agent that runs sidecars and gateways, and whose services speak HTTP.
+    /// Starts an agent that runs sidecars and gateways, and whose services speak HTTP.
     fn with_gateways(hcl: &str) -> Mesh {
         Mesh::with_gateways_through(std::process::Command::new(Binary::Lictor.path()), hcl)
     }
 
-    /// As [`Mesh::with_gateways`], for an agent that `command` starts.
+    /// Starts an agent like [`Mesh::with_gateways`], but runs the binary through `command`.
     fn with_gateways_through(command: std::process::Command, hcl: &str) -> Mesh {
         let (usual, hcl) = ("-hcl=connect { sidecars = true gateways = true }", format!("-hcl={hcl}"));
         let mut agent = Agent::spawn(
@@ -38,7 +38,7 @@ impl Mesh {
         agent.wait_for_leadership();
         let mesh = Mesh { agent };
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}).to_string();
-        // With ACLs, the first requests may precede the management token.
+        // With ACLs, the first requests may arrive before the management token exists.
         let is_written = || request(mesh.agent.address, "PUT", "/v1/config", defaults.as_bytes()).status == 200;
         until(AGENT_TIMEOUT, "proxy-defaults", || is_written().then_some(()));
         mesh
@@ -57,7 +57,7 @@ impl Mesh {
         connection.response()
     }
 
-    /// Repeats a request until it gets a status.
+    /// Repeats a request until the response has this status.
     fn until_status(&self, port: u16, host: &str, path: &str, status: u16) -> Response {
         let send = || self.get_host(port, host, path).ok().filter(|response| response.status == status);
         until(AGENT_TIMEOUT, &format!("status {status} from {host}:{port}{path}"), send)
@@ -67,7 +67,7 @@ impl Mesh {
         until(AGENT_TIMEOUT, "a closed port", || self.open(port).is_err().then_some(()));
     }
 
-    /// The body of a successful HTTPS request that trusts only `ca`.
+    /// Sends an HTTPS request that trusts only `ca`, and returns the body if the request succeeds.
     fn curl(&self, host: &str, ca: &Path, more: &[&str]) -> Option<String> {
         let mut curl = Command::new("curl");
         curl.args(["-sf", "--noproxy", "*", "-m", "30", "--resolve", &format!("{host}:{TLS}:{}", self.agent.address)]);
@@ -83,7 +83,7 @@ impl Mesh {
         listed.as_array().into_iter().flatten().map(name).collect()
     }
 
-    /// A client agent that runs gateways.
+    /// Starts a client agent that runs gateways.
     fn client(&self) -> (Mesh, TempDir) {
         let data = tempfile::tempdir().expect("a temporary directory");
         let settings = ["-hcl=connect { gateways = true }"];
@@ -114,7 +114,7 @@ fn self_signed(directory: &Path, host: &str) -> [String; 2] {
 }
 
 #[test]
-fn config_write_and_the_api_name_the_fields_without_effect() {
+fn config_write_and_the_api_report_config_entry_fields_that_have_no_effect() {
     let mesh = Mesh::with_gateways("");
     let (client, data) = mesh.client();
     let entry = r#"Kind = "http-route" Name = "r" Parents = [{ Name = "absent" }]"#;
@@ -133,7 +133,7 @@ fn config_write_and_the_api_name_the_fields_without_effect() {
 }
 
 #[test]
-fn likely_mistakes_are_stored_with_a_warning() {
+fn a_config_entry_with_a_likely_error_is_stored_with_a_warning() {
     let mesh = Mesh::with_gateways("");
     let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});
     mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));

@@ -8,8 +8,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::ingress::ingress;
 use super::*;
 
-/// Starts a gateway for the service `api`, in an agent whose hard limit is `open_files` files. This process gets its own
-/// hard limit.
+/// Starts a gateway for the service `api`, in an agent whose hard limit on open files is `open_files`. Also raises the
+/// test process's soft limit on open files to its hard limit.
 fn start(open_files: Option<u64>, hcl: &str) -> (Mesh, Backend) {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("within the hard limit");
@@ -41,7 +41,7 @@ fn status_kib(mesh: &Mesh, field: &str) -> u64 {
 
 #[test]
 fn clients_cannot_push_the_agent_far_past_its_memory_limit() {
-    // A debug build needs much more than a release before it has any client.
+    // Even without clients, a debug build needs much more memory than a release build.
     let limit_kib = status_kib(&start(None, "").0, "VmRSS:") * 4 / 3 + (8 << 10);
     let (mut mesh, _backend) = start(None, &format!("limits {{ memory = \"{limit_kib}KiB\" }}"));
     let clients = flood(&mesh, 2000, &format!("GET / HTTP/1.1\r\nX-Padding: {}", "x".repeat(60_000)));

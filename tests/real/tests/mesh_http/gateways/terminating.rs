@@ -27,7 +27,7 @@ fn register_external(mesh: &Mesh, name: &str, address: SocketAddr) {
 }
 
 #[test]
-fn linked_services_are_reached_under_their_own_intentions() {
+fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() {
     let mesh = Mesh::with_gateways("");
     let (client, _data) = mesh.client();
     let address = mesh.agent.address;
@@ -45,7 +45,7 @@ fn linked_services_are_reached_under_their_own_intentions() {
     register_external(&mesh, "mail", (address, backends[1].port).into());
     assert_eq!(instance(&mesh.until_status(HTTP, "any", "/", 200)), "billing");
     assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "mail");
-    // The wildcard also covers `api` until its sidecar is in the catalog.
+    // The wildcard link also covers `api` until the sidecar of `api` is in the catalog.
     until(AGENT_TIMEOUT, "the linked services", || (mesh.gateway_services() == ["billing:0", "mail:0"]).then_some(()));
     assert_eq!(get(address, "/v1/health/connect/mail")[0]["Service"]["Service"], "gw");
     until_listed("billing.connect.consul", &client.agent.address.to_string());
@@ -65,7 +65,7 @@ fn linked_services_are_reached_under_their_own_intentions() {
     assert_eq!(get(address, "/v1/health/connect/billing"), json!([]));
 }
 
-/// An HTTPS service that requires one client certificate.
+/// Starts an HTTPS service that accepts only the client certificate `client`.
 fn mutual_tls_service([chain, key]: &[String; 2], client: &str) -> SocketAddr {
     let certificate = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
     let mut roots = RootCertStore::empty();

@@ -1,4 +1,4 @@
-//! Records when each site applied the new revision, and checks that against the gates.
+//! Records when each site applied the new revision, and checks those times against the rollout's gates.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub(super) const NEW: RevisionId = 2;
 /// The keys that a revision changes together.
 pub(super) const KEYS: [&str; 2] = ["config/a", "config/b"];
 
-/// The ledger sees a change up to one step late.
+/// The tolerance for recorded times, in microseconds. The ledger sees a change up to one step late.
 const PRECISION_US: u64 = 2 * super::super::STEP_MS_MAX * 1_000;
 
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub(super) struct Ledger {
     pub writes: u64,
     /// The newest state of the rollout on any hub server.
     head: Option<Head>,
-    /// The stage of each member.
+    /// The stage of each site in the rollout.
     members: BTreeMap<usize, usize>,
     applied: BTreeMap<usize, RevisionId>,
     /// When each site first applied the new revision.
@@ -71,7 +71,7 @@ impl Ledger {
         if self.members.iter().any(|(site, stage)| members.get(site) != Some(stage)) {
             return Err(format!("durability: the members changed from {:?} to {members:?}", self.members));
         }
-        // The gates of all stages before this one have passed.
+        // The gates of all stages before `reached` have passed.
         let reached = if head.stable == NEW { usize::MAX } else { head.rollout.stage };
         (self.writes, self.members, self.head) = (self.writes + 1, members, Some(head));
         let has_waited = |site| {
