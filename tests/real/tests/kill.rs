@@ -90,7 +90,7 @@ fn acknowledged_writes_survive_a_hundred_kills() {
     println!("{KILLS} kills, {acknowledged_total} acknowledged writes, none lost");
 }
 
-/// Asserts that every key has its newest acknowledged value, or a later unacknowledged one.
+/// Asserts that every key has its newest acknowledged value, or a later unacknowledged value.
 fn verify(address: std::net::Ipv4Addr, newest: &std::collections::BTreeMap<String, String>) {
     let mut connection = Connection::open(address).expect("a leading agent accepts connections");
     for (key, value) in newest {

@@ -5,7 +5,8 @@ use sim::seeds::Seeds;
 
 #[test]
 fn power_cuts_lose_nothing_and_skip_no_gate() {
-    // Takes every fifth plan, so that a few seeds cover both kinds of victim and several steps.
+    // Take every fifth plan, so that a few seeds cover power cuts at both the hub and a site, and at several steps of
+    // the rollout.
     Seeds { ci: 8, all: 300 }.check(|seed| run(seed * 5, &RolloutPlan::of(seed * 5)));
 }
 

@@ -339,7 +339,7 @@ mod tests {
         run(vec![Command::Register(Box::new(external))], &mut state);
         assert_eq!(leader_plan(&[server()], &state), Vec::new());
 
-        let cache_evictor = plan(&[server()], "alpha", true, &state);
-        assert_eq!(cache_evictor, [deregister("beta")]);
+        let steps = plan(&[server()], "alpha", true, &state);
+        assert_eq!(steps, [deregister("beta")]);
     }
 }

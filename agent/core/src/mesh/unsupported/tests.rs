@@ -34,7 +34,7 @@ const OTHER_KINDS: &str =
     tcp-route terminating-gateway";
 
 #[test]
-fn every_field_is_classified_by_how_it_restricts_traffic() {
+fn every_field_is_classified() {
     let mut fields = BTreeSet::new();
     for (_, members) in KINDS.iter().filter(|(kind, _)| !OTHER_KINDS.split_whitespace().any(|other| other == *kind)) {
         collect(&Shape::Object(members), &mut fields);

@@ -1,7 +1,7 @@
 //! `settings.md`: every configuration key.
 //!
 //! Names, types, flags and the lists of ignored keys come from the configuration schema. `settings.txt` adds defaults,
-//! reloadability and descriptions; the tests verify the first two against the configuration loader.
+//! reloadability and descriptions. The tests verify the defaults and reloadability against the configuration loader.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +66,7 @@ fn type_name(path: &str) -> &'static str {
     }
 }
 
-/// A Markdown list of the keys of a tier that no table on the page has.
+/// Returns a Markdown list of the configuration keys in `tier` that appear in no table on the page.
 fn undescribed(tier: Tier) -> String {
     let mut described: BTreeSet<_> = table::rows(TABLE).flat_map(|[names, _]| names.split(' ')).collect();
     described.extend(REJECTED_SETTINGS.map(|(key, _)| key));
