@@ -128,7 +128,7 @@ impl ServerApi {
     }
 
     /// Fetches a token's permissions from the leader while this server's disk accepts no writes. Returns `None`
-    /// otherwise, or if the leader does not respond.
+    /// otherwise, for a delegated token, and if no other server is the leader or gives a usable response.
     pub async fn permissions_at_leader(&self, secret: &str) -> Option<Result<TokenPermissions, UnknownToken>> {
         let leader = self.consensus.substitute().filter(|_| !is_delegated(secret))?;
         let head = permissions_request(&self.identity.node_name, secret);

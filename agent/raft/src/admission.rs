@@ -125,7 +125,7 @@ impl Consensus {
 }
 
 impl Inner {
-    /// Why the disk accepts no writes, if it does not.
+    /// The reason that the disk rejects writes; `None` while it accepts them.
     pub(crate) fn disk_fault(&self) -> Option<String> {
         self.admission.meter.health.fault()
     }

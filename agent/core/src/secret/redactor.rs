@@ -86,7 +86,7 @@ pub fn url_without_credentials(url: &str) -> String {
     if user.is_none() && query.is_empty() { url.to_owned() } else { url_origin(url) + path }
 }
 
-/// Whether a value is a URL or connection string with a password or key.
+/// Whether a value is a URL or connection string with user information, a password or a key.
 pub fn has_credentials(value: &str) -> bool {
     let mut pairs = value.split([' ', ';', '&', '?']).filter_map(|pair| pair.split_once('='));
     Url::parse(value).user.is_some_and(|user| value.contains("://") || user.contains(':'))

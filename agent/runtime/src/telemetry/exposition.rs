@@ -116,7 +116,7 @@ fn aggregate((SeriesName { name, labels }, values): (SeriesName, Aggregate)) -> 
     }
 }
 
-/// Sorts series so that series with the same name are adjacent, as both the JSON and Prometheus formats require.
+/// Sorts series so that series with the same name are adjacent, as the Prometheus format requires.
 fn sorted<T>(mut series: Vec<(SeriesName, T)>) -> Vec<(SeriesName, T)> {
     series.sort_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
     series

@@ -1,4 +1,5 @@
-//! Builds the rustls configurations of port 8300 from the settings, their files and an issued certificate. Blocks.
+//! Builds the rustls configurations of port 8300 from the settings, their files and an issued certificate.
+//! These functions perform blocking I/O.
 
 use std::sync::Arc;
 

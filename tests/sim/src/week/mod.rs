@@ -66,8 +66,9 @@ pub struct Week {
     users: Users,
     leaders: Leaders,
     prefixes: Prefixes,
-    /// The number of agent starts so far. The next field, `names`, is the number of renames.
+    /// The number of agent starts so far.
     lives: u64,
+    /// The number of renames so far.
     names: u64,
     /// The simulation time by which the catalog must be correct.
     due: u64,
