@@ -14,11 +14,11 @@ impl Local {
     /// Sets the origin of the stored registrations that were made with this token to `Origin::Administrator`.
     pub(super) fn promote(&mut self, now: Instant, token: &str) {
         let (view, origin) = (self.view.clone(), Origin::Administrator);
-        for LocalService { service, token, .. } in view.services_of_tokens().filter(|local| local.token == token) {
+        for LocalService { service, token, .. } in view.unprivileged_services().filter(|local| local.token == token) {
             let spec = ServiceSpec { service: service.clone(), checks: Vec::new(), token: token.clone(), origin };
             self.put_service(spec, Source::Api);
         }
-        for spec in view.checks_of_tokens().filter(|spec| spec.token == token) {
+        for spec in view.unprivileged_checks().filter(|spec| view.author_token(spec) == token) {
             self.put_check(now, CheckSpec { origin, ..spec.clone() }, Source::Api);
         }
     }
@@ -27,23 +27,31 @@ impl Local {
 impl LocalView {
     /// Returns the tokens of the API registrations whose callers are not known to be administrators.
     pub fn unprivileged_tokens(&self) -> BTreeSet<&str> {
-        let tokens = self.services_of_tokens().map(|local| local.token.as_str());
+        let tokens = self.unprivileged_services().map(|local| local.token.as_str());
         tokens
-            .chain(self.checks_of_tokens().map(|spec| spec.token.as_str()))
+            .chain(self.unprivileged_checks().map(|spec| self.author_token(spec)))
             .filter(|token| !token.is_empty())
             .collect()
     }
 
-    fn services_of_tokens(&self) -> impl Iterator<Item = &LocalService> {
+    fn unprivileged_services(&self) -> impl Iterator<Item = &LocalService> {
         let services = self.services.values().map(|local| &**local);
         services.filter(|local| local.origin == Origin::Token && !self.is_external(&local.service.id))
     }
 
-    fn checks_of_tokens(&self) -> impl Iterator<Item = &CheckSpec> {
+    fn unprivileged_checks(&self) -> impl Iterator<Item = &CheckSpec> {
         let specs = self.checks.values().filter(|local| local.source == Source::Api).map(|local| &*local.spec);
         // The origin makes no difference to a TTL check, and replacing the check would restart its timer.
         let specs = specs.filter(|spec| !matches!(spec.kind, CheckKind::Ttl { .. } | CheckKind::Fixed));
         specs.filter(|spec| spec.origin == Origin::Token && !self.is_external(&spec.service_id))
+    }
+
+    /// The token that registered a check. A check inside a service definition stores none of its own.
+    fn author_token<'a>(&'a self, spec: &'a CheckSpec) -> &'a str {
+        match self.services.get(&spec.service_id) {
+            Some(service) if spec.token.is_empty() && service.origin == Origin::Token => &service.token,
+            _ => &spec.token,
+        }
     }
 
     /// Whether a service comes from a container or a discoverer. The token of such a source says nothing about the
