@@ -124,7 +124,7 @@ mod tests {
     fn attempts_within(hours: u64, outcome: Outcome) -> usize {
         let (mut schedule, mut now) = (HubSchedule::new(0), Instant::START);
         let times = std::iter::repeat_with(|| {
-            now = now + schedule.ended(now, outcome, 500);
+            now = now + schedule.ended(now, outcome, 250);
             now
         });
         times.take_while(|at| at.since_start().as_secs() < hours * 3600).count()
@@ -152,7 +152,7 @@ mod tests {
     fn a_lasting_connection_resets_the_backoff() {
         let mut schedule = HubSchedule::new(0);
         (0..30).for_each(|_| _ = schedule.ended(Instant::START, Outcome::Rejected, 0));
-        let delays = [0, 998].map(|random| schedule.ended(Instant::START, Outcome::Closed(MINUTE), random).as_millis());
+        let delays = [0, 499].map(|random| schedule.ended(Instant::START, Outcome::Closed(MINUTE), random).as_millis());
         assert_eq!(delays, [500, 999]);
     }
 
