@@ -9,7 +9,7 @@ use std::{env, fs, io};
 use flate2::{Compression, GzBuilder};
 
 /// The extensions of the files to serve.
-const SERVED: [&str; 4] = ["js", "css", "svg", "LICENSE"];
+const SERVED_EXTENSIONS: [&str; 4] = ["js", "css", "svg", "LICENSE"];
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=ui");
@@ -48,7 +48,7 @@ fn find(folder: &Path, below: &str, names: &mut Vec<String>) -> io::Result<()> {
         let name = format!("{below}{}", path.file_name().expect("a directory entry has a file name").to_string_lossy());
         if path.is_dir() {
             find(&path, &format!("{name}/"), names)?;
-        } else if SERVED.iter().any(|kind| path.extension().is_some_and(|extension| extension == *kind)) {
+        } else if SERVED_EXTENSIONS.iter().any(|kind| path.extension().is_some_and(|extension| extension == *kind)) {
             names.push(name);
         }
     }

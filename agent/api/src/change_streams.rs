@@ -32,7 +32,7 @@ const REOPEN_DELAY: Duration = Duration::from_millis(100);
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 
 /// The idle timeout, after which a stream without events counts as dead. The agent sends a keepalive every 25 seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The `/v1/stream` connections to one agent, which blocking queries share. See [`crate::Request::watch_over`].
 pub struct ChangeStreams {
@@ -175,10 +175,10 @@ impl ChangeStreams {
         let call = members.values().fold(Call::get("/v1/stream"), |call, member| call.with("q", &member.query));
         let indexes: Vec<String> = members.values().map(|member| member.index.borrow().to_string()).collect();
         let transport = self.transport.clone().with_header("last-event-id", &indexes.join(","))?;
-        let Some(mut events) = timeout(SILENCE_MAX, transport.events(call)).await.map_err(silent)?? else {
+        let Some(mut events) = timeout(STREAM_IDLE_TIMEOUT, transport.events(call)).await.map_err(silent)?? else {
             return Ok(false);
         };
-        while let Some(indexes) = timeout(SILENCE_MAX, events.next_indexes()).await.map_err(silent)?? {
+        while let Some(indexes) = timeout(STREAM_IDLE_TIMEOUT, events.next_indexes()).await.map_err(silent)?? {
             for (member, index) in members.values().zip(indexes) {
                 member.index.send_if_modified(|known| std::mem::replace(known, index) != index);
             }

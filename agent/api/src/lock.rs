@@ -22,7 +22,7 @@ const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 const WAIT: Duration = Duration::from_secs(15);
 
 /// The delay before retrying a free lock that could not be acquired, as during a lock delay.
-const RETRY: Duration = Duration::from_secs(5);
+const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How long the session outlives its last renewal.
 const SESSION_TTL: Duration = Duration::from_secs(15);
@@ -116,9 +116,9 @@ impl Lock {
     /// A request failed, or the existing keys conflict.
     pub async fn acquire(&self) -> Result<(), LockError> {
         if self.limit > 1 {
-            self.put(&self.contender(), Vec::new(), Condition::Acquire(&self.session)).await?;
+            self.put(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
         }
-        let mut query = self.keys().watch().wait(WAIT).backoff(|_| RETRY);
+        let mut query = self.keys().watch().wait(WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
         loop {
             let keys = query.next_response().await?.value;
             let attempt = if self.limit == 1 { self.try_lock(&keys).await } else { self.try_semaphore(&keys).await };
@@ -211,7 +211,7 @@ impl Lock {
                 break;
             }
         }
-        self.client.kv().delete(&self.contender()).await?;
+        self.client.kv().delete(&self.contender_key()).await?;
         Ok(())
     }
 
@@ -224,7 +224,7 @@ impl Lock {
         if self.limit == 1 {
             return find(keys, &self.key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session));
         }
-        find(keys, &self.contender()).is_some()
+        find(keys, &self.contender_key()).is_some()
             && self.holders(keys).is_ok_and(|holders| holders.holders.contains_key(&self.session))
     }
 
@@ -256,7 +256,7 @@ impl Lock {
         if self.limit == 1 { LOCK_FLAGS } else { SEMAPHORE_FLAGS }
     }
 
-    fn contender(&self) -> String {
+    fn contender_key(&self) -> String {
         format!("{}/{}", self.prefix, self.session)
     }
 
@@ -280,16 +280,16 @@ mod tests {
     use super::*;
     use crate::{Call, RawResponse, Transport};
 
-    struct Offline;
+    struct OfflineTransport;
 
-    impl Transport for Offline {
+    impl Transport for OfflineTransport {
         fn send(&self, _: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
             Box::pin(async { Err(Error::Connect("offline".to_owned())) })
         }
     }
 
     fn lock(limit: usize) -> Lock {
-        Lock { client: Client::new(Offline), prefix: "jobs".to_owned(), limit, session: "ours".to_owned() }
+        Lock { client: Client::new(OfflineTransport), prefix: "jobs".to_owned(), limit, session: "ours".to_owned() }
     }
 
     fn entry(key: &str, flags: u64) -> KvEntry {

@@ -8,7 +8,7 @@ use agent_runtime::env::BoxFuture;
 use crate::{BlockingQuery, Call, ChangeStreams, Client, Error, RawResponse};
 
 /// How long a server may take to catch up with a change that a stream has signaled.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
 type Decoder<T> = Arc<dyn Fn(RawResponse) -> Result<T, Error> + Send + Sync>;
 
@@ -42,17 +42,17 @@ impl<T> Request<T> {
 
     /// Sends the request to another datacenter. An empty name has no effect.
     pub fn datacenter(self, name: &str) -> Self {
-        self.unless_empty("dc", name)
+        self.with_nonempty_parameter("dc", name)
     }
 
     /// Filters a list by an expression such as `Meta.env == "prod"`. An empty expression has no effect.
     pub fn filter(self, expression: &str) -> Self {
-        self.unless_empty("filter", expression)
+        self.with_nonempty_parameter("filter", expression)
     }
 
     /// Sorts a list by round-trip time from a node, or from `_agent`. An empty name has no effect.
     pub fn near(self, node: &str) -> Self {
-        self.unless_empty("near", node)
+        self.with_nonempty_parameter("near", node)
     }
 
     /// Restricts a list to nodes with this metadata.
@@ -108,7 +108,7 @@ impl<T> Request<T> {
                 }
                 let index = if started.elapsed() < wait && subscription.is_some() { index } else { 0 };
                 let _permit = streams.fetch_permit().await;
-                let response = request.send_blocking(index, CATCH_UP).await?;
+                let response = request.send_blocking(index, CATCH_UP_WAIT).await?;
                 *slot = subscription;
                 Ok(response)
             })
@@ -135,7 +135,7 @@ impl<T> Request<T> {
         decode(self.client.send(call()).await?)
     }
 
-    pub(crate) fn unless_empty(self, key: &str, value: &str) -> Self {
+    pub(crate) fn with_nonempty_parameter(self, key: &str, value: &str) -> Self {
         if value.is_empty() { self } else { self.with(key, value) }
     }
 }

@@ -82,7 +82,7 @@ fn datacenters(run: &mut Invocation) -> Result<(), Failure> {
     let answer = client.wait_for(client.api().catalog().datacenters());
     let answer = answer.map_err(|error| Failure::new(format!("Error listing datacenters: {error}")))?;
     for name in &answer {
-        run.line(&terminal::item(name));
+        run.line(&terminal::escape_list_item(name));
     }
     Ok(())
 }
@@ -95,7 +95,7 @@ fn nodes(run: &mut Invocation) -> Result<(), Failure> {
         "" => client.api().catalog().nodes(),
         service => client.api().catalog().service_nodes(service),
     };
-    let filter = crate::acl::text_of(flag("filter"), "-filter")?;
+    let filter = crate::acl::load_argument_text(flag("filter"), "-filter")?;
     let request = with_node_meta(run, request).near(flag("near")).filter(filter.trim());
     let nodes = client.wait_for(request).map_err(|error| Failure::new(format!("Error listing nodes: {error}")))?;
     if nodes.is_empty() {
@@ -118,12 +118,12 @@ fn node_row(node: &Node, detailed: bool) -> Vec<String> {
     let id = if detailed { &node.id } else { node.id.split('-').next().unwrap_or_default() };
     let mut row = vec![node.name.clone(), id.to_owned(), node.address.clone(), node.datacenter.clone()];
     if detailed {
-        row.extend([pairs(&node.tagged_addresses), pairs(&node.meta)]);
+        row.extend([format_key_value_pairs(&node.tagged_addresses), format_key_value_pairs(&node.meta)]);
     }
     row
 }
 
-fn pairs(map: &BTreeMap<String, String>) -> String {
+fn format_key_value_pairs(map: &BTreeMap<String, String>) -> String {
     map.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ")
 }
 
@@ -140,11 +140,13 @@ fn services(run: &mut Invocation) -> Result<(), Failure> {
     }
     if run.flags.bool("tags") {
         let joined = |tags: &BTreeSet<String>| tags.iter().cloned().collect::<Vec<_>>().join(",");
-        let rows: Vec<_> =
-            services.iter().map(|(name, tags)| (terminal::item(name), terminal::item(&joined(tags)))).collect();
+        let rows: Vec<_> = services
+            .iter()
+            .map(|(name, tags)| (terminal::escape_list_item(name), terminal::escape_list_item(&joined(tags))))
+            .collect();
         run.line(&table::pairs(&rows));
     } else {
-        run.line(&services.keys().map(|name| terminal::item(name)).collect::<Vec<_>>().join("\n"));
+        run.line(&services.keys().map(|name| terminal::escape_list_item(name)).collect::<Vec<_>>().join("\n"));
     }
     Ok(())
 }

@@ -107,12 +107,12 @@ impl Invocation<'_> {
 
     /// Writes a line to standard output, with its control characters escaped.
     pub fn line(&mut self, line: &str) {
-        self.data(format!("{}\n", terminal::text(line)).as_bytes());
+        self.data(format!("{}\n", terminal::escape_text(line)).as_bytes());
     }
 
     /// Writes text to standard output, with its control characters escaped.
     pub fn bytes(&mut self, bytes: &[u8]) {
-        self.data(terminal::text(&String::from_utf8_lossy(bytes)).as_bytes());
+        self.data(terminal::escape_text(&String::from_utf8_lossy(bytes)).as_bytes());
     }
 
     /// Writes bytes to standard output unchanged, such as a value that the user has requested.
@@ -123,7 +123,7 @@ impl Invocation<'_> {
 
     /// Writes a line to standard error, with its control characters escaped.
     pub fn eprint_line(&mut self, line: &str) {
-        let _ = writeln!(self.err, "{}", terminal::text(line));
+        let _ = writeln!(self.err, "{}", terminal::escape_text(line));
     }
 
     /// Whether `-format` selects JSON instead of `pretty`, the default.

@@ -83,7 +83,7 @@ const FLAGS: &[FlagSpec] = &[
 ];
 
 /// Converts the flags to the settings of the same names.
-fn keys(flags: &ParsedFlags) -> Map<String, Value> {
+fn settings_from_flags(flags: &ParsedFlags) -> Map<String, Value> {
     let named = FLAGS.iter().filter(|spec| !matches!(spec.name, "config-file" | "version") && flags.is_set(spec.name));
     let value = |spec: &FlagSpec| match (spec.takes, spec.repeatable) {
         (FlagArgument::Bool, _) => Value::Bool(flags.bool(spec.name)),
@@ -100,11 +100,11 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     }
     invocation.no_args()?;
     let file = invocation.flags.last("config-file").unwrap_or(DEFAULT_CONFIG_FILE).to_owned();
-    let settings = load(&file, &keys(&invocation.flags)).map_err(Failure::new)?;
+    let settings = load(&file, &settings_from_flags(&invocation.flags)).map_err(Failure::new)?;
     for warning in &settings.warnings {
         invocation.eprint_line(warning);
     }
-    let client = client_settings(&consul(&settings), invocation.variable).map_err(Failure::new)?;
+    let client = client_settings(&consul_settings(&settings), invocation.variable).map_err(Failure::new)?;
     let client = Client::new(client, invocation.reachability).map_err(Failure::new)?;
     let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), NAME);
     let log = CommandLog::open(&options).map_err(|error| Failure::new(error.to_string()))?;
@@ -124,7 +124,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Returns the agent connection settings.
-fn consul(settings: &Settings) -> Consul {
+fn consul_settings(settings: &Settings) -> Consul {
     Consul {
         address: settings.node.clone(),
         https: Some(settings.scheme == "https").filter(|https| *https),

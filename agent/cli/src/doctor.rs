@@ -11,7 +11,7 @@ use super::client::Call;
 use super::command::{BASE, Command, Failure, Invocation};
 
 /// The exit code when the checks could not run.
-const UNKNOWN: u8 = 3;
+const EXIT_UNKNOWN: u8 = 3;
 
 /// The request timeout. It covers the agent's probes and the agent's wait for a server to resolve the token.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,13 +40,13 @@ pub const COMMANDS: &[Command] = &[Command {
         )
         .repeated(),
     ],
-    flag_error_code: UNKNOWN,
+    flag_error_code: EXIT_UNKNOWN,
     run: Some(run),
     ..BASE
 }];
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
-    let report = print_report(run).map_err(|failure| Failure { code: UNKNOWN, ..failure })?;
+    let report = print_report(run).map_err(|failure| Failure { code: EXIT_UNKNOWN, ..failure })?;
     let code = match report.problems.iter().map(|problem| problem.severity).max() {
         None => return Ok(()),
         Some(Severity::Warning) => 1,
@@ -71,7 +71,7 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
     report.skipped.retain(|skipped| !omitted.contains(&skipped.check));
     let output = match is_json {
         true => serde_json::to_string_pretty(&report).map_err(|error| Failure::new(error.to_string()))?,
-        false => pretty(&report),
+        false => format_report(&report),
     };
     run.line(&output);
     Ok(report)
@@ -94,7 +94,7 @@ fn fetch(run: &Invocation) -> Result<Report, Failure> {
     Err(Failure::new(format!("Error checking the agent: {cause}")))
 }
 
-fn pretty(Report { node, problems, skipped }: &Report) -> String {
+fn format_report(Report { node, problems, skipped }: &Report) -> String {
     let mut lines = Vec::new();
     for Problem { check, severity, message, remedy } in problems {
         let label = match severity {
@@ -129,6 +129,6 @@ mod tests {
         let [check, message, remedy, node] = ["disk", "a\n\x1b[2J", "Free space.", "n1"].map(str::to_owned);
         let problems = vec![Problem { check, severity: Severity::Warning, message, remedy }];
         let expected = "WARNING disk: a  [2J\n  Remedy: Free space.\n\nFound 1 problem on n1.";
-        assert_eq!(pretty(&Report { node, problems, skipped: Vec::new() }), expected);
+        assert_eq!(format_report(&Report { node, problems, skipped: Vec::new() }), expected);
     }
 }

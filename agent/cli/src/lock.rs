@@ -47,7 +47,7 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 /// The time that the child and its descendants have to exit after the lock is lost or a shutdown signal arrives.
-const GRACE: Duration = Duration::from_secs(5);
+const CHILD_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The interval for polling whether the child's descendants have exited, after the child itself has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -82,9 +82,9 @@ fn lock(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn parse_lock_options(run: &Invocation) -> Result<LockOptions, Failure> {
-    let [prefix, child @ ..] = run.args() else { return Err(missing()) };
+    let [prefix, child @ ..] = run.args() else { return Err(missing_arguments_error()) };
     if child.is_empty() {
-        return Err(missing());
+        return Err(missing_arguments_error());
     }
     let number = |name: &str, default: i64| run.flags.last(name).and_then(|text| text.parse().ok()).unwrap_or(default);
     let limit = usize::try_from(number("n", 1)).ok().filter(|limit| *limit > 0);
@@ -112,7 +112,7 @@ fn parse_lock_options(run: &Invocation) -> Result<LockOptions, Failure> {
     })
 }
 
-fn missing() -> Failure {
+fn missing_arguments_error() -> Failure {
     Failure::new("Key prefix and child command must be specified")
 }
 
@@ -235,7 +235,7 @@ async fn terminate_child(child: &mut Child, signals: &mut Signals, signal: Signa
     if signal != Signal::TERM {
         tree.signal(Signal::TERM);
     }
-    let mut grace = std::pin::pin!(tokio::time::sleep(GRACE));
+    let mut grace = std::pin::pin!(tokio::time::sleep(CHILD_GRACE_PERIOD));
     loop {
         tokio::select! {
             biased;

@@ -47,10 +47,10 @@ fn maint(run: &mut Invocation) -> Result<(), Failure> {
             Err(Failure::new("Service requires either -enable or -disable"))
         };
     }
-    switch(run, enable, &service, reason)
+    set_maintenance_mode(run, enable, &service, reason)
 }
 
-fn switch(run: &mut Invocation, enable: bool, service: &str, reason: String) -> Result<(), Failure> {
+fn set_maintenance_mode(run: &mut Invocation, enable: bool, service: &str, reason: String) -> Result<(), Failure> {
     let (what, id) = if service.is_empty() { ("node", None) } else { ("service", Some(service)) };
     let client = run.client()?;
     let agent = client.api().agent();

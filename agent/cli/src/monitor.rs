@@ -26,7 +26,8 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 /// Consul's message when the agent closes the log stream.
-const ENDED: &str = "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.";
+const STREAM_CLOSED_MESSAGE: &str =
+    "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.";
 
 /// Streams the log at `path`.
 pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
@@ -53,14 +54,14 @@ async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Res
         let lines: Vec<u8> = pending.drain(..pending.len() - incomplete).collect();
         // Write errors are ignored. If the pipe's reader has exited, the next signal ends the command.
         let _ = out
-            .write_all(crate::terminal::text(&String::from_utf8_lossy(&lines)).as_bytes())
+            .write_all(crate::terminal::escape_text(&String::from_utf8_lossy(&lines)).as_bytes())
             .and_then(|()| out.flush());
     });
     match signals.until_shutdown(printing).await {
         Err(_) => Ok(()),
         Ok(Err(error)) => Err(Failure::new(format!("Error starting monitor: {error}"))),
         Ok(Ok(())) => {
-            run.line(ENDED);
+            run.line(STREAM_CLOSED_MESSAGE);
             Err(Failure::new(""))
         }
     }

@@ -71,13 +71,13 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
     let output = match is_json {
         true => serde_json::to_string_pretty(&statuses).map_err(|error| Failure::new(error.to_string()))?,
         false if statuses.is_empty() => NO_NOTIFIERS.to_owned(),
-        false => pretty(&statuses),
+        false => format_notifier_statuses(&statuses),
     };
     run.line(&output);
     Ok(())
 }
 
-fn pretty(statuses: &[NotifierStatus]) -> String {
+fn format_notifier_statuses(statuses: &[NotifierStatus]) -> String {
     let row = |cells: &[&str]| cells.iter().map(|cell| (*cell).to_owned()).collect::<Vec<_>>();
     let mut notifiers = vec![row(&["Notifier", "Plugin", "Alerts", "Queued", "Dropped", "Last error"])];
     let mut alerts = vec![row(&["Notifier", "Severity", "Since", "Alert"])];
@@ -113,7 +113,7 @@ fn test(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(NO_NOTIFIERS));
     }
     for TestResult { name, server, error } in &results {
-        run.line(&terminal::item(&match error {
+        run.line(&terminal::escape_list_item(&match error {
             None => format!("{name}: server {server} delivered the test message"),
             Some(error) => format!("{name}: server {server} could not deliver the test message: {error}"),
         }));

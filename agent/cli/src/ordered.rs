@@ -5,19 +5,19 @@ use serde_json::Value;
 
 /// A JSON value, and the order in which to serialize its fields. Fields that the order does not list come last, sorted
 /// by name.
-pub struct Ordered<'a>(pub &'a Value, pub &'a [&'a str]);
+pub struct OrderedJson<'a>(pub &'a Value, pub &'a [&'a str]);
 
-impl Serialize for Ordered<'_> {
+impl Serialize for OrderedJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Ordered(value, order) = self;
+        let OrderedJson(value, order) = self;
         match value {
-            Value::Array(items) => serializer.collect_seq(items.iter().map(|item| Ordered(item, order))),
+            Value::Array(items) => serializer.collect_seq(items.iter().map(|item| OrderedJson(item, order))),
             Value::Object(members) => {
                 let mut object = serializer.serialize_map(None)?;
                 let first = order.iter().filter_map(|name| members.get_key_value(*name));
                 let rest = members.iter().filter(|(name, _)| !order.contains(&name.as_str()));
                 for (name, member) in first.chain(rest) {
-                    object.serialize_entry(name, &Ordered(member, &["ServiceName", "NodeName", "TemplateName"]))?;
+                    object.serialize_entry(name, &OrderedJson(member, &["ServiceName", "NodeName", "TemplateName"]))?;
                 }
                 object.end()
             }

@@ -57,10 +57,10 @@ impl ProcessTree {
         match self {
             ProcessTree::Group(leader) => {
                 let group = leader.as_raw_nonzero().get();
-                !running().iter().any(|(pid, process)| process.group == group && pid != leader)
+                !running_processes().iter().any(|(pid, process)| process.group == group && pid != leader)
             }
             ProcessTree::Descendants(found) => {
-                let running = running();
+                let running = running_processes();
                 !found.iter().any(|pid| running.iter().any(|(other, _)| other == pid))
             }
         }
@@ -77,7 +77,7 @@ impl ProcessTree {
 
 /// Adds all descendants of the known processes.
 fn add_descendants(known: &mut Vec<Pid>) {
-    let running = running();
+    let running = running_processes();
     let mut place = 0;
     while let Some(parent) = known.get(place).map(|parent| parent.as_raw_nonzero().get()) {
         for (pid, _) in running.iter().filter(|(_, process)| process.parent == parent) {
@@ -90,7 +90,7 @@ fn add_descendants(known: &mut Vec<Pid>) {
 }
 
 /// Lists all processes except zombies.
-fn running() -> Vec<(Pid, Process)> {
+fn running_processes() -> Vec<(Pid, Process)> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
     let processes = names.filter_map(|name| Some((Pid::from_raw(name.parse().ok()?)?, Process::read(&name)?)));

@@ -53,7 +53,7 @@ impl Progress {
     /// Starts a phase that consists of reading `file`.
     pub fn reading<'a>(&'a self, label: &'static str, file: &'a std::fs::File) -> impl Read + 'a {
         self.start(label, file.metadata().map_or(0, |metadata| metadata.len()));
-        Counted(file, self)
+        ProgressReader(file, self)
     }
 
     fn phase(&self) -> MutexGuard<'_, Phase> {
@@ -94,9 +94,9 @@ impl Drop for ProgressLine {
     }
 }
 
-struct Counted<'a, R>(R, &'a Progress);
+struct ProgressReader<'a, R>(R, &'a Progress);
 
-impl<R: Read> Read for Counted<'_, R> {
+impl<R: Read> Read for ProgressReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read(buffer).inspect(|count| _ = self.1.advance(*count))
     }

@@ -10,7 +10,7 @@ use super::command::Failure;
 use super::process_tree::ProcessTree;
 
 /// Signals that terminate a process by default, but that Go's runtime, and therefore Consul, ignores.
-const IGNORED: [SignalKind; 4] =
+const IGNORED_SIGNALS: [SignalKind; 4] =
     [SignalKind::alarm(), SignalKind::io(), SignalKind::user_defined1(), SignalKind::user_defined2()];
 
 /// A listener for the shutdown signals.
@@ -28,7 +28,7 @@ impl Signals {
         let caught = |kind| {
             unix::signal(kind).map_err(|error| Failure::new(format!("could not install signal handlers: {error}")))
         };
-        for kind in IGNORED {
+        for kind in IGNORED_SIGNALS {
             // The handler stays installed after its stream is dropped.
             drop(caught(kind)?);
         }

@@ -4,7 +4,8 @@ use crate::terminal;
 
 /// Pads each column to its widest cell, with 2 spaces between columns. The last column is not padded.
 pub fn columns(rows: &[Vec<String>]) -> String {
-    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| terminal::item(cell)).collect()).collect();
+    let rows: Vec<Vec<String>> =
+        rows.iter().map(|row| row.iter().map(|cell| terminal::escape_list_item(cell)).collect()).collect();
     let widths = widths(&rows);
     let lines = rows.iter().map(|row| {
         let last = row.len().saturating_sub(1);

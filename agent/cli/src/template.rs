@@ -30,10 +30,10 @@ use flags::{FLAGS, keys};
 pub const NAME: &str = "consul-template";
 
 /// Exit codes of consul-template.
-const INTERRUPTED: u8 = 12;
-const WRONG_FLAGS: u8 = 13;
-const FAILED: u8 = 14;
-const WRONG_CONFIGURATION: u8 = 15;
+const EXIT_INTERRUPTED: u8 = 12;
+const EXIT_INVALID_FLAGS: u8 = 13;
+const EXIT_RUNNER_FAILED: u8 = 14;
+const EXIT_INVALID_CONFIG: u8 = 15;
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -49,7 +49,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ],
     http: Http::No,
     flags: FLAGS,
-    flag_error_code: WRONG_FLAGS,
+    flag_error_code: EXIT_INVALID_FLAGS,
     run: Some(template),
     ..BASE
 }];
@@ -60,18 +60,19 @@ fn template(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     let wrong = |message: String, code| Failure { message, code };
-    run.no_args().map_err(|failure| wrong(failure.message, WRONG_FLAGS))?;
-    let keys = keys(&run.flags).map_err(|reason| wrong(reason, WRONG_FLAGS))?;
+    run.no_args().map_err(|failure| wrong(failure.message, EXIT_INVALID_FLAGS))?;
+    let keys = keys(&run.flags).map_err(|reason| wrong(reason, EXIT_INVALID_FLAGS))?;
     let sources = Arc::new(Sources { paths: run.flags.all("config").to_vec(), keys });
     loop {
-        let settings = sources.load().map_err(|reason| wrong(reason, WRONG_CONFIGURATION))?;
+        let settings = sources.load().map_err(|reason| wrong(reason, EXIT_INVALID_CONFIG))?;
         for warning in &settings.warnings {
             run.eprint_line(warning);
         }
-        let _pid_file = PidFile::write(settings.pid_file.as_deref()).map_err(|reason| wrong(reason, FAILED))?;
+        let _pid_file =
+            PidFile::write(settings.pid_file.as_deref()).map_err(|reason| wrong(reason, EXIT_RUNNER_FAILED))?;
         match execute(run, settings, &sources)? {
-            Next::Reload => run.eprint_line("Reloading configuration..."),
-            Next::End => return Ok(()),
+            AfterSession::Reload => run.eprint_line("Reloading configuration..."),
+            AfterSession::End => return Ok(()),
         }
     }
 }
@@ -102,19 +103,19 @@ async fn check_reload(run: &Invocation<'_>, sources: &Arc<Sources>) -> Result<()
 }
 
 /// The action to take after a session.
-enum Next {
+enum AfterSession {
     Reload,
     End,
 }
 
 /// The actions requested by signals during one session.
 #[derive(Default)]
-struct Intent {
+struct SignalRequests {
     reload: AtomicBool,
     stop: AtomicBool,
 }
 
-impl Intent {
+impl SignalRequests {
     /// Records a signal, and returns the message for the runner.
     fn record(&self, signal: Signal, settings: &Settings) -> Control {
         if Some(signal) == settings.reload_signal {
@@ -136,8 +137,8 @@ impl Intent {
     }
 }
 
-fn execute(run: &Invocation, settings: Settings, sources: &Arc<Sources>) -> Result<Next, Failure> {
-    let failed = |reason: String| Failure { message: reason, code: FAILED };
+fn execute(run: &Invocation, settings: Settings, sources: &Arc<Sources>) -> Result<AfterSession, Failure> {
+    let failed = |reason: String| Failure { message: reason, code: EXIT_RUNNER_FAILED };
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
     let variables = variables(&client);
     let client = Client::new(client, run.reachability).map_err(failed)?;
@@ -155,9 +156,9 @@ fn execute(run: &Invocation, settings: Settings, sources: &Arc<Sources>) -> Resu
     };
     let (ended, reloads) = client.wait_for(run_with_signals(run, &runner, sources)).map_err(failed)?;
     match ended {
-        Exit::Done | Exit::ChildExited(0) => Ok(Next::End),
-        Exit::Stopped if reloads => Ok(Next::Reload),
-        Exit::Stopped => Err(Failure { message: "Cleaning up...".to_owned(), code: INTERRUPTED }),
+        Exit::Done | Exit::ChildExited(0) => Ok(AfterSession::End),
+        Exit::Stopped if reloads => Ok(AfterSession::Reload),
+        Exit::Stopped => Err(Failure { message: "Cleaning up...".to_owned(), code: EXIT_INTERRUPTED }),
         Exit::ChildExited(code) => Err(Failure { message: format!("child process exited with code {code}"), code }),
         Exit::Failed(reason) => Err(failed(reason)),
     }
@@ -178,7 +179,7 @@ async fn run_with_signals(
         listeners.spawn(async move { while heard.recv().await.is_some() && sender.send(known).await.is_ok() {} });
     }
     let (controls, mut ordered) = mpsc::channel(16);
-    let intent = Intent::default();
+    let intent = SignalRequests::default();
     let dispatch = async {
         while let Some(signal) = received.recv().await {
             if Some(signal) == settings.reload_signal
@@ -209,11 +210,11 @@ async fn run_with_signals(
 
 /// The signals that are always handled. Without a child process, the runner ignores all of them except the stop
 /// signals.
-const HANDLED: [Signal; 7] =
+const HANDLED_SIGNALS: [Signal; 7] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2, Signal::WINCH];
 
 /// The signals that are also forwarded in exec mode. `SIGCHLD`, `SIGPIPE` and faults concern only this process.
-const FORWARDED: [Signal; 9] = [
+const FORWARDED_SIGNALS: [Signal; 9] = [
     Signal::ABORT,
     Signal::ALARM,
     Signal::CONT,
@@ -227,9 +228,9 @@ const FORWARDED: [Signal; 9] = [
 
 /// The signals to listen for, each once.
 fn signals(settings: &Settings) -> Vec<Signal> {
-    let forwarded = FORWARDED.into_iter().filter(|_| settings.exec.is_some());
+    let forwarded = FORWARDED_SIGNALS.into_iter().filter(|_| settings.exec.is_some());
     let configured = [settings.reload_signal, settings.kill_signal].into_iter().flatten();
-    let mut signals: Vec<Signal> = HANDLED.into_iter().chain(forwarded).chain(configured).collect();
+    let mut signals: Vec<Signal> = HANDLED_SIGNALS.into_iter().chain(forwarded).chain(configured).collect();
     signals.sort_by_key(|signal| signal.as_raw());
     signals.dedup();
     signals

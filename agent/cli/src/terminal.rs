@@ -19,12 +19,12 @@ fn escape(text: &str, is_kept: impl Fn(&str) -> bool) -> String {
 }
 
 /// Escapes text, except its line breaks and tabs. All output of commands passes through this function.
-pub fn text(text: &str) -> String {
+pub fn escape_text(text: &str) -> String {
     escape(text, |rest| rest.starts_with(['\n', '\t']) || rest.starts_with("\r\n"))
 }
 
 /// Escapes one item of a listing, including line breaks, so that the item cannot start another line.
-pub fn item(text: &str) -> String {
+pub fn escape_list_item(text: &str) -> String {
     escape(text, |rest| rest.starts_with('\t'))
 }
 
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(text("ä\x1b[2J\r\u{9b}\u{202e}\tb\r\nc\n"), "ä\\u001b[2J\\u000d\\u009b\\u202e\tb\r\nc\n");
-        assert_eq!(item("web\nforged"), "web\\u000aforged");
+        assert_eq!(escape_text("ä\x1b[2J\r\u{9b}\u{202e}\tb\r\nc\n"), "ä\\u001b[2J\\u000d\\u009b\\u202e\tb\r\nc\n");
+        assert_eq!(escape_list_item("web\nforged"), "web\\u000aforged");
     }
 }

@@ -138,7 +138,7 @@ async fn run_watch(
             Ok((index, value)) => {
                 let Some(news) = progress.record(index, value) else { continue };
                 if script.args.is_empty() {
-                    run.line(&pretty(news));
+                    run.line(&pretty_json(news));
                     return Ok(());
                 }
                 if !run_handler(script, index, news, signals).await? {
@@ -224,7 +224,7 @@ fn error_log_line(kind: &str, error: String, retry: Duration) -> String {
     log::line(SystemClock.wall_ms(), Level::Error, "watch.watch", "Watch errored", pairs)
 }
 
-fn pretty(value: &Value) -> String {
+fn pretty_json(value: &Value) -> String {
     let mut text = Vec::new();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     let written = serde::Serialize::serialize(value, &mut serde_json::Serializer::with_formatter(&mut text, formatter));

@@ -66,7 +66,7 @@ impl From<PeeringError> for ApiError {
 /// The write failed.
 pub async fn create_secret(server: Server<'_>, name: &str, meta: Meta) -> Result<(String, String), ServerError> {
     let secret = server.env.uuid();
-    let (mut content, index) = stored_or_new(server, name, meta);
+    let (mut content, index) = stored_or_new_peering(server, name, meta);
     content.known.secret = Some(Digest::of(secret.as_bytes()));
     server.update_documents(vec![put(name, &content, index)]).await?;
     Ok((content.known.id, secret))
@@ -89,7 +89,7 @@ pub async fn establish(
     if server.read(State::peers).iter().any(|peer| peer.content.known.id == token.peer_id) {
         return Err(PeeringError::OwnToken);
     }
-    let (mut content, index) = stored_or_new(server, name, meta);
+    let (mut content, index) = stored_or_new_peering(server, name, meta);
     let info = wan.redeem_peering_token(&token, &ca, &content.known.id).await.map_err(PeeringError::Handshake)?;
     let Peer { datacenter, trust_domain, .. } = server.read(|state| state.validate_peer_info(name, info))?;
     content.known = Peer {
@@ -128,7 +128,7 @@ pub async fn admit(server: Server<'_>, handshake: &PeerHandshake, disabled: bool
 ///
 /// # Errors
 /// The trust domain belongs to another cluster, or the write failed.
-pub async fn learn(server: Server<'_>, name: &str, info: PeerInfo) -> Result<(), PeeringError> {
+pub async fn store_peer_info(server: Server<'_>, name: &str, info: PeerInfo) -> Result<(), PeeringError> {
     if let Some(change) = server.read(|state| state.update_peer_info(name, info))? {
         // A failed check-and-set is ignored, because the server that wins the race writes the same values.
         server.write_documents(vec![change]).await?;
@@ -138,7 +138,7 @@ pub async fn learn(server: Server<'_>, name: &str, info: PeerInfo) -> Result<(),
 
 /// Returns the stored peering, or a new peering, with an ID and the new metadata. Also returns the index for the
 /// check-and-set.
-fn stored_or_new(server: Server<'_>, name: &str, meta: Meta) -> (Content<Peer>, Index) {
+fn stored_or_new_peering(server: Server<'_>, name: &str, meta: Meta) -> (Content<Peer>, Index) {
     let (mut content, index) = match server.read(|state| state.peer(name)) {
         Some(stored) => (stored.content, stored.modify_index),
         None => (Content::new(Peer::default()), 0),
@@ -192,12 +192,12 @@ mod tests {
         let index = server.read(|state| state.index);
 
         assert_eq!(admit(server, &east, false).await.as_deref(), Ok("east"));
-        assert_eq!(learn(server, "east", info("east")).await, Ok(()));
+        assert_eq!(store_peer_info(server, "east", info("east")).await, Ok(()));
         let in_use = AdmissionError::TrustDomainInUse("west".to_owned());
-        assert_eq!(learn(server, "east", info("west")).await, Err(in_use.into()));
+        assert_eq!(store_peer_info(server, "east", info("west")).await, Err(in_use.into()));
         assert_eq!(server.read(|state| state.index), index);
 
-        learn(server, "east", info("new")).await.unwrap();
+        store_peer_info(server, "east", info("new")).await.unwrap();
         assert_eq!(server.read(|state| state.peer_of("new")).unwrap().name, "east");
     }
 }

@@ -176,8 +176,10 @@ impl ReplicatedData {
             }
             // The commands for plugins depend on downloads: see `plugins`.
             ReplicatedData::Plugins(_) => Ok(Vec::new()),
-            ReplicatedData::Acl(datacenter) => Self::plan_records(news, records::ACCESS, datacenter, state),
-            ReplicatedData::Entries(datacenter) => Self::plan_records(news, records::ENTRIES, datacenter, state),
+            ReplicatedData::Acl(datacenter) => Self::plan_records(news, records::ACL_COLLECTIONS, datacenter, state),
+            ReplicatedData::Entries(datacenter) => {
+                Self::plan_records(news, records::CONFIG_ENTRY_COLLECTIONS, datacenter, state)
+            }
         }
     }
 
@@ -217,7 +219,7 @@ impl Replication {
     }
 
     /// The progress of ACL replication, if it is enabled.
-    pub fn acl(&self) -> Option<ProgressView> {
+    pub fn acl_progress(&self) -> Option<ProgressView> {
         self.copies.iter().find(|copy| matches!(copy.what, ReplicatedData::Acl(_))).map(ReplicationTask::view)
     }
 
@@ -298,14 +300,14 @@ impl ReplicationTask {
             match self.step(deps).await {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
-                    self.failed(error, deps.env.clock.wall_ms());
+                    self.record_failure(error, deps.env.clock.wall_ms());
                     tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
         }
     }
 
-    fn failed(&self, error: String, now_ms: UnixMs) {
+    fn record_failure(&self, error: String, now_ms: UnixMs) {
         let mut progress = self.progress();
         progress.failures += 1;
         // Do not warn at the first failure: a WAN connection that is opening or has just closed is available again

@@ -6,11 +6,11 @@ const PRIME: u64 = 0x0100_0000_01b3;
 
 /// Hashes bytes.
 pub fn hash(bytes: impl IntoIterator<Item = u8>) -> u64 {
-    seeded(0, bytes)
+    hash_with_seed(0, bytes)
 }
 
 /// Hashes bytes, with a different result for each seed.
-pub fn seeded(seed: u64, bytes: impl IntoIterator<Item = u8>) -> u64 {
+pub fn hash_with_seed(seed: u64, bytes: impl IntoIterator<Item = u8>) -> u64 {
     bytes.into_iter().fold(seed ^ OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
 }
 

@@ -158,7 +158,7 @@ impl ParsedFlags {
 /// # Errors
 /// The first error from the left.
 pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
-    split(specs, args, false)
+    parse_arguments(specs, args, false)
 }
 
 /// Like `parse`, but flags may also follow positional arguments, up to `--`.
@@ -166,10 +166,10 @@ pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagErr
 /// # Errors
 /// As [`parse`].
 pub fn parse_anywhere(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
-    split(specs, args, true)
+    parse_arguments(specs, args, true)
 }
 
-fn split(specs: &[FlagSpec], args: &[String], anywhere: bool) -> Result<ParsedFlags, FlagError> {
+fn parse_arguments(specs: &[FlagSpec], args: &[String], anywhere: bool) -> Result<ParsedFlags, FlagError> {
     let mut parsed = ParsedFlags::default();
     let mut rest = args;
     while let [word, after @ ..] = rest {
@@ -239,11 +239,11 @@ fn check(spec: &FlagSpec, value: &str) -> Result<String, FlagError> {
         },
         FlagArgument::Uint => match uint_literal(&value) {
             Ok(_) => Ok(value),
-            Err(fault) => Err(FlagError::InvalidValue { value, name, reason: reason(fault) }),
+            Err(fault) => Err(FlagError::InvalidValue { value, name, reason: number_error_message(fault) }),
         },
         FlagArgument::Int => match int_literal(&value) {
             Ok(_) => Ok(value),
-            Err(fault) => Err(FlagError::InvalidValue { value, name, reason: reason(fault) }),
+            Err(fault) => Err(FlagError::InvalidValue { value, name, reason: number_error_message(fault) }),
         },
         FlagArgument::Pair if value.contains('=') => Ok(value),
         FlagArgument::Pair => {
@@ -254,7 +254,7 @@ fn check(spec: &FlagSpec, value: &str) -> Result<String, FlagError> {
 }
 
 /// Returns the message of Go's `flag` package for an invalid number.
-fn reason(fault: StrconvError) -> String {
+fn number_error_message(fault: StrconvError) -> String {
     match fault {
         StrconvError::Syntax => "parse error".to_owned(),
         StrconvError::Range => fault.to_string(),

@@ -178,7 +178,7 @@ impl Container {
         }
         // Metadata is public, and the command or path of a check may contain a password.
         said.retain(|name, _| !name.starts_with("check_"));
-        ExternalSource::CONTAINERS.mark(&mut said, self.mark());
+        ExternalSource::CONTAINERS.record_owner(&mut said, self.mark());
         service["Meta"] = said.into_iter().map(|(key, value)| (key, Value::from(value))).collect::<Map<_, _>>().into();
         Some(service)
     }
@@ -300,20 +300,20 @@ mod tests {
         Rules { host: "box".to_owned(), ..Rules::default() }
     }
 
-    fn published(port: &str) -> Value {
+    fn port_bindings(port: &str) -> Value {
         json!([{"HostIp": "0.0.0.0", "HostPort": port}, {"HostIp": "::", "HostPort": port}])
     }
 
     #[test]
     fn a_published_port_becomes_a_service_named_after_the_image() {
         let found =
-            container(&[], json!(null), json!({"80/tcp": published("8080"), "443/tcp": null})).services(&rules());
+            container(&[], json!(null), json!({"80/tcp": port_bindings("8080"), "443/tcp": null})).services(&rules());
         let meta = json!({"docker-container": "0123456789ab", "external-source": "docker"});
         let expected =
             json!([{"ID": "box:shop:80", "Name": "web", "Tags": [], "Address": "", "Port": 8080, "Meta": meta}]);
         assert_eq!(Value::from(found), expected);
         let stopped =
-            Container { state: State::default(), ..container(&[], json!({}), json!({"80/tcp": published("1")})) };
+            Container { state: State::default(), ..container(&[], json!({}), json!({"80/tcp": port_bindings("1")})) };
         assert_eq!(stopped.services(&rules()), Vec::<Value>::new());
         let failing = State { running: true, restarting: true };
         assert_eq!(Container { state: failing, ..stopped }.services(&rules()), Vec::<Value>::new());
@@ -321,7 +321,8 @@ mod tests {
 
     #[test]
     fn labels_and_environment_variables_set_names_and_checks_per_port() {
-        let ports = json!({"80/tcp": published("8080"), "53/udp": published("53"), "9/tcp": published("9")});
+        let ports =
+            json!({"80/tcp": port_bindings("8080"), "53/udp": port_bindings("53"), "9/tcp": port_bindings("9")});
         let labels = json!({
             "SERVICE_80_CHECK_HTTP": "/health", "SERVICE_80_CHECK_INTERVAL": "15s", "SERVICE_9_IGNORE": "yes",
             "SERVICE_region": "eu", "com.docker.compose": "x",
@@ -342,7 +343,7 @@ mod tests {
         let env = ["SERVICE_PASSWORD=x", "SERVICE_80_API_KEY=x", "SERVICE_DB=pg://u:x@db", "SERVICE_REGION=eu"];
         let env = [&env[..], &["SERVICE_HEALTH_CHECK_TOKEN=x", "SERVICE_80_TAGS=urlprefix-/ auth=basic"]].concat();
         let labels = json!({"SERVICE_CHECK_CMD": "login -p x", "SERVICE_shard_key": "a"});
-        let found = container(&env, labels, json!({"80/tcp": published("8080")})).services(&rules());
+        let found = container(&env, labels, json!({"80/tcp": port_bindings("8080")})).services(&rules());
         let keys: Vec<_> = found[0]["Meta"].as_object().unwrap().keys().collect();
         assert_eq!(keys, ["docker-container", "external-source", "region", "shard_key"]);
         assert_eq!(found[0]["Tags"], json!(["urlprefix-/ auth=basic"]));
@@ -361,7 +362,7 @@ mod tests {
         let found = &host.services(&elsewhere)[0];
         assert_eq!((&found["Address"], &found["Tags"]), (&json!("10.0.0.1"), &json!(["edge"])));
         assert_eq!(
-            container(&[], json!({}), json!({"80/tcp": published("80")}))
+            container(&[], json!({}), json!({"80/tcp": port_bindings("80")}))
                 .services(&Rules { explicit: true, ..rules() })
                 .len(),
             0

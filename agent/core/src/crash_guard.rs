@@ -52,12 +52,12 @@ impl Suspicion {
     }
 
     /// When the subject may run again.
-    pub fn until(&self) -> Duration {
+    pub fn quarantine_end(&self) -> Duration {
         Duration::from_secs(self.last_s).saturating_add(self.quarantine())
     }
 
     fn forgotten_at(&self) -> Duration {
-        self.until().saturating_add(PROBATION)
+        self.quarantine_end().saturating_add(PROBATION)
     }
 }
 
@@ -88,7 +88,7 @@ impl Record {
 
     /// Returns the crash history of a subject that is quarantined at `now`, or `None` if the subject may run.
     pub fn quarantine(&self, subject: Subject, now: Duration) -> Option<Suspicion> {
-        self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.until())
+        self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.quarantine_end())
     }
 
     /// Returns the time until which an agent that started at `now`, after a crash, must record the running subjects.
@@ -105,7 +105,7 @@ mod tests {
 
     /// Returns the record after a series of crashes. Each crash is given as its minute and the subjects that were
     /// running.
-    fn after(crashes: &[(u32, &[u64])]) -> Record {
+    fn record_after_crashes(crashes: &[(u32, &[u64])]) -> Record {
         crashes.iter().fold(Record::default(), |record, (minute, running)| {
             let running = running.iter().copied().map(Subject).collect();
             Record { running, ..record }.after_crash("", *minute * MINUTE).expect("the boot is the same")
@@ -118,20 +118,20 @@ mod tests {
 
     #[test]
     fn only_a_subject_involved_in_repeated_crashes_is_quarantined() {
-        let record = after(&[(0, &[1, 2, 2]), (1, &[3]), (2, &[1])]);
+        let record = record_after_crashes(&[(0, &[1, 2, 2]), (1, &[3]), (2, &[1])]);
         assert_eq!([1, 2, 3].map(|subject| is_disabled(&record, subject, 2)), [true, false, false]);
-        assert!(!is_disabled(&after(&[(0, &[1]), (60, &[1])]), 1, 60), "the first crash is forgotten");
+        assert!(!is_disabled(&record_after_crashes(&[(0, &[1]), (60, &[1])]), 1, 60), "the first crash is forgotten");
     }
 
     #[test]
     fn crashes_that_do_not_involve_a_subject_do_not_prolong_its_quarantine() {
-        let record = after(&[(0, &[1]), (1, &[1]), (9, &[])]);
+        let record = record_after_crashes(&[(0, &[1]), (1, &[1]), (9, &[])]);
         assert_eq!([10, 11].map(|minute| is_disabled(&record, 1, minute)), [true, false]);
     }
 
     #[test]
     fn each_further_crash_doubles_the_quarantine_up_to_a_day() {
-        let record = |crashes| after(&vec![(0, &[1][..]); crashes]);
+        let record = |crashes| record_after_crashes(&vec![(0, &[1][..]); crashes]);
         let minutes = |crashes| record(crashes).suspects[&Subject(1)].quarantine().as_secs() / 60;
         assert_eq!([2, 3, 4, 100].map(minutes), [10, 20, 40, 1440]);
         assert_eq!(record(3).probation_end(MINUTE), 80 * MINUTE);
@@ -139,6 +139,6 @@ mod tests {
 
     #[test]
     fn a_power_cut_does_not_count_as_a_crash() {
-        assert_eq!(after(&[(0, &[1])]).after_crash("another boot", MINUTE), None);
+        assert_eq!(record_after_crashes(&[(0, &[1])]).after_crash("another boot", MINUTE), None);
     }
 }

@@ -82,7 +82,7 @@ impl History {
 
     /// Returns a check's status changes, oldest first. The last change has the check's current status.
     #[must_use]
-    pub fn of(&self, check: &Check) -> Vec<Change> {
+    pub fn timeline_of(&self, check: &Check) -> Vec<Change> {
         match self.changes(check) {
             Some(changes) => changes.to_vec(),
             None => vec![(self.since_ms, Some(check.status))],
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
     use Status::{Critical, Passing};
 
-    fn turn(check: &str, before: Option<Status>, after: Option<Status>) -> Vec<Transition> {
+    fn transition(check: &str, before: Option<Status>, after: Option<Status>) -> Vec<Transition> {
         vec![Transition { node: "n1".to_owned(), check: check.to_owned(), before, after }]
     }
 
@@ -117,11 +117,11 @@ mod tests {
     fn a_timeline_starts_at_the_beginning_of_the_history() {
         let mut history = History::default();
         history.record(10, Vec::new());
-        history.record(20, turn("a", Some(Passing), Some(Critical)));
-        history.record(30, turn("new", None, Some(Passing)));
-        assert_eq!(history.of(&check("a")), [(10, Some(Passing)), (20, Some(Critical))]);
-        assert_eq!(history.of(&check("new")), [(10, None), (30, Some(Passing))]);
-        assert_eq!(history.of(&check("quiet")), [(10, Some(Passing))]);
+        history.record(20, transition("a", Some(Passing), Some(Critical)));
+        history.record(30, transition("new", None, Some(Passing)));
+        assert_eq!(history.timeline_of(&check("a")), [(10, Some(Passing)), (20, Some(Critical))]);
+        assert_eq!(history.timeline_of(&check("new")), [(10, None), (30, Some(Passing))]);
+        assert_eq!(history.timeline_of(&check("quiet")), [(10, Some(Passing))]);
         assert_eq!(["a", "quiet"].map(|id| history.status_changed_ms(&check(id))), [Some(20), None]);
     }
 
@@ -130,10 +130,10 @@ mod tests {
         let mut history = History::default();
         for at in 0..100 {
             let (before, after) = if at % 2 == 0 { (Passing, Critical) } else { (Critical, Passing) };
-            history.record(1_000 + at, turn("a", Some(before), Some(after)));
+            history.record(1_000 + at, transition("a", Some(before), Some(after)));
         }
-        history.record(5, turn("a", Some(Passing), Some(Critical)));
-        let changes = history.of(&check("a"));
+        history.record(5, transition("a", Some(Passing), Some(Critical)));
+        let changes = history.timeline_of(&check("a"));
         assert_eq!(changes.len(), CHANGES_MAX);
         assert!(changes.is_sorted_by_key(|(at, _)| *at), "{changes:?}");
         assert_eq!(changes.last(), Some(&(1_099, Some(Critical))));
@@ -143,11 +143,11 @@ mod tests {
     fn exceeding_the_check_limit_resets_the_history() {
         let mut history = History::default();
         for number in 0..=CHECKS_MAX {
-            history.record(number as u64 + 1, turn(&number.to_string(), None, Some(Passing)));
+            history.record(number as u64 + 1, transition(&number.to_string(), None, Some(Passing)));
         }
         assert_eq!(history.checks.len(), 1);
         assert_eq!(history.since_ms(), CHECKS_MAX as u64 + 1);
-        history.record(20_000, turn(&CHECKS_MAX.to_string(), Some(Passing), None));
+        history.record(20_000, transition(&CHECKS_MAX.to_string(), Some(Passing), None));
         assert_eq!(history.checks.len(), 0);
     }
 }

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     /// Parses a list of addresses. The suffix `route` sets `default_route`, and `guests` sets `only_guests`.
-    fn host(text: &str) -> Vec<HostAddress> {
+    fn parse_host_addresses(text: &str) -> Vec<HostAddress> {
         text.split_terminator(", ")
             .map(|line| HostAddress {
                 address: line.split(' ').next().expect("an address").parse().expect(line),
@@ -84,8 +84,8 @@ mod tests {
             .collect()
     }
 
-    fn chosen(text: &str, ipv4: bool) -> (String, bool) {
-        let Choice { address, is_fallback } = choose(&host(text), ipv4);
+    fn choose_from_list(text: &str, ipv4: bool) -> (String, bool) {
+        let Choice { address, is_fallback } = choose(&parse_host_addresses(text), ipv4);
         (address.to_string(), is_fallback)
     }
 
@@ -99,7 +99,7 @@ mod tests {
             ("169.254.7.7, 100.64.3.4", true, "100.64.3.4"),
             ("::1, 2001:db8::1 route, fd00::2", false, "fd00::2"),
         ] {
-            assert_eq!(chosen(text, ipv4), (expected.to_owned(), false), "{text}");
+            assert_eq!(choose_from_list(text, ipv4), (expected.to_owned(), false), "{text}");
         }
     }
 
@@ -112,17 +112,17 @@ mod tests {
             ("127.0.0.1, 172.17.0.1 guests, 169.254.7.7", true, "169.254.7.7"),
             ("::1, fe80::1", false, "::1"),
         ] {
-            assert_eq!(chosen(text, ipv4), (expected.to_owned(), true), "{text}");
+            assert_eq!(choose_from_list(text, ipv4), (expected.to_owned(), true), "{text}");
         }
     }
 
     #[test]
     fn a_host_is_offline_without_an_externally_reachable_address() {
         for text in ["", "127.0.0.1, ::1, fe80::1", "127.0.0.1, 169.254.7.7", "127.0.0.1, 172.17.0.1 guests"] {
-            assert!(is_offline(&host(text)), "{text}");
+            assert!(is_offline(&parse_host_addresses(text)), "{text}");
         }
         for text in ["127.0.0.1, 169.254.7.7, 192.168.1.5 route", "::1, fd00::2", "8.8.4.4"] {
-            assert!(!is_offline(&host(text)), "{text}");
+            assert!(!is_offline(&parse_host_addresses(text)), "{text}");
         }
     }
 }

@@ -96,7 +96,7 @@ impl View {
     /// Returns the names of the agents that do not support `level`. Clients count only while they are alive. Servers
     /// always count, because they must apply the log when they return. A server that gossip has not discovered yet is
     /// assumed to be old.
-    pub fn older_than(&self, level: Level) -> BTreeSet<&str> {
+    pub fn agents_below_level(&self, level: Level) -> BTreeSet<&str> {
         let for_clients = if matches!(level, RECOVERY | FLEET | ALERTS | ROLLOUTS) { MESH } else { level };
         let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
         let is_known = |id: &str| self.agents.iter().any(|agent| agent.id == id && agent.level >= level);
@@ -108,7 +108,7 @@ impl View {
     /// support. Returns `None` if the level cannot rise.
     pub fn next_level(&self, now: Level) -> Option<Level> {
         let wanted = self.agents.iter().filter(|agent| agent.is_alive).map(|agent| agent.wants).max()?;
-        (now + 1..=wanted.min(LEVEL)).rev().find(|level| self.older_than(*level).is_empty())
+        (now + 1..=wanted.min(LEVEL)).rev().find(|level| self.agents_below_level(*level).is_empty())
     }
 }
 
@@ -128,7 +128,7 @@ impl State {
 
 /// Returns the command that raises the datacenter's level, unless the level was written concurrently. This is the only
 /// command that is proposed before its own level is reached. The leader proposes it according to [`View::next_level`].
-pub fn raise(state: &State, level: Level) -> Command {
+pub fn raise_level_command(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
     let mut content = before.as_deref().map(setting).unwrap_or_default();
@@ -151,7 +151,7 @@ mod tests {
         Agent { id: format!("id of {name}"), name: name.to_owned(), is_alive: true, level, wants }
     }
 
-    fn dead(name: &str, level: Level, wants: Level) -> Agent {
+    fn dead_agent(name: &str, level: Level, wants: Level) -> Agent {
         Agent { is_alive: false, ..agent(name, level, wants) }
     }
 
@@ -170,10 +170,10 @@ mod tests {
             (vec![agent("s1", 1, 1), agent("c1", 0, 0)], None),
             (vec![agent("s1", 1, 1), agent("s2", 0, 0)], None),
             // A failed client may never return, but a failed server must apply the log when it does.
-            (vec![agent("s1", 1, 1), dead("c1", 0, 0)], Some(1)),
-            (vec![agent("s1", 1, 1), dead("s2", 0, 0)], None),
-            (vec![agent("s1", 1, 1), dead("s2", 1, 0)], Some(1)),
-            (vec![agent("s1", 1, 0), dead("s2", 1, 1)], None),
+            (vec![agent("s1", 1, 1), dead_agent("c1", 0, 0)], Some(1)),
+            (vec![agent("s1", 1, 1), dead_agent("s2", 0, 0)], None),
+            (vec![agent("s1", 1, 1), dead_agent("s2", 1, 0)], Some(1)),
+            (vec![agent("s1", 1, 0), dead_agent("s2", 1, 1)], None),
             // An agent of a later version requests a level that this version does not support.
             (vec![agent("s1", 1, 0), agent("s2", Level::MAX, Level::MAX)], Some(1)),
         ];
@@ -202,12 +202,12 @@ mod tests {
     fn a_server_unknown_to_gossip_is_assumed_to_be_old() {
         let mut view = view(&[agent("s1", 1, 1)]);
         view.servers.push(("another id".to_owned(), "s2".to_owned()));
-        assert_eq!((view.next_level(0), view.older_than(1)), (None, BTreeSet::from(["s2"])));
+        assert_eq!((view.next_level(0), view.agents_below_level(1)), (None, BTreeSet::from(["s2"])));
     }
 
     #[test]
     fn the_old_name_of_a_renamed_server_does_not_hold_back_the_feature_level() {
-        let old = Agent { name: "old".to_owned(), ..dead("s1", 0, 0) };
+        let old = Agent { name: "old".to_owned(), ..dead_agent("s1", 0, 0) };
         assert_eq!(view(&[old, agent("s1", 1, 1)]).next_level(0), Some(1));
     }
 
@@ -219,14 +219,14 @@ mod tests {
             apply(state, index, &Proposal { id: 1, now_ms: 1, command }).reply
         };
         assert_eq!(state.level(), 0);
-        let first = raise(&state, 1);
+        let first = raise_level_command(&state, 1);
         assert_eq!((write(&mut state, first.clone()), state.level()), (Reply::Bool(true), 1));
         assert_eq!(write(&mut state, first), Reply::Bool(false));
 
         let text = r#"{"level":2,"since":"0.3"}"#;
         let later = Box::new(Document::new(Collection::Setting, DOCUMENT_ID, text.into()));
         write(&mut state, Command::Documents(vec![DocumentOp::Put { document: later, cas: None }]));
-        let raised = raise(&state, 3);
+        let raised = raise_level_command(&state, 3);
         write(&mut state, raised);
         let text = state.document(Collection::Setting, DOCUMENT_ID).value.unwrap().text.to_string();
         assert_eq!((state.level(), text.as_str()), (3, r#"{"level":3,"since":"0.3"}"#));

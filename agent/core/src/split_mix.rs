@@ -21,7 +21,7 @@ impl SplitMix64 {
 
     /// Returns the next number below `bound`, which must be positive. Bounds are far below 2^32, so the modulo bias is
     /// negligible.
-    pub fn below(&mut self, bound: usize) -> usize {
+    pub fn next_below(&mut self, bound: usize) -> usize {
         (self.next_u64() % bound as u64) as usize
     }
 }
@@ -30,7 +30,7 @@ impl SplitMix64 {
 pub fn shuffle<T>(list: &mut [T], seed: u64) {
     let mut sequence = SplitMix64::new(seed);
     for last in (1..list.len()).rev() {
-        list.swap(last, sequence.below(last + 1));
+        list.swap(last, sequence.next_below(last + 1));
     }
 }
 

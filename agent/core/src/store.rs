@@ -108,7 +108,7 @@ impl Store {
     }
 
     /// Records check transitions. Call this before publishing, so that woken readers see them.
-    pub fn note(&self, now_ms: UnixMs, turns: Vec<Transition>) {
+    pub fn record_transitions(&self, now_ms: UnixMs, turns: Vec<Transition>) {
         self.history.lock().record(now_ms, turns);
     }
 
@@ -199,7 +199,7 @@ impl WaiterTable {
         if self.watches.is_empty() {
             return Vec::new();
         }
-        let due = self.watches.touched(changes);
+        let due = self.watches.woken_tickets(changes);
         due.iter().filter_map(|ticket| self.waiters.get_mut(ticket)?.fire()).collect()
     }
 

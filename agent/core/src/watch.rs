@@ -135,7 +135,7 @@ impl Watches {
     }
 
     /// Returns the subscriptions that `changes` wake, deduplicated and in subscription order.
-    pub fn touched(&self, changes: &[Topic]) -> BTreeSet<Ticket> {
+    pub fn woken_tickets(&self, changes: &[Topic]) -> BTreeSet<Ticket> {
         let mut due = Tickets::new();
         for change in changes {
             match change {
@@ -144,8 +144,8 @@ impl Watches {
                     self.add_prefixes_of(key, key.len(), &mut due);
                 }
                 Topic::KvPrefix(prefix) => {
-                    add_below(&self.keys, prefix, &mut due);
-                    add_below(&self.prefixes, prefix, &mut due);
+                    add_tickets_below_prefix(&self.keys, prefix, &mut due);
+                    add_tickets_below_prefix(&self.prefixes, prefix, &mut due);
                     self.add_prefixes_of(prefix, prefix.len(), &mut due);
                 }
                 other => due.extend(self.others.get(other).into_iter().flatten()),
@@ -201,7 +201,7 @@ fn remove<K: Ord>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Ticket) -> 
     last
 }
 
-fn add_below(table: &BTreeMap<String, Tickets>, prefix: &str, due: &mut Tickets) {
+fn add_tickets_below_prefix(table: &BTreeMap<String, Tickets>, prefix: &str, due: &mut Tickets) {
     let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
     for (_, tickets) in table.range::<str, _>(range).take_while(|(key, _)| key.starts_with(prefix)) {
         due.extend(tickets);

@@ -83,7 +83,7 @@ fn commands() -> Vec<(&'static str, Command)> {
     all.push(("plugin-set-signed", plugin_set(b"plugin", Some(signature()), None)));
     all.push(("plugin-remove", Command::PluginRemove { name: "redis".to_string() }));
     all.push(("documents", documents()));
-    all.push(("documents-of-access-control", access_control()));
+    all.push(("documents-of-access-control", acl_documents_command()));
     all.push((
         "restore",
         Command::Restore(RestoreChunk { id: 7, size: 5, offset: 0, bytes: b"piece".as_slice().into() }),
@@ -125,7 +125,7 @@ fn put(collection: Collection, id: &str, cas: Option<u64>) -> DocumentOp {
 }
 
 /// Returns a command that writes to the ACL collections, which require feature level 2.
-fn access_control() -> Command {
+fn acl_documents_command() -> Command {
     Command::Documents(vec![
         put(Collection::AclPolicy, "p1", None),
         put(Collection::AclRole, "r1", None),
@@ -326,7 +326,7 @@ fn state_with_documents() -> State {
 fn state_with_access_control() -> State {
     let mut state = state_with_documents();
     let index = state.index + 1;
-    apply(&mut state, index, &proposal(access_control()));
+    apply(&mut state, index, &proposal(acl_documents_command()));
     state
 }
 

@@ -14,7 +14,7 @@ use agent_endpoints::Api;
 use tokio::time::{MissedTickBehavior, interval};
 
 /// How often memory is measured.
-const PERIOD: Duration = Duration::from_secs(1);
+const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the agent's memory usage below `limit_bytes`. Runs until the future is dropped.
 pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
@@ -26,7 +26,7 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
         }
     };
     let mut pressure = Pressure::new(limit_bytes);
-    let mut ticks = interval(PERIOD);
+    let mut ticks = interval(MEASUREMENT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {

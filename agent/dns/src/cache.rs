@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use agent_core::digest::Digest;
 use agent_core::dns::trim::SizeLimit;
-use agent_core::dns::{Answer, Code, Data, DnsConfig, Share, Shares, Unshared, View, shares};
+use agent_core::dns::{Answer, Code, Data, DnsConfig, Share, Shares, UncacheableAnswer, View, shares};
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
 use agent_core::state::tables::{Index, ServiceName};
@@ -52,7 +52,7 @@ pub(super) struct Cache {
 enum Entry {
     Shared(Box<CachedAnswer>),
     /// The question cannot be answered from the cache until its service changes.
-    Unshared(Unshared),
+    Unshared(UncacheableAnswer),
 }
 
 /// The encoded parts from which responses to one question are assembled.
@@ -93,7 +93,7 @@ impl Cache {
         out: &mut Vec<u8>,
     ) -> bool {
         if !Arc::ptr_eq(&self.config, config) || self.mark != mark {
-            self.forget();
+            self.evict_all();
             self.mark = mark;
             self.config = Arc::clone(config);
         }
@@ -118,7 +118,7 @@ impl Cache {
         let before = self.kept.remove(&self.key).map_or(0, |kept| kept.size_bytes() + self.key.len());
         self.size_bytes -= before;
         if self.size_bytes + size_bytes > CACHE_BYTES_MAX {
-            self.forget();
+            self.evict_all();
         }
         if size_bytes <= CACHE_BYTES_MAX {
             self.size_bytes += size_bytes;
@@ -126,7 +126,7 @@ impl Cache {
         }
     }
 
-    fn forget(&mut self) {
+    fn evict_all(&mut self) {
         self.kept.clear();
         self.size_bytes = 0;
     }
@@ -169,14 +169,14 @@ impl Entry {
     fn holds(&self, state: &State, unix_s: u32) -> bool {
         match self {
             Entry::Shared(kept) => kept.holds(state, unix_s),
-            Entry::Unshared(Unshared { service, index }) => *index == state.service_index(service),
+            Entry::Unshared(UncacheableAnswer { service, index }) => *index == state.service_index(service),
         }
     }
 
     fn size_bytes(&self) -> usize {
         match self {
             Entry::Shared(kept) => kept.size_bytes(),
-            Entry::Unshared(Unshared { service, .. }) => ENTRY_BYTES + service.len(),
+            Entry::Unshared(UncacheableAnswer { service, .. }) => ENTRY_BYTES + service.len(),
         }
     }
 
@@ -234,7 +234,7 @@ impl CachedAnswer {
         let mut sequence = SplitMix64::new(seed);
         let (mut drawn, mut at) = (0, 0);
         while drawn < most {
-            let other = at + sequence.below(self.order.len() - at);
+            let other = at + sequence.next_below(self.order.len() - at);
             self.order.swap(at, other);
             let same = self.pieces[self.order[at]].same;
             if !self.repeats || self.order[..drawn].iter().all(|other| self.pieces[*other].same != same) {
@@ -250,14 +250,15 @@ impl CachedAnswer {
         let mut size_bytes = 0;
         let fits = |at: &usize| {
             let piece = &self.pieces[self.order[*at]];
-            size_bytes += if self.is_new(*at) { piece.with_first_additional().len() } else { piece.answer().len() };
+            size_bytes +=
+                if self.is_first_with_name(*at) { piece.with_first_additional().len() } else { piece.answer().len() };
             size_bytes <= room
         };
         (0..most).take_while(fits).count()
     }
 
     /// Whether the record group at position `at` is the first in the order with its target name.
-    fn is_new(&self, at: usize) -> bool {
+    fn is_first_with_name(&self, at: usize) -> bool {
         let name = self.pieces[self.order[at]].name;
         self.order[..at].iter().all(|other| self.pieces[*other].name != name)
     }
@@ -271,7 +272,7 @@ impl CachedAnswer {
         }
         let (mut answer_at, mut additionals) = (answers_at, 0);
         for (at, piece) in self.order[..count].iter().map(|at| &self.pieces[*at]).enumerate() {
-            if whole || self.is_new(at) {
+            if whole || self.is_first_with_name(at) {
                 additionals += piece.write_additionals(whole, answer_at, out);
             }
             answer_at += piece.answer().len();

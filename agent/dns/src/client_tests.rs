@@ -9,7 +9,7 @@ use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use real::cases;
-use real::cases::dns::{describe, packet};
+use real::cases::dns::{describe, encode_question};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -48,7 +48,12 @@ impl ServerResolver for UnresponsiveServers {
 }
 
 fn responder_for(world: &World) -> DnsResponder {
-    DnsResponder::new(Arc::new(Store::new(world.state.clone())), "dc1", Env::real(), AccessControl::off(Env::real()))
+    DnsResponder::new(
+        Arc::new(Store::new(world.state.clone())),
+        "dc1",
+        Env::real(),
+        AccessControl::with_acls_disabled(Env::real()),
+    )
 }
 
 /// Starts a client agent's DNS server with these servers and this policy.
@@ -60,7 +65,7 @@ async fn client(servers: impl ServerResolver + 'static, config: DnsConfig) -> (D
 }
 
 async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
-    let packet = packet(question);
+    let packet = encode_question(question);
     let reply =
         if question.contains(" tcp") { query_tcp(address, &packet).await } else { query_udp(address, &packet).await };
     assert_eq!(reply[..2], packet[..2], "{question}");
@@ -249,7 +254,7 @@ async fn pending_server_queries_are_bounded_and_do_not_block_other_queries() {
     let (_client, address) = client(UnresponsiveServers(sender), theirs).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     for _ in 0..forward::QUESTIONS_MAX {
-        socket.send_to(&packet("n1.node.consul A"), address).await.expect("the client is there");
+        socket.send_to(&encode_question("n1.node.consul A"), address).await.expect("the client is there");
         questions.recv().await.expect("it is asked");
     }
 
@@ -262,14 +267,14 @@ async fn pending_server_queries_are_bounded_and_do_not_block_other_queries() {
 
 #[tokio::test]
 async fn a_malformed_server_response_yields_servfail() {
-    struct Nonsense;
-    impl ServerResolver for Nonsense {
+    struct MalformedResponseServers;
+    impl ServerResolver for MalformedResponseServers {
         fn ask(&self, _: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
             let reply = DnsAnswer { head: DnsReply::Whole, packet: Bytes::from_static(b"short") };
             Box::pin(async { Some(reply) })
         }
     }
-    let (_client, address) = client(Nonsense, DnsConfig::default()).await;
+    let (_client, address) = client(MalformedResponseServers, DnsConfig::default()).await;
 
     assert_eq!(ask(address, "n1.node.consul A").await, ["SERVFAIL aa"]);
 }
@@ -279,7 +284,7 @@ async fn shutdown_releases_the_socket_despite_pending_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
     let (client, address) = client(UnresponsiveServers(sender), DnsConfig::default()).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
-    socket.send_to(&packet("n1.node.consul A"), address).await.expect("the client is there");
+    socket.send_to(&encode_question("n1.node.consul A"), address).await.expect("the client is there");
     questions.recv().await.expect("it is asked");
 
     client.shutdown().await;
@@ -310,7 +315,7 @@ fn a_server_rejects_invalid_forwarded_queries_and_bounds_valid_ones() {
         assert!(refused.starts_with(why), "{refused}");
     }
     assert!(desk.answer("", &head, b"?", false).expect("it may come").packet.is_empty());
-    let question = packet("db.service.consul SRV tcp");
+    let question = encode_question("db.service.consul SRV tcp");
     match desk.answer("", &head, &question, false).expect("it makes sense").head {
         DnsReply::Resolve { names, .. } => assert_eq!(names.len(), 16),
         other => panic!("{other:?}"),

@@ -20,7 +20,7 @@ use super::ServerResolver;
 use super::packet::decode;
 use super::policy::{self, Policy};
 use super::remote::cache_key;
-use super::respond::{Transport, respond_as};
+use super::respond::{Transport, respond_with_recursion_flag};
 
 /// Resolves the catalog questions of a client agent.
 #[derive(Clone)]
@@ -58,7 +58,8 @@ impl ServersDns {
     fn answer_outdated(&self, question: &DnsQuestion, cached_age: Duration) -> Option<DnsAnswer> {
         let Policy { config, recursion } = policy::decode(&question.head.policy).ok()?;
         let reading = self.views.peek(&self.key(&question.packet, &config)?)?;
-        let instances = usable(&reading.contents).filter(|_| reading.outdated.is_none_or(|age| age <= cached_age))?;
+        let instances =
+            usable_instances(&reading.contents).filter(|_| reading.outdated.is_none_or(|age| age <= cached_age))?;
         let view = View {
             state: &instances.state,
             config: &config,
@@ -69,12 +70,12 @@ impl ServersDns {
             rights: None,
         };
         let (transport, mut packet) = (if question.head.tcp { Transport::Tcp } else { Transport::Udp }, Vec::new());
-        respond_as(view, recursion, &question.packet, transport, &mut packet);
+        respond_with_recursion_flag(view, recursion, &question.packet, transport, &mut packet);
         Some(DnsAnswer { head: DnsReply::Whole, packet: packet.into() })
     }
 }
 
-fn usable(contents: &Contents) -> Option<&Instances> {
+fn usable_instances(contents: &Contents) -> Option<&Instances> {
     contents.instances().filter(|instances| instances.has_only_ip_addresses())
 }
 
@@ -89,7 +90,7 @@ impl ServerResolver for ServersDns {
     fn current_view(&self, packet: &[u8], config: &DnsConfig) -> Option<Arc<Contents>> {
         let upstream = Upstream::Servers(Arc::clone(&self.servers));
         let subscription = self.views.subscribe(self.key(packet, config)?, &upstream)?;
-        let contents = subscription.current().filter(|contents| usable(contents).is_some())?;
+        let contents = subscription.current_contents().filter(|contents| usable_instances(contents).is_some())?;
         subscription.count_hit();
         Some(contents)
     }

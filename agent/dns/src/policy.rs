@@ -17,7 +17,7 @@ pub const POLICY_BYTES_MAX: usize = 32 << 10;
 const DOMAIN_BYTES_MAX: usize = 251;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Wire {
+struct WirePolicy {
     domain: String,
     alt_domain: String,
     only_passing: bool,
@@ -56,7 +56,7 @@ pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
 
 fn bytes(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
     let soa = config.soa;
-    let wire = Wire {
+    let wire = WirePolicy {
         domain: config.domain.clone(),
         alt_domain: config.alt_domain.clone(),
         only_passing: config.only_passing,
@@ -81,7 +81,7 @@ pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
     if bytes.len() > POLICY_BYTES_MAX {
         return Err(format!("the client agent's DNS settings are larger than {POLICY_BYTES_MAX} bytes"));
     }
-    let wire: Wire = match postcard::take_from_bytes(bytes) {
+    let wire: WirePolicy = match postcard::take_from_bytes(bytes) {
         Ok((wire, [])) => wire,
         Ok((_, rest)) => {
             return Err(format!(
@@ -117,7 +117,7 @@ pub fn decode(bytes: &[u8]) -> Result<Policy, String> {
 mod tests {
     use super::*;
 
-    fn unusual() -> DnsConfig {
+    fn non_default_config() -> DnsConfig {
         DnsConfig {
             domain: "lictor".to_owned(),
             alt_domain: "alt".to_owned(),
@@ -138,21 +138,21 @@ mod tests {
     fn a_policy_round_trips_without_its_recursors() {
         let recursors = vec![([127, 0, 0, 1], 53).into()];
 
-        let arrived = decode(&encode(&DnsConfig { recursors, recursor_timeout_ms: 9, ..unusual() }));
+        let arrived = decode(&encode(&DnsConfig { recursors, recursor_timeout_ms: 9, ..non_default_config() }));
 
-        assert_eq!(arrived, Ok(Policy { config: unusual(), recursion: true }));
+        assert_eq!(arrived, Ok(Policy { config: non_default_config(), recursion: true }));
     }
 
     #[test]
     fn the_wire_format_is_stable() {
         let bytes = b"\x06lictor\x03alt\x01\x01\x01\x03we*\xac\x02\x02\x04\x01\x01\x00\x05\x06\x07\x08\x00";
 
-        assert_eq!(&encode(&unusual())[..], bytes);
+        assert_eq!(&encode(&non_default_config())[..], bytes);
     }
 
     #[test]
     fn a_malformed_or_oversized_policy_is_rejected() {
-        let sound = encode(&unusual());
+        let sound = encode(&non_default_config());
         let long = encode(&DnsConfig { domain: "x".repeat(252), ..DnsConfig::default() });
         for (bytes, why) in [
             (&sound[..sound.len() - 1], "could not decode the client agent's DNS settings: "),
@@ -169,8 +169,9 @@ mod tests {
     fn an_oversized_policy_is_encoded_without_service_ttls() {
         let service_ttl_s = (0..5_000).map(|number| (format!("service-{number}"), 1)).collect();
 
-        let arrived = decode(&encode(&DnsConfig { service_ttl_s, ..unusual() })).expect("it is small enough");
+        let arrived =
+            decode(&encode(&DnsConfig { service_ttl_s, ..non_default_config() })).expect("it is small enough");
 
-        assert_eq!(arrived.config, DnsConfig { service_ttl_s: BTreeMap::new(), ..unusual() });
+        assert_eq!(arrived.config, DnsConfig { service_ttl_s: BTreeMap::new(), ..non_default_config() });
     }
 }

@@ -64,7 +64,7 @@ impl Recursors {
         for recursor in self.order(config) {
             // The system resolver may query this agent for the recursor's own name. Waiting for that lookup would
             // deadlock.
-            if recursor.is_looked_up_by(&asked) && !self.directory.knows(&recursor) {
+            if recursor.is_looked_up_by(&asked) && !self.directory.has_reliable_address(&recursor) {
                 continue;
             }
             let limit = Duration::from_millis(config.recursor_timeout_ms.max(1));
@@ -95,7 +95,7 @@ impl Recursors {
             for address in addresses {
                 match timeout(limit, self.exchange(address, request, transport)).await {
                     Ok(Ok(reply)) => {
-                        self.directory.answered(recursor, address);
+                        self.directory.record_response(recursor, address);
                         if is_answer(&reply) {
                             return Some(reply);
                         }
@@ -223,7 +223,7 @@ async fn run_step(
             if let Some(asking) = responder.catalog_forwarder() {
                 let asked = Instant::now();
                 asking.finish(recursors, &config, request, transport, reverse, reply).await;
-                responder.time(if reverse { QueryKind::Reverse } else { QueryKind::Domain }, asked);
+                responder.record_query_duration(if reverse { QueryKind::Reverse } else { QueryKind::Domain }, asked);
             }
         }
         Next::Resolve { names, seed } => {

@@ -62,12 +62,12 @@ impl RecursorAddresses {
     }
 
     /// Whether a recursor can be queried without a lookup.
-    pub(super) fn knows(&self, recursor: &Recursor) -> bool {
+    pub(super) fn has_reliable_address(&self, recursor: &Recursor) -> bool {
         self.recursor_entry(recursor).known.lock().is_reliable()
     }
 
     /// Records that a recursor responded at `address`.
-    pub(super) fn answered(&self, recursor: &Recursor, address: SocketAddr) {
+    pub(super) fn record_response(&self, recursor: &Recursor, address: SocketAddr) {
         self.recursor_entry(recursor).known.lock().record_response(address);
     }
 
@@ -95,7 +95,7 @@ impl RecursorAddresses {
         let (directory, recursor, place) = (self.clone(), recursor.clone(), Arc::clone(place));
         tokio::spawn(async move {
             let (found, problem) = match directory.look_up(&recursor).await {
-                Ok(all) => directory.without_own(&recursor, all).await,
+                Ok(all) => directory.exclude_own_addresses(&recursor, all).await,
                 Err(error) => (None, Some(format!("could not look up recursor {recursor}: {error}"))),
             };
             place.known.lock().record_lookup(directory.env.now(), found);
@@ -115,7 +115,7 @@ impl RecursorAddresses {
     }
 
     /// Filters out the addresses that point to this agent, and returns a warning if there were any.
-    async fn without_own(
+    async fn exclude_own_addresses(
         &self,
         recursor: &Recursor,
         all: Vec<SocketAddr>,

@@ -10,7 +10,7 @@ use agent_runtime::env::{BoxFuture, Datagrams, ListenAddress, Listener, Network,
 use hickory_proto::op::{Message, MessageType};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use real::cases::dns::{describe, packet};
+use real::cases::dns::{describe, encode_question};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
@@ -145,7 +145,7 @@ impl Network for Hosts {
     }
 }
 
-fn named(host: &str) -> Recursor {
+fn recursor_by_name(host: &str) -> Recursor {
     Recursor::Name { host: host.to_owned(), port: 53 }
 }
 
@@ -159,7 +159,7 @@ async fn agent(world: &World, env: Env, recursors: Vec<Recursor>) -> (DnsServer,
 }
 
 async fn ask(address: SocketAddr, question: &str) -> Vec<String> {
-    describe(&query_udp(address, &packet(question)).await, false)
+    describe(&query_udp(address, &encode_question(question)).await, false)
 }
 
 /// Advances tokio's clock.
@@ -170,8 +170,8 @@ async fn advance_clock(time: Duration) {
 }
 
 const QUESTION: &str = "edge7.eu.cdn.test A";
-const KNOWN: [&str; 2] = ["NOERROR", "answer edge7.eu.cdn.test. 60 A 198.51.100.7"];
-const UNKNOWN: [&str; 1] = ["SERVFAIL ra"];
+const RESOLVED_ANSWER: [&str; 2] = ["NOERROR", "answer edge7.eu.cdn.test. 60 A 198.51.100.7"];
+const SERVFAIL_ANSWER: [&str; 1] = ["SERVFAIL ra"];
 
 #[tokio::test]
 async fn a_service_with_an_external_name_resolves_through_its_cname_chain() {
@@ -219,41 +219,42 @@ async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
     let (env, hosts) = Hosts::env();
     let first = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     hosts.set("dns.test", &[first.address]);
-    let (_server, address) = agent(&World::default(), env, vec![named("dns.test")]).await;
-    assert_eq!(ask(address, QUESTION).await, KNOWN);
+    let (_server, address) = agent(&World::default(), env, vec![recursor_by_name("dns.test")]).await;
+    assert_eq!(ask(address, QUESTION).await, RESOLVED_ANSWER);
 
     drop(first);
     let second = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     hosts.set("dns.test", &[second.address]);
     advance_clock(Duration::from_secs(1)).await;
 
-    assert_eq!(ask(address, QUESTION).await, KNOWN);
+    assert_eq!(ask(address, QUESTION).await, RESOLVED_ANSWER);
 }
 
 #[tokio::test]
 async fn an_unresolvable_recursor_does_not_block_startup_and_resolves_later() {
     let (env, hosts) = Hosts::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
-    let (_server, address) = agent(&World::default(), env, vec![named("dns.test")]).await;
-    assert_eq!(ask(address, QUESTION).await, UNKNOWN);
+    let (_server, address) = agent(&World::default(), env, vec![recursor_by_name("dns.test")]).await;
+    assert_eq!(ask(address, QUESTION).await, SERVFAIL_ANSWER);
 
     hosts.set("dns.test", &[outside.address]);
     advance_clock(Duration::from_secs(1)).await;
 
-    assert_eq!(ask(address, QUESTION).await, KNOWN);
+    assert_eq!(ask(address, QUESTION).await, RESOLVED_ANSWER);
 }
 
 #[tokio::test]
 async fn recursor_lookup_does_not_deadlock_when_the_agent_is_the_host_resolver() {
     let (env, hosts) = Hosts::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
-    let (_server, address) = agent(&World::default(), env, vec![named("dns.test"), outside.address.into()]).await;
+    let (_server, address) =
+        agent(&World::default(), env, vec![recursor_by_name("dns.test"), outside.address.into()]).await;
     hosts.name_server.set(address).expect("it is set once");
     advance_clock(Duration::from_secs(1)).await;
 
     let answer = tokio::time::timeout(Duration::from_secs(60), ask(address, QUESTION)).await;
 
-    assert_eq!(answer.expect("nobody waits for themselves"), KNOWN);
+    assert_eq!(answer.expect("nobody waits for themselves"), RESOLVED_ANSWER);
 }
 
 #[tokio::test]
@@ -265,7 +266,7 @@ async fn a_recursor_that_points_to_this_agent_is_ignored() {
     let directory = RecursorAddresses::new(env, &[own]);
     let limit = Duration::from_secs(10);
 
-    assert_eq!(directory.addresses(&named("both.test"), limit).await, [other]);
+    assert_eq!(directory.addresses(&recursor_by_name("both.test"), limit).await, [other]);
     assert_eq!(directory.addresses(&([127, 0, 0, 9], 53).into(), limit).await, []);
     assert_eq!(directory.addresses(&([127, 0, 0, 9], 5353).into(), limit).await, [([127, 0, 0, 9], 5353).into()]);
 }

@@ -21,7 +21,7 @@ pub struct WanDns(pub Arc<Wan>, pub Arc<AccessControl>);
 
 impl RemoteResolver for WanDns {
     fn knows(&self, datacenter: &str) -> bool {
-        self.0.knows(datacenter)
+        self.0.datacenter_may_exist(datacenter)
     }
 
     fn servers(&self, datacenter: String, nxdomain: Bytes) -> Arc<dyn ServerResolver> {

@@ -90,7 +90,7 @@ pub struct ResponseOutcome {
 
 /// Writes the response to the packet `bytes` into `out`. Pure and safe for any input; this is the fuzzer's entry point.
 pub fn respond(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
-    respond_as(view, !view.config.recursors.is_empty(), bytes, transport, out)
+    respond_with_recursion_flag(view, !view.config.recursors.is_empty(), bytes, transport, out)
 }
 
 /// Responds on an agent without a catalog, deferring catalog questions to the servers. `view` has an empty state.
@@ -121,7 +121,7 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
 
 /// Responds on a server whose catalog is not usable yet, with SERVFAIL for catalog questions. `view` has an empty
 /// state.
-fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
+fn respond_without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     let responded = relay(view, bytes, transport, out);
     match responded.next {
         Next::QueryServers { reverse: true } if !view.config.recursors.is_empty() => {
@@ -136,7 +136,7 @@ fn without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut
 }
 
 /// Like [`respond`], but `recursion` says whether the agent has recursors, because `view` may not list the recursors.
-pub(super) fn respond_as(
+pub(super) fn respond_with_recursion_flag(
     view: View<'_>,
     recursion: bool,
     bytes: &[u8],
@@ -155,7 +155,8 @@ pub(super) fn respond_as(
     let View { config, seed, .. } = view;
     let alone = !recursion;
     let failed = |code| Answer { authoritative: false, ..Answer::empty(code) };
-    let verdict = dns::answer_within(&view, &request.name, request.kind, size_limit(&request, config, transport));
+    let verdict =
+        dns::answer_with_size_limit(&view, &request.name, request.kind, size_limit(&request, config, transport));
     let asked = query_kind(&verdict, &request);
     let next = match verdict {
         Decision::Answer(mut answer) => {
@@ -324,7 +325,7 @@ impl Responder {
             write_servfail(bytes, out);
             return Next::Authorize;
         }
-        let next = self.authorized(bytes, transport, cache, out);
+        let next = self.respond_after_authorization(bytes, transport, cache, out);
         if matches!(next, Next::Send) {
             trace::log("DNS query finished", bytes, out);
         }
@@ -336,22 +337,29 @@ impl Responder {
         if let Catalog::Here(store) = &self.catalog {
             self.access.prepare_dns(store, &self.access.token(TokenUse::Dns)).await;
         }
-        self.authorized(bytes, transport, None, out)
+        self.respond_after_authorization(bytes, transport, None, out)
     }
 
     /// Whether the DNS token could not be resolved at the primary datacenter. NXDOMAIN would be a wrong answer in that
     /// case.
     fn lacks_token(&self, store: &Store) -> bool {
-        self.access.settings.resolved_at().is_some() && self.rights(store).is_some_and(|token| token.is_unresolved())
+        self.access.settings.token_resolution_datacenter().is_some()
+            && self.rights(store).is_some_and(|token| token.is_unresolved())
     }
 
-    fn authorized(&self, bytes: &[u8], transport: Transport, cache: Option<&mut Cache>, out: &mut Vec<u8>) -> Next {
+    fn respond_after_authorization(
+        &self,
+        bytes: &[u8],
+        transport: Transport,
+        cache: Option<&mut Cache>,
+        out: &mut Vec<u8>,
+    ) -> Next {
         let started = tokio::time::Instant::now();
         let seed = self.env.random.u64();
         let responded = match &self.catalog {
             Catalog::Here(store) if !store.is_ready() || self.lacks_token(store) => {
                 let has_substitute = self.leader.as_ref().is_some_and(|(leader, _)| (leader.substitute)().is_some());
-                let respond = if has_substitute { relay } else { without_catalog };
+                let respond = if has_substitute { relay } else { respond_without_catalog };
                 self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
                     respond(view, bytes, transport, out)
                 })
@@ -382,7 +390,7 @@ impl Responder {
         };
         // Forwarded questions are timed when the servers respond.
         if !matches!(responded.next, Next::QueryServers { .. }) {
-            self.time(responded.asked, started);
+            self.record_query_duration(responded.asked, started);
         }
         match responded.next {
             Next::Remote { datacenter } if !self.remote().is_some_and(|remote| remote.knows(&datacenter)) => Next::Send,
@@ -409,7 +417,7 @@ impl Responder {
     }
 
     /// Records the time since `started` in the query's timer.
-    pub(super) fn time(&self, asked: QueryKind, started: tokio::time::Instant) {
+    pub(super) fn record_query_duration(&self, asked: QueryKind, started: tokio::time::Instant) {
         let timer = match asked {
             QueryKind::Domain => Timer::DnsDomainQuery,
             QueryKind::Reverse => Timer::DnsPtrQuery,

@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::policy::{self, Policy};
 use super::recursor::{NAMES_MAX, records};
-use super::respond::{Next, Transport, respond_as, respond_with_remote_result};
+use super::respond::{Next, Transport, respond_with_recursion_flag, respond_with_remote_result};
 use super::trace;
 
 /// The remote target of a question that the local catalog cannot answer.
@@ -138,7 +138,7 @@ impl DnsResponder {
         let (unix_s, datacenter) = (self.unix_s(), &self.datacenter);
         let view = View { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights };
         let mut out = Vec::new();
-        let next = respond_as(view, recursion, packet, transport(head), &mut out).next;
+        let next = respond_with_recursion_flag(view, recursion, packet, transport(head), &mut out).next;
         Ok((next, out))
     }
 }

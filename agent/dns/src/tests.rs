@@ -9,7 +9,7 @@ use agent_core::state::{Proposal, State, apply};
 use agent_endpoints::catalog::body::decode_register;
 use agent_runtime::telemetry::Naming;
 use real::cases;
-use real::cases::dns::{describe, packet};
+use real::cases::dns::{describe, encode_question};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -70,7 +70,13 @@ fn alt_domain_negative_answers_have_an_alt_domain_soa() {
         let expected = [format!("{code} aa"), format!("authority alt.example. 0 {soa}")];
         assert_eq!(world.ask(question), expected, "{question}");
         let mut out = Vec::new();
-        if Cache::new().answer(&world.context(&BTreeMap::new()), &Arc::default(), None, &packet(question), &mut out) {
+        if Cache::new().answer(
+            &world.context(&BTreeMap::new()),
+            &Arc::default(),
+            None,
+            &encode_question(question),
+            &mut out,
+        ) {
             assert_eq!(describe(&out, false), expected, "{question}");
         }
     }
@@ -118,7 +124,7 @@ fn damaged_packets_are_answered_or_dropped() {
     let mut random = 1_u64;
     for question in ["web.service.consul SRV edns=1232", "n1.node.consul ANY", "x.y.in-addr.arpa PTR", "example.org A"]
     {
-        let sound = packet(question);
+        let sound = encode_question(question);
         for _ in 0..2_000 {
             let mut damaged = sound.clone();
             for _ in 0..3 {
@@ -156,7 +162,7 @@ async fn udp_and_tcp_are_served_on_the_same_port() {
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     let server = world.start().await;
     let address = server.addresses()[0];
-    let question = packet("n1.node.consul A");
+    let question = encode_question("n1.node.consul A");
     assert_eq!(
         describe(&query_udp(address, &question).await, false),
         ["NOERROR aa", "answer n1.node.consul. 0 A 10.1.0.1"]
@@ -192,7 +198,7 @@ async fn a_reply_is_sent_from_the_queried_address() {
         let asked = SocketAddr::new(asked.parse().expect("an address"), server.addresses()[0].port());
         // A connected socket accepts datagrams only from the address that it is connected to.
         socket.connect(asked).await.expect("there is a way to it");
-        socket.send(&packet("n1.node.consul A")).await.expect("the server is there");
+        socket.send(&encode_question("n1.node.consul A")).await.expect("the server is there");
 
         let mut reply = [0; 512];
         let received = tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut reply)).await;
@@ -222,11 +228,11 @@ async fn external_names_and_cnames_resolve_via_the_first_working_recursor() {
     let server = world.start().await;
     let address = server.addresses()[0];
     assert_eq!(
-        describe(&query_udp(address, &packet("example.org A")).await, false),
+        describe(&query_udp(address, &encode_question("example.org A")).await, false),
         ["NOERROR ra", "answer example.org. 60 A 5.6.7.8"]
     );
     assert_eq!(
-        describe(&query_udp(address, &packet("db.service.consul A")).await, false),
+        describe(&query_udp(address, &encode_question("db.service.consul A")).await, false),
         ["NOERROR aa ra", "answer db.example.com. 0 A 5.6.7.8", "answer db.service.consul. 0 CNAME db.example.com.",]
     );
 }
@@ -236,7 +242,7 @@ async fn a_query_returns_servfail_if_all_recursors_fail() {
     let mut world = World::default();
     world.config.recursors = vec![recursor(2).await];
     let server = world.start().await;
-    let reply = query_udp(server.addresses()[0], &packet("example.org A")).await;
+    let reply = query_udp(server.addresses()[0], &encode_question("example.org A")).await;
     assert_eq!(describe(&reply, false), ["SERVFAIL ra"]);
 }
 
@@ -246,7 +252,7 @@ async fn a_policy_change_applies_immediately() {
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     let server = world.start().await;
     server.reconfigure(DnsConfig { node_ttl_s: 30, ..DnsConfig::default() });
-    let reply = query_udp(server.addresses()[0], &packet("n1.node.consul A")).await;
+    let reply = query_udp(server.addresses()[0], &encode_question("n1.node.consul A")).await;
     assert_eq!(describe(&reply, false), ["NOERROR aa", "answer n1.node.consul. 30 A 10.1.0.1"]);
 }
 
@@ -321,7 +327,7 @@ impl World {
             source: Source::Here { store: Arc::new(Store::new(self.state.clone())), remote: None, leader: None },
             env: Env::real(),
             metrics: Arc::new(Metrics::new(Env::real().clock, Naming::default(), &[])),
-            access: AccessControl::off(Env::real()),
+            access: AccessControl::with_acls_disabled(Env::real()),
             sockets_max: 4,
             encrypted: EncryptedDns::default(),
         }

@@ -9,7 +9,7 @@ use super::routes::{Handler, Route};
 
 /// Routes without a rate limit. Operators need the first four routes during an overload. If the last three were
 /// rate-limited, a flood of requests could keep cached authorization decisions in use after a revocation.
-const UNLIMITED: [&str; 7] = [
+const UNLIMITED_ROUTES: [&str; 7] = [
     "/v1/snapshot/part",
     "/v1/status/",
     "/v1/operator/raft/",
@@ -20,22 +20,22 @@ const UNLIMITED: [&str; 7] = [
 ];
 
 /// Admits a request that enters the cluster at this agent.
-pub(super) fn direct(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
-    charge(api, route, Budget::Rpc)?;
-    forwarded(api, request, route)
+pub(super) fn admit_direct(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+    charge_rate_limit(api, route, Budget::Rpc)?;
+    admit_forwarded(api, request, route)
 }
 
 /// Admits a request that has already passed `limits.rpc_rate` at the agent where it entered the cluster.
-pub(super) fn forwarded(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+pub(super) fn admit_forwarded(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
     super::mesh::settings::check_peering(api, request)?;
     let budget = if request.method == Method::GET { Budget::Read } else { Budget::Write };
-    if api.identity.server { charge(api, route, budget) } else { Ok(()) }
+    if api.identity.server { charge_rate_limit(api, route, budget) } else { Ok(()) }
 }
 
-fn charge(api: &AgentApi, route: &Route, budget: Budget) -> Result<(), ApiError> {
+fn charge_rate_limit(api: &AgentApi, route: &Route, budget: Budget) -> Result<(), ApiError> {
     let is_limited = api.limits.rates.rate(budget).is_some()
         && matches!(route.handler, Handler::Server(_))
-        && !UNLIMITED.iter().any(|prefix| route.pattern.starts_with(prefix));
+        && !UNLIMITED_ROUTES.iter().any(|prefix| route.pattern.starts_with(prefix));
     if is_limited {
         api.limits.rates.admit(budget, api.env.now(), &api.metrics)?;
     }

@@ -44,7 +44,7 @@ impl AgentRequests {
     fn admit(&self, budget: Budget) -> Result<(), String> {
         let api = &self.api;
         // A client agent tries another server after an error.
-        if api.consensus.substitute().is_some() {
+        if api.consensus.leader_during_disk_fault().is_some() {
             return Err("this server's disk accepts no writes".to_owned());
         }
         api.limits.rates.admit(budget, api.env.now(), &api.metrics).map_err(|error| error.to_string())
@@ -64,7 +64,7 @@ impl RpcHandlers for AgentRequests {
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response> {
         let id = head.request_id().or_else(RequestId::generate);
         match head.request(body) {
-            Ok(request) => traced(id, respond_to_agent(Arc::clone(&self.api), request)),
+            Ok(request) => with_request_id(id, respond_to_agent(Arc::clone(&self.api), request)),
             Err(error) => Box::pin(std::future::ready(error.response())),
         }
     }
@@ -77,7 +77,7 @@ impl RpcHandlers for AgentRequests {
     ) -> BoxFuture<'static, Response> {
         let id = head.request_id().or_else(RequestId::generate);
         match head.request(body) {
-            Ok(request) => traced(
+            Ok(request) => with_request_id(
                 id,
                 respond_to_agent(Arc::clone(&self.api), Request { is_remote_origin: true, of_peer: peer, ..request }),
             ),
@@ -117,7 +117,7 @@ impl RpcHandlers for AgentRequests {
         }
         let (api, dns, token) = (Arc::clone(&self.api), self.dns.clone(), token.to_owned());
         let question = DnsQuestion { head: head.clone(), packet: packet.clone() };
-        Some(traced(
+        Some(with_request_id(
             RequestId::of_packet(packet),
             Box::pin(async move {
                 api.access.prepare_dns(&api.store, &token).await;
@@ -172,7 +172,9 @@ impl RpcHandlers for AgentRequests {
 
     fn peer_updated(&self, name: String, about: PeerInfo) -> BoxFuture<'static, Result<(), String>> {
         let api = Arc::clone(&self.api);
-        Box::pin(async move { peering::learn(api.server(), &name, about).await.map_err(|error| error.to_string()) })
+        Box::pin(async move {
+            peering::store_peer_info(api.server(), &name, about).await.map_err(|error| error.to_string())
+        })
     }
 
     fn dns(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Result<DnsAnswer, String> {
@@ -194,7 +196,7 @@ impl RpcHandlers for AgentRequests {
 }
 
 /// Runs `work` under the request ID `id`, if an ID is given.
-fn traced<T: 'static>(id: Option<RequestId>, work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+fn with_request_id<T: 'static>(id: Option<RequestId>, work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
     match id {
         Some(id) => id.scope(work),
         None => work,
@@ -211,7 +213,7 @@ fn remote_target(
 ) -> Option<RemoteLookup> {
     let elsewhere = api.wan.may_have_remotes().then(|| dns.remote_target(token, head, packet))?;
     elsewhere
-        .filter(|elsewhere| !matches!(elsewhere, RemoteLookup::Datacenter(datacenter) if !api.wan.knows(datacenter)))
+        .filter(|elsewhere| !matches!(elsewhere, RemoteLookup::Datacenter(datacenter) if !api.wan.datacenter_may_exist(datacenter)))
 }
 
 /// Reads or writes the catalog for another agent.

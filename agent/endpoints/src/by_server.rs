@@ -57,7 +57,7 @@ impl ClientApi {
                         Err(CallError::Lost("raft has stopped".to_owned()))
                     }
                     Some(_) => {
-                        servers.fail(to);
+                        servers.mark_failed(to);
                         Ok(response)
                     }
                     None => Ok(response),
@@ -69,7 +69,8 @@ impl ClientApi {
                 // A server that is catching up after a power failure rejects even stale reads.
                 if accepts_stale(options.as_ref())
                     && server_failure(&response) == Some(Rejection::NoLeader)
-                    && let Some((seen, age_ms)) = question.as_ref().and_then(|question| servers.seen.recall(question))
+                    && let Some((seen, age_ms)) =
+                        question.as_ref().and_then(|question| servers.seen.cached_response(question))
                 {
                     return Ok(seen.response(age_ms));
                 }
@@ -77,16 +78,16 @@ impl ClientApi {
                     self.evict(request.authorizer.token());
                 }
                 if let Some(question) = question {
-                    servers.seen.remember(&question, &response);
+                    servers.seen.cache_response(&question, &response);
                 }
                 Ok(response)
             }
             (Err(failure), Some(question)) if accepts_stale(options.as_ref()) => servers
                 .seen
-                .recall(&question)
+                .cached_response(&question)
                 .map(|(seen, age_ms)| seen.response(age_ms))
-                .ok_or_else(|| refused(&failure)),
-            (Err(failure), _) => Err(refused(&failure)),
+                .ok_or_else(|| forward_error_to_api_error(&failure)),
+            (Err(failure), _) => Err(forward_error_to_api_error(&failure)),
         }
     }
 }
@@ -123,14 +124,14 @@ fn permissions_request<'a>(agent: &'a str, token: &'a str) -> Head<'a> {
 impl ServerApi {
     /// Forwards a request to the leader while this server's disk accepts no writes. Returns `None` otherwise.
     pub async fn forward_to_substitute(&self, request: &Request) -> Option<Result<Response, ApiError>> {
-        self.consensus.substitute()?;
+        self.consensus.leader_during_disk_fault()?;
         self.forward_to_leader(request).await
     }
 
     /// Fetches a token's permissions from the leader while this server's disk accepts no writes. Returns `None`
     /// otherwise, for a delegated token, and if no other server is the leader or gives a usable response.
     pub async fn permissions_at_leader(&self, secret: &str) -> Option<Result<TokenPermissions, UnknownToken>> {
-        let leader = self.consensus.substitute().filter(|_| !is_delegated(secret))?;
+        let leader = self.consensus.leader_during_disk_fault().filter(|_| !is_delegated(secret))?;
         let head = permissions_request(&self.identity.node_name, secret);
         let request = self.servers.forward_http(leader.address, &head, Bytes::new());
         let response = Box::pin(timeout(PERMISSIONS_TIMEOUT, request)).await.ok()?.ok()?;
@@ -148,7 +149,7 @@ impl ClientApi {
     /// # Errors
     /// There is no such token.
     pub async fn permissions(&self, secret: &str) -> Result<TokenPermissions, UnknownToken> {
-        let last = match self.access.fresh_or_last(secret) {
+        let last = match self.access.fresh_lookup_or_last_permissions(secret) {
             Ok(fresh) => return self.access.permissions(fresh),
             Err(last) => last,
         };
@@ -236,13 +237,14 @@ impl ServerApi {
             return self.forward_to_datacenter(datacenter, request).await;
         }
         let (cache, read) = (&self.wan.peer_cache, self.cacheable_read(request));
-        let stale =
-            || read.as_ref().filter(|(_, allows_stale)| *allows_stale).and_then(|(query, _)| cache.recall(query));
+        let stale = || {
+            read.as_ref().filter(|(_, allows_stale)| *allows_stale).and_then(|(query, _)| cache.cached_response(query))
+        };
         let has_stale = stale().is_some();
         match self.wan.http(to, request, has_stale).await {
             Ok(response) => {
                 if let Some((query, _)) = &read {
-                    cache.remember(query, &response);
+                    cache.cache_response(query, &response);
                 }
                 Ok(response)
             }
@@ -273,7 +275,7 @@ impl ServerApi {
     }
 }
 
-fn refused(failure: &ForwardError) -> ApiError {
+fn forward_error_to_api_error(failure: &ForwardError) -> ApiError {
     ApiError::internal(failure.to_string())
 }
 
@@ -306,7 +308,7 @@ fn retry_policy(
     question: Option<&str>,
 ) -> RetryPolicy {
     let (now, hold_time) = (Instant::now(), servers.hold_time);
-    let kept = question.filter(|_| accepts_stale(options)).and_then(|question| servers.seen.recall(question));
+    let kept = question.filter(|_| accepts_stale(options)).and_then(|question| servers.seen.cached_response(question));
     let waits = options.filter(|options| options.index > 0);
     let until = match (kept, waits) {
         (Some((seen, _)), Some(options)) if seen.index() == Some(options.index) => now + options.wait,
@@ -341,7 +343,14 @@ mod tests {
             tls: Arc::default(),
         };
         let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
-        Servers::new(env.clone(), Pool::new(env.clone(), identity), metrics, AccessControl::off(env), HOLD, 1 << 20)
+        Servers::new(
+            env.clone(),
+            Pool::new(env.clone(), identity),
+            metrics,
+            AccessControl::with_acls_disabled(env),
+            HOLD,
+            1 << 20,
+        )
     }
 
     fn request(uri: &str) -> Request {
@@ -364,18 +373,18 @@ mod tests {
     async fn a_stale_query_gets_the_cached_response_and_its_age() {
         let servers = no_servers();
         let question = question_of(&request("/v1/kv/a"));
-        servers.seen.remember(&question, &answer(5));
+        servers.seen.cache_response(&question, &answer(5));
         tokio::time::advance(Duration::from_millis(2_500)).await;
 
         let asked = question_of(&request("/v1/kv/a?stale&index=3&wait=1s"));
-        let (seen, age_ms) = servers.seen.recall(&asked).expect("it was seen");
+        let (seen, age_ms) = servers.seen.cached_response(&asked).expect("it was seen");
         let response = seen.response(age_ms);
 
         let header = |name: &str| response.headers[name].to_str().expect("text").to_owned();
         assert_eq!(response.whole(), b"value");
         assert_eq!((header("x-consul-lastcontact"), header("age")), ("2500".into(), "2".into()));
         assert_eq!((header("x-consul-knownleader"), header("x-consul-index")), ("false".into(), "5".into()));
-        assert!(servers.seen.recall(&question_of(&request("/v1/kv/b?stale"))).is_none());
+        assert!(servers.seen.cached_response(&question_of(&request("/v1/kv/b?stale"))).is_none());
     }
 
     #[tokio::test]
@@ -384,8 +393,8 @@ mod tests {
         for (expires_ms, is_served) in [(1, false), (u64::MAX, true)] {
             let mut response = answer(5);
             response.header(&names::TOKEN_EXPIRES, expires_ms.into());
-            servers.seen.remember("question", &response);
-            assert_eq!(servers.seen.recall("question").is_some(), is_served);
+            servers.seen.cache_response("question", &response);
+            assert_eq!(servers.seen.cached_response("question").is_some(), is_served);
         }
     }
 
@@ -400,7 +409,7 @@ mod tests {
         };
         // Nothing is cached yet, so the request waits for a server.
         assert_eq!(held(&options(Consistency::Stale, 0)), HOLD);
-        servers.seen.remember(&question, &answer(5));
+        servers.seen.cache_response(&question, &answer(5));
         assert_eq!(held(&options(Consistency::Stale, 0)), Duration::ZERO);
         assert_eq!(held(&options(Consistency::Stale, 4)), Duration::ZERO);
         assert_eq!(held(&options(Consistency::Stale, 5)), Duration::from_secs(300));

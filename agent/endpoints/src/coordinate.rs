@@ -25,7 +25,7 @@ use super::routes::{Reach, Route, route};
 use super::view::CoordinateView;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/coordinate/datacenters" => datacenters).reaching(Reach::Here).open(),
+    route!(GET "/v1/coordinate/datacenters" => datacenters).with_reach(Reach::Here).open(),
     route!(GET "/v1/coordinate/nodes" => nodes),
     route!(GET "/v1/coordinate/node/" => node),
     route!(PUT "/v1/coordinate/update" => update),

@@ -124,7 +124,7 @@ mod tests {
         key(&request)
     }
 
-    fn anybody() -> Authorizer {
+    fn unrestricted_authorizer() -> Authorizer {
         Authorizer::new(String::new())
     }
 
@@ -135,17 +135,17 @@ mod tests {
     #[test]
     fn a_body_is_encoded_once_per_index() {
         let encoded = BodyCache::default();
-        encoded.get_or_encode("a", 7, &anybody(), || body(1));
-        assert_eq!(encoded.get_or_encode("a", 7, &anybody(), || unreachable!("it is kept")), body(1));
-        assert_eq!(encoded.get_or_encode("a", 8, &anybody(), || body(2)), body(2));
-        assert_eq!(encoded.get_or_encode("b", 8, &anybody(), || body(3)), body(3));
+        encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || body(1));
+        assert_eq!(encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || unreachable!("it is kept")), body(1));
+        assert_eq!(encoded.get_or_encode("a", 8, &unrestricted_authorizer(), || body(2)), body(2));
+        assert_eq!(encoded.get_or_encode("b", 8, &unrestricted_authorizer(), || body(3)), body(3));
     }
 
     #[test]
     fn the_cache_size_is_bounded() {
         let encoded = BodyCache::default();
         for number in 0..100 {
-            encoded.get_or_encode(&number.to_string(), 1, &anybody(), || body(1));
+            encoded.get_or_encode(&number.to_string(), 1, &unrestricted_authorizer(), || body(1));
         }
         let kept = encoded.lock();
         assert_eq!(kept.bytes, kept.bodies.iter().map(|(key, (_, body, _))| key.len() + body.len()).sum::<usize>());

@@ -74,7 +74,7 @@ async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
         tag_filter: filter("tag"),
     };
     check_filters(&fired)?;
-    let fired = fired.within(EVENT_BYTES_DEFAULT).map_err(|error| {
+    let fired = fired.check_size_limit(EVENT_BYTES_DEFAULT).map_err(|error| {
         ApiError::internal(error_list(&[format!("error broadcasting event to segment \"\": {error}")]))
     })?;
     api.gossip.fire(fired.clone()).await?;
@@ -99,7 +99,7 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (known, wait) = parse_wait(api, request)?;
     let name = request.parameter("name").unwrap_or_default();
     let visible = |heard: &ReceivedEvents| -> Vec<Arc<UserEvent>> {
-        let mut events = heard.named(name);
+        let mut events = heard.events_named(name);
         events.retain(|event| request.authorizer.allows(Access::Read, Resource::Event(&event.fired.name)));
         events
     };

@@ -18,7 +18,7 @@ use agent_runtime::telemetry::exposition::{Gauge, Labels};
 use super::Api;
 
 /// Gauges for the size of the catalog and the KV store.
-pub fn of_state(state: &State, datacenter: &str) -> Vec<Gauge> {
+pub fn state_gauges(state: &State, datacenter: &str) -> Vec<Gauge> {
     let labels = || vec![("datacenter".into(), datacenter.to_owned())];
     [
         ("state.kv_entries", state.kv.len()),
@@ -32,7 +32,7 @@ pub fn of_state(state: &State, datacenter: &str) -> Vec<Gauge> {
 
 /// Gauges for pool membership and gossip activity. The counters are cumulative. `refused_streams` counts the streams
 /// that were closed immediately because too many were open.
-pub fn of_pool(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<Gauge> {
+pub fn gossip_pool_gauges(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<Gauge> {
     let Stats { members, failed, left, health_score, intent_queue, event_queue, query_queue, .. } = *stats;
     let labeled = |name: &'static str, label: &'static str, values: &[(&str, u64)]| -> Vec<Gauge> {
         let gauge = |(value, count): &(&str, u64)| Gauge {
@@ -89,7 +89,7 @@ pub fn of_pool(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<
 }
 
 /// Gauges for this server's Raft progress and leader duties. `report` is set only on the leader.
-pub fn of_server(state: &State, stats: consensus::Stats, report: Option<&Report>) -> Vec<Gauge> {
+pub fn server_gauges(state: &State, stats: consensus::Stats, report: Option<&Report>) -> Vec<Gauge> {
     let leads = report.is_some();
     let with_ttl = || state.sessions.values().filter(|session| session.ttl_ms > 0).count();
     let mut gauges = vec![
@@ -106,9 +106,9 @@ pub fn of_server(state: &State, stats: consensus::Stats, report: Option<&Report>
 }
 
 /// Gauges for the WAN connections to servers in other datacenters.
-pub fn of_links(links: &[LinkView]) -> Vec<Gauge> {
+pub fn wan_connection_gauges(links: &[LinkView]) -> Vec<Gauge> {
     let gauges = links.iter().flat_map(|link| {
-        let (server, figures) = link.figures();
+        let (server, figures) = link.name_and_metrics();
         figures.map(|(name, value)| Gauge {
             name: name.into(),
             labels: vec![("server".into(), server.to_owned())],
@@ -120,7 +120,7 @@ pub fn of_links(links: &[LinkView]) -> Vec<Gauge> {
 
 /// Gauges for each site's connection and report, and for each hub connection. An offline site keeps its series until it
 /// is removed.
-pub fn of_fleet(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
+pub fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
     let labeled = |metric: &'static str, label: &'static str, name: &str, value: u64| Gauge {
         name: metric.into(),
         labels: vec![(label.into(), name.to_owned())],
@@ -147,7 +147,7 @@ pub fn of_fleet(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
 }
 
 /// Gauges for the seconds until each certificate in use expires; negative after expiry.
-pub fn of_certificates(api: &Api) -> Vec<Gauge> {
+pub fn certificate_gauges(api: &Api) -> Vec<Gauge> {
     let now_ms = api.env.clock.wall_ms();
     let gauge = |name, until_ms: UnixMs| unlabeled_gauge(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
     let (agent, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
@@ -175,7 +175,7 @@ pub fn of_certificates(api: &Api) -> Vec<Gauge> {
 }
 
 /// Gauges for whether each template has an error. Templates with the same destination share a series.
-pub fn of_templates(api: &Api) -> Vec<Gauge> {
+pub fn template_gauges(api: &Api) -> Vec<Gauge> {
     let mut failing = BTreeMap::<String, bool>::new();
     for state in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
         *failing.entry(state.destination.clone()).or_default() |= !state.all_errors().is_empty();
@@ -188,7 +188,7 @@ pub fn of_templates(api: &Api) -> Vec<Gauge> {
 }
 
 /// Gauges for whether each resource has a shortage.
-pub fn of_shortages(api: &Api) -> impl Iterator<Item = Gauge> {
+pub fn shortage_gauges(api: &Api) -> impl Iterator<Item = Gauge> {
     let current = api.shortages.all();
     agent_core::shortage::Resource::ALL.into_iter().map(move |resource| Gauge {
         labels: vec![("resource".into(), resource.name().to_owned())],
@@ -197,7 +197,7 @@ pub fn of_shortages(api: &Api) -> impl Iterator<Item = Gauge> {
 }
 
 /// Gauges for the process's memory and tasks. Call inside a runtime; `status` is the content of `/proc/self/status`.
-pub fn of_process(status: &str) -> Vec<Gauge> {
+pub fn process_gauges(status: &str) -> Vec<Gauge> {
     let bytes = |field: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -211,7 +211,7 @@ pub fn of_process(status: &str) -> Vec<Gauge> {
 }
 
 /// Gauges for the metrics that plugins report, and for each plugin's status.
-pub fn of_plugins(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
+pub fn plugin_gauges(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
     let measured = plugins.check_metrics(current).into_iter().map(|PluginMetric { name, labels, value }| {
         let labels = labels.into_iter().map(|(label, value)| (label.into(), value)).collect();
         Gauge { name: name.into(), labels, value }
@@ -220,7 +220,7 @@ pub fn of_plugins(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gaug
     for (name, slot) in &*plugins.slots() {
         let state = slot.state();
         let figures = [
-            ("plugin.serving", f64::from(u8::from(slot.serving().is_some()))),
+            ("plugin.serving", f64::from(u8::from(slot.active_version().is_some()))),
             ("plugin.swapped", state.swapped as f64),
             ("plugin.refused", state.refusals as f64),
         ];
@@ -252,7 +252,7 @@ mod tests {
 
     #[tokio::test]
     async fn memory_gauges_are_parsed_from_proc_status() {
-        let gauges = of_process("Name:\tlictor\nVmRSS:\t    3072 kB\nRssAnon:\t    2048 kB\n");
+        let gauges = process_gauges("Name:\tlictor\nVmRSS:\t    3072 kB\nRssAnon:\t    2048 kB\n");
         let values: Vec<(&str, f64)> = gauges.iter().map(|gauge| (&*gauge.name, gauge.value)).collect();
         let expected =
             [("runtime.num_goroutines", 0.0), ("runtime.alloc_bytes", 2_097_152.0), ("runtime.sys_bytes", 3_145_728.0)];
@@ -268,7 +268,7 @@ mod tests {
         }
         let report = Report { healthy: true, failure_tolerance: 1, servers: Vec::new() };
         let active = |leads: bool| {
-            let gauges = of_server(&state, consensus::Stats::default(), leads.then_some(&report));
+            let gauges = server_gauges(&state, consensus::Stats::default(), leads.then_some(&report));
             gauges.iter().find(|gauge| gauge.name == "session_ttl.active").map(|gauge| gauge.value)
         };
         assert_eq!((active(true), active(false)), (Some(1.0), Some(0.0)));

@@ -16,8 +16,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/health/node/" => node),
     route!(GET "/v1/health/checks/" => checks),
     route!(GET "/v1/health/state/" => state),
-    route!(GET "/v1/health/service/" => service).reaching(Reach::Peers),
-    route!(GET "/v1/health/connect/" => connect).reaching(Reach::Peers),
+    route!(GET "/v1/health/service/" => service).with_reach(Reach::Peers),
+    route!(GET "/v1/health/connect/" => connect).with_reach(Reach::Peers),
 ];
 
 /// Lists the checks of a node and its services.

@@ -21,22 +21,22 @@ pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Rout
     if !api.access.settings.enabled {
         return Ok(());
     }
-    let found = match (api.access.recovery(request.authorizer.token()), api) {
+    let found = match (api.access.recovery_permissions(request.authorizer.token()), api) {
         (Some(recovery), _) => Ok(Some(recovery)),
         (None, Api::Server(server)) => return identify_as_member(server, request, route).await,
         (None, Api::Client(client)) => Box::pin(client.permissions(request.authorizer.token())).await,
     };
-    limit(request, route, found)
+    apply_token_permissions(request, route, found)
 }
 
 /// Like [`identify`], but for a handler that does not read the replicated state, and so works while the state is
 /// outdated.
 pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
     if api.access.settings.enabled
-        && api.consensus.substitute().is_some()
+        && api.consensus.leader_during_disk_fault().is_some()
         && let Some(found) = Box::pin(api.permissions_at_leader(request.authorizer.token())).await
     {
-        return limit(request, route, found);
+        return apply_token_permissions(request, route, found);
     }
     identify(api, request, route).await
 }
@@ -47,21 +47,21 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
         // A deleted token or an empty catalog must not reappear after a power cut.
         Box::pin(barrier(api, if request.has("stale") { Consistency::Stale } else { Consistency::Default })).await?;
     }
-    if !api.access.applies_to(request.authorizer.token())
+    if !api.access.requires_authorization(request.authorizer.token())
         || route.reach != Reach::Here && remote_datacenter(api, request).is_some()
     {
         return Ok(());
     }
     if request.path.starts_with("/v1/status/") {
         // Health probes need no permission and must not wait for the primary datacenter.
-        return limit(request, route, Err(UnknownToken));
+        return apply_token_permissions(request, route, Err(UnknownToken));
     }
     let is_required = route.right != RoutePermission::Nothing;
     let found = resolve(api, request.authorizer.token(), is_required || request.method == Method::PUT).await?;
     if is_required {
         reject_unresolved(api, &found)?;
     }
-    limit(request, route, found)
+    apply_token_permissions(request, route, found)
 }
 
 /// As [`identify`], for an operation that runs in process and needs a valid token.
@@ -70,7 +70,7 @@ pub(super) async fn authorizer(api: &ServerApi, token: &str) -> Result<Authorize
         Box::pin(barrier(api, Consistency::Default)).await?;
     }
     let mut authorizer = Authorizer::new(token.to_owned());
-    if api.access.applies_to(token) {
+    if api.access.requires_authorization(token) {
         let found = resolve(api, token, true).await?;
         reject_unresolved(api, &found)?;
         authorizer.limit(Ok(found?));
@@ -82,7 +82,7 @@ pub(super) async fn authorizer(api: &ServerApi, token: &str) -> Result<Authorize
 pub(super) async fn local_authorizer(api: &Api, token: &str) -> Result<Authorizer, ApiError> {
     let mut local = Authorizer::new(token.to_owned());
     if api.access.settings.enabled {
-        local.limit(Ok(match (api.access.recovery(token), api) {
+        local.limit(Ok(match (api.access.recovery_permissions(token), api) {
             (Some(recovery), _) => Some(recovery),
             (None, Api::Server(server)) => match Box::pin(server.permissions_at_leader(token)).await {
                 Some(found) => found?,
@@ -110,7 +110,7 @@ async fn resolve(
             // A request right after the first election must not race with the installation of its token.
             Box::pin(super::acl::create_configured_token(api)).await?;
         }
-        found = api.access.cached(&api.store, token);
+        found = api.access.resolve_cached(&api.store, token);
     }
     Ok(found)
 }
@@ -134,7 +134,11 @@ fn needs_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
     !is_remote && !request.path.starts_with("/v1/status/") && (reads_state || needs_token)
 }
 
-fn limit(request: &mut Request, route: &Route, found: Result<TokenPermissions, UnknownToken>) -> Result<(), ApiError> {
+fn apply_token_permissions(
+    request: &mut Request,
+    route: &Route,
+    found: Result<TokenPermissions, UnknownToken>,
+) -> Result<(), ApiError> {
     let is_accepted = found.is_ok() || route.right == RoutePermission::Nothing;
     request.authorizer.limit(found);
     if is_accepted { Ok(()) } else { Err(request.refusal()) }
@@ -148,7 +152,7 @@ pub(super) fn is_authorized_twice(request: &Request) -> bool {
 }
 
 /// Runs a blocking query of the replicated state. The query returns as soon as its token's permissions change.
-pub(super) async fn blocking_at_server(
+pub(super) async fn run_blocking_on_server(
     api: &ServerApi,
     request: &mut Request,
     route: &Route,
@@ -174,7 +178,7 @@ pub(super) async fn blocking_at_server(
 }
 
 /// Runs a blocking query of this agent's own state.
-pub(super) async fn blocking_here(
+pub(super) async fn run_blocking_locally(
     api: &Api,
     request: &mut Request,
     route: &Route,
@@ -195,7 +199,8 @@ pub(super) async fn blocking_here(
 pub(super) async fn permissions_changed(api: &ServerApi, authorizer: &Authorizer) {
     let Some(before) = authorizer.resolved() else { return std::future::pending().await };
     let mut changed = api.store.watch(&topics(Some(&before.accessor)));
-    while matches!(api.access.cached(&api.store, authorizer.token()), Ok(Some(now)) if now.mark == before.mark) {
+    while matches!(api.access.resolve_cached(&api.store, authorizer.token()), Ok(Some(now)) if now.mark == before.mark)
+    {
         (&mut changed).await;
     }
 }

@@ -28,14 +28,14 @@ use super::{AgentIdentity, ServerApi};
 use crate::fleet::site::update;
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/operator/invitation" => create).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
-    route!(GET "/v1/operator/invitations" => list).needs(Access::Read, Resource::Operator).reaching(Reach::Ours),
+    route!(PUT "/v1/operator/invitation" => create).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
+    route!(GET "/v1/operator/invitations" => list).needs(Access::Read, Resource::Operator).with_reach(Reach::Ours),
     route!(DELETE "/v1/operator/invitation/" => cancel_invitation)
         .needs(Access::Write, Resource::Operator)
-        .reaching(Reach::Ours),
+        .with_reach(Reach::Ours),
     route!(PUT "/v1/operator/revocation/" => revoke_node)
         .needs(Access::Write, Resource::Operator)
-        .reaching(Reach::Ours),
+        .with_reach(Reach::Ours),
 ];
 
 /// The default lifetime of an invitation.
@@ -58,7 +58,7 @@ struct View {
     ttl: String,
 }
 
-fn bad(cause: String) -> ApiError {
+fn bad_invitation_request(cause: String) -> ApiError {
     ApiError::bad_request(format!("Bad request: {cause}"))
 }
 
@@ -91,15 +91,18 @@ fn validate(wanted: &InvitationRequest) -> Result<Duration, String> {
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let wanted =
-        if request.body.is_empty() { InvitationRequest::default() } else { decode(&request.body).map_err(bad)? };
+    let wanted = if request.body.is_empty() {
+        InvitationRequest::default()
+    } else {
+        decode(&request.body).map_err(bad_invitation_request)?
+    };
     let is_for_datacenter = wanted.wan || wanted.site;
     if wanted.server || is_for_datacenter {
         // These invitations give access to data: a server holds every token, another datacenter sees the tokens that
         // are sent to it, and site policies apply to a site.
         request.require(Access::Write, Resource::Acl)?;
     }
-    let ttl = validate(&wanted).map_err(bad)?;
+    let ttl = validate(&wanted).map_err(bad_invitation_request)?;
     if is_for_datacenter && api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
     }
@@ -152,7 +155,7 @@ async fn store(
         labels: wanted.labels.clone(),
         approve: wanted.approve,
     };
-    stored.check().map_err(bad)?;
+    stored.check().map_err(bad_invitation_request)?;
     let key = std::array::from_fn(|_| api.env.random.u64());
     update(api, |state| Ok(become_hub(state, key).into_iter().chain([stored.clone().create(id)]))).await
 }

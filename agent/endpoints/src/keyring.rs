@@ -46,20 +46,20 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     authorize(request, Access::Read, "Reading keyring denied by ACLs")?;
     check_parameters(request)?;
     let report = api.gossip.keys(KeyOperation::List).await?;
-    refuse_failures(api, &report)?;
+    require_all_members_succeeded(api, &report)?;
     let view = KeyringView {
         wan: false,
         datacenter: &api.identity.datacenter,
         segment: "",
         messages: report.errors.clone(),
-        keys: encoded(&report.keys),
-        primary_keys: encoded(&report.primary_keys),
+        keys: encode_key_counts(&report.keys),
+        primary_keys: encode_key_counts(&report.primary_keys),
         num_nodes: report.members,
     };
     Ok(Response::json(request, api.limits.pretty, &[view]))
 }
 
-fn encoded(keys: &BTreeMap<Key, usize>) -> BTreeMap<String, usize> {
+fn encode_key_counts(keys: &BTreeMap<Key, usize>) -> BTreeMap<String, usize> {
     keys.iter().map(|(key, count)| (encode_key(key), *count)).collect()
 }
 
@@ -91,9 +91,9 @@ async fn change(
         body.iter().find(|(name, _)| name.eq_ignore_ascii_case("key")).and_then(|(_, key)| key.as_str())
     });
     let key = decode_key(key.unwrap_or_default())
-        .map_err(|error| failures(&[format!("{} (LAN) error: {error}", api.identity.datacenter)]))?;
+        .map_err(|error| error_from_reasons(&[format!("{} (LAN) error: {error}", api.identity.datacenter)]))?;
     let report = api.gossip.keys(operation(key)).await?;
-    refuse_failures(api, &report)?;
+    require_all_members_succeeded(api, &report)?;
     Ok(Response::empty(StatusCode::OK))
 }
 
@@ -117,7 +117,7 @@ fn check_parameters(request: &Request) -> Result<bool, ApiError> {
 }
 
 /// Fails with Consul's error list if any member reported an error or did not respond.
-fn refuse_failures(api: &Api, report: &KeyReport) -> Result<(), ApiError> {
+fn require_all_members_succeeded(api: &Api, report: &KeyReport) -> Result<(), ApiError> {
     let KeyReport { members, answered, errors, silent, keys: _, primary_keys: _ } = report;
     let datacenter = &api.identity.datacenter;
     let mut reasons = Vec::new();
@@ -128,9 +128,9 @@ fn refuse_failures(api: &Api, report: &KeyReport) -> Result<(), ApiError> {
     }
     reasons.extend(errors.iter().map(|(name, reason)| format!("{name}: {reason}")));
     reasons.extend(silent.iter().map(|name| format!("{name}: timed out")));
-    if reasons.is_empty() { Ok(()) } else { Err(failures(&reasons)) }
+    if reasons.is_empty() { Ok(()) } else { Err(error_from_reasons(&reasons)) }
 }
 
-fn failures(reasons: &[String]) -> ApiError {
+fn error_from_reasons(reasons: &[String]) -> ApiError {
     ApiError::internal(go::error_list(reasons))
 }

@@ -131,7 +131,7 @@ impl<'a> KeyLookupNames<'a> {
     /// # Errors
     /// 403 if a read is denied.
     fn new(written: &'a str, may_read: impl Fn(&str) -> Result<(), ApiError>) -> Result<Self, ApiError> {
-        let clean = path::cleaned_key(written);
+        let clean = path::normalized_key(written);
         [Some(written), clean.as_deref()].into_iter().flatten().try_for_each(may_read)?;
         Ok(KeyLookupNames { written, clean })
     }
@@ -143,7 +143,11 @@ impl<'a> KeyLookupNames<'a> {
 
     /// Looks up the original name, and then the normalized name if the first lookup finds nothing. The index never
     /// decreases, because a change under either name has a higher index than all earlier changes.
-    fn ask<'s, T>(&'s self, ask: impl Fn(&'s str) -> QueryResult<T>, is_empty: impl Fn(&T) -> bool) -> QueryResult<T> {
+    fn look_up<'s, T>(
+        &'s self,
+        ask: impl Fn(&'s str) -> QueryResult<T>,
+        is_empty: impl Fn(&T) -> bool,
+    ) -> QueryResult<T> {
         let written = ask(self.written);
         match &self.clean {
             Some(clean) if is_empty(&written.value) => {
@@ -169,7 +173,7 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let names = KeyLookupNames::new(key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has("raw"), api.limits.pretty || request.has("pretty"));
     let ask = |state: &State| {
-        let QueryResult { index, value } = names.ask(|key| state.kv_get_ref(key), Option::is_none);
+        let QueryResult { index, value } = names.look_up(|key| state.kv_get_ref(key), Option::is_none);
         let body = |entry: &Arc<KvEntry>| {
             if is_raw { entry.value.to_vec() } else { encode(std::slice::from_ref(entry), pretty) }
         };
@@ -178,14 +182,14 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let mut found = read(api, &options, || names.topics(Topic::KvKey), ask).await?;
     Ok(match found.value.take() {
         None => found.not_found(),
-        Some(body) if is_raw => found.with_headers(raw(body)),
+        Some(body) if is_raw => found.with_headers(raw_value_response(body)),
         Some(body) => found.with_headers(Response::encoded_json(body)),
     })
 }
 
 /// Checks the `list` permission if the key list policy is enabled. Either way, lists omit keys that the token cannot
 /// read.
-fn may_list(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
+fn require_list_permission(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
     match api.access.settings.key_list_policy {
         true => request.require(Access::List, Resource::KeyPrefix(prefix)),
         false => Ok(()),
@@ -200,7 +204,7 @@ pub(super) const NO_CHANGES: &[u8] = br#"{"Reset":false,"Deleted":[],"Changed":[
 /// behind. The body is encoded once and shared.
 async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, since: u64) -> Result<Response, ApiError> {
     let prefix = request.rest();
-    may_list(api, request, prefix)?;
+    require_list_permission(api, request, prefix)?;
     // After a permission change, unchanged keys may have become readable or hidden.
     let permissions_changed = since < options.index_min;
     let key = format!("{permissions_changed}{}", shared_key(request));
@@ -235,14 +239,14 @@ async fn recurse(api: &ServerApi, request: &Request, options: &ReadOptions) -> R
     if let Some(since) = uint(request, "since")? {
         return Box::pin(changes(api, request, options, since)).await;
     }
-    let names = KeyLookupNames::new(request.rest(), |prefix| may_list(api, request, prefix))?;
+    let names = KeyLookupNames::new(request.rest(), |prefix| require_list_permission(api, request, prefix))?;
     let list = KeyList { names: &names, separator: None, authorizer: &request.authorizer };
     let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
     Ok(if lists::is_empty(&found.value) { found.not_found() } else { found.into_response() })
 }
 
 async fn keys(api: &ServerApi, request: &Request, options: &ReadOptions) -> Result<Response, ApiError> {
-    let names = KeyLookupNames::new(request.rest(), |prefix| may_list(api, request, prefix))?;
+    let names = KeyLookupNames::new(request.rest(), |prefix| require_list_permission(api, request, prefix))?;
     let separator = Some(request.parameter("separator").unwrap_or_default());
     let list = KeyList { names: &names, separator, authorizer: &request.authorizer };
     let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
@@ -252,7 +256,7 @@ async fn keys(api: &ServerApi, request: &Request, options: &ReadOptions) -> Resu
 }
 
 /// Responds with the raw value, with headers that prevent a browser from executing it.
-fn raw(value: Vec<u8>) -> Response {
+fn raw_value_response(value: Vec<u8>) -> Response {
     let mut response = Response::text(StatusCode::OK, value);
     response.set_header("content-type", "text/plain");
     response.set_header("x-content-type-options", "nosniff");

@@ -105,7 +105,7 @@ pub async fn respond(api: &Api, request: &mut Request) -> Response {
 }
 
 /// Adds to a request the client agent's settings that a server needs in order to answer on the client's behalf.
-pub fn for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
+pub fn prepare_for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
     mesh::settings::forward_default_policy(api, request);
     request
 }
@@ -135,7 +135,7 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
     api.shedding.record_input(request.body.len() as u64);
     if fleet::site::pass_through::is_from_hub(&request) {
         return Box::pin(async {
-            fleet::site::pass_through::at_site(api, request).await.unwrap_or_else(|error| error.response())
+            fleet::site::pass_through::serve_hub_request(api, request).await.unwrap_or_else(|error| error.response())
         });
     }
     if api.shedding.is_sheddable(&request) {

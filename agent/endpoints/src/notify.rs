@@ -15,7 +15,7 @@ use super::ServerApi;
 use super::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/notify/status" => status).needs(Access::Read, Resource::Operator).reaching(Reach::Leader),
+    route!(GET "/v1/notify/status" => status).needs(Access::Read, Resource::Operator).with_reach(Reach::Leader),
     route!(PUT "/v1/notify/test" => test).needs(Access::Write, Resource::Operator),
 ];
 
@@ -38,7 +38,7 @@ async fn status(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 /// Sends a test notification. This runs on the server that receives the request, so that a follower can be tested
 /// before it becomes the leader.
 async fn test(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (declared, server) = (api.notifiers.declared(), &api.identity.node_name);
+    let (declared, server) = (api.notifiers.declarations(), &api.identity.node_name);
     let wanted = request.parameter("name").filter(|name| !name.is_empty());
     if let Some(name) = wanted.filter(|name| !declared.contains_key(*name)) {
         let message = format!("server {server} has no notify block named {name:?}: see `lictor notify status`");

@@ -88,12 +88,12 @@ async fn raft_remove_peer(api: &ServerApi, request: &Request) -> Result<Response
 async fn transfer_leader(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let to = request.parameter("id").filter(|id| !id.is_empty()).map(str::to_owned);
     change(api, &Change::Transfer(to)).await?;
-    Ok(Response::json(request, api.limits.pretty, &Transferred { success: true }))
+    Ok(Response::json(request, api.limits.pretty, &TransferLeaderResponse { success: true }))
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Transferred {
+struct TransferLeaderResponse {
     success: bool,
 }
 

@@ -56,10 +56,10 @@ impl OwnApi {
             return Some(server.store.watch(topics));
         }
         let secret = if self.token.is_empty() { server.access.token(TokenUse::Default) } else { self.token.clone() };
-        if server.access.is_of_primary(&server.store, &secret) {
+        if server.access.is_resolved_by_primary(&server.store, &secret) {
             return None;
         }
-        let token = server.access.cached(&server.store, &secret).ok().flatten();
+        let token = server.access.resolve_cached(&server.store, &secret).ok().flatten();
         let permissions = agent_core::acl::resolve::topics(token.as_ref().map(|token| token.accessor.as_str()));
         Some(server.store.watch(&[topics, &permissions].concat()))
     }
@@ -78,7 +78,7 @@ impl OwnApi {
     }
 
     /// Resolves when the catalog has the first results of this agent's checks, or after a timeout.
-    pub async fn started(&self) {
+    pub async fn until_started(&self) {
         let mut view = self.api.local.view();
         while view.is_starting {
             view = self.api.local.changed(view.version).await;
@@ -106,16 +106,16 @@ impl OwnApi {
     /// The same as for [`OwnApi::get`]. On a client agent, also fails if no server can be reached.
     pub async fn get_as_agent(&self, path_and_query: &str) -> Result<Response, ApiError> {
         let token = self.api.access.token(TokenUse::Agent);
-        self.as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?).await
+        self.send_as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?).await
     }
 
-    async fn as_agent(&self, mut request: Request) -> Result<Response, ApiError> {
+    async fn send_as_agent(&self, mut request: Request) -> Result<Response, ApiError> {
         match &*self.api {
             Api::Server(server) => match Box::pin(server.forward_to_substitute(&request)).await {
                 Some(answered) => answered,
                 None => Ok(respond_to_agent(Arc::clone(server), request).await),
             },
-            Api::Client(client) => client.forward_to_server(crate::for_server(client, &mut request)).await,
+            Api::Client(client) => client.forward_to_server(crate::prepare_for_server(client, &mut request)).await,
         }
     }
 
@@ -130,7 +130,7 @@ impl OwnApi {
                     "" => self.api.access.token(TokenUse::Default),
                     token => token.to_owned(),
                 };
-                self.as_agent(request(method, &target, &token, Bytes::from(call.body))?).await
+                self.send_as_agent(request(method, &target, &token, Bytes::from(call.body))?).await
             }
         }
     }

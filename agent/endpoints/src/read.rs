@@ -182,7 +182,7 @@ pub async fn read<T>(
             api.store.read(&ask)
         }
         // Boxed, so that the futures of the many non-blocking reads stay small.
-        _ => Box::pin(wait_past(api, options, topics(), ask)).await?,
+        _ => Box::pin(wait_for_newer_index(api, options, topics(), ask)).await?,
     };
     let QueryResult { index, value } = answer;
     let known_leader = api.consensus.has_leader();
@@ -237,7 +237,7 @@ pub fn read_index<'a>(
 
 /// Subscribes to `topics`, and returns a future that waits for a newer result. Not an `async fn`, which would store its
 /// arguments twice in each of thousands of futures.
-fn wait_past<'a, T>(
+fn wait_for_newer_index<'a, T>(
     api: &'a ServerApi,
     options: &'a ReadOptions,
     topics: Vec<Topic>,

@@ -17,7 +17,7 @@ use hyper::{Method, StatusCode};
 
 use super::identify::{self, identify, identify_here};
 use super::read::{ReadOptions, check_namespace};
-use super::subscription::{self, Via};
+use super::subscription::{self, ForwardTarget};
 use super::{
     AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
     notify, operator, plugin, query, session, snapshot, status, txn, ui, wan, wan_addresses,
@@ -132,7 +132,7 @@ impl Route {
     }
 
     /// Sets where the request is served.
-    pub const fn reaching(mut self, reach: Reach) -> Route {
+    pub const fn with_reach(mut self, reach: Reach) -> Route {
         self.reach = reach;
         self
     }
@@ -169,7 +169,7 @@ pub(crate) use route;
 /// The route tables of all endpoint families.
 const FAMILIES: &[&[Route]] = &[
     acl::ROUTES,
-    acl::MANAGED,
+    acl::MANAGEMENT_ROUTES,
     agent::check::ROUTES,
     agent::discovery::ROUTES,
     agent::doctor::ROUTES,
@@ -297,13 +297,13 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
             BLOCKED,
         );
     }
-    if let Some(clean) = path::cleaned(&request.path) {
-        return (path::moved(request, &clean), REDIRECT);
+    if let Some(clean) = path::normalized_path(&request.path) {
+        return (path::permanent_redirect(request, &clean), REDIRECT);
     }
     let Some((pattern, endpoint)) = find(&request.path) else {
         if let Some(prefix) = TABLE.prefixes.iter().find(|(prefix, _)| prefix.strip_suffix('/') == Some(&request.path))
         {
-            return (path::moved(request, prefix.0), REDIRECT);
+            return (path::permanent_redirect(request, prefix.0), REDIRECT);
         }
         return match Box::pin(ui::answer(api, request)).await {
             Some(response) => (response, UI),
@@ -316,16 +316,16 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
             ApiError::new(StatusCode::FORBIDDEN, "Access is restricted").response()
         }
         Some(route) => {
-            if let Err(error) = super::admission::direct(api, request, route) {
+            if let Err(error) = super::admission::admit_direct(api, request, route) {
                 return (error.response(), endpoint.place);
             }
             if let Api::Client(client) = api {
-                super::for_server(client, request);
+                super::prepare_for_server(client, request);
             }
             let answered = answer(api, request, route).await;
             finalize_response(request, answered)
         }
-        None => other_method(&request.method, endpoint),
+        None => options_or_method_not_allowed(&request.method, endpoint),
     };
     (response, endpoint.place)
 }
@@ -344,12 +344,12 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
     let Some((pattern, endpoint)) = find(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
     request.rest_at = pattern.len();
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
-        return other_method(&request.method, endpoint);
+        return options_or_method_not_allowed(&request.method, endpoint);
     };
     if let Err(error) = crate::fleet::site::scope::check(api, request, route) {
         return error.response();
     }
-    if let Err(error) = super::admission::forwarded(api, request, route) {
+    if let Err(error) = super::admission::admit_forwarded(api, request, route) {
         return error.response();
     }
     if let Some(peer) = request.of_peer.clone() {
@@ -386,7 +386,7 @@ async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
 
 /// Serves a request locally, or forwards it to a server or the leader.
 async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Response, ApiError> {
-    request.authorizer.or_token(|| api.access.token(TokenUse::Default));
+    request.authorizer.set_token_if_missing(|| api.access.token(TokenUse::Default));
     if let Some(body) = request.upload.take() {
         return Box::pin(snapshot::restore_upload(api, request, *body)).await;
     }
@@ -395,7 +395,7 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
             identify_here(api, request, route).await?;
             match check(api, request, route)? {
                 None if api.access.settings.enabled && identify::is_authorized_twice(request) => {
-                    Box::pin(identify::blocking_here(api, request, route, handler)).await
+                    Box::pin(identify::run_blocking_locally(api, request, route, handler)).await
                 }
                 None => handler(api, request).await,
                 Some(_) => Err(no_path_to_datacenter()),
@@ -410,20 +410,20 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
             }
         }
         (Handler::Server(handler), Api::Server(server)) => {
-            let answered = match server.consensus.substitute() {
+            let answered = match server.consensus.leader_during_disk_fault() {
                 Some(_) => None,
                 None => Some(answer_at_server(server, request, route, handler).await),
             };
             let answered = match answered {
                 Some(Ok(response)) => Ok(response),
                 Some(Err(error)) if request.method != Method::GET => Err(error),
-                failed => Box::pin(answer_by_substitute(server, request, route, handler, failed)).await,
+                failed => Box::pin(forward_while_disk_unwritable(server, request, route, handler, failed)).await,
             };
             postprocess_response(api, request, answered).await
         }
         (Handler::Server(_), Api::Client(client)) => {
             let answered = match subscription::applies_to(request) {
-                true => Box::pin(subscription::read(Via::Servers(client), request)).await,
+                true => Box::pin(subscription::read(ForwardTarget::Servers(client), request)).await,
                 false => Box::pin(client.forward_to_server(request)).await,
             };
             postprocess_response(api, request, answered).await
@@ -433,7 +433,7 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
 
 /// Forwards a request to the leader while this server's disk accepts no writes. That includes a blocking read that
 /// `failed` because the disk stopped accepting writes during the wait.
-async fn answer_by_substitute(
+async fn forward_while_disk_unwritable(
     api: &ServerApi,
     request: &mut Request,
     route: &Route,
@@ -460,7 +460,7 @@ async fn postprocess_response(
             if api.limits.wan_addresses
                 && (remote_datacenter(api, request).is_some() || named_peer(request).is_some()) =>
         {
-            Box::pin(wan_addresses::translated(request, api.limits.pretty, response)).await
+            Box::pin(wan_addresses::translate_response(request, api.limits.pretty, response)).await
         }
         other => other,
     }
@@ -488,14 +488,14 @@ async fn answer_at_server(
     identify(api, request, route).await?;
     if let Some(datacenter) = check(api, request, route)? {
         if subscription::applies_to(request) {
-            return Box::pin(subscription::read(Via::Datacenter(api, datacenter), request)).await;
+            return Box::pin(subscription::read(ForwardTarget::Datacenter(api, datacenter), request)).await;
         }
         return Box::pin(api.forward_to_datacenter(datacenter, request)).await;
     }
     if let Some(peer) = named_peer(request).map(str::to_owned) {
-        return Box::pin(super::mesh::exported::of_peer(api, request, route, &peer)).await;
+        return Box::pin(super::mesh::exported::forward_to_peer(api, request, route, &peer)).await;
     }
-    if let Some(primary) = acl::delegated_to(api, request)? {
+    if let Some(primary) = acl::delegation_target(api, request)? {
         return Box::pin(api.forward_to_datacenter(primary, request)).await;
     }
     if route.reach == Reach::Primary
@@ -509,7 +509,7 @@ async fn answer_at_server(
         return answer;
     }
     match api.access.settings.enabled && identify::is_authorized_twice(request) {
-        true => Box::pin(identify::blocking_at_server(api, request, route, handler)).await,
+        true => Box::pin(identify::run_blocking_on_server(api, request, route, handler)).await,
         false => handler(api, request).await,
     }
 }
@@ -517,9 +517,9 @@ async fn answer_at_server(
 /// Returns the remote datacenter that owns the record being written, if any.
 fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
     if !request.path.starts_with("/v1/acl/") {
-        return super::mesh::replication::belongs_to(api, request);
+        return super::mesh::replication::forwarding_datacenter(api, request);
     }
-    acl::belongs_to(api, request)
+    acl::owning_datacenter(api, request)
 }
 
 /// Checks the route's permission, and returns the remote datacenter that the request is for, if any.
@@ -592,7 +592,7 @@ fn finalize_response(request: &Request, answered: Result<Response, ApiError>) ->
     }
 }
 
-fn other_method(method: &Method, endpoint: &Endpoint) -> Response {
+fn options_or_method_not_allowed(method: &Method, endpoint: &Endpoint) -> Response {
     let allowed: Vec<&str> =
         std::iter::once("OPTIONS").chain(endpoint.routes.iter().map(|route| route.method.as_str())).collect();
     let mut response = match *method == Method::OPTIONS {

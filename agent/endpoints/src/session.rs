@@ -25,7 +25,7 @@ use super::routes::{Reach, Route, route};
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/session/create" => create),
     route!(PUT "/v1/session/destroy/" => destroy),
-    route!(PUT "/v1/session/renew/" => renew).reaching(Reach::Leader),
+    route!(PUT "/v1/session/renew/" => renew).with_reach(Reach::Leader),
     route!(GET "/v1/session/info/" => info),
     route!(GET "/v1/session/node/" => node),
     route!(GET "/v1/session/list" => list),
@@ -95,7 +95,7 @@ impl<'a> SessionView<'a> {
 }
 
 #[derive(Serialize)]
-struct Created<'a> {
+struct SessionCreatedView<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
 }
@@ -106,7 +106,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         Session { id: api.env.uuid(), ..decode_session(api, request.agent_name(&api.identity.node_name), &body)? };
     let id = session.id.clone();
     api.write_as(request, Command::SessionCreate(Box::new(session))).await?;
-    Ok(Response::json(request, api.limits.pretty, &Created { id: &id }))
+    Ok(Response::json(request, api.limits.pretty, &SessionCreatedView { id: &id }))
 }
 
 /// Decodes a session without its ID from a request body. The node defaults to `agent`.
@@ -158,15 +158,16 @@ fn node_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     if old.as_ref().is_some_and(Vec::is_empty) {
         return Ok(Vec::new());
     }
-    let old = distinct(old.unwrap_or_default());
-    let mut checks = distinct([node_checks.unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]), old.clone()].concat());
+    let old = without_duplicates(old.unwrap_or_default());
+    let mut checks =
+        without_duplicates([node_checks.unwrap_or_else(|| vec![SERF_HEALTH.to_owned()]), old.clone()].concat());
     if old != [SERF_HEALTH] {
         checks.extend(old);
     }
     Ok(checks)
 }
 
-fn distinct(mut ids: Vec<String>) -> Vec<String> {
+fn without_duplicates(mut ids: Vec<String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     ids.retain(|id| seen.insert(id.clone()));
     ids

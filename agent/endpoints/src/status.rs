@@ -7,19 +7,19 @@ use super::routes::{Route, route};
 use super::{Api, ServerApi, ui};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(here GET "/" => alive).open(),
-    route!(here HEAD "/" => alive).open(),
+    route!(here GET "/" => serve_liveness).open(),
+    route!(here HEAD "/" => serve_liveness).open(),
     route!(GET "/v1/status/leader" => leader).open(),
     route!(GET "/v1/status/peers" => peers).open(),
 ];
 
 /// Serves `/`, which load balancers use as a liveness check: Consul's banner, or a redirect to the UI if it is enabled.
-async fn alive(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn serve_liveness(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(match &api.limits.ui {
         None => Response::text(StatusCode::OK, "Consul Agent"),
         Some(ui) if ui.path == "/" => ui::answer(api, request).await.unwrap_or(Response::empty(StatusCode::NOT_FOUND)),
         // Redirect to a relative path, because a reverse proxy for several agents may add a prefix.
-        Some(ui) => ui::moved(&ui.path[1..]),
+        Some(ui) => ui::redirect_response(&ui.path[1..]),
     })
 }
 

@@ -144,7 +144,7 @@ pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -
     let first: Vec<Bytes> = first.iter().map(|(name, news)| event(&places, name, news.as_deref())).collect();
     let first = stream::iter(first);
     let mut response = Response::stream(match questions.len() {
-        1 => Chunks::new(first.chain(events_of_one(api, questions.remove(0), asker))),
+        1 => Chunks::new(first.chain(single_query_events(api, questions.remove(0), asker))),
         _ => {
             let (sender, mut events) = mpsc::channel(EVENT_BUFFER_LEN);
             tokio::spawn(send_multiplexed_events(api, questions, asker, sender));
@@ -207,7 +207,7 @@ async fn next(api: &Api, question: &mut StreamedQuery, asker: &StreamClient) -> 
 }
 
 /// Streams the events of a single query until the query is rejected. Identical streams share each pending event.
-fn events_of_one(
+fn single_query_events(
     api: Arc<Api>,
     question: StreamedQuery,
     asker: StreamClient,

@@ -26,7 +26,7 @@ impl StreamSubscriber {
     }
 
     /// Reads until `text` appears, and returns everything received since the last call, up to and including `text`.
-    async fn until(&mut self, text: &str) -> String {
+    async fn read_until(&mut self, text: &str) -> String {
         while !self.read.contains(text) {
             let mut room = [0; 4096];
             let count = self.stream.read(&mut room).await.expect("the agent answers");
@@ -48,22 +48,22 @@ impl Drop for StreamSubscriber {
 async fn every_new_result_is_sent_as_an_event() {
     let World { api, .. } = world().await;
     let mut follower = StreamSubscriber::new(&api, "/v1/kv/a?raw", "Accept: text/event-stream\r\n").await;
-    let head = follower.until("data: null\n").await;
+    let head = follower.read_until("data: null\n").await;
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("text/event-stream"), "{head}");
     let index = put(&api, "a", "one\ntwo").await;
-    let event = follower.until("two\n").await;
+    let event = follower.read_until("two\n").await;
     assert!(event.contains(&format!("id: {index}\ndata: one\ndata: two\n")), "{event}");
 
     let mut late = StreamSubscriber::new(&api, "/v1/kv/a?raw&stream", &format!("Last-Event-ID: {index}\r\n")).await;
     put(&api, "a", "three").await;
-    assert!(!late.until("data: three\n").await.contains("two"), "it has had that");
+    assert!(!late.read_until("data: three\n").await.contains("two"), "it has had that");
 
     // All line endings are recognized, and a trailing newline is part of the value.
     put(&api, "a", "1\r\n2\r3\n").await;
-    late.until("data: 1\ndata: 2\ndata: 3\ndata: \n\n").await;
+    late.read_until("data: 1\ndata: 2\ndata: 3\ndata: \n\n").await;
     let bytes = send(&api, Method::PUT, "/v1/kv/a", &[], b"\xff").await;
     assert_eq!(bytes.whole(), b"true");
-    late.until("event: error\ndata: this response cannot be streamed: it is not UTF-8 text\n\n").await;
+    late.read_until("event: error\ndata: this response cannot be streamed: it is not UTF-8 text\n\n").await;
 }
 
 #[tokio::test]
@@ -72,15 +72,15 @@ async fn a_prefix_stream_sends_only_changes() {
     put(&api, "app/a", "1").await;
     put(&api, "app/b", "1").await;
     let mut follower = StreamSubscriber::new(&api, "/v1/kv/app/?recurse&stream", "").await;
-    let all = follower.until("]}\n").await;
+    let all = follower.read_until("]}\n").await;
     assert!(
         all.contains(r#"{"Reset":true,"Deleted":[],"Changed":[{"#) && all.contains("app/a") && all.contains("app/b")
     );
     put(&api, "app/b", "2").await;
-    let changed = follower.until("]}\n").await;
+    let changed = follower.read_until("]}\n").await;
     assert!(changed.contains(r#"{"Reset":false,"Deleted":[],"#) && !changed.contains("app/a"), "{changed}");
     send(&api, Method::DELETE, "/v1/kv/app/a", &[], b"").await;
-    let gone = follower.until("]}\n").await;
+    let gone = follower.read_until("]}\n").await;
     assert!(gone.contains(r#"{"Reset":false,"Deleted":["app/a"],"Changed":[]}"#), "{gone}");
 }
 
@@ -88,10 +88,10 @@ async fn a_prefix_stream_sends_only_changes() {
 async fn several_queries_share_a_connection() {
     let World { api, .. } = world().await;
     let mut follower = StreamSubscriber::new(&api, "/v1/stream?q=/v1/kv/a%3Fraw&q=/v1/catalog/nodes", "").await;
-    follower.until("event: /v1/kv/a?raw\ndata: null\n").await;
-    follower.until("event: /v1/catalog/nodes\ndata: [").await;
+    follower.read_until("event: /v1/kv/a?raw\ndata: null\n").await;
+    follower.read_until("event: /v1/catalog/nodes\ndata: [").await;
     let index = put(&api, "a", "1").await;
-    let event = follower.until("data: 1\n").await;
+    let event = follower.read_until("data: 1\n").await;
     assert!(event.contains(&format!("id: {index},")), "{event}");
 }
 
@@ -105,7 +105,7 @@ async fn unstreamable_requests_are_rejected() {
         ("/v1/stream?q=http://x/", "cannot be streamed"),
         ("/v1/kv/a?stream&consistent&stale", "conflicting"),
     ] {
-        let answer = StreamSubscriber::new(&api, path, "").await.until(reason).await;
+        let answer = StreamSubscriber::new(&api, path, "").await.read_until(reason).await;
         assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
     }
 }

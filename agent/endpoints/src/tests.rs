@@ -204,12 +204,12 @@ pub(super) struct World {
 
 /// Returns an API whose local state is never synced to the catalog, so that only requests change its indexes.
 pub(super) async fn world() -> World {
-    world_with(&AccessControl::off(Env::real()), |_, _, _| Arc::new(NoCatalog)).await
+    world_with(&AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NoCatalog)).await
 }
 
 /// Returns an API that syncs its local state to the catalog, like a full agent.
 pub(super) async fn synced_api() -> Arc<Api> {
-    api_with(AccessControl::off(Env::real())).await
+    api_with(AccessControl::with_acls_disabled(Env::real())).await
 }
 
 /// Like `synced_api`, with the given ACL configuration.
@@ -240,7 +240,9 @@ async fn world_with(
 
 /// Returns the API of a server that is waiting for peers and has no leader.
 pub(super) async fn leaderless_api() -> Arc<Api> {
-    Arc::new(Api::Server(server(false, &AccessControl::off(Env::real()), |_, _, _| Arc::new(NoCatalog)).await.0))
+    Arc::new(Api::Server(
+        server(false, &AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NoCatalog)).await.0,
+    ))
 }
 
 fn node() -> Node {
@@ -268,7 +270,7 @@ async fn server(
     .expect("no file defines anything");
     let (renewed, renewals) = mpsc::channel(16);
     let (control, limits) = (control::channel().0, Limits::default());
-    let gossip = pool().await;
+    let gossip = start_gossip_pool().await;
     let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20);
     let agent = AgentApi {
         shortages: Default::default(),
@@ -351,7 +353,7 @@ fn identity() -> AgentIdentity {
 }
 
 /// Starts a single-member gossip pool that runs until the test ends.
-async fn pool() -> GossipHandle {
+async fn start_gossip_pool() -> GossipHandle {
     let env = Env::real();
     let identity = gossip::MemberIdentity {
         name: "n1".to_owned(),

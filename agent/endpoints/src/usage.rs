@@ -19,13 +19,13 @@ pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/operator/usage" => usage).needs(Access::Read, Resource::Operator)];
 
 /// The servers' own service name, which is not billable.
-const SERVERS: &str = "consul";
+const SERVER_SERVICE_NAME: &str = "consul";
 
 /// The maximum size of a response from another datacenter.
 const REMOTE_BYTES_MAX: usize = 64 << 10;
 
 /// The service kinds that belong to the mesh.
-const MESH: [&str; 4] = ["connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
+const MESH_SERVICE_KINDS: [&str; 4] = ["connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -81,12 +81,14 @@ fn count(state: &State) -> Usage {
     let names: BTreeSet<&str> = services().map(|service| service.name.as_str()).collect();
     let of_kind = |kind: &str| services().filter(|service| service.kind == kind).count();
     let native = services().filter(|service| service.connect_native).count();
-    let mesh = MESH.into_iter().map(|kind| (kind, of_kind(kind))).chain([("connect-native", native)]);
+    let mesh = MESH_SERVICE_KINDS.into_iter().map(|kind| (kind, of_kind(kind))).chain([("connect-native", native)]);
     Usage {
         services: names.len(),
         service_instances: state.services.len(),
         connect_service_instances: mesh.collect(),
-        billable_service_instances: services().filter(|one| one.kind.is_empty() && one.name != SERVERS).count(),
+        billable_service_instances: services()
+            .filter(|one| one.kind.is_empty() && one.name != SERVER_SERVICE_NAME)
+            .count(),
         nodes: state.nodes.len(),
     }
 }

@@ -13,11 +13,11 @@ use super::ServerApi;
 use super::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/operator/links" => links).needs(Access::Read, Resource::Operator).reaching(Reach::Here),
+    route!(GET "/v1/operator/links" => links).needs(Access::Read, Resource::Operator).with_reach(Reach::Here),
     route!(GET "/v1/operator/replication" => replication)
         .needs(Access::Read, Resource::Operator)
-        .reaching(Reach::Leader),
-    route!(GET "/v1/internal/dns" => dns).open().reaching(Reach::Here),
+        .with_reach(Reach::Leader),
+    route!(GET "/v1/internal/dns" => dns).open().with_reach(Reach::Here),
 ];
 
 /// An open or failed WAN connection to another server.

@@ -24,7 +24,11 @@ const BYTES_MAX: usize = 64 << 20;
 ///
 /// # Errors
 /// The response body is too large or is not valid JSON.
-pub(super) async fn translated(request: &Request, pretty: bool, response: Response) -> Result<Response, ApiError> {
+pub(super) async fn translate_response(
+    request: &Request,
+    pretty: bool,
+    response: Response,
+) -> Result<Response, ApiError> {
     if response.status != StatusCode::OK || !ENDPOINTS.iter().any(|endpoint| request.path.starts_with(endpoint)) {
         return Ok(response);
     }
@@ -83,7 +87,7 @@ mod tests {
     async fn translated_json(path: &str, answer: &Value) -> Value {
         let uri = path.parse().expect("a path");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).expect("a good request");
-        let translated = translated(&request, false, Response::json(&request, false, answer)).await;
+        let translated = translate_response(&request, false, Response::json(&request, false, answer)).await;
         serde_json::from_slice(translated.expect("it is whole").whole()).expect("JSON")
     }
 

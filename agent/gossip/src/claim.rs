@@ -21,7 +21,7 @@ use agent_compat::time::Instant;
 const CLAIMS_MAX: usize = 64;
 
 /// The maximum number of streams that wait for the outcome of one claim.
-const WAITING_MAX: usize = 8;
+const WAITING_STREAMS_MAX: usize = 8;
 
 /// The number of UDP pings sent to a holder, one per [`Timing::probe_timeout`](super::Timing::probe_timeout).
 pub(super) const HOLDER_PINGS_MAX: u32 = 4;
@@ -91,7 +91,7 @@ impl Gossip {
         let (incarnation, claimant) = (known.incarnation, Arc::clone(&known.profile));
         let seq = self.start_claim_probe(now, conflict, incarnation, &claimant);
         match seq.and_then(|seq| self.claims.get_mut(&seq)) {
-            Some(claim) if claim.waiting.len() < WAITING_MAX => {
+            Some(claim) if claim.waiting.len() < WAITING_STREAMS_MAX => {
                 claim.spreads = true;
                 claim.waiting.push((request, theirs));
                 None

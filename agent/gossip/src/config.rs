@@ -187,8 +187,8 @@ impl Timing {
 
     /// The time between two full state syncs in a pool of size `members`. The interval is longer in large pools.
     pub fn scaled_exchange_interval(&self, members: usize) -> Duration {
-        const UNSCALED: f64 = 32.0;
-        let doublings = ((members.max(1) as f64) / UNSCALED).log2().ceil().max(0.0);
+        const UNSCALED_MEMBERS_MAX: f64 = 32.0;
+        let doublings = ((members.max(1) as f64) / UNSCALED_MEMBERS_MAX).log2().ceil().max(0.0);
         self.exchange_interval.mul_f64(doublings + 1.0)
     }
 }

@@ -35,7 +35,7 @@ const LATENCY_SAMPLES: usize = 3;
 const GRAVITY_RHO: f64 = 150.0;
 
 /// The threshold, in seconds, below which a distance is treated as zero.
-const ZERO: f64 = 1.0e-6;
+const ZERO_THRESHOLD_SECONDS: f64 = 1.0e-6;
 
 /// The longest round-trip time that is accepted.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
@@ -101,7 +101,7 @@ impl Coordinate {
         for (place, component) in self.vector.iter_mut().zip(unit) {
             *place += component * force;
         }
-        if distance > ZERO {
+        if distance > ZERO_THRESHOLD_SECONDS {
             let height = (self.height + other.height) * force / distance + self.height;
             self.height = height.max(HEIGHT_MIN);
         }
@@ -142,7 +142,7 @@ impl CoordinateTracker {
         if !theirs.is_valid() || round_trip > ROUND_TRIP_MAX {
             return;
         }
-        let seconds = self.median_with(peer, round_trip.as_secs_f64());
+        let seconds = self.record_and_get_median(peer, round_trip.as_secs_f64());
         self.update_vivaldi(theirs, seconds, rng);
         self.adjust(theirs, seconds);
         self.apply_gravity(rng);
@@ -153,13 +153,13 @@ impl CoordinateTracker {
     }
 
     /// Drops the samples of a departed peer.
-    pub fn forget(&mut self, peer: u32) {
+    pub fn drop_peer_samples(&mut self, peer: u32) {
         self.samples.remove(&peer);
     }
 
     /// Records a sample and returns the median of the peer's recent samples, so that one outlier cannot move the
     /// coordinate.
-    fn median_with(&mut self, peer: u32, seconds: f64) -> f64 {
+    fn record_and_get_median(&mut self, peer: u32, seconds: f64) -> f64 {
         if self.samples.len() >= PEERS_MAX && !self.samples.contains_key(&peer) {
             return seconds;
         }
@@ -177,9 +177,9 @@ impl CoordinateTracker {
     /// peer's error is lower.
     fn update_vivaldi(&mut self, theirs: &Coordinate, seconds: f64, rng: &mut impl Rng) {
         let distance = self.place.seconds_to(theirs);
-        let seconds = seconds.max(ZERO);
+        let seconds = seconds.max(ZERO_THRESHOLD_SECONDS);
         let wrongness = (distance - seconds).abs() / seconds;
-        let total = (self.place.error + theirs.error).max(ZERO);
+        let total = (self.place.error + theirs.error).max(ZERO_THRESHOLD_SECONDS);
         let weight = self.place.error / total;
         let error = ERROR_STEP * weight * wrongness + self.place.error * (1.0 - ERROR_STEP * weight);
         self.place.error = error.min(ERROR_MAX);
@@ -213,12 +213,12 @@ fn length(vector: &[f64; DIMENSIONS]) -> f64 {
 fn direction(to: &[f64; DIMENSIONS], from: &[f64; DIMENSIONS], rng: &mut impl Rng) -> ([f64; DIMENSIONS], f64) {
     let apart = difference(to, from);
     let distance = length(&apart);
-    if distance > ZERO {
+    if distance > ZERO_THRESHOLD_SECONDS {
         return (apart.map(|component| component / distance), distance);
     }
     let random: [f64; DIMENSIONS] = std::array::from_fn(|_| rng.random::<f64>() - 0.5);
     let size = length(&random);
-    if size > ZERO {
+    if size > ZERO_THRESHOLD_SECONDS {
         return (random.map(|component| component / size), 0.0);
     }
     let mut axis = [0.0; DIMENSIONS];
@@ -234,7 +234,7 @@ mod tests {
 
     use super::*;
 
-    fn at(vector: [f64; DIMENSIONS], height: f64, adjustment: f64) -> Coordinate {
+    fn coordinate_at(vector: [f64; DIMENSIONS], height: f64, adjustment: f64) -> Coordinate {
         Coordinate { vector, error: 0.5, adjustment, height }
     }
 
@@ -249,10 +249,10 @@ mod tests {
 
     #[test]
     fn distance_includes_heights_and_adjustments() {
-        let near = at([0.0; DIMENSIONS], 0.001, 0.0);
-        let far = at([0.003, 0.004, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], 0.002, 0.002);
+        let near = coordinate_at([0.0; DIMENSIONS], 0.001, 0.0);
+        let far = coordinate_at([0.003, 0.004, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], 0.002, 0.002);
         assert_eq!(near.distance(&far).as_micros(), 10_000);
-        let over_adjusted = at(far.vector, 0.002, -1.0);
+        let over_adjusted = coordinate_at(far.vector, 0.002, -1.0);
         assert_eq!(near.distance(&over_adjusted).as_micros(), 8_000);
     }
 
@@ -304,7 +304,7 @@ mod tests {
     fn impossible_measurements_are_ignored() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut member = CoordinateTracker::default();
-        member.measure(1, &at([f64::NAN; DIMENSIONS], 0.0, 0.0), milliseconds(1), &mut rng);
+        member.measure(1, &coordinate_at([f64::NAN; DIMENSIONS], 0.0, 0.0), milliseconds(1), &mut rng);
         member.measure(1, &Coordinate::default(), Duration::from_secs(11), &mut rng);
         assert_eq!(member.coordinate(), &Coordinate::default());
     }

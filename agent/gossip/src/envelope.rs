@@ -83,7 +83,7 @@ impl Envelope {
 
     /// Returns the number of bytes that the envelope adds to a body.
     pub(super) fn overhead(&self) -> usize {
-        FIXED_BYTES + self.label.len() + if self.seals() { SEAL_BYTES } else { 0 }
+        FIXED_BYTES + self.label.len() + if self.encrypts_outgoing() { SEAL_BYTES } else { 0 }
     }
 
     /// Wraps `body` in a packet.
@@ -128,16 +128,16 @@ impl Envelope {
         }
     }
 
-    fn seals(&self) -> bool {
+    fn encrypts_outgoing(&self) -> bool {
         self.verify_outgoing && !self.ring.is_empty()
     }
 
     fn seal_into(&self, packet: &mut Vec<u8>, body: &[u8], rng: &mut impl Rng) {
         let clear_at = packet.len();
-        let flags = if self.seals() { SEALED } else { PLAIN };
+        let flags = if self.encrypts_outgoing() { SEALED } else { PLAIN };
         packet.extend_from_slice(&[MAGIC, VERSION, flags, self.label.len() as u8]);
         packet.extend_from_slice(self.label.as_bytes());
-        if !self.seals() {
+        if !self.encrypts_outgoing() {
             packet.extend_from_slice(body);
             return;
         }
@@ -167,11 +167,11 @@ mod tests {
         KeyRing::new([Key::new(&[byte; 16]).unwrap()])
     }
 
-    fn plain(label: &str) -> Envelope {
+    fn plain_envelope(label: &str) -> Envelope {
         Envelope::new(label, KeyRing::default(), true, true)
     }
 
-    fn sealed(label: &str, byte: u8) -> Envelope {
+    fn encrypted_envelope(label: &str, byte: u8) -> Envelope {
         Envelope::new(label, ring(byte), true, true)
     }
 
@@ -180,15 +180,15 @@ mod tests {
         let rolling_in = Envelope::new("lan.dc1", ring(1), false, false);
         let rolling_out = Envelope::new("lan.dc1", ring(1), false, true);
         let cases = [
-            (plain("lan.dc1"), plain("lan.dc1"), Ok(())),
-            (plain("lan.dc2"), plain("lan.dc1"), Err(Refusal::OtherPool("lan.dc2".to_owned()))),
-            (plain("lan.dc1"), sealed("lan.dc1", 1), Err(Refusal::NotEncrypted)),
-            (sealed("lan.dc1", 1), plain("lan.dc1"), Err(Refusal::NoKeys)),
-            (sealed("lan.dc1", 1), sealed("lan.dc1", 2), Err(Refusal::NotAuthentic)),
-            (sealed("lan.dc1", 1), sealed("lan.dc1", 1), Ok(())),
-            (rolling_in, plain("lan.dc1"), Ok(())),
-            (rolling_out, sealed("lan.dc1", 1), Ok(())),
-            (plain("lan.dc1"), Envelope::new("lan.dc1", ring(1), false, true), Ok(())),
+            (plain_envelope("lan.dc1"), plain_envelope("lan.dc1"), Ok(())),
+            (plain_envelope("lan.dc2"), plain_envelope("lan.dc1"), Err(Refusal::OtherPool("lan.dc2".to_owned()))),
+            (plain_envelope("lan.dc1"), encrypted_envelope("lan.dc1", 1), Err(Refusal::NotEncrypted)),
+            (encrypted_envelope("lan.dc1", 1), plain_envelope("lan.dc1"), Err(Refusal::NoKeys)),
+            (encrypted_envelope("lan.dc1", 1), encrypted_envelope("lan.dc1", 2), Err(Refusal::NotAuthentic)),
+            (encrypted_envelope("lan.dc1", 1), encrypted_envelope("lan.dc1", 1), Ok(())),
+            (rolling_in, plain_envelope("lan.dc1"), Ok(())),
+            (rolling_out, encrypted_envelope("lan.dc1", 1), Ok(())),
+            (plain_envelope("lan.dc1"), Envelope::new("lan.dc1", ring(1), false, true), Ok(())),
         ];
         for (from, to, expected) in cases {
             let packet = from.seal(b"hello", &mut rng());
@@ -199,14 +199,14 @@ mod tests {
 
     #[test]
     fn a_packet_with_a_newer_protocol_version_is_rejected() {
-        let mut packet = plain("lan.dc1").seal(b"hello", &mut rng());
+        let mut packet = plain_envelope("lan.dc1").seal(b"hello", &mut rng());
         packet[1] = 9;
-        assert_eq!(plain("lan.dc1").open(&packet), Err(Refusal::OtherVersion(9)));
+        assert_eq!(plain_envelope("lan.dc1").open(&packet), Err(Refusal::OtherVersion(9)));
     }
 
     #[test]
     fn every_flipped_bit_of_a_sealed_packet_is_detected() {
-        let envelope = sealed("lan", 1);
+        let envelope = encrypted_envelope("lan", 1);
         let packet = envelope.seal(b"hello", &mut rng());
         for bit in 0..packet.len() * 8 {
             let mut changed = packet.clone();
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_frame_header_contains_the_body_length() {
-        let envelope = sealed("lan", 1);
+        let envelope = encrypted_envelope("lan", 1);
         let frame = envelope.frame(b"hello", &mut rng());
         let (header, body) = frame.split_first_chunk::<FRAME_HEADER_BYTES>().unwrap();
         assert_eq!(frame_length(*header, 1000), Ok(body.len()));
@@ -228,7 +228,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_packets_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), is_sealed in any::<bool>()) {
-            let envelope = if is_sealed { sealed("l", 1) } else { plain("l") };
+            let envelope = if is_sealed { encrypted_envelope("l", 1) } else { plain_envelope("l") };
             let _ = envelope.open(&bytes);
             let shaped = [&[MAGIC, VERSION, u8::from(is_sealed), 1, b'l'], &bytes[..]].concat();
             let _ = envelope.open(&shaped);

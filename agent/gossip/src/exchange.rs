@@ -15,7 +15,7 @@ use super::machine::Gossip;
 use super::membership::Conflict;
 use super::probe::STREAM_BROADCASTS_MAX;
 use super::queue::Subject;
-use super::table::{Entry, ME, State};
+use super::table::{Entry, LOCAL_SLOT, State};
 use super::timers::Timer;
 use super::wire::{KnownState, MemberRecord, Message, Request, Snapshot, StreamResponse};
 use agent_compat::time::Instant;
@@ -97,7 +97,7 @@ impl Gossip {
         let living = self.table.choose(1, &mut self.rng, |_, entry| entry.is_living());
         let Some(to) = living.first().and_then(|slot| self.address_of(*slot)) else { return };
         self.exchange_with(now, to);
-        let wait = self.config.timing.scaled_exchange_interval(self.table.living());
+        let wait = self.config.timing.scaled_exchange_interval(self.table.live_count());
         self.timers.set(Timer::Exchange, now + wait);
     }
 
@@ -115,7 +115,7 @@ impl Gossip {
         if failed == 0 {
             return;
         }
-        let share = failed as f64 / self.table.living() as f64;
+        let share = failed as f64 / self.table.live_count() as f64;
         if self.rng.random::<f64>() <= share {
             let chosen = self.table.choose(1, &mut self.rng, |_, entry| entry.state == State::Failed);
             if let Some(to) = chosen.first().and_then(|slot| self.address_of(*slot)) {
@@ -245,9 +245,9 @@ impl Gossip {
                 self.events.skip_until(theirs.event_time);
                 // The merged state is new only to this side of the join, so it is rebroadcast only if this member
                 // already had peers.
-                let brings_others = self.table.living() > 1;
+                let brings_others = self.table.live_count() > 1;
                 self.merge(now, theirs, brings_others);
-                self.join_reached(now, ticket);
+                self.handle_join_success(now, ticket);
             }
             (Ok(StreamResponse::Exchange(theirs)), StreamUse::Exchange(_)) => self.merge(now, theirs, true),
             (Ok(StreamResponse::Ack { messages }), StreamUse::Ping(seq)) => {
@@ -303,9 +303,9 @@ impl Gossip {
         }
     }
 
-    fn join_reached(&mut self, now: Instant, ticket: Ticket) {
+    fn handle_join_success(&mut self, now: Instant, ticket: Ticket) {
         // Announce this member to the pool, with a join intent that overrides any earlier leave.
-        self.broadcast_alive(now, ME, true);
+        self.broadcast_alive(now, LOCAL_SLOT, true);
         let (name, time) = (self.my_name(), self.clock.tick());
         self.table.me_mut().time = time;
         let (leaves, prune) = (false, false);

@@ -14,7 +14,7 @@ use super::lamport::LamportTime;
 use super::machine::Gossip;
 use super::member::Profile;
 use super::queue::Subject;
-use super::table::{Entry, ME, Slot, State};
+use super::table::{Entry, LOCAL_SLOT, Slot, State};
 use super::timers::Timer;
 use super::wire::{KnownState, Message, Request};
 use agent_compat::time::Instant;
@@ -90,7 +90,7 @@ impl Gossip {
         let me = self.table.me_mut();
         (me.leaving, me.time) = (true, time);
         let incarnation = me.incarnation;
-        if self.table.living() <= 1 {
+        if self.table.live_count() <= 1 {
             return self.finish_leaving();
         }
         let intent = Message::Intent { name: Arc::clone(&name), time, leaves: true, prune: false };
@@ -165,7 +165,7 @@ impl Gossip {
 
     /// Handles a peer's report that a failed member was forced to leave.
     pub(super) fn handle_forced_leave(&mut self, now: Instant, name: &str, time: LamportTime) {
-        let slot = self.table.find(name).filter(|slot| *slot != ME);
+        let slot = self.table.find(name).filter(|slot| *slot != LOCAL_SLOT);
         let is_news = |entry: &Entry| entry.state == State::Failed && entry.time < time;
         if let Some(slot) = slot.filter(|slot| self.table.get(*slot).is_some_and(is_news)) {
             if let Some(entry) = self.table.get_mut(slot) {
@@ -249,8 +249,8 @@ impl Gossip {
 
     fn remove_member(&mut self, slot: Slot) {
         self.timers.cancel(Timer::Suspect(slot));
-        self.locator.forget(slot);
-        if self.probe.as_ref().is_some_and(|probe| probe.is_of(slot)) {
+        self.locator.drop_peer_samples(slot);
+        if self.probe.as_ref().is_some_and(|probe| probe.targets_slot(slot)) {
             self.probe = None;
             self.timers.cancel(Timer::ProbeTimeout);
         }

@@ -120,7 +120,7 @@ impl KeyRing {
     /// # Errors
     /// The keyring is empty or full.
     pub fn install(&mut self, key: Key) -> Result<(), String> {
-        self.must_not_be_empty()?;
+        self.require_not_empty()?;
         if self.holds(&key) {
             return Ok(());
         }
@@ -136,7 +136,7 @@ impl KeyRing {
     /// # Errors
     /// The keyring is empty, or the key is not installed.
     pub fn use_key(&mut self, key: &Key) -> Result<(), String> {
-        self.must_not_be_empty()?;
+        self.require_not_empty()?;
         let at = self.keys().position(|held| held == key).ok_or("Requested key is not in the keyring")?;
         let primary = self.keys.remove(at);
         self.keys.insert(0, primary);
@@ -148,7 +148,7 @@ impl KeyRing {
     /// # Errors
     /// The keyring is empty, or the key is the primary.
     pub fn remove(&mut self, key: &Key) -> Result<(), String> {
-        self.must_not_be_empty()?;
+        self.require_not_empty()?;
         if self.primary() == Some(key) {
             return Err("Removing the primary key is not allowed".to_owned());
         }
@@ -186,7 +186,7 @@ impl KeyRing {
         self.keys.push((key, cipher));
     }
 
-    fn must_not_be_empty(&self) -> Result<(), String> {
+    fn require_not_empty(&self) -> Result<(), String> {
         if self.is_empty() { Err("Keyring is empty (encryption not enabled)".to_owned()) } else { Ok(()) }
     }
 }
@@ -209,7 +209,7 @@ impl fmt::Debug for KeyRing {
 mod tests {
     use super::*;
 
-    const DERIVED: [u8; 32] = [
+    const DERIVED_KEY: [u8; 32] = [
         0xa0, 0x6d, 0xff, 0x72, 0x72, 0x27, 0x4b, 0x85, 0x59, 0xda, 0xf7, 0xa1, 0xc9, 0x54, 0x50, 0x19, 0x79, 0x9e,
         0x98, 0x29, 0xf0, 0xee, 0xc2, 0xa7, 0x89, 0x11, 0xb9, 0x1c, 0xde, 0x1f, 0x50, 0x41,
     ];
@@ -233,7 +233,7 @@ mod tests {
         assert!(ring.seal([7; NONCE_BYTES], b"label", 0, &mut body));
         assert_eq!(ring.open([7; NONCE_BYTES], b"label", &body).unwrap(), b"text");
         // The HKDF-SHA256 output was computed independently. Members of every version must derive the same key.
-        let derived = KeyRing::new([Key::new(&DERIVED).unwrap()]);
+        let derived = KeyRing::new([Key::new(&DERIVED_KEY).unwrap()]);
         assert_eq!(derived.open([7; NONCE_BYTES], b"label", &body).unwrap(), b"text");
     }
 

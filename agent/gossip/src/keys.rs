@@ -24,13 +24,13 @@ const PENDING_QUERIES_MAX: usize = 16;
 const RESENDS_MAX: usize = 64;
 
 /// How far a query may lag behind the newest query, in Lamport time, before it is ignored.
-const WINDOW: u64 = 256;
+const QUERY_TIME_WINDOW: u64 = 256;
 
 /// The maximum number of received queries remembered for deduplication.
 const RECEIVED_QUERIES_MAX: usize = 1024;
 
 /// The query timeout in gossip rounds per digit of the pool size, as in Serf.
-const ROUNDS: u32 = 16;
+const QUERY_TIMEOUT_ROUNDS: u32 = 16;
 
 /// The keyring queries sent and received.
 #[derive(Debug, Default)]
@@ -85,7 +85,7 @@ impl Gossip {
     pub(super) fn handle_key_query(&mut self, now: Instant, query: KeyQuery) {
         let queries = &mut self.key_queries;
         queries.clock.witness(query.time);
-        queries.oldest = queries.oldest.max(LamportTime(queries.clock.time().0.saturating_sub(WINDOW)));
+        queries.oldest = queries.oldest.max(LamportTime(queries.clock.time().0.saturating_sub(QUERY_TIME_WINDOW)));
         let turn = (query.time, query.id);
         let is_current = query.time >= queries.oldest && query.time <= queries.clock.time();
         let heard = queries.heard.get(&turn).cloned();
@@ -182,8 +182,8 @@ impl Gossip {
     }
 
     fn key_query_timeout(&self) -> Duration {
-        let digits = ((self.table.living() + 1) as f64).log10().ceil() as u32;
-        self.config.timing.gossip_interval * ROUNDS * digits
+        let digits = ((self.table.live_count() + 1) as f64).log10().ceil() as u32;
+        self.config.timing.gossip_interval * QUERY_TIMEOUT_ROUNDS * digits
     }
 }
 

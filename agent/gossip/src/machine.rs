@@ -253,9 +253,9 @@ impl Gossip {
     /// Returns the maximum frame size, in bytes, of an inbound stream. The limit grows with the pool, so that an
     /// outsider cannot make an agent in a small pool buffer as much data as a large pool's state.
     pub fn request_bytes_max(&self) -> usize {
-        const FREE: usize = 1 << 20;
-        const EACH_MEMBER: usize = 2 << 10;
-        (FREE + EACH_MEMBER * self.table.len()).min(super::envelope::ANSWER_BYTES_MAX)
+        const BASE_BYTES: usize = 1 << 20;
+        const BYTES_PER_MEMBER: usize = 2 << 10;
+        (BASE_BYTES + BYTES_PER_MEMBER * self.table.len()).min(super::envelope::ANSWER_BYTES_MAX)
     }
 
     /// Adds members as alive without contacting them, sharing their profiles. Intended for simulations of large pools,
@@ -286,7 +286,7 @@ impl Gossip {
 
     /// Starts the probe and state sync timers, unless the local member is alone.
     pub(super) fn start_periodic_timers(&mut self, now: Instant) {
-        if self.table.living() <= 1 {
+        if self.table.live_count() <= 1 {
             return;
         }
         let Timing { probe_interval, .. } = self.config.timing;
@@ -295,7 +295,7 @@ impl Gossip {
             self.timers.set(Timer::Probe, now + delay);
         }
         if !self.timers.is_set(Timer::Exchange) {
-            let delay = self.jitter(self.config.timing.scaled_exchange_interval(self.table.living()));
+            let delay = self.jitter(self.config.timing.scaled_exchange_interval(self.table.live_count()));
             self.timers.set(Timer::Exchange, now + delay);
         }
     }
@@ -404,7 +404,7 @@ impl Gossip {
         let has_profile = matches!(message, Message::Alive { profile: Some(_), .. });
         let dropped = self.queue.push(subject, message.encode(), has_profile, self.table.len());
         self.counters.rumours_dropped += dropped;
-        if self.table.living() > 1 {
+        if self.table.live_count() > 1 {
             self.schedule_gossip(now);
         }
     }
@@ -442,7 +442,7 @@ impl Gossip {
         let bytes_max = DATAGRAM_BYTES_MAX - self.envelope.overhead();
         let mut body = Vec::with_capacity(bytes_max);
         messages.iter().for_each(|message| wire::append(&mut body, &message.encode()));
-        let limit = self.config.timing.retransmissions(self.table.living());
+        let limit = self.config.timing.retransmissions(self.table.live_count());
         self.queue.fill(&mut body, bytes_max, limit);
         if body.is_empty() {
             return;

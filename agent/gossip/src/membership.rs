@@ -12,7 +12,7 @@ use super::machine::Gossip;
 use super::member::{Profile, Tags};
 use super::queue::Subject;
 use super::suspicion::Suspicion;
-use super::table::{Entry, ME, Slot, State};
+use super::table::{Entry, LOCAL_SLOT, Slot, State};
 use super::timers::Timer;
 use super::wire::{MEMBERS_MAX, Message};
 use agent_compat::time::Instant;
@@ -137,7 +137,7 @@ impl Gossip {
 
     /// Returns the live member that an accusation targets, unless its incarnation is stale or implausible. An
     /// accusation against the local member is refuted.
-    fn accused(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) -> Option<Slot> {
+    fn accused_member(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) -> Option<Slot> {
         if self.is_me(name) {
             self.refute(now, incarnation, accuser);
             return None;
@@ -150,7 +150,7 @@ impl Gossip {
 
     /// Handles a `Suspect` message.
     pub(super) fn handle_suspect(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) {
-        let Some(slot) = self.accused(now, name, incarnation, accuser) else { return };
+        let Some(slot) = self.accused_member(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
         if let Some(suspicion) = &mut entry.suspicion {
             if suspicion.confirm(accuser) {
@@ -159,7 +159,7 @@ impl Gossip {
             }
             return;
         }
-        let (timing, members) = (self.config.timing, self.table.living());
+        let (timing, members) = (self.config.timing, self.table.live_count());
         let (min, max) = (timing.suspicion_min(members), timing.suspicion_max(members));
         let confirmations = timing.confirmations(members);
         let suspicion = Suspicion::new(now, Arc::clone(accuser), min, max, confirmations);
@@ -190,7 +190,7 @@ impl Gossip {
 
     /// Handles a `Dead` message. The named member has failed, or has left if the accuser is that member itself.
     pub(super) fn handle_dead(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, accuser: &Arc<str>) {
-        let Some(slot) = self.accused(now, name, incarnation, accuser) else { return };
+        let Some(slot) = self.accused_member(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
         let leaves = name == accuser || entry.leaving;
         entry.incarnation = incarnation;
@@ -222,9 +222,9 @@ impl Gossip {
         let me = self.table.me_mut();
         me.incarnation = me.incarnation.saturating_add(1);
         let profile = Profile { tags, revision: me.incarnation, ..(*me.profile).clone() };
-        self.table.set_profile(ME, Arc::new(profile));
-        self.broadcast_alive(now, ME, true);
-        self.emit_member(ME, Event::MemberChanged);
+        self.table.set_profile(LOCAL_SLOT, Arc::new(profile));
+        self.broadcast_alive(now, LOCAL_SLOT, true);
+        self.emit_member(LOCAL_SLOT, Event::MemberChanged);
     }
 
     /// Broadcasts that a member is alive. Includes the member's profile if the profile is new or is still queued for
@@ -291,11 +291,11 @@ impl Gossip {
         if is_of_earlier_life {
             // Other members also hold the profile from before the restart, which the current profile must supersede.
             let profile = Profile { revision: me.incarnation, ..(*me.profile).clone() };
-            self.table.set_profile(ME, Arc::new(profile));
+            self.table.set_profile(LOCAL_SLOT, Arc::new(profile));
         }
         self.awareness.worsen(1);
         self.counters.refutations += 1;
-        self.broadcast_alive(now, ME, is_of_earlier_life);
+        self.broadcast_alive(now, LOCAL_SLOT, is_of_earlier_life);
         self.note(Note::Refuted { accuser: accuser.to_string() });
     }
 

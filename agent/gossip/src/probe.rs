@@ -23,7 +23,7 @@ const RELAYS_MAX: usize = 1024;
 
 /// The number of consecutive probes acknowledged only over a stream after which UDP is considered blocked, not just
 /// lossy.
-const BLOCKED_AFTER: u8 = 2;
+const UDP_BLOCKED_AFTER_PROBES: u8 = 2;
 
 /// The maximum number of broadcasts piggybacked on a stream probe.
 pub(super) const STREAM_BROADCASTS_MAX: usize = 64;
@@ -45,7 +45,7 @@ pub(super) struct Probe {
 
 impl Probe {
     /// Whether the probe targets the member in `slot`.
-    pub(super) fn is_of(&self, slot: Slot) -> bool {
+    pub(super) fn targets_slot(&self, slot: Slot) -> bool {
         self.slot == slot
     }
 }
@@ -85,7 +85,7 @@ impl Gossip {
         let mut messages: Vec<Vec<u8>> = accusation(entry).iter().map(Message::encode).collect();
         let wanted = self.config.timing.indirect_probes;
         let helpers = self.table.choose(wanted, &mut self.rng, |candidate, entry| {
-            candidate != slot && entry.state == State::Alive && entry.by_stream < BLOCKED_AFTER
+            candidate != slot && entry.state == State::Alive && entry.by_stream < UDP_BLOCKED_AFTER_PROBES
         });
         for helper in &helpers {
             if let Some(to) = self.address_of(*helper) {
@@ -187,7 +187,7 @@ impl Gossip {
         let Some(probe) = self.probe.take() else { return };
         self.timers.cancel(Timer::ProbeTimeout);
         if probe.by_stream {
-            return self.answered_by_stream(probe.slot);
+            return self.handle_stream_only_ack(probe.slot);
         }
         self.counters.probes_failed += 1;
         // A nack from a helper shows that the local network works.
@@ -200,20 +200,21 @@ impl Gossip {
     }
 
     /// Handles a probe that was acknowledged only over the stream. Such a probe still counts as a success.
-    fn answered_by_stream(&mut self, slot: Slot) {
+    fn handle_stream_only_ack(&mut self, slot: Slot) {
         self.awareness.improve();
         self.counters.probes_by_stream += 1;
         let Some(entry) = self.table.get_mut(slot) else { return };
         entry.by_stream = entry.by_stream.saturating_add(1);
-        if entry.by_stream == BLOCKED_AFTER {
+        if entry.by_stream == UDP_BLOCKED_AFTER_PROBES {
             let (name, address) = (entry.profile.name.to_string(), entry.profile.address);
             self.note(Note::DatagramsBlocked { name, address });
         }
     }
 
     /// The names of the live members whose recent probes succeeded only over TCP.
-    pub fn udp_blocked(&self) -> Vec<String> {
-        let blocked = self.table.iter().filter(|entry| entry.is_living() && entry.by_stream >= BLOCKED_AFTER);
+    pub fn udp_blocked_members(&self) -> Vec<String> {
+        let blocked =
+            self.table.iter().filter(|entry| entry.is_living() && entry.by_stream >= UDP_BLOCKED_AFTER_PROBES);
         blocked.map(|entry| entry.profile.name.to_string()).collect()
     }
 

@@ -141,7 +141,7 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn about(name: &str) -> Subject {
+    fn member_subject(name: &str) -> Subject {
         Subject::Member(name.into())
     }
 
@@ -155,9 +155,9 @@ mod tests {
     fn new_membership_broadcasts_go_first_and_each_is_sent_up_to_the_limit() {
         let mut queue = Queue::default();
         queue.push(Subject::Event(1, 1), vec![9; 10], false, 1);
-        queue.push(about("a"), vec![1; 10], false, 1);
+        queue.push(member_subject("a"), vec![1; 10], false, 1);
         assert_eq!(next(&mut queue, 12), [[1; 10]]);
-        queue.push(about("b"), vec![2; 10], false, 1);
+        queue.push(member_subject("b"), vec![2; 10], false, 1);
         assert_eq!(next(&mut queue, 24), [[2; 10], [1; 10]]);
         assert_eq!(next(&mut queue, 24), [[2; 10], [9; 10]]);
         assert_eq!(next(&mut queue, 24), [[9; 10]]);
@@ -167,17 +167,17 @@ mod tests {
     #[test]
     fn a_newer_broadcast_replaces_the_older_one() {
         let mut queue = Queue::default();
-        queue.push(about("a"), vec![1; 10], true, 1);
-        assert!(queue.holds_profile(&about("a")));
-        queue.push(about("a"), vec![2; 10], false, 1);
-        assert!(!queue.holds_profile(&about("a")));
+        queue.push(member_subject("a"), vec![1; 10], true, 1);
+        assert!(queue.holds_profile(&member_subject("a")));
+        queue.push(member_subject("a"), vec![2; 10], false, 1);
+        assert!(!queue.holds_profile(&member_subject("a")));
         assert_eq!(next(&mut queue, 100), [[2; 10]]);
     }
 
     #[test]
     fn an_oversized_broadcast_waits_for_a_larger_packet() {
         let mut queue = Queue::default();
-        queue.push(about("a"), vec![1; 100], false, 1);
+        queue.push(member_subject("a"), vec![1; 100], false, 1);
         assert_eq!(next(&mut queue, 50), Vec::<Vec<u8>>::new());
         assert_eq!(next(&mut queue, 102), [[1; 100]]);
     }

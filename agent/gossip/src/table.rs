@@ -18,7 +18,7 @@ use agent_compat::time::Instant;
 pub(super) type Slot = u32;
 
 /// The local member's slot.
-pub(super) const ME: Slot = 0;
+pub(super) const LOCAL_SLOT: Slot = 0;
 
 /// The pool size up to which members are chosen by a full scan. Larger pools use random sampling.
 const FULL_SCAN_MAX: usize = 64;
@@ -81,7 +81,7 @@ impl Entry {
     }
 }
 
-/// All members. The local member is in slot [`ME`].
+/// All members. The local member is in slot [`LOCAL_SLOT`].
 #[derive(Debug)]
 pub(super) struct Table {
     slots: Vec<Option<Entry>>,
@@ -100,18 +100,18 @@ pub(super) struct Table {
 impl Table {
     /// Creates a table that contains only the local member.
     pub(super) fn new(me: Entry) -> Table {
-        let by_id = BTreeMap::from([(me.profile.id, ME)]);
+        let by_id = BTreeMap::from([(me.profile.id, LOCAL_SLOT)]);
         let (free, order) = (Vec::new(), Vec::new());
-        let by_hash = vec![(hash(&me.profile.name), ME)];
+        let by_hash = vec![(hash(&me.profile.name), LOCAL_SLOT)];
         Table { slots: vec![Some(me)], free, by_hash, by_id, order, cursor: 0, living: 1 }
     }
 
     pub(super) fn me(&self) -> &Entry {
-        self.get(ME).expect("the local member is never removed")
+        self.get(LOCAL_SLOT).expect("the local member is never removed")
     }
 
     pub(super) fn me_mut(&mut self) -> &mut Entry {
-        self.get_mut(ME).expect("the local member is never removed")
+        self.get_mut(LOCAL_SLOT).expect("the local member is never removed")
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&Entry> {
@@ -154,7 +154,7 @@ impl Table {
     }
 
     /// Returns the number of live members, including the local one.
-    pub(super) fn living(&self) -> usize {
+    pub(super) fn live_count(&self) -> usize {
         self.living
     }
 
@@ -338,7 +338,7 @@ mod tests {
         let probed: BTreeSet<Option<Slot>> = (0..10).map(|_| table.next_to_probe(&mut rng)).collect();
         assert_eq!(probed, [Some(3)].into());
         table.set_state(3, State::Left, Instant::START);
-        assert_eq!(table.living(), 1);
+        assert_eq!(table.live_count(), 1);
         assert_eq!(table.next_to_probe(&mut rng), None);
     }
 
@@ -349,7 +349,7 @@ mod tests {
             for _ in 0..100 {
                 let chosen = table.choose(3, &mut rng, |slot, _| slot != 2);
                 assert_eq!(chosen.iter().collect::<BTreeSet<_>>().len(), 3);
-                assert!(!chosen.contains(&2) && !chosen.contains(&ME));
+                assert!(!chosen.contains(&2) && !chosen.contains(&LOCAL_SLOT));
             }
         }
     }

@@ -20,12 +20,12 @@ pub fn index_of(id: u128) -> u64 {
 pub const RECENT_MAX: usize = 256;
 
 /// How far an event may lag behind the newest event, in Lamport time, before it is treated as a duplicate.
-const WINDOW: u64 = 512;
+const EVENT_TIME_WINDOW: u64 = 512;
 
 /// The maximum number of events remembered for deduplication.
 const RECEIVED_EVENTS_MAX: usize = 4096;
 
-/// A user event that is within the broadcast size limit. See [`BoundedEvent::within`].
+/// A user event that is within the broadcast size limit. See [`BoundedEvent::check_size_limit`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoundedEvent {
     /// The event ID, a UUID chosen by the sender.
@@ -47,7 +47,7 @@ impl BoundedEvent {
     ///
     /// # Errors
     /// The name, payload and filters together exceed the limit. The message matches Consul's.
-    pub fn within(self, bytes_max: usize) -> Result<BoundedEvent, EventTooLarge> {
+    pub fn check_size_limit(self, bytes_max: usize) -> Result<BoundedEvent, EventTooLarge> {
         if self.is_within(bytes_max) { Ok(self) } else { Err(EventTooLarge { bytes_max }) }
     }
 
@@ -96,7 +96,7 @@ impl UserEvents {
     /// Records and returns an event. Returns `None` for a duplicate.
     pub(super) fn record_if_new(&mut self, event: UserEvent) -> Option<Arc<UserEvent>> {
         self.clock.witness(event.time);
-        self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_sub(WINDOW)));
+        self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_sub(EVENT_TIME_WINDOW)));
         if event.time < self.oldest || event.time > self.clock.time() {
             return None;
         }
@@ -141,14 +141,14 @@ impl UserEvents {
 mod tests {
     use super::*;
 
-    fn fired(id: u128) -> BoundedEvent {
+    fn bounded_event(id: u128) -> BoundedEvent {
         let name = "deploy".to_owned();
         let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
         BoundedEvent { id, name, payload: Vec::new(), node_filter, service_filter, tag_filter }
     }
 
     fn event(time: u64, id: u128) -> UserEvent {
-        UserEvent { time: LamportTime(time), fired: fired(id) }
+        UserEvent { time: LamportTime(time), fired: bounded_event(id) }
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
         assert!(events.record_if_new(event(3, 1)).is_some());
         assert!(events.record_if_new(event(3, 1)).is_none());
         assert!(events.record_if_new(event(3, 2)).is_some());
-        assert_eq!(events.stamp(fired(9)).time, LamportTime(4));
+        assert_eq!(events.stamp(bounded_event(9)).time, LamportTime(4));
     }
 
     #[test]
@@ -193,9 +193,9 @@ mod tests {
 
     #[test]
     fn an_oversized_event_is_rejected_with_consuls_error_message() {
-        let large = BoundedEvent { payload: vec![0; 507], ..fired(1) };
-        let refused = large.clone().within(512).unwrap_err().to_string();
+        let large = BoundedEvent { payload: vec![0; 507], ..bounded_event(1) };
+        let refused = large.clone().check_size_limit(512).unwrap_err().to_string();
         assert_eq!(refused, "user event exceeds configured limit of 512 bytes before encoding");
-        assert!(large.within(513).is_ok());
+        assert!(large.check_size_limit(513).is_ok());
     }
 }

@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Content;
-use crate::eager::eagerly;
+use crate::eager::poll_eagerly;
 use crate::request_line::RequestLines;
 
 /// The timeout for receiving a request head, including idle time between requests.
@@ -55,7 +55,7 @@ pub fn serve<'a>(
             .max_header_size(head_bytes_max)
             .title_case_headers(true)
             .serve_connection(TokioIo::new(RequestLines::new(stream, &bodiless)), service);
-        let ended = eagerly(&mut connection).await;
+        let ended = poll_eagerly(&mut connection).await;
         (connection.into_parts().io.into_inner().into_stream(), ended)
     })
 }

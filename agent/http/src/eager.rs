@@ -14,8 +14,8 @@ use futures_util::task::AtomicWaker;
 /// The maximum number of consecutive polls before yielding to other tasks.
 const POLLS_MAX: u32 = 8;
 
-const RESTING: u8 = 0;
-const POLLED: u8 = 1;
+const STATE_IDLE: u8 = 0;
+const STATE_POLLING: u8 = 1;
 const WOKEN_DURING_POLL: u8 = 2;
 
 /// The future's waker, which detects wakeups during a poll.
@@ -26,17 +26,17 @@ struct EagerWaker {
 }
 
 /// Awaits `future`, polling it again immediately if it wakes itself.
-pub(crate) async fn eagerly<F: Future + Unpin>(mut future: F) -> F::Output {
+pub(crate) async fn poll_eagerly<F: Future + Unpin>(mut future: F) -> F::Output {
     let alarm = Arc::new(EagerWaker::default());
     let waker = Waker::from(Arc::clone(&alarm));
     poll_fn(|context| {
         alarm.task.register(context.waker());
         for _ in 0..POLLS_MAX {
-            alarm.state.store(POLLED, Ordering::Release);
+            alarm.state.store(STATE_POLLING, Ordering::Release);
             if let Poll::Ready(output) = Pin::new(&mut future).poll(&mut Context::from_waker(&waker)) {
                 return Poll::Ready(output);
             }
-            if alarm.state.swap(RESTING, Ordering::AcqRel) == POLLED {
+            if alarm.state.swap(STATE_IDLE, Ordering::AcqRel) == STATE_POLLING {
                 return Poll::Pending;
             }
         }
@@ -52,8 +52,8 @@ impl Wake for EagerWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let noted = self.state.compare_exchange(POLLED, WOKEN_DURING_POLL, Ordering::AcqRel, Ordering::Acquire);
-        if noted == Err(RESTING) {
+        let noted = self.state.compare_exchange(STATE_POLLING, WOKEN_DURING_POLL, Ordering::AcqRel, Ordering::Acquire);
+        if noted == Err(STATE_IDLE) {
             self.task.wake();
         }
     }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     /// A future that wakes itself until it has been polled `of` times, and then returns the number of polls.
-    async fn polls(of: u32) -> u32 {
+    async fn self_waking_future(of: u32) -> u32 {
         let mut count = 0;
         poll_fn(|context| {
             count += 1;
@@ -82,10 +82,10 @@ mod tests {
 
     #[test]
     fn a_self_waking_future_is_repolled_up_to_the_limit() {
-        let mut quick = Box::pin(eagerly(Box::pin(polls(POLLS_MAX))));
+        let mut quick = Box::pin(poll_eagerly(Box::pin(self_waking_future(POLLS_MAX))));
         let context = &mut Context::from_waker(Waker::noop());
         assert_eq!(quick.as_mut().poll(context), Poll::Ready(POLLS_MAX));
-        let mut slow = Box::pin(eagerly(Box::pin(polls(POLLS_MAX + 1))));
+        let mut slow = Box::pin(poll_eagerly(Box::pin(self_waking_future(POLLS_MAX + 1))));
         assert_eq!(slow.as_mut().poll(context), Poll::Pending);
         assert_eq!(slow.as_mut().poll(context), Poll::Ready(POLLS_MAX + 1));
     }
@@ -103,7 +103,7 @@ mod tests {
             asks.send(context.waker().clone()).unwrap();
             Poll::Pending
         });
-        eagerly(woken).await;
+        poll_eagerly(woken).await;
         drop(asks);
         other.join().unwrap();
     }

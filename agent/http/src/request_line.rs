@@ -148,23 +148,31 @@ mod tests {
 
     use super::*;
 
-    const ODD: &str = "GET /v1/kv/a#b`c?filter=Service==\"web\"&x=<> HTTP/1.1\r\nX: \"<>`#\r\n\r\n";
-    const ENCODED: &str = "GET /v1/kv/a%23b%60c?filter=Service==%22web%22&x=%3C%3E HTTP/1.1\r\nX: \"<>`#\r\n\r\n";
+    const UNESCAPED_REQUEST: &str = "GET /v1/kv/a#b`c?filter=Service==\"web\"&x=<> HTTP/1.1\r\nX: \"<>`#\r\n\r\n";
+    const ESCAPED_REQUEST: &str =
+        "GET /v1/kv/a%23b%60c?filter=Service==%22web%22&x=%3C%3E HTTP/1.1\r\nX: \"<>`#\r\n\r\n";
     const BODY: &str = "say \"hello\" <world>\n\nsay #1 `x` y";
 
     #[tokio::test]
     async fn a_line_split_across_reads_is_encoded() {
-        for split in 1..ODD.len() {
-            let (first, second) = ODD.split_at(split);
-            assert_eq!(read_through_encoder(&[(first, false), (second, false)]).await, ENCODED, "split at {split}");
+        for split in 1..UNESCAPED_REQUEST.len() {
+            let (first, second) = UNESCAPED_REQUEST.split_at(split);
+            assert_eq!(
+                read_through_encoder(&[(first, false), (second, false)]).await,
+                ESCAPED_REQUEST,
+                "split at {split}"
+            );
         }
-        assert_eq!(read_through_encoder(&[("\r\n", false), (ODD, false)]).await, format!("\r\n{ENCODED}"));
+        assert_eq!(
+            read_through_encoder(&[("\r\n", false), (UNESCAPED_REQUEST, false)]).await,
+            format!("\r\n{ESCAPED_REQUEST}")
+        );
     }
 
     #[tokio::test]
     async fn a_small_read_buffer_receives_all_bytes() {
         let bodiless = AtomicBool::new(false);
-        let mut lines = RequestLines::new(ODD.as_bytes(), &bodiless);
+        let mut lines = RequestLines::new(UNESCAPED_REQUEST.as_bytes(), &bodiless);
         let mut got = Vec::new();
         let mut room = [0; 5];
         loop {
@@ -174,7 +182,7 @@ mod tests {
             }
             got.extend_from_slice(&room[..count]);
         }
-        assert_eq!(String::from_utf8(got).unwrap(), ENCODED);
+        assert_eq!(String::from_utf8(got).unwrap(), ESCAPED_REQUEST);
         assert_eq!(lines.left.capacity(), 0);
     }
 
@@ -187,7 +195,7 @@ mod tests {
         let cases: [&[(&str, bool)]; 4] = [
             &[(plain, false)],
             &[(at_once.as_str(), false)],
-            &[(head, false), (BODY, false), (ODD, true)],
+            &[(head, false), (BODY, false), (UNESCAPED_REQUEST, true)],
             &[(bare, false), (BODY, false), (BODY, true)],
         ];
         for pieces in cases {
@@ -199,16 +207,26 @@ mod tests {
     #[tokio::test]
     async fn the_line_after_a_request_without_a_body_is_encoded() {
         let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 33\r\n\r\n";
-        let (first, second) = ODD.split_at(20);
-        let pieces = [(ODD, false), (first, true), (second, false), (head, true), (BODY, false), (ODD, true)];
-        assert_eq!(read_through_encoder(&pieces).await, [ENCODED, ENCODED, head, BODY, ODD].concat());
+        let (first, second) = UNESCAPED_REQUEST.split_at(20);
+        let pieces = [
+            (UNESCAPED_REQUEST, false),
+            (first, true),
+            (second, false),
+            (head, true),
+            (BODY, false),
+            (UNESCAPED_REQUEST, true),
+        ];
+        assert_eq!(
+            read_through_encoder(&pieces).await,
+            [ESCAPED_REQUEST, ESCAPED_REQUEST, head, BODY, UNESCAPED_REQUEST].concat()
+        );
     }
 
     #[tokio::test]
     async fn pipelined_requests_pass_unchanged() {
-        let pipelined = [ODD, ODD].concat();
-        let expected = [ENCODED, ODD, ENCODED].concat();
-        assert_eq!(read_through_encoder(&[(pipelined.as_str(), false), (ODD, true)]).await, expected);
+        let pipelined = [UNESCAPED_REQUEST, UNESCAPED_REQUEST].concat();
+        let expected = [ESCAPED_REQUEST, UNESCAPED_REQUEST, ESCAPED_REQUEST].concat();
+        assert_eq!(read_through_encoder(&[(pipelined.as_str(), false), (UNESCAPED_REQUEST, true)]).await, expected);
     }
 
     proptest! {

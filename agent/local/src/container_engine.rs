@@ -26,7 +26,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
 /// The event actions that start, stop or rename a container.
-const CHANGES: [&str; 6] = ["start", "die", "died", "rename", "destroy", "remove"];
+const CHANGE_ACTIONS: [&str; 6] = ["start", "die", "died", "rename", "destroy", "remove"];
 
 /// A container engine client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct ExecResult {
 }
 
 /// A stream of container change events.
-pub struct Changes {
+pub struct ContainerEvents {
     body: Incoming,
     read: Vec<u8>,
 }
@@ -59,7 +59,7 @@ impl Default for Engine {
 
 impl Engine {
     /// Creates a client for the engine at `socket`.
-    pub fn at(socket: PathBuf) -> Self {
+    pub fn with_socket(socket: PathBuf) -> Self {
         Engine { socket }
     }
 
@@ -67,7 +67,7 @@ impl Engine {
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn running(&self) -> Result<Vec<String>, String> {
+    pub async fn running_container_ids(&self) -> Result<Vec<String>, String> {
         #[derive(Deserialize)]
         struct ListedContainer {
             #[serde(rename = "Id")]
@@ -93,12 +93,12 @@ impl Engine {
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn changes(&self) -> Result<Changes, String> {
+    pub async fn changes(&self) -> Result<ContainerEvents, String> {
         let filters = json!({"type": ["container"]}).to_string();
         let path = format!("/events?{}", encode_query(&[("filters".to_owned(), filters)]));
         let response = self.send_api_request(Method::GET, &path, None).await?;
         match response.status().is_success() {
-            true => Ok(Changes { body: response.into_body(), read: Vec::new() }),
+            true => Ok(ContainerEvents { body: response.into_body(), read: Vec::new() }),
             false => Err(engine_error_message(response).await),
         }
     }
@@ -212,7 +212,7 @@ async fn read_exec_output(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8
     Ok(output)
 }
 
-impl Changes {
+impl ContainerEvents {
     /// Returns the ID of the next container that starts, stops or is renamed.
     ///
     /// # Errors
@@ -222,7 +222,7 @@ impl Changes {
             if let Some(event) = self.event()? {
                 let (action, id) = (event["Action"].as_str(), event["Actor"]["ID"].as_str());
                 match (action, id) {
-                    (Some(action), Some(id)) if CHANGES.contains(&action) => return Ok(id.to_owned()),
+                    (Some(action), Some(id)) if CHANGE_ACTIONS.contains(&action) => return Ok(id.to_owned()),
                     _ => continue,
                 }
             }

@@ -26,7 +26,7 @@ use crate::sync::{LocalError, LocalHandle};
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// A watcher that registers the services of running containers.
-pub struct Source {
+pub struct ContainerWatcher {
     /// The container engine.
     pub engine: Engine,
     /// The registration settings for all containers.
@@ -37,7 +37,7 @@ pub struct Source {
     pub token: Secret,
 }
 
-impl Source {
+impl ContainerWatcher {
     /// Watches the engine for as long as the future is polled, and reconnects when the engine restarts.
     pub async fn watch_containers(self) {
         let (mut backoff, mut is_lost) = (BACKOFF, false);
@@ -58,7 +58,7 @@ impl Source {
     async fn watch_until_disconnected(&self, is_lost: &mut bool) -> Result<Infallible, String> {
         // Subscribe before listing, so that no change is missed.
         let mut changes = self.engine.changes().await?;
-        let running = self.engine.running().await?;
+        let running = self.engine.running_container_ids().await?;
         self.remove_stopped_containers(&running).await;
         for id in &running {
             self.sync_container(id).await;
@@ -74,7 +74,7 @@ impl Source {
     /// Removes the services of containers that stopped while the engine was not being watched.
     async fn remove_stopped_containers(&self, running: &[String]) {
         let running: BTreeSet<&str> = running.iter().map(|id| mark(id)).collect();
-        for (id, of) in self.registered() {
+        for (id, of) in self.registered_container_services() {
             if !running.contains(of.as_str()) {
                 self.remove(id).await;
             }
@@ -100,7 +100,7 @@ impl Source {
                 Err(error) => tracing::warn!(container = mark(id), %error, "could not register a container's service"),
             }
         }
-        for (service, of) in self.registered() {
+        for (service, of) in self.registered_container_services() {
             if of == mark(id) && !specs.iter().any(|spec| spec.service.id == service) {
                 self.remove(service).await;
             }
@@ -111,7 +111,7 @@ impl Source {
     }
 
     /// Returns the registered container services, each with its container's short ID.
-    fn registered(&self) -> Vec<(ServiceId, String)> {
+    fn registered_container_services(&self) -> Vec<(ServiceId, String)> {
         let view = self.local.view();
         let services = ExternalSource::CONTAINERS.services(&view);
         services.map(|(local, container)| (local.service.id.clone(), container.to_owned())).collect()

@@ -46,7 +46,7 @@ pub struct RecordStore {
 #[derive(Serialize, Deserialize)]
 // A damaged field name must not make the checksum look absent.
 #[serde(deny_unknown_fields)]
-struct Stored<T> {
+struct StoredRecord<T> {
     version: u32,
     record: T,
     /// The record's checksum; absent in files of 0.6 and earlier.
@@ -260,7 +260,8 @@ fn file_name(id: &str) -> String {
 
 fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durability) -> io::Result<()> {
     let path = folder.join(file_name(id));
-    let mut bytes = serde_json::to_vec(&Stored { version: VERSION, record, crc32: None }).map_err(io::Error::other)?;
+    let mut bytes =
+        serde_json::to_vec(&StoredRecord { version: VERSION, record, crc32: None }).map_err(io::Error::other)?;
     bytes.pop();
     bytes.extend_from_slice(checksum_suffix(checksum(&bytes)).as_bytes());
     // Clients re-register often, so skip identical writes to limit disk wear.
@@ -297,7 +298,7 @@ fn read_all<T: KeyedRecord>(folder: &Path) -> Vec<(PathBuf, T)> {
                 let _ = fs::remove_file(&path);
             }
             _ => match read_record(&path) {
-                Ok(Stored { record, .. }) => records.push((path, record)),
+                Ok(StoredRecord { record, .. }) => records.push((path, record)),
                 Err(error) => quarantine_file(&path, &error),
             },
         }
@@ -306,24 +307,24 @@ fn read_all<T: KeyedRecord>(folder: &Path) -> Vec<(PathBuf, T)> {
 }
 
 /// Reads a record. Rejects a damaged record, and also an intact record that the disk wrote to the wrong file.
-fn read_record<T: KeyedRecord>(path: &Path) -> io::Result<Stored<T>> {
-    let Stored { version, record, crc32 } = read::<serde_json::Value>(path)?;
+fn read_record<T: KeyedRecord>(path: &Path) -> io::Result<StoredRecord<T>> {
+    let StoredRecord { version, record, crc32 } = read::<serde_json::Value>(path)?;
     if crc32.is_some() && record.get(T::DISTINCTIVE_FIELD).is_none() {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the file contains the wrong type of record for its directory, such as a check in the services directory",
         ));
     }
-    let stored = Stored { version, record: serde_json::from_value::<T>(record)?, crc32 };
+    let stored = StoredRecord { version, record: serde_json::from_value::<T>(record)?, crc32 };
     if stored.crc32.is_some() && !path.ends_with(file_name(stored.record.id())) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the ID in the file does not match the file name"));
     }
     Ok(stored)
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Stored<T>> {
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<StoredRecord<T>> {
     let bytes = read_bounded(path)?;
-    let stored: Stored<T> = serde_json::from_slice(&bytes)?;
+    let stored: StoredRecord<T> = serde_json::from_slice(&bytes)?;
     if stored.version > VERSION {
         return Err(io::Error::other(format!(
             "format version {} is newer than the supported version {VERSION}",

@@ -195,7 +195,7 @@ impl Loop {
         let mirrors = Mirrors::new(catalog.clone(), reports.clone());
         let local = Local::new(settings);
         let mut followers = JoinSet::new();
-        followers.spawn(catalog::report_servers(catalog.clone(), reports.clone()));
+        followers.spawn(catalog::report_server_changes(catalog.clone(), reports.clone()));
         let (node, changed) = (local.node_name().to_owned(), |_, remote| Input::RemoteChanged(remote));
         followers.spawn(mirrors::watch_node_records(catalog.clone(), node, reports.clone(), changed));
         let mut this = Loop { env, local, catalog, runs, mirrors, writer, reports, view, published };

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::identity::Identity;
 use crate::listener::Caller;
-use crate::source::{ProxySource, RemoteDialer, latest, log_failure, next_value};
+use crate::source::{ProxySource, RemoteDialer, latest_value, log_failure, next_value};
 use crate::{ProxyMetrics, Upstream};
 
 /// The dependencies that a process provides to its proxies and gateways. Cheap to clone.
@@ -79,7 +79,7 @@ impl Context {
 
     /// Returns the current settings. No traffic is forwarded before they are loaded, because they contain restrictions.
     pub async fn settings(&self) -> Result<Arc<Settings>, &'static str> {
-        latest(&self.settings).await.ok_or("timed out waiting for the config entries of the proxy")
+        latest_value(&self.settings).await.ok_or("timed out waiting for the config entries of the proxy")
     }
 }
 

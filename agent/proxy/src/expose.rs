@@ -12,7 +12,7 @@ use crate::http::{Body, remove_identity_headers, reply};
 use crate::inbound::{LocalService, PlainAddress};
 
 /// The paths of one listener.
-pub(crate) struct Exposed {
+pub(crate) struct ExposedPathsHandler {
     pub paths: Vec<ExposedPath>,
     /// The host of the local service.
     pub host: String,
@@ -21,15 +21,15 @@ pub(crate) struct Exposed {
     targets: Vec<LocalService>,
 }
 
-impl Exposed {
-    pub fn new(context: &Context, host: &str, paths: Vec<ExposedPath>) -> Exposed {
+impl ExposedPathsHandler {
+    pub fn new(context: &Context, host: &str, paths: Vec<ExposedPath>) -> ExposedPathsHandler {
         let target = |path: &ExposedPath| {
             let address = PlainAddress(context.host.env.clone(), join_host_port(host, path.local_port));
             let config = InboundSettings { protocol: Some(path.protocol), ..InboundSettings::default() };
             LocalService::new(Arc::new(address), config)
         };
         let targets = paths.iter().map(target).collect();
-        Exposed { paths, host: host.to_owned(), service: context.service.clone(), targets }
+        ExposedPathsHandler { paths, host: host.to_owned(), service: context.service.clone(), targets }
     }
 
     pub async fn send(&self, request: Request<Body>) -> Response<Body> {

@@ -44,7 +44,7 @@ impl ProxySource for HttpSource {
 
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
         let target = crate::target(&destination.datacenter, &destination.peer);
-        let mut call = at(target, get("/v1/health/connect", &destination.service));
+        let mut call = with_remote_target(target, get("/v1/health/connect", &destination.service));
         if destination.only_passing {
             call = call.with("passing", "");
         }
@@ -89,7 +89,7 @@ impl ProxySource for HttpSource {
     }
 
     fn roots_of<'a>(&'a self, target: RemoteTarget<'a>) -> BoxFuture<'a, Result<Vec<String>, Error>> {
-        self.0.request(at(target, Call::get("/v1/connect/ca/roots")), decode_roots).into_future()
+        self.0.request(with_remote_target(target, Call::get("/v1/connect/ca/roots")), decode_roots).into_future()
     }
 }
 
@@ -97,7 +97,7 @@ fn get(prefix: &str, name: &str) -> Call {
     Call::get(format!("{prefix}/{}", escape_path(name)))
 }
 
-fn at(target: RemoteTarget<'_>, call: Call) -> Call {
+fn with_remote_target(target: RemoteTarget<'_>, call: Call) -> Call {
     match target {
         RemoteTarget::Datacenter(datacenter) => call.with("dc", datacenter),
         RemoteTarget::Peer(peer) => call.with("peer", peer),

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 const CONNECTIONS_MAX: usize = 8192;
 
 /// How long open connections may continue after a shutdown.
-pub(crate) const DRAIN: Duration = Duration::from_secs(30);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first backoff after a failure to listen. It is short because a previous listener may be about to release the
 /// port.
@@ -86,7 +86,7 @@ pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
     serve(listener, shutdown, connection).await;
 }
 
-/// Runs a task for each connection until `shutdown`, and then waits up to [`DRAIN`] for those tasks.
+/// Runs a task for each connection until `shutdown`, and then waits up to [`DRAIN_TIMEOUT`] for those tasks.
 pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
     listener: Box<dyn Listener>,
     shutdown: Shutdown,
@@ -105,7 +105,7 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
         shutdown.requested().await;
         tracing::info!(%address, "Closing a proxy or gateway listener");
     };
-    accept::connections(listener, "a proxy connection", admit, closed, DRAIN).await;
+    accept::accept_connections(listener, "a proxy connection", admit, closed, DRAIN_TIMEOUT).await;
 }
 
 async fn bind_when_free(env: &Env, service: &str, address: &str) -> Box<dyn Listener> {

@@ -9,8 +9,8 @@ use hyper::{Request, Response, StatusCode};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::expose::Exposed;
-use crate::http::{self, Body, Handler, closing, reply};
+use crate::expose::ExposedPathsHandler;
+use crate::http::{self, Body, Handler, reply, with_connection_close};
 use crate::inbound::{InboundProxy, PlainAddress};
 use crate::listener::{self, Caller, ListenError, Shutdown, ShutdownGuard};
 use crate::upstream::UpstreamClient;
@@ -47,7 +47,7 @@ pub async fn run_sidecar(host: Host, spec: watch::Receiver<ProxySpec>) {
 enum Role {
     Inbound(Arc<InboundProxy>),
     Upstream(Arc<UpstreamClient>),
-    Exposed(Arc<Exposed>),
+    Exposed(Arc<ExposedPathsHandler>),
 }
 
 /// The current role of a listener. A change of the role also applies to open HTTP connections.
@@ -98,7 +98,7 @@ impl Sidecar {
             None => self.inbound = None,
         }
         wanted.extend(spec.upstreams.iter().map(|upstream| (upstream.listen.clone(), self.upstream(upstream))));
-        wanted.extend(inbound.into_iter().flat_map(|inbound| self.exposed(inbound, central_paths)));
+        wanted.extend(inbound.into_iter().flat_map(|inbound| self.exposed_path_listeners(inbound, central_paths)));
         let mut before = std::mem::take(&mut self.listeners);
         for (address, role) in wanted {
             if self.listeners.contains_key(&address) {
@@ -147,7 +147,7 @@ impl Sidecar {
 
     /// Returns the address and role of each listener for exposed paths. These listeners bind to the same host as the
     /// inbound listener.
-    fn exposed(&self, inbound: &Inbound, central_paths: &[ExposedPath]) -> Vec<(String, Role)> {
+    fn exposed_path_listeners(&self, inbound: &Inbound, central_paths: &[ExposedPath]) -> Vec<(String, Role)> {
         let [bind, local] =
             [&inbound.listen, &inbound.local].map(|address| address.rsplit_once(':').unwrap_or_default().0);
         let local = local.trim_matches(['[', ']']);
@@ -163,7 +163,7 @@ impl Sidecar {
             Some(Role::Exposed(known)) if known.paths == paths && known.host == local => {
                 (address, Role::Exposed(known))
             }
-            _ => (address, Role::Exposed(Arc::new(Exposed::new(&self.context, local, paths)))),
+            _ => (address, Role::Exposed(Arc::new(ExposedPathsHandler::new(&self.context, local, paths)))),
         };
         by_address.into_iter().map(role).collect()
     }
@@ -240,9 +240,9 @@ impl Handler for CurrentRole {
         match self.get() {
             Role::Upstream(client) => Box::pin(async move { client.send(request, &caller).await }),
             Role::Exposed(exposed) => Box::pin(async move { exposed.send(request).await }),
-            Role::Inbound(_) => {
-                Box::pin(async { closing(reply(StatusCode::SERVICE_UNAVAILABLE, "this port now requires mTLS")) })
-            }
+            Role::Inbound(_) => Box::pin(async {
+                with_connection_close(reply(StatusCode::SERVICE_UNAVAILABLE, "this port now requires mTLS"))
+            }),
         }
     }
 }

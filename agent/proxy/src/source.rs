@@ -102,7 +102,7 @@ pub(crate) async fn next_value<T>(query: &mut BlockingQuery<T>, name: &str) -> T
 }
 
 /// Returns the latest published value; `None` if no value is published within `LOAD_TIMEOUT`.
-pub(crate) async fn latest<T: Clone>(rx: &watch::Receiver<Option<T>>) -> Option<T> {
+pub(crate) async fn latest_value<T: Clone>(rx: &watch::Receiver<Option<T>>) -> Option<T> {
     let current = rx.borrow().clone();
     if current.is_some() {
         return current;

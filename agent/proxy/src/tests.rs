@@ -48,7 +48,7 @@ impl Agent {
         tokio::time::sleep(MINUTE).await;
     }
 
-    async fn decide(&self, status: u16, index: u64, allowed: bool) {
+    async fn set_decision(&self, status: u16, index: u64, allowed: bool) {
         self.set(AUTHORIZE, status, 0, json!({"Authorized": allowed, "Reason": ""})).await;
         self.set(INTENTIONS, status, index, json!({})).await;
     }
@@ -75,7 +75,7 @@ async fn allows(authorizer: &Authorizer, client: &MeshClient) -> Result<bool, St
 }
 
 /// Returns an agent that provides no inbound policy, the authorizer of `db` on that agent, and the client `web`.
-async fn without_policy() -> (Agent, Authorizer, MeshClient) {
+async fn setup_without_policy() -> (Agent, Authorizer, MeshClient) {
     let agent = Agent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
     agent.set(POLICY, 404, 0, Value::Null).await;
@@ -89,40 +89,40 @@ async fn the_policy_authorizes_new_callers_during_an_outage_until_the_token_is_r
     let entry =
         json!({"Kind": "service-intentions", "Name": "db", "Fields": {"Sources": [{"Name": "api", "Action": "deny"}]}});
     agent.set(POLICY, 200, 1, json!({"DefaultAllow": true, "Entries": [entry]})).await;
-    agent.decide(500, 0, false).await;
+    agent.set_decision(500, 0, false).await;
     agent.set(POLICY, 500, 0, Value::Null).await;
     for (name, peer, expected) in [("web", "", true), ("api", "", false), ("web", "deleted", false)] {
         assert_eq!(allows(&authorizer, &client(name, peer)).await, Ok(expected), "{name} {peer}");
     }
 
-    agent.decide(403, 0, true).await;
+    agent.set_decision(403, 0, true).await;
     agent.set(POLICY, 403, 0, Value::Null).await;
     assert_eq!(allows(&authorizer, &client("web", "")).await, Ok(false));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_deny_while_the_local_service_is_dialed_closes_the_connection() {
-    let (agent, authorizer, web) = without_policy().await;
-    agent.decide(200, 1, true).await;
+    let (agent, authorizer, web) = setup_without_policy().await;
+    agent.set_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());
-    agent.decide(200, 2, false).await;
-    assert!(timeout(MINUTE, authorizer.until(&web, is_denied)).await.is_ok());
+    agent.set_decision(200, 2, false).await;
+    assert!(timeout(MINUTE, authorizer.wait_for_access(&web, is_denied)).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn cached_decisions_survive_an_outage_but_not_the_deletion_of_the_token() {
-    let (agent, authorizer, web) = without_policy().await;
-    agent.decide(200, 1, true).await;
+    let (agent, authorizer, web) = setup_without_policy().await;
+    agent.set_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());
-    let mut revoked = Box::pin(authorizer.until(&web, is_denied));
+    let mut revoked = Box::pin(authorizer.wait_for_access(&web, is_denied));
 
-    agent.decide(500, 0, false).await;
+    agent.set_decision(500, 0, false).await;
     assert!(timeout(MINUTE, &mut revoked).await.is_err());
     assert!(allows(&authorizer, &web).await.unwrap());
     assert!(allows(&authorizer, &client("api", "")).await.is_err());
     assert!(allows(&authorizer, &client("web", "east")).await.is_err());
 
-    agent.decide(403, 0, true).await;
+    agent.set_decision(403, 0, true).await;
     assert!(timeout(MINUTE, revoked).await.is_ok());
     assert!(!allows(&authorizer, &web).await.unwrap());
 }
@@ -131,7 +131,7 @@ async fn cached_decisions_survive_an_outage_but_not_the_deletion_of_the_token() 
 async fn a_replaced_root_is_dropped_although_the_index_of_the_roots_is_unchanged() {
     let validity = Validity { from_ms: 0, until_ms: Env::real().clock.wall_ms() + 86_400_000 };
     let [(old_root, old_leaf), (new_root, new_leaf)] = ["old", "new"].map(|name| {
-        let root = issue::mesh::root(name, "a.consul", 1, None, validity).unwrap();
+        let root = issue::mesh::create_mesh_root(name, "a.consul", 1, None, validity).unwrap();
         let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
         let names = Names { common_name: "web".to_owned(), uris: vec![service("web").uri()], ..Names::default() };
         (json!({"RootCert": root.certificate}), signer.issue(&names, validity).unwrap())

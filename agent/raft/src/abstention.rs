@@ -56,33 +56,37 @@ mod tests {
     use super::*;
     use crate::types::log_id;
 
-    fn at(term: u64, index: u64) -> Option<LogId> {
+    fn entry_at(term: u64, index: u64) -> Option<LogId> {
         Some(log_id(term, index))
     }
 
-    fn with(integrity: Integrity, required_index: u64) -> Abstention {
+    fn abstention_with(integrity: Integrity, required_index: u64) -> Abstention {
         Abstention::new(RoleState { integrity, required_index, ..RoleState::default() }, false)
     }
 
     #[test]
     fn an_empty_server_votes_only_at_bootstrap_or_after_catching_up_with_the_leader() {
         let empty = Abstention::new(RoleState::default(), true);
-        assert!(empty.may_vote(None, None) && empty.may_vote(None, at(1, 1)) && !empty.may_vote(None, at(2, 2)));
-        assert!(!empty.may_vote(None, at(1, 2)));
-        let contacted = with(Integrity::Intact, 7);
-        assert!(!contacted.may_vote(at(1, 6), at(1, 9)) && contacted.may_vote(at(1, 7), at(2, 9)));
+        assert!(
+            empty.may_vote(None, None) && empty.may_vote(None, entry_at(1, 1)) && !empty.may_vote(None, entry_at(2, 2))
+        );
+        assert!(!empty.may_vote(None, entry_at(1, 2)));
+        let contacted = abstention_with(Integrity::Intact, 7);
+        assert!(
+            !contacted.may_vote(entry_at(1, 6), entry_at(1, 9)) && contacted.may_vote(entry_at(1, 7), entry_at(2, 9))
+        );
     }
 
     #[test]
     fn a_damaged_server_does_not_vote_even_in_the_first_term() {
-        assert!(!with(Integrity::Damaged, 0).may_vote(None, at(1, 9)));
+        assert!(!abstention_with(Integrity::Damaged, 0).may_vote(None, entry_at(1, 9)));
     }
 
     #[test]
     fn a_server_with_a_torn_tail_votes_only_for_the_newest_log() {
-        let mut torn = with(Integrity::TornTail, 0);
-        assert!(!torn.may_vote(at(1, 5), at(1, 6)));
-        torn.newest_elsewhere = Some(at(1, 6));
-        assert!(!torn.may_vote(at(1, 5), at(1, 5)) && torn.may_vote(at(1, 5), at(1, 6)));
+        let mut torn = abstention_with(Integrity::TornTail, 0);
+        assert!(!torn.may_vote(entry_at(1, 5), entry_at(1, 6)));
+        torn.newest_elsewhere = Some(entry_at(1, 6));
+        assert!(!torn.may_vote(entry_at(1, 5), entry_at(1, 5)) && torn.may_vote(entry_at(1, 5), entry_at(1, 6)));
     }
 }

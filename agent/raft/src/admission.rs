@@ -70,7 +70,7 @@ impl Admission {
         usage.free < usage.required(Growth::Control, 0) / 2 && last.is_none_or(|at| at.elapsed() >= TRANSFER_INTERVAL)
     }
 
-    fn lack_of_space(&self, growth: Growth, bytes: u64) -> String {
+    fn disk_full_message(&self, growth: Growth, bytes: u64) -> String {
         let usage = self.meter.usage();
         let (free, required) = (usage.free >> 10, usage.required(growth, bytes).div_ceil(1 << 10));
         format!(
@@ -90,7 +90,7 @@ impl Admission {
         }
         // A running snapshot takes space only briefly, so it does not start a shortage.
         let is_short = !self.meter.is_compacting() || self.shortage.borrow().is_some();
-        is_short.then(|| self.lack_of_space(Growth::Data, bytes))
+        is_short.then(|| self.disk_full_message(Growth::Data, bytes))
     }
 }
 
@@ -102,7 +102,7 @@ impl Consensus {
 
     /// Returns the leader, if the leader is another server and this server's disk accepts no writes. Whole requests
     /// must then be forwarded to the leader, to be authorized there.
-    pub fn substitute(&self) -> Option<Server> {
+    pub fn leader_during_disk_fault(&self) -> Option<Server> {
         self.inner.disk_fault()?;
         let leadership = self.leadership();
         leadership.leader.filter(|_| !leadership.is_self && self.has_leader())
@@ -179,18 +179,18 @@ impl Inner {
         if !is_alone && admission.should_transfer() {
             return Ok(None);
         }
-        Err(WriteError::Rejected(format!("{}; delete data first", admission.lack_of_space(growth, bytes))))
+        Err(WriteError::Rejected(format!("{}; delete data first", admission.disk_full_message(growth, bytes))))
     }
 
     /// Requests a snapshot if deletions have freed enough space to justify the flash wear. Returns whether space is
     /// about to be freed.
     async fn reclaim(&self) -> bool {
         let (meter, _one_at_a_time) = (&self.admission.meter, self.admission.measuring.lock().await);
-        if !meter.is_due() && meter.take_shrunk() {
+        if !meter.is_due() && meter.take_deletion_flag() {
             let (state, usage) = (self.store.snapshot(), meter.usage());
             let stored = usage.snapshot + usage.log;
             if off_runtime(move || snapshot::size(&state)).await.is_ok_and(|size| size < stored - stored / 16) {
-                meter.request_smaller();
+                meter.request_snapshot_after_deletion();
             }
         }
         meter.is_compacting()

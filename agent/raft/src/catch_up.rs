@@ -68,7 +68,7 @@ impl Inner {
     }
 
     /// Stores a change to the role state after all log writes submitted so far, and only then applies the change.
-    async fn update_standing(&self, change: impl FnOnce(&mut RoleState)) -> io::Result<()> {
+    async fn update_role_state(&self, change: impl FnOnce(&mut RoleState)) -> io::Result<()> {
         let _one_at_a_time = self.storing.lock().await;
         let before = self.abstention().standing;
         let mut standing = before;
@@ -94,7 +94,7 @@ impl Inner {
                     standing.required_index = known.map_or(0, |id| id.index);
                 }
             };
-            inner.update_standing(require).await?;
+            inner.update_role_state(require).await?;
             inner.abstention().awaits_leader = false;
             inner.update_candidacy();
             Ok(())
@@ -120,7 +120,7 @@ impl Inner {
             }
         } else if (is_matched || is_leader) && self.catch_up(ReadMode::Quorum).await == Some(Ok(())) {
             // The required index may be that of an uncommitted entry, which a later leader does not have.
-            self.update_standing(|standing| (standing.integrity, standing.required_index) = (Integrity::Intact, 0))
+            self.update_role_state(|standing| (standing.integrity, standing.required_index) = (Integrity::Intact, 0))
                 .await?;
             if standing.integrity != Integrity::Intact {
                 tracing::info!("this server has caught up with the cluster and can vote in Raft elections again");
@@ -137,7 +137,7 @@ impl Inner {
 
     /// Stores the membership facts that a repair needs. Skips an incomplete log, whose membership is outdated.
     async fn record_membership(&self) -> io::Result<()> {
-        self.update_standing(|standing| {
+        self.update_role_state(|standing| {
             let stored = self.membership();
             if stored.nodes().next().is_some() && !self.abstention().is_incomplete(self.log.last()) {
                 standing.required_index = 0;

@@ -62,7 +62,7 @@ impl CompactionMeter {
     }
 
     /// Whether deletions must be reported with [`CompactionMeter::record_deletion`].
-    pub fn is_tight(&self) -> bool {
+    pub fn is_nearly_full(&self) -> bool {
         !self.usage().admits(Growth::Data, TIGHT_BYTES)
     }
 
@@ -72,12 +72,12 @@ impl CompactionMeter {
     }
 
     /// Whether there was a deletion since the last call and the last snapshot.
-    pub fn take_shrunk(&self) -> bool {
+    pub fn take_deletion_flag(&self) -> bool {
         self.has_shrunk.swap(false, Ordering::Relaxed)
     }
 
     /// Requests a snapshot that starts after the last deletion. A snapshot that is already running does not qualify.
-    pub fn request_smaller(&self) {
+    pub fn request_snapshot_after_deletion(&self) {
         self.record_deletion();
         self.request();
     }
@@ -96,7 +96,7 @@ impl CompactionMeter {
     }
 
     /// Records a failed snapshot. Returns whether the previous snapshot succeeded.
-    pub fn failed(&self) -> bool {
+    pub fn record_snapshot_failure(&self) -> bool {
         self.is_overdue.store(true, Ordering::Relaxed);
         !self.has_failed.swap(true, Ordering::Relaxed)
     }
@@ -106,7 +106,7 @@ impl CompactionMeter {
     }
 
     /// Records that the log was purged.
-    pub fn purged(&self) {
+    pub fn record_purge(&self) {
         *self.purge_deadline() = None;
     }
 
@@ -143,18 +143,18 @@ impl CompactionMeter {
     }
 
     /// Waits until a snapshot is due. The snapshot may no longer be due when this returns.
-    pub async fn due(&self) {
+    pub async fn wait_until_due(&self) {
         self.due.notified().await;
     }
 
-    /// Records the start of a snapshot. Pass the result to [`CompactionMeter::finished`].
+    /// Records the start of a snapshot. Pass the result to [`CompactionMeter::record_snapshot_stored`].
     pub fn snapshot_started(&self) -> u64 {
         self.has_shrunk.store(false, Ordering::Relaxed);
         self.grown_bytes.load(Ordering::Relaxed)
     }
 
     /// Records that a snapshot is stored. `begun` is the value that `snapshot_started` returned.
-    pub fn finished(&self, begun: u64, snapshot_bytes: u64) {
+    pub fn record_snapshot_stored(&self, begun: u64, snapshot_bytes: u64) {
         *self.purge_deadline() = Some(Instant::now() + PURGE_DELAY);
         self.has_failed.store(false, Ordering::Relaxed);
         self.snapshot_bytes.store(snapshot_bytes, Ordering::Relaxed);
@@ -170,7 +170,7 @@ impl CompactionMeter {
     }
 
     /// Records the size of the snapshot found at startup.
-    pub fn found(&self, snapshot_bytes: u64) {
+    pub fn record_initial_snapshot(&self, snapshot_bytes: u64) {
         self.snapshot_bytes.store(snapshot_bytes, Ordering::Relaxed);
     }
 }
@@ -183,15 +183,15 @@ mod tests {
     async fn a_snapshot_is_due_when_the_log_exceeds_4_mb_and_the_last_snapshot() {
         let meter = CompactionMeter::default();
         meter.record_growth(GROWTH_BYTES_MIN);
-        assert!(tokio::time::timeout(Duration::from_millis(1), meter.due()).await.is_err());
+        assert!(tokio::time::timeout(Duration::from_millis(1), meter.wait_until_due()).await.is_err());
 
         meter.record_growth(1);
-        meter.due().await;
+        meter.wait_until_due().await;
         assert!(meter.is_due());
 
         let begun = meter.snapshot_started();
         meter.record_growth(10);
-        meter.finished(begun, 2 * GROWTH_BYTES_MIN);
+        meter.record_snapshot_stored(begun, 2 * GROWTH_BYTES_MIN);
         meter.record_growth(2 * GROWTH_BYTES_MIN - 10);
         assert!(!meter.is_due(), "not as much as the snapshot yet");
         meter.record_growth(1);
@@ -202,12 +202,12 @@ mod tests {
     async fn a_long_log_at_startup_requests_a_snapshot() {
         for (snapshot, log, asks) in [(0, 1000, false), (0, 300 << 10, true), (64 << 20, 1 << 20, false)] {
             let meter = CompactionMeter::default();
-            meter.found(snapshot);
+            meter.record_initial_snapshot(snapshot);
 
             meter.record_initial_log(log);
 
             assert_eq!(meter.is_due(), asks, "a log of {log} bytes after a snapshot of {snapshot}");
-            meter.finished(meter.snapshot_started(), snapshot);
+            meter.record_snapshot_stored(meter.snapshot_started(), snapshot);
             assert!(!meter.is_due());
         }
     }

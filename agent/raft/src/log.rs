@@ -352,7 +352,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut log = self.log();
             for entry in entries {
-                trace::append(&entry);
+                trace::log_entry_append(&entry);
                 let bytes = encode_entry(&entry);
                 grown += bytes.len() as u64;
                 records.push((entry.log_id.index, bytes.clone()));
@@ -381,7 +381,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.log().purge(log_id);
         let op = Op::Purge { up_to: log_id.index, record: encode_log_id(log_id) };
         self.disk.submit(op, Completion::detached()).await;
-        self.meter.purged();
+        self.meter.record_purge();
         Ok(())
     }
 }

@@ -87,7 +87,7 @@ impl Machine {
                     self.restore_index = index;
                 }
                 self.has_shrunk |=
-                    self.snapshots.meter.is_tight() && proposal.command.growth(&self.state) == Growth::Shrinks;
+                    self.snapshots.meter.is_nearly_full() && proposal.command.growth(&self.state) == Growth::Shrinks;
                 let applied = match is_restore || self.state.restoring.is_some() {
                     true => self.apply_off_runtime(index, proposal).await?,
                     false => apply(&mut self.state, index, &proposal),
@@ -96,7 +96,7 @@ impl Machine {
                 tracing::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "Raft write applied");
                 touched.extend(applied.changes);
                 if !applied.turns.is_empty() || !std::mem::replace(&mut self.has_noted, true) {
-                    self.store.note(now_ms, applied.turns);
+                    self.store.record_transitions(now_ms, applied.turns);
                 }
                 Ok(ApplyResponse(Some((applied.index, applied.reply))))
             }

@@ -188,7 +188,7 @@ pub(crate) enum ChangeStepError {
 
 pub(crate) type Step = Result<(), ChangeStepError>;
 
-fn refused(why: String) -> ChangeStepError {
+fn refused_change_error(why: String) -> ChangeStepError {
     ChangeStepError::Failed(ChangeError::Refused(why))
 }
 
@@ -268,7 +268,7 @@ impl Inner {
             return Ok(());
         }
         if stored.membership().get_node(&id).is_none() {
-            return Err(refused(format!("server {name} is not a member of the Raft cluster")));
+            return Err(refused_change_error(format!("server {name} is not a member of the Raft cluster")));
         }
         self.wait_for_replication(id, name).await?;
         self.propose_change(&stored, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
@@ -285,9 +285,9 @@ impl Inner {
             if matched.ok_or(ChangeStepError::NotLeader)? >= target {
                 return Ok(());
             }
-            hold.pause()
-                .await
-                .map_err(|LeaderWaitTimeout| refused(format!("server {name} has not caught up with the log yet")))?;
+            hold.pause().await.map_err(|LeaderWaitTimeout| {
+                refused_change_error(format!("server {name} has not caught up with the log yet"))
+            })?;
         }
     }
 
@@ -315,7 +315,9 @@ impl Inner {
     /// server.
     async fn prepare_voter_removal(&self, stored: &StoredMembership, id: u64, name: &str) -> Step {
         if stored.membership().voter_ids().count() < 2 {
-            return Err(refused(format!("server {name} is the last voter; add another voting server first")));
+            return Err(refused_change_error(format!(
+                "server {name} is the last voter; add another voting server first"
+            )));
         }
         if id == self.raft_id {
             self.transfer(None).await?;
@@ -334,7 +336,7 @@ impl Inner {
         if let (Some(id), Some(name)) = (id, to)
             && !is_voter(voters.membership(), id)
         {
-            return Err(refused(format!("server {name} is not a voter")));
+            return Err(refused_change_error(format!("server {name} is not a voter")));
         }
         self.hand_over_leadership(id).await
     }
@@ -342,12 +344,12 @@ impl Inner {
     /// Transfers leadership to `to`, or else to the most up-to-date voter, and waits for the new leader.
     async fn hand_over_leadership(&self, to: Option<u64>) -> Step {
         let Some(to) = to.or_else(|| self.most_up_to_date_voter()) else {
-            return Err(refused("there is no other voter to transfer leadership to".to_owned()));
+            return Err(refused_change_error("there is no other voter to transfer leadership to".to_owned()));
         };
         // Drain in-flight proposals before the transfer; new proposals go to the next leader. No write ends with an
         // unknown outcome unless it outlasts the drain timeout.
         let _closed = self.proposals.close();
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposals.finished()).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposals.wait_until_drained()).await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {
             return Err(ChangeStepError::Failed(ChangeError::Unknown));
         }
@@ -361,7 +363,7 @@ impl Inner {
             match tokio::time::timeout_at(ends, metrics.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(ChangeStepError::Failed(ChangeError::Unknown)),
-                Err(_) => return Err(refused("the leadership transfer timed out".to_owned())),
+                Err(_) => return Err(refused_change_error("the leadership transfer timed out".to_owned())),
             }
         }
     }
@@ -408,7 +410,7 @@ impl Inner {
                 ClientWriteError::ChangeMembershipError(openraft::errors::ChangeMembershipError::InProgress(_)) => {
                     ChangeStepError::NotLeader
                 }
-                ClientWriteError::ChangeMembershipError(error) => refused(error.to_string()),
+                ClientWriteError::ChangeMembershipError(error) => refused_change_error(error.to_string()),
             }),
         }
     }

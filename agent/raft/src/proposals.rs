@@ -8,12 +8,12 @@ use tokio::sync::Notify;
 
 /// The amount that each caller that blocks new proposals adds to the count. It is larger than any possible number of
 /// requests.
-const CLOSED: usize = 1 << 24;
+const BLOCKER_INCREMENT: usize = 1 << 24;
 
 /// Tracks in-flight proposals and whether new ones may start.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
-    /// The number of proposals in flight, plus [`CLOSED`] for each caller that blocks new proposals.
+    /// The number of proposals in flight, plus [`BLOCKER_INCREMENT`] for each caller that blocks new proposals.
     count: AtomicUsize,
     finished: Notify,
 }
@@ -22,27 +22,27 @@ pub(crate) struct Proposals {
 pub(crate) struct ProposalGuard<'a>(&'a Proposals);
 
 /// A guard that blocks new proposals until dropped.
-pub(crate) struct Closed<'a>(&'a Proposals);
+pub(crate) struct BlockProposalsGuard<'a>(&'a Proposals);
 
 impl Proposals {
     /// Starts a proposal. Returns `None` if proposals are blocked.
     pub(crate) fn begin(&self) -> Option<ProposalGuard<'_>> {
         let before = self.count.fetch_add(1, Ordering::AcqRel);
         let under_way = ProposalGuard(self);
-        (before < CLOSED).then_some(under_way)
+        (before < BLOCKER_INCREMENT).then_some(under_way)
     }
 
     /// Blocks new proposals until the guard is dropped.
-    pub(crate) fn close(&self) -> Closed<'_> {
-        self.count.fetch_add(CLOSED, Ordering::AcqRel);
-        Closed(self)
+    pub(crate) fn close(&self) -> BlockProposalsGuard<'_> {
+        self.count.fetch_add(BLOCKER_INCREMENT, Ordering::AcqRel);
+        BlockProposalsGuard(self)
     }
 
     /// Waits until no proposal is in flight. Call this only while new proposals are blocked.
-    pub(crate) async fn finished(&self) {
+    pub(crate) async fn wait_until_drained(&self) {
         loop {
             let finished = self.finished.notified();
-            if self.count.load(Ordering::Acquire).is_multiple_of(CLOSED) {
+            if self.count.load(Ordering::Acquire).is_multiple_of(BLOCKER_INCREMENT) {
                 return;
             }
             finished.await;
@@ -53,15 +53,15 @@ impl Proposals {
 impl Drop for ProposalGuard<'_> {
     fn drop(&mut self) {
         let left = self.0.count.fetch_sub(1, Ordering::AcqRel) - 1;
-        if left > 0 && left.is_multiple_of(CLOSED) {
+        if left > 0 && left.is_multiple_of(BLOCKER_INCREMENT) {
             self.0.finished.notify_waiters();
         }
     }
 }
 
-impl Drop for Closed<'_> {
+impl Drop for BlockProposalsGuard<'_> {
     fn drop(&mut self) {
-        self.0.count.fetch_sub(CLOSED, Ordering::AcqRel);
+        self.0.count.fetch_sub(BLOCKER_INCREMENT, Ordering::AcqRel);
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(2)).await;
             drop(under_way);
         };
-        tokio::join!(proposals.finished(), ends);
+        tokio::join!(proposals.wait_until_drained(), ends);
         assert_eq!(started.elapsed().as_secs(), 2);
 
         drop(closed);
@@ -94,7 +94,7 @@ mod tests {
     async fn draining_ends_immediately_with_no_proposals_in_flight() {
         let proposals = Proposals::default();
         let (_one, _two) = (proposals.close(), proposals.close());
-        proposals.finished().await;
+        proposals.wait_until_drained().await;
         assert!(proposals.begin().is_none());
     }
 }

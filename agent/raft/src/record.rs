@@ -92,13 +92,13 @@ fn encode<T: Serialize>(record: &T) -> Vec<u8> {
 /// Decodes a record from the start of `bytes`, and returns it with the remaining bytes.
 fn decode<'a, T: DeserializeOwned>(what: &str, bytes: &'a [u8]) -> io::Result<(T, &'a [u8])> {
     match bytes {
-        [RECORD_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(|why| damaged(what, why)),
-        [version, ..] => Err(damaged(what, format!("format version {version} is not supported"))),
-        [] => Err(damaged(what, "the record is empty")),
+        [RECORD_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(|why| damaged_record_error(what, why)),
+        [version, ..] => Err(damaged_record_error(what, format!("format version {version} is not supported"))),
+        [] => Err(damaged_record_error(what, "the record is empty")),
     }
 }
 
-fn damaged(what: &str, why: impl std::fmt::Display) -> io::Error {
+fn damaged_record_error(what: &str, why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the stored {what} cannot be read: {why}"))
 }
 
@@ -141,7 +141,7 @@ fn membership(MembershipRecord { voters, servers }: MembershipRecord, rest: &[u8
         .into_iter()
         .map(|ServerRecord { raft_id, id, node, address }| (raft_id, ServerNode { id, node, address, cluster }))
         .collect();
-    Membership::new(voters, nodes).map_err(|why| damaged("membership", why))
+    Membership::new(voters, nodes).map_err(|why| damaged_record_error("membership", why))
 }
 
 /// Appends the cluster ID to a record with a membership. Zero is omitted, so that records from before cluster IDs
@@ -156,7 +156,7 @@ fn encode_cluster(cluster: u128, bytes: Vec<u8>) -> Vec<u8> {
 fn decode_cluster(rest: &[u8]) -> io::Result<u128> {
     match rest {
         [] => Ok(0),
-        rest => postcard::from_bytes(rest).map_err(|why| damaged("cluster id", why)),
+        rest => postcard::from_bytes(rest).map_err(|why| damaged_record_error("cluster id", why)),
     }
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn decode_entry(bytes: &[u8]) -> io::Result<Entry> {
     let payload = match payload {
         PayloadRecord::Blank => Payload::Blank,
         PayloadRecord::Proposal => {
-            let proposal = Proposal::decode(rest).map_err(|why| damaged("log entry", why))?;
+            let proposal = Proposal::decode(rest).map_err(|why| damaged_record_error("log entry", why))?;
             Payload::Normal(SharedProposal(Arc::new(proposal)))
         }
         PayloadRecord::Membership(record) => Payload::Membership(membership(record, rest)?),

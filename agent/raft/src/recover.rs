@@ -41,7 +41,7 @@ pub enum RecoverError {
     #[error("this server's Raft log is damaged: run `lictor operator raft verify` for recovery steps")]
     UnderRepair,
     /// This server is not a member according to the log.
-    #[error("node id {id} is not among the servers of this Raft cluster: {}", list(members))]
+    #[error("node id {id} is not among the servers of this Raft cluster: {}", format_server_list(members))]
     NotMember {
         /// The requested node ID.
         id: String,
@@ -50,7 +50,7 @@ pub enum RecoverError {
     },
 }
 
-fn list(servers: &[Server]) -> String {
+fn format_server_list(servers: &[Server]) -> String {
     Vec::from_iter(servers.iter().map(|server| format!("{} ({})", server.id, server.node))).join(", ")
 }
 

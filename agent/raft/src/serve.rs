@@ -59,7 +59,7 @@ impl Consensus {
     /// [`crate::network::TransportError::Refused`].
     pub async fn handle(&self, rpc: Rpc, message: &[u8]) -> Result<Vec<u8>, RpcRejection> {
         let (envelope, body) = open(message)?;
-        self.inner.check(envelope)?;
+        self.inner.check_envelope(envelope)?;
         self.inner.reject_if_stopped()?;
         self.inner.check_disk(rpc, body)?;
         self.inner.dispatch_rpc(rpc, envelope, body).await
@@ -67,7 +67,7 @@ impl Consensus {
 }
 
 impl Inner {
-    fn check(&self, Envelope { cluster, from: _, to }: Envelope) -> Result<(), RpcRejection> {
+    fn check_envelope(&self, Envelope { cluster, from: _, to }: Envelope) -> Result<(), RpcRejection> {
         let mine = self.cluster();
         if to != self.raft_id {
             return Err(RpcRejection::OtherServer);
@@ -125,18 +125,18 @@ impl Inner {
                 let request: AppendEntriesRequest<TypeConfig> = read(body)?;
                 let vote = request.vote;
                 let known = request.leader_commit.max(request.prev_log_id);
-                self.note_first_leader(known).await.map_err(disk_failed)?;
+                self.note_first_leader(known).await.map_err(disk_failure_rejection)?;
                 // Record contact first, so that the contact time is current when watchers learn of the leader. Record
                 // contact again afterwards, because the disk may be slow.
                 self.record_contact_if_current(&vote);
-                let answer = raft.append_entries(request).await.map_err(stopped)?;
+                let answer = raft.append_entries(request).await.map_err(stopped_rejection)?;
                 self.abstention().is_matched |= matches!(answer, AppendEntriesResponse::Success);
                 self.record_contact_if_current(&vote);
                 Ok(write(&answer))
             }
             Rpc::Vote => {
                 let request = self.vote_request(body)?;
-                let response = raft.vote(request).await.map_err(stopped)?;
+                let response = raft.vote(request).await.map_err(stopped_rejection)?;
                 // An empty server votes only while the cluster forms. It is then a founding member, and has lost no
                 // entries.
                 self.abstention().awaits_leader &= !response.vote_granted;
@@ -150,7 +150,7 @@ impl Inner {
             }
             Rpc::PreVote => {
                 let request = self.vote_request(body)?;
-                raft.pre_vote(request).await.map(|answer| write(&answer)).map_err(stopped)
+                raft.pre_vote(request).await.map(|answer| write(&answer)).map_err(stopped_rejection)
             }
             Rpc::TransferLeader if !self.may_campaign() => Err(RpcRejection::Abstains),
             Rpc::TransferLeader => match raft.handle_transfer_leader(read(body)?).await {
@@ -159,9 +159,9 @@ impl Inner {
             },
             Rpc::Snapshot => {
                 let chunk: Chunk = read(body)?;
-                self.note_first_leader(chunk.meta.last_log_id).await.map_err(disk_failed)?;
+                self.note_first_leader(chunk.meta.last_log_id).await.map_err(disk_failure_rejection)?;
                 self.record_contact_if_current(&chunk.vote);
-                self.receive(envelope.from, chunk).await.map(|answer| write(&answer))
+                self.receive_snapshot_chunk(envelope.from, chunk).await.map(|answer| write(&answer))
             }
             Rpc::Forward => Ok(write(&self.propose_forwarded(read(body)?).await)),
             Rpc::ReadIndex => {
@@ -208,17 +208,19 @@ impl Inner {
     }
 
     /// Receives a snapshot chunk, and installs the snapshot after the last chunk.
-    async fn receive(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<ChunkResponse, RpcRejection> {
+    async fn receive_snapshot_chunk(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<ChunkResponse, RpcRejection> {
         let (vote, meta) = (chunk.vote, chunk.meta.clone());
         if chunk.offset == 0 {
             self.disk.refresh().await;
         }
         let inner = Arc::clone(self);
-        let snapshot =
-            match off_runtime(move || inner.append_snapshot_chunk(from, chunk)).await.map_err(disk_failed)?? {
-                Progress::Partial(offset) => return Ok(ChunkResponse::From(offset)),
-                Progress::Complete(snapshot) => snapshot,
-            };
+        let snapshot = match off_runtime(move || inner.append_snapshot_chunk(from, chunk))
+            .await
+            .map_err(disk_failure_rejection)??
+        {
+            Progress::Partial(offset) => return Ok(ChunkResponse::From(offset)),
+            Progress::Complete(snapshot) => snapshot,
+        };
         let raft = self.raft.clone();
         // Install in a separate task, because the installation must not be canceled midway and Raft panics on an
         // inconsistent snapshot.
@@ -258,13 +260,13 @@ impl Inner {
         let mut spool = match resumed {
             Some(known) => known.spool,
             None if !self.has_space_for_snapshot(size_bytes) => {
-                return Err(disk_failed(std::io::ErrorKind::StorageFull.into()));
+                return Err(disk_failure_rejection(std::io::ErrorKind::StorageFull.into()));
             }
             None if size_bytes <= IN_MEMORY_BYTES_MAX => Box::new(Vec::new()),
-            None => self.disk.spool().map_err(disk_failed)?,
+            None => self.disk.spool().map_err(disk_failure_rejection)?,
         };
         if spool.size_bytes() == offset {
-            spool.push_chunk(&bytes).map_err(disk_failed)?;
+            spool.push_chunk(&bytes).map_err(disk_failure_rejection)?;
         }
         let received = spool.size_bytes();
         if received == size_bytes {
@@ -293,11 +295,11 @@ async fn expire_partial_snapshot(inner: std::sync::Weak<Inner>) {
     }
 }
 
-fn disk_failed(error: std::io::Error) -> RpcRejection {
+fn disk_failure_rejection(error: std::io::Error) -> RpcRejection {
     RpcRejection::Stopped(format!("could not write to the disk: {error}"))
 }
 
-fn stopped(error: RaftError<crate::types::TypeConfig>) -> RpcRejection {
+fn stopped_rejection(error: RaftError<crate::types::TypeConfig>) -> RpcRejection {
     match error {
         RaftError::Fatal(fatal) => RpcRejection::Stopped(describe_fatal_error(&fatal)),
         RaftError::APIError(never) => match never {},

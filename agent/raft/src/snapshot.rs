@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use crate::compaction::CompactionMeter;
 use crate::disk::snapshot_data::CHUNK_BYTES;
-use crate::disk::{Bytes, Disk, Op, SnapshotData, StoredSnapshot, closed, is_transient, write_durably};
+use crate::disk::{Bytes, Disk, Op, SnapshotData, StoredSnapshot, disk_closed_error, is_transient, write_durably};
 use crate::record::{SnapshotHead, decode_snapshot_head, encode_snapshot_head};
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
 
@@ -44,7 +44,7 @@ pub(crate) struct SnapshotStore {
 impl SnapshotStore {
     pub(crate) async fn load(disk: Arc<dyn Disk>, meter: Arc<CompactionMeter>) -> io::Result<Self> {
         let head = disk.load().await?.snapshot.as_deref().map(decode_snapshot_head).transpose()?;
-        meter.found(head.as_ref().map_or(0, |head| head.size_bytes));
+        meter.record_initial_snapshot(head.as_ref().map_or(0, |head| head.size_bytes));
         Ok(SnapshotStore {
             disk,
             meter,
@@ -212,7 +212,7 @@ impl Write for ChunkWriter {
         let sent = self.sender.blocking_send(Bytes::from(self.piece.as_slice()));
         self.piece.clear();
         // The receiver failed, and reports its own error.
-        sent.map_err(|_| closed())
+        sent.map_err(|_| disk_closed_error())
     }
 }
 
@@ -248,11 +248,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = match self.write().await {
             Ok(()) => {
                 let size = self.store.head().as_ref().map_or(0, |head| head.size_bytes);
-                self.store.meter.finished(self.begun, size);
+                self.store.meter.record_snapshot_stored(self.begun, size);
                 self.meta.clone()
             }
             Err(error) if is_transient(&error) => {
-                if self.store.meter.failed() {
+                if self.store.meter.record_snapshot_failure() {
                     tracing::warn!(%error, "could not write a Raft snapshot; the log grows until a retry succeeds");
                 }
                 // Raft ignores a snapshot that covers no entries.

@@ -176,7 +176,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     tokio::select! {
         biased;
         joined = join_or_form_cluster(&raft, is_new, alone, (&server, &stamp)) => joined?,
-        fault = until_blocked(&meter) => match is_new {
+        fault = wait_for_disk_fault(&meter) => match is_new {
             true => return Err(StartError::Stopped(fault)),
             false => is_waiting_to_lead = alone,
         },
@@ -229,13 +229,13 @@ async fn join_or_form_cluster(
     if !is_new {
         wait_for_stored_membership(raft).await?;
     } else if alone {
-        initialize(raft, std::slice::from_ref(server), stamp().0).await.map_err(not_initialized)?;
+        initialize(raft, std::slice::from_ref(server), stamp().0).await.map_err(initialization_error)?;
     }
     if alone { elect_single_voter(raft).await } else { Ok(()) }
 }
 
 /// Waits until the disk accepts no writes and returns the cause, after giving Raft time for work that needs no writes.
-async fn until_blocked(meter: &CompactionMeter) -> String {
+async fn wait_for_disk_fault(meter: &CompactionMeter) -> String {
     let fault = meter.health.until_suspended().await;
     tokio::time::sleep(BLOCKED_GRACE).await;
     fault
@@ -339,7 +339,7 @@ fn check_owner(membership: &Membership, id: u64, server: &Server) -> Result<(), 
     }
 }
 
-fn not_initialized(error: ChangeError) -> StartError {
+fn initialization_error(error: ChangeError) -> StartError {
     match error {
         ChangeError::Refused(why) => StartError::Settings(why),
         ChangeError::Unknown | ChangeError::NoLeader => StartError::Stopped(error.to_string()),
@@ -399,7 +399,7 @@ async fn run_background_tasks(
 
 async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
     loop {
-        meter.due().await;
+        meter.wait_until_due().await;
         // Raft ignores the request until it has noticed that the previous snapshot is done.
         while meter.is_due() {
             let Some(inner) = inner.upgrade() else { return };

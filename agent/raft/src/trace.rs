@@ -28,7 +28,7 @@ impl fmt::Display for TraceId {
 }
 
 /// Logs the start of a write, and records its ID in the current span, such as that of an HTTP request.
-pub(crate) fn begin(proposal: &Proposal) {
+pub(crate) fn log_write_start(proposal: &Proposal) {
     if tracing::enabled!(Level::TRACE) {
         Span::current().record("trace_id", tracing::field::display(TraceId(proposal.id)));
         tracing::trace!(trace_id = %TraceId(proposal.id), "started a Raft write");
@@ -36,7 +36,7 @@ pub(crate) fn begin(proposal: &Proposal) {
 }
 
 /// Logs that an entry is being appended to this server's log.
-pub(crate) fn append(entry: &Entry) {
+pub(crate) fn log_entry_append(entry: &Entry) {
     if let Payload::Normal(SharedProposal(proposal)) = &entry.payload {
         tracing::trace!(trace_id = %TraceId(proposal.id), index = entry.log_id.index, "appending to the Raft log");
     }

@@ -151,7 +151,7 @@ impl<T> Drop for FifoReceiver<T> {
 
 impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for FifoReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        Changed { receiver: self, ticket: None }.await
+        ChangedFuture { receiver: self, ticket: None }.await
     }
 
     fn borrow_watched(&self) -> FifoRef<'_, T> {
@@ -166,12 +166,12 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for FifoReceive
 }
 
 /// A future that waits in the queue, and removes itself when dropped.
-struct Changed<'a, T> {
+struct ChangedFuture<'a, T> {
     receiver: &'a mut FifoReceiver<T>,
     ticket: Option<u64>,
 }
 
-impl<T> Future for Changed<'_, T> {
+impl<T> Future for ChangedFuture<'_, T> {
     type Output = Result<(), RecvError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -199,7 +199,7 @@ impl<T> Future for Changed<'_, T> {
     }
 }
 
-impl<T> Drop for Changed<'_, T> {
+impl<T> Drop for ChangedFuture<'_, T> {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket {
             self.receiver.shared.waiters().queue.retain(|(id, _)| *id != ticket);

@@ -95,7 +95,7 @@ pub(crate) fn seal<T: Serialize>(envelope: Envelope, message: &T) -> Vec<u8> {
 /// Splits a message into its envelope and the rest.
 pub(crate) fn open(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejection> {
     match bytes {
-        [WIRE_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(damaged),
+        [WIRE_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(decode_rejection),
         [version, ..] => Err(RpcRejection::Version(*version)),
         [] => Err(RpcRejection::Damaged("the message is empty".to_owned())),
     }
@@ -106,7 +106,7 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection>
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(RpcRejection::Damaged(format!("{} unexpected trailing bytes", rest.len()))),
-        Err(why) => Err(damaged(why)),
+        Err(why) => Err(decode_rejection(why)),
     }
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn write<T: Serialize>(answer: &T) -> Vec<u8> {
     postcard::to_stdvec(answer).expect("Raft responses are serializable")
 }
 
-fn damaged(why: postcard::Error) -> RpcRejection {
+fn decode_rejection(why: postcard::Error) -> RpcRejection {
     RpcRejection::Damaged(why.to_string())
 }
 

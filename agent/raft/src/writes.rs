@@ -41,7 +41,7 @@ impl Consensus {
     pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
         let (id, now_ms) = (self.inner.stamp)();
         let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
-        trace::begin(&proposed.0);
+        trace::log_write_start(&proposed.0);
         let mut hold = LeaderWait::new(self.inner.hold_time);
         loop {
             if let Outcome::Applied(index, reply) = self.inner.propose(&proposed).await? {

@@ -130,7 +130,7 @@ impl Dependency {
         let parts = Parts::read(what, written, "~|?", |letter| is_word(letter) || matches!(letter, '.' | '=' | ':'))?;
         let (tag, name) = parts.name.rsplit_once('.').unwrap_or(("", &parts.name));
         if name.is_empty() || name.contains(['=', ':']) {
-            return Err(invalid(what, written));
+            return Err(invalid_format_error(what, written));
         }
         let mut statuses: Vec<String> = parts.filter.split(',').map(str::trim).map(str::to_owned).collect();
         statuses.retain(|status| !status.is_empty());
@@ -177,7 +177,11 @@ impl Dependency {
     /// As [`Dependency::key`].
     pub fn peerings(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("list.peerings", written, "", |_| false)?;
-        if parts.datacenter.is_empty() { Ok(Dependency::Peerings) } else { Err(invalid("list.peerings", written)) }
+        if parts.datacenter.is_empty() {
+            Ok(Dependency::Peerings)
+        } else {
+            Err(invalid_format_error("list.peerings", written))
+        }
     }
 
     /// Parses `name@datacenter`.
@@ -252,7 +256,7 @@ impl Parts {
         if let Some((before, datacenter)) = rest.split_once('@') {
             (rest, parts.datacenter) = (before, datacenter.to_owned());
             if datacenter.is_empty() {
-                return Err(invalid(what, written));
+                return Err(invalid_format_error(what, written));
             }
         }
         if let Some((before, query)) = rest.split_once('?') {
@@ -266,7 +270,7 @@ impl Parts {
             && is_place(&parts.datacenter)
             && is_place(&parts.near)
             && is_filter(&parts.filter);
-        if fits { Ok(parts) } else { Err(invalid(what, written)) }
+        if fits { Ok(parts) } else { Err(invalid_format_error(what, written)) }
     }
 }
 
@@ -302,7 +306,7 @@ fn parse_tenancy_query(what: &str, query: &str, accepts_peer: bool) -> Result<St
     Ok(peer)
 }
 
-fn invalid(what: &str, written: &str) -> FunctionError {
+fn invalid_format_error(what: &str, written: &str) -> FunctionError {
     format!("{what}: invalid format: {}", go::quote(written)).into()
 }
 

@@ -237,7 +237,7 @@ mod tests {
         Renderer::new(sources.iter().map(source).collect())
     }
 
-    fn at(seconds: u64) -> Instant {
+    fn at_second(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
@@ -257,7 +257,7 @@ mod tests {
         let mut renderer = renderer(&["disabled", r#"{{ key "a" }}"#], Some(wait));
         let mut rendered = |value: &str| {
             renderer.set_dependency_value(&key("a"), Value::from(value));
-            renderer.step_guarded(at(0), &FakeHost, |place| (place == 1).then_some(())).rendered.len()
+            renderer.step_guarded(at_second(0), &FakeHost, |place| (place == 1).then_some(())).rendered.len()
         };
         assert_eq!(["", "first", "second"].map(&mut rendered), [0, 1, 0]);
     }
@@ -271,46 +271,50 @@ mod tests {
         let mut renderer = renderer(&["{{ key (key \"a\") }}", "{{ keyOrDefault \"b\" \"-\" }}", "fixed"], None);
         let nothing = (Vec::new(), String::new(), String::new());
         assert_eq!(
-            step(&mut renderer, at(0)),
+            step(&mut renderer, at_second(0)),
             (vec!["2:fixed".to_owned()], "kv.get(a) kv.get(b)".into(), String::new())
         );
         renderer.set_dependency_value(&key("b"), Value::Nil);
-        assert_eq!(step(&mut renderer, at(0)).0, ["1:-"]);
+        assert_eq!(step(&mut renderer, at_second(0)).0, ["1:-"]);
         renderer.set_dependency_value(&key("a"), Value::from("x"));
-        assert_eq!(step(&mut renderer, at(0)), (Vec::new(), "kv.get(x)".into(), String::new()), "the second pass");
+        assert_eq!(
+            step(&mut renderer, at_second(0)),
+            (Vec::new(), "kv.get(x)".into(), String::new()),
+            "the second pass"
+        );
         renderer.set_dependency_value(&key("x"), Value::Nil);
-        assert_eq!(step(&mut renderer, at(0)), nothing, "it waits until the key is there");
+        assert_eq!(step(&mut renderer, at_second(0)), nothing, "it waits until the key is there");
         assert!(!renderer.is_complete());
         renderer.set_dependency_value(&key("x"), Value::from("1"));
-        assert_eq!(step(&mut renderer, at(0)).0, ["0:1"]);
+        assert_eq!(step(&mut renderer, at_second(0)).0, ["0:1"]);
         assert!(renderer.is_complete());
         renderer.set_dependency_value(&key("x"), Value::from("1"));
-        assert_eq!(step(&mut renderer, at(0)), nothing, "nothing has changed");
+        assert_eq!(step(&mut renderer, at_second(0)), nothing, "nothing has changed");
         renderer.set_dependency_value(&key("a"), Value::from("y"));
-        assert_eq!(step(&mut renderer, at(0)), (Vec::new(), "kv.get(y)".into(), "kv.get(x)".into()));
+        assert_eq!(step(&mut renderer, at_second(0)), (Vec::new(), "kv.get(y)".into(), "kv.get(x)".into()));
         renderer.set_dependency_value(&key("x"), Value::from("late"));
-        assert_eq!(step(&mut renderer, at(0)), nothing, "nobody reads it any more");
+        assert_eq!(step(&mut renderer, at_second(0)), nothing, "nobody reads it any more");
     }
 
     #[test]
     fn changes_are_debounced_after_the_first_render() {
         let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" }}"], Some(wait));
-        step(&mut renderer, at(0));
+        step(&mut renderer, at_second(0));
         renderer.set_dependency_value(&key("a"), Value::from("0"));
-        assert_eq!(step(&mut renderer, at(1)).0, ["0:0"], "the first file is not put off");
+        assert_eq!(step(&mut renderer, at_second(1)).0, ["0:0"], "the first file is not put off");
         for second in 2..7 {
             renderer.set_dependency_value(&key("a"), Value::from(second.to_string()));
-            assert_eq!(step(&mut renderer, at(second)).0, [""; 0]);
+            assert_eq!(step(&mut renderer, at_second(second)).0, [""; 0]);
         }
-        assert_eq!(renderer.next_step(), Some(at(7)), "five seconds after the first change");
-        assert_eq!(step(&mut renderer, at(7)).0, ["0:6"]);
+        assert_eq!(renderer.next_step(), Some(at_second(7)), "five seconds after the first change");
+        assert_eq!(step(&mut renderer, at_second(7)).0, ["0:6"]);
         assert_eq!(renderer.next_step(), None);
         renderer.set_dependency_value(&key("a"), Value::from("last"));
-        step(&mut renderer, at(20));
-        assert_eq!(renderer.next_step(), Some(at(22)));
-        assert_eq!(step(&mut renderer, at(21)).0, [""; 0]);
-        assert_eq!(step(&mut renderer, at(22)).0, ["0:last"]);
+        step(&mut renderer, at_second(20));
+        assert_eq!(renderer.next_step(), Some(at_second(22)));
+        assert_eq!(step(&mut renderer, at_second(21)).0, [""; 0]);
+        assert_eq!(step(&mut renderer, at_second(22)).0, ["0:last"]);
     }
 
     #[test]
@@ -318,22 +322,22 @@ mod tests {
         let wait = Wait { min: Duration::from_secs(2), max: Duration::from_secs(5) };
         let mut renderer = renderer(&["{{ key \"a\" | parseInt }}"], Some(wait));
         for value in ["1", "2", "x"] {
-            renderer.step(at(0), &FakeHost);
+            renderer.step(at_second(0), &FakeHost);
             renderer.set_dependency_value(&key("a"), Value::from(value));
         }
-        assert_eq!(renderer.next_step(), Some(at(2)));
-        assert_eq!(renderer.step(at(2), &FakeHost).failed.len(), 1);
+        assert_eq!(renderer.next_step(), Some(at_second(2)));
+        assert_eq!(renderer.step(at_second(2), &FakeHost).failed.len(), 1);
         assert_eq!(renderer.next_step(), None);
     }
 
     #[test]
     fn a_failed_template_reruns_when_its_data_changes() {
         let mut renderer = renderer(&["{{ key \"a\" | parseInt }}", "{{ key \"a\" }}"], None);
-        step(&mut renderer, at(0));
+        step(&mut renderer, at_second(0));
         renderer.set_dependency_value(&key("a"), Value::from("x"));
-        let wrong = renderer.step(at(0), &FakeHost);
+        let wrong = renderer.step(at_second(0), &FakeHost);
         assert_eq!((wrong.failed.len(), wrong.rendered.len()), (1, 1), "the other one goes on");
         renderer.set_dependency_value(&key("a"), Value::from("5"));
-        assert_eq!(step(&mut renderer, at(0)).0, ["0:5", "1:5"]);
+        assert_eq!(step(&mut renderer, at_second(0)).0, ["0:5", "1:5"]);
     }
 }

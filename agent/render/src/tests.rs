@@ -35,7 +35,7 @@ pub fn cases(text: &str) -> Vec<Case> {
 }
 
 const FUNCTIONS: &str = include_str!("../../../tests/cases/template/functions.txt");
-const NEWER: &str = include_str!("../../../tests/cases/template/newer.txt");
+const NEWER_FUNCTION_CASES: &str = include_str!("../../../tests/cases/template/newer.txt");
 const CONFD: &str = include_str!("../../../tests/cases/template/confd.txt");
 const SPRIG: &str = include_str!("../../../tests/cases/template/sprig.txt");
 const ANSWERS: &str = include_str!("../../../tests/cases/template/answers.json");
@@ -114,7 +114,7 @@ impl Host for FakeHost {
 }
 
 /// Renders a template repeatedly until no dependency is missing.
-fn rendered(source: &str, answers: &RecordedResponses) -> Result<String, String> {
+fn render_until_complete(source: &str, answers: &RecordedResponses) -> Result<String, String> {
     let template = Template::parse("", source, &Delimiters::default(), &Dialect::ConsulTemplate)
         .map_err(|error| error.to_string())?;
     let mut facts = DependencyValues::new();
@@ -136,8 +136,8 @@ fn rendered(source: &str, answers: &RecordedResponses) -> Result<String, String>
 fn function_results_match_consul_template() {
     let answers = RecordedResponses::read();
     let mut wrong = Vec::new();
-    for case in [FUNCTIONS, NEWER, SPRIG].into_iter().flat_map(cases) {
-        let got = rendered(&case.template, &answers);
+    for case in [FUNCTIONS, NEWER_FUNCTION_CASES, SPRIG].into_iter().flat_map(cases) {
+        let got = render_until_complete(&case.template, &answers);
         if got != case.expected {
             wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));
         }
@@ -218,7 +218,7 @@ fn an_excessively_nested_value_is_rejected() {
         "{{ $l := sprig_list }}{{ range loop 300000 }}{{ $l = sprig_list $l }}{{ end }}",
         "{{ range loop 300000 }}{{ scratch.MapSet \"m\" \"k\" (scratch.Get \"m\") }}{{ end }}",
     ] {
-        let refused = rendered(source, &answers).expect_err("it never ends");
+        let refused = render_until_complete(source, &answers).expect_err("it never ends");
         assert!(refused.contains("the value is nested more than 500 levels deep"), "{refused}");
     }
 }
@@ -228,7 +228,7 @@ fn the_memory_of_a_render_is_bounded() {
     let run = |source: &str| {
         let template = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate).unwrap();
         let render = || render(&template, None, &DependencyValues::new(), &NullHost, &Options::default());
-        language::memory::limited(Some(1 << 20), render)
+        language::memory::with_memory_limit(Some(1 << 20), render)
             .map(|done| done.printed)
             .map_err(|(error, _)| error.to_string())
     };

@@ -19,7 +19,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Accepts connections until `stop` resolves, then waits up to `drain` for the open connections to finish. Passes each
 /// new connection and the set of open connections to `admit`. `what` names the connections in the log.
-pub async fn connections(
+pub async fn accept_connections(
     listener: Box<dyn Listener>,
     what: &str,
     mut admit: impl FnMut(&mut JoinSet<()>, Box<dyn Stream>, Option<SocketAddr>),

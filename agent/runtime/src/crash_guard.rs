@@ -105,19 +105,19 @@ pub struct Quarantine {
 pub fn check(digest: Digest) -> Result<(), Quarantine> {
     let now = uptime();
     let Some(suspicion) = guard().and_then(|guard| guard.record.quarantine(digest.into(), now)) else { return Ok(()) };
-    let (minutes, until) = (suspicion.quarantine().as_secs() / 60, Instant::now() + (suspicion.until() - now));
+    let (minutes, until) = (suspicion.quarantine().as_secs() / 60, Instant::now() + (suspicion.quarantine_end() - now));
     Err(Quarantine { crashes: suspicion.crashes, minutes, until })
 }
 
 /// A guard that attributes any crash to a plugin or template until the guard is dropped. Do not hold the guard while
 /// waiting.
 #[must_use]
-pub struct Running(Option<Subject>);
+pub struct CrashAttributionGuard(Option<Subject>);
 
 /// Records that this thread begins to load or run the plugin file or template with this digest.
-pub fn enter(digest: Digest) -> Running {
-    let Some(mut guard) = guard() else { return Running(None) };
-    let Some(end) = guard.probation_end else { return Running(None) };
+pub fn enter(digest: Digest) -> CrashAttributionGuard {
+    let Some(mut guard) = guard() else { return CrashAttributionGuard(None) };
+    let Some(end) = guard.probation_end else { return CrashAttributionGuard(None) };
     let subject = (uptime() < end).then(|| Subject::from(digest));
     match subject {
         Some(subject) => guard.record.running.push(subject),
@@ -127,10 +127,10 @@ pub fn enter(digest: Digest) -> Running {
         }
     }
     guard.save();
-    Running(subject)
+    CrashAttributionGuard(subject)
 }
 
-impl Drop for Running {
+impl Drop for CrashAttributionGuard {
     fn drop(&mut self) {
         if let Some(subject) = self.0
             && let Some(mut guard) = guard().filter(|guard| guard.probation_end.is_some())

@@ -63,7 +63,7 @@ impl Draft {
     ///
     /// # Errors
     /// A file system error.
-    pub fn synced(&mut self) -> io::Result<&File> {
+    pub fn sync_and_rewind(&mut self) -> io::Result<&File> {
         self.file.sync_all()?;
         // Verification should read the storage device, not the page cache. The kernel may ignore this advice.
         #[cfg(target_os = "linux")]
@@ -72,7 +72,7 @@ impl Draft {
         Ok(&self.file)
     }
 
-    /// Replaces the target durably. Call [`Draft::synced`] first.
+    /// Replaces the target durably. Call [`Draft::sync_and_rewind`] first.
     ///
     /// # Errors
     /// A file system error.

@@ -63,12 +63,12 @@ pub async fn wait_for_client_descriptor(listener: &impl AsFd) {
 }
 
 /// Returns a receiver that is notified of each later failure to open a file.
-pub fn open_files() -> watch::Receiver<()> {
+pub fn subscribe_to_descriptor_shortage() -> watch::Receiver<()> {
     OPEN_FILES.subscribe()
 }
 
 /// Returns a receiver that is notified of each later failure to start a thread or a process.
-pub fn threads() -> watch::Receiver<()> {
+pub fn subscribe_to_thread_shortage() -> watch::Receiver<()> {
     THREADS.subscribe()
 }
 

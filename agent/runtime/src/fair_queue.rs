@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
 /// The time after which a running job counts as slow, and a waiting job counts as delayed.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_JOB_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The maximum number of jobs whose last run is recorded.
 const HISTORY_MAX: usize = 4096;
@@ -67,14 +67,14 @@ impl FairQueue {
     }
 
     /// Watches the number of jobs that have waited for more than a second.
-    pub fn delayed(&self) -> watch::Receiver<usize> {
+    pub fn watch_delayed_jobs(&self) -> watch::Receiver<usize> {
         self.delayed.subscribe()
     }
 
     /// Sleeps for `time` and counts the job as delayed. For a job that got its units, but to which the operating system
     /// denied the resource.
     pub async fn pause(&self, time: Duration) {
-        let _counted = Delayed::count(&self.delayed);
+        let _counted = DelayedJobGuard::count(&self.delayed);
         tokio::time::sleep(time).await;
     }
 
@@ -90,10 +90,10 @@ impl FairQueue {
             };
             (slow, take(&self.all, units).await.expect("the semaphore is never closed"))
         });
-        let (_slow, held) = match timeout(SLOW, &mut acquired).await {
+        let (_slow, held) = match timeout(SLOW_JOB_THRESHOLD, &mut acquired).await {
             Ok(permits) => permits,
             Err(_) => {
-                let _counted = Delayed::count(&self.delayed);
+                let _counted = DelayedJobGuard::count(&self.delayed);
                 acquired.await
             }
         };
@@ -105,16 +105,16 @@ fn slow_share(capacity: u32) -> u32 {
     capacity - capacity / 4
 }
 
-struct Delayed<'a>(&'a watch::Sender<usize>);
+struct DelayedJobGuard<'a>(&'a watch::Sender<usize>);
 
-impl<'a> Delayed<'a> {
+impl<'a> DelayedJobGuard<'a> {
     fn count(delayed: &'a watch::Sender<usize>) -> Self {
         delayed.send_modify(|count| *count += 1);
-        Delayed(delayed)
+        DelayedJobGuard(delayed)
     }
 }
 
-impl Drop for Delayed<'_> {
+impl Drop for DelayedJobGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
@@ -143,8 +143,10 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let (run, mut history) =
-            (LastRun { was_slow: self.started.elapsed() >= SLOW, units: self.needed }, self.queue.history());
+        let (run, mut history) = (
+            LastRun { was_slow: self.started.elapsed() >= SLOW_JOB_THRESHOLD, units: self.needed },
+            self.queue.history(),
+        );
         history.remove(&self.job);
         if run.was_slow || run.units > self.requested {
             if history.len() >= HISTORY_MAX {
@@ -178,7 +180,7 @@ mod tests {
         let asked = Instant::now();
         drop(queue.acquire("quick".to_owned(), 2).await);
 
-        assert_eq!((asked.elapsed(), *queue.delayed().borrow() > 0), (Duration::ZERO, true));
+        assert_eq!((asked.elapsed(), *queue.watch_delayed_jobs().borrow() > 0), (Duration::ZERO, true));
     }
 
     #[tokio::test(start_paused = true)]
@@ -191,9 +193,9 @@ mod tests {
         );
         drop(first);
 
-        assert!(timeout(10 * SLOW, queue.acquire("job".into(), 1)).await.is_err());
+        assert!(timeout(10 * SLOW_JOB_THRESHOLD, queue.acquire("job".into(), 1)).await.is_err());
         drop(other);
         assert_eq!(queue.acquire("job".into(), 1).await.grow_to(8), Ok(()));
-        assert_eq!(*queue.delayed().borrow(), 0);
+        assert_eq!(*queue.watch_delayed_jobs().borrow(), 0);
     }
 }

@@ -38,7 +38,7 @@ impl FileWatch {
             .ok_or_else(|| io::Error::other("cannot watch the path because it does not end in a file name"))?
             .to_owned();
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        FileWatch::of(folder, Some(name))
+        FileWatch::with_name_filter(folder, Some(name))
     }
 
     /// Watches all files in a directory.
@@ -46,10 +46,10 @@ impl FileWatch {
     /// # Errors
     /// The directory does not exist or cannot be watched.
     pub fn for_directory(folder: &Path) -> io::Result<FileWatch> {
-        FileWatch::of(folder, None)
+        FileWatch::with_name_filter(folder, None)
     }
 
-    fn of(folder: &Path, name: Option<OsString>) -> io::Result<FileWatch> {
+    fn with_name_filter(folder: &Path, name: Option<OsString>) -> io::Result<FileWatch> {
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         let wanted = WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO | WatchFlags::DELETE | WatchFlags::MOVED_FROM;
         inotify::add_watch(&events, folder, wanted)?;

@@ -8,10 +8,10 @@ use rustix::process::{Resource, getrlimit};
 
 /// Reads the memory size and limits of this process's host. Blocks.
 pub fn read() -> HostMemory {
-    HostMemory { address_space: getrlimit(Resource::As).current, ..read_below(Path::new("/")) }
+    HostMemory { address_space: getrlimit(Resource::As).current, ..read_with_root(Path::new("/")) }
 }
 
-fn read_below(root: &Path) -> HostMemory {
+fn read_with_root(root: &Path) -> HostMemory {
     let text = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let meminfo = text(Path::new("proc/meminfo"));
     let bytes = |field: &str| {
@@ -49,7 +49,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, content).unwrap();
         }
-        read_below(root.path())
+        read_with_root(root.path())
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub struct Interface {
 }
 
 impl Interface {
-    fn of(found: &if_addrs::Interface, default_route: Option<&str>) -> Interface {
+    fn from_if_addrs(found: &if_addrs::Interface, default_route: Option<&str>) -> Interface {
         // A secondary address may have its own label, such as eth0:1.
         let name = found.name.split(':').next().unwrap_or_default().to_owned();
         Interface {
@@ -46,7 +46,7 @@ impl Interface {
     }
 
     /// The address in CIDR notation, or without a prefix if the prefix covers the whole address.
-    pub fn with_prefix(&self) -> String {
+    pub fn to_cidr_string(&self) -> String {
         let bits = if self.address.is_ipv4() { 32 } else { 128 };
         if self.prefix == bits { self.address.to_string() } else { format!("{}/{}", self.address, self.prefix) }
     }
@@ -59,7 +59,7 @@ pub fn all() -> Vec<Interface> {
     found.sort_by_key(|found| found.index);
     let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
     let default_route = default_route(&routes);
-    found.iter().map(|found| Interface::of(found, default_route)).collect()
+    found.iter().map(|found| Interface::from_if_addrs(found, default_route)).collect()
 }
 
 /// Returns the first IPv4 address of an interface.
@@ -139,6 +139,6 @@ mod tests {
             "{error}"
         );
         let found = all().into_iter().find(|found| found.address == IpAddr::from([127, 0, 0, 1])).expect("it has");
-        assert_eq!((found.with_prefix().as_str(), found.flags & 1), ("127.0.0.1/8", 1));
+        assert_eq!((found.to_cidr_string().as_str(), found.flags & 1), ("127.0.0.1/8", 1));
     }
 }

@@ -59,7 +59,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     // An outdated copy must never be restored.
     remove_copies(path)?;
     replace_secret(path, bytes)?;
-    protect(path, bytes);
+    write_checksummed_copies(path, bytes);
     Ok(())
 }
 
@@ -88,13 +88,13 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
         Condition::Intact => {}
         Condition::CopyOutdated => {
             tracing::warn!(file = %path.display(), "the backup copies of a file are damaged or outdated; rewriting them");
-            protect(path, &content);
+            write_checksummed_copies(path, &content);
         }
-        Condition::Unprotected if is_valid(&content) => protect(path, &content),
+        Condition::Unprotected if is_valid(&content) => write_checksummed_copies(path, &content),
         Condition::Unprotected => {}
         Condition::Edited if is_valid(&content) => {
             tracing::warn!(file = %path.display(), "a file was changed outside the agent; using its new content");
-            protect(path, &content);
+            write_checksummed_copies(path, &content);
         }
         Condition::Edited | Condition::Truncated => {
             tracing::warn!(file = %path.display(), "a file was truncated or contains an invalid edit; {}", undo_hint(path));
@@ -127,7 +127,9 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
         return Ok((Condition::Unprotected, found?));
     }
     let copies: Vec<Replica> = paths.iter().filter_map(|copy| read_copy(path, copy)).collect();
-    let Some(copy) = copies.first() else { return Err(unverifiable(path, "its backup copies are unreadable")) };
+    let Some(copy) = copies.first() else {
+        return Err(unverifiable_file_error(path, "its backup copies are unreadable"));
+    };
     if found.as_ref().is_ok_and(|found| *found == copy.content) {
         let current = copies.iter().filter(|copy| copy.modified == modified && copy.has_original_time).count();
         return Ok((if current == paths.len() { Condition::Intact } else { Condition::CopyOutdated }, found?));
@@ -137,10 +139,13 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
     }
     let found = found?;
     if !copy.has_original_time {
-        return Err(unverifiable(path, &format!("the content does not match its backup copy; {}", undo_hint(path))));
+        return Err(unverifiable_file_error(
+            path,
+            &format!("the content does not match its backup copy; {}", undo_hint(path)),
+        ));
     }
     if found.len() == copy.content.len() && found.iter().zip(&copy.content).filter(|(a, b)| a != b).count() == 1 {
-        return Err(unverifiable(
+        return Err(unverifiable_file_error(
             path,
             &format!("one byte has changed since the agent saved the file; {}", undo_hint(path)),
         ));
@@ -154,7 +159,7 @@ pub fn undo_hint(path: &Path) -> String {
     format!("to see the previous content, run `tail -c +13 {}.copy`", path.display())
 }
 
-fn unverifiable(path: &Path, why: &str) -> io::Error {
+fn unverifiable_file_error(path: &Path, why: &str) -> io::Error {
     let remedy = format!("Correct or remove the file, then delete its backup copies ({}.copy*)", path.display());
     io::Error::new(io::ErrorKind::InvalidData, format!("the file may be damaged: {why}. {remedy}"))
 }
@@ -203,12 +208,12 @@ fn read_copy(path: &Path, copy: &Path) -> Option<Replica> {
 fn restore(path: &Path, content: &[u8]) -> io::Result<()> {
     let permissions = fs::metadata(path)?.permissions();
     replace_secret(path, content)?;
-    protect(path, content);
+    write_checksummed_copies(path, content);
     fs::set_permissions(path, permissions)
 }
 
 /// Writes the copies. The file is usable without them.
-fn protect(path: &Path, bytes: &[u8]) {
+fn write_checksummed_copies(path: &Path, bytes: &[u8]) {
     let write_copies = || {
         // A link points to a file that the operator manages.
         if path.is_symlink() {

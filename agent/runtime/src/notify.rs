@@ -56,14 +56,13 @@ impl ServiceManager {
     /// `NOTIFY_SOCKET` is neither a path nor an `@` followed by an abstract socket name.
     pub fn from_environment() -> Result<ServiceManager, String> {
         match env::var("NOTIFY_SOCKET") {
-            Ok(name) if !name.is_empty() => {
-                ServiceManager::at(&name).map_err(|error| format!("could not use NOTIFY_SOCKET {name:?}: {error}"))
-            }
+            Ok(name) if !name.is_empty() => ServiceManager::at_socket(&name)
+                .map_err(|error| format!("could not use NOTIFY_SOCKET {name:?}: {error}")),
             _ => Ok(ServiceManager { socket: None }),
         }
     }
 
-    fn at(name: &str) -> io::Result<ServiceManager> {
+    fn at_socket(name: &str) -> io::Result<ServiceManager> {
         let address = match name.strip_prefix('@') {
             Some(name) => SocketAddr::from_abstract_name(name)?,
             None => SocketAddr::from_pathname(name)?,
@@ -108,7 +107,7 @@ mod tests {
             (UnixDatagram::bind(&path).unwrap(), path.to_str().unwrap().to_owned()),
             (UnixDatagram::bind_addr(&abstract_address).unwrap(), format!("@{name}")),
         ] {
-            let manager = ServiceManager::at(&at).unwrap();
+            let manager = ServiceManager::at_socket(&at).unwrap();
             manager.notify_state(State::Ready);
             let mut heard = [0; 64];
             let count = listener.recv(&mut heard).unwrap();
@@ -118,7 +117,7 @@ mod tests {
 
     #[test]
     fn a_missing_manager_socket_is_ignored() {
-        let manager = ServiceManager::at("/nonexistent/notify").unwrap();
+        let manager = ServiceManager::at_socket("/nonexistent/notify").unwrap();
         manager.notify_state(State::Stopping);
         assert!(ServiceManager { socket: None }.watchdog_interval().is_none());
     }

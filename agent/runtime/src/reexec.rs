@@ -18,7 +18,7 @@ const EAGER_RELEASE_VARIABLES: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"
 ///
 /// # Errors
 /// The binary could not be re-executed.
-pub fn with_eager_memory_release() -> io::Result<()> {
+pub fn reexec_with_eager_memory_release() -> io::Result<()> {
     if EAGER_RELEASE_VARIABLES.iter().any(|(name, _)| std::env::var_os(name).is_some()) {
         return Ok(());
     }
@@ -39,7 +39,7 @@ pub fn restart_process() -> io::Error {
 }
 
 /// Re-executes as the given user, dropping `root` privileges. Returns only on failure.
-pub fn as_user(user: u32, group: u32, arguments: &[String]) -> io::Error {
+pub fn reexec_as_user(user: u32, group: u32, arguments: &[String]) -> io::Error {
     match this_program("lictor".into(), arguments.iter().map(OsString::from)) {
         Ok(mut program) => program.uid(user).gid(group).exec(),
         Err(error) => error,

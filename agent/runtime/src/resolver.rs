@@ -25,9 +25,9 @@ const STACK_BYTES: usize = 256 << 10;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Answer = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
-type Pending = watch::Receiver<Option<Answer>>;
+type PendingLookup = watch::Receiver<Option<Answer>>;
 
-static SYSTEM: LazyLock<Arc<Resolver>> = LazyLock::new(|| Resolver::new(ask_system));
+static SYSTEM_RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(|| Resolver::new(system_lookup));
 
 /// The addresses of a host name or IP address, with `port`.
 ///
@@ -38,7 +38,7 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![(address, port).into()]);
     }
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the name server did not respond");
-    let mut addresses = timeout(TIMEOUT, SYSTEM.resolve(host)).await.map_err(timed_out)??;
+    let mut addresses = timeout(TIMEOUT, SYSTEM_RESOLVER.resolve(host)).await.map_err(timed_out)??;
     addresses.iter_mut().for_each(|address| address.set_port(port));
     Ok(addresses)
 }
@@ -55,13 +55,13 @@ pub async fn resolve_address(address: &str) -> io::Result<Vec<SocketAddr>> {
 
 /// Watches the number of lookups that have waited for a thread for more than a second.
 pub fn delayed_lookups() -> watch::Receiver<usize> {
-    SYSTEM.threads.delayed()
+    SYSTEM_RESOLVER.threads.watch_delayed_jobs()
 }
 
 struct Resolver {
     ask: fn(&str) -> io::Result<Vec<SocketAddr>>,
     threads: Arc<FairQueue>,
-    pending: Mutex<BTreeMap<String, Pending>>,
+    pending: Mutex<BTreeMap<String, PendingLookup>>,
 }
 
 impl Resolver {
@@ -69,7 +69,7 @@ impl Resolver {
         Arc::new(Resolver { ask, threads: FairQueue::new(THREADS_MAX), pending: Mutex::default() })
     }
 
-    fn pending(&self) -> MutexGuard<'_, BTreeMap<String, Pending>> {
+    fn pending(&self) -> MutexGuard<'_, BTreeMap<String, PendingLookup>> {
         self.pending.lock()
     }
 
@@ -83,7 +83,7 @@ impl Resolver {
         answer.unwrap_or(Ok(Vec::new())).map_err(|(kind, message)| io::Error::new(kind, message))
     }
 
-    async fn start(self: &Arc<Self>, name: &str) -> io::Result<Pending> {
+    async fn start(self: &Arc<Self>, name: &str) -> io::Result<PendingLookup> {
         // `localhost` needs no name server, so its lookup does not queue behind lookups that need a name server.
         let permit = if is_localhost(name) { None } else { Some(self.threads.acquire(name.to_owned(), 1).await) };
         let mut pending = self.pending();
@@ -110,7 +110,7 @@ fn is_localhost(name: &str) -> bool {
     name.strip_suffix('.').unwrap_or(name).eq_ignore_ascii_case("localhost")
 }
 
-fn ask_system(name: &str) -> io::Result<Vec<SocketAddr>> {
+fn system_lookup(name: &str) -> io::Result<Vec<SocketAddr>> {
     if is_localhost(name) {
         return Ok(localhost(&String::from_utf8_lossy(&fs::read("/etc/hosts").unwrap_or_default())));
     }

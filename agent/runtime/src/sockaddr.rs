@@ -71,7 +71,7 @@ fn stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
                 rest = rest[1..].trim_start();
                 continue;
             }
-            '"' => quoted(&rest[1..]).ok_or_else(|| format!("the string {rest} has no closing quote"))?,
+            '"' => parse_quoted_string(&rest[1..]).ok_or_else(|| format!("the string {rest} has no closing quote"))?,
             '`' => {
                 let (word, after) =
                     rest[1..].split_once('`').ok_or_else(|| format!("the string {rest} has no closing quote"))?;
@@ -90,7 +90,7 @@ fn stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
 }
 
 /// Parses a string up to its closing quote, and returns it with the remaining text.
-fn quoted(text: &str) -> Option<(String, &str)> {
+fn parse_quoted_string(text: &str) -> Option<(String, &str)> {
     let mut word = String::new();
     let mut characters = text.char_indices();
     while let Some((at, character)) = characters.next() {
@@ -113,20 +113,24 @@ fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String
     Ok(match words {
         ["GetAllInterfaces"] => Value::Interfaces(host.iter().collect()),
         ["GetDefaultInterfaces"] => Value::Interfaces(all(&|found| found.default_route)),
-        ["GetPrivateInterfaces"] => Value::Interfaces(routed(all(&is_special))),
-        ["GetPublicInterfaces"] => Value::Interfaces(routed(all(&|found| !is_special(found)))),
-        ["GetPrivateIP"] => Value::Text(first(&routed(all(&is_special)), address)),
-        ["GetPublicIP"] => Value::Text(first(&routed(all(&|found| !is_special(found))), address)),
-        ["GetPrivateIPs"] => {
-            Value::Text(join(&by_type_and_size(all(&|found| is_special(found) && is_forwardable(found))), address, " "))
+        ["GetPrivateInterfaces"] => Value::Interfaces(routable_addresses(all(&is_special))),
+        ["GetPublicInterfaces"] => Value::Interfaces(routable_addresses(all(&|found| !is_special(found)))),
+        ["GetPrivateIP"] => Value::Text(format_first_address(&routable_addresses(all(&is_special)), address)),
+        ["GetPublicIP"] => {
+            Value::Text(format_first_address(&routable_addresses(all(&|found| !is_special(found))), address))
         }
-        ["GetPublicIPs"] => Value::Text(join(&by_type_and_size(all(&|found| !is_special(found))), address, " ")),
+        ["GetPrivateIPs"] => Value::Text(join(
+            &sort_by_type_and_size(all(&|found| is_special(found) && is_forwardable(found))),
+            address,
+            " ",
+        )),
+        ["GetPublicIPs"] => Value::Text(join(&sort_by_type_and_size(all(&|found| !is_special(found))), address, " ")),
         ["GetInterfaceIP", pattern] => {
             let mut found = named(pattern)?;
             found.retain(|found| is_forwardable(found));
-            Value::Text(first(&by_type_and_size(found), address))
+            Value::Text(format_first_address(&sort_by_type_and_size(found), address))
         }
-        ["GetInterfaceIPs", pattern] => Value::Text(join(&by_type_and_size(named(pattern)?), address, " ")),
+        ["GetInterfaceIPs", pattern] => Value::Text(join(&sort_by_type_and_size(named(pattern)?), address, " ")),
         [] => return Err("the expression is empty".to_owned()),
         other => {
             return Err(format!(
@@ -139,13 +143,13 @@ fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String
 
 /// Keeps the forwardable addresses of interfaces that are up, and sorts the addresses of the default route's interface
 /// first.
-fn routed(mut found: Vec<&Interface>) -> Vec<&Interface> {
+fn routable_addresses(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found.retain(|found| is_forwardable(found) && found.flags & UP != 0);
     sort(&mut found, &[(by_default, false), (by_type, false), (by_size, false)]);
     found
 }
 
-fn by_type_and_size(mut found: Vec<&Interface>) -> Vec<&Interface> {
+fn sort_by_type_and_size(mut found: Vec<&Interface>) -> Vec<&Interface> {
     sort(&mut found, &[(by_type, false), (by_size, false)]);
     found
 }
@@ -168,9 +172,9 @@ fn apply<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>,
         }
         ["limit", count] => found.truncate(number(count)?),
         ["offset", count] => skip(&mut found, number(count)?)?,
-        ["unique", "address"] => found.dedup_by(|one, before| one.with_prefix() == before.with_prefix()),
+        ["unique", "address"] => found.dedup_by(|one, before| one.to_cidr_string() == before.to_cidr_string()),
         ["unique", "name"] => found.dedup_by(|one, before| one.name == before.name),
-        ["attr", key] => return Ok(Value::Text(first(&found, attribute(key)?))),
+        ["attr", key] => return Ok(Value::Text(format_first_address(&found, attribute(key)?))),
         ["join", key, separator] => return Ok(Value::Text(join(&found, attribute(key)?, separator))),
         other => {
             return Err(format!(
@@ -229,7 +233,7 @@ fn network(found: &Interface) -> IpAddr {
 }
 
 /// Formats the first address, or returns an empty string if there is none.
-fn first(found: &[&Interface], print: Attribute) -> String {
+fn format_first_address(found: &[&Interface], print: Attribute) -> String {
     found.first().map(|found| print(found)).unwrap_or_default()
 }
 

@@ -174,7 +174,7 @@ impl Block {
     ///
     /// # Errors
     /// As [`Block::text`], or a block has no label.
-    pub fn labeled(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
+    pub fn labeled_blocks(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
         let mut found = Vec::new();
         for part in block_occurrences(&value) {
@@ -205,12 +205,12 @@ impl Block {
     }
 
     /// Returns whether the key holds a string rather than a block.
-    pub fn is_plain(&self, key: &str) -> bool {
+    pub fn holds_string(&self, key: &str) -> bool {
         matches!(self.keys.get(key), Some(Value::String(_)))
     }
 
     /// The full names of the keys that have not been read.
-    pub fn unread(&self) -> Vec<String> {
+    pub fn unread_keys(&self) -> Vec<String> {
         self.keys.keys().map(|key| self.name(key)).collect()
     }
 

@@ -9,10 +9,10 @@ use agent_core::doctor::DataFault;
 use agent_render::Dependency;
 use tokio::time::Instant;
 
-use super::watcher::{Reason, Update};
+use super::watcher::{DependencyError, Update};
 
 /// Returns how long reads of a dependency may fail before the failure is reported as an error.
-fn grace(fault: DataFault) -> Duration {
+fn grace_period(fault: DataFault) -> Duration {
     match fault {
         // A file is not read again until it changes.
         DataFault::File => Duration::ZERO,
@@ -22,7 +22,7 @@ fn grace(fault: DataFault) -> Duration {
     }
 }
 
-struct Streak {
+struct FailureStreak {
     fault: DataFault,
     since: Instant,
     /// The error to report, set by the first attempt that fails after the grace period.
@@ -31,7 +31,7 @@ struct Streak {
 
 /// The dependencies whose last attempt failed.
 #[derive(Default)]
-pub struct DataErrors(BTreeMap<Arc<Dependency>, Streak>);
+pub struct DataErrors(BTreeMap<Arc<Dependency>, FailureStreak>);
 
 impl DataErrors {
     /// Records the result of an attempt.
@@ -39,23 +39,23 @@ impl DataErrors {
         match update {
             Update::Known(dependency, _) | Update::Recovered(dependency) => _ = self.0.remove(dependency),
             Update::Failed(dependency, reason, _) | Update::RetriesExhausted(dependency, reason) => {
-                self.failed(dependency, reason, now);
+                self.record_failure(dependency, reason, now);
             }
         }
     }
 
-    fn failed(&mut self, dependency: &Arc<Dependency>, reason: &Reason, now: Instant) {
+    fn record_failure(&mut self, dependency: &Arc<Dependency>, reason: &DependencyError, now: Instant) {
         let fault = match **dependency {
             Dependency::Vault(_) => DataFault::Vault,
             Dependency::File { .. } => DataFault::File,
             _ if reason.is_denial => DataFault::Denied,
             _ => DataFault::Unavailable,
         };
-        let streak = self.0.entry(Arc::clone(dependency)).or_insert(Streak { fault, since: now, error: None });
+        let streak = self.0.entry(Arc::clone(dependency)).or_insert(FailureStreak { fault, since: now, error: None });
         if streak.fault != fault {
             (streak.fault, streak.since) = (fault, now);
         }
-        if now - streak.since >= grace(fault) {
+        if now - streak.since >= grace_period(fault) {
             streak.error = Some(DataError { fault, message: format!("{dependency}: {reason}") });
         }
     }
@@ -80,8 +80,9 @@ mod tests {
     #[test]
     fn a_read_failure_becomes_an_error_only_after_the_grace_period() {
         let key = Arc::new(Dependency::Key { path: "k".to_owned(), datacenter: String::new() });
-        let failed =
-            |is_denial| Update::Failed(Arc::clone(&key), Reason { text: "no".to_owned(), is_denial }, Duration::ZERO);
+        let failed = |is_denial| {
+            Update::Failed(Arc::clone(&key), DependencyError { text: "no".to_owned(), is_denial }, Duration::ZERO)
+        };
         let (mut errors, start) = (DataErrors::default(), Instant::now());
         for (second, update, expected) in [
             (0, failed(false), None),

@@ -94,7 +94,7 @@ impl Groups {
     }
 
     /// Records a template's output. The group's files are replaced once all of its templates have output.
-    pub fn take(&mut self, runner: &Runner, name: &str, place: usize, product: RenderedOutput) {
+    pub fn record_output(&mut self, runner: &Runner, name: &str, place: usize, product: RenderedOutput) {
         if let Some(running) = self.groups.get(name) {
             let mut latest = running.latest.lock();
             latest.products.insert(place, product);
@@ -104,7 +104,7 @@ impl Groups {
     }
 
     /// Retries replacing the files of a group.
-    pub fn repeat(&mut self, runner: &Runner, name: &str) {
+    pub fn retry_replacement(&mut self, runner: &Runner, name: &str) {
         if let Some(running) = self.groups.get(name).filter(|running| !running.is_busy) {
             running.latest.lock().is_new = true;
         }

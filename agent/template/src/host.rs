@@ -98,9 +98,9 @@ impl Host for SystemHost {
         let (done, ended) = mpsc::channel();
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
         // Drain both pipes while the plugin runs, or the plugin could block on a full pipe.
-        let readers = Builder::new().spawn(move || read(stderr)).and_then(|errors| {
+        let readers = Builder::new().spawn(move || read_plugin_pipe(stderr)).and_then(|errors| {
             // The receiver is gone if the plugin timed out.
-            Builder::new().spawn(move || drop(done.send(read(stdout)))).map(|_| errors)
+            Builder::new().spawn(move || drop(done.send(read_plugin_pipe(stdout)))).map(|_| errors)
         });
         let printed = ended.recv_timeout(PLUGIN_TIMEOUT);
         if printed.is_err()
@@ -172,7 +172,7 @@ fn service_records(name: &str) -> Option<Vec<(String, [u16; 3])>> {
     Some(services.collect())
 }
 
-fn read(from: Option<impl Read>) -> Vec<u8> {
+fn read_plugin_pipe(from: Option<impl Read>) -> Vec<u8> {
     let mut read = Vec::new();
     if let Some(from) = from {
         // Treat a read error as the end of the output.

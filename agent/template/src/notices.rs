@@ -34,7 +34,7 @@ impl Notices {
 
     /// Logs a failed query. The first failure with a given cause in a retry round is a warning, and later failures are
     /// debug messages.
-    pub fn retrying(&mut self, dependency: &Dependency, reason: &str, wait: Duration) {
+    pub fn log_failed_query(&mut self, dependency: &Dependency, reason: &str, wait: Duration) {
         let now = Instant::now();
         self.rounds.retain(|_, end| *end > now);
         // The start of a query's error may contain its URL, which differs for each key.

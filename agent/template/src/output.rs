@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::group::{Groups, Replacement, group_display_name};
 use super::program;
 use super::receipts;
-use super::retries::{Retries, is_shortage};
+use super::retries::{Retries, is_temporary_write_error};
 use super::runner::Runner;
 use super::settings::TemplateSettings;
 use super::staging::{
@@ -65,7 +65,7 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// A template with `error_fatal` failed.
-    pub async fn take(&mut self, made: Vec<(usize, RenderedOutput)>) -> Result<bool, String> {
+    pub async fn write_and_run_commands(&mut self, made: Vec<(usize, RenderedOutput)>) -> Result<bool, String> {
         if self.runner.states.as_ref().is_some_and(|states| states.is_frozen()) {
             return Ok(false);
         }
@@ -79,7 +79,7 @@ impl<'a> Output<'a> {
             self.note_rendered(place);
             match template.group.is_empty() || self.runner.is_dry {
                 true => _ = single.insert(place, Arc::new(product)),
-                false => self.groups.take(self.runner, &template.group, place, product),
+                false => self.groups.record_output(self.runner, &template.group, place, product),
             }
         }
         self.write(single).await
@@ -89,7 +89,7 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// Returns the error if the template has `error_fatal` set.
-    pub fn failed(&self, place: usize, reason: String) -> Result<(), String> {
+    pub fn record_template_error(&self, place: usize, reason: String) -> Result<(), String> {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.clone(), true));
         }
@@ -97,7 +97,7 @@ impl<'a> Output<'a> {
     }
 
     /// Reports a quarantined template. This is never fatal, so that the other templates keep running.
-    pub fn disabled(&self, place: usize, reason: &str) {
+    pub fn report_quarantined(&self, place: usize, reason: &str) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.to_owned(), true));
         }
@@ -159,8 +159,9 @@ impl<'a> Output<'a> {
         let mut changed = Vec::new();
         let mut writing: JoinSet<(usize, Result<bool, String>)> = JoinSet::new();
         let templates = &self.runner.settings.templates;
-        let owed =
-            made.iter().filter_map(|(place, product)| Some((*place, receipts::owed(&templates[*place], product)?)));
+        let owed = made
+            .iter()
+            .filter_map(|(place, product)| Some((*place, receipts::pending_receipt(&templates[*place], product)?)));
         let owed: BTreeMap<_, _> = owed.collect();
         self.pending_receipts.retain(|place, _| !made.contains_key(place));
         self.unwritten.extend(made.clone());
@@ -183,7 +184,7 @@ impl<'a> Output<'a> {
             }
             let Some(written) = writing.join_next().await else { break };
             let (place, written) = written.map_err(|error| error.to_string())?;
-            let must_retry = written.as_ref().is_err_and(|reason| is_shortage(reason));
+            let must_retry = written.as_ref().is_err_and(|reason| is_temporary_write_error(reason));
             self.rewrites.record(place, !must_retry);
             if !must_retry {
                 self.unwritten.remove(&place);
@@ -198,7 +199,10 @@ impl<'a> Output<'a> {
                 }
                 Err(reason) => {
                     let template = &self.runner.settings.templates[place];
-                    self.failed(place, format!("error rendering {}: {reason}", describe_template(template)))?;
+                    self.record_template_error(
+                        place,
+                        format!("error rendering {}: {reason}", describe_template(template)),
+                    )?;
                 }
             }
         }
@@ -223,7 +227,7 @@ impl<'a> Output<'a> {
     /// Retries the failed writes and commands whose backoff has elapsed. Returns whether any file changed.
     ///
     /// # Errors
-    /// As [`Output::take`].
+    /// As [`Output::record_output`].
     pub async fn retry(&mut self) -> Result<bool, String> {
         let (mut single, runner) = (BTreeMap::new(), self.runner);
         let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
@@ -233,7 +237,7 @@ impl<'a> Output<'a> {
             match self.unwritten.remove(&place) {
                 _ if is_frozen => {}
                 Some(product) => _ = single.insert(place, product),
-                None => self.groups.repeat(runner, &runner.settings.templates[place].group),
+                None => self.groups.retry_replacement(runner, &runner.settings.templates[place].group),
             }
         }
         let is_changed = self.write(single).await?;
@@ -265,7 +269,7 @@ impl<'a> Output<'a> {
             if result.is_ok()
                 && let Some(receipt) = self.pending_receipts.remove(place)
             {
-                receipts::issue(template, receipt);
+                receipts::record_receipt(template, receipt);
             }
             note(self, *place, &result);
             self.retries.record(*place, result.is_ok());
@@ -281,10 +285,10 @@ impl<'a> Output<'a> {
     /// Handles the result of a group's replacement and runs its commands. Returns whether any file changed.
     ///
     /// # Errors
-    /// As [`Output::take`].
-    pub async fn replaced(&mut self, replacement: Replacement) -> Result<bool, String> {
+    /// As [`Output::record_output`].
+    pub async fn finish_group_replacement(&mut self, replacement: Replacement) -> Result<bool, String> {
         let Replacement { name, places, outcome } = replacement;
-        self.rewrites.record(places[0], !outcome.as_ref().is_err_and(|reason| is_shortage(reason)));
+        self.rewrites.record(places[0], !outcome.as_ref().is_err_and(|reason| is_temporary_write_error(reason)));
         let is_changed = match outcome {
             Ok(is_changed) => {
                 places.iter().for_each(|place| self.done[*place] = true);
@@ -295,7 +299,7 @@ impl<'a> Output<'a> {
                 is_changed
             }
             Err(reason) => {
-                self.failed(places[0], format!("{}: {reason}", group_display_name(&name)))?;
+                self.record_template_error(places[0], format!("{}: {reason}", group_display_name(&name)))?;
                 false
             }
         };

@@ -12,7 +12,7 @@ use super::quarantine::Quarantines;
 use super::settings::{Settings, TemplateSettings};
 
 /// The parsed templates, ready to run.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedTemplates {
     pub renderer: Renderer,
     /// The configuration index of each template in `renderer`.
     pub places: Vec<usize>,
@@ -33,10 +33,10 @@ pub fn check_templates(settings: &Settings) -> Result<(), String> {
 }
 
 /// Reads all templates. `identity` is the node and datacenter that are passed to plugins.
-pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -> Result<Prepared, String> {
+pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -> Result<PreparedTemplates, String> {
     let renderer = Renderer::new(Vec::new());
     let (places, unusable, quarantines, disabled) = Default::default();
-    let mut prepared = Prepared { renderer, places, by_plugin: Vec::new(), unusable, quarantines, disabled };
+    let mut prepared = PreparedTemplates { renderer, places, by_plugin: Vec::new(), unusable, quarantines, disabled };
     let mut sources = Vec::new();
     for (place, template) in settings.templates.iter().enumerate() {
         let read = match template.renderer.as_str() {
@@ -62,7 +62,7 @@ pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -
 }
 
 /// Reads and parses a template for the renderer.
-pub(crate) fn source(settings: &TemplateSettings) -> Result<Source, String> {
+pub(crate) fn load_template_source(settings: &TemplateSettings) -> Result<Source, String> {
     parse(settings, &contents(settings)?)
 }
 

@@ -51,7 +51,7 @@ pub fn spawn(
         let mut command = Command::new(words.first().copied().unwrap_or_default());
         command.args(words.get(1..).unwrap_or_default()).env_clear().envs(environment(&exec.env, variables));
         configure(command.kill_on_drop(true), is_shell);
-        let child = command.spawn().map_err(|error| explain(exec, &error))?;
+        let child = command.spawn().map_err(|error| describe_spawn_error(exec, &error))?;
         agent_runtime::open_files::restore_limit(child.id());
         Ok((child, is_shell))
     };
@@ -94,7 +94,7 @@ fn environment(chosen: &Environment, variables: &Variables) -> Variables {
     all
 }
 
-fn explain(exec: &Exec, error: &std::io::Error) -> String {
+fn describe_spawn_error(exec: &Exec, error: &std::io::Error) -> String {
     Script { args: exec.command.clone(), shell: false }.explain(error)
 }
 

@@ -1,7 +1,7 @@
 //! Keeps templates that have crashed the agent from running; see [`agent_runtime::crash_guard`].
 
 use agent_core::digest::Digest;
-use agent_runtime::crash_guard::{self, Quarantine, Running};
+use agent_runtime::crash_guard::{self, CrashAttributionGuard, Quarantine};
 use tokio::time::Instant;
 
 /// The quarantine state of each template, indexed by the template's position in the renderer.
@@ -20,7 +20,7 @@ impl Quarantines {
     }
 
     /// Marks the start of a template's render for the crash guard. Returns `None` if the template is in quarantine.
-    pub(crate) fn enter(&mut self, position: usize) -> Option<Running> {
+    pub(crate) fn enter(&mut self, position: usize) -> Option<CrashAttributionGuard> {
         let (digest, quarantine) = &mut self.templates[position];
         quarantine.take_if(|quarantine| quarantine.until <= Instant::now());
         quarantine.is_none().then(|| crash_guard::enter(*digest))

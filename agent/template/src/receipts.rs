@@ -24,7 +24,7 @@ impl PartialEq for Receipts {
 
 /// Returns the receipt to record once the commands succeed for `product`, and removes the template's previous receipt.
 /// Returns `None` if the template uses no receipts or already has this receipt.
-pub(crate) fn owed(template: &TemplateSettings, product: &RenderedOutput) -> Option<Digest> {
+pub(crate) fn pending_receipt(template: &TemplateSettings, product: &RenderedOutput) -> Option<Digest> {
     let TemplateSettings { renderer, config, contents, perms, check, exec, destination, .. } = template;
     let receipts = template.receipts.as_ref()?;
     let command = exec.as_ref().map(|exec| (&exec.command, exec.timeout));
@@ -38,7 +38,7 @@ pub(crate) fn owed(template: &TemplateSettings, product: &RenderedOutput) -> Opt
 }
 
 /// Records that a template's commands have succeeded.
-pub(crate) fn issue(template: &TemplateSettings, receipt: Digest) {
+pub(crate) fn record_receipt(template: &TemplateSettings, receipt: Digest) {
     if let Some(receipts) = &template.receipts {
         receipts.0.send_modify(|all| _ = all.insert(template.destination.clone(), receipt));
     }

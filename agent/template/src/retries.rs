@@ -13,7 +13,7 @@ const BACKOFF: Retry = Retry { attempts: 0, backoff: Duration::from_secs(2), max
 
 /// Returns whether the error message of a failed write names a temporary cause, such as a full disk. Writes with other
 /// failures, such as a rejected check or a reload that was rolled back, must not be retried.
-pub fn is_shortage(reason: &str) -> bool {
+pub fn is_temporary_write_error(reason: &str) -> bool {
     let causes = [Errno::NOSPC, Errno::DQUOT, Errno::ROFS, Errno::IO, Errno::MFILE, Errno::NFILE];
     let reason = reason.to_lowercase();
     causes.into_iter().any(|cause| reason.contains(&io_error(&cause.into()).to_lowercase()))

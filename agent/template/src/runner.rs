@@ -18,7 +18,7 @@ use super::host::SystemHost;
 use super::notices::Notices;
 use super::output::Output;
 use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
-use super::prepare::{Prepared, prepare};
+use super::prepare::{PreparedTemplates, prepare};
 use super::program::Variables;
 use super::quarantine::Quarantines;
 use super::settings::Settings;
@@ -94,7 +94,7 @@ pub struct Runner {
 /// The renderer and dependency watches of a running session.
 struct SessionWatches {
     renderer: Renderer,
-    /// The configuration index of each template in `renderer`, as in [`Prepared`].
+    /// The configuration index of each template in `renderer`, as in [`PreparedTemplates`].
     places: Vec<usize>,
     quarantines: Quarantines,
     tasks: BTreeMap<Arc<Dependency>, Task>,
@@ -133,7 +133,7 @@ impl Runner {
         let mut program = None;
         let ended = self.run_templates(prepared, &mut program, controls).await.unwrap_or_else(Exit::Failed);
         let Some(program) = &mut program else { return ended };
-        if !program.end(controls).await.stop {
+        if !program.stop_process_group(controls).await.stop {
             return ended;
         }
         // The stop request has been consumed, so the caller must not start another session.
@@ -145,16 +145,16 @@ impl Runner {
 
     async fn run_templates(
         &self,
-        prepared: Prepared,
+        prepared: PreparedTemplates,
         program: &mut Option<SupervisedProcess>,
         controls: &mut mpsc::Receiver<Control>,
     ) -> Result<Exit, String> {
         let mut output = Output::new(self).await?;
         for (place, reason) in &prepared.unusable {
-            output.failed(*place, reason.clone())?;
+            output.record_template_error(*place, reason.clone())?;
         }
         for (place, reason) in &prepared.disabled {
-            output.disabled(*place, reason);
+            output.report_quarantined(*place, reason);
         }
         let ended = self.render_all(prepared, &mut output, program, controls).await;
         output.stop().await;
@@ -163,7 +163,7 @@ impl Runner {
 
     async fn render_all(
         &self,
-        mut prepared: Prepared,
+        mut prepared: PreparedTemplates,
         output: &mut Output<'_>,
         program: &mut Option<SupervisedProcess>,
         controls: &mut mpsc::Receiver<Control>,
@@ -181,7 +181,7 @@ impl Runner {
             while let Ok((place, made)) = made.try_recv() {
                 self.add_plugin_result(place, made, &mut products, output)?;
             }
-            is_changed |= output.take(products).await?;
+            is_changed |= output.write_and_run_commands(products).await?;
             if output.is_complete() {
                 if let Some(manager) = untold.take() {
                     manager.notify_state(State::Ready);
@@ -216,11 +216,11 @@ impl Runner {
                            Some((place, made)) = made.recv() => {
                                let mut products = Vec::new();
                                self.add_plugin_result(place, made, &mut products, output)?;
-                               is_changed |= output.take(products).await?;
+                               is_changed |= output.write_and_run_commands(products).await?;
                                None
                            }
                            replacement = output.next_group() => {
-                               is_changed |= output.replaced(replacement).await?;
+                               is_changed |= output.finish_group_replacement(replacement).await?;
                                None
                            }
                            () = sleep_until(due) => None,
@@ -237,7 +237,7 @@ impl Runner {
     /// Creates the watch state for the first render.
     fn start_watches(
         &self,
-        prepared: Prepared,
+        prepared: PreparedTemplates,
         options: Arc<QueryOptions>,
         tx: mpsc::Sender<Update>,
     ) -> SessionWatches {
@@ -246,7 +246,7 @@ impl Runner {
             (vault, Task(task.abort_handle()))
         });
         let (tasks, data_errors) = Default::default();
-        let Prepared { renderer, places, quarantines, .. } = prepared;
+        let PreparedTemplates { renderer, places, quarantines, .. } = prepared;
         SessionWatches {
             renderer,
             places,
@@ -286,7 +286,7 @@ impl Runner {
         for new in step.watch {
             let (data, options) = (Arc::clone(&self.data), Arc::clone(&followed.options));
             let task = match followed.vault.as_ref().filter(|_| matches!(*new, Dependency::Vault(_))) {
-                Some((vault, _)) => tokio::spawn(Arc::clone(vault).follow(Arc::clone(&new), followed.tx.clone())),
+                Some((vault, _)) => tokio::spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), followed.tx.clone())),
                 None => tokio::spawn(watch_dependency(data, Arc::clone(&new), options, followed.tx.clone())),
             };
             followed.tasks.insert(new, Task(task.abort_handle()));
@@ -295,7 +295,7 @@ impl Runner {
         let places = &followed.places;
         for (place, error) in step.failed {
             let name = self.settings.templates[places[place]].name();
-            output.failed(places[place], format!("{name}: {error}"))?;
+            output.record_template_error(places[place], format!("{name}: {error}"))?;
         }
         if let Some(states) = &self.states {
             for (place, waits_for) in step.waiting {
@@ -304,7 +304,11 @@ impl Runner {
                 states.note(places[place], |state| (state.waits_for, state.waits_for_vault) = (waits_for, needs_vault));
             }
         }
-        Ok(step.rendered.into_iter().map(|(place, rendering)| self.to_product(places[place], rendering)).collect())
+        Ok(step
+            .rendered
+            .into_iter()
+            .map(|(place, rendering)| self.to_rendered_output(places[place], rendering))
+            .collect())
     }
 
     /// Sets each template's data error to the error of its first failing dependency, or clears the data error if no
@@ -353,7 +357,7 @@ impl Runner {
         templates.into_iter().map(start).collect()
     }
 
-    fn to_product(&self, place: usize, rendering: Rendering) -> (usize, RenderedOutput) {
+    fn to_rendered_output(&self, place: usize, rendering: Rendering) -> (usize, RenderedOutput) {
         (place, RenderedOutput::of_template(rendering, &self.settings.templates[place].destination))
     }
 
@@ -367,7 +371,7 @@ impl Runner {
         let template = &self.settings.templates[place];
         match made {
             Ok(files) => products.push((place, RenderedOutput::of_plugin(files, &template.destination))),
-            Err(reason) => output.failed(place, format!("{}: {reason}", template.name()))?,
+            Err(reason) => output.record_template_error(place, format!("{}: {reason}", template.name()))?,
         }
         Ok(())
     }
@@ -381,7 +385,7 @@ impl Runner {
             {
                 return Err(format!("{dependency}: {reason}"));
             }
-            Update::Failed(dependency, reason, wait) => notices.retrying(&dependency, &reason.text, wait),
+            Update::Failed(dependency, reason, wait) => notices.log_failed_query(&dependency, &reason.text, wait),
             Update::RetriesExhausted(dependency, reason) => return Err(format!("{dependency}: {reason}")),
         }
         Ok(())
@@ -408,7 +412,7 @@ async fn reload(
 /// Waits for the supervised process to exit and returns its exit code.
 async fn wait_for_process_exit(program: &mut Option<SupervisedProcess>) -> u8 {
     match program {
-        Some(program) => program.ended().await,
+        Some(program) => program.wait_for_exit().await,
         None => std::future::pending().await,
     }
 }

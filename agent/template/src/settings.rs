@@ -205,10 +205,10 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut warnings = Vec::new();
     let consul = all.block("consul")?.map(consul).transpose()?.unwrap_or_default();
     let vault = all.block("vault")?.map(VaultSettings::decode).transpose()?.flatten();
-    let wait = wait(&mut all)?;
+    let wait = decode_wait(&mut all)?;
     let delimiters = match all.block("default_delimiters")? {
         Some(mut block) => {
-            let delimiters = delimiters(&mut block, ["left", "right"], &Delimiters::default())?;
+            let delimiters = decode_delimiters(&mut block, ["left", "right"], &Delimiters::default())?;
             block.finish()?;
             delimiters
         }
@@ -218,10 +218,10 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     let defaults = Defaults { wait, delimiters, error_fatal: error_fatal.unwrap_or(true), has_vault: vault.is_some() };
     let templates = all.blocks("template")?;
     let templates: Vec<TemplateSettings> =
-        templates.into_iter().map(|block| template(block, &defaults)).collect::<Result<_, _>>()?;
+        templates.into_iter().map(|block| decode_template(block, &defaults)).collect::<Result<_, _>>()?;
     let mut groups = BTreeMap::new();
-    for (name, block) in all.labeled("template_group")? {
-        groups.insert(name, group(block)?);
+    for (name, block) in all.labeled_blocks("template_group")? {
+        groups.insert(name, decode_group(block)?);
     }
     let exec = match all.block("exec")? {
         Some(block) => exec(block, Duration::ZERO)?,
@@ -251,7 +251,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
         reload_signal: signal(&mut all, "reload_signal", Some(Signal::HUP))?,
         kill_signal: signal(&mut all, "kill_signal", Some(Signal::INT))?,
         pid_file: all.text("pid_file")?.filter(|path| !path.is_empty()),
-        log: log(&mut all)?,
+        log: decode_log_options(&mut all)?,
         warnings,
     };
     all.finish()?;
@@ -259,7 +259,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
 }
 
 /// Decodes the log options. Logs go to standard error, and also to `log_file` and `syslog` if set.
-fn log(all: &mut Block) -> Result<LogOptions, String> {
+fn decode_log_options(all: &mut Block) -> Result<LogOptions, String> {
     let written = all.text("log_level")?.unwrap_or_else(|| "warn".to_owned());
     let level = match written.to_lowercase().as_str() {
         "warning" => Some(Level::Warn),
@@ -292,8 +292,8 @@ fn log(all: &mut Block) -> Result<LogOptions, String> {
 }
 
 /// Decodes `wait { min = "5s" max = "10s" }` or `wait = "5s:10s"`.
-fn wait(block: &mut Block) -> Result<Option<Wait>, String> {
-    if block.is_plain("wait") {
+fn decode_wait(block: &mut Block) -> Result<Option<Wait>, String> {
+    if block.holds_string("wait") {
         let written = block.text("wait")?.unwrap_or_default();
         return parse_wait(&written).map_err(|reason| format!("{}: {reason}", block.name("wait")));
     }
@@ -324,14 +324,14 @@ fn parse_wait(written: &str) -> Result<Option<Wait>, String> {
     Ok((!min.is_zero()).then_some(Wait { min, max }))
 }
 
-fn delimiters(block: &mut Block, keys: [&'static str; 2], usual: &Delimiters) -> Result<Delimiters, String> {
+fn decode_delimiters(block: &mut Block, keys: [&'static str; 2], usual: &Delimiters) -> Result<Delimiters, String> {
     let [left, right] = keys;
     let given =
         |text: Option<String>, usual: &str| text.filter(|text| !text.is_empty()).unwrap_or_else(|| usual.to_owned());
     Ok(Delimiters { left: given(block.text(left)?, &usual.left), right: given(block.text(right)?, &usual.right) })
 }
 
-fn group(mut block: Block) -> Result<Group, String> {
+fn decode_group(mut block: Block) -> Result<Group, String> {
     let given = |text: Option<String>| text.filter(|text| !text.is_empty());
     let limit = block.number("reload_limit")?.filter(|limit| *limit > 0);
     let found = Group {
@@ -353,7 +353,7 @@ struct Defaults {
     has_vault: bool,
 }
 
-fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, String> {
+fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, String> {
     let text = |found: Option<String>| found.unwrap_or_default();
     let perms = block.mode("perms")?.filter(|mode| *mode != 0);
     let command_timeout = block.duration("command_timeout")?.unwrap_or(Duration::from_secs(30));
@@ -362,7 +362,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
         Some(inner) => exec(inner, command_timeout)?,
         None => None,
     };
-    let own_wait = block.is_plain("wait") || !matches!(block.clone().block("wait"), Ok(None));
+    let own_wait = block.holds_string("wait") || !matches!(block.clone().block("wait"), Ok(None));
     let check = block.text("check")?.filter(|command| !command.is_empty());
     let destination = text(block.text("destination")?);
     // `uid` and `gid` are the older names. -1 means unchanged.
@@ -384,7 +384,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
         backup: block.bool("backup")?.unwrap_or(false),
         exec: inner.or(command.map(|command| Exec { command, timeout: command_timeout, ..Exec::default() })),
         error_fatal: block.bool("error_fatal")?.unwrap_or(defaults.error_fatal),
-        delimiters: delimiters(&mut block, ["left_delimiter", "right_delimiter"], &defaults.delimiters)?,
+        delimiters: decode_delimiters(&mut block, ["left_delimiter", "right_delimiter"], &defaults.delimiters)?,
         options: Options {
             error_on_missing_key: block.bool("error_on_missing_key")?.unwrap_or(false),
             denied: [block.texts("function_denylist")?, block.texts("function_blacklist")?]
@@ -399,7 +399,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
         },
         is_confined: false,
         receipts: None,
-        wait: if own_wait { wait(&mut block)? } else { defaults.wait },
+        wait: if own_wait { decode_wait(&mut block)? } else { defaults.wait },
     };
     let (source, contents) = (block.name("source"), block.name("contents"));
     let (destination, for_each) = (block.name("destination"), block.name("for_each"));
@@ -434,7 +434,7 @@ fn template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, S
 ///
 /// # Errors
 /// The source is empty.
-pub fn template_flag(written: &str) -> Result<Value, String> {
+pub fn parse_template_flag(written: &str) -> Result<Value, String> {
     let mut parts = written.splitn(3, ':');
     let source = parts.next().unwrap_or_default();
     if source.is_empty() {
@@ -551,7 +551,7 @@ mod tests {
         write("a.hcl", "\u{feff}consul { address = \"a\" token = \"t\" }\r\ntemplate { source = \"1\" }\r\n");
         write("b.json", r#"{"consul": {"address": "b"}, "template": [{"source": "2", "template_group": "web"}]}"#);
         write("c.hcl", "template_group \"web\" {}\n");
-        let flags = json!({"template": [template_flag("3:out:run: it").expect("it is right")], "once": true});
+        let flags = json!({"template": [parse_template_flag("3:out:run: it").expect("it is right")], "once": true});
         let path = folder.path().display().to_string();
         let settings = load(&[path], flags.as_object().expect("an object")).expect("all are right");
         assert_eq!((settings.consul.address.as_deref(), settings.consul.token.as_deref()), (Some("b"), Some("t")));

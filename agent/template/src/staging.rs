@@ -80,7 +80,7 @@ impl RenderedOutput {
     }
 
     /// Returns the destination files that have a path. A template without a destination writes only additional files.
-    fn own(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
+    fn destination_files(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
         self.own.iter().filter(|(path, _)| !path.is_empty())
     }
 }
@@ -108,7 +108,7 @@ fn target(template: &TemplateSettings, path: &str) -> Target {
 /// A file can't be written. The message includes the path.
 pub fn write(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
     let mut changed = write_extra_files(template, product)?;
-    for (path, text) in product.own() {
+    for (path, text) in product.destination_files() {
         changed |= super::files::write(&target(template, path), text)?;
     }
     Ok(changed)
@@ -116,7 +116,7 @@ pub fn write(template: &TemplateSettings, product: &RenderedOutput) -> Result<bo
 
 /// Rejects the output of a confined template if a file would leave the sandbox, be hidden or keep a setuid bit. Hidden
 /// names are reserved for staged files and group journals.
-fn confine(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
+fn check_confinement(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     if !template.is_confined {
         return Ok(());
     }
@@ -126,7 +126,7 @@ fn confine(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), 
         fs::create_dir_all(sandbox).map_err(named)?;
     }
     let root = fs::canonicalize(sandbox).map_err(named)?;
-    for path in product.own().map(|(path, _)| path).chain(product.files.iter().map(|file| &file.path)) {
+    for path in product.destination_files().map(|(path, _)| path).chain(product.files.iter().map(|file| &file.path)) {
         let real = resolve_in_sandbox(path, sandbox).map_err(|_| format!("{path}: the path leads out of {sandbox}"))?;
         let below = real.strip_prefix(&root).unwrap_or(&real);
         if below.as_os_str().is_empty() || below.iter().any(|name| name.as_encoded_bytes().starts_with(b".")) {
@@ -141,7 +141,7 @@ fn confine(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), 
 
 /// Writes a template's additional files. This is the first step in writing any template that is not in a group.
 pub fn write_extra_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
-    confine(template, product)?;
+    check_confinement(template, product)?;
     let mut changed = false;
     for file in &product.files {
         let (target, text) = prepare_extra_file(file, &template.options.sandbox)?;
@@ -156,7 +156,7 @@ pub fn stage_destination_files(
     product: &RenderedOutput,
 ) -> Result<Vec<StagedFile>, String> {
     let mut staged = Vec::new();
-    for (path, text) in product.own() {
+    for (path, text) in product.destination_files() {
         staged.extend(stage(&target(template, path), text)?);
     }
     Ok(staged)
@@ -201,7 +201,7 @@ impl Changes {
     /// Converts the changes to file replacements and removals.
     pub fn into_replaced(self) -> impl Iterator<Item = ReplacedFile> {
         let new = self.own.into_iter().chain(self.others).map(StagedFile::into_replaced);
-        new.chain(self.gone.into_iter().map(ReplacedFile::gone))
+        new.chain(self.gone.into_iter().map(ReplacedFile::for_removal))
     }
 }
 
@@ -240,7 +240,7 @@ fn check_base_directory(template: &TemplateSettings, product: &RenderedOutput) -
     if template.create_dest_dirs {
         fs::create_dir_all(folder).map_err(|error| format!("{folder}: {}", io_error(&error)))?;
     }
-    for (path, _) in product.own() {
+    for (path, _) in product.destination_files() {
         resolve_in_sandbox(path, folder)
             .map_err(|_| format!("{path}: the path is outside the for_each directory {folder}"))?;
     }
@@ -267,7 +267,7 @@ fn find_obsolete_files(
         Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
         Err(error) => return Err(said(io_error(&error))),
     };
-    let now: BTreeSet<String> = product.own().map(|(path, _)| path.clone()).collect();
+    let now: BTreeSet<String> = product.destination_files().map(|(path, _)| path.clone()).collect();
     if before == now {
         return Ok((None, Vec::new()));
     }
@@ -304,7 +304,12 @@ mod tests {
     use crate::switch::FileTransaction;
 
     /// Stages one file per element in `folder`, as an agent's `for_each` template would.
-    fn staged(folder: &Path, for_each: &str, names: &[&str], others: Vec<FileToWrite>) -> Vec<ReplacedFile> {
+    fn stage_for_each_files(
+        folder: &Path,
+        for_each: &str,
+        names: &[&str],
+        others: Vec<FileToWrite>,
+    ) -> Vec<ReplacedFile> {
         let destination = format!("{}/{{{{ . }}}}", folder.display());
         let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
         let settings = of_agent(keys.as_object().cloned().expect("an object")).expect("it is right");
@@ -318,7 +323,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let folder = folder.path();
         let replace = |for_each: &str, names: &[&str]| {
-            let switch = FileTransaction::new(folder.join("journal"), staged(folder, for_each, names, Vec::new()));
+            let switch =
+                FileTransaction::new(folder.join("journal"), stage_for_each_files(folder, for_each, names, Vec::new()));
             switch.execute().and_then(|()| switch.finish()).expect("nothing is in the way");
         };
         replace("services", &["a", "b"]);
@@ -337,7 +343,7 @@ mod tests {
         let shown = path.display().to_string();
         let added =
             FileToWrite { path: shown, user, group, mode: DEFAULT_FILE_MODE, appends: true, text: b"2".to_vec() };
-        let all = staged(folder.path(), "services", &[], vec![added]);
+        let all = stage_for_each_files(folder.path(), "services", &[], vec![added]);
         let new = all.iter().find(|file| file.path == path).and_then(|file| file.new.clone());
         assert_eq!(fs::read_to_string(new.expect("it is staged")).ok().as_deref(), Some("12"));
     }

@@ -83,7 +83,7 @@ impl SupervisedProcess {
     }
 
     /// Waits until the process exits, and returns its exit code. This is cancel-safe.
-    pub async fn ended(&mut self) -> u8 {
+    pub async fn wait_for_exit(&mut self) -> u8 {
         self.child.wait().await.map_or(1, exit_code_of)
     }
 
@@ -129,12 +129,12 @@ impl SupervisedProcess {
             self.signal(signal);
             return Ok(None);
         }
-        let mut interruptions = self.end(controls).await;
+        let mut interruptions = self.stop_process_group(controls).await;
         while let Ok(control) = controls.try_recv() {
             interruptions.record(Some(control));
         }
         if interruptions.stop_signal {
-            return Ok(Some(Exit::ChildExited(self.ended().await)));
+            return Ok(Some(Exit::ChildExited(self.wait_for_exit().await)));
         }
         if interruptions.stop {
             return Ok(Some(Exit::Stopped));
@@ -145,7 +145,7 @@ impl SupervisedProcess {
 
     /// Stops the process and then the rest of its group, and forwards signals meanwhile. Kills whatever remains after
     /// the kill timeout.
-    pub async fn end(&mut self, controls: &mut mpsc::Receiver<Control>) -> Interruptions {
+    pub async fn stop_process_group(&mut self, controls: &mut mpsc::Receiver<Control>) -> Interruptions {
         let is_running = self.child.id().is_some();
         if is_running {
             self.signal(self.exec.kill_signal);

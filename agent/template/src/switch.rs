@@ -23,7 +23,7 @@ pub struct ReplacedFile {
 
 impl ReplacedFile {
     /// Describes a file to remove.
-    pub fn gone(path: PathBuf) -> ReplacedFile {
+    pub fn for_removal(path: PathBuf) -> ReplacedFile {
         let mut old = path.file_name().unwrap_or_default().to_owned();
         old.push(".gone");
         let mut name = std::ffi::OsString::from(".");
@@ -104,10 +104,12 @@ impl FileTransaction {
     }
 
     fn run(&self, steps: Vec<Step>) -> Result<(), String> {
-        steps.iter().try_for_each(|step| self.take(step).map_err(|error| self.explain(step, &error)))
+        steps
+            .iter()
+            .try_for_each(|step| self.perform_step(step).map_err(|error| self.describe_step_error(step, &error)))
     }
 
-    fn explain(&self, step: &Step, error: &io::Error) -> String {
+    fn describe_step_error(&self, step: &Step, error: &io::Error) -> String {
         let path = match step {
             Step::Note | Step::Forget => &self.journal,
             Step::Keep(file) | Step::Install(file) | Step::Restore(file) | Step::Clean(file) => &file.path,
@@ -115,7 +117,7 @@ impl FileTransaction {
         format!("{}: {}", path.display(), io_error(error))
     }
 
-    fn take(&self, step: &Step) -> io::Result<()> {
+    fn perform_step(&self, step: &Step) -> io::Result<()> {
         match step {
             Step::Note => {
                 let text = serde_json::to_vec(&self.files).map_err(io::Error::other)?;
@@ -202,7 +204,7 @@ mod tests {
     use super::*;
 
     /// Creates a transaction that replaces two files, creates one and removes one.
-    fn staged_switch() -> (TempDir, FileTransaction) {
+    fn staged_transaction() -> (TempDir, FileTransaction) {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = |name: &str, is_there: bool| {
             let place = |ending: &str| folder.path().join(format!("{name}{ending}"));
@@ -213,7 +215,7 @@ mod tests {
             ReplacedFile { path: place(""), new: Some(place(".new")), old: is_there.then(|| place(".old")) }
         };
         fs::write(folder.path().join("d"), "before").expect("a new file");
-        let gone = ReplacedFile::gone(folder.path().join("d"));
+        let gone = ReplacedFile::for_removal(folder.path().join("d"));
         let files = vec![file("a", true), file("b", false), file("c", true), gone];
         let switch = FileTransaction::new(folder.path().join("journal"), files);
         (folder, switch)
@@ -226,62 +228,62 @@ mod tests {
         (["a", "b", "c", "d"].iter().map(text).collect(), count)
     }
 
-    fn before() -> (Vec<Option<String>>, usize) {
+    fn state_before_transaction() -> (Vec<Option<String>>, usize) {
         let before = Some("before".to_owned());
         (vec![before.clone(), None, before.clone(), before], 3)
     }
 
-    fn after() -> (Vec<Option<String>>, usize) {
+    fn state_after_transaction() -> (Vec<Option<String>>, usize) {
         let after = Some("after".to_owned());
         (vec![after.clone(), after.clone(), after, None], 3)
     }
 
     #[test]
     fn a_transaction_killed_at_any_step_is_rolled_back() {
-        let steps = staged_switch().1.install_steps().len();
+        let steps = staged_transaction().1.install_steps().len();
         for killed in 1..=steps {
-            let (folder, switch) = staged_switch();
+            let (folder, switch) = staged_transaction();
             switch.run(switch.install_steps()[..killed].to_vec()).expect("nothing is in the way");
             assert_eq!(recover(&folder.path().join("journal")), Ok(true), "after {killed} steps");
-            assert_eq!(directory_state(&folder), before(), "after {killed} steps");
+            assert_eq!(directory_state(&folder), state_before_transaction(), "after {killed} steps");
             assert_eq!(recover(&folder.path().join("journal")), Ok(false));
         }
     }
 
     #[test]
     fn a_rollback_killed_at_any_step_is_completed_by_recovery() {
-        let steps = staged_switch().1.rollback_steps().len();
+        let steps = staged_transaction().1.rollback_steps().len();
         for killed in 0..=steps {
-            let (folder, switch) = staged_switch();
+            let (folder, switch) = staged_transaction();
             switch.execute().expect("nothing is in the way");
             switch.run(switch.rollback_steps()[..killed].to_vec()).expect("nothing is in the way");
             recover(&folder.path().join("journal")).expect("nothing is in the way");
-            assert_eq!(directory_state(&folder).0, before().0, "after {killed} steps");
+            assert_eq!(directory_state(&folder).0, state_before_transaction().0, "after {killed} steps");
         }
     }
 
     #[test]
     fn a_committed_transaction_keeps_the_new_files() {
-        let steps = staged_switch().1.commit_steps().len();
+        let steps = staged_transaction().1.commit_steps().len();
         for killed in 1..=steps {
-            let (folder, switch) = staged_switch();
+            let (folder, switch) = staged_transaction();
             switch.execute().expect("nothing is in the way");
             switch.run(switch.commit_steps()[..killed].to_vec()).expect("nothing is in the way");
             assert_eq!(recover(&folder.path().join("journal")), Ok(false));
-            assert_eq!(directory_state(&folder).0, after().0, "after {killed} steps");
+            assert_eq!(directory_state(&folder).0, state_after_transaction().0, "after {killed} steps");
         }
-        let (folder, switch) = staged_switch();
+        let (folder, switch) = staged_transaction();
         switch.execute().expect("nothing is in the way");
         switch.finish().expect("nothing is in the way");
-        assert_eq!(directory_state(&folder), after(), "nothing is left beside them");
+        assert_eq!(directory_state(&folder), state_after_transaction(), "nothing is left beside them");
     }
 
     #[test]
     fn a_failed_transaction_restores_the_previous_files() {
-        let (folder, switch) = staged_switch();
+        let (folder, switch) = staged_transaction();
         fs::remove_file(folder.path().join("c.new")).expect("it is there");
         let reason = switch.execute().expect_err("a file is missing");
         assert!(reason.ends_with("/c: no such file or directory"), "{reason}");
-        assert_eq!(directory_state(&folder), before());
+        assert_eq!(directory_state(&folder), state_before_transaction());
     }
 }

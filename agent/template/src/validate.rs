@@ -5,7 +5,7 @@ use std::cell::Cell;
 use agent_render::language::{FunctionError, Functions};
 use agent_render::{Delimiters, Dialect, Template, Value};
 
-use super::prepare::{contents, source};
+use super::prepare::{contents, load_template_source};
 use super::settings::{Settings, TemplateSettings};
 
 /// Returns one warning for each template that cannot be rendered as configured. Blocks while reading the source files.
@@ -22,7 +22,7 @@ fn check(template: &TemplateSettings, has_vault: bool) -> Result<(), String> {
     if !template.renderer.is_empty() {
         return Ok(());
     }
-    source(template)?;
+    load_template_source(template)?;
     let for_each = format!("{{{{ {} }}}}", template.for_each.trim().trim_matches(['{', '}']));
     if !has_vault && (calls_vault(text, &template.delimiters) || calls_vault(for_each, &Delimiters::default())) {
         return Err("it reads from Vault, which is not configured: add a vault block, and set its address or the \

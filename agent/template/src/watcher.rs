@@ -109,26 +109,26 @@ impl QueryOptions {
 
 /// The error from reading a dependency. Contains no secrets.
 #[derive(Debug)]
-pub struct Reason {
+pub struct DependencyError {
     /// The message.
     pub text: String,
     /// Whether ACLs rejected the query.
     pub is_denial: bool,
 }
 
-impl From<String> for Reason {
-    fn from(text: String) -> Reason {
-        Reason { text, is_denial: false }
+impl From<String> for DependencyError {
+    fn from(text: String) -> DependencyError {
+        DependencyError { text, is_denial: false }
     }
 }
 
-impl From<Error> for Reason {
-    fn from(error: Error) -> Reason {
-        Reason { text: error.to_string(), is_denial: error.status() == Some(403) }
+impl From<Error> for DependencyError {
+    fn from(error: Error) -> DependencyError {
+        DependencyError { text: error.to_string(), is_denial: error.status() == Some(403) }
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for DependencyError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&self.text)
     }
@@ -142,9 +142,9 @@ pub enum Update {
     /// A retry succeeded, and the value is unchanged.
     Recovered(Arc<Dependency>),
     /// The query failed and is retried after this delay.
-    Failed(Arc<Dependency>, Reason, Duration),
+    Failed(Arc<Dependency>, DependencyError, Duration),
     /// The query failed and is not retried.
-    RetriesExhausted(Arc<Dependency>, Reason),
+    RetriesExhausted(Arc<Dependency>, DependencyError),
 }
 
 /// Reports the value of a dependency and each change, until the receiver closes or the retries are exhausted.
@@ -245,14 +245,14 @@ impl Watcher {
     }
 
     /// Returns the next value, or `None` if it is unchanged.
-    async fn next(&mut self) -> Result<Option<Value>, Reason> {
+    async fn next(&mut self) -> Result<Option<Value>, DependencyError> {
         match &*self.dependency {
             Dependency::File { path, sandbox } => {
                 let (path, sandbox) = (path.clone(), sandbox.clone());
                 Ok(Some(self.next_file(path, sandbox).await?))
             }
             Dependency::Datacenters { only_reachable: true } => match self.fetch().await? {
-                Some(all) => Ok(Some(self.reachable(all).await)),
+                Some(all) => Ok(Some(self.reachable_datacenters(all).await)),
                 None => Ok(None),
             },
             _ => Ok(self.fetch().await?),
@@ -279,7 +279,7 @@ impl Watcher {
     }
 
     /// Removes the datacenters that do not respond.
-    async fn reachable(&self, all: Value) -> Value {
+    async fn reachable_datacenters(&self, all: Value) -> Value {
         let Value::List(names) = &all else { return all };
         let (client, mut found) = (self.data.client(), Vec::new());
         for name in names.iter() {

@@ -190,7 +190,7 @@ impl AgentTls {
     }
 
     /// Returns the TLS connector for health checks, or `None` unless `enable_agent_tls_for_checks` is set.
-    pub fn for_checks(&self) -> Option<Arc<TlsConnector>> {
+    pub fn health_check_connector(&self) -> Option<Arc<TlsConnector>> {
         self.current().checks.clone()
     }
 
@@ -264,7 +264,7 @@ impl AgentTls {
 }
 
 /// Reads the TLS files and returns the reason, if any, why other agents would reject the certificate. Blocks.
-pub(super) fn inspect(settings: &AgentTlsSettings) -> Result<Option<Defect>, String> {
+pub(super) fn find_certificate_defect(settings: &AgentTlsSettings) -> Result<Option<Defect>, String> {
     Sources { settings: settings.clone(), ..Sources::default() }.build().map(|built| built.defect)
 }
 

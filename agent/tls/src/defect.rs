@@ -45,7 +45,7 @@ impl Defect {
     }
 
     /// Checks only the validity period of the certificate from `file`.
-    pub(super) fn of_dates(own: &OwnCertificate, file: &str) -> Option<Defect> {
+    pub(super) fn check_validity_period(own: &OwnCertificate, file: &str) -> Option<Defect> {
         let cause = match own.leaf()?.check_dates(UnixTime::now()).err()? {
             CertificateError::Expired => Cause::Expired,
             _ => Cause::NotValidYet,
@@ -54,7 +54,7 @@ impl Defect {
     }
 
     /// Verifies the certificate as another agent with the same settings would.
-    pub(super) fn of_agent(
+    pub(super) fn verify_as_other_agent(
         own: &OwnCertificate,
         roots: &Arc<TrustedRoots>,
         settings: &AgentTlsSettings,

@@ -39,21 +39,21 @@ pub fn parse_url(text: &str, requires_https: bool) -> Result<Url, String> {
 ///
 /// # Errors
 /// As [`parse_url`].
-pub fn follow(base: &Url, reference: &str) -> Result<Url, String> {
+pub fn resolve_reference(base: &Url, reference: &str) -> Result<Url, String> {
     let url = base.join(reference).map_err(|error| format!("must be a URL: {error}"))?;
     parse_url(url.as_str(), base.scheme() == "https")
 }
 
 /// Returns `base` with `path` appended to its path.
 #[must_use]
-pub fn below(base: &Url, path: &str) -> Url {
+pub fn append_path(base: &Url, path: &str) -> Url {
     let mut url = base.clone();
     url.set_path(&format!("{}{path}", base.path().trim_end_matches('/')));
     url
 }
 
 /// Returns the URL without its query string, which may contain a secret.
-fn for_log(url: &Url) -> &str {
+fn without_query_string(url: &Url) -> &str {
     &url[..Position::AfterPath]
 }
 
@@ -96,13 +96,14 @@ impl Client {
             let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());
             url = match (response.status().as_u16(), location) {
                 (200, _) => return Ok(response.body().clone()),
-                (301..=303 | 307 | 308, Some(location)) => {
-                    follow(&url, location).map_err(|why| format!("{}: the redirect target {why}", for_log(&url)))?
+                (301..=303 | 307 | 308, Some(location)) => resolve_reference(&url, location)
+                    .map_err(|why| format!("{}: the redirect target {why}", without_query_string(&url)))?,
+                (status, _) => {
+                    return Err(format!("{}: unexpected response code {status}", without_query_string(&url)));
                 }
-                (status, _) => return Err(format!("{}: unexpected response code {status}", for_log(&url))),
             };
         }
-        Err(format!("{}: more than {REDIRECTS_MAX} redirects", for_log(&url)))
+        Err(format!("{}: more than {REDIRECTS_MAX} redirects", without_query_string(&url)))
     }
 
     /// Sends a GET request, or a POST request with a JSON `body`. Redirects are not followed.
@@ -127,7 +128,7 @@ impl Client {
         if body.is_some() {
             request = request.method(Method::POST).header(CONTENT_TYPE, "application/json");
         }
-        let failed = |why: String| format!("{}: {why}", for_log(url));
+        let failed = |why: String| format!("{}: {why}", without_query_string(url));
         let request = request.body(Full::from(body.unwrap_or_default())).map_err(|error| failed(error.to_string()))?;
         let stream = self.connect(env, url).await.map_err(failed)?;
         exchange(stream, request).await.map_err(failed)

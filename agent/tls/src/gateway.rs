@@ -17,9 +17,9 @@ use super::{OwnCertificate, TrustedRoots};
 /// A certificate resolver that selects the first certificate that is valid for the client's SNI name. If no certificate
 /// matches, it selects the first certificate.
 #[derive(Debug)]
-struct ByServerName(Vec<(CertificateDer<'static>, Arc<SingleCertAndKey>)>);
+struct SniCertificateResolver(Vec<(CertificateDer<'static>, Arc<SingleCertAndKey>)>);
 
-impl ResolvesServerCert for ByServerName {
+impl ResolvesServerCert for SniCertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let name = hello.server_name().and_then(|name| ServerName::try_from(name.to_owned()).ok());
         let is_valid = |leaf: &CertificateDer<'_>, name: &ServerName<'_>| {
@@ -58,7 +58,8 @@ pub fn server_config(
     }
     let builder = ServerConfig::builder_with_provider(provider(allowed)).with_protocol_versions(&versions(allowed));
     let builder = builder.map_err(|error| error.to_string())?.with_no_client_auth();
-    let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(Arc::new(ByServerName(choices))));
+    let mut config =
+        crate::ciphers::apply_preference(builder.with_cert_resolver(Arc::new(SniCertificateResolver(choices))));
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
     Ok(Arc::new(config))
 }

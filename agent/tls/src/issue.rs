@@ -180,19 +180,19 @@ impl SigningCa {
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         wanted.use_authority_key_identifier_extension = true;
-        Ok(pem(&self.signed(&wanted, other.issuer.key(), Some(&other.subject))?))
+        Ok(pem(&self.sign_with_subject(&wanted, other.issuer.key(), Some(&other.subject))?))
     }
 
     fn certify(&self, key: &impl PublicKeyData, names: &Names, validity: Validity) -> Result<String, String> {
         let mut wanted = leaf_params(names, validity)?;
         wanted.use_authority_key_identifier_extension = true;
-        let certificate = self.signed(&wanted, key, None)?;
+        let certificate = self.sign_with_subject(&wanted, key, None)?;
         self.check(&certificate, names, validity)?;
         Ok(pem(&certificate))
     }
 
     /// Signs a certificate. `subject` is a DER-encoded name that replaces the subject name in `wanted`.
-    fn signed(
+    fn sign_with_subject(
         &self,
         wanted: &CertificateParams,
         key: &impl PublicKeyData,

@@ -124,14 +124,14 @@ mod tests {
     use agent_runtime::env::SystemClock;
 
     use super::*;
-    use crate::issue::mesh::root;
+    use crate::issue::mesh::create_mesh_root;
     use crate::issue::{Names, SigningCa, Validity};
 
     #[test]
     fn an_unexpired_leaf_certificate_of_an_expired_root_is_rejected() {
         let current = Validity { from_ms: 0, until_ms: SystemClock.wall_ms() + 3_600_000 };
         for (validity, is_accepted) in [(current, true), (Validity { from_ms: 0, until_ms: 1000 }, false)] {
-            let root = root("mesh", "a.consul", 1, None, validity).unwrap();
+            let root = create_mesh_root("mesh", "a.consul", 1, None, validity).unwrap();
             let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
             let names = Names {
                 common_name: "web".to_owned(),

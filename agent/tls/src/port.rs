@@ -113,7 +113,7 @@ impl PortTls {
     }
 
     /// Wraps a listener in TLS. Plaintext clients are sent `refusal`.
-    pub fn secure(
+    pub fn wrap_listener(
         self: &Arc<Self>,
         listener: Box<dyn Listener>,
         handshake_timeout: Duration,
@@ -169,7 +169,7 @@ impl Listener for TlsListener {
 }
 
 /// Checks that the TLS files are usable and that the certificate is within its validity period. Blocks.
-pub(super) fn inspect(settings: &PortTlsSettings) -> Result<(), String> {
+pub(super) fn check_port_certificate(settings: &PortTlsSettings) -> Result<(), String> {
     let built = Sources { settings: settings.clone(), issued: None }.build()?;
     built.and_then(|built| built.defect).map_or(Ok(()), |defect| Err(defect.to_string()))
 }
@@ -198,7 +198,7 @@ impl Sources {
         let resolver = own.resolver().map_err(|error| describe_key_error(&error, cert_file, key_file))?;
         let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(resolver));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        let defect = Defect::of_dates(&own, cert_file).filter(|_| !cert_file.is_empty());
+        let defect = Defect::check_validity_period(&own, cert_file).filter(|_| !cert_file.is_empty());
         Ok(Some(ActivePortTls { config: Arc::new(config), expiry, defect }))
     }
 }

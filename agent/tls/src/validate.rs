@@ -15,7 +15,7 @@ use super::{AgentTlsSettings, PortTlsSettings, agents, port};
 pub fn validate(agent: &AgentTlsSettings, https: Option<&PortTlsSettings>) -> Result<Vec<String>, String> {
     let mut warnings = Vec::new();
     if are_readable(&agent.cert_file, [&agent.key_file, &agent.ca_file, &agent.ca_path]) {
-        match agents::inspect(agent) {
+        match agents::find_certificate_defect(agent) {
             Err(error) if agent.verifies() => return Err(error),
             Err(error) => warnings.push(error),
             Ok(Some(defect)) if defect.is_certain() => return Err(defect.to_string()),
@@ -25,7 +25,7 @@ pub fn validate(agent: &AgentTlsSettings, https: Option<&PortTlsSettings>) -> Re
     if let Some(https) =
         https.filter(|https| are_readable(&https.cert_file, [&https.key_file, &https.ca_file, &https.ca_path]))
     {
-        warnings.extend(port::inspect(https).err());
+        warnings.extend(port::check_port_certificate(https).err());
     }
     warnings.dedup();
     Ok(warnings)

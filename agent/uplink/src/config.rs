@@ -26,10 +26,10 @@ pub const KEEP_ALIVE_DEFAULT: Duration = Duration::from_secs(25);
 pub const KEEP_ALIVE_RANGE: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
 
 /// The initial limit on streams that the other side opens. quinn reserves memory for each.
-pub const STREAMS_FIRST: u32 = 4;
+pub const INITIAL_STREAM_LIMIT: u32 = 4;
 
 /// The initial stream limit of an authenticated pool member or cluster peer.
-pub const POOL_STREAMS_FIRST: u32 = 64;
+pub const POOL_INITIAL_STREAM_LIMIT: u32 = 64;
 
 const POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,7 +73,7 @@ impl Config {
             .incoming_buffer_size(PENDING_BYTES_MAX)
             .time_source(Arc::new(SteadyClock(env.clone())));
         let mut pool = transport(path_mtu, POOL_IDLE_TIMEOUT);
-        pool.keep_alive_interval(Some(POOL_KEEP_ALIVE)).max_concurrent_bidi_streams(POOL_STREAMS_FIRST.into());
+        pool.keep_alive_interval(Some(POOL_KEEP_ALIVE)).max_concurrent_bidi_streams(POOL_INITIAL_STREAM_LIMIT.into());
         let mut pool_client = client(env, QuicClientConfig::try_from(tls.outgoing()?)?);
         pool_client.transport_config(Arc::new(pool));
         Ok(Config {
@@ -157,7 +157,7 @@ fn transport(path_mtu: Option<u16>, idle_timeout: Duration) -> TransportConfig {
     transport
         .max_idle_timeout(Some(IdleTimeout::try_from(idle_timeout).expect("the timeout is at most 905 seconds")))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .max_concurrent_bidi_streams(STREAMS_FIRST.into())
+        .max_concurrent_bidi_streams(INITIAL_STREAM_LIMIT.into())
         .stream_receive_window(STREAM_WINDOW.into())
         .receive_window(STREAM_WINDOW.into())
         .send_window(CONNECTION_WINDOW.into())

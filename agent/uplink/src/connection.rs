@@ -38,7 +38,7 @@ pub enum Transport {
 /// The traffic of a connection, without UDP, TCP and IP headers.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Counts {
+pub struct TrafficCounters {
     /// Bytes sent, including retransmissions.
     pub bytes_sent: u64,
     /// Bytes received.
@@ -117,7 +117,7 @@ impl Uplink {
     }
 
     /// Reports a request to [`Uplink::keep_nat_open`].
-    pub fn used(&self) {
+    pub fn record_request(&self) {
         self.shared.used.notify_one();
     }
 
@@ -160,9 +160,9 @@ impl Uplink {
     }
 
     /// Returns the connection's traffic counters.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> TrafficCounters {
         let stats = self.shared.connection.stats();
-        Counts {
+        TrafficCounters {
             bytes_sent: stats.udp_tx.bytes,
             bytes_received: stats.udp_rx.bytes,
             packets_sent: stats.path.sent_packets,
@@ -173,7 +173,7 @@ impl Uplink {
 
     /// Returns whether the connection has lost more than 1% of the packets that it sent.
     pub fn loses_packets(&self) -> bool {
-        let Counts { packets_sent, packets_lost, .. } = self.counts();
+        let TrafficCounters { packets_sent, packets_lost, .. } = self.counts();
         packets_lost * 100 > packets_sent
     }
 
@@ -189,7 +189,7 @@ impl Uplink {
     ///
     /// # Errors
     /// The connection is closed.
-    pub async fn next(&self) -> Result<Box<dyn Stream>, String> {
+    pub async fn accept_stream(&self) -> Result<Box<dyn Stream>, String> {
         self.stream(self.shared.connection.accept_bi().await)
     }
 
@@ -202,12 +202,12 @@ impl Uplink {
     }
 
     /// Sets how many streams the other side may have open.
-    pub fn allow(&self, streams: u32) {
+    pub fn set_stream_limit(&self, streams: u32) {
         self.shared.connection.set_max_concurrent_bi_streams(streams.into());
     }
 
     /// Raises the receive window from 256 KiB to 4 MiB. Call it only after authenticating the other side.
-    pub fn widen(&self) {
+    pub fn raise_receive_window(&self) {
         self.shared.connection.set_receive_window(CONNECTION_WINDOW.into());
     }
 

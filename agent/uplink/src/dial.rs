@@ -21,11 +21,11 @@ use crate::tunnel;
 const DEFAULT_PORT: u16 = 8302;
 
 /// How long to wait for a response from an address before the next address is tried.
-const UDP_SILENCE: Duration = Duration::from_secs(3);
-const TCP_SILENCE: Duration = Duration::from_secs(4);
+const UDP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const TCP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long to wait for a response in the second attempt over UDP, after a TCP connection has shown that the hub is up.
-const UDP_RETRY_SILENCE: Duration = Duration::from_secs(1);
+const UDP_RETRY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for all attempts over one transport, including DNS lookups and handshakes.
 const TRANSPORT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -102,8 +102,8 @@ impl Dialer {
         for (transport, name) in order {
             let connecting = async {
                 match transport {
-                    Transport::Quic => attempt.over_udp().await,
-                    Transport::Tcp => attempt.over_tcp(&options.proxy).await,
+                    Transport::Quic => attempt.dial_over_udp().await,
+                    Transport::Tcp => attempt.dial_over_tcp(&options.proxy).await,
                 }
             };
             match timeout(TRANSPORT_TIMEOUT, Box::pin(connecting)).await {
@@ -146,9 +146,9 @@ impl HubAttempt<'_> {
         self.resolved.insert(addresses).clone()
     }
 
-    async fn over_udp(&mut self) -> Option<Uplink> {
+    async fn dial_over_udp(&mut self) -> Option<Uplink> {
         for to in self.addresses().await {
-            match self.quic_handshake(to, UDP_SILENCE).await {
+            match self.quic_handshake(to, UDP_RESPONSE_TIMEOUT).await {
                 Ok(uplink) => return Some(uplink),
                 Err(cause) => self.causes.push(format!("QUIC connection to {to}: {cause}")),
             }
@@ -180,12 +180,12 @@ impl HubAttempt<'_> {
         }
     }
 
-    async fn over_tcp(&mut self, settings: &ProxySettings) -> Option<Uplink> {
+    async fn dial_over_tcp(&mut self, settings: &ProxySettings) -> Option<Uplink> {
         if let Some(proxy) = self.record(settings.proxy_for(&self.hub))? {
-            return self.through_proxy(proxy).await;
+            return self.dial_through_proxy(proxy).await;
         }
         for to in self.addresses().await {
-            match self.without_proxy(to).await {
+            match self.dial_without_proxy(to).await {
                 Ok(uplink) => return Some(uplink),
                 Err(cause) => self.causes.push(format!("TCP connection to {to}: {cause}")),
             }
@@ -193,20 +193,20 @@ impl HubAttempt<'_> {
         None
     }
 
-    async fn without_proxy(&mut self, to: SocketAddr) -> Result<Uplink, String> {
+    async fn dial_without_proxy(&mut self, to: SocketAddr) -> Result<Uplink, String> {
         if self.silent.contains(&to) {
             // Try UDP again if the hub accepts TCP: the first UDP packet may have been lost, or the hub may have
             // started since. Without a second attempt, an outage would leave many sites on TCP. The TCP probe is closed
             // at once, so that it holds none of the hub's handshake slots.
             drop(self.connect(to).await?);
-            if let Ok(uplink) = self.quic_handshake(to, UDP_RETRY_SILENCE).await {
+            if let Ok(uplink) = self.quic_handshake(to, UDP_RETRY_RESPONSE_TIMEOUT).await {
                 return Ok(uplink);
             }
         }
         self.tunnel_handshake(self.connect(to).await?, to).await
     }
 
-    async fn through_proxy(&mut self, proxy: &Proxy) -> Option<Uplink> {
+    async fn dial_through_proxy(&mut self, proxy: &Proxy) -> Option<Uplink> {
         let target = match self.dialer.config.allowed.allows_all() {
             true => self.hub.clone(),
             // Resolve the name locally, because the proxy could resolve it to an address that is not allowed.
@@ -230,7 +230,7 @@ impl HubAttempt<'_> {
     }
 
     async fn connect(&self, to: SocketAddr) -> Result<Box<dyn Stream>, String> {
-        let connected = timeout(TCP_SILENCE, self.dialer.config.env.network.connect(to)).await;
+        let connected = timeout(TCP_RESPONSE_TIMEOUT, self.dialer.config.env.network.connect(to)).await;
         connected.map_err(|_| "no response")?.map_err(|error| error.to_string())
     }
 

@@ -32,8 +32,8 @@ mod silence;
 mod tests;
 mod tunnel;
 
-pub use config::{KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POOL_STREAMS_FIRST, STREAMS_FIRST};
-pub use connection::{Counts, Transport, Uplink};
+pub use config::{INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POOL_INITIAL_STREAM_LIMIT};
+pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, Dialer, HubDialOptions};
 pub use proxy::ProxySettings;
 pub use quic::{IncomingConnection, Quic};

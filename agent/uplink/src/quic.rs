@@ -85,7 +85,13 @@ impl Quic {
                 Err(cause) => tracing::debug!("rejected a WAN connection: {cause}"),
             }
         };
-        self.tcp_listeners.spawn(accept::connections(listener, "a WAN connection", admit, pending(), Duration::ZERO));
+        self.tcp_listeners.spawn(accept::accept_connections(
+            listener,
+            "a WAN connection",
+            admit,
+            pending(),
+            Duration::ZERO,
+        ));
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use crate::config::tcp_interval;
 use crate::{Transport, Uplink};
 
 /// How long a keepalive may stay unanswered. QUIC retransmits the keepalive several times during this period.
-const GRACE: Duration = Duration::from_secs(10);
+const KEEPALIVE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -18,7 +18,7 @@ impl Uplink {
     pub async fn close_when_silent(&self, keep_alive: Duration) -> String {
         let interval = if self.transport() == Transport::Tcp { tcp_interval(keep_alive) } else { keep_alive };
         let (mut received, mut silence) = (self.counts().bytes_received, Duration::ZERO);
-        while silence < interval + GRACE {
+        while silence < interval + KEEPALIVE_RESPONSE_TIMEOUT {
             sleep(CHECK_INTERVAL).await;
             let before = std::mem::replace(&mut received, self.counts().bytes_received);
             silence = if received == before { silence + CHECK_INTERVAL } else { Duration::ZERO };

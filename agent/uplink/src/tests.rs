@@ -19,7 +19,7 @@ const TRANSPORTS: [Transport; 2] = [Transport::Quic, Transport::Tcp];
 const ANY_PORT: &str = "127.0.0.1:0";
 
 /// How long a test waits to confirm that an event does not happen.
-const QUIET: Duration = Duration::from_millis(200);
+const NO_EVENT_WAIT: Duration = Duration::from_millis(200);
 
 fn tls() -> WanTls {
     let files = Files::new();
@@ -42,7 +42,7 @@ async fn hub(allowed: &[Cidr]) -> (Quic, SocketAddr) {
     }
 }
 
-fn preferring(prefer: Transport) -> HubDialOptions {
+fn dial_options_preferring(prefer: Transport) -> HubDialOptions {
     HubDialOptions { prefer, ..HubDialOptions::default() }
 }
 
@@ -60,9 +60,9 @@ async fn connect(hub: &Quic, address: impl ToString, options: &HubDialOptions) -
     tokio::join!(async { dialer.dial_hub(&address.to_string(), options).await.unwrap() }, accept(hub))
 }
 
-async fn pair(transport: Transport) -> (Uplink, Uplink) {
+async fn connected_pair(transport: Transport) -> (Uplink, Uplink) {
     let (hub, address) = hub(&[]).await;
-    let (site, hub) = connect(&hub, address, &preferring(transport)).await;
+    let (site, hub) = connect(&hub, address, &dial_options_preferring(transport)).await;
     assert_eq!((site.transport(), hub.transport()), (transport, transport));
     (site, hub)
 }
@@ -78,7 +78,7 @@ async fn echo(client: &Uplink, server: &Uplink, bytes: usize) {
         assert!(received == sent);
     };
     let response = async {
-        let (mut stream, mut received) = (server.next().await.unwrap(), Vec::new());
+        let (mut stream, mut received) = (server.accept_stream().await.unwrap(), Vec::new());
         stream.read_to_end(&mut received).await.unwrap();
         stream.write_all(&received).await.unwrap();
     };
@@ -101,7 +101,7 @@ async fn proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinHandle<
             let _ = copy_bidirectional(&mut client, &mut TcpStream::connect(to).await.unwrap()).await;
         }
     });
-    (HubDialOptions { proxy, ..preferring(Transport::Tcp) }, task)
+    (HubDialOptions { proxy, ..dial_options_preferring(Transport::Tcp) }, task)
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
     let (member, accepted) = tokio::join!(dialer.dial(address), accept(&hub));
     assert!(!member.unwrap().is_site() && !accepted.is_site());
     for transport in TRANSPORTS {
-        let (site, accepted) = connect(&hub, address, &preferring(transport)).await;
+        let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
         assert!(site.is_site() && accepted.is_site());
     }
 }
@@ -121,7 +121,7 @@ async fn both_transports_present_the_renewed_certificate() {
     let ((mut hub, address), renewed) = (hub(&[]).await, tls());
     hub.renew(&renewed).unwrap();
     for transport in TRANSPORTS {
-        let (site, accepted) = connect(&hub, address, &preferring(transport)).await;
+        let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
         assert_eq!((site.chain.last(), accepted.chain.len()), (Some(&renewed.authority), 2));
     }
 }
@@ -129,7 +129,7 @@ async fn both_transports_present_the_renewed_certificate() {
 #[tokio::test]
 async fn either_side_can_send_more_data_than_the_flow_control_window() {
     for transport in TRANSPORTS {
-        let (site, hub) = pair(transport).await;
+        let (site, hub) = connected_pair(transport).await;
         tokio::join!(echo(&site, &hub, 1 << 20), echo(&hub, &site, 1 << 20));
         assert!(transport == Transport::Quic || site.counts().packets_lost == 0);
     }
@@ -138,17 +138,17 @@ async fn either_side_can_send_more_data_than_the_flow_control_window() {
 #[tokio::test]
 async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
     for transport in TRANSPORTS {
-        let (site, hub) = pair(transport).await;
+        let (site, hub) = connected_pair(transport).await;
         let mut streams = Vec::new();
-        for _ in 0..STREAMS_FIRST {
+        for _ in 0..INITIAL_STREAM_LIMIT {
             streams.push(site.open().await.unwrap());
         }
-        assert!(timeout(QUIET, site.open()).await.is_err());
-        hub.allow(POOL_STREAMS_FIRST);
+        assert!(timeout(NO_EVENT_WAIT, site.open()).await.is_err());
+        hub.set_stream_limit(POOL_INITIAL_STREAM_LIMIT);
         site.open().await.unwrap();
         streams[0].write_all(&vec![0; STREAM_WINDOW as usize]).await.unwrap();
-        assert!(timeout(QUIET, streams[1].write_all(&[0])).await.is_err());
-        hub.widen();
+        assert!(timeout(NO_EVENT_WAIT, streams[1].write_all(&[0])).await.is_err());
+        hub.raise_receive_window();
         streams[1].write_all(&[0]).await.unwrap();
     }
 }
@@ -156,7 +156,7 @@ async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
 #[tokio::test]
 async fn closing_sends_the_reason_and_fails_open_streams() {
     for transport in TRANSPORTS {
-        let (site, hub) = pair(transport).await;
+        let (site, hub) = connected_pair(transport).await;
         echo(&site, &hub, 1).await;
         let mut stream = site.open().await.unwrap();
         hub.close("site\nremoved");
@@ -311,7 +311,7 @@ async fn a_restarted_hub_resets_a_site_at_its_next_keepalive() {
     let restart = async {
         let options = HubDialOptions { keep_alive: *KEEP_ALIVE_RANGE.start(), ..HubDialOptions::default() };
         let (site, _accepted) = connect(&old, relay.local_addr().unwrap(), &options).await;
-        assert!(timeout(QUIET, site.closed()).await.is_err());
+        assert!(timeout(NO_EVENT_WAIT, site.closed()).await.is_err());
         current.set(hubs[1]);
         assert_eq!(site.closed().await, "reset by peer");
     };

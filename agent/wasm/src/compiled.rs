@@ -97,7 +97,7 @@ impl Cache {
             .ok()
     }
 
-    pub(crate) fn in_use(&self, digest: Digest, used: bool) {
+    pub(crate) fn set_in_use(&self, digest: Digest, used: bool) {
         let mut counts = self.lock();
         let count = counts.entry(digest).or_default();
         match used {

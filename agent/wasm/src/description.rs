@@ -42,12 +42,15 @@ pub(crate) fn validate_description(said: about::Description) -> Result<Descripti
     let wants = RequestedGrants { network, urls, directories, environment };
     let bad = |field, why: String| Err(LoadError::BadDescription { field, why });
     if !(1..=64).contains(&name.len()) || !name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
-        return bad("name", format!("must be 1 to 64 characters of a-z, 0-9 and -, not {:?}", clipped(&name)));
+        return bad("name", format!("must be 1 to 64 characters of a-z, 0-9 and -, not {:?}", clip_for_message(&name)));
     }
     if !is_semver(&version) {
-        return bad("version", format!("must be a semantic version such as 1.2.3, not {:?}", clipped(&version)));
+        return bad(
+            "version",
+            format!("must be a semantic version such as 1.2.3, not {:?}", clip_for_message(&version)),
+        );
     }
-    if !is_line(&summary) {
+    if !is_printable_line(&summary) {
         return bad(
             "summary",
             format!("must be one line of at most {SUMMARY_MAX} characters, without control characters"),
@@ -59,7 +62,7 @@ pub(crate) fn validate_description(said: about::Description) -> Result<Descripti
     };
     let RequestedGrants { network, urls, directories, environment } = &wants;
     for wishes in [network, urls, directories, environment] {
-        if wishes.len() > REQUESTED_GRANTS_MAX || !wishes.iter().all(|wish| is_line(wish)) {
+        if wishes.len() > REQUESTED_GRANTS_MAX || !wishes.iter().all(|wish| is_printable_line(wish)) {
             return bad(
                 "wants",
                 format!(
@@ -73,11 +76,11 @@ pub(crate) fn validate_description(said: about::Description) -> Result<Descripti
 }
 
 /// Returns whether `text` is short enough and safe to print in a terminal.
-fn is_line(text: &str) -> bool {
+fn is_printable_line(text: &str) -> bool {
     text.chars().count() <= SUMMARY_MAX && !text.contains(char::is_control)
 }
 
-fn clipped(text: &str) -> String {
+fn clip_for_message(text: &str) -> String {
     text.chars().take(80).collect()
 }
 

@@ -54,11 +54,11 @@ pub(crate) fn config(target: Option<&str>) -> wasmtime::Result<Config> {
     Ok(config)
 }
 
-pub(crate) fn native() -> wasmtime::Result<Engine> {
+pub(crate) fn native_engine() -> wasmtime::Result<Engine> {
     Engine::new(&config(None)?)
 }
 
-pub(crate) fn portable() -> wasmtime::Result<Engine> {
+pub(crate) fn portable_engine() -> wasmtime::Result<Engine> {
     Engine::new(&config(Some(PORTABLE))?)
 }
 

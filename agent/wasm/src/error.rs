@@ -18,7 +18,7 @@ pub enum LoadError {
     #[error("not a WebAssembly component: {0}")]
     NotAComponent(String),
     /// The file exceeds this size limit, in bytes.
-    #[error("the file exceeds the plugin size limit of {}", crate::failure::bytes(*.0))]
+    #[error("the file exceeds the plugin size limit of {}", crate::failure::format_size(*.0))]
     TooLarge(u64),
     /// The component's exports, listed here, match no supported world.
     #[error(

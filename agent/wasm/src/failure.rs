@@ -25,16 +25,16 @@ pub enum FailureKind {
     #[error("the plugin crashed: {0}")]
     Trapped(String),
     /// The run exceeded this CPU time limit.
-    #[error("the plugin used its {} of CPU time and was stopped; raise limits.cpu", time(*.0))]
+    #[error("the plugin used its {} of CPU time and was stopped; raise limits.cpu", format_duration(*.0))]
     OutOfCpu(Duration),
     /// The run exceeded this wall time limit.
-    #[error("the plugin did not finish within {}; raise limits.wall", time(*.0))]
+    #[error("the plugin did not finish within {}; raise limits.wall", format_duration(*.0))]
     TimedOut(Duration),
     /// The run requested more than this memory limit, in bytes, and did not recover from the failed allocation.
-    #[error("the plugin requested more than its {} of memory; raise limits.memory", bytes(*.0))]
+    #[error("the plugin requested more than its {} of memory; raise limits.memory", format_size(*.0))]
     OutOfMemory(u64),
     /// The run alone needs more than this shared memory limit for all plugins, in bytes.
-    #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", bytes(*.0))]
+    #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", format_size(*.0))]
     HostOutOfMemory(u64),
     /// Other runs held the memory that this run needed. The host retries the run, so callers never see this failure.
     #[error("the run was stopped because other plugins were using the shared memory")]
@@ -109,12 +109,12 @@ impl Denials {
         }
     }
 
-    pub(crate) fn memory_limit(&self) {
+    pub(crate) fn record_memory_limit_exceeded(&self) {
         self.lock().memory_limit = true;
     }
 
     /// Records that an allocation exceeded the host's shared budget of `max` bytes.
-    pub(crate) fn memory_budget(&self, max: u64) {
+    pub(crate) fn record_memory_budget_exceeded(&self, max: u64) {
         let mut denied = self.lock();
         denied.memory_budget = true;
         denied.budget = max;
@@ -126,7 +126,7 @@ impl Denials {
     }
 
     /// Records that the system denied memory, so that the run is retried.
-    pub(crate) fn system_memory(&self) {
+    pub(crate) fn record_system_memory_denied(&self) {
         let mut denied = self.lock();
         (denied.is_starved, denied.is_denied_by_system) = (true, true);
     }
@@ -145,7 +145,7 @@ impl Denials {
 
     /// Returns two flags: whether the run's own limit denied memory, and whether the host's shared budget denied
     /// memory.
-    pub(crate) fn memory(&self) -> (bool, bool) {
+    pub(crate) fn memory_denials(&self) -> (bool, bool) {
         let denied = self.lock();
         (denied.memory_limit, denied.memory_budget)
     }
@@ -160,7 +160,7 @@ impl Denials {
 }
 
 /// Formats a duration for people, such as `100 ms` or `1.5 s`.
-fn time(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     match duration.as_millis() {
         ms if ms < 1000 => format!("{ms} ms"),
         _ => format!("{} s", duration.as_secs_f64()),
@@ -168,7 +168,7 @@ fn time(duration: Duration) -> String {
 }
 
 /// Formats a size for people, such as `16 MiB` or `4 KiB`.
-pub(crate) fn bytes(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     match bytes {
         b if b >= 1 << 20 && b.is_multiple_of(1 << 20) => format!("{} MiB", b >> 20),
         b if b >= 1 << 20 => format!("{:.1} MiB", b as f64 / (1 << 20) as f64),

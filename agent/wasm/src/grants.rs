@@ -140,7 +140,7 @@ impl DirectoryGrant {
 
 /// Parses an entry of `allow.serial`, `allow.unix` or `allow.disks`; `key` says which of these settings it is. Such a
 /// grant covers exactly one path.
-pub fn exact_path(key: &str, text: &str) -> Result<PathBuf, GrantError> {
+pub fn parse_exact_path_grant(key: &str, text: &str) -> Result<PathBuf, GrantError> {
     let path = PathBuf::from(text);
     let is_plain = !text.contains(['\0', '*']) && path.components().all(|part| part != Component::ParentDir);
     match path.is_absolute() && is_plain {
@@ -150,7 +150,7 @@ pub fn exact_path(key: &str, text: &str) -> Result<PathBuf, GrantError> {
 }
 
 /// Checks the name of an environment variable to grant: 1 to 255 characters of `A-Z`, `a-z`, `0-9` and `_`.
-pub fn environment(name: &str) -> Result<String, GrantError> {
+pub fn parse_environment_grant(name: &str) -> Result<String, GrantError> {
     let plain = (1..=255).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
     match plain {
         true => Ok(name.to_owned()),

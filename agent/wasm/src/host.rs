@@ -97,7 +97,7 @@ impl Host {
     /// Creates a host. Starts one thread, which sleeps unless a plugin is executing for a long time.
     pub fn new(settings: HostSettings) -> Result<Host, HostError> {
         let failed = |error: wasmtime::Error| HostError(format!("{error:#}"));
-        let native = engine::native().and_then(LinkedEngine::new).map_err(failed)?;
+        let native = engine::native_engine().and_then(LinkedEngine::new).map_err(failed)?;
         let ticker =
             Ticker::start().map_err(|error| HostError(format!("could not start a thread to run plugins: {error}")))?;
         ticker.add(&native.engine);
@@ -210,7 +210,7 @@ impl Host {
 
     /// Watches the number of runs that have waited for memory for more than a second.
     pub fn delayed_runs(&self) -> watch::Receiver<usize> {
-        self.shared.budget.queue.delayed()
+        self.shared.budget.queue.watch_delayed_jobs()
     }
 
     /// Returns the memory that running plugins currently hold, in bytes. This is 0 when none is running.
@@ -226,7 +226,7 @@ impl Shared {
     }
 
     fn load_component(&self, digest: Digest, component: &[u8]) -> Result<LinkedComponent, LoadError> {
-        load::link_component(&self.native.engine, &self.native.linker, &self.compiled(digest, component)?)
+        load::link_component(&self.native.engine, &self.native.linker, &self.cached_or_compiled(digest, component)?)
     }
 
     fn load_precompiled(&self, _: Digest, file: &[u8]) -> Result<(Engine, LinkedComponent), LoadError> {
@@ -234,7 +234,7 @@ impl Shared {
         let (code, machine) = match compiled::load_trusted_code(&self.native.engine, image) {
             Ok(code) => (code, &self.native),
             Err(error) => {
-                let machine = self.portable()?;
+                let machine = self.portable_linked_engine()?;
                 let failed = |second: wasmtime::Error| match is_out_of_memory(&error) || is_out_of_memory(&second) {
                     true => LoadError::NoSystemMemory,
                     false => LoadError::IncompatiblePrecompiled(error.root_cause().to_string()),
@@ -245,7 +245,7 @@ impl Shared {
         Ok((machine.engine.clone(), load::link_component(&machine.engine, &machine.linker, &code)?))
     }
 
-    fn compiled(&self, digest: Digest, component: &[u8]) -> Result<Component, LoadError> {
+    fn cached_or_compiled(&self, digest: Digest, component: &[u8]) -> Result<Component, LoadError> {
         let log = |level, message: &str| {
             self.settings.log.line(&LogLine { plugin: "-", subject: "", level, message });
         };
@@ -260,11 +260,11 @@ impl Shared {
         })
     }
 
-    fn portable(&self) -> Result<&LinkedEngine, LoadError> {
+    fn portable_linked_engine(&self) -> Result<&LinkedEngine, LoadError> {
         if let Some(machine) = self.portable.get() {
             return Ok(machine);
         }
-        let made = engine::portable().and_then(LinkedEngine::new);
+        let made = engine::portable_engine().and_then(LinkedEngine::new);
         let made = made.map_err(|error| LoadError::IncompatiblePrecompiled(format!("{error:#}")))?;
         let machine = self.portable.get_or_init(|| {
             self.ticker.add(&made.engine);
@@ -274,9 +274,9 @@ impl Shared {
     }
 
     /// Marks a cache entry as used or unused, so that it stays cached while its plugin is loaded.
-    pub(crate) fn in_use(&self, digest: Digest, used: bool) {
+    pub(crate) fn set_in_use(&self, digest: Digest, used: bool) {
         if let Some(cache) = &self.cache {
-            cache.in_use(digest, used);
+            cache.set_in_use(digest, used);
         }
     }
 }

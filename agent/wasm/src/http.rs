@@ -41,15 +41,15 @@ pub(crate) struct Http {
     pub(crate) tls: Arc<rustls::ClientConfig>,
 }
 
-type Done = Box<dyn Future<Output = Result<(), Error>> + Send>;
-type SendResult = Result<(Response<WasiBody>, Done), Error>;
+type ConnectionFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
+type SendResult = Result<(Response<WasiBody>, ConnectionFuture), Error>;
 
 impl WasiHttpHooks for Http {
     fn send_request(
         &mut self,
         request: Request<WasiBody>,
         options: Option<RequestOptions>,
-        _processed: Done,
+        _processed: ConnectionFuture,
     ) -> Box<dyn Future<Output = SendResult> + Send> {
         // A tunnel through a granted server could reach any destination.
         if request.method() == Method::CONNECT {
@@ -123,7 +123,7 @@ async fn exchange(
         let stream = connect(&to, &grants, &denials).await?;
         let stream: Box<dyn Stream> = match to.https {
             false => Box::new(stream),
-            true => Box::new(encrypt(&to, stream).await?),
+            true => Box::new(tls_handshake(&to, stream).await?),
         };
         let mut http = hyper::client::conn::http1::Builder::new();
         let http = http.max_buf_size(HEAD_BYTES_MAX);
@@ -186,7 +186,10 @@ fn denial_reason(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'s
         .then_some("is a loopback, link-local or other special address that allow.network does not list")
 }
 
-async fn encrypt(to: &Destination, stream: TcpStream) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Error> {
+async fn tls_handshake(
+    to: &Destination,
+    stream: TcpStream,
+) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Error> {
     let name = rustls::pki_types::ServerName::try_from(to.host.clone()).map_err(|_| Error::HttpRequestUriInvalid)?;
     tokio_rustls::TlsConnector::from(to.tls.clone()).connect(name, stream).await.map_err(Error::Tls)
 }

@@ -50,7 +50,8 @@ pub use description::{Description, RequestedGrants};
 pub use error::{HostError, LoadError};
 pub use failure::{Failure, FailureKind};
 pub use grants::{
-    DirectoryGrant, GrantError, Grants, Hosts, NetworkGrant, UrlGrant, environment, exact_path, multicast_group,
+    DirectoryGrant, GrantError, Grants, Hosts, NetworkGrant, UrlGrant, multicast_group, parse_environment_grant,
+    parse_exact_path_grant,
 };
 pub use host::{Host, HostSettings, Target};
 pub use limits::Limits;

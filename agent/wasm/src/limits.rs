@@ -121,7 +121,7 @@ impl Meter {
 
     fn grow(&mut self, by: u64) -> bool {
         let Some(wanted) = self.used.checked_add(by).filter(|sum| *sum <= self.max) else {
-            self.denials.memory_limit();
+            self.denials.record_memory_limit_exceeded();
             return false;
         };
         let grown = self.permit.grow_to(kib(wanted));
@@ -131,7 +131,7 @@ impl Meter {
                 self.used = wanted;
             }
             Err(GrowError::Busy) => self.denials.set_starved(true),
-            Err(GrowError::TooLarge) => self.denials.memory_budget(self.budget.max),
+            Err(GrowError::TooLarge) => self.denials.record_memory_budget_exceeded(self.budget.max),
         }
         grown.is_ok()
     }
@@ -154,7 +154,7 @@ impl ResourceLimiter for Meter {
 
     fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
         if crate::error::is_out_of_memory(&error) {
-            self.denials.system_memory();
+            self.denials.record_system_memory_denied();
         }
         Ok(())
     }

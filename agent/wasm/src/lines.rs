@@ -19,7 +19,7 @@ const RECENT_LINES_MAX: usize = 3;
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// The log of one run.
-pub(crate) struct Lines {
+pub(crate) struct RunLog {
     log: Arc<dyn PluginLog>,
     plugin: Arc<str>,
     subject: Box<str>,
@@ -35,9 +35,9 @@ struct State {
     last_printed: Vec<String>,
 }
 
-impl Lines {
-    pub(crate) fn new(log: Arc<dyn PluginLog>, plugin: Arc<str>, subject: &str) -> Arc<Lines> {
-        Arc::new(Lines { log, plugin, subject: subject.into(), state: Mutex::default() })
+impl RunLog {
+    pub(crate) fn new(log: Arc<dyn PluginLog>, plugin: Arc<str>, subject: &str) -> Arc<RunLog> {
+        Arc::new(RunLog { log, plugin, subject: subject.into(), state: Mutex::default() })
     }
 
     /// Logs a line, unless the run has reached its line limit.
@@ -104,16 +104,16 @@ pub(crate) fn sanitize_line(text: &str) -> String {
 /// A run's standard output or error, logged line by line at debug level.
 #[derive(Clone)]
 pub(crate) struct GuestOutput {
-    lines: Arc<Lines>,
+    lines: Arc<RunLog>,
     partial: Arc<Mutex<Vec<u8>>>,
 }
 
 impl GuestOutput {
-    pub(crate) fn new(lines: Arc<Lines>) -> GuestOutput {
+    pub(crate) fn new(lines: Arc<RunLog>) -> GuestOutput {
         GuestOutput { lines, partial: Arc::default() }
     }
 
-    fn take(&self, bytes: &[u8]) {
+    fn append_output(&self, bytes: &[u8]) {
         let mut partial = self.partial.lock();
         for piece in bytes.split_inclusive(|b| *b == b'\n') {
             let room = LINE_BYTES_MAX.saturating_sub(partial.len()).min(piece.len());
@@ -154,7 +154,7 @@ impl StdoutStream for GuestOutput {
 
 impl tokio::io::AsyncWrite for GuestOutput {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
-        self.take(bytes);
+        self.append_output(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -169,7 +169,7 @@ impl tokio::io::AsyncWrite for GuestOutput {
 
 impl OutputStream for GuestOutput {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
-        self.take(&bytes);
+        self.append_output(&bytes);
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifie
 use crate::description::{self, Description};
 use crate::error::LoadError;
 use crate::host::{Host, Shared};
-use crate::run::{Run, RunParams, not_started, until_not_starved};
+use crate::run::{Run, RunParams, retry_until_memory_is_available, start_failure_report};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
 use agent_core::digest::Digest;
@@ -76,7 +76,7 @@ pub(crate) fn link_component(
     if !has("about") || renders == (has("check") || has("notifier") || has("discoverer")) {
         return Err(LoadError::WrongWorld(exports));
     }
-    if let Some(missing) = imports.iter().find(|name| !is_offered(name, renders)) {
+    if let Some(missing) = imports.iter().find(|name| !is_import_provided(name, renders)) {
         return Err(LoadError::MissingImport(missing.clone()));
     }
     let wrong = |error: wasmtime::Error| LoadError::WrongType(format!("{error:#}"));
@@ -111,7 +111,7 @@ fn check_interface_version(name: &str) -> Result<(), LoadError> {
     }
 }
 
-fn is_offered(name: &str, renders: bool) -> bool {
+fn is_import_provided(name: &str, renders: bool) -> bool {
     match name.strip_prefix(PACKAGE).map(|rest| rest.split('@').next().unwrap_or(rest)) {
         Some("logging") => true,
         Some("catalog") => renders,
@@ -142,7 +142,7 @@ pub(crate) async fn describe(
     engine: &Engine,
     template: &LinkedComponent,
 ) -> Result<(Description, u64), LoadError> {
-    let report = until_not_starved(shared, || run_describe(shared, digest, engine, template)).await;
+    let report = retry_until_memory_is_available(shared, || run_describe(shared, digest, engine, template)).await;
     Ok((
         description::validate_description(report.result.map_err(LoadError::Describe)?)?,
         report.usage.memory_bytes_peak,
@@ -175,11 +175,11 @@ async fn run_describe(
     };
     let mut run = match Run::prepare(start).await {
         Ok(run) => run,
-        Err(failure) => return not_started(failure),
+        Err(failure) => return start_failure_report(failure),
     };
     let clock = run.clock.clone();
     let ended = clock
-        .bound(&shared.ticker, limits.wall, async {
+        .run_within_limits(&shared.ticker, limits.wall, async {
             let store = &mut run.store;
             let instance = template.pre.instantiate_async(&mut *store).await?;
             // Loading an export checks its type, so a mismatch is found now instead of in the first run.

@@ -21,8 +21,8 @@ pub const PLATFORM: Platform =
 pub fn check_precompiled(file: &[u8]) -> Result<(), LoadError> {
     let file = checksum::verify(file)?;
     let load = |engine: wasmtime::Result<wasmtime::Engine>| compiled::load_trusted_code(&engine?, file).map(drop);
-    load(engine::native())
-        .or_else(|error| load(engine::portable()).map_err(|_| error))
+    load(engine::native_engine())
+        .or_else(|error| load(engine::portable_engine()).map_err(|_| error))
         .map_err(|error| LoadError::IncompatiblePrecompiled(error.root_cause().to_string()))
 }
 

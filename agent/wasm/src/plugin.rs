@@ -6,7 +6,7 @@ use crate::catalog::Catalog;
 use crate::description::Description;
 use crate::host::Shared;
 use crate::load::LinkedComponent;
-use crate::run::{Interruption, Run, RunParams, not_started, until_not_starved};
+use crate::run::{Interruption, Run, RunParams, retry_until_memory_is_available, start_failure_report};
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
 };
@@ -66,7 +66,7 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.shared.in_use(self.digest, false);
+        self.shared.set_in_use(self.digest, false);
     }
 }
 
@@ -79,7 +79,7 @@ impl Plugin {
         (description, initial_bytes): (Description, u64),
         loaded_in: Duration,
     ) -> Plugin {
-        shared.in_use(digest, true);
+        shared.set_in_use(digest, true);
         let name = description.name.as_str().into();
         let states = SavedStates::default();
         Plugin {
@@ -137,7 +137,7 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
-        until_not_starved(&self.inner.shared, || self.check_once(grants, limits, subject, config)).await
+        retry_until_memory_is_available(&self.inner.shared, || self.check_once(grants, limits, subject, config)).await
     }
 
     /// Delivers one notification. `subject` names the `notify` block in log lines.
@@ -149,7 +149,10 @@ impl Plugin {
         config: &str,
         notification: &Notification,
     ) -> RunReport<Result<(), Failure>> {
-        until_not_starved(&self.inner.shared, || self.notify_once(grants, limits, subject, config, notification)).await
+        retry_until_memory_is_available(&self.inner.shared, || {
+            self.notify_once(grants, limits, subject, config, notification)
+        })
+        .await
     }
 
     /// Runs a discoverer once. `subject` names the `discover` block in log lines.
@@ -160,7 +163,8 @@ impl Plugin {
         subject: &str,
         config: &str,
     ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
-        until_not_starved(&self.inner.shared, || self.discover_once(grants, limits, subject, config)).await
+        retry_until_memory_is_available(&self.inner.shared, || self.discover_once(grants, limits, subject, config))
+            .await
     }
 
     /// Runs a renderer once. The data that it read is reported even if the render fails, so that the render can be
@@ -173,7 +177,7 @@ impl Plugin {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
-        until_not_starved(&self.inner.shared, || {
+        retry_until_memory_is_available(&self.inner.shared, || {
             self.render_once(grants, limits, subject, request.clone(), Arc::clone(&catalog))
         })
         .await
@@ -187,13 +191,13 @@ impl Plugin {
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
         let LinkedComponent { pre, check: Some(export), .. } = &self.inner.template else {
-            return not_started(self.wrong_world(World::HealthCheck));
+            return start_failure_report(self.wrong_world(World::HealthCheck));
         };
         let (mut run, key) = match self.prepare(World::HealthCheck, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
-            Err(failure) => return not_started(failure),
+            Err(failure) => return start_failure_report(failure),
         };
-        let ended = run.clock.clone().bound(&self.inner.shared.ticker, limits.wall, async {
+        let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
             export.call_run(&mut run.store, config).await
@@ -211,13 +215,13 @@ impl Plugin {
         notification: &Notification,
     ) -> RunReport<Result<(), Failure>> {
         let LinkedComponent { pre, notifier: Some(export), .. } = &self.inner.template else {
-            return not_started(self.wrong_world(World::Notifier));
+            return start_failure_report(self.wrong_world(World::Notifier));
         };
         let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
-            Err(failure) => return not_started(failure),
+            Err(failure) => return start_failure_report(failure),
         };
-        let ended = run.clock.clone().bound(&self.inner.shared.ticker, limits.wall, async {
+        let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
             export.call_notify(&mut run.store, config, &notify::to_guest(notification)).await
@@ -237,13 +241,13 @@ impl Plugin {
         config: &str,
     ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
         let LinkedComponent { pre, discoverer: Some(export), .. } = &self.inner.template else {
-            return not_started(self.wrong_world(World::Discoverer));
+            return start_failure_report(self.wrong_world(World::Discoverer));
         };
         let (mut run, key) = match self.prepare(World::Discoverer, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
-            Err(failure) => return not_started(failure),
+            Err(failure) => return start_failure_report(failure),
         };
-        let ended = run.clock.clone().bound(&self.inner.shared.ticker, limits.wall, async {
+        let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
             export.call_discover(&mut run.store, config).await
@@ -261,15 +265,15 @@ impl Plugin {
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
         let LinkedComponent { pre, renderer: Some(export), .. } = &self.inner.template else {
-            return not_started(self.wrong_world(World::TemplateRenderer));
+            return start_failure_report(self.wrong_world(World::TemplateRenderer));
         };
         let mut run = match Run::prepare(self.start(grants, limits, subject, Some(catalog))).await {
             Ok(run) => run,
-            Err(failure) => return not_started(failure),
+            Err(failure) => return start_failure_report(failure),
         };
         let RenderRequest { config, template, node, datacenter } = request;
         let request = renderer::Request { config, template, node, datacenter };
-        let ended = run.clock.clone().bound(&self.inner.shared.ticker, limits.wall, async {
+        let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
             export.call_render(&mut run.store, &request).await

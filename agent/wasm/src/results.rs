@@ -1,7 +1,7 @@
 //! Validates guest results against the rules of `wit/`, and truncates, drops or rejects invalid parts.
 
 use crate::bindings::exports::lictor::plugin::{check, renderer};
-use crate::failure::bytes;
+use crate::failure::format_size;
 use crate::{CheckOutcome, Failure, FailureKind, File, Limits, Metric, MetricKind, RunReport, Status};
 
 /// The maximum number of metrics per check.
@@ -62,16 +62,16 @@ fn is_name(text: &str, max: usize) -> bool {
 
 /// Converts a notifier's or discoverer's error to one line, because it is shown in logs and terminals.
 pub(crate) fn reported_failure(text: String) -> FailureKind {
-    FailureKind::Reported(truncated(text).replace(char::is_control, " "))
+    FailureKind::Reported(truncate_error(text).replace(char::is_control, " "))
 }
 
-fn truncated(mut error: String) -> String {
+fn truncate_error(mut error: String) -> String {
     error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
     error
 }
 
 pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limits) -> Result<Vec<File>, FailureKind> {
-    let files = rendered.map_err(|text| FailureKind::Renderer(truncated(text)))?;
+    let files = rendered.map_err(|text| FailureKind::Renderer(truncate_error(text)))?;
     let broken = |why: String| Err(FailureKind::InvalidResult(why));
     if files.len() > FILES_MAX {
         return broken(format!("the renderer generated {} files, but the limit is {FILES_MAX}", files.len()));
@@ -80,8 +80,8 @@ pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limi
     if size > limits.files_bytes {
         return broken(format!(
             "the generated files total {}, but the limit is {}; raise limits.files",
-            bytes(size),
-            bytes(limits.files_bytes)
+            format_size(size),
+            format_size(limits.files_bytes)
         ));
     }
     let mut paths = std::collections::BTreeSet::new();

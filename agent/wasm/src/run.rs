@@ -11,7 +11,7 @@ use crate::failure::{Denials, Failure, FailureKind};
 use crate::host::Shared;
 use crate::http::Http;
 use crate::limits::Meter;
-use crate::lines::{GuestOutput, Lines};
+use crate::lines::{GuestOutput, RunLog};
 use crate::sockets::{ResolvedNames, SocketCount};
 use crate::state::RunState;
 use crate::{Grants, Limits, RunReport, Usage};
@@ -53,14 +53,14 @@ pub(crate) struct RunParams<'a> {
     pub(crate) initial_bytes: u64,
 }
 
-/// A prepared run. Call the guest with its store inside [`CpuClock::bound`], then call [`Run::finish`].
+/// A prepared run. Call the guest with its store inside [`CpuClock::run_within_limits`], then call [`Run::finish`].
 pub(crate) struct Run {
     pub(crate) store: Store<RunState>,
     pub(crate) clock: Arc<CpuClock>,
     limits: Limits,
     started: Instant,
     denials: Arc<Denials>,
-    lines: Arc<Lines>,
+    lines: Arc<RunLog>,
 }
 
 /// The limit that interrupted a run.
@@ -78,7 +78,7 @@ impl Run {
         let started = Instant::now();
         let opened = SocketCount::new(limits.sockets);
         let grants = Arc::new(grants.clone());
-        let lines = Lines::new(shared.settings.log.clone(), plugin, subject);
+        let lines = RunLog::new(shared.settings.log.clone(), plugin, subject);
         let names = Arc::new(ResolvedNames::default());
         let wasi = context(&grants, &names, &denials, &lines, limits.wall).await?;
         let mut table = ResourceTable::new();
@@ -149,7 +149,10 @@ impl Run {
 
 /// Retries a run until it gets the memory that it needs. Each retry waits for twice as large a share of the memory
 /// budget. If the system denied the memory, each retry waits twice as long instead.
-pub(crate) async fn until_not_starved<T, F>(shared: &Shared, run: impl Fn() -> F) -> RunReport<Result<T, Failure>>
+pub(crate) async fn retry_until_memory_is_available<T, F>(
+    shared: &Shared,
+    run: impl Fn() -> F,
+) -> RunReport<Result<T, Failure>>
 where
     F: Future<Output = RunReport<Result<T, Failure>>>,
 {
@@ -167,7 +170,7 @@ where
 }
 
 /// Returns the report of a run that failed to start.
-pub(crate) fn not_started<T>(failure: Failure) -> RunReport<Result<T, Failure>> {
+pub(crate) fn start_failure_report<T>(failure: Failure) -> RunReport<Result<T, Failure>> {
     RunReport { result: Err(failure), usage: Usage::default(), reads: Vec::new(), denied: Vec::new() }
 }
 
@@ -190,7 +193,7 @@ async fn context(
     grants: &Arc<Grants>,
     names: &Arc<ResolvedNames>,
     denials: &Arc<Denials>,
-    lines: &Arc<Lines>,
+    lines: &Arc<RunLog>,
     wall: Duration,
 ) -> Result<WasiCtx, Failure> {
     let mut wasi = WasiCtx::builder();
@@ -223,12 +226,12 @@ async fn context(
 }
 
 /// Classifies an engine error.
-fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &Lines) -> FailureKind {
+fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Denials, lines: &RunLog) -> FailureKind {
     let trap = error.downcast_ref::<Trap>();
     if trap == Some(&Trap::Interrupt) {
         return FailureKind::OutOfCpu(limits.cpu);
     }
-    match denials.memory() {
+    match denials.memory_denials() {
         (true, _) => return FailureKind::OutOfMemory(limits.memory_bytes),
         (false, true) => return FailureKind::HostOutOfMemory(denials.budget()),
         (false, false) => {}
@@ -237,7 +240,7 @@ fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Den
     // wasmtime does not export the type of this error, so match its message. A host test detects a change of that
     // message.
     if text.contains("fuel allocated for hostcalls") {
-        let max = crate::failure::bytes(HOSTCALL_BYTES_MAX + limits.files_bytes);
+        let max = crate::failure::format_size(HOSTCALL_BYTES_MAX + limits.files_bytes);
         return FailureKind::InvalidResult(format!("the plugin passed more than {max} to the agent in one call"));
     }
     let what = match (trap, error.downcast_ref::<I32Exit>()) {
@@ -275,13 +278,13 @@ impl CpuClock {
     }
 
     /// Runs a future until it completes or exceeds its CPU or wall time limit.
-    pub(crate) async fn bound<T>(
+    pub(crate) async fn run_within_limits<T>(
         self: Arc<Self>,
         ticker: &Ticker,
         wall: Duration,
         future: impl Future<Output = T> + Send,
     ) -> Result<T, Interruption> {
-        let metered = Metered { clock: self, ticker, future: Box::pin(future) };
+        let metered = MeteredFuture { clock: self, ticker, future: Box::pin(future) };
         tokio::time::timeout(wall, metered).await.unwrap_or(Err(Interruption::Wall))
     }
 
@@ -301,13 +304,13 @@ fn thread_cpu_ns() -> u64 {
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
-struct Metered<'a, F> {
+struct MeteredFuture<'a, F> {
     clock: Arc<CpuClock>,
     ticker: &'a Ticker,
     future: Pin<Box<F>>,
 }
 
-impl<F: Future> Future for Metered<'_, F> {
+impl<F: Future> Future for MeteredFuture<'_, F> {
     type Output = Result<F::Output, Interruption>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

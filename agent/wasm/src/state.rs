@@ -6,7 +6,7 @@ use crate::catalog::{Catalog, Read};
 use crate::failure::Denials;
 use crate::http::Http;
 use crate::limits::Meter;
-use crate::lines::Lines;
+use crate::lines::RunLog;
 use crate::log::LogLevel;
 use crate::lookup::Lookup;
 use crate::sockets::{HasSockets, ResolvedNames, SocketCount, Sockets};
@@ -39,7 +39,7 @@ pub(crate) struct RunState {
     pub(crate) lookup: Arc<dyn Lookup>,
     pub(crate) names: Arc<ResolvedNames>,
     pub(crate) capabilities: Capabilities,
-    pub(crate) lines: Arc<Lines>,
+    pub(crate) lines: Arc<RunLog>,
     pub(crate) catalog: Option<Arc<dyn Catalog>>,
     pub(crate) reads: BTreeSet<Read>,
 }

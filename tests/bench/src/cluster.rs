@@ -8,7 +8,7 @@ use real::address::unique_address;
 
 use crate::options::{Kind, Options};
 use crate::process::Usage;
-use crate::subject::{Mode, Role, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Role, Target};
 
 /// The number of servers.
 pub const SERVERS: usize = 3;
@@ -16,9 +16,9 @@ pub const SERVERS: usize = 3;
 /// Three servers and any number of clients.
 pub struct Cluster {
     /// The servers.
-    pub servers: Vec<Subject>,
+    pub servers: Vec<ProcessUnderTest>,
     /// The clients.
-    pub clients: Vec<Subject>,
+    pub clients: Vec<ProcessUnderTest>,
 }
 
 impl Cluster {
@@ -26,10 +26,11 @@ impl Cluster {
     ///
     /// # Errors
     /// A process cannot be started, or the wait times out.
-    pub fn ready(options: &Options, kind: Kind, mode: Mode, clients: usize) -> io::Result<Cluster> {
+    pub fn start_and_wait(options: &Options, kind: Kind, mode: Mode, clients: usize) -> io::Result<Cluster> {
         let addresses: Vec<Ipv4Addr> = (0..SERVERS).map(|_| unique_address()).collect();
-        let server =
-            |address: &Ipv4Addr| Subject::start_at(*address, Role::Server(addresses.clone()), &[], options, kind, mode);
+        let server = |address: &Ipv4Addr| {
+            ProcessUnderTest::start_at(*address, Role::Server(addresses.clone()), &[], options, kind, mode)
+        };
         let servers = addresses.iter().map(server).collect::<io::Result<Vec<_>>>()?;
         let mut cluster = Cluster { servers, clients: Vec::new() };
         if kind == Kind::Etcd {
@@ -45,9 +46,9 @@ impl Cluster {
         }
         for _ in 0..clients {
             let role = Role::Client(addresses.clone());
-            cluster.clients.push(Subject::start_at(unique_address(), role, &[], options, kind, mode)?);
+            cluster.clients.push(ProcessUnderTest::start_at(unique_address(), role, &[], options, kind, mode)?);
         }
-        cluster.clients.iter_mut().try_for_each(Subject::wait_for_leadership)?;
+        cluster.clients.iter_mut().try_for_each(ProcessUnderTest::wait_for_leadership)?;
         Ok(cluster)
     }
 
@@ -57,7 +58,7 @@ impl Cluster {
     /// There is no leader.
     pub fn leader(&mut self) -> io::Result<usize> {
         if self.servers[0].kind == Kind::Etcd {
-            let leads = |server: &mut Subject| {
+            let leads = |server: &mut ProcessUnderTest| {
                 let said = server.caller.get("/metrics");
                 said.is_ok_and(|said| String::from_utf8_lossy(&said).contains("\netcd_server_is_leader 1"))
             };
@@ -66,12 +67,12 @@ impl Cluster {
         self.servers[0].wait_until("/v1/status/leader", |said| said.contains(&b':'))?;
         let said = self.servers[0].caller.get("/v1/status/leader")?;
         let said = String::from_utf8_lossy(&said).into_owned();
-        let is_leader = |server: &Subject| said.contains(&format!("\"{}:", server.address));
+        let is_leader = |server: &ProcessUnderTest| said.contains(&format!("\"{}:", server.address));
         self.servers.iter().position(is_leader).ok_or_else(|| io::Error::other(format!("the leader is {said}")))
     }
 
     /// Returns a load target that sends requests to one member and measures the whole cluster.
-    pub fn via_member<'a>(&'a self, asked: &'a Subject) -> ClusterViaMember<'a> {
+    pub fn via_member<'a>(&'a self, asked: &'a ProcessUnderTest) -> ClusterViaMember<'a> {
         ClusterViaMember { cluster: self, asked }
     }
 }
@@ -79,7 +80,7 @@ impl Cluster {
 /// A cluster that receives requests through one member.
 pub struct ClusterViaMember<'a> {
     cluster: &'a Cluster,
-    asked: &'a Subject,
+    asked: &'a ProcessUnderTest,
 }
 
 impl Target for ClusterViaMember<'_> {
@@ -94,7 +95,7 @@ impl Target for ClusterViaMember<'_> {
     /// Returns the total CPU time and bytes written of all members, and the highest memory use of any member.
     fn usage(&self) -> io::Result<Usage> {
         let members = self.cluster.servers.iter().chain(&self.cluster.clients);
-        members.map(Subject::usage).try_fold(Usage::default(), |sum, one| {
+        members.map(ProcessUnderTest::usage).try_fold(Usage::default(), |sum, one| {
             let one = one?;
             Ok(Usage {
                 cpu: sum.cpu + one.cpu,

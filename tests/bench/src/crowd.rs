@@ -52,14 +52,14 @@ struct ResponseCounts {
 }
 
 impl Tally {
-    fn seen(&self) -> MutexGuard<'_, ResponseCounts> {
+    fn lock_counts(&self) -> MutexGuard<'_, ResponseCounts> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a response. Returns whether the watcher should continue.
     fn record_response(&self) -> bool {
         let now = Instant::now();
-        let mut seen = self.seen();
+        let mut seen = self.lock_counts();
         seen.answers += 1;
         seen.last = seen.last.max(Some(now));
         if seen.answers == seen.wanted {
@@ -68,8 +68,8 @@ impl Tally {
         !seen.is_over
     }
 
-    fn failed(&self, error: io::Error) {
-        self.seen().error = Some(error);
+    fn record_error(&self, error: io::Error) {
+        self.lock_counts().error = Some(error);
         self.enough.notify_one();
     }
 }
@@ -93,7 +93,7 @@ impl WatcherPool {
             thread::Builder::new().name("watchers".to_owned()).spawn(move || {
                 if let Err(error) = run_watcher_thread(address, way, paths, &tally) {
                     // The error is ignored if the agent was stopped on purpose.
-                    tally.failed(error);
+                    tally.record_error(error);
                 }
             })?;
         }
@@ -114,7 +114,7 @@ impl WatcherPool {
     /// # Errors
     /// Some responses did not arrive in time.
     pub fn wait_for_responses(&mut self, count: usize) -> io::Result<Instant> {
-        let mut seen = self.tally.seen();
+        let mut seen = self.tally.lock_counts();
         let before = self.counted;
         self.counted += count;
         seen.wanted = self.counted;
@@ -133,7 +133,7 @@ impl WatcherPool {
 
 impl Drop for WatcherPool {
     fn drop(&mut self) {
-        self.tally.seen().is_over = true;
+        self.tally.lock_counts().is_over = true;
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::net::UdpSocket;
 
 use crate::load::{Client, Outcome, Plan, run};
 use crate::options::Kind;
-use crate::subject::Subject;
+use crate::subject::ProcessUnderTest;
 
 /// The A record type (RFC 1035).
 pub const A: u16 = 1;
@@ -95,7 +95,7 @@ pub fn query(name: &str, kind: u16) -> Vec<u8> {
 ///
 /// # Errors
 /// A socket cannot be created, or the agent has exited. Query errors are reported in the outcome.
-pub fn load(plan: Plan, subject: &Subject, name: &'static str, kind: u16) -> io::Result<Outcome> {
+pub fn load(plan: Plan, subject: &ProcessUnderTest, name: &'static str, kind: u16) -> io::Result<Outcome> {
     let address = subject.dns();
     let echoed = subject.kind == Kind::Limit;
     run(plan, subject, |_| async move {

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use crate::wire;
 
 /// A body as long as the JSON for a key with a 100-byte value.
-const HELLO: &[u8] = &[b'h'; 250];
+const RESPONSE_BODY: &[u8] = &[b'h'; 250];
 
 /// Runs the HTTP and UDP echo servers until the process is killed.
 ///
@@ -35,7 +35,7 @@ const HELLO: &[u8] = &[b'h'; 250];
 pub fn serve(address: Ipv4Addr) -> io::Result<()> {
     echo((address, 8600).into())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(hello(wire::api(address)))
+    runtime.block_on(serve_baseline_http(wire::api(address)))
 }
 
 /// Starts one echo thread per core, all on the same socket.
@@ -54,7 +54,7 @@ fn echo(address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-async fn hello(address: SocketAddr) -> io::Result<()> {
+async fn serve_baseline_http(address: SocketAddr) -> io::Result<()> {
     let listener = TcpListener::bind(address).await?;
     let changes = watch::Sender::new(1_u64);
     loop {
@@ -70,7 +70,7 @@ async fn hello(address: SocketAddr) -> io::Result<()> {
 /// immediately.
 async fn answer(request: Request<Incoming>, changes: watch::Sender<u64>) -> Result<Response<Full<Bytes>>, Infallible> {
     let mut seen = changes.subscribe();
-    let mut body = HELLO;
+    let mut body = RESPONSE_BODY;
     if request.method() == Method::PUT {
         changes.send_modify(|index| *index += 1);
         // The request body must be drained, but its contents do not matter.

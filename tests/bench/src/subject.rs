@@ -60,7 +60,7 @@ pub trait Target {
     fn usage(&self) -> io::Result<Usage>;
 }
 
-impl Target for Subject {
+impl Target for ProcessUnderTest {
     fn api(&self) -> SocketAddr {
         wire::api(self.address)
     }
@@ -89,7 +89,7 @@ const OUTPUT: &str = "output";
 const EXTRA_CONFIG_FILE: &str = "more.hcl";
 
 /// A running process. Dropping it kills the process and removes its directory.
-pub struct Subject {
+pub struct ProcessUnderTest {
     /// The system under test.
     pub kind: Kind,
     /// The time at which the process was started.
@@ -104,24 +104,29 @@ pub struct Subject {
     role: Role,
 }
 
-impl Subject {
+impl ProcessUnderTest {
     /// Starts a process without waiting for it to be ready.
     ///
     /// # Errors
     /// The binary cannot be started, or its directory cannot be created.
-    pub fn start(options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
-        Subject::start_with_wrapper(&[], options, kind, mode)
+    pub fn start(options: &Options, kind: Kind, mode: Mode) -> io::Result<ProcessUnderTest> {
+        ProcessUnderTest::start_with_wrapper(&[], options, kind, mode)
     }
 
-    /// As [`Subject::start`], but under a wrapper command, such as a tracer that execs the agent.
+    /// As [`ProcessUnderTest::start`], but under a wrapper command, such as a tracer that execs the agent.
     ///
     /// # Errors
     /// The command cannot be started, or its directory cannot be created.
-    pub fn start_with_wrapper(prefix: &[&str], options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
-        Subject::start_at(unique_address(), Role::Alone, prefix, options, kind, mode)
+    pub fn start_with_wrapper(
+        prefix: &[&str],
+        options: &Options,
+        kind: Kind,
+        mode: Mode,
+    ) -> io::Result<ProcessUnderTest> {
+        ProcessUnderTest::start_at(unique_address(), Role::Alone, prefix, options, kind, mode)
     }
 
-    /// As [`Subject::start_with_wrapper`], with the given address and role.
+    /// As [`ProcessUnderTest::start_with_wrapper`], with the given address and role.
     ///
     /// # Errors
     /// The command cannot be started, or its directory cannot be created.
@@ -132,21 +137,21 @@ impl Subject {
         options: &Options,
         kind: Kind,
         mode: Mode,
-    ) -> io::Result<Subject> {
+    ) -> io::Result<ProcessUnderTest> {
         let folder = tempfile::Builder::new().prefix("bench-").tempdir_in(data_folder()?)?;
         let mut command = command(prefix, options, kind, mode, &role, address, folder.path())?;
         let caller = Caller::new(address)?;
         let started = Instant::now();
         let process = spawn(&mut command, folder.path(), !prefix.is_empty())?;
-        Ok(Subject { kind, started, address, caller, process, folder, mode, role })
+        Ok(ProcessUnderTest { kind, started, address, caller, process, folder, mode, role })
     }
 
     /// Starts a process and waits until it is the leader.
     ///
     /// # Errors
     /// The process cannot be started, or does not become the leader in time.
-    pub fn ready(options: &Options, kind: Kind, mode: Mode) -> io::Result<Subject> {
-        let mut subject = Subject::start(options, kind, mode)?;
+    pub fn start_and_wait(options: &Options, kind: Kind, mode: Mode) -> io::Result<ProcessUnderTest> {
+        let mut subject = ProcessUnderTest::start(options, kind, mode)?;
         subject.wait_for_leadership()?;
         Ok(subject)
     }
@@ -165,7 +170,7 @@ impl Subject {
     /// # Errors
     /// The wait times out, or the process exits. The error includes its last lines of output.
     pub fn wait_until(&mut self, path: &str, enough: impl Fn(&[u8]) -> bool) -> io::Result<()> {
-        let Subject { caller, process, folder, .. } = self;
+        let ProcessUnderTest { caller, process, folder, .. } = self;
         let running = || matches!(process.try_wait(), Ok(None));
         caller.get_until(path, running, enough).map_err(|error| {
             let said = fs::read_to_string(folder.path().join(OUTPUT)).unwrap_or_default();
@@ -196,7 +201,7 @@ impl Subject {
     /// Kills the process and restarts it on the same data, without waiting for it to be ready.
     ///
     /// # Errors
-    /// As [`Subject::restart`].
+    /// As [`ProcessUnderTest::restart`].
     pub fn crash_and_restart(&mut self, options: &Options) -> io::Result<()> {
         self.restart_after(Signal::KILL, options)
     }
@@ -271,7 +276,7 @@ impl Subject {
     }
 }
 
-impl Drop for Subject {
+impl Drop for ProcessUnderTest {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.process.kill();

@@ -75,7 +75,7 @@ impl Connection {
     /// The connection closed, or the response is not valid HTTP/1.1 or is too large.
     pub async fn exchange(&mut self, request: &[u8]) -> io::Result<Head> {
         self.send(request).await?;
-        self.answer().await
+        self.read_response().await
     }
 
     /// Sends an encoded request.
@@ -90,7 +90,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection closed, or the response is not valid HTTP/1.1 or is too large.
-    pub async fn answer(&mut self) -> io::Result<Head> {
+    pub async fn read_response(&mut self) -> io::Result<Head> {
         self.received.clear();
         let mut head = None;
         loop {

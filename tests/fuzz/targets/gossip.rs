@@ -55,16 +55,16 @@ fuzz_target!(|bytes: &[u8]| {
             gossip.step(Instant::START, Input::StreamReply { stream, bytes })
         }
     };
-    outputs.iter().for_each(is_small);
+    outputs.iter().for_each(assert_datagram_fits);
     for _ in 0..20 {
         let Some((at, _)) = gossip.deadline() else { break };
-        gossip.step(at, Input::Tick).iter().for_each(is_small);
+        gossip.step(at, Input::Tick).iter().for_each(assert_datagram_fits);
     }
     assert_eq!(gossip.me().status, Status::Alive);
     assert!(gossip.coordinate().is_valid());
 });
 
-fn is_small(output: &Output) {
+fn assert_datagram_fits(output: &Output) {
     if let Output::Datagram { bytes, .. } = output {
         assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
     }

@@ -32,7 +32,7 @@ fn assert_has_message(error: &FrameError) {
 }
 
 /// Parses the frames of a connection in order, and reassembles one long message.
-fn connection(bytes: &[u8]) {
+fn fuzz_connection_frames(bytes: &[u8]) {
     match wire::check_preamble(bytes) {
         Ok(_) => {}
         Err(error) => assert_has_message(&error),
@@ -78,12 +78,12 @@ fn check<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 }
 
 /// Processes a message from a site, up to the permission check.
-fn site(bytes: &[u8]) {
+fn fuzz_site_message(bytes: &[u8]) {
     if let Some(hello) = check::<Hello>(bytes) {
         hello.server.is_valid();
     }
     if let Some(SiteRequest::Call(mut call)) = check(bytes) {
-        call.caller.limits.push(RuleSet::only(Vec::new()));
+        call.caller.limits.push(RuleSet::deny_by_default(Vec::new()));
         assert!(!call.caller.resolve(0).rights.allows(Access::Read, Resource::Service(&call.to)));
     }
 }
@@ -98,8 +98,8 @@ fuzz_target!(|bytes: &[u8]| {
             }
         }
         1 => drop(check::<ReplyHead<'_>>(bytes)),
-        2 => connection(bytes),
-        255 => site(bytes),
+        2 => fuzz_connection_frames(bytes),
+        255 => fuzz_site_message(bytes),
         kind => {
             if let Err(refused) = raft::inspect(KINDS[kind % KINDS.len()], bytes) {
                 assert!(!refused.to_string().is_empty());

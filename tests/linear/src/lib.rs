@@ -45,7 +45,7 @@ pub struct Key {
 
 impl Key {
     /// Applies an operation, and returns the new state and the response.
-    fn ask(self, asked: KeyOperation) -> (Key, KeyResponse) {
+    fn apply_operation(self, asked: KeyOperation) -> (Key, KeyResponse) {
         let is_free_for = |session| self.holder.is_none_or(|holder| holder == session);
         let (after, done) = match asked {
             KeyOperation::Get => return (self, KeyResponse::Read(self)),
@@ -88,7 +88,7 @@ pub struct Call {
 
 impl Histories {
     /// Records the start of an operation. Its outcome is unknown unless an outcome is recorded later.
-    pub fn called(&mut self, key: &str, asked: KeyOperation) -> Call {
+    pub fn record_call(&mut self, key: &str, asked: KeyOperation) -> Call {
         self.events += 1;
         let history = self.keys.entry(key.to_owned()).or_default();
         history.push(Operation { asked, answered: None, called_at: self.events, answered_at: u64::MAX });
@@ -96,7 +96,7 @@ impl Histories {
     }
 
     /// Records the response to an operation.
-    pub fn answered(&mut self, call: &Call, answered: KeyResponse) {
+    pub fn record_response(&mut self, call: &Call, answered: KeyResponse) {
         self.events += 1;
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
             operation.answered = Some(answered);
@@ -105,7 +105,7 @@ impl Histories {
     }
 
     /// Records that an operation definitely had no effect.
-    pub fn refused(&mut self, call: &Call) {
+    pub fn record_no_effect(&mut self, call: &Call) {
         // Turn the operation into a read without a response, which is consistent with any order.
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
             operation.asked = KeyOperation::Get;
@@ -160,7 +160,7 @@ fn is_linearizable(history: &[Operation]) -> bool {
             if operation.called_at > first_answer {
                 return None;
             }
-            let (after, answer) = key.ask(operation.asked);
+            let (after, answer) = key.apply_operation(operation.asked);
             let fits = operation.answered.is_none_or(|answered| answered == answer);
             (fits && seen.insert((taken.with(place), after))).then_some((place, after))
         });
@@ -207,7 +207,7 @@ impl OperationSet {
 mod tests {
     use super::*;
 
-    const ABSENT: Key = Key { value: None, holder: None };
+    const ABSENT_KEY: Key = Key { value: None, holder: None };
 
     fn read(value: u64) -> KeyResponse {
         KeyResponse::Read(Key { value: Some(value), holder: None })
@@ -217,8 +217,8 @@ mod tests {
     fn sequential_history(operations: &[(KeyOperation, KeyResponse)]) -> Histories {
         let mut histories = Histories::default();
         for (asked, answered) in operations {
-            let call = histories.called("k", *asked);
-            histories.answered(&call, *answered);
+            let call = histories.record_call("k", *asked);
+            histories.record_response(&call, *answered);
         }
         histories
     }
@@ -227,7 +227,7 @@ mod tests {
     fn a_valid_sequential_history_is_linearizable() {
         let done = KeyResponse::Done;
         let histories = sequential_history(&[
-            (KeyOperation::Get, KeyResponse::Read(ABSENT)),
+            (KeyOperation::Get, KeyResponse::Read(ABSENT_KEY)),
             (KeyOperation::Put(1), done(true)),
             (KeyOperation::Cas(Some(1), 2), done(true)),
             (KeyOperation::Cas(Some(1), 3), done(false)),
@@ -237,7 +237,7 @@ mod tests {
             (KeyOperation::Unlock(7, 7), done(true)),
             (KeyOperation::Get, read(7)),
             (KeyOperation::Delete, done(true)),
-            (KeyOperation::Get, KeyResponse::Read(ABSENT)),
+            (KeyOperation::Get, KeyResponse::Read(ABSENT_KEY)),
         ]);
 
         assert_eq!(histories.check(), Ok(()));
@@ -268,10 +268,10 @@ mod tests {
     fn a_write_of_unknown_outcome_may_happen_late_or_never_but_not_twice() {
         let with_unknown = |reads: &[u64]| {
             let mut histories = sequential_history(&[(KeyOperation::Put(1), KeyResponse::Done(true))]);
-            histories.called("k", KeyOperation::Put(2));
+            histories.record_call("k", KeyOperation::Put(2));
             for value in reads {
-                let call = histories.called("k", KeyOperation::Get);
-                histories.answered(&call, read(*value));
+                let call = histories.record_call("k", KeyOperation::Get);
+                histories.record_response(&call, read(*value));
             }
             histories.check()
         };
@@ -283,9 +283,10 @@ mod tests {
     #[test]
     fn concurrent_operations_may_take_effect_in_any_order() {
         let mut histories = Histories::default();
-        let (put, get) = (histories.called("k", KeyOperation::Put(1)), histories.called("k", KeyOperation::Get));
-        histories.answered(&put, KeyResponse::Done(true));
-        histories.answered(&get, KeyResponse::Read(ABSENT));
+        let (put, get) =
+            (histories.record_call("k", KeyOperation::Put(1)), histories.record_call("k", KeyOperation::Get));
+        histories.record_response(&put, KeyResponse::Done(true));
+        histories.record_response(&get, KeyResponse::Read(ABSENT_KEY));
 
         assert_eq!(histories.check(), Ok(()));
     }
@@ -293,10 +294,10 @@ mod tests {
     #[test]
     fn a_rejected_write_must_have_no_effect() {
         let mut histories = sequential_history(&[(KeyOperation::Put(1), KeyResponse::Done(true))]);
-        let refused = histories.called("k", KeyOperation::Put(2));
-        histories.refused(&refused);
-        let get = histories.called("k", KeyOperation::Get);
-        histories.answered(&get, read(2));
+        let refused = histories.record_call("k", KeyOperation::Put(2));
+        histories.record_no_effect(&refused);
+        let get = histories.record_call("k", KeyOperation::Get);
+        histories.record_response(&get, read(2));
 
         assert!(histories.check().is_err());
     }

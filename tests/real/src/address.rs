@@ -8,8 +8,8 @@ use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 
 /// The ranges of the second and third octets. 127.0.x.x is left to other processes on the machine.
-const SECOND: RangeInclusive<u8> = 100..=127;
-const THIRD: RangeInclusive<u8> = 100..=255;
+const SECOND_OCTETS: RangeInclusive<u8> = 100..=127;
+const THIRD_OCTETS: RangeInclusive<u8> = 100..=255;
 
 /// The port that is bound to reserve a block of addresses. No test listens on it, and ephemeral ports are higher.
 const PORT: u16 = 7099;
@@ -24,8 +24,9 @@ impl Block {
     /// Reserves a free block. The search starts at an offset based on the process ID, because listeners from an earlier
     /// run may still be alive.
     fn claim() -> Block {
-        let all: Vec<Ipv4Addr> =
-            SECOND.flat_map(|second| THIRD.map(move |third| Ipv4Addr::new(127, second, third, 99))).collect();
+        let all: Vec<Ipv4Addr> = SECOND_OCTETS
+            .flat_map(|second| THIRD_OCTETS.map(move |third| Ipv4Addr::new(127, second, third, 99)))
+            .collect();
         let from = std::process::id() as usize % all.len();
         let free = all[from..].iter().chain(&all[..from]).find_map(|first| {
             let socket = UdpSocket::bind((*first, PORT)).ok()?;

@@ -81,14 +81,14 @@ impl Agent {
     }
 
     /// Like `start`, with additional environment variables.
-    pub fn start_with(binary: Binary, variables: &[(&str, String)], arguments: &[&str]) -> Agent {
+    pub fn start_with_env(binary: Binary, variables: &[(&str, String)], arguments: &[&str]) -> Agent {
         let mut command = Command::new(binary.path());
         command.envs(variables.iter().map(|(name, value)| (name, value)));
         Agent::spawn(command, unique_address(), arguments)
     }
 
     /// Starts `lictor agent` on a host of a private network, with these environment variables and arguments.
-    pub fn start_on(host: &Host, variables: &[(&str, String)], arguments: &[String]) -> Agent {
+    pub fn start_on_host(host: &Host, variables: &[(&str, String)], arguments: &[String]) -> Agent {
         let mut command = host.command(&Binary::Lictor.path());
         command.envs(variables.iter().map(|(name, value)| (name, value)));
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();

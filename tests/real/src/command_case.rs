@@ -61,7 +61,7 @@ impl CliHarness {
     }
 
     /// Adds an environment variable for the commands.
-    pub fn with(mut self, name: &str, value: &str) -> CliHarness {
+    pub fn with_variable(mut self, name: &str, value: &str) -> CliHarness {
         self.variables.push((name.to_owned(), value.to_owned()));
         self
     }
@@ -69,7 +69,7 @@ impl CliHarness {
     /// Runs every case of a file. Returns the differences, and the file re-recorded with this agent's output.
     pub fn replay(&mut self, text: &str) -> (Vec<String>, String) {
         let (mut differences, mut recorded) = (Vec::new(), String::new());
-        for mut step in read(text) {
+        for mut step in parse_steps(text) {
             match &mut step {
                 Step::Remark(_) => {}
                 Step::File { name, text } => {
@@ -130,8 +130,8 @@ impl CliHarness {
             .stdin(Stdio::null())
             .output()
             .expect("there is a shell");
-        let mut lines = notation("  ", &output.stdout);
-        lines.extend(notation("! ", &output.stderr));
+        let mut lines = format_output_lines("  ", &output.stdout);
+        lines.extend(format_output_lines("! ", &output.stderr));
         match output.status.code() {
             Some(0) => {}
             Some(code) => lines.push(format!("= {code}")),
@@ -188,7 +188,7 @@ const TIME: &str = r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?: [0-9:.]+ \+0000 UTC|T[0-9:.]+
 
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}";
 
-fn notation(marker: &str, output: &[u8]) -> Vec<String> {
+fn format_output_lines(marker: &str, output: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(output);
     let mut lines: Vec<String> = text.lines().map(|line| format!("{marker}{line}")).collect();
     if let (Some(last), false) = (lines.last_mut(), text.ends_with('\n')) {
@@ -197,7 +197,7 @@ fn notation(marker: &str, output: &[u8]) -> Vec<String> {
     lines
 }
 
-fn read(text: &str) -> Vec<Step> {
+fn parse_steps(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for line in text.lines() {
         let (marker, rest) = line.split_at_checked(2).unwrap_or((line, ""));

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::agent::AGENT_TIMEOUT;
 use crate::pool::until;
-use crate::tools::{installed, tools_dir};
+use crate::tools::{installed_command, tools_dir};
 
 /// A running peer.
 pub struct Device {
@@ -36,7 +36,7 @@ impl Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let file = directory.path().join("agent.conf");
         fs::write(&file, configuration).expect("the directory is writable");
-        let mut command = installed("snmpd");
+        let mut command = installed_command("snmpd");
         command.args(["-f", "-Lo", "-r", "-C", "-I", "-smux", "-c"]).arg(file).arg(format!("udp:{address}"));
         command.env("SNMP_PERSISTENT_DIR", directory.path().join("state")).env("MIBS", "");
         Device::start(command, directory, false, |device| device.output().contains("NET-SNMP version"))
@@ -59,7 +59,7 @@ impl Device {
             let text = format!("[Unit]\nDefaultDependencies=no\n{content}\n");
             fs::write(directory.path().join("units").join(name), text).expect("the directory is writable");
         }
-        let mut command = installed(&script("systemd").to_string_lossy());
+        let mut command = installed_command(&script("systemd").to_string_lossy());
         command.arg(directory.path());
         Device::start(command, directory, true, |device| Path::new(&device.path("bus")).exists())
     }

@@ -28,7 +28,7 @@ pub fn another_version(component: &[u8], mark: u8) -> Vec<u8> {
 }
 
 /// Pads a component to `bytes` in total with non-uniform data. Its behavior is unchanged.
-pub fn padded(component: &[u8], bytes: usize) -> Vec<u8> {
+pub fn pad_component(component: &[u8], bytes: usize) -> Vec<u8> {
     // A custom section: its id, its size in four bytes of LEB128, the length of its name, the name, the padding.
     let size = bytes - component.len() - 5;
     let leb = |place: usize| u8::try_from(size >> (7 * place) & 0x7f).expect("seven bits");

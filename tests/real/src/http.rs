@@ -40,14 +40,14 @@ impl Connection {
     /// # Errors
     /// Any I/O error.
     pub fn open(address: Ipv4Addr) -> io::Result<Connection> {
-        Connection::over(TcpStream::connect((address, 8500))?)
+        Connection::from_stream(TcpStream::connect((address, 8500))?)
     }
 
     /// Wraps an open TCP connection.
     ///
     /// # Errors
     /// Any I/O error.
-    pub fn over(stream: TcpStream) -> io::Result<Connection> {
+    pub fn from_stream(stream: TcpStream) -> io::Result<Connection> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
         Ok(Connection { stream: BufReader::new(stream) })
@@ -92,7 +92,7 @@ impl Connection {
             Some(_) => self.chunks()?,
             None => match response.header("content-length").map(str::parse) {
                 Some(length) => self.bytes(length.map_err(io::Error::other)?)?,
-                None if response.header("connection") == Some("close") => self.rest()?,
+                None if response.header("connection") == Some("close") => self.read_to_eof()?,
                 None => Vec::new(),
             },
         };
@@ -118,7 +118,7 @@ impl Connection {
         Ok(Response { status, headers, body: Vec::new() })
     }
 
-    fn rest(&mut self) -> io::Result<Vec<u8>> {
+    fn read_to_eof(&mut self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.stream.read_to_end(&mut bytes)?;
         Ok(bytes)

@@ -24,7 +24,7 @@ use std::time::Duration;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::http::Connection;
-use crate::tools::installed;
+use crate::tools::installed_command;
 
 /// The percentage of packets that [`Network::enable_packet_loss`] drops in each direction.
 pub const LOSS_PERCENT: u8 = 20;
@@ -70,11 +70,11 @@ impl Network {
             address: Ipv4Addr::new(10, 77, 0, u8::try_from(number).expect("at most a hundred")),
         };
         let network = Network { hosts: (1..=count).map(host).collect(), prefix };
-        network.make();
+        network.create_namespaces();
         network
     }
 
-    fn make(&self) {
+    fn create_namespaces(&self) {
         let switch = self.switch();
         ip(&["netns", "add", &switch]);
         ip(&["-n", &switch, "link", "add", "name", "br0", "type", "bridge", "stp_state", "0", "forward_delay", "0"]);
@@ -118,12 +118,12 @@ impl Network {
     }
 
     /// Drops packets from these hosts to all others. Inbound packets still arrive.
-    pub fn mute(&self, side: &[usize]) {
+    pub fn drop_outbound(&self, side: &[usize]) {
         self.drop_between("cut", side, true, false);
     }
 
     /// Drops packets to these hosts from all others. Outbound packets still arrive.
-    pub fn deafen(&self, side: &[usize]) {
+    pub fn drop_inbound(&self, side: &[usize]) {
         self.drop_between("cut", side, false, true);
     }
 
@@ -201,7 +201,7 @@ impl Network {
 
 /// Adds rules to the firewall of a namespace.
 fn nft(namespace: &str, rules: &str) {
-    let mut command = installed("ip");
+    let mut command = installed_command("ip");
     command.args(["netns", "exec", namespace, "nft", "-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut nft = command.spawn().expect("ip can be started: run tests/setup");
     let mut input = nft.stdin.take().expect("standard input is piped");
@@ -228,7 +228,7 @@ impl Host {
 
     /// Returns a command that runs on this host. The program keeps the PID of the spawned child.
     pub fn command(&self, program: &Path) -> Command {
-        let mut command = installed("ip");
+        let mut command = installed_command("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program);
         command
     }
@@ -247,7 +247,7 @@ impl Host {
     /// # Errors
     /// Any I/O error.
     pub fn connect(&self) -> io::Result<Connection> {
-        Connection::over(self.connect_to_port(8500)?)
+        Connection::from_stream(self.connect_to_port(8500)?)
     }
 
     /// Opens a connection to a port of this host, from this host.
@@ -255,7 +255,7 @@ impl Host {
     /// # Errors
     /// Any I/O error.
     pub fn connect_to_port(&self, port: u16) -> io::Result<TcpStream> {
-        self.on(|| TcpStream::connect_timeout(&SocketAddr::from((self.address, port)), CONNECT_TIMEOUT))
+        self.open_in_namespace(|| TcpStream::connect_timeout(&SocketAddr::from((self.address, port)), CONNECT_TIMEOUT))
     }
 
     /// Listens on a port of this host.
@@ -263,11 +263,11 @@ impl Host {
     /// # Errors
     /// Any I/O error.
     pub fn listen(&self, port: u16) -> io::Result<TcpListener> {
-        self.on(|| TcpListener::bind((self.address, port)))
+        self.open_in_namespace(|| TcpListener::bind((self.address, port)))
     }
 
     /// Calls `open` in this host's namespace to open a socket. Any thread may then use the socket.
-    fn on<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    fn open_in_namespace<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         let open = || {
             self.enter();
             open()
@@ -339,7 +339,7 @@ fn unmount(path: &Path) {
 
 /// Kills the processes in a namespace and removes the namespace.
 fn remove(namespace: &str) {
-    let listed = installed("ip").args(["netns", "pids", namespace]).output();
+    let listed = installed_command("ip").args(["netns", "pids", namespace]).output();
     for process in listed.iter().flat_map(|output| output.stdout.split(|byte| *byte == b'\n')) {
         let number = std::str::from_utf8(process).ok().and_then(|text| text.trim().parse().ok());
         if let Some(process) = number.and_then(rustix::process::Pid::from_raw) {
@@ -347,7 +347,7 @@ fn remove(namespace: &str) {
             let _ = rustix::process::kill_process(process, rustix::process::Signal::KILL);
         }
     }
-    let _ = installed("ip").args(["netns", "delete", namespace]).stderr(Stdio::null()).status();
+    let _ = installed_command("ip").args(["netns", "delete", namespace]).stderr(Stdio::null()).status();
 }
 
 /// Removes the namespaces and disks of processes that no longer exist.
@@ -366,7 +366,7 @@ fn remove_orphans() {
 }
 
 fn ip(words: &[&str]) {
-    run(installed("ip").args(words));
+    run(installed_command("ip").args(words));
 }
 
 fn run(command: &mut Command) {

@@ -52,7 +52,7 @@ pub struct Plan<'a> {
 const CONFIG: &str = "all.hcl";
 
 /// The environment variable that names libfaketime's clock offset file.
-const CLOCK: &str = "FAKETIME_TIMESTAMP_FILE";
+const CLOCK_FILE_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
 
 /// An agent's launch settings, reused on every restart.
 struct Member {
@@ -129,7 +129,7 @@ impl Pool {
     pub fn start_agent(&mut self, place: usize) {
         assert!(self.agents[place].is_none(), "{} runs already", self.members[place].name);
         let Member { arguments, variables, .. } = &self.members[place];
-        self.agents[place] = Some(Agent::start_on(self.network.host(place), variables, arguments));
+        self.agents[place] = Some(Agent::start_on_host(self.network.host(place), variables, arguments));
     }
 
     /// Sets the wall clock of an agent to an offset from the real time: `+1d`, `-30s`, `+0`.
@@ -137,7 +137,7 @@ impl Pool {
     /// # Panics
     /// If the plan did not enable `clocks`.
     pub fn set_clock(&self, place: usize, offset: &str) {
-        let clock = self.members[place].variables.iter().find(|(name, _)| *name == CLOCK);
+        let clock = self.members[place].variables.iter().find(|(name, _)| *name == CLOCK_FILE_VARIABLE);
         fs::write(&clock.expect("the plan has clocks").1, offset).expect("a temporary folder is writable");
     }
 
@@ -267,7 +267,12 @@ fn member(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member
         let clock = config_file(folder, &format!("{name}.clock"), "+0");
         let only_the_wall_clock = ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned());
         let at_once = ("FAKETIME_NO_CACHE", "1".to_owned());
-        variables.extend([("LD_PRELOAD", faketime_library()), (CLOCK, clock), only_the_wall_clock, at_once]);
+        variables.extend([
+            ("LD_PRELOAD", faketime_library()),
+            (CLOCK_FILE_VARIABLE, clock),
+            only_the_wall_clock,
+            at_once,
+        ]);
     }
     Member { name, arguments, variables, said: Vec::new() }
 }

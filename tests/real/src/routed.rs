@@ -32,7 +32,7 @@ impl NatDatacenters {
             let datacenter = format!("-datacenter={}", Self::NAMES[place]);
             let sidecars = "-hcl=connect { sidecars = true }".to_owned();
             let arguments = ["-dev".to_owned(), format!("-node=n{place}"), datacenter, sidecars];
-            let mut agent = Agent::start_on(network.host(place), &[], &[&arguments[..], more].concat());
+            let mut agent = Agent::start_on_host(network.host(place), &[], &[&arguments[..], more].concat());
             agent.wait_for_leadership();
             agent
         };

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::agent::{Agent, Binary, config_file};
-use crate::tools::{installed, peers_dir, tools_dir};
+use crate::tools::{installed_command, peers_dir, tools_dir};
 
 /// The secret of the management token in ACL stories.
 const SECRET: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
@@ -31,7 +31,7 @@ pub enum Story {
 
 /// Runs a Go program against the client source that `get-consul --go` unpacks.
 fn go(program: &Path) -> Command {
-    let mut command = installed("go");
+    let mut command = installed_command("go");
     command.arg("run").arg(program).env("GOPATH", peers_dir().join("go/usr/share/gocode"));
     command.env("GO111MODULE", "off").env("CGO_ENABLED", "0");
     command
@@ -46,7 +46,7 @@ impl Story {
         let clients = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("clients");
         let tools = tools_dir();
         let of = |program: PathBuf, file: &str| {
-            let mut command = installed(&program.to_string_lossy());
+            let mut command = installed_command(&program.to_string_lossy());
             command.arg(clients.join(file));
             command
         };

@@ -23,7 +23,7 @@ pub fn tool(program: &str) -> PathBuf {
 
 /// Returns a command for a program that `tests/setup` provides. The program's child processes also find the programs
 /// that `tests/setup` provides.
-pub fn installed(program: &str) -> Command {
+pub fn installed_command(program: &str) -> Command {
     let mut command = Command::new(program);
     let inherited = env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{}:{inherited}:/usr/sbin:/sbin", tools_dir().join("bin").display()));

@@ -12,7 +12,7 @@ use real::cases;
 use real::command_case::CliHarness;
 use real::http::{Connection, Response};
 use real::pool::until;
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::{Value, json};
 
 /// The secret of the bootstrap token.
@@ -60,7 +60,7 @@ fn wait_until_in_catalog(agent: Agent) -> Agent {
     }
 }
 
-fn stories(binary: Binary) {
+fn replay_acl_stories(binary: Binary) {
     let mut differences = Vec::new();
     for file in cases::files("acl", "json") {
         let agent = start(binary, &[]);
@@ -74,10 +74,10 @@ fn stories(binary: Binary) {
 }
 
 /// Runs the CLI cases with the CLI of `program` against an agent of `binary`.
-fn command_lines(program: Binary, binary: Binary) {
+fn replay_acl_cli_cases(program: Binary, binary: Binary) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let agent = start(binary, &[]);
-    let mut bench = CliHarness::new(program, agent.address, folder.path()).with("CONSUL_HTTP_TOKEN", MASTER);
+    let mut bench = CliHarness::new(program, agent.address, folder.path()).with_variable("CONSUL_HTTP_TOKEN", MASTER);
     for file in cases::files("acl", "txt").into_iter().filter(|file| file.ends_with("cli.txt")) {
         let (differences, recorded) = bench.replay(&fs::read_to_string(&file).expect("cases are text"));
         if binary == Binary::Consul && env::var_os("RECORD").is_some() {
@@ -97,7 +97,7 @@ fn command_lines(program: Binary, binary: Binary) {
 const NAMES: [&str; 9] = ["a/x", "b/x", "web", "db", "n1", "n2", "policy", "true", "false"];
 
 /// Formats a response in the matrix notation.
-fn outcome(response: &Response) -> String {
+fn format_matrix_response(response: &Response) -> String {
     let (status, text) = (response.status, response.text());
     if !(200..300).contains(&status) {
         let text = serde_json::from_str::<Value>(&text).map_or(text, |said| said.to_string());
@@ -113,7 +113,7 @@ fn file(name: &str) -> PathBuf {
 }
 
 /// Creates tokens with different permissions, and returns their names and secrets.
-fn tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
+fn create_test_tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
     let named = |names: [&str; 2], grant: &str| {
         let [key, name] = names;
         let node = if name == "web" { "n1" } else { "n2" };
@@ -152,14 +152,19 @@ struct MatrixTarget {
 
 impl MatrixTarget {
     /// Creates a target that sends the requests to the agent that holds the fixture, with all tokens.
-    fn only(binary: Binary, agent: &Agent) -> MatrixTarget {
-        MatrixTarget { binary, world: agent.address, by: (agent.address, ""), tokens: tokens(agent.address) }
+    fn single_agent(binary: Binary, agent: &Agent) -> MatrixTarget {
+        MatrixTarget {
+            binary,
+            world: agent.address,
+            by: (agent.address, ""),
+            tokens: create_test_tokens(agent.address),
+        }
     }
 }
 
 /// Sends every request of a matrix file with every token. Returns the differences, the number of responses, and the
 /// file re-recorded with this agent's responses.
-fn matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
+fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
     let MatrixTarget { binary, world, by: (address, parameter), tokens } = asked;
     let text = fs::read_to_string(file(name)).expect("the matrix is text");
     let (mut differences, mut count, mut recorded) = (Vec::new(), 0, String::new());
@@ -204,7 +209,7 @@ fn matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
                 continue;
             }
             before.iter().for_each(|line| assert!(run(line, MASTER, *world, "").status < 300, "{line}"));
-            let got = outcome(&run(request, token, *address, parameter));
+            let got = format_matrix_response(&run(request, token, *address, parameter));
             let (theirs, ours) = match expected.and_then(|line| line.split_once(" ~ ")) {
                 Some((theirs, ours)) => (Some(theirs), Some(ours)),
                 None => (expected, None),
@@ -230,7 +235,7 @@ fn matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
 
 /// Runs a matrix file and compares the responses. With `RECORD` set, rewrites the file instead.
 fn compare(name: &str, asked: &MatrixTarget) {
-    let (differences, _, recorded) = matrix(name, asked);
+    let (differences, _, recorded) = run_matrix(name, asked);
     if env::var_os("RECORD").is_some() {
         return fs::write(file(name), recorded).expect("the tree is writable");
     }
@@ -240,7 +245,7 @@ fn compare(name: &str, asked: &MatrixTarget) {
 #[test]
 fn lictor_enforces_acls_as_recorded() {
     let agent = start(Binary::Lictor, &[]);
-    let (differences, count, _) = matrix("matrix.txt", &MatrixTarget::only(Binary::Lictor, &agent));
+    let (differences, count, _) = run_matrix("matrix.txt", &MatrixTarget::single_agent(Binary::Lictor, &agent));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
     let text = fs::read_to_string(file("matrix.txt")).expect("the matrix is text");
     let on_purpose = text.lines().filter(|line| line.contains(" ~ ")).count();
@@ -249,12 +254,12 @@ fn lictor_enforces_acls_as_recorded() {
 
 #[test]
 fn consul_enforces_acls_as_recorded() {
-    compare("matrix.txt", &MatrixTarget::only(Binary::Consul, &start(Binary::Consul, &[])));
+    compare("matrix.txt", &MatrixTarget::single_agent(Binary::Consul, &start(Binary::Consul, &[])));
 }
 
 #[test]
 fn lictor_enforces_acls_on_its_own_endpoints() {
-    compare("own.txt", &MatrixTarget::only(Binary::Lictor, &start(Binary::Lictor, &[])));
+    compare("own.txt", &MatrixTarget::single_agent(Binary::Lictor, &start(Binary::Lictor, &[])));
 }
 
 /// Starts a server and the client `n1`, both with a default ACL policy of `deny`.
@@ -275,9 +280,9 @@ fn start_server_and_client(folder: &Path) -> (Agent, Agent) {
 fn a_client_agent_enforces_acls_like_a_server() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_server, client) = start_server_and_client(folder.path());
-    let asked = MatrixTarget::only(Binary::Lictor, &client);
-    let mut differences = matrix("matrix.txt", &asked).0;
-    differences.extend(matrix("own.txt", &asked).0);
+    let asked = MatrixTarget::single_agent(Binary::Lictor, &client);
+    let mut differences = run_matrix("matrix.txt", &asked).0;
+    differences.extend(run_matrix("own.txt", &asked).0);
     // These responses name the servers, depend on whether the agent is a server, or include data from the first matrix.
     let of_servers = [
         "/v1/coordinate/datacenters",
@@ -335,8 +340,8 @@ fn anonymous_requests_to_a_remote_datacenter_are_subject_to_acls() {
     });
     let tokens = vec![("none", String::new())];
     let asked = MatrixTarget { binary: Binary::Lictor, world: far.address, by: (hub.address, "dc=far"), tokens };
-    let mut differences = matrix("matrix.txt", &asked).0;
-    differences.extend(matrix("own.txt", &asked).0);
+    let mut differences = run_matrix("matrix.txt", &asked).0;
+    differences.extend(run_matrix("own.txt", &asked).0);
     // Some endpoints cannot be forwarded to another datacenter.
     differences.retain(|difference| !difference.contains("500 No path to datacenter"));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -347,7 +352,7 @@ fn dns_uses_the_permissions_of_the_dns_token() {
     let agent = start(Binary::Lictor, &[]);
     let ask = |[name, kind]: [&str; 2]| {
         let server = format!("@{}", agent.address);
-        let answered = installed("dig").args([&server, "-p", "8600", "+short", name, kind]).output();
+        let answered = installed_command("dig").args([&server, "-p", "8600", "+short", name, kind]).output();
         let answer = answered.expect("tests/setup has installed it").stdout;
         String::from_utf8_lossy(&answer).trim_end().to_owned()
     };
@@ -375,25 +380,25 @@ fn dns_uses_the_permissions_of_the_dns_token() {
 
 #[test]
 fn lictor_acl_api_responds_as_recorded() {
-    stories(Binary::Lictor);
+    replay_acl_stories(Binary::Lictor);
 }
 
 #[test]
 fn consul_acl_api_responds_as_recorded() {
-    stories(Binary::Consul);
+    replay_acl_stories(Binary::Consul);
 }
 
 #[test]
 fn acl_cli_cases_pass_for_lictor() {
-    command_lines(Binary::Lictor, Binary::Lictor);
+    replay_acl_cli_cases(Binary::Lictor, Binary::Lictor);
 }
 
 #[test]
 fn acl_cli_cases_pass_for_consul() {
-    command_lines(Binary::Consul, Binary::Consul);
+    replay_acl_cli_cases(Binary::Consul, Binary::Consul);
 }
 
 #[test]
 fn consul_acl_commands_work_against_lictor() {
-    command_lines(Binary::Consul, Binary::Lictor);
+    replay_acl_cli_cases(Binary::Consul, Binary::Lictor);
 }

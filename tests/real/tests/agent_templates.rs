@@ -13,7 +13,7 @@ use real::http::{get, request};
 use real::plugins::component;
 use real::pool::until;
 use real::servers::nginx_paths;
-use real::tools::{installed, tool};
+use real::tools::{installed_command, tool};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -92,7 +92,7 @@ fn reload_rereads_template_files_and_a_bad_template_does_not_block_others() {
 }
 
 /// Returns the configuration of a group of three files with the same contents and this reload command.
-fn group(folder: &Path, reload: &str) -> String {
+fn group_config(folder: &Path, reload: &str) -> String {
     let shown = folder.display();
     let mut text = format!("template_group \"web\" {{\n  reload = \"{reload}\"\n}}\n");
     for name in ["a", "b", "c"] {
@@ -103,11 +103,11 @@ fn group(folder: &Path, reload: &str) -> String {
     text
 }
 
-fn files(folder: &Path) -> Vec<Option<String>> {
+fn read_group_files(folder: &Path) -> Vec<Option<String>> {
     ["a", "b", "c"].iter().map(|name| fs::read_to_string(folder.join(name)).ok()).collect()
 }
 
-fn all(text: &str) -> Vec<Option<String>> {
+fn expected_group_files(text: &str) -> Vec<Option<String>> {
     vec![Some(text.to_owned()); 3]
 }
 
@@ -119,24 +119,26 @@ fn a_group_rolls_back_when_its_reload_fails() {
     let config = config_file(
         folder,
         "agent.hcl",
-        &group(folder, &format!("cat {shown}/c >>{shown}/log; ! grep -q broken {shown}/c")),
+        &group_config(folder, &format!("cat {shown}/c >>{shown}/log; ! grep -q broken {shown}/c")),
     );
     let agent = start(&config, &[]);
     let error = || get(agent.address, "/v1/agent/templates")[0]["Error"].as_str().unwrap_or_default().to_owned();
     put(&agent, "/v1/kv/release", b"1;");
-    until(AGENT_TIMEOUT, "the first release", || (files(folder) == all("1;")).then_some(()));
+    until(AGENT_TIMEOUT, "the first release", || {
+        (read_group_files(folder) == expected_group_files("1;")).then_some(())
+    });
     put(&agent, "/v1/kv/release", b"bad;");
     until(AGENT_TIMEOUT, "the refusal of the check", || {
         error().contains("check command \"! grep -q bad").then_some(())
     });
-    assert_eq!(files(folder), all("1;"));
+    assert_eq!(read_group_files(folder), expected_group_files("1;"));
     put(&agent, "/v1/kv/release", b"broken;");
     until(AGENT_TIMEOUT, "the failed reload", || error().contains("restored the previous files").then_some(()));
-    assert_eq!(files(folder), all("1;"));
+    assert_eq!(read_group_files(folder), expected_group_files("1;"));
     // The reload command ran with the new files, and again after the rollback.
     wait_for(&folder.join("log"), "1;broken;1;");
     put(&agent, "/v1/kv/release", b"2;");
-    until(AGENT_TIMEOUT, "the next release", || (files(folder) == all("2;")).then_some(()));
+    until(AGENT_TIMEOUT, "the next release", || (read_group_files(folder) == expected_group_files("2;")).then_some(()));
     // The directory holds the group's three files, the log and the configuration.
     let count = || fs::read_dir(folder).expect("it is there").count();
     until(AGENT_TIMEOUT, "nothing else in the folder", || (count() == 5).then_some(()));
@@ -147,7 +149,7 @@ fn a_group_rolls_back_when_its_reload_fails() {
 fn a_group_is_consistent_after_kills_at_any_moment() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    let config = config_file(folder, "agent.hcl", &group(folder, "sleep 0.01"));
+    let config = config_file(folder, "agent.hcl", &group_config(folder, "sleep 0.01"));
     let data = format!("-data-dir={}", folder.join("data").display());
     let mut release = 0;
     for round in 0..8_u64 {
@@ -168,7 +170,9 @@ fn a_group_is_consistent_after_kills_at_any_moment() {
     let mut agent =
         Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-node=n1", &data, &format!("-config-file={config}")]);
     agent.wait_for_leadership();
-    until(AGENT_TIMEOUT, "the last release", || (files(folder) == all(&format!("{release};"))).then_some(()));
+    until(AGENT_TIMEOUT, "the last release", || {
+        (read_group_files(folder) == expected_group_files(&format!("{release};"))).then_some(())
+    });
     until(AGENT_TIMEOUT, "nothing that is left", || {
         let names = fs::read_dir(folder).expect("it is there").flatten().map(|entry| entry.file_name());
         (!names.into_iter().any(|name| name.to_string_lossy().ends_with("template-group"))).then_some(())
@@ -271,7 +275,7 @@ fn a_group_waits_while_its_reload_limit_is_reached() {
 }
 
 /// Serves `name` in response to every HTTP request, until the process exits.
-fn instance(address: Ipv4Addr, port: u16, name: &'static str) {
+fn serve_instance_name(address: Ipv4Addr, port: u16, name: &'static str) {
     let listener = TcpListener::bind((address, port)).expect("the address is ours");
     thread::spawn(move || {
         for stream in listener.incoming() {
@@ -331,7 +335,7 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     let folder = folder.path();
     let (shown, address) = (folder.display(), unique_address());
     for (port, name) in [(9001, "one"), (9002, "two"), (9003, "three")] {
-        instance(address, port, name);
+        serve_instance_name(address, port, name);
     }
     let plugin = |name: &str| {
         format!("plugin {name:?} {{ path = {:?} limits {{ cpu = \"2s\" wall = \"5s\" }} }}\n", component(name))
@@ -378,7 +382,8 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
         "daemon off;\npid {shown}/nginx.pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/upstreams.conf; server {{ listen {address}:8080; location / {{ proxy_pass http://web; }} }} }}\n"
     );
     let nginx = config_file(folder, "nginx.conf", &nginx);
-    let _nginx = Proxy(installed("nginx").args(["-e", "stderr", "-c", &nginx]).spawn().expect("run tests/setup first"));
+    let _nginx =
+        Proxy(installed_command("nginx").args(["-e", "stderr", "-c", &nginx]).spawn().expect("run tests/setup first"));
     let proxies = [8080, 8081].map(|port| SocketAddr::from((address, port)));
     let expect = |names: &[&str]| proxies.iter().for_each(|proxy| wait_for_instances(*proxy, names));
     expect(&["one"]);

@@ -7,7 +7,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::cases;
 use real::http::{Connection, Response, get, request};
 use real::pool::until;
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::{Value, json};
 
 const MANAGEMENT_TOKEN: &str = "7c0f6a52-3d1e-4b7a-9c55-0e8d2f41a6b3";
@@ -134,7 +134,7 @@ fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
 
     let srv_port = |name: &str| {
         let arguments = ["+short", "-p", "8600", &format!("@{}", agent.address), name, "SRV"];
-        let output = installed("dig").args(arguments).output().unwrap();
+        let output = installed_command("dig").args(arguments).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).split(' ').nth(2).map(str::to_owned)
     };

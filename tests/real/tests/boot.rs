@@ -30,7 +30,7 @@ impl Device<'_> {
     }
 
     fn ask(&self, address: impl Into<SocketAddr>, method: &str, path: &str) -> io::Result<Response> {
-        Connection::over(connect(self.host, address.into())?)?.request(method, path, b"1")
+        Connection::from_stream(connect(self.host, address.into())?)?.request(method, path, b"1")
     }
 
     /// Sends a GET request over loopback. Returns `None` while the agent is not listening.
@@ -79,7 +79,7 @@ fn wait_until_writable(device: &Device, address: impl Into<SocketAddr> + Copy) {
 }
 
 /// Boots without a network, writes a key, connects the network, and verifies the new address and the key.
-fn boots_unplugged(arguments: &[&str]) {
+fn assert_boots_without_network(arguments: &[&str]) {
     let network = Network::of(1);
     let host = network.host(0);
     unplug(host);
@@ -102,12 +102,12 @@ fn boots_unplugged(arguments: &[&str]) {
 
 #[test]
 fn an_offline_device_serves_loopback_and_picks_up_its_address_later() {
-    boots_unplugged(&[]);
+    assert_boots_without_network(&[]);
 }
 
 #[test]
 fn a_device_starts_before_its_static_address_is_assigned() {
-    boots_unplugged(&["-bind=10.77.0.1", "-client=127.0.0.1 10.77.0.1"]);
+    assert_boots_without_network(&["-bind=10.77.0.1", "-client=127.0.0.1 10.77.0.1"]);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn a_device_with_a_link_local_address_joins_once_it_gets_a_routable_address() {
 }
 
 /// Returns whether the DNS server at `address` resolves the `consul` service.
-fn resolves(host: &Host, address: impl Into<SocketAddr>) -> io::Result<bool> {
+fn resolves_consul_service(host: &Host, address: impl Into<SocketAddr>) -> io::Result<bool> {
     // A query for `consul.service.consul`, framed for TCP.
     let question = b"\0\x27\0\x07\x01\0\0\x01\0\0\0\0\0\0\x06consul\x07service\x06consul\0\0\x01\0\x01";
     let mut stream = connect(host, address.into())?;
@@ -150,7 +150,9 @@ fn localhost_is_served_over_ipv4_and_ipv6() {
     wait_until_writable(&device, (Ipv4Addr::LOCALHOST, 8500));
     wait_until_writable(&device, (Ipv6Addr::LOCALHOST, 8500));
     for address in [SocketAddr::from((Ipv4Addr::LOCALHOST, 8600)), (Ipv6Addr::LOCALHOST, 8600).into()] {
-        until(AGENT_TIMEOUT, "answer by DNS", || resolves(device.host, address).ok().filter(|found| *found));
+        until(AGENT_TIMEOUT, "answer by DNS", || {
+            resolves_consul_service(device.host, address).ok().filter(|found| *found)
+        });
     }
 }
 

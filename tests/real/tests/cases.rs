@@ -13,28 +13,28 @@ use real::http::{Connection, Response};
 
 #[test]
 fn lictor_answers_http_as_recorded() {
-    assert_same("http", "json", |file| replay_http(Binary::Lictor, file));
+    assert_cases_match_recordings("http", "json", |file| replay_http(Binary::Lictor, file));
 }
 
 #[test]
 fn consul_answers_http_as_recorded() {
-    assert_same("http", "json", |file| replay_http(Binary::Consul, file));
+    assert_cases_match_recordings("http", "json", |file| replay_http(Binary::Consul, file));
 }
 
 #[test]
 fn lictor_answers_dns_as_recorded() {
-    assert_same("dns", "txt", |file| replay_dns(Binary::Lictor, file));
+    assert_cases_match_recordings("dns", "txt", |file| replay_dns(Binary::Lictor, file));
 }
 
 /// With `RECORD` set, rewrites the files with Consul's answers.
 #[test]
 fn consul_answers_dns_as_recorded() {
-    assert_same("dns", "txt", |file| replay_dns(Binary::Consul, file));
+    assert_cases_match_recordings("dns", "txt", |file| replay_dns(Binary::Consul, file));
 }
 
 /// Replays each case file of a kind against a separate agent, and asserts that no response differs from the recording.
 /// Several agents run concurrently, because startup is mostly idle time.
-fn assert_same(kind: &str, extension: &str, tell: impl Fn(&Path) -> String + Sync) {
+fn assert_cases_match_recordings(kind: &str, extension: &str, tell: impl Fn(&Path) -> String + Sync) {
     let files = cases::files(kind, extension);
     let mut differences = String::new();
     for group in files.chunks(6) {
@@ -81,7 +81,7 @@ fn replay_dns(binary: Binary, file: &Path) -> String {
         config_file(folder.path(), "dns.json", &format!(r#"{{"dns_config": {dns}, "ports": {{"grpc": -1}}}}"#));
     let mut agent = Agent::start(binary, &["-dev", "-node=agent", &format!("-config-file={config}")]);
     agent.wait_for_leadership();
-    let answered = cases::dns::with_actual_answers(&case, &mut Sockets { address: agent.address });
+    let answered = cases::dns::with_actual_answers(&case, &mut SocketDnsTarget { address: agent.address });
     if binary == Binary::Consul && std::env::var_os("RECORD").is_some() {
         fs::write(PathBuf::from(file), &answered).expect("the case is writable");
         return String::new();
@@ -90,11 +90,11 @@ fn replay_dns(binary: Binary, file: &Path) -> String {
 }
 
 /// An agent queried over its sockets.
-struct Sockets {
+struct SocketDnsTarget {
     address: Ipv4Addr,
 }
 
-impl cases::dns::DnsTarget for Sockets {
+impl cases::dns::DnsTarget for SocketDnsTarget {
     fn register(&mut self, json: &str) {
         let response = send(self.address, "PUT", "/v1/catalog/register", json.as_bytes());
         assert_eq!(response.status, 200, "{json}: {}", response.text());

@@ -12,9 +12,10 @@ use real::pool::until;
 use tempfile::TempDir;
 
 const EC: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
-const MUTUAL: &str = "verify_incoming_rpc = true\nverify_outgoing = true\n";
-const STRICT: &str = "verify_incoming_rpc = true\nverify_outgoing = true\nverify_server_hostname = true\n";
-const ALONE: &str = "server = true\nbootstrap = true\n";
+const MUTUAL_TLS_CONFIG: &str = "verify_incoming_rpc = true\nverify_outgoing = true\n";
+const VERIFY_HOSTNAME_CONFIG: &str =
+    "verify_incoming_rpc = true\nverify_outgoing = true\nverify_server_hostname = true\n";
+const SINGLE_SERVER_CONFIG: &str = "server = true\nbootstrap = true\n";
 const HTTPS: &str = "ports { https = 8501 }\n";
 const SERVER_NAME: &str = "subjectAltName=DNS:server.dc1.consul";
 
@@ -27,14 +28,19 @@ fn a_client_reaches_its_server_with_each_kind_of_certificate() {
     site.self_sign("shared", &format!("-addext {SERVER_NAME}"));
     site.self_sign("leaf", &format!("-addext {SERVER_NAME} -addext basicConstraints=CA:FALSE"));
     for (ca, of_server, of_client, verify) in [
-        ("ca", "server", "host", STRICT),
-        ("ca", "wildcard", "wildcard", STRICT),
-        ("ca", "v1", "v1", MUTUAL),
-        ("shared", "shared", "shared", STRICT),
-        ("leaf", "leaf", "leaf", STRICT),
+        ("ca", "server", "host", VERIFY_HOSTNAME_CONFIG),
+        ("ca", "wildcard", "wildcard", VERIFY_HOSTNAME_CONFIG),
+        ("ca", "v1", "v1", MUTUAL_TLS_CONFIG),
+        ("shared", "shared", "shared", VERIFY_HOSTNAME_CONFIG),
+        ("leaf", "leaf", "leaf", VERIFY_HOSTNAME_CONFIG),
     ] {
-        let server = site.start(&format!("s-{of_server}"), &[], &[ALONE, verify, &site.files(ca, of_server)]);
-        let client = site.start(&format!("c-{of_client}"), &[server.address], &[verify, &site.files(ca, of_client)]);
+        let server = site.start(
+            &format!("s-{of_server}"),
+            &[],
+            &[SINGLE_SERVER_CONFIG, verify, &site.tls_file_settings(ca, of_server)],
+        );
+        let client =
+            site.start(&format!("c-{of_client}"), &[server.address], &[verify, &site.tls_file_settings(ca, of_client)]);
         wait_for_write(&client);
     }
 }
@@ -46,7 +52,11 @@ fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
     site.self_sign("impostor", "");
     site.self_sign("leaf", "-addext basicConstraints=CA:FALSE");
     site.write("trusted.pem", &(site.read("ca.pem") + &site.read("leaf.pem")));
-    let server = site.start("server", &[], &[ALONE, HTTPS, "verify_incoming = true", &site.files("trusted", "server")]);
+    let server = site.start(
+        "server",
+        &[],
+        &[SINGLE_SERVER_CONFIG, HTTPS, "verify_incoming = true", &site.tls_file_settings("trusted", "server")],
+    );
     for issuer in ["ca", "impostor", "leaf"] {
         site.issue("v1", issuer, "");
         for version in ["--tls-max 1.2", "--tlsv1.3"] {
@@ -76,7 +86,11 @@ fn validate_and_reload_name_the_remedy_for_an_unusable_certificate() {
     site.openssl("req -x509 -newkey rsa:1024 -nodes -keyout weak.key -out weak.pem -subj /CN=weak");
     site.self_sign("other", "");
     site.issue("foreign", "other", SERVER_NAME);
-    let server = site.start("server", &[], &[ALONE, STRICT, &site.files("ca", "server")]);
+    let server = site.start(
+        "server",
+        &[],
+        &[SINGLE_SERVER_CONFIG, VERIFY_HOSTNAME_CONFIG, &site.tls_file_settings("ca", "server")],
+    );
     for (name, is_valid, remedy) in [
         ("v1", false, SERVER_NAME),
         ("marked", false, "CA:FALSE"),
@@ -85,7 +99,12 @@ fn validate_and_reload_name_the_remedy_for_an_unusable_certificate() {
     ] {
         site.configure(
             "server",
-            &[ALONE, STRICT, &site.files("ca", name), "data_dir = \"data\" bind_addr = \"127.0.0.1\""],
+            &[
+                SINGLE_SERVER_CONFIG,
+                VERIFY_HOSTNAME_CONFIG,
+                &site.tls_file_settings("ca", name),
+                "data_dir = \"data\" bind_addr = \"127.0.0.1\"",
+            ],
         );
         let (succeeded, said) = site.run(&Binary::Lictor.path(), "validate server.hcl");
         assert!(succeeded == is_valid && said.contains(remedy), "{name}: {said}");
@@ -99,7 +118,7 @@ fn only_the_configured_cipher_suites_are_negotiated() {
     let site = Site::new();
     let suites =
         r#"tls_cipher_suites = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384" ports { https = 8501, dns_tls = 8853 }"#;
-    let server = site.start("server", &[], &[ALONE, suites, &site.files("ca", "server")]);
+    let server = site.start("server", &[], &[SINGLE_SERVER_CONFIG, suites, &site.tls_file_settings("ca", "server")]);
     for port in [8300, 8501, 8853] {
         for (suite, is_allowed) in [("ECDHE-ECDSA-AES256-GCM-SHA384", true), ("ECDHE-ECDSA-AES128-GCM-SHA256", false)] {
             let words = format!("s_client -tls1_2 -cipher {suite} -connect {}:{port}", server.address);
@@ -112,8 +131,8 @@ fn only_the_configured_cipher_suites_are_negotiated() {
 #[test]
 fn checks_use_the_agents_certificates_only_with_enable_agent_tls_for_checks() {
     let site = Site::new();
-    let files = site.files("ca", "server");
-    let target = site.start("target", &[], &[ALONE, HTTPS, "verify_incoming = true", &files]);
+    let files = site.tls_file_settings("ca", "server");
+    let target = site.start("target", &[], &[SINGLE_SERVER_CONFIG, HTTPS, "verify_incoming = true", &files]);
     let check = format!(
         r#"check {{ name = "c", interval = "1s", http = "https://{}:8501/v1/status/leader" }}"#,
         target.address
@@ -141,15 +160,25 @@ fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
         format!(r#"acl {{ enabled = true, default_policy = "deny", tokens {{ {token} = "{secret}" }} }}"#)
     };
     let issuing = r#"auto_encrypt { allow_tls = true } connect { enabled = true }"#;
-    let mut server =
-        site.start("server", &[], &[ALONE, STRICT, issuing, &acl("initial_management"), &site.files("ca", "server")]);
+    let mut server = site.start(
+        "server",
+        &[],
+        &[
+            SINGLE_SERVER_CONFIG,
+            VERIFY_HOSTNAME_CONFIG,
+            issuing,
+            &acl("initial_management"),
+            &site.tls_file_settings("ca", "server"),
+        ],
+    );
     let address = unique_address();
     let requesting = format!(
         r#"ca_file = "{}/ca.pem" auto_encrypt {{ tls = true, ip_san = ["{address}"], dns_san = ["*.example.test"] }}"#,
         site.0.path().display()
     );
     let seeds = [server.address];
-    let start = || site.start_at(address, "client", &seeds, &[STRICT, HTTPS, &requesting, &acl("agent")]);
+    let start =
+        || site.start_at(address, "client", &seeds, &[VERIFY_HOSTNAME_CONFIG, HTTPS, &requesting, &acl("agent")]);
     // The second request comes from a client that already has a certificate.
     for _ in 0..2 {
         let client = start();
@@ -171,7 +200,8 @@ fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
 fn the_expiry_of_every_certificate_is_a_metric() {
     let site = Site::new();
     let more = "verify_incoming = true connect { enabled = true } telemetry { disable_hostname = true }";
-    let server = site.start("server", &[], &[ALONE, HTTPS, more, &site.files("ca", "server")]);
+    let server =
+        site.start("server", &[], &[SINGLE_SERVER_CONFIG, HTTPS, more, &site.tls_file_settings("ca", "server")]);
     wait_for_write(&server);
     get(server.address, "/v1/agent/connect/ca/leaf/web");
     let metrics = request(server.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
@@ -193,8 +223,8 @@ fn the_expiry_of_every_certificate_is_a_metric() {
 #[test]
 fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
     let site = Site::new();
-    for (name, files) in [("files", site.files("ca", "server")), ("built-in", String::new())] {
-        let mut server = site.start(name, &[], &["server = true bootstrap_expect = 2", STRICT, &files]);
+    for (name, files) in [("files", site.tls_file_settings("ca", "server")), ("built-in", String::new())] {
+        let mut server = site.start(name, &[], &["server = true bootstrap_expect = 2", VERIFY_HOSTNAME_CONFIG, &files]);
         let _plain = site.start(&format!("plain-{name}"), &[server.address], &[]);
         until(AGENT_TIMEOUT, "rejection", || {
             server.output_lines().iter().any(|line| line.contains("presented no certificate")).then_some(())
@@ -218,13 +248,13 @@ fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
     let servers = start("");
     servers.iter().for_each(wait_for_write);
     for (name, server) in names.iter().zip(&servers) {
-        site.configure(name, &[role, STRICT]);
+        site.configure(name, &[role, VERIFY_HOSTNAME_CONFIG]);
         let (succeeded, said) = server.command(&["reload"]);
         assert!(succeeded, "{said}");
     }
     drop(servers);
 
-    let servers = start(STRICT);
+    let servers = start(VERIFY_HOSTNAME_CONFIG);
     servers.iter().for_each(wait_for_write);
     let mut plain = site.start("plain", &addresses, &[]);
     until(AGENT_TIMEOUT, "rejection", || {
@@ -285,7 +315,7 @@ impl Site {
         self.openssl(&format!("x509 -req -in request -CA {ca}.pem -CAkey {ca}.key -days 9 -out {name}.pem {options}"));
     }
 
-    fn files(&self, ca: &str, name: &str) -> String {
+    fn tls_file_settings(&self, ca: &str, name: &str) -> String {
         let path = self.0.path().display();
         format!(r#"ca_file = "{path}/{ca}.pem" cert_file = "{path}/{name}.pem" key_file = "{path}/{name}.key""#)
     }

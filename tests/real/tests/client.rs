@@ -25,10 +25,10 @@ fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr], expe
 }
 
 fn client(folder: &Path, name: &str, seeds: &[Ipv4Addr]) -> Agent {
-    client_that_joins("retry-join", folder, name, seeds)
+    start_client_with_join_flag("retry-join", folder, name, seeds)
 }
 
-fn client_that_joins(flag: &str, folder: &Path, name: &str, seeds: &[Ipv4Addr]) -> Agent {
+fn start_client_with_join_flag(flag: &str, folder: &Path, name: &str, seeds: &[Ipv4Addr]) -> Agent {
     let data_dir = format!("-data-dir={}", folder.join(name).display());
     let mut arguments = vec![format!("-node={name}"), data_dir, "-retry-interval=1s".to_owned()];
     arguments.extend(seeds.iter().map(|seed| format!("-{flag}={seed}")));
@@ -185,7 +185,7 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
 }
 
 /// Waits until the server's health response for a service satisfies `wanted`, and returns the response.
-fn until_service(server: &Agent, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+fn wait_for_service_health(server: &Agent, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let path = format!("/v1/health/service/{name}?stale");
     until(AGENT_TIMEOUT, "service as it should be", || {
         let answer = request(server.address, "GET", &path, b"");
@@ -203,7 +203,7 @@ fn running_clients_resync_their_services_to_a_wiped_server() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (first, client) = start_server_and_client(folder.path());
     put(&client, "/v1/agent/service/register", r#"{"Name": "door", "Check": {"TTL": "1h", "Status": "passing"}}"#);
-    until_service(&first, "door", has_one_instance);
+    wait_for_service_health(&first, "door", has_one_instance);
     let address = first.address;
     first.kill();
     std::fs::remove_dir_all(folder.path().join("s1")).expect("nobody uses it");
@@ -211,16 +211,16 @@ fn running_clients_resync_their_services_to_a_wiped_server() {
     let second = server(folder.path(), "s1", address, &[], 1);
 
     until(AGENT_TIMEOUT, "new server that answers", || Connection::open(address).ok());
-    until_service(&second, "door", has_one_instance);
+    wait_for_service_health(&second, "door", has_one_instance);
     assert_eq!(get(client.address, "/v1/catalog/node/c1")["Services"]["door"]["Service"], "door");
 }
 
-fn finds_its_only_server_at_another_address(flag: &str) {
+fn assert_client_finds_moved_server(flag: &str) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (before, after) = (unique_address(), unique_address());
     let mut first = server(folder.path(), "s1", before, &[], 1);
     first.wait_for_leadership();
-    let mut client = client_that_joins(flag, folder.path(), "c1", &[before, after]);
+    let mut client = start_client_with_join_flag(flag, folder.path(), "c1", &[before, after]);
     client.wait_for_line("Adding server");
     put(&client, "/v1/agent/service/register", r#"{"Name": "door"}"#);
     first.kill();
@@ -228,7 +228,7 @@ fn finds_its_only_server_at_another_address(flag: &str) {
     let second = server(folder.path(), "s1", after, &[], 1);
 
     client.wait_for_line(&format!("server={after}:8300"));
-    until_service(&second, "door", has_one_instance);
+    wait_for_service_health(&second, "door", has_one_instance);
     until(AGENT_TIMEOUT, "answer through the client", || {
         (request(client.address, "PUT", "/v1/kv/a", b"x").status == 200).then_some(())
     });
@@ -236,12 +236,12 @@ fn finds_its_only_server_at_another_address(flag: &str) {
 
 #[test]
 fn a_client_finds_its_only_server_at_another_address() {
-    finds_its_only_server_at_another_address("retry-join");
+    assert_client_finds_moved_server("retry-join");
 }
 
 #[test]
 fn a_client_started_with_join_finds_its_only_server_at_another_address() {
-    finds_its_only_server_at_another_address("join");
+    assert_client_finds_moved_server("join");
 }
 
 #[test]
@@ -250,8 +250,8 @@ fn replacing_a_client_host_leaves_no_stale_services() {
     let (server, old) = start_server_and_client(folder.path());
     put(&old, "/v1/agent/service/register", r#"{"Name": "old", "Check": {"TTL": "1h", "Status": "passing"}}"#);
     put(&old, "/v1/agent/service/register", r#"{"Name": "door", "Port": 1}"#);
-    until_service(&server, "old", has_one_instance);
-    until_service(&server, "door", has_one_instance);
+    wait_for_service_health(&server, "old", has_one_instance);
+    wait_for_service_health(&server, "door", has_one_instance);
     old.kill();
 
     // A replacement host with the same name, an empty disk and a different address.
@@ -265,8 +265,8 @@ fn replacing_a_client_host_leaves_no_stale_services() {
         let is_new = instance["Service"]["Port"] == 2 && instance["Node"]["Address"] == new.address.to_string();
         is_new && !instance["Checks"].to_string().contains("critical")
     };
-    until_service(&server, "door", at_new);
-    until_service(&server, "old", |found| found.as_array().is_some_and(Vec::is_empty));
+    wait_for_service_health(&server, "door", at_new);
+    wait_for_service_health(&server, "old", |found| found.as_array().is_some_and(Vec::is_empty));
 }
 
 #[test]

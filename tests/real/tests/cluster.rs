@@ -92,7 +92,7 @@ fn leader(address: Ipv4Addr) -> Option<Ipv4Addr> {
 }
 
 /// Waits until all servers agree on the leader, and returns the leader and the followers.
-fn split(mut servers: Vec<Agent>) -> (Agent, Vec<Agent>) {
+fn split_leader_and_followers(mut servers: Vec<Agent>) -> (Agent, Vec<Agent>) {
     let leading = until(AGENT_TIMEOUT, "servers that agree on a leader", || {
         let leading = leader(servers[0].address)?;
         servers.iter().all(|server| leader(server.address) == Some(leading)).then_some(leading)
@@ -110,7 +110,7 @@ const ALL_PASSING: [(&str, &str); 3] = [("one", "passing"), ("three", "passing")
 #[test]
 fn three_servers_form_a_cluster_and_any_of_them_answers() {
     let folder = folder();
-    let (leading, others) = split(start_three_servers(folder.path()));
+    let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
 
     put(others[0].address, "by/a/follower", "1");
@@ -133,7 +133,7 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
 #[test]
 fn a_session_can_be_renewed_through_a_follower() {
     let folder = folder();
-    let (leading, others) = split(start_three_servers(folder.path()));
+    let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
     let created: Value = serde_json::from_str(
         &request(others[0].address, "PUT", "/v1/session/create", br#"{"TTL": "10s", "Node": "one"}"#).text(),
@@ -148,7 +148,7 @@ fn a_session_can_be_renewed_through_a_follower() {
 #[test]
 fn a_cluster_survives_losing_its_leader_which_can_rejoin() {
     let folder = folder();
-    let (leading, others) = split(start_three_servers(folder.path()));
+    let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
     put(others[0].address, "before", "1");
     let address = leading.address;
@@ -173,7 +173,7 @@ fn a_cluster_survives_losing_its_leader_which_can_rejoin() {
 #[test]
 fn a_server_that_leaves_is_no_longer_a_peer() {
     let folder = folder();
-    let (leading, mut others) = split(start_three_servers(folder.path()));
+    let (leading, mut others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
     let leaver = others.remove(0);
 
@@ -189,8 +189,10 @@ fn a_server_that_leaves_is_no_longer_a_peer() {
 #[test]
 fn a_leaving_server_serves_requests_during_leave_drain_time() {
     let folder = folder();
-    let (leading, mut others) =
-        split(start_three_servers_with(&format!("{FAST_ELECTIONS} leave_drain_time = \"1h\""), folder.path()));
+    let (leading, mut others) = split_leader_and_followers(start_three_servers_with(
+        &format!("{FAST_ELECTIONS} leave_drain_time = \"1h\""),
+        folder.path(),
+    ));
     wait_for_health(others[0].address, &ALL_PASSING);
     put(leading.address, "known", "1");
     let mut leaver = others.remove(0);
@@ -239,19 +241,19 @@ fn trace_logs_follow_a_write_and_a_check_across_servers() {
     let start = |(name, address)| Agent::start_member(folder.path(), name, address, &addresses, &traced);
     let mut servers: Vec<Agent> = ["one", "two"].into_iter().zip(addresses).map(start).collect();
     servers.iter_mut().for_each(|server| drop(server.wait_for_line("New leader elected")));
-    let (mut leader, mut others) = split(servers);
+    let (mut leader, mut others) = split_leader_and_followers(servers);
     let follower = &mut others[0];
 
     put(follower.address, "a", "1");
     let finished = follower.wait_for_line("url=/v1/kv/a ");
     let id = trace_id(&finished);
     leader.wait_for_line(&format!("Raft write applied: trace_id={id}"));
-    let at_follower = steps(follower, &id);
+    let at_follower = trace_messages(follower, &id);
     for step in ["started a Raft write", "forwarding to the leader", "appending to the Raft log", "Request finished"] {
         assert!(at_follower.iter().any(|line| line == step), "{step}: {at_follower:?}");
     }
     assert_eq!(
-        steps(&mut leader, &id),
+        trace_messages(&mut leader, &id),
         ["received a write forwarded by another server", "appending to the Raft log", "Raft write applied"]
     );
 
@@ -269,7 +271,7 @@ fn trace_id(line: &str) -> String {
 }
 
 /// Returns the messages of an agent's log lines that contain this trace ID.
-fn steps(agent: &mut Agent, id: &str) -> Vec<String> {
+fn trace_messages(agent: &mut Agent, id: &str) -> Vec<String> {
     let lines = agent.output_lines().iter().filter(|line| line.contains(id));
     lines.filter_map(|line| Some(line.split("] ").nth(1)?.split(": ").nth(1)?.to_owned())).collect()
 }

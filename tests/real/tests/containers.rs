@@ -64,7 +64,7 @@ impl Engine {
         self.emit_event(id, "start");
     }
 
-    fn end(&self, id: &str) {
+    fn stop_container(&self, id: &str) {
         self.state().containers.remove(id);
         self.emit_event(id, "die");
     }
@@ -161,7 +161,7 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     };
     engine.run("bbbbbbbbbbbbbbbb", "two", &["SERVICE_NAME=web"], 8002);
     count(2);
-    engine.end("bbbbbbbbbbbbbbbb");
+    engine.stop_container("bbbbbbbbbbbbbbbb");
     count(1);
 
     // Services registered through the API are not affected by the engine.
@@ -172,7 +172,7 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     let found = get_until(address, web, |found| ids(found).len() == 3);
     assert!(ids(&found).contains(&"by-hand"), "{found}");
     engine.restart();
-    engine.end("aaaaaaaaaaaaaaaa");
+    engine.stop_container("aaaaaaaaaaaaaaaa");
     let found = get_until(address, web, |found| ids(found).len() == 2);
     assert!(!ids(&found).iter().any(|id| id.ends_with(":one:80")), "{found}");
 }

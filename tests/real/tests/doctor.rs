@@ -31,7 +31,7 @@ fn wait_for_report(host: &Host, is_expected: impl Fn(&[Value]) -> bool) -> (Opti
     })
 }
 
-fn has(problems: &[Value], check: &str, text: &str) -> bool {
+fn has_problem(problems: &[Value], check: &str, text: &str) -> bool {
     let mut of_check = problems.iter().filter(|problem| problem["Check"] == check && problem["Remedy"] != "");
     of_check.any(|problem| problem["Message"].as_str().is_some_and(|message| message.contains(text)))
 }
@@ -54,7 +54,7 @@ fn a_healthy_secured_cluster_has_no_problems() {
             template {{ contents = "ok" destination = "{data}/rendered" }}"#
         );
         let arguments: Vec<_> = flags.iter().map(ToString::to_string).chain([config]).collect();
-        Agent::start_on(network.host(index), &[], &arguments)
+        Agent::start_on_host(network.host(index), &[], &arguments)
     };
     let first = network.host(0);
     let key = expect_success(lictor(first, &["keygen"]));
@@ -123,7 +123,8 @@ fn each_planted_problem_is_reported_by_doctor() {
         ("templates", "absent"),
         ("plugins", "missing.wasm"),
     ];
-    let (code, _) = wait_for_report(&host, |problems| planted.iter().all(|(check, text)| has(problems, check, text)));
+    let (code, _) =
+        wait_for_report(&host, |problems| planted.iter().all(|(check, text)| has_problem(problems, check, text)));
     assert_eq!(code, Some(2));
 
     // Fixed problems disappear.
@@ -131,14 +132,14 @@ fn each_planted_problem_is_reported_by_doctor() {
     pool.set_clock(0, "+0");
     fs::remove_file(filler).unwrap();
     let absent = ["gossip", "clock", "disk", "quorum", "failure-tolerance", "rpc"];
-    wait_for_report(&host, |problems| !absent.iter().any(|check| has(problems, check, "")));
+    wait_for_report(&host, |problems| !absent.iter().any(|check| has_problem(problems, check, "")));
 
     pool.kill(2);
     wait_for_report(&host, |problems| {
-        has(problems, "failure-tolerance", "healthy: 2") && has(problems, "rpc", "10.77.0.3:8300")
+        has_problem(problems, "failure-tolerance", "healthy: 2") && has_problem(problems, "rpc", "10.77.0.3:8300")
     });
     pool.kill(1);
-    wait_for_report(&host, |problems| has(problems, "quorum", "no leader"));
+    wait_for_report(&host, |problems| has_problem(problems, "quorum", "no leader"));
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn start_three_servers() -> Pool {
 }
 
 /// Returns all servers except `one`.
-fn others(pool: &Pool, one: usize) -> Vec<usize> {
+fn other_servers(pool: &Pool, one: usize) -> Vec<usize> {
     pool.servers().filter(|place| *place != one).collect()
 }
 
@@ -42,7 +42,7 @@ fn others(pool: &Pool, one: usize) -> Vec<usize> {
 fn writes_resume_within_3_seconds_of_killing_the_leader() {
     let mut pool = start_three_servers();
     let lost = pool.leader();
-    let others = others(&pool, lost);
+    let others = other_servers(&pool, lost);
     assert!(pool.put(others[0], "before", "1"));
     let term = |pool: &Pool| -> u32 {
         let own = pool.get(others[0], "/v1/agent/self").expect("the agent responds");
@@ -69,7 +69,7 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
 fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
     let mut pool = start_three_servers();
     let sleeper = pool.leader();
-    let others = others(&pool, sleeper);
+    let others = other_servers(&pool, sleeper);
     assert!(pool.put(sleeper, "key", "old"));
     let connect = || pool.host(sleeper).connect().expect("the agent accepts connections");
     let mut asleep: Vec<Connection> = (0..20).map(|_| connect()).collect();
@@ -98,7 +98,7 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
 fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
     let pool = Pool::start(&Plan { servers: 3, config: QUICK_GOSSIP, ..Plan::default() });
     let leader = pool.leader();
-    let others = others(&pool, leader);
+    let others = other_servers(&pool, leader);
     let (lost, other) = (others[0], others[1]);
 
     pool.network().cut_off(&[lost]);
@@ -119,7 +119,7 @@ fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
 fn a_partitioned_leader_rejects_writes_and_default_reads() {
     let pool = start_three_servers();
     let lost = pool.leader();
-    let others = others(&pool, lost);
+    let others = other_servers(&pool, lost);
     assert!(pool.put(lost, "key", "old"));
 
     pool.network().cut_off(&[lost]);
@@ -151,9 +151,9 @@ fn a_partitioned_leader_rejects_writes_and_default_reads() {
 fn a_leader_that_receives_no_packets_is_replaced() {
     let pool = start_three_servers();
     let deaf = pool.leader();
-    let others = others(&pool, deaf);
+    let others = other_servers(&pool, deaf);
 
-    pool.network().deafen(&[deaf]);
+    pool.network().drop_inbound(&[deaf]);
     let began = Instant::now();
     until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "1").then_some(()));
     println!("writes were accepted again {} ms after the leader went deaf", began.elapsed().as_millis());
@@ -202,7 +202,7 @@ fn writes_succeed_with_20_percent_packet_loss() {
 fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     let pool = Pool::start(&Plan { servers: 3, clocks: true, ..Plan::default() });
     let leader = pool.leader();
-    let other = others(&pool, leader)[0];
+    let other = other_servers(&pool, leader)[0];
     let term = || pool.get(other, "/v1/agent/self").map(|about| about["Stats"]["raft"]["term"].clone());
     let before = term();
     // A session needs its node in the catalog, and a new leader registers nodes only after the other servers know that

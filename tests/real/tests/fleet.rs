@@ -8,7 +8,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{Connection, Response, request};
 use real::pool::until;
-use real::tools::installed;
+use real::tools::installed_command;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -76,21 +76,23 @@ fn put(agent: &Agent, path: &str, body: impl ToString) -> u16 {
     request(agent.address, "PUT", path, body.to_string().as_bytes()).status
 }
 
-fn site_until(hub: &Agent, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
+fn wait_for_site(hub: &Agent, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
     until(AGENT_TIMEOUT, "expected state of the site", || {
         serde_json::from_str(&get(hub, &format!("/v1/site/{name}")).text()).ok().filter(&condition)
     })
 }
 
-fn until_reached(from: &Agent, datacenter: &str) {
+fn wait_until_datacenter_is_reachable(from: &Agent, datacenter: &str) {
     until(AGENT_TIMEOUT, datacenter, || {
         (get(from, &format!("/v1/catalog/nodes?dc={datacenter}")).status == 200).then_some(())
     });
 }
 
 fn dig(agent: &Agent, name: &str) -> String {
-    let output =
-        installed("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output().expect("dig is installed");
+    let output = installed_command("dig")
+        .args([&format!("@{}", agent.address), "-p", "8600", name])
+        .output()
+        .expect("dig is installed");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -220,7 +222,7 @@ fn the_removal_and_the_offline_status_of_a_site_survive_restarts() {
     let hub = disks.start("hub", "hub", &[]);
     let image = ["-retry-join-wan", &invite(&hub, &["-uses=3"])];
     let [mut stolen, closed] = ["stolen", "closed"].map(|name| disks.start(name, name, &image));
-    ["stolen", "closed"].iter().for_each(|name| until_reached(&hub, name));
+    ["stolen", "closed"].iter().for_each(|name| wait_until_datacenter_is_reachable(&hub, name));
 
     assert!(run(&hub, &["site", "remove", "stolen"]).contains("lictor invite cancel"));
 
@@ -240,7 +242,7 @@ fn the_removal_and_the_offline_status_of_a_site_survive_restarts() {
     run(&hub, &["invite", "cancel", image[1]]);
     disks.start("late", "late", &image).wait_for_line("unknown or was canceled");
     let _closed = disks.start("closed", "closed", &[]);
-    until_reached(&hub, "closed");
+    wait_until_datacenter_is_reachable(&hub, "closed");
 }
 
 #[test]
@@ -250,11 +252,11 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
     let image = ["-retry-join-wan", &invite(&hub, &["-approve", "-label=ring=2"])];
     let mut old = disks.start("old", "shop", &image);
     let logged = old.wait_for_line("waiting for approval");
-    let pending = site_until(&hub, "shop", |site| site["Status"] == "pending");
+    let pending = wait_for_site(&hub, "shop", |site| site["Status"] == "pending");
     assert!(logged.contains(pending["Pending"][0]["Fingerprint"].as_str().unwrap()));
     assert_eq!(get(&old, "/v1/catalog/nodes?dc=hub").status, 500);
     run(&hub, &["site", "approve", "shop"]);
-    until_reached(&hub, "shop");
+    wait_until_datacenter_is_reachable(&hub, "shop");
 
     let copy = Disks::new();
     assert!(
@@ -268,7 +270,7 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
     new.wait_for_line("waiting for approval");
     assert!(hub.command(&["site", "approve", "shop"]).1.contains("lictor site replace shop"));
     run(&hub, &["site", "replace", "shop"]);
-    let site = site_until(&hub, "shop", |site| site["Status"] == "online" && site["Device"]["Node"] == "new");
+    let site = wait_for_site(&hub, "shop", |site| site["Status"] == "online" && site["Device"]["Node"] == "new");
     assert_eq!(site["Labels"], json!({"ring": "2"}));
     old.wait_for_line("the device was removed or replaced");
 }
@@ -287,15 +289,15 @@ fn sites_return_to_a_hub_that_was_restored_on_a_new_machine() {
     let hub = disks.start_at(address, "replacement", "hub", &[]);
     assert_eq!(request(address, "PUT", "/v1/snapshot", &backup).status, 200);
 
-    until_reached(&hub, "early");
-    site_until(&hub, "late", |site| site["Status"] == "pending");
+    wait_until_datacenter_is_reachable(&hub, "early");
+    wait_for_site(&hub, "late", |site| site["Status"] == "pending");
     run(&hub, &["site", "approve", "late"]);
-    until_reached(&hub, "late");
+    wait_until_datacenter_is_reachable(&hub, "late");
 
     [hub, moved].into_iter().for_each(Agent::kill);
     let hub = disks.start("replacement", "hub", &[]);
     let _moved = disks.start("moved", "moved", &["-retry-join-wan", &hub.address.to_string()]);
-    until_reached(&hub, "moved");
+    wait_until_datacenter_is_reachable(&hub, "moved");
 }
 
 #[test]
@@ -304,9 +306,9 @@ fn all_servers_share_one_site_connection_that_fails_over_when_either_end_is_lost
     let mut hubs = disks.three_servers("hub", &[]);
     let mut shops = disks.three_servers("shop", &["-retry-join-wan", &invite(&hubs[0], &[])]);
     let all_connected = |hubs: &[Agent], shops: &[Agent]| {
-        hubs.iter().for_each(|hub| until_reached(hub, "shop"));
-        shops.iter().for_each(|shop| until_reached(shop, "hub"));
-        site_until(&hubs[0], "shop", |site| site["Status"] == "online")
+        hubs.iter().for_each(|hub| wait_until_datacenter_is_reachable(hub, "shop"));
+        shops.iter().for_each(|shop| wait_until_datacenter_is_reachable(shop, "hub"));
+        wait_for_site(&hubs[0], "shop", |site| site["Status"] == "online")
     };
     let index = |node: &Value| node.as_str().unwrap().trim_start_matches(char::is_alphabetic).parse().unwrap();
     let site = all_connected(&hubs, &shops);
@@ -324,7 +326,7 @@ fn a_datacenter_converted_to_a_site_loses_access_to_the_hub_and_can_leave_it() {
     let invitation = run(&hub, &["invite", "-wan"]);
     let joining = ["-retry-join-wan", invitation.lines().next().unwrap()];
     let mut shop = disks.start("shop", "shop", &joining);
-    until_reached(&hub, "shop");
+    wait_until_datacenter_is_reachable(&hub, "shop");
     assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 200);
 
     run(&hub, &["site", "convert", "shop"]);
@@ -333,10 +335,10 @@ fn a_datacenter_converted_to_a_site_loses_access_to_the_hub_and_can_leave_it() {
     assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 403);
     shop.kill();
     let shop = disks.start("shop", "shop", &joining);
-    until_reached(&hub, "shop");
+    wait_until_datacenter_is_reachable(&hub, "shop");
     assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 403);
     run(&shop, &["site", "remove", "hub"]);
-    site_until(&hub, "shop", |site| site["Status"] == "offline");
+    wait_for_site(&hub, "shop", |site| site["Status"] == "offline");
 }
 
 #[test]
@@ -403,7 +405,7 @@ fn a_site_follows_an_announced_change_of_the_hub_ca() {
     let hub = disks.start("hub", "hub", &[&files(&old), &announce]);
     let (mut shop, address) = (disks.site(&hub, "shop", &[]), hub.address);
     hub.kill();
-    until_reached(&disks.start_at(address, "hub", "hub", &[&files(&new)]), "shop");
+    wait_until_datacenter_is_reachable(&disks.start_at(address, "hub", "hub", &[&files(&new)]), "shop");
     let _retired = disks.start_at(address, "hub", "hub", &[&files(&old)]);
     shop.wait_for_line("could not verify the server's certificate");
 }

@@ -21,7 +21,7 @@ fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> Resp
 }
 
 /// Populates Consul with the data to migrate.
-fn fill(agent: &Agent) {
+fn populate_consul(agent: &Agent) {
     // The leader creates the bootstrap token shortly after its election.
     until(AGENT_TIMEOUT, "the first token", || {
         (ask(agent, ROOT, "GET", "/v1/acl/token/self", "").status == 200).then_some(())
@@ -71,7 +71,7 @@ fn fill(agent: &Agent) {
 }
 
 /// Removes the fields of a response that differ between clusters.
-fn comparable(mut answer: Value) -> Value {
+fn without_varying_fields(mut answer: Value) -> Value {
     fn strip(value: &mut Value) {
         match value {
             Value::Object(fields) => {
@@ -110,7 +110,7 @@ fn imported_data_yields_the_same_responses_as_consul() {
     let arguments = ["-dev", &format!("-config-file={file}")];
     let mut consul = Agent::start(Binary::Consul, &[arguments[0], arguments[1], "-node=old"]);
     consul.wait_for_leadership();
-    fill(&consul);
+    populate_consul(&consul);
     let snapshot = ask(&consul, ROOT, "GET", "/v1/snapshot", "");
     let saved = folder.path().join("backup.snap");
     std::fs::write(&saved, &snapshot.body).expect("a temporary folder is writable");
@@ -153,7 +153,7 @@ fn imported_data_yields_the_same_responses_as_consul() {
         let [was, is] = [&consul, &lictor].map(|agent| {
             let answer = ask(agent, token, "GET", path, "");
             assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-            comparable(serde_json::from_str(&answer.text()).expect("JSON"))
+            without_varying_fields(serde_json::from_str(&answer.text()).expect("JSON"))
         });
         assert!(was == is, "{path}: Consul has\n{was:.2000}\nand lictor\n{is:.2000}");
     }

@@ -19,13 +19,18 @@ const WRITERS: usize = 4;
 
 /// A write that returned `true`.
 #[derive(Debug)]
-struct Acknowledged {
+struct AcknowledgedWrite {
     key: String,
     value: String,
 }
 
 /// Writes until the connection breaks, and reports each acknowledged write.
-fn write_until_killed(address: std::net::Ipv4Addr, round: usize, writer: usize, report: &mpsc::Sender<Acknowledged>) {
+fn write_until_killed(
+    address: std::net::Ipv4Addr,
+    round: usize,
+    writer: usize,
+    report: &mpsc::Sender<AcknowledgedWrite>,
+) {
     let Ok(mut connection) = Connection::open(address) else { return };
     for number in 0_u32.. {
         // Keys are overwritten repeatedly, so that a reappearing old value is detected too.
@@ -33,7 +38,7 @@ fn write_until_killed(address: std::net::Ipv4Addr, round: usize, writer: usize, 
         let value = format!("{round}-{number}");
         match connection.request("PUT", &format!("/v1/kv/{key}"), value.as_bytes()) {
             Ok(response) if response.status == 200 && response.text().trim() == "true" => {
-                if report.send(Acknowledged { key, value }).is_err() {
+                if report.send(AcknowledgedWrite { key, value }).is_err() {
                     return;
                 }
             }

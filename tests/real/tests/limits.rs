@@ -47,7 +47,7 @@ fn response_after_sending_body(address: Ipv4Addr, head: &str) -> Response {
     for _ in 0..TRAILING_BYTES / piece.len() {
         stream.write_all(&piece).expect("the agent lets its client finish");
     }
-    Connection::over(stream).and_then(|mut connection| connection.response()).expect("the answer is still there")
+    Connection::from_stream(stream).and_then(|mut connection| connection.response()).expect("the answer is still there")
 }
 
 fn head_of_put(path: &str, bytes: usize) -> String {

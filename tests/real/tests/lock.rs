@@ -33,11 +33,11 @@ fn request(address: Ipv4Addr, method: &str, path: &str) -> String {
 }
 
 /// A `lock` command that holds its lock until it reads a line of input.
-struct Holder(Child);
+struct LockHolder(Child);
 
-impl Holder {
+impl LockHolder {
     /// Starts the command with these flags and this prefix. Returns once its child is running.
-    fn start(address: Ipv4Addr, flags: &[&str], prefix: &str) -> Holder {
+    fn start(address: Ipv4Addr, flags: &[&str], prefix: &str) -> LockHolder {
         let words = [&["-pass-stdin"][..], flags, &[prefix, "echo held; read line; echo done"]].concat();
         let mut command = lock(address, &words);
         let mut child =
@@ -46,7 +46,7 @@ impl Holder {
         let mut said = [0; 5];
         output.read_exact(&mut said).expect("the program runs");
         assert_eq!(&said, b"held\n");
-        Holder(child)
+        LockHolder(child)
     }
 
     /// Lets the child exit, and returns its remaining output.
@@ -61,7 +61,7 @@ impl Holder {
 #[test]
 fn a_lock_is_exclusive_and_leaves_no_session_or_key_behind() {
     let agent = start_agent();
-    let holder = Holder::start(agent.address, &[], "jobs/backup");
+    let holder = LockHolder::start(agent.address, &[], "jobs/backup");
     let late = output(agent.address, &["-timeout=100ms", "jobs/backup", "echo never"]);
     assert_eq!(late.status.code(), Some(1));
     assert_eq!(String::from_utf8_lossy(&late.stderr), "Shutdown triggered or timeout during lock acquisition\n");
@@ -94,7 +94,7 @@ fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
     let agent = start_agent();
     let cases: [(&[&str], &[&str], &str); 2] = [(&["-n=2"], &[], "lock"), (&[], &["-n=2"], "semaphore")];
     for (flags, others, ours) in cases {
-        let holder = Holder::start(agent.address, flags, "jobs");
+        let holder = LockHolder::start(agent.address, flags, "jobs");
         let refused = output(agent.address, &[others, &["jobs", "echo never"]].concat());
         let expected = format!("Lock acquisition failed: Existing key does not match {ours} use\n");
         assert_eq!(String::from_utf8_lossy(&refused.stderr), expected);
@@ -165,7 +165,7 @@ fn termination_signals_are_forwarded_and_the_lock_is_released() {
 }
 
 /// Returns whether a process has exited, including as an unreaped zombie.
-fn is_gone(pid: &str) -> bool {
+fn has_process_exited(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
     stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))
 }
@@ -177,7 +177,7 @@ fn start_with_children(command: &mut Command) -> (Child, Vec<String>) {
     let mut line = String::new();
     BufReader::new(holder.stdout.as_mut().expect("it is piped")).read_line(&mut line).expect("the program runs");
     let pids: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-    assert!(pids.len() == 2 && !pids.iter().any(|pid| is_gone(pid)), "{line:?}");
+    assert!(pids.len() == 2 && !pids.iter().any(|pid| has_process_exited(pid)), "{line:?}");
     (holder, pids)
 }
 
@@ -199,7 +199,7 @@ fn the_whole_process_tree_exits_before_the_lock_command_does() {
         end(&holder);
         assert!(holder.wait().expect("our own child can be waited for").success(), "it did not fail by itself");
         for pid in pids {
-            assert!(is_gone(&pid), "{program}");
+            assert!(has_process_exited(&pid), "{program}");
         }
     }
 }
@@ -210,7 +210,7 @@ fn killing_the_lock_command_kills_its_child() {
     let (mut holder, pids) = start_with_children(&mut lock(agent.address, &["jobs", PROCESS_TREE_SCRIPT]));
     holder.kill().expect("our own child can be killed");
     holder.wait().expect("our own child can be waited for");
-    until(AGENT_TIMEOUT, "the end of the program", || pids.iter().all(|pid| is_gone(pid)).then_some(()));
+    until(AGENT_TIMEOUT, "the end of the program", || pids.iter().all(|pid| has_process_exited(pid)).then_some(()));
 }
 
 /// Runs `lock` in the foreground of a pseudoterminal created by `script`.
@@ -242,6 +242,6 @@ fn losing_the_lock_terminates_a_foreground_process_tree() {
     revoke_lock(agent.address, "jobs");
     assert!(terminal.wait().expect("our own child can be waited for").success(), "it did not fail by itself");
     for pid in pids {
-        assert!(is_gone(&pid));
+        assert!(has_process_exited(&pid));
     }
 }

@@ -17,7 +17,7 @@ use regex::bytes::Regex;
 use serde_json::{Value, json};
 
 /// The port of the `db` service. The next constant is the upstream port through which `web` reaches `db`.
-const DB: u16 = 9000;
+const DB_PORT: u16 = 9000;
 const WEB_UPSTREAM_PORT: u16 = 9191;
 /// The upstream port for `db` on a client agent.
 const CLIENT_UPSTREAM_PORT: u16 = 9292;
@@ -65,7 +65,7 @@ fn services(address: Ipv4Addr, datacenter_of_db: &str) -> [Value; 2] {
     let local = address.to_string();
     let upstream = json!({"DestinationName": "db", "Datacenter": datacenter_of_db, "LocalBindAddress": local, "LocalBindPort": WEB_UPSTREAM_PORT});
     let check = json!({"TTL": "1h", "Status": "passing"});
-    [("db", DB, json!([])), ("web", 9001, json!([upstream]))].map(|(name, port, upstreams)| {
+    [("db", DB_PORT, json!([])), ("web", 9001, json!([upstream]))].map(|(name, port, upstreams)| {
         let proxy = json!({"LocalServiceAddress": local, "Upstreams": upstreams});
         let sidecar = json!({"SidecarService": {"Proxy": proxy, "Check": check}});
         json!({"Name": name, "Address": local, "Port": port, "Connect": sidecar})
@@ -100,7 +100,7 @@ impl Drop for Proxy {
 fn assert_proxies_interoperate(db: Binary, web: Binary) {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1"]);
     agent.wait_for_leadership();
-    serve_uppercase_echo(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
+    serve_uppercase_echo(TcpListener::bind((agent.address, DB_PORT)).expect("the address is the test's own"));
     register(agent.address);
     let _proxies = [Proxy::start(db, &agent, "db"), Proxy::start(web, &agent, "web")];
     until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
@@ -117,7 +117,7 @@ fn a_lictor_proxy_reaches_a_service_behind_a_consul_proxy() {
 }
 
 /// Generates a user-provided root certificate and its key.
-pub(crate) fn another_root() -> Value {
+pub(crate) fn generate_custom_root() -> Value {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let made = Command::new(Binary::Lictor.path()).args(["tls", "ca", "create"]).current_dir(folder.path()).output();
     assert!(made.expect("the binary can be started").status.success());
@@ -130,11 +130,11 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
     let address = agent.address;
-    serve_uppercase_echo(TcpListener::bind((address, DB)).expect("the address is the test's own"));
+    serve_uppercase_echo(TcpListener::bind((address, DB_PORT)).expect("the address is the test's own"));
     register(address);
     let mut open = until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(address));
 
-    let root = another_root();
+    let root = generate_custom_root();
     let (ends, made) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let load = thread::spawn({
         let (ends, made) = (Arc::clone(&ends), Arc::clone(&made));
@@ -171,14 +171,14 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
 fn agent_with_proxies() -> (Agent, TcpStream) {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
-    serve_uppercase_echo(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
+    serve_uppercase_echo(TcpListener::bind((agent.address, DB_PORT)).expect("the address is the test's own"));
     register(agent.address);
     let open = until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(agent.address));
     (agent, open)
 }
 
 /// Writes a config entry and waits until new connections succeed or fail as expected.
-fn expect_after(agent: &Agent, entry: &Value, connects: bool) {
+fn write_entry_and_await_effect(agent: &Agent, entry: &Value, connects: bool) {
     write(agent.address, "PUT", "/v1/config", entry);
     until(AGENT_TIMEOUT, &format!("effect of {entry}"), || {
         (connect(agent.address).is_some() == connects).then_some(())
@@ -192,8 +192,16 @@ fn proxies_enforce_the_tls_settings_of_the_mesh_entry() {
     let [aes128, aes256] = ["AES_128_GCM_SHA256", "AES_256_GCM_SHA384"]
         .map(|cipher| json!({"TLSMaxVersion": "TLSv1_2", "CipherSuites": [format!("TLS_ECDHE_ECDSA_WITH_{cipher}")]}));
     for (incoming, outgoing) in [(&tls13, &aes128), (&aes128, &tls13), (&aes256, &aes128)] {
-        expect_after(&agent, &json!({"Kind": "mesh", "TLS": {"Incoming": incoming, "Outgoing": outgoing}}), false);
-        expect_after(&agent, &json!({"Kind": "mesh", "TLS": {"Incoming": incoming, "Outgoing": incoming}}), true);
+        write_entry_and_await_effect(
+            &agent,
+            &json!({"Kind": "mesh", "TLS": {"Incoming": incoming, "Outgoing": outgoing}}),
+            false,
+        );
+        write_entry_and_await_effect(
+            &agent,
+            &json!({"Kind": "mesh", "TLS": {"Incoming": incoming, "Outgoing": incoming}}),
+            true,
+        );
     }
 }
 
@@ -205,8 +213,8 @@ fn proxies_enforce_connection_limits() {
         ("proxy-defaults", "global", "Config", json!({"max_inbound_connections": 1})),
         ("service-defaults", "web", "UpstreamConfig", json!({"Defaults": {"Limits": {"MaxConnections": 1}}})),
     ] {
-        expect_after(&agent, &json!({"Kind": kind, "Name": name, field: limit}), false);
-        expect_after(&agent, &json!({"Kind": kind, "Name": name}), true);
+        write_entry_and_await_effect(&agent, &json!({"Kind": kind, "Name": name, field: limit}), false);
+        write_entry_and_await_effect(&agent, &json!({"Kind": kind, "Name": name}), true);
     }
 }
 
@@ -252,7 +260,7 @@ fn memory_contains(process: u32, wanted: &str) -> bool {
 fn a_hub_relays_traffic_between_two_datacenters_without_decrypting_it() {
     let sites = NatDatacenters::start();
     let [hub, east, west] = [0, 1, 2].map(|place| sites.network.host(place));
-    serve_uppercase_echo(east.listen(DB).expect("the port is free"));
+    serve_uppercase_echo(east.listen(DB_PORT).expect("the port is free"));
     let register = |place: usize, service: &Value| {
         assert_eq!(
             request_on_host(&sites.network, place, "PUT", "/v1/agent/service/register", service.to_string().as_bytes()),
@@ -279,13 +287,13 @@ fn a_hub_relays_traffic_between_two_datacenters_without_decrypting_it() {
         "datacenter": "west", "node_name": "client", "data_dir": folder.path(), "retry_join": [format!("{}:8301", west.address)],
     });
     let config = format!("-config-file={}", config_file(folder.path(), "client.json", &config.to_string()));
-    let _client = Agent::start_on(west, &[], &[config]);
+    let _client = Agent::start_on_host(west, &[], &[config]);
     until(AGENT_TIMEOUT, "a connection of a client's proxy", || {
         verify_round_trip(west.connect_to_port(CLIENT_UPSTREAM_PORT).ok()?)
     });
 
     for place in [1, 2] {
-        let root = json!({"Provider": "consul", "Config": another_root()}).to_string();
+        let root = json!({"Provider": "consul", "Config": generate_custom_root()}).to_string();
         request_on_host(&sites.network, place, "PUT", "/v1/connect/ca/configuration", root.as_bytes());
         for _ in 0..50 {
             reach().expect("no connection fails while roots change");
@@ -306,7 +314,7 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     let invitation = hub.command(&["invite", "-site"]).1;
     let mut shop = start(&["-datacenter=shop", "-retry-join-wan", invitation.lines().next().unwrap()]);
     shop.wait_for_line("site connection established");
-    serve_uppercase_echo(TcpListener::bind((hub.address, DB)).unwrap());
+    serve_uppercase_echo(TcpListener::bind((hub.address, DB_PORT)).unwrap());
     write(hub.address, "PUT", "/v1/agent/service/register", &services(hub.address, "")[0]);
     write(shop.address, "PUT", "/v1/agent/service/register", &services(shop.address, "hub")[1]);
     let direct = json!({"Target": "db", "ClientCertURI": "spiffe://any.consul/ns/default/dc/shop/svc/web"}).to_string();
@@ -328,20 +336,20 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
 
 #[test]
 fn a_proxy_whose_token_is_deleted_closes_and_rejects_connections() {
-    delete_the_token_of(0);
+    assert_token_deletion_stops_traffic(0);
 }
 
 #[test]
 fn a_proxy_whose_token_is_deleted_stops_calling_its_upstreams() {
-    delete_the_token_of(1);
+    assert_token_deletion_stops_traffic(1);
 }
 
 /// Deletes the token of one of the two [`services`], and expects all traffic between them to stop.
-fn delete_the_token_of(place: usize) {
+fn assert_token_deletion_stops_traffic(place: usize) {
     let config = r#"-hcl=connect { sidecars = true } acl { enabled = true tokens { master = "root" } }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", config]);
     agent.wait_for_leadership();
-    serve_uppercase_echo(TcpListener::bind((agent.address, DB)).expect("the address is the test's own"));
+    serve_uppercase_echo(TcpListener::bind((agent.address, DB_PORT)).expect("the address is the test's own"));
     let (accessor, secret) = ("6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11", "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d12");
     write(agent.address, "PUT", "/v1/acl/token?token=root", &json!({"AccessorID": accessor, "SecretID": secret}));
     let mut tokens = ["root"; 2];

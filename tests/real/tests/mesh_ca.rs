@@ -86,7 +86,7 @@ impl Server {
             ("FAKETIME_NO_CACHE", "1".to_owned()),
         ];
         let config = format!("-hcl=connect {{ ca_config {{ {ca_config} }} }}");
-        let mut agent = Agent::start_with(Binary::Lictor, &variables, &["-dev", "-node=n1", &config]);
+        let mut agent = Agent::start_with_env(Binary::Lictor, &variables, &["-dev", "-node=n1", &config]);
         agent.wait_for_leadership();
         Server { agent, directory }
     }

@@ -9,7 +9,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, request};
 use real::pool::until;
 use real::servers::Server;
-use real::tools::{expect_success, installed};
+use real::tools::{expect_success, installed_command};
 use regex::Regex;
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ fn prometheus(agents: &[Agent]) -> Server {
             project_file(ALERTS)
         );
         fs::write(directory.join("prometheus.yml"), config).expect("the directory is writable");
-        let mut command = installed("prometheus");
+        let mut command = installed_command("prometheus");
         command.arg("--config.file").arg(directory.join("prometheus.yml"));
         command.arg("--storage.tsdb.path").arg(directory).arg(format!("--web.listen-address={address}"));
         command
@@ -45,7 +45,7 @@ fn prometheus(agents: &[Agent]) -> Server {
 /// Returns the series that an expression yields, or `None` while Prometheus is starting.
 fn query(prometheus: SocketAddr, expression: &str) -> Option<Vec<Value>> {
     let encoded: String = expression.bytes().map(|byte| format!("%{byte:02X}")).collect();
-    let mut connection = Connection::over(TcpStream::connect(prometheus).ok()?).ok()?;
+    let mut connection = Connection::from_stream(TcpStream::connect(prometheus).ok()?).ok()?;
     let response = connection.request("GET", &format!("/api/v1/query?query={encoded}"), b"").ok()?;
     assert!(matches!(response.status, 200 | 503), "{expression}: {}", response.text());
     serde_json::from_slice::<Value>(&response.body).ok()?["data"]["result"].as_array().cloned()
@@ -54,7 +54,9 @@ fn query(prometheus: SocketAddr, expression: &str) -> Option<Vec<Value>> {
 #[test]
 fn promtool_accepts_the_alert_rules_and_their_tests() {
     for (command, file) in [("check", ALERTS), ("test", "tests/cases/monitoring/alerts.yml")] {
-        expect_success(installed("promtool").args([command, "rules"]).arg(project_file(file)).output().unwrap());
+        expect_success(
+            installed_command("promtool").args([command, "rules"]).arg(project_file(file)).output().unwrap(),
+        );
     }
 }
 

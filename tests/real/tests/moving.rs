@@ -27,7 +27,7 @@ impl Cluster {
         let mut cluster =
             Cluster { servers: BTreeMap::new(), folder: tempfile::tempdir().expect("a temporary folder") };
         cluster.start_all_servers();
-        cluster.wait_for_votes();
+        cluster.wait_for_voters();
         let quick = br#"{"CleanupDeadServers": true, "LastContactThreshold": "200ms", "MaxTrailingLogs": 250,
             "MinQuorum": 0, "ServerStabilizationTime": "1s"}"#;
         let set = request(cluster.address("one"), "PUT", "/v1/operator/autopilot/configuration", quick);
@@ -82,7 +82,7 @@ impl Cluster {
     }
 
     /// Waits until every running server lists exactly the running servers as voters, at their current addresses.
-    fn wait_for_votes(&self) {
+    fn wait_for_voters(&self) {
         let running: Vec<(String, String, bool)> = self
             .servers
             .iter()
@@ -106,10 +106,10 @@ fn server(folder: &Path, disk: &str, name: &str, address: Ipv4Addr, seeds: &[Ipv
 
 /// Returns each server's name, address and voter status as reported by `address`. Empty without a leader.
 fn peers(address: Ipv4Addr) -> Vec<(String, String, bool)> {
-    peers_in(&request(address, "GET", "/v1/operator/raft/configuration", b"").text())
+    parse_raft_peers(&request(address, "GET", "/v1/operator/raft/configuration", b"").text())
 }
 
-fn peers_in(answer: &str) -> Vec<(String, String, bool)> {
+fn parse_raft_peers(answer: &str) -> Vec<(String, String, bool)> {
     let found: Value = serde_json::from_str(answer).unwrap_or_default();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let peer = |peer: &Value| (text(&peer["Node"]), text(&peer["Address"]), peer["Voter"] == true);
@@ -151,7 +151,7 @@ fn a_cluster_recovers_with_its_data_after_all_addresses_change() {
 
     cluster.start_all_servers();
 
-    cluster.wait_for_votes();
+    cluster.wait_for_voters();
     for address in cluster.addresses() {
         assert_eq!(value(address, "kept"), "kept");
         put(address, "after");
@@ -166,7 +166,7 @@ fn a_follower_rejoins_as_a_voter_at_a_new_address() {
 
     cluster.start_server(&moving, unique_address(), &cluster.addresses());
 
-    cluster.wait_for_votes();
+    cluster.wait_for_voters();
     let expected: Vec<_> = cluster.servers.iter().map(|(name, at)| (name.clone(), at.address.to_string())).collect();
     until(AGENT_TIMEOUT, "catalog that knows where it is", || {
         (nodes(cluster.address(&moving)) == expected).then_some(())
@@ -200,7 +200,7 @@ fn assert_rejoins_after(misfortune: fn(&Cluster, &str)) {
 
     assert_ne!(get(address, "/v1/agent/self")["Config"]["NodeID"], id, "it is a new server");
 
-    cluster.wait_for_votes();
+    cluster.wait_for_voters();
     until(AGENT_TIMEOUT, "catalog of three", || (nodes(address).len() == 3).then_some(()));
     let other = NAMES.iter().find(|name| **name != unlucky).expect("there are three");
     cluster.kill(other);
@@ -217,7 +217,7 @@ fn two_of_three_servers_can_be_replaced_in_turn() {
         cluster.kill(name);
         cluster.lose_disk(name);
         cluster.start_server(name, unique_address(), &cluster.addresses());
-        cluster.wait_for_votes();
+        cluster.wait_for_voters();
     }
     cluster.kill("one");
     assert_eq!(value(cluster.address("two"), "kept"), "kept");
@@ -233,7 +233,7 @@ fn a_renamed_server_keeps_its_identity() {
     let renamed = server(cluster.folder.path(), &old, "renamed", address, &cluster.addresses());
     cluster.servers.insert("renamed".to_owned(), renamed);
 
-    cluster.wait_for_votes();
+    cluster.wait_for_voters();
     let wanted: Vec<String> = cluster.servers.keys().cloned().collect();
     until(AGENT_TIMEOUT, "catalog without the old name", || {
         let all = get(address, "/v1/catalog/nodes");
@@ -253,12 +253,12 @@ fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
         arguments.push(format!("-data-dir={}", folder.path().join(NAMES[place]).display()));
         let on_all = ["-bind=0.0.0.0", "-client=0.0.0.0", "-server", "-bootstrap-expect=3", "-retry-interval=1s"];
         arguments.extend(on_all.map(str::to_owned).into_iter().chain(seeds.clone()));
-        Agent::start_on(network.host(place), &[], &arguments)
+        Agent::start_on_host(network.host(place), &[], &arguments)
     };
     let _servers: Vec<Agent> = (0..3).map(begin).collect();
     let peers = |host: &Host| {
         let answer = host.connect().ok()?.request("GET", "/v1/operator/raft/configuration", b"").ok()?;
-        Some(peers_in(&answer.text()))
+        Some(parse_raft_peers(&answer.text()))
     };
     until(AGENT_TIMEOUT, "cluster", || (peers(network.host(0))?.len() == 3).then_some(()));
     let mut moved = network.host(2).clone();
@@ -293,7 +293,7 @@ fn ipv6_only_servers_reconnect_after_all_addresses_change() {
         arguments.push(format!("-data-dir={}", folder.path().join(NAMES[place]).display()));
         arguments.extend(["-server", "-bootstrap-expect=3", "-retry-interval=1s"].map(str::to_owned));
         arguments.extend((0..3).map(|seed| format!("-retry-join=[{}]:8301", address(seed))));
-        Agent::start_on(host, &[], &arguments)
+        Agent::start_on_host(host, &[], &arguments)
     };
     let write = |place: usize, key: &str| {
         until(AGENT_TIMEOUT, "write", || {

@@ -52,7 +52,7 @@ impl TlsCluster {
     }
 
     /// Issues every agent a certificate from the CA in `from`.
-    fn certify(&self, from: &Path) {
+    fn issue_certificates(&self, from: &Path) {
         for name in NAMES {
             let role = if name == "client" { "client" } else { "server" };
             let own = self.folder.join(name);
@@ -125,7 +125,7 @@ fn enabling_mtls_and_rotating_the_ca_fails_no_request_and_loses_no_write() {
     let site = TlsCluster { folder: folder.path().to_owned(), addresses };
     let (old, new) = (create_ca(), create_ca());
     site.trust(&[old.path()]);
-    site.certify(old.path());
+    site.issue_certificates(old.path());
     let mut agents: Vec<Option<Agent>> = (0..4).map(|place| Some(site.start(place, ""))).collect();
     let client = site.addresses[3];
     wait_until_healthy(client);
@@ -147,7 +147,7 @@ fn enabling_mtls_and_rotating_the_ca_fails_no_request_and_loses_no_write() {
         }
         site.trust(&[old.path(), new.path()]);
         reload(&agents);
-        site.certify(new.path());
+        site.issue_certificates(new.path());
         reload(&agents);
         site.trust(&[new.path()]);
         reload(&agents);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, get, request};
 use real::pool::until;
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::{Value, json};
 
 fn cluster(node: &str) -> Agent {
@@ -41,7 +41,7 @@ fn run(agent: &Agent, words: &[&str]) -> String {
 }
 
 /// Establishes a peering in which `east` dials `west`, and returns the peering token.
-fn peer(west: &Agent, east: &Agent) -> String {
+fn establish_peering(west: &Agent, east: &Agent) -> String {
     let token = run(west, &["peering", "generate-token", "-name=east"]);
     run(east, &["peering", "establish", "-name=west", "-peering-token", &token]);
     token
@@ -49,7 +49,7 @@ fn peer(west: &Agent, east: &Agent) -> String {
 
 fn dig(agent: &Agent, words: &[&str]) -> String {
     let server = format!("@{}", agent.address);
-    let answered = installed("dig").args([&server, "-p", "8600", "+short"]).args(words).output();
+    let answered = installed_command("dig").args([&server, "-p", "8600", "+short"]).args(words).output();
     String::from_utf8_lossy(&answered.expect("tests/setup has installed it").stdout).trim().to_owned()
 }
 
@@ -59,7 +59,7 @@ fn peers_with_the_same_datacenter_name_see_each_others_exported_services() {
     register(&west, "web", "10.0.0.7");
     register(&west, "db", "10.0.0.8");
     register(&east, "mail", "10.9.0.7");
-    let token = peer(&west, &east);
+    let token = establish_peering(&west, &east);
     let (succeeded, said) = north.command(&["peering", "establish", "-name=west", "-peering-token", &token]);
     assert!(!succeeded && said.contains("the peering token was used already"), "{said}");
     let (succeeded, said) = west.command(&["peering", "establish", "-name=west", "-peering-token", &token]);
@@ -128,7 +128,7 @@ fn a_service_reaches_an_upstream_exported_by_a_peer() {
     const PORT: u16 = 9191;
     let [west, east] = ["w1", "e1"].map(cluster);
     let [at_west, at_east] = [&west, &east].map(|agent| agent.address.to_string());
-    peer(&west, &east);
+    establish_peering(&west, &east);
     echo(TcpListener::bind((west.address, 9000)).expect("the address is the test's own"));
     let sidecar =
         |proxy: Value| json!({"SidecarService": {"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}}});
@@ -175,7 +175,7 @@ fn disabling_peering_cuts_off_an_existing_peer() {
         agent
     };
     let (west, east) = (start("-hcl=peering { enabled = true }"), cluster("e1"));
-    peer(&west, &east);
+    establish_peering(&west, &east);
     west.signal(rustix::process::Signal::TERM);
     west.wait();
 

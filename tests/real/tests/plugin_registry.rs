@@ -13,7 +13,7 @@ use real::agent::{Agent, Binary};
 use real::guests::{digest, guest, write};
 use real::plugins::lictor;
 use real::servers::{Server, mock_server};
-use real::tools::{expect_success, installed};
+use real::tools::{expect_success, installed_command};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -46,7 +46,7 @@ impl Workspace {
             let storage = json!({"filesystem": {"rootdirectory": self.path("storage")}});
             let mut config = json!({"version": "0.1", "storage": storage, "http": {"addr": address.to_string()}});
             configure(&mut config, address);
-            let mut command = installed("docker-registry");
+            let mut command = installed_command("docker-registry");
             command.arg("serve").arg(write(directory, "config.yml", config.to_string().as_bytes()));
             command
         })
@@ -76,7 +76,7 @@ impl Workspace {
     }
 
     fn openssl(&self, arguments: &str) {
-        let mut command: Command = installed("openssl");
+        let mut command: Command = installed_command("openssl");
         expect_success(command.args(arguments.split(' ')).current_dir(self.0.path()).output().expect("openssl runs"));
     }
 

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
-use real::guests::{another_version, digest, guest, padded, write};
+use real::guests::{another_version, digest, guest, pad_component, write};
 use real::http::{get, request};
 use real::pool::until;
 use serde_json::Value;
@@ -51,12 +51,12 @@ fn run_successfully(mut command: Command) -> (String, String) {
 }
 
 /// A 3 MiB plugin.
-fn large() -> Vec<u8> {
-    padded(&guest("trivial"), 3 << 20)
+fn large_plugin() -> Vec<u8> {
+    pad_component(&guest("trivial"), 3 << 20)
 }
 
 /// A plugin of a few tens of kilobytes.
-fn small() -> Vec<u8> {
+fn small_plugin() -> Vec<u8> {
     another_version(&guest("trivial"), 2)
 }
 
@@ -78,7 +78,7 @@ fn download(address: Ipv4Addr, digest: &str) -> Vec<u8> {
 fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (mut servers, client) = cluster(folder.path());
-    let file = write(folder.path(), "large.wasm", &large());
+    let file = write(folder.path(), "large.wasm", &large_plugin());
     // The leader may change after the first election.
     let place = until(AGENT_TIMEOUT, "leader", || {
         let leader = get(client.address, "/v1/status/leader");
@@ -98,10 +98,10 @@ fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
     let said = String::from_utf8_lossy(&pushed.stdout).into_owned();
     let digest = said.trim_end().strip_prefix("Pushed plugin large: ").expect("it says what it pushed").to_owned();
     for server in &servers {
-        assert!(download(server.address, &digest) == large(), "every server has every byte");
+        assert!(download(server.address, &digest) == large_plugin(), "every server has every byte");
     }
-    assert!(download(client.address, &digest) == large(), "also through a client");
-    let small_file = write(folder.path(), "small.wasm", &small());
+    assert!(download(client.address, &digest) == large_plugin(), "also through a client");
+    let small_file = write(folder.path(), "small.wasm", &small_plugin());
     run_successfully(plugin(client.address, &["push", &small_file, "-name=large"]));
     let rolled_back = request(servers[0].address, "PUT", "/v1/kv/lictor/plugins/large", digest.as_bytes());
     assert_eq!(rolled_back.text().trim_end(), "true");
@@ -116,12 +116,12 @@ fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
     let start = || Agent::start_member(folder.path(), "one", address, &[], &["-server", "-bootstrap"]);
     let mut server = start();
     server.wait_for_leadership();
-    let small_file = write(folder.path(), "small.wasm", &small());
+    let small_file = write(folder.path(), "small.wasm", &small_plugin());
     let pushed = run_successfully(plugin(address, &["push", &small_file, "-name=small", "-version=1.2.3"])).0;
     let small_digest = pushed.trim_end().rsplit(' ').next().expect("a digest").to_owned();
-    let file = write(folder.path(), "large.wasm", &large());
+    let file = write(folder.path(), "large.wasm", &large_plugin());
     let digest = digest(&file);
-    for (at, piece) in large().chunks(CHUNK_BYTES).take(5).enumerate() {
+    for (at, piece) in large_plugin().chunks(CHUNK_BYTES).take(5).enumerate() {
         let path = format!("/v1/plugin/chunk/{digest}?offset={}&size={}", at * CHUNK_BYTES, 3 << 20);
         assert_eq!(request(address, "PUT", &path, piece).status, 200);
     }
@@ -133,11 +133,11 @@ fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
     let (out, err) = run_successfully(plugin(address, &["push", "-name=large", &file]));
     assert_eq!(out, format!("Pushed plugin large: {digest}\n"));
     assert!(err.starts_with("40 % of 3145728 bytes\n"), "it goes on where it was: {err}");
-    assert!(download(address, &digest) == large());
+    assert!(download(address, &digest) == large_plugin());
     let listed = run_successfully(plugin(address, &["list"])).0;
     let rows: Vec<Vec<&str>> = listed.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(rows[0], ["Name", "Version", "Digest", "Size", "Signed", "Summary"]);
-    let size = small().len().to_string();
+    let size = small_plugin().len().to_string();
     assert_eq!(rows[1], ["large", "1.0.0", &digest[7..19], "3145728", "no", "Passes."]);
     assert_eq!(rows[2], ["small", "1.2.3", &small_digest[7..19], &size, "no", "Passes."]);
     run_successfully(plugin(address, &["remove", "small"]));

@@ -128,7 +128,7 @@ fn a_client_rejects_plugins_that_only_its_servers_trust() {
 }
 
 /// Precompiles the `hostile` guest with `plugin compile`, and returns the output path.
-fn compiled(folder: &Path, target: &str) -> String {
+fn precompile_hostile_guest(folder: &Path, target: &str) -> String {
     let component = write(folder, "hostile.wasm", &guest("hostile"));
     let out = folder.join(format!("{target}.cwasm")).display().to_string();
     lictor(&["plugin", "compile", &format!("-target={target}"), &format!("-out={out}"), &component]);
@@ -156,7 +156,7 @@ fn a_precompiled_plugin_runs_from_a_configured_path() {
     let here = std::env::consts::ARCH;
     let elsewhere = if here == "x86_64" { "aarch64" } else { "x86_64" };
     let files = [("here", here), ("anywhere", "portable"), ("elsewhere", elsewhere)];
-    let files = files.map(|(name, target)| (name, compiled(folder.path(), target)));
+    let files = files.map(|(name, target)| (name, precompile_hostile_guest(folder.path(), target)));
 
     let agent = agent_with_files(folder.path(), &files);
 
@@ -174,7 +174,7 @@ fn a_precompiled_plugin_runs_from_a_configured_path() {
 fn a_precompiled_plugin_from_the_store_runs_only_with_a_trusted_signature() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let ours = Key::new(folder.path(), "ours.key");
-    let file = compiled(folder.path(), "portable");
+    let file = precompile_hostile_guest(folder.path(), "portable");
     for (trusted, signed) in [(&[][..], false), (&[&ours], true)] {
         if signed {
             ours.sign(&file);

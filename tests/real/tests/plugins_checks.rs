@@ -7,7 +7,7 @@ use real::plugins::{PluginAgent, component, expect};
 use real::servers::{self, free_address};
 use serde_json::{Value, json};
 
-fn network(address: SocketAddr) -> String {
+fn network_grant(address: SocketAddr) -> String {
     format!("network = [\"{address}\"]")
 }
 
@@ -21,7 +21,7 @@ fn config_for(address: SocketAddr, more: Value) -> Value {
 
 /// Asserts that the `redis`, `postgres`, `mqtt`, `modbus` and `tls-expiry` checks are critical for `address`, with
 /// `part` in their output.
-fn each_is_critical_at(address: SocketAddr, part: &'static str) {
+fn assert_all_checks_critical(address: SocketAddr, part: &'static str) {
     let connecting = [
         ("redis", json!({})),
         ("postgres", json!({"user": "postgres"})),
@@ -30,7 +30,7 @@ fn each_is_critical_at(address: SocketAddr, part: &'static str) {
         ("tls-expiry", json!({"server_name": "localhost"})),
     ];
     let files = connecting.each_ref().map(|(name, _)| component(name));
-    let allow = network(address);
+    let allow = network_grant(address);
     let plugins: Vec<_> =
         connecting.iter().zip(&files).map(|((name, _), file)| (*name, file.as_path(), allow.as_str())).collect();
     let cases = connecting.map(|(name, more)| (name, (config_for(address, more), "critical", part)));
@@ -49,7 +49,7 @@ fn the_redis_check_pings_and_evaluates_an_info_field() {
         (ask(json!({"password": "wrong"})), "critical", "could not log in"),
         (ask(json!({})), "critical", "NOAUTH"),
     ];
-    expect("redis", &network(server.address), &cases);
+    expect("redis", &network_grant(server.address), &cases);
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn the_mqtt_check_round_trips_a_message() {
         ),
         (ask(json!({"username": "edge", "password": "wrong"})), "critical", "not authorized"),
     ];
-    expect("mqtt", &network(broker.address), &cases);
+    expect("mqtt", &network_grant(broker.address), &cases);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn the_modbus_check_decodes_several_register_types() {
         (ask(json!({"register": 9, "table": "input", "scale": 0.5})), "passing", "is 3.5"),
         (ask(json!({"register": 9})), "critical", "no such register"),
     ];
-    expect("modbus", &network(device), &cases);
+    expect("modbus", &network_grant(device), &cases);
 }
 
 #[test]
@@ -111,10 +111,10 @@ fn the_http_json_check_evaluates_status_and_json_fields() {
 
 #[test]
 fn an_unreachable_server_is_critical() {
-    each_is_critical_at(free_address(), "could not connect");
+    assert_all_checks_critical(free_address(), "could not connect");
 }
 
 #[test]
 fn a_server_that_sends_endless_garbage_is_critical_within_the_limits() {
-    each_is_critical_at(servers::noise(), "");
+    assert_all_checks_critical(servers::random_bytes_server(), "");
 }

@@ -10,7 +10,7 @@ use real::agent::AGENT_TIMEOUT;
 use real::plugins::expect;
 use real::pool::until;
 use real::servers::Server;
-use real::tools::{expect_success, installed};
+use real::tools::{expect_success, installed_command};
 use serde_json::json;
 
 /// The UID of Debian's `nobody` user. PostgreSQL refuses to run as root.
@@ -60,11 +60,11 @@ fn authenticates_with_scram() {
 }
 
 /// Returns a command that runs as a user other than root.
-fn as_user(name: &str) -> Command {
+fn non_root_command(name: &str) -> Command {
     if !rustix::process::geteuid().is_root() {
-        return installed(name);
+        return installed_command(name);
     }
-    let mut command = installed("setpriv");
+    let mut command = installed_command("setpriv");
     command.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]).arg("--clear-groups");
     // PostgreSQL may be unpacked in root's home directory. The secure bit makes the capability apply to access(2) too.
     command.args(["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", "--securebits=+no_setuid_fixup"]);
@@ -76,28 +76,28 @@ fn postgres(method: &str) -> Server {
     let at =
         |address: SocketAddr| ["-h".to_owned(), address.ip().to_string(), "-p".to_owned(), address.port().to_string()];
     let server = Server::start(|folder, address| {
-        let data = prepare(folder, method);
-        let mut command = as_user("postgres");
+        let data = init_database_cluster(folder, method);
+        let mut command = non_root_command("postgres");
         command.arg("-D").arg(data).args(at(address)).args(["-F", "-k", ""]);
         command
     });
     // PostgreSQL listens before it is ready, and rejects all clients until then.
     until(AGENT_TIMEOUT, "PostgreSQL that lets clients in", || {
-        let asked = installed("pg_isready").arg("-q").args(at(server.address)).status();
+        let asked = installed_command("pg_isready").arg("-q").args(at(server.address)).status();
         asked.expect("pg_isready runs").success().then_some(())
     });
     server
 }
 
 /// Creates a database cluster whose superuser `monitor` has the password `secret` and uses this authentication method.
-fn prepare(folder: &Path, method: &str) -> PathBuf {
+fn init_database_cluster(folder: &Path, method: &str) -> PathBuf {
     let (data, secret) = (folder.join("data"), folder.join("secret"));
     fs::write(&secret, "secret\n").expect("a file");
     if rustix::process::geteuid().is_root() {
         chown(folder, Some(NOBODY), Some(NOBODY)).expect("a folder of nobody's");
         chown(&secret, Some(NOBODY), Some(NOBODY)).expect("a file of nobody's");
     }
-    let mut make = as_user("initdb");
+    let mut make = non_root_command("initdb");
     // The locale of the user running the tests may not be installed.
     make.env("LC_ALL", "C").env_remove("LANG").args(["-N", "-U", "monitor", "-A", method]);
     let made = make.arg("--pwfile").arg(secret).arg("-D").arg(&data).output().expect("initdb runs");

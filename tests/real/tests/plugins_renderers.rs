@@ -6,7 +6,7 @@ use std::process::Command;
 use real::http::get_until;
 use real::plugins::PluginAgent;
 use real::servers::nginx_paths;
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::{Value, json};
 
 /// Starts an agent with its own catalog entry, a service `web` with two instances, and a key.
@@ -45,7 +45,7 @@ fn nginx_accepts_the_rendered_upstreams() {
     let (pid, paths) = (folder.path().join("pid"), nginx_paths(folder.path()));
     let config = format!("pid {};\nevents {{}}\nhttp {{ {paths} include {}; }}\n", pid.display(), file.display());
     fs::write(&main, config).expect("a file");
-    accepted(installed("nginx").args(["-t", "-q", "-e", "stderr", "-c"]).arg(&main), &text);
+    assert_config_is_accepted(installed_command("nginx").args(["-t", "-q", "-e", "stderr", "-c"]).arg(&main), &text);
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn haproxy_accepts_the_rendered_backends() {
     // HAProxy rejects a configuration that has no listener.
     let frontend = "frontend all\n    bind 127.0.0.1:8080\n    default_backend web\n";
     fs::write(&file, format!("{defaults}{frontend}{text}")).expect("a file");
-    accepted(installed("haproxy").args(["-c", "-f"]).arg(&file), &text);
+    assert_config_is_accepted(installed_command("haproxy").args(["-c", "-f"]).arg(&file), &text);
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn templates_see_services_and_keys() {
     assert_eq!(text, "10.0.0.1:8080 edge-1 a\n2001:db8::1:8080 edge-2 b\n\"blue\" default hello 2\n");
 }
 
-fn accepted(command: &mut Command, text: &str) {
+fn assert_config_is_accepted(command: &mut Command, text: &str) {
     let done = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/setup first"));
     assert!(done.status.success(), "{}\n{text}", String::from_utf8_lossy(&done.stderr));
 }

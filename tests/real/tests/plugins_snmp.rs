@@ -64,13 +64,13 @@ fn start(index: usize, address: SocketAddr) -> CheckAgent {
     CheckAgent::start(command, "snmp", &example("snmp", index, &replacements))
 }
 
-fn merged(mut config: Value, more: Value) -> Value {
+fn merge_config(mut config: Value, more: Value) -> Value {
     config.as_object_mut().expect("an object").extend(more.as_object().expect("an object").clone());
     config
 }
 
 /// Starts a UDP relay to `device` that drops every second request, and sends garbage before each response.
-fn unreliable_path(device: SocketAddr) -> SocketAddr {
+fn start_lossy_relay(device: SocketAddr) -> SocketAddr {
     let (front, back) =
         (UdpSocket::bind("127.0.0.1:0").expect("a local port"), UdpSocket::bind("127.0.0.1:0").expect("a local port"));
     let address = front.local_addr().expect("a local port");
@@ -97,7 +97,7 @@ fn versions_1_and_2c_check_values_and_rates() {
     assert!(output.contains("port 1 status is 1"), "{output}");
 
     let base = json!({"address": address.to_string(), "community_env": "SNMP_COMMUNITY", "oids": [{"oid": LOCATION}]});
-    let with = |more| merged(base.clone(), more);
+    let with = |more| merge_config(base.clone(), more);
     let read = |object| with(json!({"oids": [object]}));
     let test = |number| format!("{TEST}.{number}.0");
     let some_missing = json!([{"oid": test(9), "name": "a"}, {"oid": LOCATION, "name": "b"}]);
@@ -117,7 +117,7 @@ fn versions_1_and_2c_check_values_and_rates() {
         (read(json!({"oid": ".1.3.6.1.2.1.1.2.0", "contains": "1.3.6.1.4.1.8072"})), "passing", "8072"),
         (read(json!({"oid": "1.3.6.1.2.1.4.20.1.1.127.0.0.1", "equals": "127.0.0.1"})), "passing", "127"),
         (read(json!({"oid": "1.3.6.1.4.1.2021.10.1.6.1", "warning_above": -1})), "warning", "above -1"),
-        (with(json!({"address": unreliable_path(address).to_string()})), "passing", "Pump room 4"),
+        (with(json!({"address": start_lossy_relay(address).to_string()})), "passing", "Pump room 4"),
         (with(json!({"community_env": "WRONG", "timeout_seconds": 0.2})), "critical", "no response"),
         (with(json!({"community_env": "SNMP_AUTH"})), "critical", "allow.environment"),
         (with(json!({"username": "monitor"})), "critical", "require version = \"3\""),
@@ -140,15 +140,15 @@ fn version_3_authenticates_and_encrypts() {
 
     let open = json!({"address": address.to_string(), "version": "3", "username": "open", "oids": [{"oid": LOCATION}]});
     let signed = json!({"username": "signed", "auth_protocol": "sha", "auth_password_env": "SNMP_AUTH"});
-    let signed = merged(open.clone(), signed);
+    let signed = merge_config(open.clone(), signed);
     let encrypted = |username: &str, auth, privacy| {
         let user = json!({"username": username, "auth_protocol": auth, "privacy_protocol": privacy});
-        merged(merged(signed.clone(), user), json!({"privacy_password_env": "SNMP_PRIVACY"}))
+        merge_config(merge_config(signed.clone(), user), json!({"privacy_password_env": "SNMP_PRIVACY"}))
     };
     let case =
         |(auth, _, privacy, _)| -> Case { (encrypted(&format!("{auth}-{privacy}"), auth, privacy), "passing", "Pump") };
     agent.expect(&PROTOCOLS.map(case));
-    let monitor = |more| merged(encrypted("monitor", "sha256", "aes"), more);
+    let monitor = |more| merge_config(encrypted("monitor", "sha256", "aes"), more);
     agent.expect(&[
         (open.clone(), "passing", "Pump room 4"),
         (signed.clone(), "passing", "Pump room 4"),
@@ -156,8 +156,12 @@ fn version_3_authenticates_and_encrypts() {
         (monitor(json!({"auth_password_env": "WRONG"})), "critical", "authentication failed"),
         (monitor(json!({"privacy_password_env": "WRONG"})), "critical", "privacy_protocol"),
         (monitor(json!({"username": "signed", "auth_protocol": "sha"})), "critical", "unsupported security level"),
-        (merged(open.clone(), json!({"username": "monitor"})), "critical", "denied access"),
-        (merged(open, json!({"auth_protocol": "sha"})), "critical", "set both auth_protocol and auth_password_env"),
+        (merge_config(open.clone(), json!({"username": "monitor"})), "critical", "denied access"),
+        (
+            merge_config(open, json!({"auth_protocol": "sha"})),
+            "critical",
+            "set both auth_protocol and auth_password_env",
+        ),
     ]);
 
     // A replacement device has another engine ID, so the saved keys no longer apply.

@@ -16,7 +16,7 @@ fn the_default_intention_policy_overrides_the_acl_default() {
     let denying = server(r#"default_intention_policy = "deny""#);
     assert_eq!(get(denying.address, CHECK)["Allowed"], false);
     let allowing = secured_server(r#"default_intention_policy = "allow""#);
-    assert_eq!(body(&send(&allowing, &token(ROOT), "GET", CHECK, NONE))["Allowed"], true);
+    assert_eq!(body(&send(&allowing, &token_header(ROOT), "GET", CHECK, NONE))["Allowed"], true);
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn mesh_and_peering_rules_override_the_operator_rule() {
         ("inherited", r#"operator = "write""#, 200),
         ("denied", r#"operator = "write" mesh = "deny" peering = "deny""#, 403),
     ] {
-        let token = token_with(&agent, name, rules);
+        let token = new_token_header(&agent, name, rules);
         assert_eq!(send(&agent, &token, "PUT", "/v1/config", &json!({"Kind": "mesh"})).status, expected, "{name}");
         assert_eq!(send(&agent, &token, "GET", "/v1/peerings", NONE).status, expected, "{name}");
     }
@@ -58,8 +58,8 @@ fn mesh_and_peering_rules_override_the_operator_rule() {
 fn a_token_learns_nothing_about_a_service_that_it_cannot_read() {
     let agent = secured_server("");
     let exact = |source: &str| format!("/v1/connect/intentions/exact?source={source}&destination=db");
-    body(&send(&agent, &token(ROOT), "PUT", &exact("api"), &json!({"Action": "deny"})));
-    let web = token_with(&agent, "web", r#"operator = "read" service "web" { policy = "write" }"#);
+    body(&send(&agent, &token_header(ROOT), "PUT", &exact("api"), &json!({"Action": "deny"})));
+    let web = new_token_header(&agent, "web", r#"operator = "read" service "web" { policy = "write" }"#);
 
     for path in [exact("api"), exact("absent"), "/v1/internal/config/records".to_owned()] {
         assert_eq!(send(&agent, &web, "GET", &path, NONE).status, 403, "{path}");
@@ -84,7 +84,7 @@ fn the_service_list_of_a_peer_is_filtered_by_acls() {
     body(&send(&west, "", "PUT", "/v1/config", &exports));
     let mut peering = body(&send(&west, "", "POST", "/v1/peering/token", &json!({"PeerName": "east"})));
     peering["PeerName"] = "west".into();
-    let operator = token_with(&east, "operator", r#"peering = "write" service "web" { policy = "read" }"#);
+    let operator = new_token_header(&east, "operator", r#"peering = "write" service "web" { policy = "read" }"#);
     body(&send(&east, &operator, "POST", "/v1/peering/establish", &peering));
 
     assert_eq!(body(&send(&east, &operator, "GET", "/v1/catalog/services?peer=west", NONE)), json!({"web": []}));
@@ -158,12 +158,12 @@ fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
     let mut agent = secured_server("");
     for (method, path) in [("GET", "acl/info/"), ("PUT", "acl/clone/"), ("PUT", "acl/destroy/"), ("PUT", "acl/token/")]
     {
-        send(&agent, &token(ROOT), method, &format!("/v1/{path}{ROOT}"), &json!({}));
+        send(&agent, &token_header(ROOT), method, &format!("/v1/{path}{ROOT}"), &json!({}));
     }
     for query in ["", "?wan=1"] {
-        send(&agent, &token(ROOT), "PUT", &format!("/v1/agent/join/lictor-invitation:{ROOT}{query}"), NONE);
+        send(&agent, &token_header(ROOT), "PUT", &format!("/v1/agent/join/lictor-invitation:{ROOT}{query}"), NONE);
     }
-    let metrics = send(&agent, &token(ROOT), "GET", "/v1/agent/metrics?format=prometheus", NONE).text();
+    let metrics = send(&agent, &token_header(ROOT), "GET", "/v1/agent/metrics?format=prometheus", NONE).text();
     agent.wait_for_line("/v1/agent/metrics");
     assert!(!metrics.contains(ROOT));
     assert_eq!(agent.output_lines().iter().find(|line| line.contains(ROOT)), None);
@@ -178,7 +178,7 @@ fn server(hcl: &str) -> Agent {
 fn secured_server(hcl: &str) -> Agent {
     let agent =
         server(&format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" }} }} {hcl}"#));
-    let has_token = || send(&agent, &token(ROOT), "GET", "/v1/acl/token/self", NONE).status == 200;
+    let has_token = || send(&agent, &token_header(ROOT), "GET", "/v1/acl/token/self", NONE).status == 200;
     until(AGENT_TIMEOUT, "the management token", || has_token().then_some(()));
     agent
 }
@@ -192,15 +192,16 @@ fn client(server: &Agent, hcl: &str) -> (Agent, TempDir) {
 }
 
 /// The header line for a token.
-fn token(secret: &str) -> String {
+fn token_header(secret: &str) -> String {
     format!("X-Consul-Token: {secret}\r\n")
 }
 
 /// The header line for a new token with these rules.
-fn token_with(agent: &Agent, name: &str, rules: &str) -> String {
-    body(&send(agent, &token(ROOT), "PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules})));
-    let created = body(&send(agent, &token(ROOT), "PUT", "/v1/acl/token", &json!({"Policies": [{"Name": name}]})));
-    token(created["SecretID"].as_str().expect("a secret"))
+fn new_token_header(agent: &Agent, name: &str, rules: &str) -> String {
+    body(&send(agent, &token_header(ROOT), "PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules})));
+    let created =
+        body(&send(agent, &token_header(ROOT), "PUT", "/v1/acl/token", &json!({"Policies": [{"Name": name}]})));
+    token_header(created["SecretID"].as_str().expect("a secret"))
 }
 
 fn send(agent: &Agent, headers: &str, method: &str, path: &str, body: &Value) -> Response {

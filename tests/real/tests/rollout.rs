@@ -51,7 +51,7 @@ impl Fleet {
     }
 
     /// The version of the fleet directory that a site has rendered.
-    fn rendered(&self, site: usize) -> String {
+    fn rendered_version(&self, site: usize) -> String {
         fs::read_to_string(self.output(site).join("till.conf")).unwrap_or_default()
     }
 
@@ -101,7 +101,7 @@ impl Fleet {
 }
 
 /// The revisions that a site has applied since it started, from its log.
-fn history(site: &mut Agent) -> Vec<u64> {
+fn applied_revisions(site: &mut Agent) -> Vec<u64> {
     let applied = site.output_lines().iter().filter(|line| line.contains("applied the desired state"));
     let revision = |line: &String| line.split("revision=").nth(1)?.split(' ').next()?.parse().ok();
     applied.map(|line| revision(line).expect("a revision number")).collect()
@@ -123,14 +123,14 @@ fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_
     for (number, site) in sites.iter().enumerate() {
         let checks = get(site.address, "/v1/health/checks/till");
         assert_eq!((&checks[0]["Status"], &checks[0]["Output"]), (&"passing".into(), &"ok".into()));
-        assert_eq!(fleet.rendered(number), "one");
+        assert_eq!(fleet.rendered_version(number), "one");
     }
 
     let (code, output) = fleet.apply("two", &guest("trapping"), count);
     assert_eq!(code, Some(2), "{output}");
     assert!(output.contains("Revision 2 was undone") && output.contains("shop-0: "), "{output}");
     fleet.until_running(online, 1);
-    assert_eq!(fleet.rendered(0), "one");
+    assert_eq!(fleet.rendered_version(0), "one");
 
     let (code, output) = fleet.apply("three", &another_version(&guest("trivial"), 3), count);
     assert_eq!(code, Some(0), "{output}");
@@ -142,8 +142,8 @@ fn a_bad_revision_stops_at_the_first_stage_and_offline_sites_get_only_the_final_
             _ if number < online => &[1, 3],
             _ => &[3],
         };
-        let applied: Vec<u64> = history(site).into_iter().filter(|revision| *revision > 0).collect();
-        assert_eq!((&applied[..], &*fleet.rendered(number)), (expected, "three"), "shop-{number}");
+        let applied: Vec<u64> = applied_revisions(site).into_iter().filter(|revision| *revision > 0).collect();
+        assert_eq!((&applied[..], &*fleet.rendered_version(number)), (expected, "three"), "shop-{number}");
     }
 }
 

@@ -46,7 +46,10 @@ fn the_readme_steps_end_with_a_critical_service() {
     machine.arg(folder.path()).arg(binaries_dir()).arg(cargo_folder());
 
     let said = expect_success(
-        offline(&mut machine).env("CARGO_BUILD_BUILD_DIR", "/tmp/build").output().expect("unshare runs"),
+        configure_offline_build(&mut machine)
+            .env("CARGO_BUILD_BUILD_DIR", "/tmp/build")
+            .output()
+            .expect("unshare runs"),
     );
 
     let (tried, rest) = said.split_once("\npassing\nconnected to 127.0.0.1:9999").expect(&said);
@@ -66,7 +69,7 @@ fn as_shell_commands(block: &Block) -> String {
 }
 
 /// Configures a command to build offline, reusing this tree's downloads and artifacts.
-fn offline(command: &mut Command) -> &mut Command {
+fn configure_offline_build(command: &mut Command) -> &mut Command {
     command.env("CARGO_NET_OFFLINE", "true").env_remove("CARGO_TARGET_DIR");
     command.env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS")
 }
@@ -133,7 +136,7 @@ fn the_notifier_example_posts_a_notification() {
         let body: Vec<String> = reader.lines().map_while(Result::ok).collect();
         sender.send((head, body)).unwrap();
     });
-    let output = Example { kind: "notifier", ..RUST }.run(|command| at(server, command));
+    let output = Example { kind: "notifier", ..RUST }.run(|command| with_peer_address(server, command));
     assert!(output.contains("Delivered a test notification."), "{output}");
     let (head, body) = requests.recv_timeout(AGENT_TIMEOUT).unwrap();
     assert!(head[0].starts_with("POST / ") && body.iter().any(|line| line.starts_with("TEST: ")), "{head:?} {body:?}");
@@ -141,39 +144,40 @@ fn the_notifier_example_posts_a_notification() {
 
 #[test]
 fn the_discoverer_example_in_rust_finds_a_device() {
-    finds_a_device(Example { kind: "discoverer", ..RUST });
+    assert_discoverer_finds_device(Example { kind: "discoverer", ..RUST });
 }
 
 #[test]
 fn the_discoverer_example_in_python_finds_a_device() {
-    finds_a_device(Example { kind: "discoverer", ..PYTHON });
+    assert_discoverer_finds_device(Example { kind: "discoverer", ..PYTHON });
 }
 
 #[test]
 fn the_discoverer_example_in_javascript_finds_a_device() {
-    finds_a_device(Example { kind: "discoverer", ..JAVASCRIPT });
+    assert_discoverer_finds_device(Example { kind: "discoverer", ..JAVASCRIPT });
 }
 
-fn finds_a_device(example: Example) {
+fn assert_discoverer_finds_device(example: Example) {
     let device = UdpSocket::bind("127.0.0.1:0").expect("a UDP socket");
     let address = device.local_addr().expect("a UDP socket");
     let echo = device.try_clone().expect("a UDP socket");
     thread::spawn(move || echo.send_to(b"here", echo.recv_from(&mut [0; 64]).expect("a UDP socket").1));
-    let output = example.run(|command| at(address, command));
+    let output = example.run(|command| with_peer_address(address, command));
     let service: Value = serde_json::from_str(output.lines().next().expect("a line of output")).expect(&output);
     assert_eq!([&service["Name"], &service["Address"]], ["example", "127.0.0.1"]);
     assert_eq!(service["Port"], address.port());
 
     // The device replies only once, so a second run finds no services.
-    let output = example.run(|command| at(address, command));
+    let output = example.run(|command| with_peer_address(address, command));
     assert!(output.contains("The plugin found no services."), "{output}");
-    let output =
-        example.run(|command| format!("! {}", at(address, command.split(" -allow-").next().expect("a command"))));
+    let output = example.run(|command| {
+        format!("! {}", with_peer_address(address, command.split(" -allow-").next().expect("a command")))
+    });
     assert!(output.contains("allow.network") && !output.contains("trap"), "{output}");
 }
 
 /// Replaces the peer's address in the command of a project's README.
-fn at(peer: SocketAddr, command: &str) -> String {
+fn with_peer_address(peer: SocketAddr, command: &str) -> String {
     command.replace("127.0.0.1:9999", &peer.to_string())
 }
 
@@ -277,7 +281,7 @@ impl Example {
             fs::copy(written.join(self.component), &draft).expect("the component was built");
             fs::rename(draft, &kept).expect("the target folder can be written");
         }
-        if self.large { compiled(&kept) } else { kept }
+        if self.large { precompile_cached(&kept) } else { kept }
     }
 
     fn build(&self, folder: &Path) {
@@ -291,13 +295,13 @@ impl Example {
         }
         let mut shell = Command::new("bash");
         shell.args(["-euc", &commands]).current_dir(folder).env("CARGO_BUILD_BUILD_DIR", cargo_folder());
-        expect_success(offline(&mut shell).output().expect("bash runs"));
+        expect_success(configure_offline_build(&mut shell).output().expect("bash runs"));
     }
 }
 
 /// Returns the precompiled form of `component`. That file is cached next to the component for as long as this agent
 /// accepts the file.
-fn compiled(component: &Path) -> PathBuf {
+fn precompile_cached(component: &Path) -> PathBuf {
     let kept = component.with_extension("cwasm");
     // No plugin kind accepts the config `1`. The config is validated after loading, so a config error shows that the
     // cached file loads.

@@ -62,7 +62,7 @@ mod disk {
         assert!(agent.command(&["doctor"]).1.contains("Resource shortage (disk)"));
     }
 
-    fn assert_resumes(agent: &Agent) {
+    fn assert_writes_resume(agent: &Agent) {
         poll(agent.address, SHORTAGES, |all| *all == json!([]));
         assert_eq!(put(agent, "new", 10).status, 200);
     }
@@ -80,7 +80,7 @@ mod disk {
         assert!(failed.expect("the disk is full").text().contains("No space left on device"));
         assert_reads_but_rejects_writes(&mut agent, "No space left on device");
         disk.free_space();
-        assert_resumes(&agent);
+        assert_writes_resume(&agent);
 
         assert_eq!(put(&agent, "price", 5).status, 200);
         disk.fill();
@@ -88,7 +88,7 @@ mod disk {
         let mut agent = start(&disk, address, &[]);
         assert_reads_but_rejects_writes(&mut agent, "the write was rejected");
         disk.free_space();
-        assert_resumes(&agent);
+        assert_writes_resume(&agent);
     }
 
     #[test]
@@ -102,7 +102,7 @@ mod disk {
         let mut agent = start(&disk, address, &[]);
         assert_reads_but_rejects_writes(&mut agent, "Read-only file system");
         disk.remount("rw");
-        assert_resumes(&agent);
+        assert_writes_resume(&agent);
     }
 
     #[test]
@@ -123,7 +123,7 @@ mod disk {
         assert_eq!(put(&agent, "small/1", 2000).status, 200);
         assert_eq!(request(agent.address, "DELETE", "/v1/kv/junk?recurse", b"").status, 200);
         assert_eq!(put(&agent, "more", 20_000).status, 200);
-        assert_resumes(&agent);
+        assert_writes_resume(&agent);
     }
 
     #[test]

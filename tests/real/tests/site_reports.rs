@@ -50,7 +50,7 @@ fn json_of(response: &Response) -> Value {
     serde_json::from_slice(&response.body).unwrap_or_default()
 }
 
-fn set(agent: &Agent, service: &str, status: &str, output: &str) {
+fn set_check_status(agent: &Agent, service: &str, status: &str, output: &str) {
     let check = json!({"CheckID": service, "Name": service, "ServiceID": service, "Status": status, "Output": output});
     let body = json!({"Node": "counter", "Address": "192.0.2.1", "Service": {"Service": service}, "Check": check});
     assert_eq!(
@@ -60,7 +60,7 @@ fn set(agent: &Agent, service: &str, status: &str, output: &str) {
     );
 }
 
-fn report_until(hub: &Agent, site: &str, condition: impl Fn(&Value) -> bool) -> Value {
+fn wait_for_report(hub: &Agent, site: &str, condition: impl Fn(&Value) -> bool) -> Value {
     until(TIMEOUT, "expected report", || {
         Some(json_of(&get(hub, &format!("/v1/site/{site}?token={ROOT}")))["Report"].take()).filter(&condition)
     })
@@ -84,15 +84,15 @@ fn the_hub_answers_fleet_queries_from_reports() {
     let directory = tempfile::tempdir().unwrap();
     let hub = server(directory.path(), "hub", &[]);
     let [depot, shop] = ["depot", "shop"].map(|name| site(directory.path(), &hub, name, &[]));
-    ["depot", "shop"].iter().for_each(|name| drop(report_until(&hub, name, |report| report["Converged"] == true)));
+    ["depot", "shop"].iter().for_each(|name| drop(wait_for_report(&hub, name, |report| report["Converged"] == true)));
     let index = get(&hub, "/v1/sites").header("X-Consul-Index").unwrap().to_owned();
     let mut blocked = start_get(&hub, &format!("/v1/sites?failing&service=till&index={index}"));
     let metrics = || get(&hub, "/v1/agent/metrics?format=prometheus").text();
     until(AGENT_TIMEOUT, "blocking query", || metrics().contains("rpc_queries_blocking 1").then_some(()));
 
-    set(&depot, "till", "passing", "");
-    report_until(&hub, "depot", |report| report["Services"][0]["Name"] == "till");
-    set(&shop, "till", "critical", "<b>jam</b>\u{1b}[2J");
+    set_check_status(&depot, "till", "passing", "");
+    wait_for_report(&hub, "depot", |report| report["Services"][0]["Name"] == "till");
+    set_check_status(&shop, "till", "critical", "<b>jam</b>\u{1b}[2J");
 
     assert_eq!(names(&blocked.response().unwrap()), ["shop"]);
     for (query, expected) in [
@@ -139,7 +139,7 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
     let arguments = ["-datacenter=shop", "-retry-join", &invite(&shop, &[]), &template];
     let _client = Agent::start_member(directory.path(), "till-1", unique_address(), &[], &arguments);
 
-    let report = report_until(&hub, "shop", |report| report["Problems"][0]["Kind"] == "template");
+    let report = wait_for_report(&hub, "shop", |report| report["Problems"][0]["Kind"] == "template");
 
     let problem = &report["Problems"][0];
     assert_eq!((&problem["Node"], &problem["Name"]), (&json!("till-1"), &json!(file)));
@@ -150,8 +150,8 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
     let arguments = ["-server", "-bootstrap", "-datacenter=shop", &acls(), mutual_tls];
     let mut shop = Agent::start_member(directory.path(), "shop", address, &[], &arguments);
     shop.wait_for_leadership();
-    set(&shop, "till", "passing", "");
-    report_until(&hub, "shop", |next| {
+    set_check_status(&shop, "till", "passing", "");
+    wait_for_report(&hub, "shop", |next| {
         assert_eq!(next["Problems"], report["Problems"]);
         next["ServiceCount"] == 1
     });

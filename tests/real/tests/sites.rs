@@ -11,7 +11,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{Connection, request};
 use real::pool::until;
 use real::routed::{NatDatacenters, request_on_host};
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::Value;
 
 /// Starts a single-server datacenter with a key and a service named after the datacenter.
@@ -50,7 +50,7 @@ fn wait_for_datacenters(agent: &Agent, names: &[&str]) {
 
 fn dig(agent: &Agent, name: &str) -> String {
     let server = format!("@{}", agent.address);
-    let answered = installed("dig").args([&server, "-p", "8600", "+short", name]).output();
+    let answered = installed_command("dig").args([&server, "-p", "8600", "+short", name]).output();
     String::from_utf8_lossy(&answered.expect("tests/setup has installed it").stdout).into_owned()
 }
 

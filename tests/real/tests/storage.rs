@@ -9,7 +9,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::{get, request};
 use real::pool::until;
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::Value;
 
 #[test]
@@ -23,7 +23,7 @@ fn a_single_server_refuses_a_damaged_journal_until_it_is_salvaged() {
     assert!(verify(&data, &[]).1.contains("in use"));
     server.kill();
     assert_eq!(verify(&data, &[]).0, Some(0));
-    flip(&data.join("raft/journal"), "value-10");
+    flip_bit(&data.join("raft/journal"), "value-10");
 
     let (code, log) = start().wait();
     assert!(code == 1 && log.contains("raft/journal is damaged") && log.contains("operator raft verify"), "{log}");
@@ -67,7 +67,7 @@ fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
     let node_id = fs::read_to_string(root.join("0/node-id")).unwrap();
     fs::write(root.join("0/raft/log.redb"), "").unwrap();
     for (file, text) in [("node-id", &*node_id), ("serf/local.keyring", "pUqJ"), ("tls/server.pem", "MII")] {
-        flip(&root.join("0").join(file), text);
+        flip_bit(&root.join("0").join(file), text);
     }
 
     let mut first = start_first();
@@ -174,7 +174,7 @@ fn verify_covers_every_stored_file_and_an_unverifiable_key_stops_the_agent() {
     }
 
     for (suffix, expected) in [("", 0), (".copy", 0), (".copy2", 1)] {
-        flip(&data.join(format!("serf/local.keyring{suffix}")), "pUqJ");
+        flip_bit(&data.join(format!("serf/local.keyring{suffix}")), "pUqJ");
         let (code, report) = verify(&data, &[]);
         assert!(code == Some(expected) && report.contains("local.keyring: "), "{report}");
     }
@@ -216,7 +216,7 @@ fn count_keys(address: Ipv4Addr) -> Option<usize> {
 }
 
 /// Flips a bit in `text` as a disk would, without changing the modification time.
-fn flip(file: &Path, text: &str) {
+fn flip_bit(file: &Path, text: &str) {
     let modified = fs::metadata(file).and_then(|metadata| metadata.modified()).expect("the file exists");
     let mut bytes = fs::read(file).expect("the file is readable");
     let at = bytes.windows(text.len()).position(|window| window == text.as_bytes()).expect("the file has the text");
@@ -232,6 +232,6 @@ fn verify(data: &Path, flags: &[&str]) -> (Option<i32>, String) {
 }
 
 fn dig(address: Ipv4Addr) -> String {
-    let output = installed("dig").args([&format!("@{address}"), "-p", "8600", "db.service.consul"]).output();
+    let output = installed_command("dig").args([&format!("@{address}"), "-p", "8600", "db.service.consul"]).output();
     String::from_utf8_lossy(&output.expect("tests/setup has installed dig").stdout).into_owned()
 }

@@ -35,7 +35,7 @@ fn the_agent_sends_ready_watchdog_reloading_and_stopping_notifications() {
     manager.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a time");
     // The agent sends two pings per second. Linux queues only 10 unread datagrams, and later datagrams are lost.
     let variables = [("NOTIFY_SOCKET", socket.display().to_string()), ("WATCHDOG_USEC", "1000000".to_owned())];
-    let mut agent = Agent::start_with(Binary::Lictor, &variables, &["-dev"]);
+    let mut agent = Agent::start_with_env(Binary::Lictor, &variables, &["-dev"]);
 
     assert_eq!(receive_notification(&manager), ("READY=1".to_owned(), 0));
     agent.wait_for_leadership();

@@ -56,7 +56,7 @@ impl RunningCommand {
         kill_process(Pid::from_child(&self.0), signal).expect("our own child can be signalled");
     }
 
-    fn code(&mut self) -> Option<i32> {
+    fn wait_for_exit_code(&mut self) -> Option<i32> {
         until(AGENT_TIMEOUT, "end of the command", || self.0.try_wait().expect("our own child can be waited for"))
             .code()
     }
@@ -104,7 +104,7 @@ fn a_key_change_rerenders_the_file_and_runs_the_command() {
     put(agent.address, "/v1/kv/python-web-service/greeting", "Hej");
     wait_for(&folder.join("log"), "changed\nchanged\nnew\n");
     running.signal(Signal::INT);
-    assert_eq!(running.code(), Some(12), "as consul-template says that it was interrupted");
+    assert_eq!(running.wait_for_exit_code(), Some(12), "as consul-template says that it was interrupted");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn exec_starts_the_child_after_rendering_and_signals_it_on_changes() {
     put(agent.address, "/v1/kv/port", "2");
     wait_for(&folder.join("log"), "1\n2\n");
     running.signal(Signal::TERM);
-    assert_eq!(running.code(), Some(7), "the program's own code");
+    assert_eq!(running.wait_for_exit_code(), Some(7), "the program's own code");
 }
 
 #[test]

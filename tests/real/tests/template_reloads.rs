@@ -10,11 +10,11 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
 use real::http::Connection;
 use real::pool::until;
 use real::servers::nginx_paths;
-use real::tools::{expect_success, installed, tool};
+use real::tools::{expect_success, installed_command, tool};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Returns the nginx site configuration. `name` may be a template expression.
-fn sites(address: Ipv4Addr, name: &str) -> String {
+fn nginx_site_config(address: Ipv4Addr, name: &str) -> String {
     format!(
         "upstream www.{name} {{ server {address}:8081; }}\n\
          server {{ listen {address}:8080; location / {{ proxy_pass http://www.{name}; }} }}\n\
@@ -38,7 +38,7 @@ impl Nginx {
         );
         fs::write(&main, text).expect("a new file");
         until(AGENT_TIMEOUT, "sites.conf", || folder.join("sites.conf").exists().then_some(()));
-        let server = installed("nginx").args(["-e", "stderr", "-c"]).arg(&main).spawn();
+        let server = installed_command("nginx").args(["-e", "stderr", "-c"]).arg(&main).spawn();
         Nginx { server: server.expect("run tests/setup first"), renders }
     }
 }
@@ -68,7 +68,7 @@ fn wait_for_answer(address: Ipv4Addr, expected: &str) {
 }
 
 /// Returns the command that reloads the nginx in `folder`. The command fails until nginx is running.
-fn reload(folder: &Path) -> String {
+fn nginx_reload_command(folder: &Path) -> String {
     format!("'{}' -e stderr -c {}/nginx.conf -s reload", tool("nginx").display(), folder.display())
 }
 
@@ -85,11 +85,11 @@ fn start_agent(folder: &Path) -> Agent {
 fn a_consul_template_configuration_reloads_nginx() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (agent, address, folder) = (start_agent(folder.path()), unique_address(), folder.path());
-    config_file(folder, "sites.ctmpl", &sites(address, "{{ key \"nginx/http/server/proxy\" }}"));
+    config_file(folder, "sites.ctmpl", &nginx_site_config(address, "{{ key \"nginx/http/server/proxy\" }}"));
     let config = format!(
         "consul {{\n  address = \"{}:8500\"\n}}\n\ntemplate {{\n  source = \"sites.ctmpl\"\n  destination = \"sites.conf\"\n  command = \"test ! -e pid || {}\"\n}}\n",
         agent.address,
-        reload(folder)
+        nginx_reload_command(folder)
     );
     config_file(folder, "config.hcl", &config);
     let mut command = Command::new(Binary::Lictor.path());
@@ -108,10 +108,10 @@ fn a_confd_directory_reloads_nginx() {
         fs::create_dir(folder.join(inner)).expect("a new folder");
     }
     let name = "{{getv \"/nginx/http/server/proxy\"}}";
-    config_file(&folder.join("templates"), "sites.tmpl", &sites(address, name));
+    config_file(&folder.join("templates"), "sites.tmpl", &nginx_site_config(address, name));
     let resource = format!(
         "[template]\nsrc = \"sites.tmpl\"\ndest = \"sites.conf\"\nkeys = [\n\"/nginx\",\n]\ncheck_cmd = \"grep -q proxy_pass {{{{.src}}}}\"\nreload_cmd = \"test ! -e pid || {}\"\n",
-        reload(folder)
+        nginx_reload_command(folder)
     );
     config_file(&folder.join("conf.d"), "config.toml", &resource);
     let node = format!("{}:8500", agent.address);

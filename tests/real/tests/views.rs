@@ -9,18 +9,18 @@ use real::http::{Connection, Response};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::authorization::api::{Api, ROOT, deny, dig, eventually, root_token, server};
+use crate::authorization::api::{Api, ROOT, default_deny_flag, dig, eventually, root_token_flag, server};
 
 const READ_ALL: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 /// Starts a server and a client agent with ACLs. Also returns their APIs with the management token.
 fn cluster(directory: &Path) -> ([Agent; 2], [Api; 2]) {
     let (server, root) = server(Binary::Lictor, &[]);
-    let acl = deny(&format!("tokens {{ agent = {ROOT:?} }}"));
+    let acl = default_deny_flag(&format!("tokens {{ agent = {ROOT:?} }}"));
     let flags = [&acl, r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
     let mut client = Agent::start_member(directory, "c1", unique_address(), &[root.address], &flags);
     client.wait_for_line("Synced node info");
-    let local = root.at(&client);
+    let local = root.for_agent(&client);
     ([server, client], [root, local])
 }
 
@@ -28,7 +28,7 @@ fn register(root: &Api, number: usize, status: &str) {
     let service = json!({"Service": "web", "Tags": [format!("v{}", number % 2)], "Connect": {"Native": true}});
     let check = json!({"Name": "alive", "ServiceID": "web", "Status": status});
     let body = json!({"Node": format!("n{number}"), "Address": format!("10.0.0.{number}"), "Service": service, "Check": check});
-    root.ok(&format!("PUT catalog/register {body}"));
+    root.call_ok(&format!("PUT catalog/register {body}"));
 }
 
 fn metric(root: &Api, series: &str) -> u64 {
@@ -39,7 +39,7 @@ fn metric(root: &Api, series: &str) -> u64 {
     value.map_or(0, |(_, value)| value.parse().expect("a whole number"))
 }
 
-const LIVE: &str = r#"view_count{state="live"}"#;
+const LIVE_VIEWS_METRIC: &str = r#"view_count{state="live"}"#;
 
 fn index(response: &Response) -> u64 {
     response.header("x-consul-index").and_then(|index| index.parse().ok()).expect("an index")
@@ -73,7 +73,7 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
     let (_agents, [root, local]) = cluster(directory.path());
     (0..100).for_each(|number| register(&root, number, "passing"));
     let before = index(&local.call("GET health/service/web?cached"));
-    eventually("subscription", || metric(&local, LIVE) == 1);
+    eventually("subscription", || metric(&local, LIVE_VIEWS_METRIC) == 1);
     let [received, forwarded, hits] =
         ["view_received_bytes", "client_rpc", "view_hits"].map(|name| metric(&local, name));
     let queries = ["passing", "tag=v1", "stale", "filter=Node.Node!=n3", "pretty"];
@@ -87,7 +87,10 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
     }
     assert!(metric(&local, "view_received_bytes") - received < 1024);
     assert!(metric(&local, "client_rpc") - forwarded < 10);
-    assert_eq!([LIVE, "view_snapshots", "view_hits"].map(|series| metric(&local, series)), [1, 1, hits + 10]);
+    assert_eq!(
+        [LIVE_VIEWS_METRIC, "view_snapshots", "view_hits"].map(|series| metric(&local, series)),
+        [1, 1, hits + 10]
+    );
     assert_same(&local.call("GET health/connect/web?index=1"), &root.call("GET health/connect/web"));
     for invalid in ["passing=maybe&index=1", "filter=(&cached", "cached&consistent", "ns=other&cached"] {
         let line = format!("GET health/service/web?{invalid}");
@@ -102,13 +105,13 @@ fn a_view_follows_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, client], [root, _]) = cluster(directory.path());
     (0..3).for_each(|number| register(&root, number, "passing"));
-    let reader = root.token("reader", READ_ALL).at(&client);
+    let reader = root.token("reader", READ_ALL).for_agent(&client);
     let watcher = watch(&reader, "health/service/web?", index(&reader.call("GET health/service/web?cached")));
 
     root.set_rules("reader", &format!(r#"{READ_ALL} node "n1" {{ policy = "deny" }}"#));
     let filtered = watcher.join().unwrap();
     assert_eq!(filtered.header("x-consul-results-filtered-by-acls"), Some("true"));
-    assert_same(&filtered, &reader.at(&server).call("GET health/service/web"));
+    assert_same(&filtered, &reader.for_agent(&server).call("GET health/service/web"));
 
     let watcher = watch(&reader, "health/service/web?", index(&filtered));
     root.delete_token(&reader);
@@ -127,7 +130,7 @@ fn dns_is_answered_from_a_view_and_keeps_its_latest_answer_in_an_outage() {
     local.set_agent_token("dns", &root);
     register(&root, 1, "passing");
     assert_eq!(dig(&client, "web.service.consul"), "10.0.0.1");
-    eventually("subscription", || metric(&local, LIVE) == 1);
+    eventually("subscription", || metric(&local, LIVE_VIEWS_METRIC) == 1);
     register(&root, 2, "passing");
     register(&root, 1, "critical");
     eventually("new answer", || dig(&client, "web.service.consul") == "10.0.0.2");
@@ -137,7 +140,7 @@ fn dns_is_answered_from_a_view_and_keeps_its_latest_answer_in_an_outage() {
     assert_eq!(metric(&local, "view_hits"), hits + 2);
 
     server.kill();
-    eventually("failed subscription", || metric(&local, LIVE) == 0);
+    eventually("failed subscription", || metric(&local, LIVE_VIEWS_METRIC) == 0);
     assert_eq!(dig(&client, "web.service.consul"), "10.0.0.2");
 }
 
@@ -148,7 +151,7 @@ fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_froze
     let lines = ["GET health/service/web?cached", "GET catalog/service/web?cached"];
     let status = |response: Response| ["x-cache", "age"].map(|name| response.header(name).unwrap_or("").to_owned());
     assert_eq!(lines.map(|line| status(local.call(line))), [["MISS", "0"]; 2]);
-    eventually("subscriptions", || metric(&local, LIVE) == 2);
+    eventually("subscriptions", || metric(&local, LIVE_VIEWS_METRIC) == 2);
     assert_eq!(lines.map(|line| status(local.call(line))), [["HIT", "0"]; 2]);
     register(&root, 1, "passing");
     eventually("refresh", || lines.iter().all(|line| local.call(line).text().contains("10.0.0.1")));
@@ -170,7 +173,7 @@ fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_froze
 fn cache_control_applies_to_prepared_queries() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, _client], [root, local]) = cluster(directory.path());
-    root.ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
+    root.call_ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
     let execute = |directives| {
         let response = with_cache_control(&local, "query/q/execute?cached", directives);
         (response.status, response.header("x-cache").unwrap_or("").to_owned(), response.text().contains("10.0.0.1"))
@@ -195,23 +198,23 @@ fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
     // A watcher that arrives after the change shares no request, so repeat until enough watchers have arrived before
     // the change.
     eventually("a shared response", || {
-        root.ok("PUT kv/a old");
+        root.call_ok("PUT kv/a old");
         let before = root.call("GET kv/a?raw");
         let watchers: Vec<_> = (0..5).map(|_| watch(&local, "kv/a?raw", index(&before))).collect();
         assert_same(&watch(&local, "kv/a?raw&wait=200ms", index(&before)).join().unwrap(), &before);
         assert_eq!(watch(&denied, "kv/a?raw&wait=1s", index(&before)).join().unwrap().status, 403);
-        root.ok("PUT kv/a new");
+        root.call_ok("PUT kv/a new");
         watchers.into_iter().for_each(|watcher| assert_same(&watcher.join().unwrap(), &root.call("GET kv/a?raw")));
         metric(&local, "view_shared_queries") >= 4
     });
 }
 
 /// Starts the only server of `dc2`, which joins `dc1` with an invitation of this kind.
-fn remote(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
+fn start_remote_datacenter(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
     let (invited, output) = hub.command(&["invite", kind, &format!("-token={ROOT}")]);
     assert!(invited, "{output}");
     let join = format!("-retry-join-wan={}", output.lines().next().expect("the invitation"));
-    let flags = ["-server", "-bootstrap", "-datacenter=dc2", &join, &deny(""), &root_token()];
+    let flags = ["-server", "-bootstrap", "-datacenter=dc2", &join, &default_deny_flag(""), &root_token_flag()];
     let agent = Agent::start_member(directory, "s2", unique_address(), &[], &flags);
     let root = Api::of(&agent, ROOT);
     eventually("HTTP API", || Connection::open(agent.address).is_ok());
@@ -224,7 +227,7 @@ fn remote(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
 fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
     (0..100).for_each(|number| register(root, number, "passing"));
     let snapshot = remote.call("GET health/service/web?dc=dc1&cached");
-    eventually("subscription", || metric(remote, LIVE) == 1);
+    eventually("subscription", || metric(remote, LIVE_VIEWS_METRIC) == 1);
     let received = metric(remote, "view_received_bytes");
     assert!(received > 0 && received * 20 < snapshot.body.len() as u64, "{received}");
     let watcher = watch(remote, "health/service/web?dc=dc1&passing", index(&snapshot));
@@ -238,7 +241,7 @@ fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
 #[test]
 fn a_federated_server_receives_compressed_deltas_and_serves_them_in_an_outage() {
     let (directory, (dc1, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
-    let (_dc2, remote) = remote(directory.path(), &dc1, "-wan");
+    let (_dc2, remote) = start_remote_datacenter(directory.path(), &dc1, "-wan");
     let latest = watch_remote_change(&root, &remote);
     dc1.signal(Signal::TERM);
     dc1.wait();
@@ -249,14 +252,14 @@ fn a_federated_server_receives_compressed_deltas_and_serves_them_in_an_outage() 
 #[test]
 fn a_sites_subscription_is_limited_by_the_site_policy_and_the_local_token() {
     let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
-    let (_site, remote) = remote(directory.path(), &hub, "-site");
-    let allow = |rules: &str| root.ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));
+    let (_site, remote) = start_remote_datacenter(directory.path(), &hub, "-site");
+    let allow = |rules: &str| root.call_ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));
     allow(READ_ALL);
     let latest = watch_remote_change(&root, &remote);
 
     let reader = remote.token("reader", READ_ALL);
     let watcher = watch(&reader, "health/service/web?dc=dc1", latest);
-    eventually("second subscription", || metric(&remote, LIVE) == 2);
+    eventually("second subscription", || metric(&remote, LIVE_VIEWS_METRIC) == 2);
     remote.delete_token(&reader);
     assert_eq!(watcher.join().unwrap().status, 403);
     assert_eq!(reader.status("GET health/service/web?dc=dc1&cached"), 403);

@@ -10,7 +10,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::request;
 use real::pool::until;
-use real::tools::{faketime_library, installed};
+use real::tools::{faketime_library, installed_command};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -43,8 +43,8 @@ impl Host {
 
     fn join(&self, hub: &Agent) -> Agent {
         let agent = self.start(&["-retry-join-wan", &invite(hub, &["-wan"])]);
-        until_reaches(hub, self.datacenter);
-        until_reaches(&agent, "hub");
+        wait_until_reachable(hub, self.datacenter);
+        wait_until_reachable(&agent, "hub");
         agent
     }
 }
@@ -68,25 +68,25 @@ fn get(agent: &Agent, path: &str) -> String {
     request(agent.address, "GET", &format!("/v1/{path}"), b"").text()
 }
 
-fn until_reaches(agent: &Agent, datacenter: &str) {
+fn wait_until_reachable(agent: &Agent, datacenter: &str) {
     let path = format!("catalog/nodes?dc={datacenter}");
     until(AGENT_TIMEOUT, &path, || get(agent, &path).contains("\"box\"").then_some(()));
 }
 
-fn lists(agent: &Agent, datacenter: &str) -> bool {
+fn lists_datacenter(agent: &Agent, datacenter: &str) -> bool {
     let quoted = format!("\"{datacenter}\"");
     ["catalog/datacenters", "agent/members?wan=1", "operator/links"]
         .iter()
         .any(|path| get(agent, path).contains(&quoted))
 }
 
-fn until_unlisted(agent: &Agent, datacenter: &str) {
-    until(AGENT_TIMEOUT, "removal from all lists", || (!lists(agent, datacenter)).then_some(()));
+fn wait_until_unlisted(agent: &Agent, datacenter: &str) {
+    until(AGENT_TIMEOUT, "removal from all lists", || (!lists_datacenter(agent, datacenter)).then_some(()));
 }
 
 /// Sends a DNS query and returns the response code.
-fn dns(agent: &Agent, name: &str) -> String {
-    let output = installed("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
+fn dns_response_code(agent: &Agent, name: &str) -> String {
+    let output = installed_command("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     let output = String::from_utf8(output.expect("dig is installed").stdout).expect("text");
     output.split("status: ").nth(1).and_then(|rest| rest.split(',').next()).unwrap_or(&output).to_owned()
 }
@@ -101,12 +101,12 @@ fn a_removed_datacenter_stays_out_until_it_is_invited_again() {
     let hosts = ["hub", "east", "west"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (mut east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
-    until_reaches(&west, "east");
-    assert_eq!(dns(&hub, "box.node.east.consul"), "NOERROR");
+    wait_until_reachable(&west, "east");
+    assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "NOERROR");
     let assert_unknown = |agent: &Agent| {
-        until_unlisted(agent, "east");
+        wait_until_unlisted(agent, "east");
         assert_eq!(get(agent, "catalog/nodes?dc=east&stale"), "No path to datacenter");
-        assert_eq!(dns(agent, "box.node.east.consul"), "NXDOMAIN");
+        assert_eq!(dns_response_code(agent, "box.node.east.consul"), "NXDOMAIN");
     };
 
     run(&hub, &["site", "remove", "east"]);
@@ -115,12 +115,12 @@ fn a_removed_datacenter_stays_out_until_it_is_invited_again() {
     east.wait_for_line("could not open a WAN connection: datacenter east was removed");
     hub.kill();
     let hub = hosts[0].start(&[]);
-    until_reaches(&hub, "west");
+    wait_until_reachable(&hub, "west");
     assert_unknown(&hub);
 
     east.kill();
     let _east = hosts[1].join(&hub);
-    until_reaches(&west, "east");
+    wait_until_reachable(&west, "east");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed
     assert!(is_served_by(&hosts[1]));
 
     run(&hub, &["site", "remove", "east"]);
-    until_unlisted(&hub, "east");
+    wait_until_unlisted(&hub, "east");
     run(&second, &join);
     until(AGENT_TIMEOUT, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
     // `join` also succeeds if the servers are already connected.
@@ -156,7 +156,7 @@ fn a_shared_ca_admits_no_duplicate_datacenter_and_a_removed_one_needs_an_invitat
     };
     let hub = hosts[0].start(&[&tls("hub")]);
     let mut east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
-    until_reaches(&hub, "east");
+    wait_until_reachable(&hub, "east");
     let second = hosts[2].start(&[&tls("east"), "-node=other"]);
     until(AGENT_TIMEOUT, "the rejection of the second cluster", || {
         let (succeeded, output) = second.command(&["join", "-wan", &hub.address.to_string()]);
@@ -168,7 +168,7 @@ fn a_shared_ca_admits_no_duplicate_datacenter_and_a_removed_one_needs_an_invitat
     east.wait_for_line("could not open a WAN connection: datacenter east was removed");
     east.kill();
     let _east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
-    until_reaches(&hub, "east");
+    wait_until_reachable(&hub, "east");
 }
 
 #[test]
@@ -176,24 +176,26 @@ fn a_datacenter_converted_to_a_site_leaves_the_wan_pool_and_keeps_its_name() {
     let hosts = ["hub", "east", "west", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
-    until_reaches(&east, "west");
-    until_reaches(&west, "east");
+    wait_until_reachable(&east, "west");
+    wait_until_reachable(&west, "east");
     run(&hub, &["site", "convert", "east"]);
-    until_unlisted(&west, "east");
-    until_unlisted(&east, "west");
-    until_reaches(&hub, "east");
-    until_reaches(&hub, "west");
-    assert_eq!(dns(&east, "box.node.nowhere.consul"), "NXDOMAIN");
+    wait_until_unlisted(&west, "east");
+    wait_until_unlisted(&east, "west");
+    wait_until_reachable(&hub, "east");
+    wait_until_reachable(&hub, "west");
+    assert_eq!(dns_response_code(&east, "box.node.nowhere.consul"), "NXDOMAIN");
     assert_fails(&hosts[3].start(&[]), &["join", "-wan", &invite(&hub, &["-wan"])], "registered as a site");
 
     // The hub's cached responses from a site also survive a restart of the hub.
-    assert_eq!(dns(&hub, "box.node.east.consul"), "NOERROR");
+    assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "NOERROR");
     east.kill();
     stop(hub);
     let hub = hosts[0].start(&[]);
-    until(AGENT_TIMEOUT, "the cached answer", || (dns(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
+    until(AGENT_TIMEOUT, "the cached answer", || {
+        (dns_response_code(&hub, "box.node.east.consul") == "NOERROR").then_some(())
+    });
     assert!(get(&hub, "catalog/nodes?dc=east&stale").contains("\"box\""));
-    assert_eq!(dns(&hub, "other.node.east.consul"), "SERVFAIL");
+    assert_eq!(dns_response_code(&hub, "other.node.east.consul"), "SERVFAIL");
     run(&hub, &["site", "remove", "east"]);
     assert_eq!(get(&hub, "catalog/nodes?dc=east&stale"), "No path to datacenter");
 }
@@ -209,7 +211,7 @@ fn force_leave_marks_and_prunes_a_server_in_all_datacenters() {
     let has_left = || west.command(&["members", "-wan", "-status=left"]).1.contains("box.east");
     until(AGENT_TIMEOUT, "the status left", || has_left().then_some(()));
     run(&hub, &["force-leave", "-wan", "-prune", "box.east"]);
-    until_unlisted(&west, "east");
+    wait_until_unlisted(&west, "east");
     assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nwest\n");
 }
 
@@ -224,7 +226,7 @@ fn an_invited_datacenter_finds_its_inviter_at_a_new_address() {
     drop((hub, east));
     hub_host.address = unique_address();
     let hub = hub_host.start(&[]);
-    until_reaches(&east_host.start(&["-retry-join-wan", &hub.address.to_string()]), "hub");
+    wait_until_reachable(&east_host.start(&["-retry-join-wan", &hub.address.to_string()]), "hub");
 }
 
 #[test]
@@ -233,11 +235,11 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     let hosts = ["hub", "east", "west", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
-    until_reaches(&east, "west");
+    wait_until_reachable(&east, "west");
     let query = format!(r#"{{"Name": "q", "Token": "{TOKEN}", "Service": {{"Service": "web"}}}}"#);
     request(west.address, "POST", "/v1/query", query.as_bytes());
     assert!(get(&east, "query?dc=west").contains(TOKEN));
-    assert_eq!(dns(&east, "box.node.west.consul"), "NOERROR");
+    assert_eq!(dns_response_code(&east, "box.node.west.consul"), "NOERROR");
     run(&west, &["kv", "put", "price", "twelve"]);
     let path = format!("kv/price?dc=west&raw&stale&token={TOKEN}");
     assert_eq!(get(&east, &path), "twelve");
@@ -250,7 +252,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     drop((east, hub, west));
 
     let east = hosts[1].start(&[]);
-    assert_eq!(dns(&east, "other.node.west.consul"), "SERVFAIL");
+    assert_eq!(dns_response_code(&east, "other.node.west.consul"), "SERVFAIL");
     let response = request(east.address, "GET", &format!("/v1/{path}"), b"");
     assert!(response.text() == "twelve" && response.header("age").is_some(), "{}", response.text());
     assert!(get(&east, "kv/price?dc=west&raw&stale").starts_with("rpc error"), "the response belongs to its token");
@@ -258,9 +260,9 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     let mut client = hosts[3].spawn(&["-node=client", "-retry-join", &east.address.to_string()]);
     client.wait_for_line("Adding server");
     for agent in [&east, &client] {
-        assert_eq!(dns(agent, "other.node.west.consul"), "SERVFAIL");
+        assert_eq!(dns_response_code(agent, "other.node.west.consul"), "SERVFAIL");
         for (name, code) in [("box.node.west.consul", "NOERROR"), ("box.node.nowhere.consul", "NXDOMAIN")] {
-            until(AGENT_TIMEOUT, name, || (dns(agent, name) == code).then_some(()));
+            until(AGENT_TIMEOUT, name, || (dns_response_code(agent, name) == code).then_some(()));
         }
     }
 
@@ -278,9 +280,11 @@ fn a_configured_datacenter_that_was_never_reached_gets_servfail() {
     let invitation = invite(&hosts[0].start(&[]), &["-wan"]);
     let config = r#"-hcl=primary_datacenter = "main" replicate { datacenter = "source" source = "app/" }"#;
     let east = hosts[1].start(&["-retry-join-wan", &invitation, config]);
-    until(AGENT_TIMEOUT, "a usable catalog", || (dns(&east, "web.service.nowhere.consul") == "NXDOMAIN").then_some(()));
+    until(AGENT_TIMEOUT, "a usable catalog", || {
+        (dns_response_code(&east, "web.service.nowhere.consul") == "NXDOMAIN").then_some(())
+    });
     assert_eq!(
-        ["hub", "main", "source"].map(|name| dns(&east, &format!("web.service.{name}.consul"))),
+        ["hub", "main", "source"].map(|name| dns_response_code(&east, &format!("web.service.{name}.consul"))),
         ["SERVFAIL"; 3]
     );
 }
@@ -299,7 +303,7 @@ fn a_first_boot_in_1970_connects_to_the_hub_once_the_clock_is_set() {
         ("NO_FAKE_STAT", "1".to_owned()),
     ];
     let boot = |host: &Host, words: &[&str]| {
-        Agent::start_with(
+        Agent::start_with_env(
             Binary::Lictor,
             &variables,
             &[&["-datacenter", host.datacenter, &host.data_dir()], words].concat(),
@@ -317,7 +321,7 @@ fn a_first_boot_in_1970_connects_to_the_hub_once_the_clock_is_set() {
     let _client = waiting_client();
 
     fs::write(&staged, "+0").and_then(|()| fs::rename(staged, clock)).expect("the directory is writable");
-    until_reaches(&hub, "east");
+    wait_until_reachable(&hub, "east");
     until(AGENT_TIMEOUT, "the client's node", || get(&hub, "catalog/nodes").contains("device").then_some(()));
 }
 
@@ -358,7 +362,7 @@ fn a_rejected_dns_token_gets_no_cached_answers() {
     let create = || request(hub.address, "PUT", &format!("/v1/acl/token?token={ROOT}"), token.as_bytes());
     until(AGENT_TIMEOUT, "the DNS token", || (create().status == 200).then_some(()));
     let _east = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site", "-token", ROOT])]);
-    until(AGENT_TIMEOUT, "an answer", || (dns(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
+    until(AGENT_TIMEOUT, "an answer", || (dns_response_code(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
     run(&hub, &["acl", "token", "delete", "-token", ROOT, "-id", ACCESSOR]);
-    assert_eq!(dns(&hub, "box.node.east.consul"), "SERVFAIL");
+    assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "SERVFAIL");
 }

@@ -51,7 +51,7 @@ impl RunningCommand {
     }
 
     /// Waits for the command to exit. Returns its exit code, or `None` if a signal killed it.
-    fn code(&mut self) -> Option<i32> {
+    fn wait_for_exit_code(&mut self) -> Option<i32> {
         self.0.wait().expect("our own child can be waited for").code()
     }
 }
@@ -218,7 +218,7 @@ fn watch_without_a_handler_retries_after_errors() {
     let expected = "Watch errored: type=nodes error=\"Unexpected response code: 500 (No path to datacenter)\" retry=5s";
     assert!(error.ends_with(expected), "{error}");
     following.signal(Signal::TERM);
-    assert_eq!(following.code(), Some(0));
+    assert_eq!(following.wait_for_exit_code(), Some(0));
     assert!(output.next().is_none(), "it has nothing to print");
 }
 
@@ -231,7 +231,7 @@ fn watch_exits_cleanly_on_sigint_and_sigterm() {
         assert_eq!(next(&mut output), "null");
         following.signal(Signal::USR1);
         following.signal(signal);
-        assert_eq!(following.code(), Some(0), "{signal:?}");
+        assert_eq!(following.wait_for_exit_code(), Some(0), "{signal:?}");
     }
 }
 
@@ -247,7 +247,7 @@ fn sigterm_is_forwarded_to_a_running_handler() {
     let (mut following, mut output, _errors) = RunningCommand::start(watch(agent.address, &words));
     assert_eq!(next(&mut output), "ready");
     following.signal(Signal::TERM);
-    assert_eq!(following.code(), Some(0));
+    assert_eq!(following.wait_for_exit_code(), Some(0));
     assert_eq!(next(&mut output), "terminated");
 }
 
@@ -263,7 +263,7 @@ fn monitor_exits_cleanly_on_sigint_and_sigterm() {
             reader.is_finished().then_some(())
         });
         following.signal(signal);
-        assert_eq!(following.code(), Some(0), "{signal:?}");
+        assert_eq!(following.wait_for_exit_code(), Some(0), "{signal:?}");
     }
 }
 

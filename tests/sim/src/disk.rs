@@ -13,7 +13,7 @@ use std::time::Duration;
 use agent_daemon::agent::disks::Disks;
 use agent_raft::disk::memory::Records;
 use agent_raft::disk::open::OpenError;
-use agent_raft::disk::{BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, StoredSnapshot, closed};
+use agent_raft::disk::{BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, StoredSnapshot, disk_closed_error};
 use tokio::sync::Notify;
 
 use crate::outside::SimRandom;
@@ -167,11 +167,11 @@ impl SimDisk {
                 continue;
             }
             tokio::time::sleep(self.disks.flush_time()).await;
-            self.flushed(group);
+            self.complete_flush(group);
         }
     }
 
-    fn measure(&self) -> Option<Outage> {
+    fn update_free_bytes(&self) -> Option<Outage> {
         let outage = self.disks.inner().outage;
         self.health.set_free_bytes(if outage == Some(Outage::Full) { 0 } else { u64::MAX });
         outage
@@ -179,13 +179,13 @@ impl SimDisk {
 
     /// Returns whether the disk accepts writes. If it does not, suspends the writes.
     fn try_write(&self) -> bool {
-        if let (Some(outage), None) = (self.measure(), self.health.fault()) {
+        if let (Some(outage), None) = (self.update_free_bytes(), self.health.fault()) {
             self.health.set_fault(Some(format!("the simulated disk is {outage:?}")));
         }
         self.health.fault().is_none()
     }
 
-    fn flushed(&self, group: usize) {
+    fn complete_flush(&self, group: usize) {
         if !self.try_write() {
             return;
         }
@@ -202,7 +202,7 @@ impl SimDisk {
 
     fn read<T>(&self, what: impl FnOnce(&Records) -> T) -> io::Result<T> {
         let queue = self.queue();
-        if queue.dead { Err(closed()) } else { Ok(what(&queue.live)) }
+        if queue.dead { Err(disk_closed_error()) } else { Ok(what(&queue.live)) }
     }
 }
 
@@ -245,7 +245,7 @@ impl Disk for SimDisk {
 
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if self.measure().is_none() && self.health.fault().is_some() {
+            if self.update_free_bytes().is_none() && self.health.fault().is_some() {
                 self.health.set_fault(None);
                 self.filled.notify_one();
             }
@@ -255,7 +255,7 @@ impl Disk for SimDisk {
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let group = self.queue().waiting.len();
-            self.flushed(group);
+            self.complete_flush(group);
             let held_back = {
                 let mut queue = self.queue();
                 queue.dead = true;

@@ -20,7 +20,7 @@ const SERVER: Node = Node { datacenter: Datacenter::Hub, number: 0, is_server: t
 const SLOW_DISK: Speed = Speed { flush_us_min: 200_000, flush_us_max: 400_000 };
 
 /// The time limit for the service to reach the catalog. It is shorter than the retry delay of a failed sync.
-const LIMIT: Duration = Duration::from_secs(10);
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The token of the server's service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub fn run(seed: u64, token: ServiceToken) -> Report {
     let mut hosts = [Host::with_config(SERVER, configuration(token), seed, &ground)];
     hosts[0].disks.set_speed(SLOW_DISK);
     hosts[0].boot(&ground);
-    let (deadline_us, mut raced) = (ground.clock.after(LIMIT), false);
+    let (deadline_us, mut raced) = (ground.clock.after(FIRST_SYNC_TIMEOUT), false);
     let result = loop {
         if let Err(failure) = driver::advance(&ground, &mut hosts, &users, 1) {
             break Err(failure);
@@ -46,7 +46,9 @@ pub fn run(seed: u64, token: ServiceToken) -> Report {
             Progress::Blocked => break Err("sync: ACLs rejected the registration".to_owned()),
             Progress::Registered if raced => break Ok(()),
             Progress::Registered => break Err("race: the server never led without the token".to_owned()),
-            _ if ground.clock.us() > deadline_us => break Err(format!("sync: no registration within {LIMIT:?}")),
+            _ if ground.clock.us() > deadline_us => {
+                break Err(format!("sync: no registration within {FIRST_SYNC_TIMEOUT:?}"));
+            }
             Progress::LeaderWithoutToken => raced = true,
             Progress::Waiting => {}
         }

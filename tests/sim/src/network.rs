@@ -43,10 +43,10 @@ pub struct NetworkConditions {
 
 impl NetworkConditions {
     /// A quiet local network.
-    pub const CALM: NetworkConditions =
+    pub const RELIABLE: NetworkConditions =
         NetworkConditions { delay_us_min: 100, delay_us_max: 2_000, spike_per_mille: 0, spike_us: 0 };
     /// A bad uplink.
-    pub const ROUGH: NetworkConditions =
+    pub const HIGH_LATENCY: NetworkConditions =
         NetworkConditions { delay_us_min: 300, delay_us_max: 20_000, spike_per_mille: 20, spike_us: 300_000 };
 }
 
@@ -68,7 +68,7 @@ struct Inner {
 
 impl Inner {
     /// Replaces port 0 in `address` with a free port.
-    fn resolved(&self, address: SocketAddr) -> SocketAddr {
+    fn with_free_port(&self, address: SocketAddr) -> SocketAddr {
         let mut ports = (FIRST_EPHEMERAL_PORT..).map(|port| SocketAddr::new(address.ip(), port));
         let is_free = |address: &SocketAddr| {
             self.listeners.get(address).is_none_or(mpsc::Sender::is_closed)
@@ -116,7 +116,7 @@ impl SimNetwork {
 
     fn bind_datagrams(&self, address: SocketAddr) -> io::Result<SimDatagrams> {
         let mut inner = self.inner();
-        let address = inner.resolved(address);
+        let address = inner.with_free_port(address);
         if inner.sockets.get(&address).is_some_and(|socket| !socket.is_closed()) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
@@ -175,7 +175,7 @@ impl Network for SimNetwork {
         Box::pin(async move {
             let ListenAddress::Tcp(address) = address else { return Err(io::ErrorKind::Unsupported.into()) };
             let mut inner = self.inner();
-            let address = &inner.resolved(*address);
+            let address = &inner.with_free_port(*address);
             if inner.listeners.get(address).is_some_and(|listener| !listener.is_closed()) {
                 return Err(io::ErrorKind::AddrInUse.into());
             }

@@ -32,15 +32,15 @@ struct Inner {
 impl Trace {
     /// Creates an empty trace whose timestamps start now.
     pub fn new() -> Self {
-        Self::with(Time::Runtime(tokio::time::Instant::now()))
+        Self::with_time_source(Time::Runtime(tokio::time::Instant::now()))
     }
 
     /// Creates an empty trace that takes its timestamps from `clock`.
-    pub fn of_world(clock: &Clock) -> Self {
-        Self::with(Time::World(clock.clone()))
+    pub fn with_clock(clock: &Clock) -> Self {
+        Self::with_time_source(Time::World(clock.clone()))
     }
 
-    fn with(time: Time) -> Self {
+    fn with_time_source(time: Time) -> Self {
         let inner = Inner { hash: 0xcbf2_9ce4_8422_2325, ..Inner::default() };
         Trace { time, inner: Arc::new(Mutex::new(inner)) }
     }
@@ -62,7 +62,7 @@ impl Trace {
     }
 
     /// Hashes a value without adding a line, for high-frequency events.
-    pub fn count(&self, what: u64) {
+    pub fn hash_value(&self, what: u64) {
         self.inner().add(what.to_le_bytes());
     }
 

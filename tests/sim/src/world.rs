@@ -15,7 +15,7 @@ use agent_runtime::env::{BoxFuture, Env};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::clients::watcher::{self, KEY, PREFIX, QUIET, SERVICE};
+use crate::clients::watcher::{self, KEY, PREFIX, SERVICE, UNCHANGING_TARGETS};
 use crate::clients::{ClientContext, catalog, kv, lock, session};
 use crate::disk::{SimDisks, Speed};
 use crate::invariants::Oracle;
@@ -87,7 +87,7 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     let agent = world.boot().await;
     world.prepare().await;
     let mut clients = world.clients();
-    let agent = world.chaos(agent, plan).await;
+    let agent = world.inject_faults(agent, plan).await;
     world.heal();
     while let Some(ended) = clients.join_next().await {
         ended.expect("clients do not panic");
@@ -118,7 +118,7 @@ impl World {
             disks.acknowledge_before_flush();
         }
         let scene = ClientContext {
-            network: SimNetwork::new(random.clone(), NetworkConditions::CALM),
+            network: SimNetwork::new(random.clone(), NetworkConditions::RELIABLE),
             agent: SocketAddr::from(ADDRESS),
             oracle: Oracle::new(&trace),
             writes_end: started + plan.chaos,
@@ -147,7 +147,7 @@ impl World {
         for (number, subject) in [KEY, PREFIX, SERVICE].into_iter().enumerate() {
             clients.spawn(watcher::watch(scene(), number as u64, subject, false));
         }
-        for (number, subject) in QUIET.into_iter().enumerate() {
+        for (number, subject) in UNCHANGING_TARGETS.into_iter().enumerate() {
             clients.spawn(watcher::watch(scene(), 10 + number as u64, subject, true));
         }
         clients.spawn(watcher::abandon_queries(scene()));
@@ -183,7 +183,7 @@ impl World {
     }
 
     /// Injects faults until the fault phase ends. Returns a running agent.
-    async fn chaos(&self, mut agent: Agent, plan: Plan) -> Agent {
+    async fn inject_faults(&self, mut agent: Agent, plan: Plan) -> Agent {
         let ClientContext { random, network, trace, .. } = &self.scene;
         let ends = self.started + plan.chaos;
         loop {
@@ -201,9 +201,9 @@ impl World {
                 5 => network.cut_one(),
                 6 => self.disks.set_speed(Speed::SLOW),
                 7 => self.disks.set_speed(Speed::FAST),
-                8 => network.set_conditions(NetworkConditions::ROUGH),
+                8 => network.set_conditions(NetworkConditions::HIGH_LATENCY),
                 9 | 10 => agent.server().expect("it is one").consensus.compact().await,
-                _ => network.set_conditions(NetworkConditions::CALM),
+                _ => network.set_conditions(NetworkConditions::RELIABLE),
             }
             trace.note(format_args!("world: something went wrong"));
         }
@@ -211,7 +211,7 @@ impl World {
 
     fn heal(&self) {
         self.scene.trace.note(format_args!("world: healed"));
-        self.scene.network.set_conditions(NetworkConditions::CALM);
+        self.scene.network.set_conditions(NetworkConditions::RELIABLE);
         self.disks.set_speed(Speed::FAST);
     }
 
@@ -223,7 +223,7 @@ impl World {
         if !matches!(tokio::time::timeout(CONVERGENCE_TIMEOUT, write).await, Ok(Some(_))) {
             oracle.record_violation(Err("convergence: no write was taken after healing".to_owned()));
         }
-        let records = oracle.checks().durability.below("kv/");
+        let records = oracle.checks().durability.records_with_prefix("kv/");
         for key in records {
             let found = match client.request("GET", &format!("/v1/kv/{key}"), "").await {
                 Ok(response) => kv::value(&response.json()[0]),
@@ -231,7 +231,7 @@ impl World {
                     return oracle.record_violation(Err(format!("convergence: {key} cannot be read: {error}")));
                 }
             };
-            let verdict = oracle.checks().durability.read(&key, found.as_deref());
+            let verdict = oracle.checks().durability.check_read(&key, found.as_deref());
             oracle.record_violation(verdict);
         }
         catalog::read(&self.scene, &mut client).await;

@@ -9,13 +9,13 @@ use sim::seeds::{Seeds, first_failure};
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Injects one fault, with the default certificate lifetime, and asserts that the federation recovers.
-fn recovers_from(fault: Fault) {
+fn assert_recovers_from(fault: Fault) {
     sim::log::init_logging();
     run(0, Plan { faults: vec![fault], ..Plan::of(0) }).assert_passed();
 }
 
 /// Asserts that the check named `check` detects the planted bug under the seeded faults.
-fn finds(bug: Bug, likely_seed: u64, check: &str) {
+fn assert_bug_is_detected(bug: Bug, likely_seed: u64, check: &str) {
     let failure = first_failure(likely_seed, |seed| run(seed, Plan { bug: Some(bug), ..Plan::of(seed) }));
     assert!(failure.starts_with(check), "{failure}");
 }
@@ -32,40 +32,40 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn certificates_from_1970_are_replaced() {
-    recovers_from(Fault::BootIn1970(Scope::Datacenter(Hub), MINUTE));
+    assert_recovers_from(Fault::BootIn1970(Scope::Datacenter(Hub), MINUTE));
 }
 
 #[test]
 fn certificates_from_the_future_are_replaced() {
-    recovers_from(Fault::ClockStep(Scope::All, 30 * DAY, MINUTE));
+    assert_recovers_from(Fault::ClockStep(Scope::All, 30 * DAY, MINUTE));
 }
 
 #[test]
 fn expired_certificates_are_replaced() {
-    recovers_from(Fault::LongOutage);
+    assert_recovers_from(Fault::LongOutage);
 }
 
 #[test]
 fn replication_status_recovers_without_a_new_write() {
-    recovers_from(Fault::Partition(Scope::All, MINUTE));
+    assert_recovers_from(Fault::Partition(Scope::All, MINUTE));
 }
 
 #[test]
 fn replicas_discard_their_replication_index_after_the_hub_is_rebuilt() {
-    recovers_from(Fault::RebuildOffline(Hub));
+    assert_recovers_from(Fault::RebuildOffline(Hub));
 }
 
 #[test]
 fn a_planted_federation_bug_is_found() {
-    finds(Bug::NoReconnect, 1, "federation: ");
+    assert_bug_is_detected(Bug::NoReconnect, 1, "federation: ");
 }
 
 #[test]
 fn a_planted_renewal_bug_is_found() {
-    finds(Bug::StaleCertificate, 7, "renewal: ");
+    assert_bug_is_detected(Bug::StaleCertificate, 7, "renewal: ");
 }
 
 #[test]
 fn a_planted_replication_bug_is_found() {
-    finds(Bug::NoReplicationFailover, 1, "replication: ");
+    assert_bug_is_detected(Bug::NoReplicationFailover, 1, "replication: ");
 }

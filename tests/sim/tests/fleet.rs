@@ -5,13 +5,13 @@ use std::time::Duration;
 use sim::fleet::{Bug, Change, Episode, Fault, Outage, Plan, Site, run};
 use sim::seeds::Seeds;
 
-fn passes(plan: Plan) {
+fn assert_plan_passes(plan: Plan) {
     sim::log::init_logging();
     run(0, plan).assert_passed();
 }
 
 /// Asserts that the check named `check` detects the planted bug.
-fn finds(bug: Bug, changes: &[Change], check: &str) {
+fn assert_bug_is_detected(bug: Bug, changes: &[Change], check: &str) {
     let episodes = changes.iter().map(|change| Episode { change: Some(*change), ..Episode::default() }).collect();
     let failure =
         run(0, Plan { bug: Some(bug), episodes, ends_idle: true, ..Plan::default() }).broken.pop().expect("a failure");
@@ -38,7 +38,7 @@ fn a_flooding_site_is_throttled_and_delays_no_other_site() {
 fn an_isolated_hub_server_stops_serving_a_removed_site() {
     let fault = Some(Fault::Down(Outage::HolderLan, Duration::from_secs(60)));
     let episode = Episode { fault, change: Some(Change::Remove), ..Episode::default() };
-    passes(Plan { hub_is_cluster: true, hub_has_acls: true, episodes: vec![episode], ..Plan::default() });
+    assert_plan_passes(Plan { hub_is_cluster: true, hub_has_acls: true, episodes: vec![episode], ..Plan::default() });
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn a_device_and_its_clone_reach_two_hub_servers_at_once() {
 #[test]
 fn a_site_that_is_connected_over_tcp_detects_a_dead_connection() {
     let episodes = vec![Episode { fault: Some(Fault::Rebind), ..Episode::default() }];
-    passes(Plan { sites: [Site { blocks_udp: true, ..Site::default() }; 4], episodes, ..Plan::default() });
+    assert_plan_passes(Plan { sites: [Site { blocks_udp: true, ..Site::default() }; 4], episodes, ..Plan::default() });
 }
 
 #[test]
@@ -67,15 +67,15 @@ fn reports_survive_failures_of_the_site_and_the_hub() {
 
 #[test]
 fn a_planted_revocation_bug_is_found() {
-    finds(Bug::LateRemoval, &[Change::Remove], "revocation: ");
+    assert_bug_is_detected(Bug::LateRemoval, &[Change::Remove], "revocation: ");
 }
 
 #[test]
 fn a_planted_policy_bug_is_found() {
-    finds(Bug::WidePolicy, &[Change::CloneDisk; 10], "policy: ");
+    assert_bug_is_detected(Bug::WidePolicy, &[Change::CloneDisk; 10], "policy: ");
 }
 
 #[test]
 fn a_planted_traffic_bug_is_found() {
-    finds(Bug::FrequentKeepalives, &[], "traffic: ");
+    assert_bug_is_detected(Bug::FrequentKeepalives, &[], "traffic: ");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_gossip::{Config, Counters, Event, Gossip, Input, Key, KeyOperation, KeyRing, Status, Ticket, Timing};
-use sim::gossip::world::{address, config, tagged};
+use sim::gossip::world::{address, build_tags, config};
 use sim::gossip::{NetworkConditions, World};
 
 fn members() -> usize {
@@ -23,15 +23,15 @@ fn show(what: &str, time: Option<Duration>) {
 
 /// Returns a converged pool that has run for 2 seconds.
 fn pool(weather: NetworkConditions) -> World {
-    let mut world = World::settled(members(), weather);
+    let mut world = World::new_converged(members(), weather);
     world.run(seconds(2));
     world
 }
 
 #[test]
 fn a_tag_change_and_a_failure_propagate_in_time() {
-    let mut world = pool(NetworkConditions::good(1));
-    world.feed_input(7, Input::SetTags(tagged("2")));
+    let mut world = pool(NetworkConditions::reliable(1));
+    world.feed_input(7, Input::SetTags(build_tags("2")));
     let name = world.member(7).me().profile.name.clone();
     let has_heard =
         |member: &Gossip| member.member(&name).is_some_and(|member| member.profile.tags.get("build") == Some("2"));
@@ -72,7 +72,7 @@ fn failures_are_detected_quickly_in_small_pools() {
 }
 
 fn failure_detection_time(count: usize, seed: u64) -> Duration {
-    let mut world = World::settled(count, NetworkConditions::good(seed));
+    let mut world = World::new_converged(count, NetworkConditions::reliable(seed));
     world.run(Duration::from_millis(3000 + 137 * seed));
     let name = world.member(1).me().profile.name.clone();
     world.kill(1);
@@ -82,10 +82,10 @@ fn failure_detection_time(count: usize, seed: u64) -> Duration {
 
 #[test]
 fn a_partitioned_pool_merges_after_healing() {
-    let mut world = World::settled(100, NetworkConditions { split: Some(50), ..NetworkConditions::good(7) });
+    let mut world = World::new_converged(100, NetworkConditions { split: Some(50), ..NetworkConditions::reliable(7) });
     world.run(seconds(90));
     let living = |member: &Gossip| member.members().filter(|member| member.status == Status::Alive).count();
-    assert!(world.up().all(|number| living(world.member(number)) == 50));
+    assert!(world.running_members().all(|number| living(world.member(number)) == 50));
     world.weather.split = None;
     let took = world.run_until(1.0, seconds(300), |member| living(member) == 100).unwrap();
     println!("   100 members  two halves are one again after {:.1} s", took.as_secs_f64());
@@ -94,10 +94,11 @@ fn a_partitioned_pool_merges_after_healing() {
 
 #[test]
 fn packet_loss_causes_no_false_failures() {
-    let mut world = pool(NetworkConditions { loss: 0.05, ..NetworkConditions::good(2) });
+    let mut world = pool(NetworkConditions { loss: 0.05, ..NetworkConditions::reliable(2) });
     world.run(seconds(40));
-    let sum =
-        |count: fn(&Counters) -> u64| -> u64 { world.up().map(|number| count(world.member(number).counters())).sum() };
+    let sum = |count: fn(&Counters) -> u64| -> u64 {
+        world.running_members().map(|number| count(world.member(number).counters())).sum()
+    };
     let (failed, by_stream) = (sum(|counters| counters.probes_failed), sum(|counters| counters.probes_by_stream));
     println!("5 % loss: {failed} probes failed, {by_stream} were answered by stream alone");
     // Indirect probes compensate for lost datagrams. The TCP fallback is rarely needed, and nothing is logged.
@@ -114,13 +115,13 @@ fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
     for (count, percent) in [(2, 20), (3, 20), (5, 20), (3, 30)] {
         let (mut given_up, mut suspicions) = (0, 0);
         for seed in 0..POOLS {
-            let mut world = World::settled(
+            let mut world = World::new_converged(
                 count,
-                NetworkConditions { loss: f64::from(percent) / 100.0, ..NetworkConditions::good(seed) },
+                NetworkConditions { loss: f64::from(percent) / 100.0, ..NetworkConditions::reliable(seed) },
             );
             world.run(seconds(60));
             given_up += usize::from(!world.falsely_failed(Instant::START).0.is_empty());
-            suspicions += world.up().map(|number| world.member(number).counters().suspicions).sum::<u64>();
+            suspicions += world.running_members().map(|number| world.member(number).counters().suspicions).sum::<u64>();
         }
         println!(
             "{count:>6} members, {percent} % loss: {suspicions} suspicions in {POOLS} pools, {given_up} gave up somebody"
@@ -131,7 +132,7 @@ fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
 
 #[test]
 fn slow_members_do_not_mark_healthy_members_as_failed() {
-    let mut weather = NetworkConditions::good(3);
+    let mut weather = NetworkConditions::reliable(3);
     weather.slow = (0..members()).step_by(100).collect();
     let slow = weather.slow.clone();
     let mut world = pool(weather);
@@ -149,12 +150,12 @@ fn slow_members_do_not_mark_healthy_members_as_failed() {
 /// hosts missed must not make them mark other members as failed.
 #[test]
 fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
-    let mut weather = NetworkConditions::good(8);
+    let mut weather = NetworkConditions::reliable(8);
     weather.slow = (0..100).step_by(25).collect();
     weather.stall = seconds(12);
     weather.run = Duration::from_millis(200);
     let slow = weather.slow.clone();
-    let mut world = World::settled(100, weather);
+    let mut world = World::new_converged(100, weather);
     world.run(seconds(60));
     let (accused, opinions) = world.falsely_failed(Instant::START);
     println!("   100 members  4 stand still for 12 s at a time: given up {accused:?}, by {opinions} opinions in all");
@@ -167,11 +168,11 @@ fn long_stalled_hosts_do_not_mark_healthy_members_as_failed() {
 fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
     let healthy_accused = |awareness_max| {
         let timing = Timing { awareness_max, ..Timing::LAN };
-        let weather = NetworkConditions { late: (0..100).step_by(20).collect(), ..NetworkConditions::good(9) };
-        let mut world = World::settled_as(100, weather, |number| Config { timing, ..config(number) });
+        let weather = NetworkConditions { late: (0..100).step_by(20).collect(), ..NetworkConditions::reliable(9) };
+        let mut world = World::new_converged_with_config(100, weather, |number| Config { timing, ..config(number) });
         world.run(seconds(60));
         assert!(world.falsely_failed(Instant::START).0.iter().all(|number| number % 20 == 0));
-        let healthy = world.up().filter(|number| number % 20 != 0);
+        let healthy = world.running_members().filter(|number| number % 20 != 0);
         healthy.map(|number| world.member(number).counters().refutations).sum::<u64>()
     };
     let (with, without) = (healthy_accused(Timing::LAN.awareness_max), healthy_accused(1));
@@ -183,19 +184,19 @@ fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
 
 #[test]
 fn a_member_whose_datagrams_are_blocked_stays_alive() {
-    let mut weather = NetworkConditions::good(4);
+    let mut weather = NetworkConditions::reliable(4);
     weather.blocked = [5].into();
-    let mut world = World::settled(100, weather);
+    let mut world = World::new_converged(100, weather);
     world.run(seconds(300));
     assert!(world.falsely_failed(Instant::START).0.is_empty());
-    assert!(world.up().all(|at| world.status(5, at) == Some(Status::Alive)));
+    assert!(world.running_members().all(|at| world.status(5, at) == Some(Status::Alive)));
 }
 
 fn key(byte: u8) -> Key {
     Key::new(&[byte; 32]).expect("32 bytes are a key")
 }
 
-fn encrypted(count: usize, weather: NetworkConditions) -> World {
+fn encrypted_pool(count: usize, weather: NetworkConditions) -> World {
     let mut world = World::new(weather);
     for number in 0..count {
         world.add(Config { keys: KeyRing::new([key(1)]), ..config(number) });
@@ -209,7 +210,7 @@ fn encrypted(count: usize, weather: NetworkConditions) -> World {
 
 #[test]
 fn a_member_with_the_wrong_key_is_rejected() {
-    let mut world = encrypted(20, NetworkConditions::good(5));
+    let mut world = encrypted_pool(20, NetworkConditions::reliable(5));
     world.add(Config { keys: KeyRing::new([key(9)]), ..config(20) });
     world.feed_input(20, Input::Join { ticket: Ticket(0), addresses: vec![address(0), address(1)] });
     world.run(seconds(30));
@@ -225,7 +226,7 @@ fn a_member_with_the_wrong_key_is_rejected() {
 #[test]
 fn key_rotation_succeeds_under_packet_loss() {
     let count = 50;
-    let mut world = encrypted(count, NetworkConditions { loss: 0.05, ..NetworkConditions::good(6) });
+    let mut world = encrypted_pool(count, NetworkConditions { loss: 0.05, ..NetworkConditions::reliable(6) });
     let steps = [KeyOperation::Install(key(2)), KeyOperation::Use(key(2)), KeyOperation::Remove(key(1))];
     for (number, operation) in steps.into_iter().enumerate() {
         let ticket = Ticket(number as u64);
@@ -238,14 +239,14 @@ fn key_rotation_succeeds_under_packet_loss() {
         assert_eq!(answered, Some(count));
     }
     world.run(seconds(60));
-    assert!(world.up().all(|number| world.member(number).keys() == &KeyRing::new([key(2)])));
+    assert!(world.running_members().all(|number| world.member(number).keys() == &KeyRing::new([key(2)])));
     assert!(world.falsely_failed(Instant::START).0.is_empty());
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let run = |seed| {
-        let mut world = World::settled(60, NetworkConditions { loss: 0.05, ..NetworkConditions::good(seed) });
+        let mut world = World::new_converged(60, NetworkConditions { loss: 0.05, ..NetworkConditions::reliable(seed) });
         world.run(seconds(5));
         world.kill(3);
         world.run(seconds(40));

@@ -23,7 +23,7 @@ use sim::trace::Trace;
 const WRITERS: u64 = 4;
 
 /// How long a run writes and crashes, in virtual time.
-const CHAOS: Duration = Duration::from_secs(2);
+const FAULT_PHASE_DURATION: Duration = Duration::from_secs(2);
 
 /// The running server, if any.
 type RunningServer = Arc<Mutex<Option<(Consensus, Arc<Store>)>>>;
@@ -47,7 +47,7 @@ async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) 
 /// Writes this writer's keys sequentially, and returns the keys whose writes were acknowledged.
 async fn write(writer: u64, up: RunningServer, trace: Trace) -> Vec<String> {
     let mut acknowledged = Vec::new();
-    let ends = tokio::time::Instant::now() + CHAOS;
+    let ends = tokio::time::Instant::now() + FAULT_PHASE_DURATION;
     for number in 0.. {
         if tokio::time::Instant::now() > ends {
             break;
@@ -69,9 +69,9 @@ async fn write(writer: u64, up: RunningServer, trace: Trace) -> Vec<String> {
     acknowledged
 }
 
-/// Crashes and restarts the server for the duration of `CHAOS`. The server is up when this returns.
+/// Crashes and restarts the server for the duration of `FAULT_PHASE_DURATION`. The server is up when this returns.
 async fn crash(up: RunningServer, disks: SimDisks, random: SimRandom, trace: Trace) {
-    let ends = tokio::time::Instant::now() + CHAOS;
+    let ends = tokio::time::Instant::now() + FAULT_PHASE_DURATION;
     while tokio::time::Instant::now() < ends {
         disks.set_speed(if random.happens(300) { Speed::SLOW } else { Speed::FAST });
         *up.lock().unwrap() = Some(start(&disks, &random).await);

@@ -3,7 +3,7 @@
 use sim::seeds::{self, Seeds};
 use sim::week::{run, run_after_loss};
 
-const ONE: Seeds = Seeds { ci: 1, all: 1 };
+const ONE_SEED: Seeds = Seeds { ci: 1, all: 1 };
 
 /// Returns the number of events, which is larger for explicitly requested seeds.
 fn events(ordinary: usize, requested: usize) -> usize {
@@ -12,15 +12,15 @@ fn events(ordinary: usize, requested: usize) -> usize {
 
 #[test]
 fn seeded_faults() {
-    ONE.check(|seed| run(seed, events(4, 20)));
+    ONE_SEED.check(|seed| run(seed, events(4, 20)));
 }
 
 #[test]
 fn the_cluster_recovers_after_every_server_loses_its_disk() {
-    ONE.check(|seed| run_after_loss(seed, events(0, 4)));
+    ONE_SEED.check(|seed| run_after_loss(seed, events(0, 4)));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    ONE.check_repeatable(|seed| run_after_loss(seed + 1, 0));
+    ONE_SEED.check_repeatable(|seed| run_after_loss(seed + 1, 0));
 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::{Error, Response};
 
 /// The default wait time of a blocking query, which equals the agent's default.
-const WAIT: Duration = Duration::from_secs(300);
+const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 
 /// The default poll interval for endpoints that return no index.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ impl<T> BlockingQuery<T> {
         let now = Instant::now();
         BlockingQuery {
             fetch: Box::new(fetch),
-            wait: WAIT,
+            wait: DEFAULT_WAIT,
             poll_interval: POLL_INTERVAL,
             backoff: |failures| Backoff::new(Duration::from_millis(125), Duration::from_secs(30)).doubled(failures),
             index: 0,
@@ -65,7 +65,7 @@ impl<T> BlockingQuery<T> {
 
     /// Sets how long the agent may hold each request. Zero selects the default of 5 minutes.
     pub fn wait(self, wait: Duration) -> Self {
-        BlockingQuery { wait: if wait.is_zero() { WAIT } else { wait }, ..self }
+        BlockingQuery { wait: if wait.is_zero() { DEFAULT_WAIT } else { wait }, ..self }
     }
 
     /// Sets how often an endpoint without an index is polled. The default is 10 seconds.

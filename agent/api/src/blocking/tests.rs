@@ -7,9 +7,9 @@ use crate::{Call, Client, RawResponse, Request, Transport};
 
 /// A fake agent that responds immediately with the next index of its list, or fails for `None`. The response body is
 /// the request target. Stale responses lag by 5 s.
-struct Script(Vec<Option<u64>>, AtomicUsize);
+struct ScriptedAgent(Vec<Option<u64>>, AtomicUsize);
 
-impl Transport for Script {
+impl Transport for ScriptedAgent {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
         Box::pin(async move {
             let index = self.0[self.1.fetch_add(1, Ordering::Relaxed)].ok_or(Error::Connect("refused".to_owned()))?;
@@ -23,11 +23,11 @@ impl Transport for Script {
 }
 
 fn request(indexes: impl IntoIterator<Item = Option<u64>>) -> Request<String> {
-    Client::new(Script(indexes.into_iter().collect(), AtomicUsize::new(0))).json(Call::get("/"))
+    Client::new(ScriptedAgent(indexes.into_iter().collect(), AtomicUsize::new(0))).json(Call::get("/"))
 }
 
 /// Waits for the next result. Returns the elapsed milliseconds, and the request target or the error.
-async fn step(query: &mut BlockingQuery<String>) -> String {
+async fn timed_next_result(query: &mut BlockingQuery<String>) -> String {
     let started = Instant::now();
     let outcome = query.next().await.map_or_else(String::from, |response| response.value);
     format!("{} {outcome}", started.elapsed().as_millis())
@@ -37,7 +37,7 @@ async fn step(query: &mut BlockingQuery<String>) -> String {
 async fn a_lower_index_counts_as_a_change_and_is_used_for_the_next_request() {
     let mut query = request([9, 3, 4].map(Some)).watch();
     for expected in ["0 /", "0 /?index=9&wait=300000ms", "0 /?index=3&wait=300000ms"] {
-        assert_eq!(step(&mut query).await, expected);
+        assert_eq!(timed_next_result(&mut query).await, expected);
     }
 }
 
@@ -45,21 +45,21 @@ async fn a_lower_index_counts_as_a_change_and_is_used_for_the_next_request() {
 async fn an_agent_that_does_not_block_is_polled_slowly() {
     let mut query = request([0, 0, 7, 7, 7, 8].map(Some)).watch().wait(Duration::ZERO);
     for expected in ["0 /", "10000 /", "10000 /", "2000 /?index=7&wait=300000ms"] {
-        assert_eq!(step(&mut query).await, expected);
+        assert_eq!(timed_next_result(&mut query).await, expected);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn errors_back_off_and_reset_the_index() {
     let mut query = request([Some(5)].into_iter().chain([None; 9]).chain([Some(5), None, Some(5)])).watch();
-    assert_eq!(step(&mut query).await, "0 /");
+    assert_eq!(timed_next_result(&mut query).await, "0 /");
     for delay in [0, 250, 500, 1000, 2000, 4000, 8000, 16_000, 30_000] {
-        assert_eq!(step(&mut query).await, format!("{delay} refused"));
+        assert_eq!(timed_next_result(&mut query).await, format!("{delay} refused"));
     }
     assert!(tokio::time::timeout(Duration::from_secs(10), query.next()).await.is_err());
-    assert_eq!(step(&mut query).await, "20000 /", "cancellation neither skips nor restarts the backoff");
-    assert_eq!(step(&mut query).await, "0 refused");
-    assert_eq!(step(&mut query).await, "250 /");
+    assert_eq!(timed_next_result(&mut query).await, "20000 /", "cancellation neither skips nor restarts the backoff");
+    assert_eq!(timed_next_result(&mut query).await, "0 refused");
+    assert_eq!(timed_next_result(&mut query).await, "250 /");
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::{named, wire};
+use super::{call_with_name, wire};
 use crate::{Call, Client, Request};
 
 /// A key with its value.
@@ -103,5 +103,5 @@ impl Kv<'_> {
 }
 
 fn call(method: &'static str, key: &str) -> Call {
-    named(method, "/v1/kv", key)
+    call_with_name(method, "/v1/kv", key)
 }

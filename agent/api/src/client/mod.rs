@@ -105,7 +105,7 @@ impl Client {
 }
 
 /// Builds a call to `path` followed by `name`, which the user chose and which is therefore escaped.
-fn named(method: &'static str, path: &str, name: &str) -> Call {
+fn call_with_name(method: &'static str, path: &str, name: &str) -> Call {
     Call::new(method, format!("{path}/{}", escape_path(name)))
 }
 

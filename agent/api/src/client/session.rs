@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{encode, named, wire};
+use super::{call_with_name, encode, wire};
 use crate::{Call, Client, Request};
 
 /// What happens to locked keys when their session ends.
@@ -67,17 +67,17 @@ impl Sessions<'_> {
 
     /// Restarts the TTL of a session. The result is `None` if the session has ended.
     pub fn renew(&self, id: &str) -> Request<Option<Session>> {
-        self.0.first(named("PUT", "/v1/session/renew", id))
+        self.0.first(call_with_name("PUT", "/v1/session/renew", id))
     }
 
     /// Ends a session. A missing session is not an error.
     pub fn destroy(&self, id: &str) -> Request<()> {
-        self.0.execute(named("PUT", "/v1/session/destroy", id))
+        self.0.execute(call_with_name("PUT", "/v1/session/destroy", id))
     }
 
     /// Reads a session.
     pub fn get(&self, id: &str) -> Request<Option<Session>> {
-        self.0.first(named("GET", "/v1/session/info", id))
+        self.0.first(call_with_name("GET", "/v1/session/info", id))
     }
 
     /// Lists all sessions.

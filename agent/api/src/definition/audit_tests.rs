@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{Proxy, Source, check, proxy, service};
 
 /// The accepted fields that no decoder reads, each with the reason why ignoring the field drops no restriction.
-const IGNORED: [(&str, &str); 10] = [
+const IGNORED_FIELDS: [(&str, &str); 10] = [
     ("Locality", "a routing hint"),
     ("Shell", "commands are always given as arguments"),
     ("ProxyHTTP", "for exposed paths, which proxies never open"),
@@ -31,7 +31,7 @@ fn every_accepted_field_is_decoded_or_listed_as_ignored() {
             // The list of accepted fields names each field once, so only a second occurrence shows that the field is
             // read.
             let is_read = source.matches(&format!("{field:?}")).count() > 1;
-            assert!(is_read || IGNORED.iter().any(|(name, _)| name == field), "{field} is not classified");
+            assert!(is_read || IGNORED_FIELDS.iter().any(|(name, _)| name == field), "{field} is not classified");
         }
     }
 }

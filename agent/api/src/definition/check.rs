@@ -229,7 +229,7 @@ impl RawCheck {
     pub(super) fn into_spec(self, initial_status: Option<Status>) -> Result<CheckSpec, DecodeError> {
         self.validate()?;
         if let Some(reason) = self.unsupported_reason() {
-            return Ok(self.into_critical(reason));
+            return Ok(self.into_critical_placeholder(reason));
         }
         let floor = |value: u64, least: u64| if value == 0 { 0 } else { value.max(least) };
         Ok(CheckSpec {
@@ -253,7 +253,7 @@ impl RawCheck {
 
     /// Converts an unsupported check into a check that never runs. The check is critical because the service's health
     /// is unknown, and the check's notes give the reason.
-    fn into_critical(self, reason: &str) -> CheckSpec {
+    fn into_critical_placeholder(self, reason: &str) -> CheckSpec {
         CheckSpec {
             id: self.id,
             name: self.name,

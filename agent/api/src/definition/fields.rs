@@ -20,7 +20,7 @@ pub struct Fields<'a> {
 }
 
 /// Normalizes a field name, so that `enable_tag_override`, `EnableTagOverride` and `enabletagoverride` are equal.
-fn fold(name: &str) -> String {
+fn normalize_field_name(name: &str) -> String {
     name.chars().filter(|c| *c != '_').map(|c| c.to_ascii_lowercase()).collect()
 }
 
@@ -31,7 +31,7 @@ fn is_empty_field(name: &str, value: &Value) -> bool {
         Value::Null | Value::Bool(false) => true,
         Value::Number(number) => number.as_f64() == Some(0.0),
         Value::String(text) => {
-            text.is_empty() || text == "default" && matches!(&*fold(name), "namespace" | "partition")
+            text.is_empty() || text == "default" && matches!(&*normalize_field_name(name), "namespace" | "partition")
         }
         Value::Array(items) => items.is_empty(),
         // `{}` does not count as empty, because ignoring it could hide a misspelled operation that has no other
@@ -49,7 +49,7 @@ impl<'a> Fields<'a> {
     /// # Errors
     /// The value is not an object, or has an unknown field.
     pub fn open(value: &'a Value, known: &[&str], source: Source, what: &str) -> Result<Self, DecodeError> {
-        let known: Vec<String> = known.iter().map(|name| fold(name)).collect();
+        let known: Vec<String> = known.iter().map(|name| normalize_field_name(name)).collect();
         Self::open_any(value, source, what)?.reject_unknown_fields(value, &known)
     }
 
@@ -64,7 +64,8 @@ impl<'a> Fields<'a> {
         let object = as_object(value, source).ok_or_else(|| DecodeError::Shape(json_type_error(value, what)))?;
         let those = |null: bool| object.iter().filter(move |(_, value)| value.is_null() == null);
         // A null value never overrides another spelling of the same field.
-        let found = those(true).chain(those(false)).map(|(name, value)| (fold(name), (name.as_str(), value)));
+        let found =
+            those(true).chain(those(false)).map(|(name, value)| (normalize_field_name(name), (name.as_str(), value)));
         Ok(Fields { source, owner: "", found: found.collect() })
     }
 
@@ -100,7 +101,7 @@ impl<'a> Fields<'a> {
             Source::File => false,
         };
         let mut all = as_object(value, self.source).into_iter().flatten();
-        match all.find(|(name, value)| !known.contains(&fold(name)) && !is_void(name, value)) {
+        match all.find(|(name, value)| !known.contains(&normalize_field_name(name)) && !is_void(name, value)) {
             None => Ok(self),
             Some((name, _)) => Err(match self.source {
                 Source::Http => DecodeError::UnknownField(name.clone()),
@@ -119,17 +120,17 @@ impl<'a> Fields<'a> {
     where
         'a: 'b,
     {
-        self.found.get(&fold(name)).map_or(name, |(key, _)| *key)
+        self.found.get(&normalize_field_name(name)).map_or(name, |(key, _)| *key)
     }
 
     /// The raw value of a field.
     pub fn get(&self, name: &str) -> Option<&'a Value> {
-        self.found.get(&fold(name)).map(|(_, value)| *value).filter(|value| !value.is_null())
+        self.found.get(&normalize_field_name(name)).map(|(_, value)| *value).filter(|value| !value.is_null())
     }
 
     /// Whether a field is present and `null`.
     pub fn is_null(&self, name: &str) -> bool {
-        self.found.get(&fold(name)).is_some_and(|(_, value)| value.is_null())
+        self.found.get(&normalize_field_name(name)).is_some_and(|(_, value)| value.is_null())
     }
 
     /// A string, empty when absent.

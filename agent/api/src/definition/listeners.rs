@@ -47,7 +47,7 @@ pub fn decode_listeners(service: &Fields<'_>) -> Result<Listeners, DecodeError> 
             return Err(invalid_ports("Port and Ports are mutually exclusive: remove Port"));
         }
         if !matches!(service.string("Kind")?.as_str(), "" | "typical") {
-            return Err(proxy_with_ports());
+            return Err(proxy_with_ports_error());
         }
     }
     Ok(Listeners { ports, socket_path })
@@ -66,7 +66,7 @@ fn named_port(service: &Fields<'_>, value: &Value) -> Result<NamedPort, DecodeEr
     Ok(NamedPort { name, port, default: fields.flag("Default")?.unwrap_or(false) })
 }
 
-pub(super) fn proxy_with_ports() -> DecodeError {
+pub(super) fn proxy_with_ports_error() -> DecodeError {
     invalid_ports("a proxy or gateway has only one port: use Port")
 }
 

@@ -1,5 +1,5 @@
 //! Tests which effects a service, check or proxy definition may have, depending on the definition's origin. A new field
-//! must be added to a row or to [`WITHOUT_EFFECT`]. The manual has the same table in `docs/security.md`.
+//! must be added to a row or to [`UNPRIVILEGED_FIELDS`]. The manual has the same table in `docs/security.md`.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{Defaults, check, decode_services, proxy, service};
 
 /// The definition fields that use none of the agent's privileges.
-const WITHOUT_EFFECT: &str = "
+const UNPRIVILEGED_FIELDS: &str = "
     ID Name Kind Tags Address TaggedAddresses Meta Ports SocketPath Weights EnableTagOverride Locality Checks Token
     Notes Status TTL Timeout SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical OutputMaxSize
     DeregisterCriticalServiceAfter Shell OSService ProxyHTTP ProxyGRPC DestinationServiceName DestinationServiceID
@@ -29,7 +29,7 @@ fn permit(view: &LocalView) -> Option<Permit> {
     Some(view.runnable(view.checks.get("service:web")?).ok()?.permit.clone())
 }
 
-fn runs(view: &LocalView) -> bool {
+fn web_check_runs(view: &LocalView) -> bool {
     permit(view).is_some()
 }
 
@@ -47,7 +47,7 @@ fn check_rows() -> Vec<Row> {
     let presents: fn(&LocalView) -> bool = |view| permit(view).is_some_and(|it| !it.withholds_certificate);
     let copies: fn(&LocalView) -> bool = |view| view.checks["service:web"].check.output.contains("private");
     vec![
-        ("connect", of(json!({"UDP": "h:1"})), runs, "FATHDC"),
+        ("connect", of(json!({"UDP": "h:1"})), web_check_runs, "FATHDC"),
         ("certificate", of(json!({"TCP": "h:1", "TCPUseTLS": true, "TLSServerName": "h"})), presents, "FAT-DC"),
         ("certificate", of(json!({"GRPC": "h:1", "GRPCUseTLS": true, "TLSSkipVerify": true})), presents, "FAT-DC"),
         ("certificate", of(json!({"H2PING": "h:1", "H2PingUseTLS": true})), presents, "FAT-DC"),
@@ -55,19 +55,19 @@ fn check_rows() -> Vec<Row> {
         ("agent API", http(), |view| permit(view).unwrap().api != ApiAccess::StatusOnly, "FAT---"),
         ("port behind a proxy", http(), |view| permit(view).unwrap().closed_ports != [9191, 5432], "FA-H--"),
         // The agent replaces the arguments of a hub's check with a command of its `fleet` block.
-        ("script", of(json!({"Args": ["x"]})), runs, "F--H--"),
-        ("script", of(json!({"ScriptArgs": ["x"], "DockerContainerID": "c"})), runs, "F--H--"),
-        ("plugin without grants", plugin("plain"), runs, "FATHDC"),
-        ("plugin with grants", plugin("granted"), runs, "FA--D-"),
-        ("plugin for this service", plugin("for-web"), runs, "FAT-D-"),
-        ("plugin for another service", plugin("for-db"), runs, "F---D-"),
+        ("script", of(json!({"Args": ["x"]})), web_check_runs, "F--H--"),
+        ("script", of(json!({"ScriptArgs": ["x"], "DockerContainerID": "c"})), web_check_runs, "F--H--"),
+        ("plugin without grants", plugin("plain"), web_check_runs, "FATHDC"),
+        ("plugin with grants", plugin("granted"), web_check_runs, "FA--D-"),
+        ("plugin for this service", plugin("for-web"), web_check_runs, "FAT-D-"),
+        ("plugin for another service", plugin("for-db"), web_check_runs, "F---D-"),
         ("API through a plugin", plugin("plain"), |view| permit(view).unwrap().closed_ports.is_empty(), "F-----"),
-        ("secret", of(json!({"HTTP": "http://h/?${secret:own}"})), runs, "F-----"),
-        ("secret", of(json!({"HTTP": "http://h/", "Header": {"A": ["${secret:own}"]}})), runs, "F-----"),
-        ("secret", of(json!({"HTTP": "http://h/", "Body": "${secret:own}"})), runs, "F-----"),
-        ("secret", of(json!({"Plugin": "plain", "Config": {"a": ["${secret:own}"]}})), runs, "F-----"),
-        ("shared secret", of(json!({"HTTP": "${secret:shared}"})), runs, "FATHD-"),
-        ("unknown secret", of(json!({"HTTP": "${secret:other}"})), runs, "------"),
+        ("secret", of(json!({"HTTP": "http://h/?${secret:own}"})), web_check_runs, "F-----"),
+        ("secret", of(json!({"HTTP": "http://h/", "Header": {"A": ["${secret:own}"]}})), web_check_runs, "F-----"),
+        ("secret", of(json!({"HTTP": "http://h/", "Body": "${secret:own}"})), web_check_runs, "F-----"),
+        ("secret", of(json!({"Plugin": "plain", "Config": {"a": ["${secret:own}"]}})), web_check_runs, "F-----"),
+        ("shared secret", of(json!({"HTTP": "${secret:shared}"})), web_check_runs, "FATHD-"),
+        ("unknown secret", of(json!({"HTTP": "${secret:other}"})), web_check_runs, "------"),
         ("output of other checks", json!({"Check": {"AliasService": "db", "AliasNode": ""}}), copies, "FA----"),
     ]
 }
@@ -114,7 +114,7 @@ fn policy() -> Policy {
 }
 
 /// Returns the local state of an agent with the mesh service `db`, after `origin` has defined the service `web`.
-fn after(origin: Origin, mut definition: Value) -> Local {
+fn state_after_definition(origin: Origin, mut definition: Value) -> Local {
     let policy = Arc::new(policy());
     let plugins = policy.plugins.keys().map(|name| (name.clone(), None)).collect();
     let mut local = Local::new(Settings { policy, plugins, ..Settings::new(Node::default(), 1) });
@@ -145,7 +145,7 @@ fn after(origin: Origin, mut definition: Value) -> Local {
 #[test]
 fn a_definition_has_only_the_effects_that_its_origin_permits() {
     for (effect, definition, is_granted, expected) in check_rows().into_iter().chain(proxy_rows()) {
-        let initial = |origin: Origin| match is_granted(after(origin, definition.clone()).view()) {
+        let initial = |origin: Origin| match is_granted(state_after_definition(origin, definition.clone()).view()) {
             true => format!("{origin:?}")[..1].to_owned(),
             false => "-".to_owned(),
         };
@@ -157,7 +157,7 @@ fn a_definition_has_only_the_effects_that_its_origin_permits() {
 fn every_definition_field_is_in_the_effects_table() {
     let rows: String = check_rows().into_iter().chain(proxy_rows()).map(|row| row.1.to_string()).collect();
     for field in [service::FIELDS, check::FIELDS, proxy::FIELDS, proxy::UPSTREAM_FIELDS].concat() {
-        let is_listed = WITHOUT_EFFECT.split_whitespace().any(|listed| listed == field);
+        let is_listed = UNPRIVILEGED_FIELDS.split_whitespace().any(|listed| listed == field);
         assert!(is_listed != rows.contains(&format!("{field:?}:")), "{field} must be in a row or in WITHOUT_EFFECT");
     }
 }

@@ -8,7 +8,7 @@ use super::service::{RawService, name_checks};
 use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_service, invalid};
 
 /// The default address at which a sidecar reaches its service.
-const LOCAL: &str = "127.0.0.1";
+const DEFAULT_LOCAL_SERVICE_ADDRESS: &str = "127.0.0.1";
 
 /// The interval of the sidecar's default TCP check, in milliseconds.
 const INTERVAL_MS: u64 = 10_000;
@@ -48,7 +48,7 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
         return Err(one_mistake("A SidecarService cannot have a nested SidecarService"));
     }
     if !raw.listeners.ports.is_empty() {
-        return Err(super::listeners::proxy_with_ports());
+        return Err(super::listeners::proxy_with_ports_error());
     }
     let mut raw = raw;
     let parent = &service.service;
@@ -76,7 +76,7 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
     };
     or(&mut proxy.destination_service_name, &parent.name);
     or(&mut proxy.destination_service_id, &parent.id);
-    or(&mut proxy.local_service_address, LOCAL);
+    or(&mut proxy.local_service_address, DEFAULT_LOCAL_SERVICE_ADDRESS);
     if proxy.local_service_port == 0 {
         proxy.local_service_port = parent.port.into();
     }
@@ -91,7 +91,7 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
         own.tagged_addresses.values_mut().filter(|address| address.port == 1).for_each(|address| address.port = 0);
     }
     if checks.is_empty() {
-        let host = if own.address.is_empty() { LOCAL } else { &own.address };
+        let host = if own.address.is_empty() { DEFAULT_LOCAL_SERVICE_ADDRESS } else { &own.address };
         let address = format!("{host}:{}", own.port);
         let listens = CheckKind::Tcp { address, use_tls: false, tls: agent_core::health::spec::TlsOptions::default() };
         let alias = CheckKind::Alias { node: String::new(), service: parent.id.clone() };

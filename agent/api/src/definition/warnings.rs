@@ -9,14 +9,14 @@ use super::{Fields, Source};
 /// Returns the warnings for these definitions. All invalid sidecars share one warning.
 pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<String> {
     let durations = services.iter().chain(checks).flat_map(|written| definition_check_warnings(written, source));
-    let kinds = services.iter().filter_map(|service| unknown_kind(service, source));
+    let kinds = services.iter().filter_map(|service| unknown_kind_warning(service, source));
     let proxies = services.iter().flat_map(|service| {
         report::of_registration(service).into_iter().map(move |warning| format!("{}: {warning}", name(service, source)))
     });
     invalid_sidecars_warning(services, source).into_iter().chain(kinds).chain(proxies).chain(durations).collect()
 }
 
-fn unknown_kind(service: &Value, source: Source) -> Option<String> {
+fn unknown_kind_warning(service: &Value, source: Source) -> Option<String> {
     let fields = Fields::open_any(service, source, "").ok()?;
     let kind = fields.get("Kind")?.as_str()?;
     let is_known = matches!(kind, "" | "connect-proxy" | "mesh-gateway") || gateway::KINDS.contains(&kind);

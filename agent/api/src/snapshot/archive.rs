@@ -47,12 +47,12 @@ impl<T> Archive<T> {
 }
 
 /// A reader or writer that computes the digest of the bytes that pass through it.
-struct Digested<S> {
+struct DigestStream<S> {
     stream: S,
     digest: Context,
 }
 
-impl<R: Read> Read for Digested<R> {
+impl<R: Read> Read for DigestStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.stream.read(buffer)?;
         self.digest.update(&buffer[..count]);
@@ -60,7 +60,7 @@ impl<R: Read> Read for Digested<R> {
     }
 }
 
-impl<W: Write> Write for Digested<W> {
+impl<W: Write> Write for DigestStream<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.stream.write(bytes)?;
         self.digest.update(&bytes[..count]);
@@ -91,7 +91,7 @@ pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::R
     compress::on_all_cores(out, |out| {
         write_file(out, "meta.json", meta.as_bytes())?;
         write_header(out, STATE_FILE, size)?;
-        let mut digested = Digested { stream: &mut *out, digest: Context::new(&SHA256) };
+        let mut digested = DigestStream { stream: &mut *out, digest: Context::new(&SHA256) };
         snapshot::write(state, &mut digested)?;
         let of_state = Digest::finish(digested.digest);
         write_padding(out, size)?;
@@ -157,7 +157,7 @@ pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T
                     .take()
                     .ok_or("the snapshot is damaged: the archive contains the file state.bin twice")?;
                 let size = file.size();
-                let digested = Digested { stream: file, digest: Context::new(&SHA256) };
+                let digested = DigestStream { stream: file, digest: Context::new(&SHA256) };
                 let mut reader = BufReader::with_capacity(BUFFER_BYTES, digested);
                 let found = read_state(&mut reader, size);
                 discard(&mut reader)?;

@@ -95,21 +95,21 @@ impl Compressor<'_> {
             if self.begun == self.ended + 2 * self.cores.len() { self.write_oldest_chunk()? } else { Job::default() };
         let job = std::mem::replace(&mut self.job, next);
         let core = &self.cores[self.begun % self.cores.len()];
-        core.pieces.send(job).map_err(|_| failed())?;
+        core.pieces.send(job).map_err(|_| compression_error())?;
         self.begun += 1;
         Ok(())
     }
 
     /// Waits for the oldest chunk in flight and writes it to the output.
     fn write_oldest_chunk(&mut self) -> io::Result<Job> {
-        let job = self.cores[self.ended % self.cores.len()].members.recv().map_err(|_| failed())??;
+        let job = self.cores[self.ended % self.cores.len()].members.recv().map_err(|_| compression_error())??;
         self.out.write_all(&job.member)?;
         self.ended += 1;
         Ok(job)
     }
 }
 
-fn failed() -> io::Error {
+fn compression_error() -> io::Error {
     io::Error::other("could not compress the snapshot")
 }
 

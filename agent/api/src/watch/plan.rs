@@ -75,12 +75,14 @@ impl Plan {
         let (datacenter, token, kind) = (fields.text("datacenter")?, fields.text("token")?, fields.text("type")?);
         let kind = match kind.as_str() {
             "" => return Err("Watch type must be specified".to_owned()),
-            "key" => Kind::Key(required(fields, "key", "Must specify a single key to watch")?),
-            "keyprefix" => Kind::KeyPrefix(required(fields, "prefix", "Must specify a single prefix to watch")?),
+            "key" => Kind::Key(take_required_field(fields, "key", "Must specify a single key to watch")?),
+            "keyprefix" => {
+                Kind::KeyPrefix(take_required_field(fields, "prefix", "Must specify a single prefix to watch")?)
+            }
             "services" => Kind::Services,
             "nodes" => Kind::Nodes,
             "service" => Kind::Service {
-                name: required(fields, "service", "Must specify a single service to watch")?,
+                name: take_required_field(fields, "service", "Must specify a single service to watch")?,
                 tags: fields.texts("tag")?.unwrap_or_default().into_iter().filter(|tag| !tag.is_empty()).collect(),
                 passing: fields.bool("passingonly")?,
             },
@@ -94,10 +96,12 @@ impl Plan {
             },
             "event" => Kind::Event(fields.text("name")?),
             "agent_service" => {
-                Kind::AgentService(required(fields, "service_id", "Must specify a service ID to watch")?)
+                Kind::AgentService(take_required_field(fields, "service_id", "Must specify a service ID to watch")?)
             }
             "connect_roots" => Kind::ConnectRoots,
-            "connect_leaf" => Kind::ConnectLeaf(required(fields, "service", "Must specify a single service to watch")?),
+            "connect_leaf" => {
+                Kind::ConnectLeaf(take_required_field(fields, "service", "Must specify a single service to watch")?)
+            }
             "sites" => Kind::Sites { service: fields.text("service")?, failing: fields.bool("failing")? },
             other => return Err(format!("Unsupported watch type: {other}")),
         };
@@ -194,7 +198,7 @@ impl Plan {
         match (&self.kind, answer) {
             (Kind::Key(_), Value::Array(mut entries)) if entries.len() == 1 => with_session(entries.remove(0)),
             (Kind::KeyPrefix(_), Value::Array(entries)) => entries.into_iter().map(with_session).collect(),
-            (Kind::Event(_), Value::Array(events)) => newer_than(seen, events),
+            (Kind::Event(_), Value::Array(events)) => events_after_index(seen, events),
             (_, value) => value,
         }
     }
@@ -213,7 +217,7 @@ async fn fetch_by_hash(client: Client, mut call: Call, hash: u64, wait: Duration
     Ok(Response { index, value })
 }
 
-fn required(fields: &mut Fields, name: &str, missing: &str) -> Result<String, String> {
+fn take_required_field(fields: &mut Fields, name: &str, missing: &str) -> Result<String, String> {
     Some(fields.text(name)?).filter(|text| !text.is_empty()).ok_or_else(|| missing.to_owned())
 }
 
@@ -234,7 +238,7 @@ fn with_session(mut entry: Value) -> Value {
 }
 
 /// Returns the events that follow the event with index `seen`, so that each event is delivered once.
-fn newer_than(seen: u64, events: Vec<Value>) -> Value {
+fn events_after_index(seen: u64, events: Vec<Value>) -> Value {
     let index = |event: &Value| {
         let id = event.get("ID").and_then(Value::as_str).and_then(|id| uuid::Uuid::parse_str(id).ok());
         id.map(|id| index_of(id.as_u128()))
@@ -256,7 +260,7 @@ mod tests {
         fields.reject_unknown().map(|()| plan)
     }
 
-    fn read(plan: &Plan, seen: u64, status: u16, body: &[u8]) -> Result<Value, String> {
+    fn decode_handler_input(plan: &Plan, seen: u64, status: u16, body: &[u8]) -> Result<Value, String> {
         let raw = RawResponse { status, body: body.to_vec().into(), ..RawResponse::default() };
         Ok(plan.handler_input(seen, plan.decode(&raw)?))
     }
@@ -327,12 +331,15 @@ mod tests {
     #[test]
     fn missing_keys_are_null_and_events_are_delivered_once() {
         let key = plan(json!({"type": "key", "key": "a"})).expect("a plan");
-        assert_eq!(read(&key, 0, 404, b""), Ok(Value::Null));
-        assert_eq!(read(&key, 0, 200, br#"[{"Key":"a"}]"#), Ok(json!({"Key": "a", "Session": ""})));
-        assert_eq!(read(&key, 0, 500, b"no\n"), Err("Unexpected response code: 500 (no)".to_owned()));
+        assert_eq!(decode_handler_input(&key, 0, 404, b""), Ok(Value::Null));
+        assert_eq!(decode_handler_input(&key, 0, 200, br#"[{"Key":"a"}]"#), Ok(json!({"Key": "a", "Session": ""})));
+        assert_eq!(decode_handler_input(&key, 0, 500, b"no\n"), Err("Unexpected response code: 500 (no)".to_owned()));
         let event = plan(json!({"type": "event"})).expect("a plan");
         let ids = ["20df50c3-4fcd-471d-5fe5-55ea84af4abb", "1150fba9-d503-86d3-2bf5-87ef60d5263a"];
         let body = json!([{"ID": ids[0]}, {"ID": ids[1]}]).to_string();
-        assert_eq!(read(&event, 9_167_645_668_530_064_806, 200, body.as_bytes()), Ok(json!([{"ID": ids[1]}])));
+        assert_eq!(
+            decode_handler_input(&event, 9_167_645_668_530_064_806, 200, body.as_bytes()),
+            Ok(json!([{"ID": ids[1]}]))
+        );
     }
 }

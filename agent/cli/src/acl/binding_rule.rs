@@ -6,7 +6,7 @@ use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
 use super::show::{Kind, Lines, Verbosity};
-use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag, missing};
+use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag, missing_flag_error};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
@@ -18,7 +18,7 @@ const RULE: Kind = Kind {
     all: "/v1/acl/binding-rules",
     id: "ID",
     order: members(Collection::BindingRule),
-    lines,
+    lines: format_binding_rule,
     complete: |_, _| {},
     has_space: true,
 };
@@ -99,7 +99,7 @@ const FLAGS: [(&str, &str); 5] = [
     ("selector", "Selector"),
 ];
 
-fn lines(rule: &Value, shown: Verbosity) -> String {
+fn format_binding_rule(rule: &Value, shown: Verbosity) -> String {
     let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
     match shown.listed {
         true => lines.text = format!("{}:\n", text(rule, "ID")),
@@ -116,7 +116,7 @@ fn lines(rule: &Value, shown: Verbosity) -> String {
 
 fn create(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(name) = ["method", "bind-name"].into_iter().find(|name| flag(run, name).is_empty()) {
-        return Err(missing(run, name));
+        return Err(missing_flag_error(run, name));
     }
     let client = run.client()?;
     let mut body = json!({"BindType": "service"});

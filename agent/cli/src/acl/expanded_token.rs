@@ -7,7 +7,7 @@ use super::show::{Lines, Verbosity};
 use super::token::TOKEN;
 use crate::client::{Call, Client};
 use crate::command::{Failure, Invocation, list, text};
-use crate::ordered::Ordered;
+use crate::ordered::OrderedJson;
 
 pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
     let token = client.json(Call::get(format!("{}/{id}", TOKEN.one)).with("expanded", "true"));
@@ -16,17 +16,17 @@ pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(
         return Err(Failure::new("The servers do not support -expanded: upgrade them, or omit the flag"));
     }
     match run.wants_json()? {
-        true => run.bytes(&json::encode(&Ordered(&token, TOKEN.order), true)),
+        true => run.bytes(&json::encode(&OrderedJson(&token, TOKEN.order), true)),
         false => {
             let verbosity = Verbosity { listed: false, meta: run.flags.bool("meta") };
             run.bytes((TOKEN.lines)(&token, verbosity).as_bytes());
-            run.bytes(expansion(&token).as_bytes());
+            run.bytes(format_expanded_token(&token).as_bytes());
         }
     }
     Ok(())
 }
 
-fn expansion(token: &Value) -> String {
+fn format_expanded_token(token: &Value) -> String {
     let mut output = String::new();
     for role in list(&token["ExpandedRoles"]) {
         let mut lines = Lines::new("   ", 14);

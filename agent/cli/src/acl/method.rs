@@ -7,7 +7,7 @@ use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
 use super::show::{Kind, Lines, Verbosity};
-use super::{DESCRIPTION, FORMAT, META, NO_MERGE, copy_flags_to_body, flag, load_flag_value, missing};
+use super::{DESCRIPTION, FORMAT, META, NO_MERGE, copy_flags_to_body, flag, load_flag_value, missing_flag_error};
 use crate::client::{Call, Client};
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
@@ -19,7 +19,7 @@ const METHOD: Kind = Kind {
     all: "/v1/acl/auth-methods",
     id: "Name",
     order: members(Collection::AuthMethod),
-    lines,
+    lines: format_auth_method,
     complete: |_, _| {},
     has_space: false,
 };
@@ -119,17 +119,17 @@ pub(super) const COMMANDS: &[Command] = &[
     },
 ];
 
-fn lines(method: &Value, shown: Verbosity) -> String {
+fn format_auth_method(method: &Value, shown: Verbosity) -> String {
     let mut lines = if shown.listed { Lines::new("   ", 14) } else { Lines::new("", 15) };
     match shown.listed {
         true => lines.text = format!("{}:\n", text(method, "Name")),
         false => lines.row("Name", &text(method, "Name")),
     }
     lines.row("Type", &text(method, "Type"));
-    lines.optional("DisplayName", &text(method, "DisplayName"));
+    lines.optional_row("DisplayName", &text(method, "DisplayName"));
     lines.row("Description", &text(method, "Description"));
-    lines.optional("MaxTokenTTL", &text(method, "MaxTokenTTL"));
-    lines.optional("TokenLocality", &text(method, "TokenLocality"));
+    lines.optional_row("MaxTokenTTL", &text(method, "MaxTokenTTL"));
+    lines.optional_row("TokenLocality", &text(method, "TokenLocality"));
     if shown.meta {
         lines.meta(method);
     }
@@ -140,7 +140,7 @@ fn lines(method: &Value, shown: Verbosity) -> String {
     lines.text
 }
 
-fn take_settings(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
+fn copy_method_flags_to_body(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
     let flags = [
         ("name", "Name"),
         ("type", "Type"),
@@ -155,10 +155,10 @@ fn take_settings(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
         body["Config"] =
             read.map_err(|error| Failure::new(format!("Error parsing JSON for auth method config: {error}")))?;
     }
-    take_kubernetes_settings(run, body)
+    copy_kubernetes_flags_to_body(run, body)
 }
 
-fn take_kubernetes_settings(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
+fn copy_kubernetes_flags_to_body(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
     let flags = [
         ("kubernetes-host", "Host"),
         ("kubernetes-ca-cert", "CACert"),
@@ -180,11 +180,11 @@ fn take_kubernetes_settings(run: &Invocation, body: &mut Value) -> Result<(), Fa
 
 fn create(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(name) = ["name", "type"].into_iter().find(|name| flag(run, name).is_empty()) {
-        return Err(missing(run, name));
+        return Err(missing_flag_error(run, name));
     }
     let client = run.client()?;
     let mut body = json!({});
-    take_settings(run, &mut body)?;
+    copy_method_flags_to_body(run, &mut body)?;
     METHOD.write(run, &client, "", &body)
 }
 
@@ -210,7 +210,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         true => json!({"Type": known["Type"]}),
         false => known,
     };
-    take_settings(run, &mut body)?;
+    copy_method_flags_to_body(run, &mut body)?;
     METHOD.write(run, &client, &path, &body)
 }
 

@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 
 use super::client::{Call, Client};
 use super::command::{Command, Failure, GROUP, Invocation, list, text};
-use super::kv::data_of;
+use super::kv::load_argument_data;
 use show::Kind;
 
 /// This module's entries in the command table.
@@ -129,17 +129,17 @@ fn flag<'a>(run: &'a Invocation, name: &str) -> &'a str {
 
 /// Returns a flag's value, reading it from a file for `@FILE` or from standard input for `-`.
 fn load_flag_value(run: &Invocation, name: &str) -> Result<String, Failure> {
-    text_of(flag(run, name), &format!("-{name}"))
+    load_argument_text(flag(run, name), &format!("-{name}"))
 }
 
 /// Returns an argument's value, resolving `@FILE` and `-`. `what` names the argument in errors.
-pub(crate) fn text_of(argument: &str, what: &str) -> Result<String, Failure> {
-    let data = data_of(argument)?;
+pub(crate) fn load_argument_text(argument: &str, what: &str) -> Result<String, Failure> {
+    let data = load_argument_data(argument)?;
     let text = agent_compat::text::decode(&data).map_err(|error| Failure::new(format!("{what}: {error}")))?;
     Ok(text.into_owned())
 }
 
-fn missing(run: &Invocation, name: &str) -> Failure {
+fn missing_flag_error(run: &Invocation, name: &str) -> Failure {
     Failure::new(format!("Missing required '-{name}' flag\n{}", run.help))
 }
 

@@ -5,8 +5,8 @@ use agent_core::acl::record::members;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Verbosity, joined};
-use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag, load_flag_value, missing};
+use super::show::{Kind, Lines, Verbosity, join_with_commas};
+use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag, load_flag_value, missing_flag_error};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, list, text};
 use crate::options::Http;
@@ -18,7 +18,7 @@ pub(super) const POLICY: Kind = Kind {
     all: "/v1/acl/policies",
     id: "ID",
     order: members(Collection::AclPolicy),
-    lines,
+    lines: format_policy,
     complete: |policy, _| {
         if policy["Datacenters"].is_null() {
             policy["Datacenters"] = Value::Null;
@@ -98,7 +98,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
 ];
 
-fn lines(policy: &Value, shown: Verbosity) -> String {
+fn format_policy(policy: &Value, shown: Verbosity) -> String {
     let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
     if shown.listed {
         lines.text = format!("{}:\n", text(policy, "Name"));
@@ -108,7 +108,7 @@ fn lines(policy: &Value, shown: Verbosity) -> String {
         lines.row("Name", &text(policy, "Name"));
     }
     lines.row("Description", &text(policy, "Description"));
-    lines.row("Datacenters", &joined(list(&policy["Datacenters"])));
+    lines.row("Datacenters", &join_with_commas(list(&policy["Datacenters"])));
     if shown.meta {
         lines.meta(policy);
     }
@@ -119,7 +119,7 @@ fn lines(policy: &Value, shown: Verbosity) -> String {
 }
 
 /// Copies the policy's name, description, rules and datacenters from the flags to the request body.
-fn take_rules(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
+fn copy_policy_flags_to_body(run: &Invocation, body: &mut Value) -> Result<(), Failure> {
     copy_flags_to_body(run, body, &[("name", "Name"), ("description", "Description")]);
     if run.flags.is_set("rules") {
         body["Rules"] = load_flag_value(run, "rules")?.into();
@@ -136,7 +136,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
     }
     let client = run.client()?;
     let mut body = json!({});
-    take_rules(run, &mut body)?;
+    copy_policy_flags_to_body(run, &mut body)?;
     if run.flags.is_set("from-token") {
         if run.flags.is_set("rules") {
             return Err(Failure::new("Cannot specify both -rules and -from-token"));
@@ -158,11 +158,11 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
     let id = POLICY.selected_id(run, &client)?;
     let mut body = match run.flags.bool("no-merge") {
-        true if flag(run, "name").is_empty() => return Err(missing(run, "name")),
+        true if flag(run, "name").is_empty() => return Err(missing_flag_error(run, "name")),
         true => json!({}),
         false => POLICY.read(&client, &id)?,
     };
-    take_rules(run, &mut body)?;
+    copy_policy_flags_to_body(run, &mut body)?;
     POLICY.write(run, &client, &id, &body)
 }
 

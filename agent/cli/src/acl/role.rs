@@ -21,7 +21,7 @@ pub(super) const ROLE: Kind = Kind {
     all: "/v1/acl/roles",
     id: "ID",
     order: members(Collection::AclRole),
-    lines,
+    lines: format_role,
     complete: |_, _| {},
     has_space: true,
 };
@@ -97,7 +97,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
 ];
 
-fn lines(role: &Value, shown: Verbosity) -> String {
+fn format_role(role: &Value, shown: Verbosity) -> String {
     let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
     if shown.listed {
         lines.text = format!("{}:\n", text(role, "Name"));

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::flag;
 use crate::command::{Failure, Invocation, list, text};
-use crate::ordered::Ordered;
+use crate::ordered::OrderedJson;
 
 /// A type of ACL record.
 pub(super) struct Kind {
@@ -41,7 +41,7 @@ pub(super) struct Verbosity {
 }
 
 /// Whether to print JSON.
-pub(super) fn as_json(run: &Invocation) -> Result<bool, Failure> {
+pub(super) fn is_json_format(run: &Invocation) -> Result<bool, Failure> {
     match flag(run, "format") {
         "" | "pretty" => Ok(false),
         "json" => Ok(true),
@@ -52,10 +52,10 @@ pub(super) fn as_json(run: &Invocation) -> Result<bool, Failure> {
 impl Kind {
     /// Prints a record.
     pub fn print(&self, run: &mut Invocation, record: &Value) -> Result<(), Failure> {
-        if as_json(run)? {
+        if is_json_format(run)? {
             let mut record = record.clone();
             (self.complete)(&mut record, false);
-            run.bytes(&json::encode(&Ordered(&record, self.order), true));
+            run.bytes(&json::encode(&OrderedJson(&record, self.order), true));
             return Ok(());
         }
         let shown = Verbosity { listed: false, meta: run.flags.bool("meta") };
@@ -70,8 +70,8 @@ impl Kind {
     pub fn print_all(&self, run: &mut Invocation, records: &Value) -> Result<(), Failure> {
         let mut records = list(records).to_vec();
         records.iter_mut().for_each(|record| (self.complete)(record, true));
-        if as_json(run)? {
-            run.bytes(&json::encode(&Ordered(&records.into(), self.order), true));
+        if is_json_format(run)? {
+            run.bytes(&json::encode(&OrderedJson(&records.into(), self.order), true));
             return Ok(());
         }
         let shown = Verbosity { listed: true, meta: run.flags.bool("meta") };
@@ -105,7 +105,7 @@ impl Lines {
     }
 
     /// Appends a labeled line unless the value is empty.
-    pub fn optional(&mut self, label: &str, value: &str) {
+    pub fn optional_row(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
             self.row(label, value);
         }
@@ -114,7 +114,7 @@ impl Lines {
     /// Appends the hash and indexes.
     pub fn meta(&mut self, record: &Value) {
         let hash = STANDARD.decode(text(record, "Hash")).unwrap_or_default();
-        self.optional("Hash", &hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+        self.optional_row("Hash", &hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
         self.row("Create Index", &text(record, "CreateIndex"));
         self.row("Modify Index", &text(record, "ModifyIndex"));
     }
@@ -124,7 +124,7 @@ impl Lines {
         let link = |link: &Value| format!("{} - {}", text(link, "ID"), text(link, "Name"));
         let service = |identity: &Value| {
             let datacenters = match &identity["Datacenters"] {
-                Value::Array(named) => joined(named),
+                Value::Array(named) => join_with_commas(named),
                 _ => "all".to_owned(),
             };
             format!("{} (Datacenters: {datacenters})", text(identity, "ServiceName"))
@@ -155,6 +155,6 @@ impl Lines {
 }
 
 /// Joins the strings of a list with commas.
-pub(super) fn joined(texts: &[Value]) -> String {
+pub(super) fn join_with_commas(texts: &[Value]) -> String {
     texts.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
 }

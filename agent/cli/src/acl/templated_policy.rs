@@ -5,14 +5,14 @@ use agent_compat::hcl;
 use agent_http::message::json::encode;
 use serde_json::{Value, json};
 
-use super::show::as_json;
-use super::{FORMAT, VAR, flag, missing, text_of, variables};
+use super::show::is_json_format;
+use super::{FORMAT, VAR, flag, load_argument_text, missing_flag_error, variables};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the templated policy.");
-const TEMPLATED: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const TEMPLATED_POLICY_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Lists the names of all templated policies.",
         flags: &[FORMAT],
         run: Some(list),
-        ..TEMPLATED
+        ..TEMPLATED_POLICY_COMMAND
     },
     Command {
         name: "acl templated-policy read",
@@ -29,7 +29,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Shows a templated policy, with its rules.",
         flags: &[FORMAT, NAME],
         run: Some(read),
-        ..TEMPLATED
+        ..TEMPLATED_POLICY_COMMAND
     },
     Command {
         name: "acl templated-policy preview",
@@ -47,17 +47,17 @@ pub(super) const COMMANDS: &[Command] = &[
             VAR,
         ],
         run: Some(preview),
-        ..TEMPLATED
+        ..TEMPLATED_POLICY_COMMAND
     },
 ];
 
-fn failed(error: impl std::fmt::Display) -> Failure {
+fn templated_policy_error(error: impl std::fmt::Display) -> Failure {
     Failure::new(format!("Error reading templated policies: {error}"))
 }
 
 fn list(run: &mut Invocation) -> Result<(), Failure> {
-    let all = run.client()?.json(Call::new("GET", "/v1/acl/templated-policies")).map_err(failed)?;
-    if as_json(run)? {
+    let all = run.client()?.json(Call::new("GET", "/v1/acl/templated-policies")).map_err(templated_policy_error)?;
+    if is_json_format(run)? {
         run.bytes(&encode(&all, true));
         return Ok(());
     }
@@ -66,7 +66,7 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn required_name(run: &Invocation) -> Result<String, Failure> {
-    Some(flag(run, "name").to_owned()).filter(|name| !name.is_empty()).ok_or_else(|| missing(run, "name"))
+    Some(flag(run, "name").to_owned()).filter(|name| !name.is_empty()).ok_or_else(|| missing_flag_error(run, "name"))
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
@@ -86,7 +86,7 @@ fn preview(run: &mut Invocation) -> Result<(), Failure> {
 
 /// The name and the variables of the only `TemplatedPolicy` block in a file.
 fn from_file(file: &str) -> Result<(String, Value), Failure> {
-    let document = hcl::parse(&text_of(&format!("@{file}"), "-file")?);
+    let document = hcl::parse(&load_argument_text(&format!("@{file}"), "-file")?);
     let document = document.map_err(|error| Failure::new(format!("could not parse {file}: {error}")))?;
     let block = only_field(&document).filter(|(key, _)| key.eq_ignore_ascii_case("TemplatedPolicy"));
     let (name, variables) = block.and_then(|(_, block)| only_field(block)).ok_or_else(|| {
@@ -106,8 +106,8 @@ fn only_field(value: &Value) -> Option<(&String, &Value)> {
 
 /// Prints the templated policy that `call` returns. `rules` names the response field that contains the policy's rules.
 fn show(run: &mut Invocation, name: &str, call: Call, rules: &str) -> Result<(), Failure> {
-    let policy: Value = run.client()?.json(call).map_err(failed)?;
-    if as_json(run)? {
+    let policy: Value = run.client()?.json(call).map_err(templated_policy_error)?;
+    if is_json_format(run)? {
         run.bytes(&encode(&policy, true));
         return Ok(());
     }

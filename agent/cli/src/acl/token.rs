@@ -21,7 +21,7 @@ pub(super) const TOKEN: Kind = Kind {
     all: "/v1/acl/tokens",
     id: "AccessorID",
     order: members(Collection::AclToken),
-    lines,
+    lines: format_token,
     complete: |token, listed| {
         if listed && token["Legacy"].is_null() {
             token["Legacy"] = false.into();
@@ -148,7 +148,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// Formats an API timestamp as Go prints it.
-fn time(record: &Value, member: &str) -> String {
+fn format_timestamp_field(record: &Value, member: &str) -> String {
     let written = text(record, member);
     match written.strip_suffix('Z') {
         Some(time) => format!("{} +0000 UTC", time.replace('T', " ")),
@@ -156,7 +156,7 @@ fn time(record: &Value, member: &str) -> String {
     }
 }
 
-fn lines(token: &Value, shown: Verbosity) -> String {
+fn format_token(token: &Value, shown: Verbosity) -> String {
     let mut lines = Lines::new("", 18);
     lines.row("AccessorID", &text(token, "AccessorID"));
     if !shown.listed {
@@ -164,9 +164,9 @@ fn lines(token: &Value, shown: Verbosity) -> String {
     }
     lines.row("Description", &text(token, "Description"));
     lines.row("Local", &text(token, "Local"));
-    lines.optional("Auth Method", &text(token, "AuthMethod"));
-    lines.row("Create Time", &time(token, "CreateTime"));
-    lines.optional("Expiration Time", &time(token, "ExpirationTime"));
+    lines.optional_row("Auth Method", &text(token, "AuthMethod"));
+    lines.row("Create Time", &format_timestamp_field(token, "CreateTime"));
+    lines.optional_row("Expiration Time", &format_timestamp_field(token, "ExpirationTime"));
     if shown.listed {
         lines.row("Legacy", &text(token, "Legacy"));
     }

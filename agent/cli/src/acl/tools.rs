@@ -4,7 +4,7 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
 use super::token::{TOKEN, accessor_of};
-use super::{FORMAT, text_of};
+use super::{FORMAT, load_argument_text};
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation, text};
 use crate::options::Http;
@@ -69,7 +69,7 @@ fn bootstrap(run: &mut Invocation) -> Result<(), Failure> {
     match run.args() {
         [] => {}
         [file] => {
-            let secret = text_of(&if file == "-" { file.clone() } else { format!("@{file}") }, "FILE")?;
+            let secret = load_argument_text(&if file == "-" { file.clone() } else { format!("@{file}") }, "FILE")?;
             if secret.trim().is_empty() {
                 return Err(Failure::new(format!("{file} is empty: it must contain the secret, a UUID")));
             }
@@ -109,7 +109,7 @@ fn translate_rules(run: &mut Invocation) -> Result<(), Failure> {
             more => format!("Error! Too many arguments (expected 1, got {more})"),
         }));
     };
-    let said = text_of(given, "TRANSLATE")?;
+    let said = load_argument_text(given, "TRANSLATE")?;
     let client = run.client()?;
     let call = if run.flags.bool("token-accessor") || run.flags.bool("token-secret") {
         let given = said.trim().to_owned();

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::acl::text_of;
+use crate::acl::load_argument_text;
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation};
 
@@ -23,7 +23,7 @@ const FINGERPRINT: FlagSpec = FlagSpec::value(
     the fingerprints.",
 );
 
-pub(crate) const NAMED: Command = Command { arguments: "[options] name", ..BASE };
+pub(crate) const COMMAND_WITH_NAME_ARGUMENT: Command = Command { arguments: "[options] name", ..BASE };
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -44,7 +44,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site approve shop-17"],
         flags: &[FINGERPRINT],
         run: Some(|run| admit(run, "approve")),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site replace",
@@ -54,7 +54,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site replace shop-17"],
         flags: &[FINGERPRINT],
         run: Some(|run| admit(run, "replace")),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site remove",
@@ -65,7 +65,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site remove shop-17"],
         flags: &[FINGERPRINT],
         run: Some(remove),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site label",
@@ -84,7 +84,7 @@ pub const COMMANDS: &[Command] = &[
             other datacenters, unless a site policy grants access.",
         examples: &["site convert shop-17"],
         run: Some(convert),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site policy",
@@ -113,7 +113,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("rules", "string", "ACL rules for keys, nodes and services: text, @FILE, or - for stdin."),
         ],
         run: Some(write_policy),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site policy list",
@@ -130,7 +130,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Deletes a site policy. The change also applies to open blocking queries and mesh connections.",
         examples: &["site policy delete orders"],
         run: Some(delete_policy),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
 ];
 
@@ -247,7 +247,7 @@ fn write_policy(run: &mut Invocation) -> Result<(), Failure> {
         from: labels_of(run, "from")?,
         to: labels_of(run, "to")?,
         services: run.flags.all("service").to_vec(),
-        rules: text_of(run.flags.last("rules").unwrap_or_default(), "-rules")?,
+        rules: load_argument_text(run.flags.last("rules").unwrap_or_default(), "-rules")?,
     };
     request::<bool>(run, "writing the site policy", call("PUT", "/v1/sites/policy", &name).json(&json!(policy)))?;
     run.line(&format!("Wrote site policy {name}"));

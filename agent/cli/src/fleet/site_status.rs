@@ -6,7 +6,9 @@ use agent_compat::goflag::FlagSpec;
 
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, Invocation};
-use crate::fleet::site::{FORMAT, NAMED, argument, call, labels_of, print, request, show_labels, with_flag};
+use crate::fleet::site::{
+    COMMAND_WITH_NAME_ARGUMENT, FORMAT, argument, call, labels_of, print, request, show_labels, with_flag,
+};
 use crate::monitor;
 use crate::table::{columns, pairs};
 
@@ -44,7 +46,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site read shop-17"],
         flags: &[FORMAT],
         run: Some(read),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site summary",
@@ -62,7 +64,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Prints the metrics of a site's leader in the Prometheus text format. The site must be online.",
         examples: &["site metrics shop-17"],
         run: Some(|run| pass_through(run, "metrics", ("format", "prometheus"))),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site monitor",
@@ -71,7 +73,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site monitor -log-level=debug shop-17"],
         flags: monitor::FLAGS,
         run: Some(|run| monitor::monitor(run, &agent_path(run, "monitor")?)),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site plugins",
@@ -79,7 +81,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Prints the status of the plugins on a site's leader as JSON. The site must be online.",
         examples: &["site plugins shop-17"],
         run: Some(|run| pass_through(run, "plugins", ("pretty", ""))),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
         name: "site templates",
@@ -87,7 +89,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Prints the status of the templates on a site's leader as JSON. The site must be online.",
         examples: &["site templates shop-17"],
         run: Some(|run| pass_through(run, "templates", ("pretty", ""))),
-        ..NAMED
+        ..COMMAND_WITH_NAME_ARGUMENT
     },
 ];
 

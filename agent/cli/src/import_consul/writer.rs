@@ -76,17 +76,17 @@ pub struct Report {
 pub fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Result<Report, String> {
     let ids = [MANAGEMENT_ID, READ_ONLY_ID].map(|id| ((POLICY.path, id.to_owned()), Some(id.to_owned()))).into();
     let mut writer = Writer { client, progress, ids, report: Report::default() };
-    writer.acls(saved)?;
+    writer.import_acls(saved)?;
     progress.start("Importing the catalog", saved.registrations.len() as u64);
     for registration in &saved.registrations {
         let names = [&registration["Node"], &registration["Service"]["ID"], &registration["Check"]["CheckID"]];
         let names: Vec<&str> = names.into_iter().filter_map(Value::as_str).collect();
         writer.write(put("/v1/catalog/register", registration), &format!("registration {:?}", names.join("/")))?;
     }
-    writer.mesh(saved)?;
-    writer.keys(&saved.keys)?;
+    writer.import_mesh(saved)?;
+    writer.import_keys(&saved.keys)?;
     progress.start("Importing prepared queries", saved.queries.len() as u64);
-    writer.records(&QUERY, &saved.queries)?;
+    writer.import_records(&QUERY, &saved.queries)?;
     Ok(writer.report)
 }
 
@@ -99,7 +99,7 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn acls(&mut self, saved: &ConsulState) -> Result<(), String> {
+    fn import_acls(&mut self, saved: &ConsulState) -> Result<(), String> {
         let kinds = [
             (POLICY, &saved.policies),
             (ROLE, &saved.roles),
@@ -116,10 +116,10 @@ impl Writer<'_> {
         }
         answer.ok()?;
         self.progress.start("Importing ACLs", count as u64);
-        kinds.iter().try_for_each(|(kind, records)| self.records(kind, records))
+        kinds.iter().try_for_each(|(kind, records)| self.import_records(kind, records))
     }
 
-    fn records(&mut self, kind: &Kind, records: &[Value]) -> Result<(), String> {
+    fn import_records(&mut self, kind: &Kind, records: &[Value]) -> Result<(), String> {
         if records.is_empty() {
             return Ok(());
         }
@@ -134,7 +134,7 @@ impl Writer<'_> {
         records.sort_by_key(|record| !existing_ids.contains(&id(record)));
         for record in records {
             let target = existing_ids.get(&id(record)).or_else(|| others.get(&kind.unique_key(record)?));
-            let local_id = self.record(kind, record.clone(), target)?;
+            let local_id = self.import_record(kind, record.clone(), target)?;
             if let Some(other) = local_id.as_ref().filter(|local_id| **local_id != id(record)) {
                 self.report.remarks.push(format!(
                     "The {} has a different ID in this cluster than in the snapshot. Its ID in this cluster is \
@@ -149,7 +149,12 @@ impl Writer<'_> {
 
     /// Updates the existing record with the ID `target`, or else creates the record. Returns the local ID, or `None` if
     /// the record was rejected.
-    fn record(&mut self, kind: &Kind, mut record: Value, target: Option<&String>) -> Result<Option<String>, String> {
+    fn import_record(
+        &mut self,
+        kind: &Kind,
+        mut record: Value,
+        target: Option<&String>,
+    ) -> Result<Option<String>, String> {
         let label = kind.label(&record);
         if let Err(missing) = self.resolve_links(&mut record, &label) {
             // The rejected record may contain a deny rule, so dropping the link could grant more.
@@ -188,8 +193,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn mesh(&mut self, saved: &ConsulState) -> Result<(), String> {
-        self.config_entries(&saved.entries)?;
+    fn import_mesh(&mut self, saved: &ConsulState) -> Result<(), String> {
+        self.import_config_entries(&saved.entries)?;
         self.progress.start("Importing intentions", saved.intentions.len() as u64);
         for intention in &saved.intentions {
             let parameters = [("source", "SourceName"), ("destination", "DestinationName"), ("import-id", "ID")];
@@ -206,7 +211,7 @@ impl Writer<'_> {
 
     /// Imports config entries. An entry is validated against the entries that it refers to, so rejected entries are
     /// retried for as long as other entries succeed.
-    fn config_entries(&mut self, entries: &[Value]) -> Result<(), String> {
+    fn import_config_entries(&mut self, entries: &[Value]) -> Result<(), String> {
         let kinds = ["proxy-defaults", "service-defaults", "service-resolver"];
         let mut pending: Vec<&Value> = entries.iter().collect();
         pending.sort_by_cached_key(|entry| kinds.iter().position(|kind| entry["Kind"] == *kind).unwrap_or(kinds.len()));
@@ -227,7 +232,7 @@ impl Writer<'_> {
         }
     }
 
-    fn keys(&mut self, mut keys: &[Key]) -> Result<(), String> {
+    fn import_keys(&mut self, mut keys: &[Key]) -> Result<(), String> {
         self.progress.start("Importing keys", keys.len() as u64);
         while !keys.is_empty() {
             let mut bytes = 0;
@@ -237,7 +242,9 @@ impl Writer<'_> {
             };
             let batch;
             (batch, keys) = keys.split_at(keys.iter().take(BATCH_KEYS_MAX).take_while(fits).count().max(1));
-            if batch.len() > 1 && self.client.send(put("/v1/txn", &batch.iter().map(set).collect()))?.status == 200 {
+            if batch.len() > 1
+                && self.client.send(put("/v1/txn", &batch.iter().map(kv_set_operation).collect()))?.status == 200
+            {
                 self.progress.advance(batch.len());
                 continue;
             }
@@ -280,6 +287,6 @@ fn put(path: &str, body: &Value) -> Call {
     Call::new("PUT", path).body(body.to_string().into_bytes())
 }
 
-fn set(Key { key, value, flags }: &Key) -> Value {
+fn kv_set_operation(Key { key, value, flags }: &Key) -> Value {
     json!({"KV": {"Verb": "set", "Key": key, "Value": STANDARD.encode(value), "Flags": flags}})
 }

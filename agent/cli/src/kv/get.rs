@@ -23,7 +23,7 @@ pub fn get(run: &mut Invocation) -> Result<(), Failure> {
     let key = key.strip_prefix('/').unwrap_or(&key).to_owned();
     if keys {
         for name in read(run, |kv| kv.keys(&key, run.flags.last("separator").unwrap_or("/")))? {
-            run.line(&terminal::item(&name));
+            run.line(&terminal::escape_list_item(&name));
         }
         return Ok(());
     }
@@ -47,7 +47,7 @@ fn print_entries(run: &mut Invocation, entries: &[KvEntry], recurse: bool) -> Re
             continue;
         }
         if recurse {
-            run.bytes(format!("{}:", terminal::item(&entry.key)).as_bytes());
+            run.bytes(format!("{}:", terminal::escape_list_item(&entry.key)).as_bytes());
         }
         run.data(&value);
         run.line("");
@@ -59,10 +59,10 @@ fn detailed_entry(entry: &KvEntry, value: &str) -> String {
     let rows = [
         ("CreateIndex", entry.create_index.to_string()),
         ("Flags", entry.flags.to_string()),
-        ("Key", terminal::item(&entry.key)),
+        ("Key", terminal::escape_list_item(&entry.key)),
         ("LockIndex", entry.lock_index.to_string()),
         ("ModifyIndex", entry.modify_index.to_string()),
-        ("Session", terminal::item(entry.session.as_deref().unwrap_or("-"))),
+        ("Session", terminal::escape_list_item(entry.session.as_deref().unwrap_or("-"))),
         ("Value", value.to_owned()),
     ];
     table::pairs(&rows.map(|(name, value)| (name.to_owned(), value)))

@@ -147,7 +147,7 @@ fn write(run: &Invocation, request: impl FnOnce(Kv) -> Request<bool>) -> Result<
 }
 
 /// Returns an argument's data: a file's contents for `@file`, standard input for `-`, or else the argument itself.
-pub(super) fn data_of(argument: &str) -> Result<Vec<u8>, Failure> {
+pub(super) fn load_argument_data(argument: &str) -> Result<Vec<u8>, Failure> {
     let mut data = Vec::new();
     match argument.strip_prefix('@') {
         Some(path) => {

@@ -3,7 +3,7 @@
 use agent_api::kv::Condition;
 use agent_compat::go::base64;
 
-use super::{data_of, write};
+use super::{load_argument_data, write};
 use crate::command::{Failure, Invocation};
 
 /// Runs `kv put`.
@@ -11,7 +11,7 @@ pub fn put(run: &mut Invocation) -> Result<(), Failure> {
     let (key, data) = match run.args() {
         [] => return Err(Failure::new("Error! Missing KEY argument")),
         [key] => (key.clone(), Vec::new()),
-        [key, data] => (key.clone(), data_of(data)?),
+        [key, data] => (key.clone(), load_argument_data(data)?),
         more => return Err(Failure::new(format!("Error! Too many arguments (expected 1 or 2, got {})", more.len()))),
     };
     let flags = &run.flags;
@@ -43,12 +43,12 @@ pub fn put(run: &mut Invocation) -> Result<(), Failure> {
         (false, false, false) => Condition::Always,
     };
     let result = write(run, |kv| kv.put_with(&key, data, flags.uint("flags"), condition));
-    run.line(&report(&key, condition, result).map_err(Failure::new)?);
+    run.line(&write_result_message(&key, condition, result).map_err(Failure::new)?);
     Ok(())
 }
 
 /// Consul's message for the result of a write.
-fn report(key: &str, condition: Condition, result: Result<bool, String>) -> Result<String, String> {
+fn write_result_message(key: &str, condition: Condition, result: Result<bool, String>) -> Result<String, String> {
     match (result, condition) {
         (Ok(true), Condition::Acquire(_)) => Ok(format!("Success! Lock acquired on: {key}")),
         (Ok(true), Condition::Release(_)) => Ok(format!("Success! Lock released on: {key}")),

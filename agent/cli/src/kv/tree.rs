@@ -7,7 +7,7 @@ use agent_api::kv::Condition;
 use agent_compat::go::{base64, json_error, json_field_error, json_type_error};
 use serde_json::Value;
 
-use super::{data_of, read, write};
+use super::{load_argument_data, read, write};
 use crate::command::{Failure, Invocation, too_many};
 
 /// Runs `kv export`.
@@ -45,7 +45,7 @@ pub fn import(run: &mut Invocation) -> Result<(), Failure> {
     let data = match run.args() {
         [] => return Err(Failure::new("Error! Missing DATA argument")),
         [data] if data.is_empty() => return Err(Failure::new("Error! Empty DATA argument")),
-        [data] => data_of(data)?,
+        [data] => load_argument_data(data)?,
         more => return Err(Failure::new(format!("Error! Too many arguments (expected 1, got {})", more.len()))),
     };
     let prefix = run.flags.last("prefix").unwrap_or_default().trim_matches('/').to_owned();

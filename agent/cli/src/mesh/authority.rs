@@ -8,7 +8,7 @@ use super::text_of_file;
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation};
 use crate::options::Http;
-use crate::ordered::Ordered;
+use crate::ordered::OrderedJson;
 
 const PATH: &str = "/v1/connect/ca/configuration";
 
@@ -63,7 +63,7 @@ fn get(run: &mut Invocation) -> Result<(), Failure> {
         members.retain(|_, value| *value != false);
     }
     let order = ["Provider", "Config", "State", "CreateIndex", "ModifyIndex"];
-    let text = String::from_utf8_lossy(&json::encode(&Ordered(&found, &order), true)).into_owned();
+    let text = String::from_utf8_lossy(&json::encode(&OrderedJson(&found, &order), true)).into_owned();
     for line in text.lines() {
         let rest = line.trim_start_matches("    ");
         run.line(&format!("{}{rest}", "\t".repeat((line.len() - rest.len()) / 4)));

@@ -4,7 +4,7 @@ use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 use agent_compat::hcl;
-use agent_core::mesh::entry::{Entry, order};
+use agent_core::mesh::entry::{Entry, field_order};
 use agent_core::mesh::report;
 use agent_http::message::json;
 use agent_http::message::response::names::WARNING;
@@ -13,9 +13,9 @@ use serde_json::Value;
 use super::text_of_file;
 use crate::client::Call;
 use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
-use crate::kv::data_of;
+use crate::kv::load_argument_data;
 use crate::options::Http;
-use crate::ordered::Ordered;
+use crate::ordered::OrderedJson;
 
 const KIND: FlagSpec = FlagSpec::value("kind", "string", "The kind of entry, such as service-defaults.");
 const NAME: FlagSpec =
@@ -60,7 +60,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "List the config entries of a kind",
         about: "Lists the names of all entries of a kind.",
         flags: &[KIND, FlagSpec::value("filter", "string", "List only the entries that match this filter expression.")],
-        run: Some(names),
+        run: Some(list_entry_names),
         ..ENTRY
     },
     Command {
@@ -79,7 +79,7 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-fn required(run: &Invocation, name: &str) -> Result<String, Failure> {
+fn required_flag(run: &Invocation, name: &str) -> Result<String, Failure> {
     let given = run.flags.last(name).unwrap_or_default();
     if given.is_empty() {
         Err(Failure::new(format!("Must specify the -{name} parameter")))
@@ -93,7 +93,7 @@ fn path(kind: &str, name: &str) -> String {
 }
 
 /// Adds the check-and-set index to the request if `-cas` is set.
-fn conditional(run: &Invocation, call: Call) -> Call {
+fn with_cas_index(run: &Invocation, call: Call) -> Call {
     match run.flags.bool("cas") {
         true => call.with("cas", run.flags.uint("modify-index").to_string()),
         false => call,
@@ -105,7 +105,7 @@ fn load(file: &str) -> Result<(Value, Entry), Failure> {
     let unread = |error: Failure| Failure::new(format!("Failed to load data: Failed to read file: {}", error.message));
     let written = match file {
         "-" => {
-            let data = data_of("-")?;
+            let data = load_argument_data("-")?;
             agent_compat::text::decode(&data)
                 .map_err(|error| Failure::new(format!("standard input: {error}")))?
                 .into_owned()
@@ -134,7 +134,7 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Must provide exactly one positional argument to specify the config entry to write"));
     };
     let (written, entry) = load(file)?;
-    let call = conditional(run, Call::new("PUT", "/v1/config").body(written.to_string().into_bytes()));
+    let call = with_cas_index(run, Call::new("PUT", "/v1/config").body(written.to_string().into_bytes()));
     let id = format!("{}/{}", entry.kind, entry.name);
     let failed = |error: String| Failure::new(format!("Error writing config entry {id}: {error}"));
     let response = run.client()?.execute(call).map_err(failed)?;
@@ -153,17 +153,17 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
-    let (kind, name) = (required(run, "kind")?, required(run, "name")?);
+    let (kind, name) = (required_flag(run, "kind")?, required_flag(run, "name")?);
     let failed = |error: String| Failure::new(format!("Error reading config entry {kind}/{name}: {error}"));
     let response = run.client()?.execute(Call::new("GET", path(&kind, &name))).map_err(failed)?;
     let found: Value = response.json().map_err(|error| failed(error.to_string()))?;
-    run.bytes(&json::encode(&Ordered(&found, &order(&kind)), true));
+    run.bytes(&json::encode(&OrderedJson(&found, &field_order(&kind)), true));
     warn(run, &warnings_in(&response));
     Ok(())
 }
 
-fn names(run: &mut Invocation) -> Result<(), Failure> {
-    let kind = required(run, "kind")?;
+fn list_entry_names(run: &mut Invocation) -> Result<(), Failure> {
+    let kind = required_flag(run, "kind")?;
     let mut call = Call::get(format!("/v1/config/{}", escape_path(&kind)));
     if let Some(filter) = run.flags.last("filter") {
         call = call.with("filter", filter);
@@ -178,13 +178,13 @@ fn names(run: &mut Invocation) -> Result<(), Failure> {
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let (kind, name) = match run.flags.last("filename") {
-        None => (required(run, "kind")?, required(run, "name")?),
+        None => (required_flag(run, "kind")?, required_flag(run, "name")?),
         Some(_) if run.flags.is_set("kind") || run.flags.is_set("name") => {
             return Err(Failure::new("Specify either -filename, or -kind and -name"));
         }
         Some(file) => load(file).map(|(_, entry)| (entry.kind.to_owned(), entry.name))?,
     };
-    let call = conditional(run, Call::new("DELETE", path(&kind, &name)));
+    let call = with_cas_index(run, Call::new("DELETE", path(&kind, &name)));
     let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));
     let response = run.client()?.execute(call).map_err(failed)?;
     match response.json::<Value>().map_err(|error| failed(error.to_string()))? {

@@ -36,7 +36,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("filter", "string", "List only the services that match this filter expression."),
             FlagSpec::value("format", "string", "Output format: pretty or json."),
         ],
-        run: Some(exported),
+        run: Some(list_exported_services),
         ..BASE
     },
 ];
@@ -85,7 +85,7 @@ fn with_export(mut services: Vec<Value>, name: &str, peers: &[&str]) -> Vec<Valu
     services
 }
 
-fn exported(run: &mut Invocation) -> Result<(), Failure> {
+fn list_exported_services(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let is_json = run.wants_json()?;
     let mut call = Call::get("/v1/exported-services");

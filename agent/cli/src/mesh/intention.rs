@@ -10,7 +10,7 @@ use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
 use crate::options::Http;
 use crate::table::columns;
 
-const ALL: &str = "/v1/connect/intentions";
+const INTENTIONS_PATH: &str = "/v1/connect/intentions";
 
 const INTENTION: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
 
@@ -56,7 +56,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("destination", "Show the intentions for connections to SERVICE. This is the default."),
             FlagSpec::bool("source", "Show the intentions for connections from SERVICE."),
         ],
-        run: Some(matching),
+        run: Some(match_intentions),
         ..INTENTION
     },
     Command {
@@ -71,7 +71,7 @@ pub const COMMANDS: &[Command] = &[
         name: "intention list",
         synopsis: "List all intentions",
         about: "Lists all intentions, the most specific first.",
-        run: Some(all),
+        run: Some(list_intentions),
         ..INTENTION
     },
     Command {
@@ -84,7 +84,7 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-fn names(one: &Value) -> String {
+fn describe_intention(one: &Value) -> String {
     format!("{} => {} ({})", text(one, "SourceName"), text(one, "DestinationName"), text(one, "Action"))
 }
 
@@ -112,7 +112,8 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
     }
     let client = run.client()?;
     for one in intentions_from_args(run)? {
-        let failed = |error| Failure::new(format!("Error creating intention \"{}\": {error}", names(&one)));
+        let failed =
+            |error| Failure::new(format!("Error creating intention \"{}\": {error}", describe_intention(&one)));
         let (source, destination) = (text(&one, "SourceName"), text(&one, "DestinationName"));
         let before = match run.flags.bool("replace") {
             true => find(&client, &source, &destination)?,
@@ -120,12 +121,12 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         };
         let body = one.to_string().into_bytes();
         if let Some(before) = before {
-            let call = Call::new("PUT", format!("{ALL}/{}", text(&before, "ID"))).body(body);
+            let call = Call::new("PUT", format!("{INTENTIONS_PATH}/{}", text(&before, "ID"))).body(body);
             client.execute(call).map_err(failed)?;
             continue;
         }
-        client.execute(Call::new("POST", ALL).body(body)).map_err(failed)?;
-        run.line(&format!("Created: {}", names(&one)));
+        client.execute(Call::new("POST", INTENTIONS_PATH).body(body)).map_err(failed)?;
+        run.line(&format!("Created: {}", describe_intention(&one)));
     }
     Ok(())
 }
@@ -135,7 +136,8 @@ fn check(run: &mut Invocation) -> Result<(), Failure> {
         let message = "Error: command requires exactly two arguments: src and dst".to_owned();
         return Err(Failure { message, code: 2 });
     };
-    let call = Call::new("GET", format!("{ALL}/check")).with("source", source).with("destination", destination);
+    let call =
+        Call::new("GET", format!("{INTENTIONS_PATH}/check")).with("source", source).with("destination", destination);
     let answer = run.client()?.json(call);
     let answer =
         answer.map_err(|error| Failure { message: format!("Error checking the connection: {error}"), code: 2 })?;
@@ -144,7 +146,7 @@ fn check(run: &mut Invocation) -> Result<(), Failure> {
     if allowed { Ok(()) } else { Err(Failure::new("")) }
 }
 
-fn matching(run: &mut Invocation) -> Result<(), Failure> {
+fn match_intentions(run: &mut Invocation) -> Result<(), Failure> {
     let [service] = run.args() else {
         return Err(Failure::new("Error: command requires exactly one argument: src or dst"));
     };
@@ -152,17 +154,17 @@ fn matching(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("Error: only one of -source and -destination may be specified"));
     }
     let (by, service) = (if run.flags.bool("source") { "source" } else { "destination" }, service.clone());
-    let call = Call::new("GET", format!("{ALL}/match")).with("by", by).with("name", service.as_str());
+    let call = Call::new("GET", format!("{INTENTIONS_PATH}/match")).with("by", by).with("name", service.as_str());
     let found =
         run.client()?.json(call).map_err(|error| Failure::new(format!("Error matching the connection: {error}")))?;
     for one in list(&found[&service]) {
-        run.line(&names(one));
+        run.line(&describe_intention(one));
     }
     Ok(())
 }
 
 fn fetch_all_intentions(client: &Client) -> Result<Value, Failure> {
-    client.json(Call::new("GET", ALL)).map_err(|error| Failure::new(format!("Error: {error}")))
+    client.json(Call::new("GET", INTENTIONS_PATH)).map_err(|error| Failure::new(format!("Error: {error}")))
 }
 
 fn find(client: &Client, source: &str, destination: &str) -> Result<Option<Value>, Failure> {
@@ -174,7 +176,7 @@ fn find(client: &Client, source: &str, destination: &str) -> Result<Option<Value
 fn selected_intention(run: &Invocation, client: &Client) -> Result<Value, Failure> {
     match run.args() {
         [id] => {
-            let found = client.send(Call::new("GET", format!("{ALL}/{}", escape_path(id))));
+            let found = client.send(Call::new("GET", format!("{INTENTIONS_PATH}/{}", escape_path(id))));
             let found = found.map_err(|error| Failure::new(format!("Error reading the intention: {error}")))?;
             match found.status {
                 200 => found.json().map_err(Failure::new),
@@ -209,7 +211,7 @@ fn get(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn all(run: &mut Invocation) -> Result<(), Failure> {
+fn list_intentions(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let found = fetch_all_intentions(&run.client()?)?;
     if list(&found).is_empty() {
@@ -233,7 +235,7 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         [id] => id.clone(),
         _ => text(&selected_intention(run, &client)?, "ID"),
     };
-    let gone = client.execute(Call::new("DELETE", format!("{ALL}/{}", escape_path(&id))));
+    let gone = client.execute(Call::new("DELETE", format!("{INTENTIONS_PATH}/{}", escape_path(&id))));
     gone.map_err(|error| Failure::new(format!("Error reading the intention: {error}")))?;
     run.line("Intention deleted.");
     Ok(())

@@ -74,7 +74,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "List the peers",
         about: "Lists the peers.",
         flags: &[FORMAT],
-        run: Some(all),
+        run: Some(list_peerings),
         ..PEERING
     },
     Command {
@@ -82,7 +82,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "List the services exported to a peer",
         about: "Lists the services that are exported to a peer.",
         flags: &[NAME, FORMAT],
-        run: Some(exported),
+        run: Some(list_services_exported_to_peer),
         ..PEERING
     },
     Command {
@@ -166,7 +166,7 @@ fn fetch_peering(run: &Invocation) -> Result<Value, Failure> {
     }
 }
 
-fn services(peer: &Value, which: &str) -> usize {
+fn service_count(peer: &Value, which: &str) -> usize {
     list(&peer["StreamStatus"][which]).len()
 }
 
@@ -190,15 +190,15 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
     lines.push(line("Peer Server Name", text(&peer, "PeerServerName")));
     let addresses = list(&peer["PeerServerAddresses"]).iter().filter_map(Value::as_str);
     lines.extend(addresses.map(|address| line("Peer Server Address", address.to_owned())));
-    lines.push(line("Imported Services", services(&peer, "ImportedServices").to_string()));
-    lines.push(line("Exported Services", services(&peer, "ExportedServices").to_string()));
+    lines.push(line("Imported Services", service_count(&peer, "ImportedServices").to_string()));
+    lines.push(line("Exported Services", service_count(&peer, "ExportedServices").to_string()));
     lines.push(line("Create Index", text(&peer, "CreateIndex")));
     lines.push(line("Modify Index", text(&peer, "ModifyIndex")));
     run.line(&lines.join("\n"));
     Ok(())
 }
 
-fn all(run: &mut Invocation) -> Result<(), Failure> {
+fn list_peerings(run: &mut Invocation) -> Result<(), Failure> {
     let as_json = prints_json(run)?;
     let peers = execute_request(run, Call::new("GET", "/v1/peerings"), "listing peerings")?
         .json::<Value>()
@@ -216,7 +216,7 @@ fn all(run: &mut Invocation) -> Result<(), Failure> {
         let meta = peer["Meta"].as_object().into_iter().flatten();
         let meta: Vec<String> =
             meta.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
-        let count = |which| services(peer, which).to_string();
+        let count = |which| service_count(peer, which).to_string();
         vec![
             text(peer, "Name"),
             text(peer, "State"),
@@ -230,7 +230,7 @@ fn all(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn exported(run: &mut Invocation) -> Result<(), Failure> {
+fn list_services_exported_to_peer(run: &mut Invocation) -> Result<(), Failure> {
     let as_json = prints_json(run)?;
     let peer = fetch_peering(run)?;
     let names = &peer["StreamStatus"]["ExportedServices"];

@@ -91,7 +91,7 @@ fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec,
     let flag = |name: &str| run.flags.last(name).unwrap_or_default();
     let id = match (flag("proxy-id"), flag("sidecar-for")) {
         ("", "") => String::new(),
-        ("", service) => proxy_of(client, service)?,
+        ("", service) => find_sidecar_id(client, service)?,
         (id, _) => id.to_owned(),
     };
     if !id.is_empty() {
@@ -121,7 +121,7 @@ fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec,
 }
 
 /// Returns the ID of a service's sidecar proxy. Fails unless exactly one is registered.
-fn proxy_of(client: &Client, service: &str) -> Result<String, Failure> {
+fn find_sidecar_id(client: &Client, service: &str) -> Result<String, Failure> {
     let known = client.json(Call::new("GET", "/v1/agent/services")).map_err(config_error)?;
     let known = known.as_object().into_iter().flatten();
     let is_it = |(_, one): &(&String, &Value)| {

@@ -65,7 +65,7 @@ fn read_records(path: &str, each: impl FnMut(&SnapshotRecord)) -> Result<(), Fai
     count.map(drop).map_err(|error| Failure::new(format!("Error decoding snapshot: {error}")))
 }
 
-fn saved_by_consul() -> Failure {
+fn consul_snapshot_error() -> Failure {
     Failure::new(
         "Error decoding snapshot: Consul saved this snapshot; use `lictor import-consul -dry-run` to see its content",
     )
@@ -78,7 +78,7 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
     }
     let (meta, is_ours) = verify(&path)?;
     if has_details && !is_ours {
-        return Err(saved_by_consul());
+        return Err(consul_snapshot_error());
     }
     let (types, keys) = if is_ours && (is_json || has_details) { totals(run, &path)? } else { Default::default() };
     if is_json {
@@ -117,7 +117,7 @@ pub(super) fn decode(run: &mut Invocation) -> Result<(), Failure> {
     let path = file(run)?;
     let (meta, is_ours) = verify(&path)?;
     if !is_ours {
-        return Err(saved_by_consul());
+        return Err(consul_snapshot_error());
     }
     run.line(&json!({"Type": "SnapshotHeader", "Data": meta}).to_string());
     read_records(&path, |record| {

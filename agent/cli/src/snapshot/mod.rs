@@ -114,7 +114,7 @@ fn save(run: &mut Invocation) -> Result<(), Failure> {
     progress.start("Waiting for the servers", 0);
     let index = client.download(Call::new("GET", "/v1/snapshot"), draft.file(), &progress);
     let index = index.map_err(|error| Failure::new(format!("Error saving snapshot: {error}")))?;
-    archive::verify_checksums(progress.reading("Verifying", draft.synced().map_err(unwritable)?))
+    archive::verify_checksums(progress.reading("Verifying", draft.sync_and_rewind().map_err(unwritable)?))
         .map_err(|error| Failure::new(format!("Error verifying snapshot file: {error}")))?;
     draft.commit().map_err(unwritable)?;
     drop(line);

@@ -1,7 +1,7 @@
 //! consul-template's flags, and the configuration keys that they set.
 
 use agent_compat::goflag::{FlagArgument, FlagSpec, ParsedFlags};
-use agent_template::settings::template_flag;
+use agent_template::settings::parse_template_flag;
 use serde_json::{Map, Value, json};
 
 pub const FLAGS: &[FlagSpec] = &[
@@ -248,7 +248,7 @@ pub fn keys(flags: &ParsedFlags) -> Result<Map<String, Value>, String> {
         set(&mut keys, &["consul", "auth"], json!({"username": user, "password": password}));
     }
     let templates: Vec<Value> =
-        flags.all("template").iter().map(|written| template_flag(written)).collect::<Result<_, _>>()?;
+        flags.all("template").iter().map(|written| parse_template_flag(written)).collect::<Result<_, _>>()?;
     if !templates.is_empty() {
         keys.insert("template".to_owned(), Value::Array(templates));
     }

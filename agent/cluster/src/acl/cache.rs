@@ -27,7 +27,7 @@ fn first_bytes(secret: &str) -> u64 {
 
 /// Whether two secrets are equal. Compares 8 bytes at a time, because the libc of the static binaries compares byte by
 /// byte.
-fn is_same(one: &str, other: &str) -> bool {
+fn secrets_are_equal(one: &str, other: &str) -> bool {
     let ((one_words, one_rest), (other_words, other_rest)) =
         (one.as_bytes().as_chunks::<8>(), other.as_bytes().as_chunks::<8>());
     let mut words = one_words.iter().zip(other_words);
@@ -67,7 +67,7 @@ impl ResolvedTokens {
     }
 
     fn entry(&self, secret: &str) -> Option<&Entry> {
-        self.found.get(&first_bytes(secret))?.iter().find(|(known, ..)| is_same(known, secret))
+        self.found.get(&first_bytes(secret))?.iter().find(|(known, ..)| secrets_are_equal(known, secret))
     }
 }
 

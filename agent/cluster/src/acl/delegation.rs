@@ -54,7 +54,7 @@ impl Drop for Delegation<'_> {
 
 impl AccessControl {
     /// Whether a request with this token must be authorized.
-    pub fn applies_to(&self, secret: &str) -> bool {
+    pub fn requires_authorization(&self, secret: &str) -> bool {
         self.settings.enabled || is_delegated(secret)
     }
 
@@ -66,7 +66,7 @@ impl AccessControl {
         Delegation { access: self, secret }
     }
 
-    pub(super) fn delegated(&self, secret: &str) -> Result<TokenPermissions, UnknownToken> {
+    pub(super) fn resolve_delegated_token(&self, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         self.delegations().get(secret).cloned().map(Some).ok_or(UnknownToken)
     }
 
@@ -78,10 +78,10 @@ impl AccessControl {
         datacenter: &str,
     ) -> Result<(Caller, UnixMs), UnknownToken> {
         // A request that arrived over a site connection is not forwarded over another site connection.
-        if is_delegated(secret) || self.is_of_primary(store, secret) {
+        if is_delegated(secret) || self.is_resolved_by_primary(store, secret) {
             return Err(UnknownToken);
         }
-        if self.local(store, secret)?.is_none() {
+        if self.resolve_locally(store, secret)?.is_none() {
             return Ok((Caller::default(), 0));
         }
         let state = store.snapshot();

@@ -97,7 +97,7 @@ impl AccessSettings {
     }
 
     /// The primary datacenter, if it resolves the tokens that this one does not have.
-    pub fn resolved_at(&self) -> Option<&str> {
+    pub fn token_resolution_datacenter(&self) -> Option<&str> {
         Some(self.primary.as_str()).filter(|primary| self.enabled && !self.copies && !primary.is_empty())
     }
 
@@ -175,7 +175,7 @@ impl AccessControl {
     }
 
     /// A resolver with ACLs disabled.
-    pub fn off(env: Env) -> Arc<AccessControl> {
+    pub fn with_acls_disabled(env: Env) -> Arc<AccessControl> {
         let settings = AccessSettings::default();
         Arc::new(AccessControl::new(settings, AgentTokens::default(), env, ("", ""), 0))
     }
@@ -233,7 +233,7 @@ impl AccessControl {
     }
 
     /// The permissions of the agent recovery token, if `secret` is that token.
-    pub fn recovery(&self, secret: &str) -> Option<Arc<ResolvedToken>> {
+    pub fn recovery_permissions(&self, secret: &str) -> Option<Arc<ResolvedToken>> {
         let is_it = self.settings.enabled && self.own_token(TokenUse::Recovery).is_some_and(|token| token == secret);
         is_it.then(|| {
             let rules = vec![Rule::exact(Kind::Agent, &self.node, Grant::Write), Rule::all(Kind::Node, Grant::Read)];
@@ -265,18 +265,18 @@ impl AccessControl {
     /// # Errors
     /// [`UnknownToken`].
     pub async fn resolve(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
-        if self.is_undecided(store) {
+        if self.is_enforcement_undecided(store) {
             let mut upgrading = self.upgrading.subscribe();
             // ACLs are enforced if no decision arrives.
             let _ = Box::pin(tokio::time::timeout(UPGRADE_TIMEOUT, upgrading.wait_for(|upgrading| !upgrading))).await;
         }
-        match self.is_of_primary(store, secret) {
-            true => Box::pin(self.at_primary(store, secret)).await,
-            false => self.local(store, secret),
+        match self.is_resolved_by_primary(store, secret) {
+            true => Box::pin(self.resolve_at_primary(store, secret)).await,
+            false => self.resolve_locally(store, secret),
         }
     }
 
-    fn is_undecided(&self, store: &Store) -> bool {
+    fn is_enforcement_undecided(&self, store: &Store) -> bool {
         !self.holds.load(Ordering::Relaxed) && *self.upgrading.borrow() && !store.read(is_bootstrapped)
     }
 
@@ -285,17 +285,17 @@ impl AccessControl {
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn cached(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
-        match self.is_of_primary(store, secret) {
+    pub fn resolve_cached(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
+        match self.is_resolved_by_primary(store, secret) {
             true => self.permissions(self.last_lookup(secret).ok_or(UnknownToken)?.0),
-            false => self.local(store, secret),
+            false => self.resolve_locally(store, secret),
         }
     }
 
     /// Resolves a token from this datacenter's own state.
-    fn local(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
+    fn resolve_locally(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
         if is_delegated(secret) {
-            return self.delegated(secret);
+            return self.resolve_delegated_token(secret);
         }
         if self.settings.enabled && store.is_behind() {
             // The state is outdated, so the token may have been deleted in the meantime.
@@ -318,17 +318,19 @@ impl AccessControl {
 
     /// The permissions for a DNS query, on a server. An unknown token is treated as the anonymous token.
     pub fn for_dns(&self, store: &Store, token: &str) -> TokenPermissions {
-        let found = self.cached(store, token).or_else(|UnknownToken| self.cached(store, ""));
+        let found = self.resolve_cached(store, token).or_else(|UnknownToken| self.resolve_cached(store, ""));
         found.unwrap_or_else(|UnknownToken| Some(Arc::new(ResolvedToken::by_down_policy(ByDefault::Deny))))
     }
 
     /// Whether [`AccessControl::prepare_dns`] must run before [`AccessControl::for_dns`].
     pub fn dns_must_wait(&self, store: &Store, token: &str) -> bool {
         let is_stale = |secret: &str| {
-            self.is_of_primary(store, secret) && self.last_lookup(secret).is_none_or(|(_, is_fresh)| !is_fresh)
+            self.is_resolved_by_primary(store, secret) && self.last_lookup(secret).is_none_or(|(_, is_fresh)| !is_fresh)
         };
-        let falls_back = || self.settings.resolved_at().is_some() && self.cached(store, token).is_err();
-        self.settings.enabled && (self.is_undecided(store) || is_stale(token) || falls_back() && is_stale(""))
+        let falls_back =
+            || self.settings.token_resolution_datacenter().is_some() && self.resolve_cached(store, token).is_err();
+        self.settings.enabled
+            && (self.is_enforcement_undecided(store) || is_stale(token) || falls_back() && is_stale(""))
     }
 
     /// Resolves the tokens that [`AccessControl::for_dns`] uses.
@@ -349,7 +351,7 @@ mod tests {
 
     use super::*;
 
-    fn control(settings: AccessSettings, set: AgentTokens) -> AccessControl {
+    fn access_control(settings: AccessSettings, set: AgentTokens) -> AccessControl {
         let settings = AccessSettings { enabled: true, ..settings };
         AccessControl::new(settings, set, Env::real(), ("dc1", "n1"), 64 << 10)
     }
@@ -366,14 +368,14 @@ mod tests {
     fn a_policy_change_applies_immediately() {
         let store = Store::new(State::default());
         let settings = AccessSettings { default: ByDefault::Deny, ..AccessSettings::default() };
-        let control = control(settings, AgentTokens::default());
+        let control = access_control(settings, AgentTokens::default());
         let mut policy = Record::new(Collection::AclPolicy, "p", "p");
         put(&store, &policy);
         let mut token = Record::new(Collection::AclToken, "t", "secret");
         token.set("Policies", serde_json::json!(["p"]));
         put(&store, &token);
         let may = || {
-            let rights = control.cached(&store, "secret").expect("it is there").expect("there are limits");
+            let rights = control.resolve_cached(&store, "secret").expect("it is there").expect("there are limits");
             rights.rights.allows(Access::Read, Resource::Key("a"))
         };
         assert!(!may());
@@ -381,7 +383,7 @@ mod tests {
         policy.set("Rules", "key \"a\" { policy = \"read\" }".into());
         put(&store, &policy);
         assert!(may());
-        assert_eq!(control.cached(&store, "other"), Err(UnknownToken));
+        assert_eq!(control.resolve_cached(&store, "other"), Err(UnknownToken));
     }
 
     #[test]
@@ -390,7 +392,7 @@ mod tests {
         let start = || {
             let mut settings = AccessSettings::default();
             settings.tokens.set(TokenUse::Default, "from a file");
-            control(settings, AgentTokens::load_from(folder.path()))
+            access_control(settings, AgentTokens::load_from(folder.path()))
         };
         let control = start();
         assert_eq!(control.token(TokenUse::Agent), "from a file");

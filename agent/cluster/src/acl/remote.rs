@@ -29,20 +29,28 @@ fn is_anonymous(secret: &str) -> bool {
 
 impl AccessControl {
     /// Sets the connection to the primary datacenter. Only the first call has an effect.
-    pub fn connect(&self, primary: Box<dyn Primary>) {
+    pub fn set_primary(&self, primary: Box<dyn Primary>) {
         self.primary.get_or_init(|| primary);
     }
 
     /// Whether the primary datacenter resolves this token. A secondary datacenter whose ACLs were bootstrapped resolves
     /// its own tokens, including the anonymous token.
-    pub fn is_of_primary(&self, store: &Store, secret: &str) -> bool {
-        self.settings.resolved_at().is_some()
+    pub fn is_resolved_by_primary(&self, store: &Store, secret: &str) -> bool {
+        self.settings.token_resolution_datacenter().is_some()
             && self.enforces_acls(store)
-            && if is_anonymous(secret) { !store.read(is_bootstrapped) } else { self.local(store, secret).is_err() }
+            && if is_anonymous(secret) {
+                !store.read(is_bootstrapped)
+            } else {
+                self.resolve_locally(store, secret).is_err()
+            }
     }
 
-    pub(super) async fn at_primary(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
-        let last = match self.fresh_or_last(secret) {
+    pub(super) async fn resolve_at_primary(
+        &self,
+        store: &Store,
+        secret: &str,
+    ) -> Result<TokenPermissions, UnknownToken> {
+        let last = match self.fresh_lookup_or_last_permissions(secret) {
             Ok(fresh) => return self.permissions(fresh),
             Err(last) => last,
         };
@@ -61,7 +69,7 @@ impl AccessControl {
             }
             // The primary has ACLs disabled, or runs a version that does not resolve tokens for other datacenters.
             Lookup::Unknown if is_anonymous(secret) => {
-                self.local(store, secret)?.map_or(Lookup::Unknown, Lookup::Found)
+                self.resolve_locally(store, secret)?.map_or(Lookup::Unknown, Lookup::Found)
             }
             failed @ (Lookup::Unknown | Lookup::Unreachable) => failed,
         };
@@ -73,7 +81,7 @@ impl AccessControl {
     ///
     /// # Errors
     /// A new lookup is due. The error contains the token's last known permissions, if any.
-    pub fn fresh_or_last(&self, secret: &str) -> Result<Lookup, Option<Arc<ResolvedToken>>> {
+    pub fn fresh_lookup_or_last_permissions(&self, secret: &str) -> Result<Lookup, Option<Arc<ResolvedToken>>> {
         match self.last_lookup(secret) {
             Some((lookup @ (Lookup::Found(_) | Lookup::Unreachable), true)) => Ok(lookup),
             Some((Lookup::Found(last), false)) => Err(Some(last)),
@@ -86,7 +94,7 @@ impl AccessControl {
     /// # Errors
     /// [`UnknownToken`].
     pub fn record(&self, secret: &str, lookup: Lookup) -> Result<TokenPermissions, UnknownToken> {
-        let lookup = self.remote().record(self.env.now(), secret, lookup);
+        let lookup = self.remote_token_cache().record(self.env.now(), secret, lookup);
         self.permissions(lookup)
     }
 
@@ -95,14 +103,14 @@ impl AccessControl {
     /// # Errors
     /// [`UnknownToken`].
     pub fn permissions(&self, lookup: Lookup) -> Result<TokenPermissions, UnknownToken> {
-        self.remote().permissions(lookup, self.env.clock.wall_ms()).map(Some).ok_or(UnknownToken)
+        self.remote_token_cache().permissions(lookup, self.env.clock.wall_ms()).map(Some).ok_or(UnknownToken)
     }
 
     pub(super) fn last_lookup(&self, secret: &str) -> Option<(Lookup, bool)> {
-        self.remote().last(self.env.now(), secret)
+        self.remote_token_cache().last(self.env.now(), secret)
     }
 
-    fn remote(&self) -> MutexGuard<'_, TokenCache> {
+    fn remote_token_cache(&self) -> MutexGuard<'_, TokenCache> {
         self.remote.lock()
     }
 }

@@ -59,7 +59,7 @@ pub struct Credentials {
 ///
 /// # Errors
 /// A server rejected the request, or all servers failed. In the second case, the message has each server's error.
-pub async fn accept(
+pub async fn redeem_invitation(
     env: &Env,
     applicant: &Enrollee,
     invitation: &Invitation,

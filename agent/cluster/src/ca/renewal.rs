@@ -15,7 +15,7 @@ use agent_tls::{AgentTls, IssuedCertificate, PortTls, validity_of};
 
 use super::RenewalTimer;
 use super::certificate_file::CertificateFile;
-use super::joining::{Credentials, Enrollee, OnEarlyClock, accept, renew, request_auto_encrypt};
+use super::joining::{Credentials, Enrollee, OnEarlyClock, redeem_invitation, renew, request_auto_encrypt};
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
 
@@ -60,7 +60,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
         if let Some(data_dir) = &deps.data_dir
             && let Some(stored) = CertificateFile::for_https(data_dir).load_or_warn().await
         {
-            report(https.install_issued(stored).await);
+            log_install_error(https.install_issued(stored).await);
         }
     }
     let mut backoff = BACKOFF;
@@ -111,7 +111,7 @@ async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Creden
         }
     }
     if let Some(invitation) = &deps.invitation
-        && let Ok(issued) = accept(env, applicant, invitation, OnEarlyClock::Fail).await
+        && let Ok(issued) = redeem_invitation(env, applicant, invitation, OnEarlyClock::Fail).await
     {
         return Ok(issued);
     }
@@ -160,13 +160,13 @@ async fn install(deps: &Deps, issued: &Credentials) {
             CertificateFile::for_https(data_dir).save(https.clone()).await;
         }
     }
-    report(deps.tls.install_issued(issued.agent.clone()).await);
+    log_install_error(deps.tls.install_issued(issued.agent.clone()).await);
     if let (Some(port), Some(https)) = (&deps.https, &issued.https) {
-        report(port.install_issued(https.clone()).await);
+        log_install_error(port.install_issued(https.clone()).await);
     }
 }
 
-fn report(installed: Result<(), String>) {
+fn log_install_error(installed: Result<(), String>) {
     if let Err(error) = installed {
         tracing::error!(%error, "could not load this agent's new certificate");
     }

@@ -60,7 +60,7 @@ impl CachedResponse {
 
 impl StaleResponses {
     /// Caches a response, if it is cacheable.
-    pub fn remember(&self, question: &str, response: &Response) {
+    pub fn cache_response(&self, question: &str, response: &Response) {
         if response.status == StatusCode::FORBIDDEN {
             return self.entries().evict(question.as_bytes());
         }
@@ -76,7 +76,7 @@ impl StaleResponses {
     }
 
     /// The cached response to a query, and its age in milliseconds.
-    pub fn recall(&self, question: &str) -> Option<(CachedResponse, u64)> {
+    pub fn cached_response(&self, question: &str) -> Option<(CachedResponse, u64)> {
         let (cached, since) = self.entries().find(question.as_bytes())?;
         if cached.has_expired(self.env.clock.wall_ms()) {
             return None;
@@ -89,7 +89,7 @@ impl StaleResponses {
 impl StaleDnsAnswers {
     /// Caches and returns a fresh answer. After an error, calls `newer` with the age of the cached answer, so that the
     /// caller can supply a more recent answer. If `newer` returns `None`, returns the cached answer.
-    pub fn or_cached<E: fmt::Display>(
+    pub fn cache_or_fall_back<E: fmt::Display>(
         &self,
         cache_key: &[u8],
         token: &str,
@@ -122,11 +122,11 @@ impl CachedResponse {
     /// Copies a response, if it is cacheable.
     pub(crate) fn of(response: &Response) -> Option<CachedResponse> {
         let is_cacheable = !response.status.is_server_error() && response.headers.contains_key(&names::INDEX);
-        is_cacheable.then(|| CachedResponse::of_whole(response))?
+        is_cacheable.then(|| CachedResponse::from_complete_response(response))?
     }
 
     /// Copies any response with a complete body.
-    pub fn of_whole(response: &Response) -> Option<CachedResponse> {
+    pub fn from_complete_response(response: &Response) -> Option<CachedResponse> {
         let Response { status, headers, body: Content::Whole(body) } = response else { return None };
         Some(CachedResponse { status: *status, headers: headers.clone(), body: body.clone() })
     }
@@ -138,7 +138,7 @@ impl CachedResponse {
     }
 
     /// The response as it was received.
-    pub fn original(&self) -> Response {
+    pub fn original_response(&self) -> Response {
         Response { status: self.status, headers: self.headers.clone(), body: Content::Whole(self.body.clone()) }
     }
 

@@ -52,7 +52,7 @@ fn head_with_token(token: &str, head: CatalogHead) -> Head<'_> {
 
 impl ServersCatalog {
     /// Sends a blocking query to one server, and waits for as long as that server is alive.
-    async fn wait<T: DeserializeOwned>(&self, head: &Head<'_>) -> Option<T> {
+    async fn send_blocking_query<T: DeserializeOwned>(&self, head: &Head<'_>) -> Option<T> {
         let servers = &self.0;
         let address = servers.list().order().next()?;
         let call = servers.pool.call_unary(address, Lane::Requests, head, Bytes::new());
@@ -83,7 +83,8 @@ impl Catalog for ServersCatalog {
             let token = self.0.token(|access| access.token(TokenUse::Agent));
             let head = |past| CatalogHead::Read { node: name.to_owned(), past };
             if past > 0
-                && let Some(Ok(answer)) = self.wait::<Result<_, ReadError>>(&head_with_token(&token, head(past))).await
+                && let Some(Ok(answer)) =
+                    self.send_blocking_query::<Result<_, ReadError>>(&head_with_token(&token, head(past))).await
             {
                 return Ok(answer);
             }
@@ -99,11 +100,11 @@ impl Catalog for ServersCatalog {
     }
 
     fn introduce(&self) {
-        self.0.happened.forgotten.add_one();
+        self.0.happened.forgotten.increment();
     }
 
     fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
-        Box::pin(async move { *seen = self.0.happened.appeared.after(*seen).await })
+        Box::pin(async move { *seen = self.0.happened.appeared.wait_for_change(*seen).await })
     }
 }
 

@@ -9,24 +9,24 @@ use tokio::sync::Notify;
 
 /// A monotonically increasing counter.
 #[derive(Debug, Default)]
-pub(super) struct Count {
+pub(super) struct EventCounter {
     value: AtomicU64,
     grown: Notify,
 }
 
-impl Count {
+impl EventCounter {
     pub fn get(&self) -> u64 {
         self.value.load(Ordering::SeqCst)
     }
 
     /// Increments the counter and wakes all waiters.
-    pub fn add_one(&self) {
+    pub fn increment(&self) {
         self.value.fetch_add(1, Ordering::SeqCst);
         self.grown.notify_waiters();
     }
 
     /// Waits until the value differs from `seen`, and returns it.
-    pub async fn after(&self, seen: u64) -> u64 {
+    pub async fn wait_for_change(&self, seen: u64) -> u64 {
         loop {
             let mut grown = std::pin::pin!(self.grown.notified());
             // Register before reading the value, so that no notification is missed.

@@ -34,7 +34,7 @@ impl Servers {
         let token = self.token(|access| access.token(TokenUse::Dns));
         let answered = self.call_rate_limited(patience, |to| self.pool.forward_dns(to, question.clone(), &token)).await;
         match self.access.settings.serves_cached() {
-            true => self.dns_cache.or_cached(cache_key, &self.dns_token(), answered, newer),
+            true => self.dns_cache.cache_or_fall_back(cache_key, &self.dns_token(), answered, newer),
             false => answered.ok(),
         }
     }

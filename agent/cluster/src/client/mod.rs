@@ -39,7 +39,7 @@ use crate::acl::AccessControl;
 use crate::gossip::{GossipHandle, roster};
 use crate::load_shedding::rate::{Budget, RateLimiter};
 use crate::rpc::{CallError, Pool};
-use count::Count;
+use count::EventCounter;
 
 pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, mark_outdated};
 pub use catalog::{RemoteCatalog, ServersCatalog};
@@ -79,13 +79,13 @@ pub struct Servers {
 #[derive(Default)]
 struct ServerEvents {
     /// A server was added or removed.
-    changed: Count,
+    changed: EventCounter,
     /// A server was added.
-    appeared: Count,
+    appeared: EventCounter,
     /// A server failed, which changes the list's deadline.
-    failed: Count,
+    failed: EventCounter,
     /// The servers had lost their record of this agent.
-    forgotten: Count,
+    forgotten: EventCounter,
 }
 
 /// The retry and timeout rules of a request.
@@ -190,7 +190,7 @@ impl Servers {
 
     /// The number of servers that are alive in gossip.
     pub fn count(&self) -> usize {
-        self.list().alive()
+        self.list().alive_count()
     }
 
     /// Evicts all cached responses.
@@ -214,7 +214,7 @@ impl Servers {
             match output {
                 Output::Appeared(address) => {
                     tracing::info!(server = %address, "Adding server");
-                    self.happened.appeared.add_one();
+                    self.happened.appeared.increment();
                 }
                 Output::Gone(address) => {
                     tracing::info!(server = %address, "Removing server");
@@ -223,14 +223,14 @@ impl Servers {
             }
         }
         if !outputs.is_empty() {
-            self.happened.changed.add_one();
+            self.happened.changed.increment();
         }
     }
 
     /// Marks a server as failed, so that the next request goes to another server.
-    pub fn fail(&self, address: SocketAddr) {
+    pub fn mark_failed(&self, address: SocketAddr) {
         self.step(Input::Failed(address));
-        self.happened.failed.add_one();
+        self.happened.failed.increment();
     }
 
     /// Tries the servers in order until one responds, and retries as the policy allows.
@@ -256,7 +256,7 @@ impl Servers {
             }
             tokio::select! {
                 biased;
-                _ = self.happened.changed.after(seen) => {}
+                _ = self.happened.changed.wait_for_change(seen) => {}
                 () = tokio::time::sleep_until(patience.until.min(Instant::now() + backoff.next_delay())) => {}
             }
         }
@@ -278,7 +278,7 @@ impl Servers {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
                     tracing::debug!(server = %address, %error, "RPC failed to server");
-                    self.fail(address);
+                    self.mark_failed(address);
                     failure = ForwardError::of(error, patience.repeatable);
                     if matches!(failure, ForwardError::Unknown(_)) {
                         return Err(failure);
@@ -318,7 +318,7 @@ impl Servers {
             std::future::pending::<()>().await;
         }
         while self.list().is_alive(address) {
-            seen = self.happened.changed.after(seen).await;
+            seen = self.happened.changed.wait_for_change(seen).await;
         }
     }
 }
@@ -349,7 +349,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         if !known.is_empty() && !clusters.is_subset(&known) {
             // The servers started a new cluster at their old addresses, so the indexes of blocking queries are no
             // longer valid.
-            servers.happened.appeared.add_one();
+            servers.happened.appeared.increment();
         }
         loop {
             let failed = servers.happened.failed.get();
@@ -364,8 +364,8 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
                 biased;
                 () = &mut stop => Event::Stop,
                 _ = pool.roster_changed(roster.version) => Event::Pool,
-                _ = servers.happened.failed.after(failed) => Event::Failed,
-                count = servers.happened.forgotten.after(forgotten) => {
+                _ = servers.happened.failed.wait_for_change(failed) => Event::Failed,
+                count = servers.happened.forgotten.wait_for_change(forgotten) => {
                     forgotten = count;
                     Event::Forgotten
                 }

@@ -22,7 +22,7 @@ impl Servers {
             Ok(_) => ForwardError::Unreachable("the server has no leader".to_owned()),
             Err(error) => ForwardError::of(error, true),
         };
-        self.fail(address);
+        self.mark_failed(address);
         Err(failure)
     }
 }

@@ -11,14 +11,21 @@ use hyper::StatusCode;
 use super::*;
 use crate::rpc::PeerIdentity;
 
-const HOLD: Duration = Duration::from_secs(7);
+const HOLD_TIME: Duration = Duration::from_secs(7);
 
 fn no_servers() -> Arc<Servers> {
     let env = Env::real();
     let identity =
         PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
     let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
-    Servers::new(env.clone(), Pool::new(env.clone(), identity), metrics, AccessControl::off(env), HOLD, 1 << 20)
+    Servers::new(
+        env.clone(),
+        Pool::new(env.clone(), identity),
+        metrics,
+        AccessControl::with_acls_disabled(env),
+        HOLD_TIME,
+        1 << 20,
+    )
 }
 
 fn address(place: u8) -> SocketAddr {
@@ -38,14 +45,14 @@ fn three_servers() -> Arc<Servers> {
 }
 
 fn retry_policy(repeatable: bool) -> RetryPolicy {
-    RetryPolicy { until: Instant::now() + HOLD, repeatable, limit: None }
+    RetryPolicy { until: Instant::now() + HOLD_TIME, repeatable, limit: None }
 }
 
-fn unsent() -> CallError {
+fn not_sent_error() -> CallError {
     CallError::NotSent("refused".into())
 }
 
-fn lost() -> CallError {
+fn lost_response_error() -> CallError {
     CallError::Lost("broken".into())
 }
 
@@ -53,7 +60,7 @@ fn lost() -> CallError {
 async fn an_unreachable_server_is_skipped_and_moved_to_the_end_of_the_list() {
     let servers = three_servers();
     let first = servers.list().order().next().expect("there are three");
-    let ask = async |to| if to == first { Err(unsent()) } else { Ok(to) };
+    let ask = async |to| if to == first { Err(not_sent_error()) } else { Ok(to) };
     let answered = servers.call_with_retries(retry_policy(false), ask).await;
     assert!(answered.is_ok_and(|by| by != first));
     assert_eq!(servers.list().order().last(), Some(first));
@@ -63,7 +70,7 @@ async fn an_unreachable_server_is_skipped_and_moved_to_the_end_of_the_list() {
 async fn a_request_with_an_unknown_outcome_is_retried_only_if_idempotent() {
     let asked = AtomicUsize::new(0);
     let ask = async |_| match asked.fetch_add(1, Ordering::Relaxed) {
-        0 => Err(lost()),
+        0 => Err(lost_response_error()),
         _ => Ok(()),
     };
     assert_eq!(
@@ -92,10 +99,11 @@ async fn a_request_fails_after_the_hold_time() {
         no_servers().call_with_retries(retry_policy(true), async |_| Ok(())).await,
         Err(ForwardError::NoServers)
     );
-    assert_eq!(started.elapsed(), HOLD);
-    let answered = three_servers().call_with_retries(retry_policy(true), async |_| Err::<(), _>(unsent())).await;
+    assert_eq!(started.elapsed(), HOLD_TIME);
+    let answered =
+        three_servers().call_with_retries(retry_policy(true), async |_| Err::<(), _>(not_sent_error())).await;
     assert_eq!(answered, Err(ForwardError::Unreachable("refused".into())));
-    assert_eq!(started.elapsed(), 2 * HOLD);
+    assert_eq!(started.elapsed(), 2 * HOLD_TIME);
 }
 
 #[tokio::test(start_paused = true)]
@@ -132,6 +140,6 @@ async fn a_request_fails_over_when_its_server_times_out() {
 #[tokio::test(start_paused = true)]
 async fn server_errors_are_not_cached() {
     let servers = no_servers();
-    servers.seen.remember("a", &Response::text(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
-    assert!(servers.seen.recall("a").is_none());
+    servers.seen.cache_response("a", &Response::text(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
+    assert!(servers.seen.cached_response("a").is_none());
 }

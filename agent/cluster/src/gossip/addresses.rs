@@ -23,7 +23,7 @@ pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16)
             reasons.push(format!("Failed to resolve {key}=...: expected a host name, an address or provider=NAME"));
             continue;
         }
-        match literal(host, default_port) {
+        match parse_ip_literal(host, default_port) {
             Some(address) => found.push(address),
             None => match look_up(network, host, default_port).await {
                 Ok(addresses) => found.extend(addresses),
@@ -35,7 +35,7 @@ pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16)
 }
 
 /// Parses an IP address literal: `10.0.0.1`, `10.0.0.1:8301`, `fd00::1` or `[fd00::1]:8301`.
-fn literal(text: &str, default_port: u16) -> Option<SocketAddr> {
+fn parse_ip_literal(text: &str, default_port: u16) -> Option<SocketAddr> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let ip = || bare.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, default_port));
     text.parse().ok().or_else(ip)
@@ -76,7 +76,7 @@ mod tests {
             ("host:99", None),
             ("", None),
         ] {
-            assert_eq!(literal(text, 8301), expected.map(|text| text.parse().expect("an address")), "{text}");
+            assert_eq!(parse_ip_literal(text, 8301), expected.map(|text| text.parse().expect("an address")), "{text}");
         }
     }
 

@@ -14,7 +14,7 @@ use agent_runtime::env::Network;
 use tokio::sync::{mpsc, oneshot};
 
 use super::addresses;
-use super::published::Latest;
+use super::published::LatestValue;
 use super::streams::Limits;
 use super::user_events::ReceivedEvents;
 
@@ -76,8 +76,8 @@ pub struct JoinError {
 #[derive(Clone)]
 pub struct GossipHandle {
     requests: mpsc::Sender<Request>,
-    roster: Latest<Roster>,
-    heard: Latest<ReceivedEvents>,
+    roster: LatestValue<Roster>,
+    heard: LatestValue<ReceivedEvents>,
     limits: Arc<Limits>,
     /// The network, for resolving host names.
     network: Arc<dyn Network>,
@@ -87,8 +87,8 @@ pub struct GossipHandle {
 impl GossipHandle {
     pub(super) fn new(
         requests: mpsc::Sender<Request>,
-        roster: Latest<Roster>,
-        heard: Latest<ReceivedEvents>,
+        roster: LatestValue<Roster>,
+        heard: LatestValue<ReceivedEvents>,
         limits: Arc<Limits>,
         network: Arc<dyn Network>,
         port: u16,

@@ -36,7 +36,7 @@ use rand::rngs::StdRng;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use self::published::Latest;
+use self::published::LatestValue;
 
 pub use addresses::resolve;
 pub use files::save_keyring;
@@ -134,7 +134,7 @@ pub async fn start(
     let machine = Gossip::new(env.now(), config, rng(&env));
 
     let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-    let (roster, heard) = (Latest::new(Roster::of(&machine, 1)), Latest::new(ReceivedEvents::default()));
+    let (roster, heard) = (LatestValue::new(Roster::of(&machine, 1)), LatestValue::new(ReceivedEvents::default()));
     let (rosters, events) = (roster.clone(), heard.clone());
     let (peers, changed) = watch::channel(Arc::default());
     let port = bound.address.port();
@@ -146,7 +146,7 @@ pub async fn start(
         tasks.spawn(files::persist_peers(files, changed, settings.rejoin_after_leave));
     }
     let keys = files.filter(|_| settings.keyring_file);
-    let parts = task::Parts {
+    let parts = task::GossipTaskInputs {
         env,
         machine,
         socket: bound.socket,

@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
 /// A handle to the latest published value. Clones share the value.
-pub(super) struct Latest<T> {
+pub(super) struct LatestValue<T> {
     shared: Arc<Shared<T>>,
 }
 
@@ -17,15 +17,15 @@ struct Shared<T> {
     changed: Notify,
 }
 
-impl<T> Clone for Latest<T> {
+impl<T> Clone for LatestValue<T> {
     fn clone(&self) -> Self {
-        Latest { shared: Arc::clone(&self.shared) }
+        LatestValue { shared: Arc::clone(&self.shared) }
     }
 }
 
-impl<T> Latest<T> {
+impl<T> LatestValue<T> {
     pub fn new(value: T) -> Self {
-        Latest { shared: Arc::new(Shared { value: ArcSwap::from_pointee(value), changed: Notify::new() }) }
+        LatestValue { shared: Arc::new(Shared { value: ArcSwap::from_pointee(value), changed: Notify::new() }) }
     }
 
     pub fn get(&self) -> Arc<T> {
@@ -62,7 +62,7 @@ mod tests {
     #[tokio::test]
     async fn subscribers_wake_in_fifo_order() {
         for _ in 0..20 {
-            let published = Latest::new(0);
+            let published = LatestValue::new(0);
             let (woken, mut order) = mpsc::channel(10);
             for number in 0..10 {
                 let (published, woken) = (published.clone(), woken.clone());

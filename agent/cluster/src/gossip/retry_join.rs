@@ -44,7 +44,8 @@ pub async fn maintain_membership(
     // `inspect` fails only after the agent has stopped.
     while let Ok(me) = pool.inspect(|machine| machine.me()).await {
         let roster = pool.roster();
-        if !is_lost(&me, &roster) || rejoin_cluster(&pool, &wanted, discover).await == RejoinOutcome::Pointless {
+        if !has_lost_cluster(&me, &roster) || rejoin_cluster(&pool, &wanted, discover).await == RejoinOutcome::Pointless
+        {
             pool.roster_changed(roster.version).await;
         }
     }
@@ -84,7 +85,7 @@ async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Disco
     loop {
         tokio::time::sleep(backoff.next_delay()).await;
         let Ok(me) = pool.inspect(|machine| machine.me()).await else { return RejoinOutcome::Over };
-        if me.status != Status::Alive || !is_lost(&me, &pool.roster()) {
+        if me.status != Status::Alive || !has_lost_cluster(&me, &pool.roster()) {
             return RejoinOutcome::Over;
         }
         tracing::info!(cluster = "LAN", "Lost the cluster, joining again...");
@@ -96,7 +97,7 @@ async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Disco
 
 /// Returns the join entries, with each provider replaced by the addresses that it returns. A failed provider does not
 /// affect the other entries.
-async fn expand(entries: &[String], discover: Discover) -> Vec<String> {
+async fn expand_providers(entries: &[String], discover: Discover) -> Vec<String> {
     let mut addresses = Vec::new();
     for entry in entries {
         let found = match Provider::parse(entry) {
@@ -120,7 +121,7 @@ async fn expand(entries: &[String], discover: Discover) -> Vec<String> {
 }
 
 async fn join(pool: &GossipHandle, entries: &[String], discover: Discover) -> bool {
-    let addresses = expand(entries, discover).await;
+    let addresses = expand_providers(entries, discover).await;
     if addresses.is_empty() {
         return false;
     }
@@ -138,7 +139,7 @@ async fn join(pool: &GossipHandle, entries: &[String], discover: Discover) -> bo
 
 /// Whether this agent has lost the members that it needs. A client agent needs a live server. A server needs one of the
 /// other servers that it knew, or any member if it knew no other server.
-fn is_lost(me: &Member, roster: &Roster) -> bool {
+fn has_lost_cluster(me: &Member, roster: &Roster) -> bool {
     let datacenter = me.profile.tags.get("dc").unwrap_or_default();
     let mut servers = roster::servers(roster, datacenter);
     let id = me.profile.id.to_string();
@@ -206,7 +207,7 @@ mod tests {
         ] {
             let me = member(0, is_server, alive);
             let roster = Roster { version: 1, members: [vec![me.clone()], others].concat() };
-            assert_eq!(is_lost(&me, &roster), expected, "{who}");
+            assert_eq!(has_lost_cluster(&me, &roster), expected, "{who}");
         }
     }
 

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use super::files::{Files, Peers};
 use super::handle::{JoinOutcome, Request, Roster};
 use super::log;
-use super::published::Latest;
+use super::published::LatestValue;
 use super::streams::{self, Limits, StreamOutcome};
 use super::user_events::{ReceivedEvents, UserEventFilter};
 
@@ -24,7 +24,7 @@ use super::user_events::{ReceivedEvents, UserEventFilter};
 const BUFFER_BYTES: usize = DATAGRAM_BYTES_MAX + 1;
 
 /// The inputs of the gossip task.
-pub(super) struct Parts {
+pub(super) struct GossipTaskInputs {
     pub env: Env,
     pub machine: Gossip,
     pub socket: Box<dyn Datagrams>,
@@ -37,8 +37,8 @@ pub(super) struct Parts {
 
 /// The task's published outputs, and the filter for user events.
 pub(super) struct Publishers {
-    pub roster: Latest<Roster>,
-    pub heard: Latest<ReceivedEvents>,
+    pub roster: LatestValue<Roster>,
+    pub heard: LatestValue<ReceivedEvents>,
     pub peers: watch::Sender<Arc<Peers>>,
     pub interest: UserEventFilter,
 }
@@ -84,8 +84,8 @@ struct Task {
 }
 
 /// Runs until `stop` turns true.
-pub(super) async fn run(parts: Parts, published: Publishers, mut stop: watch::Receiver<bool>) {
-    let Parts { env, machine, socket, mut arrivals, mut requests, limits, keys } = parts;
+pub(super) async fn run(parts: GossipTaskInputs, published: Publishers, mut stop: watch::Receiver<bool>) {
+    let GossipTaskInputs { env, machine, socket, mut arrivals, mut requests, limits, keys } = parts;
     let (dials, waiting) = (JoinSet::new(), PendingReplies::default());
     let mut task = Task { env, machine, socket, limits, keys, published, dials, waiting };
     let mut buffer = [0; BUFFER_BYTES];
@@ -215,8 +215,8 @@ impl Task {
     async fn handle_event(&mut self, event: Event) {
         match event {
             Event::UserEvent(event) => {
-                if self.published.interest.concerns(&event.fired) {
-                    let heard = self.published.heard.get().with(event);
+                if self.published.interest.applies_to_this_agent(&event.fired) {
+                    let heard = self.published.heard.get().with_event(event);
                     self.published.heard.set(heard);
                 }
             }

@@ -16,7 +16,7 @@ struct TestMember {
     tasks: JoinSet<()>,
 }
 
-async fn start_with(name: &str, change: impl FnOnce(&mut PoolSettings)) -> TestMember {
+async fn start_member_with_settings(name: &str, change: impl FnOnce(&mut PoolSettings)) -> TestMember {
     let env = Env::real();
     let id = env.uuid();
     let identity =
@@ -32,8 +32,8 @@ async fn start_with(name: &str, change: impl FnOnce(&mut PoolSettings)) -> TestM
     TestMember { handle, address, stop, tasks }
 }
 
-async fn pool(name: &str) -> TestMember {
-    start_with(name, |_| {}).await
+async fn start_member(name: &str) -> TestMember {
+    start_member_with_settings(name, |_| {}).await
 }
 
 /// Waits until the named member has this status, and returns the roster.
@@ -47,14 +47,14 @@ async fn wait_for_status(pool: &GossipHandle, name: &str, status: Status) -> Arc
 
 #[tokio::test]
 async fn a_lone_member_schedules_no_timer() {
-    let alone = pool("alone").await;
+    let alone = start_member("alone").await;
     assert_eq!(alone.handle.inspect(|pool| pool.deadline()).await, Ok(None));
     assert_eq!(alone.handle.roster().members.len(), 1);
 }
 
 #[tokio::test]
 async fn members_see_each_other_join_and_leave() {
-    let (one, two) = (pool("one").await, pool("two").await);
+    let (one, two) = (start_member("one").await, start_member("two").await);
     assert_eq!(two.handle.join(&[one.address.to_string()]).await, Ok(1));
     wait_for_status(&one.handle, "two", Status::Alive).await;
     two.handle.leave().await.expect("it is running");
@@ -64,7 +64,7 @@ async fn members_see_each_other_join_and_leave() {
 
 #[tokio::test]
 async fn a_refused_join_is_reported_with_consuls_message() {
-    let (one, gone) = (pool("one").await, pool("gone").await);
+    let (one, gone) = (start_member("one").await, start_member("gone").await);
     let address = gone.address;
     drop((gone.stop, gone.tasks));
     let error = one.handle.join(&[address.to_string()]).await.expect_err("nobody is there").to_string();
@@ -74,7 +74,7 @@ async fn a_refused_join_is_reported_with_consuls_message() {
 
 #[tokio::test]
 async fn a_malformed_frame_is_counted_and_its_stream_closed() {
-    let one = pool("one").await;
+    let one = start_member("one").await;
     let mut stream = TcpStream::connect(one.address).await.expect("it listens");
     stream.write_all(&[0, 0, 0, 4, 1, 2, 3, 4]).await.expect("it reads");
     let mut answer = Vec::new();
@@ -85,17 +85,17 @@ async fn a_malformed_frame_is_counted_and_its_stream_closed() {
 
 #[tokio::test]
 async fn an_oversized_frame_is_not_read() {
-    let one = pool("one").await;
+    let one = start_member("one").await;
     let mut stream = TcpStream::connect(one.address).await.expect("it listens");
     stream.write_all(&u32::MAX.to_be_bytes()).await.expect("it reads");
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.expect("it closes the stream");
     assert!(answer.is_empty());
-    until_malformed(&one.handle, 1).await;
+    wait_for_malformed_count(&one.handle, 1).await;
 }
 
 /// Waits until the count of malformed messages reaches `count`.
-async fn until_malformed(pool: &GossipHandle, count: u64) {
+async fn wait_for_malformed_count(pool: &GossipHandle, count: u64) {
     while pool.inspect(|pool| pool.counters().malformed).await.expect("it is running") < count {
         tokio::task::yield_now().await;
     }
@@ -103,7 +103,7 @@ async fn until_malformed(pool: &GossipHandle, count: u64) {
 
 #[tokio::test]
 async fn a_truncated_frame_is_counted_as_malformed_but_a_port_probe_is_not() {
-    let one = pool("one").await;
+    let one = start_member("one").await;
     for sent in [b"".as_slice(), b"\0\0", b"\0\0\x01\0half"] {
         let mut stream = TcpStream::connect(one.address).await.expect("it listens");
         stream.write_all(sent).await.expect("it reads");
@@ -112,34 +112,34 @@ async fn a_truncated_frame_is_counted_as_malformed_but_a_port_probe_is_not() {
         stream.read_to_end(&mut answer).await.expect("it closes the stream");
         assert!(answer.is_empty());
     }
-    until_malformed(&one.handle, 2).await;
+    wait_for_malformed_count(&one.handle, 2).await;
     assert_eq!(one.handle.inspect(|pool| pool.counters().malformed).await, Ok(2));
 }
 
 #[tokio::test]
 async fn a_stalled_stream_times_out() {
-    let one = pool("one").await;
+    let one = start_member("one").await;
     let mut silent = TcpStream::connect(one.address).await.expect("it listens");
     silent.write_all(&[0]).await.expect("it reads");
     tokio::time::pause();
     let mut answer = Vec::new();
     silent.read_to_end(&mut answer).await.expect("it closes the stream");
-    until_malformed(&one.handle, 1).await;
+    wait_for_malformed_count(&one.handle, 1).await;
 }
 
 #[tokio::test]
 async fn an_oversized_datagram_is_rejected() {
-    let one = pool("one").await;
+    let one = start_member("one").await;
     let stranger = tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
     // The datagram is truncated, so its only message is incomplete.
     let message = [b"L\x01\x00\x07lan.dc1\xff\x00".as_slice(), &[7; 0xff00]].concat();
     stranger.send_to(&message[..9000], one.address).await.expect("it is sent");
-    until_malformed(&one.handle, 1).await;
+    wait_for_malformed_count(&one.handle, 1).await;
 }
 
 #[tokio::test]
 async fn inbound_streams_are_limited_per_address() {
-    let one = pool("one").await;
+    let one = start_member("one").await;
     let mut silent = Vec::new();
     for _ in 0..16 {
         silent.push(TcpStream::connect(one.address).await.expect("it listens"));
@@ -156,7 +156,8 @@ async fn inbound_streams_are_limited_per_address() {
 async fn keys_are_listed_by_every_member() {
     let key = Key::new(&[1; 16]).expect("16 bytes");
     let with_key = |settings: &mut PoolSettings| settings.key = Some(Key::new(&[1; 16]).expect("16 bytes"));
-    let (one, two) = (start_with("one", with_key).await, start_with("two", with_key).await);
+    let (one, two) =
+        (start_member_with_settings("one", with_key).await, start_member_with_settings("two", with_key).await);
     assert_eq!(two.handle.join(&[one.address.to_string()]).await, Ok(1));
     wait_for_status(&one.handle, "two", Status::Alive).await;
     let report = one.handle.keys(KeyOperation::List).await.expect("it is running");
@@ -165,7 +166,7 @@ async fn keys_are_listed_by_every_member() {
 
 #[tokio::test]
 async fn a_bind_error_names_the_address_and_the_setting() {
-    let one = pool("one").await;
+    let one = start_member("one").await;
     let error = bind(&Env::real(), one.address).await.map(|_| ()).expect_err("the port is in use").to_string();
     assert!(error.contains(&one.address.to_string()) && error.contains("ports.serf_lan"), "{error}");
 }

@@ -22,7 +22,7 @@ pub struct ReceivedEvents {
 
 impl ReceivedEvents {
     /// Returns a copy with `event` appended.
-    pub(super) fn with(&self, event: Arc<UserEvent>) -> ReceivedEvents {
+    pub(super) fn with_event(&self, event: Arc<UserEvent>) -> ReceivedEvents {
         let mut events = self.events.clone();
         if events.len() == RECENT_MAX {
             events.pop_front();
@@ -32,7 +32,7 @@ impl ReceivedEvents {
     }
 
     /// The events with this name, oldest first. An empty name selects all events.
-    pub fn named(&self, name: &str) -> Vec<Arc<UserEvent>> {
+    pub fn events_named(&self, name: &str) -> Vec<Arc<UserEvent>> {
         let wanted = |event: &&Arc<UserEvent>| name.is_empty() || event.fired.name == name;
         self.events.iter().filter(wanted).cloned().collect()
     }
@@ -51,7 +51,7 @@ impl UserEventFilter {
     }
 
     /// Whether an event applies to this agent. An invalid filter matches no agent.
-    pub fn concerns(&self, fired: &BoundedEvent) -> bool {
+    pub fn applies_to_this_agent(&self, fired: &BoundedEvent) -> bool {
         let BoundedEvent { node_filter, service_filter, tag_filter, id: _, name: _, payload: _ } = fired;
         if !node_filter.is_empty() && !matches(node_filter, &self.node) {
             return false;
@@ -76,7 +76,7 @@ fn matches(pattern: &str, text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn fired(node: &str, service: &str) -> BoundedEvent {
+    fn event_with_filters(node: &str, service: &str) -> BoundedEvent {
         BoundedEvent {
             id: 1,
             name: "deploy".to_owned(),
@@ -98,16 +98,23 @@ mod tests {
         let interest = UserEventFilter::new("web-1", Box::new(|| Arc::new(LocalView::default())));
         let cases = [("", "", true), ("^web", "", true), ("^db", "", false), ("(", "", false), ("", "web", false)];
         for (node, service, expected) in cases {
-            assert_eq!(interest.concerns(&fired(node, service)), expected, "{node} {service}");
+            assert_eq!(
+                interest.applies_to_this_agent(&event_with_filters(node, service)),
+                expected,
+                "{node} {service}"
+            );
         }
     }
 
     #[test]
     fn only_the_latest_events_are_retained() {
         let event = |id| {
-            Arc::new(UserEvent { time: agent_gossip::LamportTime(1), fired: BoundedEvent { id, ..fired("", "") } })
+            Arc::new(UserEvent {
+                time: agent_gossip::LamportTime(1),
+                fired: BoundedEvent { id, ..event_with_filters("", "") },
+            })
         };
-        let heard = (0..300).fold(ReceivedEvents::default(), |heard, id| heard.with(event(id)));
+        let heard = (0..300).fold(ReceivedEvents::default(), |heard, id| heard.with_event(event(id)));
         assert_eq!((heard.version, heard.events.len(), heard.events[0].fired.id), (300, RECENT_MAX, 44));
     }
 }

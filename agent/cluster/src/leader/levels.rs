@@ -48,17 +48,17 @@ impl FeatureLevels {
     }
 
     /// The feature level as applied on this server. It never decreases.
-    pub fn now(&self) -> Level {
+    pub fn current_level(&self) -> Level {
         self.store.read(State::level)
     }
 
     /// Whether the datacenter has reached `level`. Does not wait, and takes less than 1 µs.
-    pub fn reached(&self, level: Level) -> bool {
-        self.now() >= level
+    pub fn has_reached(&self, level: Level) -> bool {
+        self.current_level() >= level
     }
 
     /// Requests `level`. The leader raises the datacenter to that level once all agents support it.
-    pub fn want(&self, level: Level) {
+    pub fn request_level(&self, level: Level) {
         if self.wanted.fetch_max(level, Ordering::Relaxed) < level {
             // The view from an earlier request may be outdated.
             self.view.store(None);
@@ -67,11 +67,11 @@ impl FeatureLevels {
     }
 
     /// Requests `level` and waits until it is reached, even if older agents delay that indefinitely.
-    pub async fn until(&self, level: Level) {
-        self.want(level);
+    pub async fn wait_for_level(&self, level: Level) {
+        self.request_level(level);
         loop {
             let written = self.store.watch(&[Topic::document(Collection::Setting, DOCUMENT_ID)]);
-            if self.reached(level) {
+            if self.has_reached(level) {
                 return;
             }
             written.await;
@@ -82,10 +82,10 @@ impl FeatureLevels {
     ///
     /// # Errors
     /// [`OutdatedAgents`].
-    pub async fn reach(&self, level: Level) -> Result<(), OutdatedAgents> {
+    pub async fn try_reach_level(&self, level: Level) -> Result<(), OutdatedAgents> {
         tokio::select! {
             biased;
-            () = self.until(level) => Ok(()),
+            () = self.wait_for_level(level) => Ok(()),
             older = self.wait_for_outdated_agents(level) => Err(older),
         }
     }
@@ -96,7 +96,7 @@ impl FeatureLevels {
             // Register before reading the view, so that no update is missed.
             looked.as_mut().enable();
             if let Some(view) = &*self.view.load() {
-                let agents: Vec<String> = view.older_than(level).into_iter().map(str::to_owned).collect();
+                let agents: Vec<String> = view.agents_below_level(level).into_iter().map(str::to_owned).collect();
                 if !agents.is_empty() {
                     return OutdatedAgents { level, agents };
                 }
@@ -113,7 +113,7 @@ impl FeatureLevels {
     /// The level that this server has requested and is waiting for; zero for none.
     pub(crate) fn pending_level(&self) -> Level {
         let wanted = self.wanted.load(Ordering::Relaxed);
-        if wanted == 0 || self.reached(wanted) { 0 } else { wanted }
+        if wanted == 0 || self.has_reached(wanted) { 0 } else { wanted }
     }
 
     /// Resolves when this server requests a higher level than before.
@@ -130,7 +130,7 @@ impl FeatureLevels {
 
 #[cfg(test)]
 mod tests {
-    use agent_core::level::{Agent, raise};
+    use agent_core::level::{Agent, raise_level_command};
     use agent_core::state::{Proposal, apply};
 
     use super::*;
@@ -148,7 +148,7 @@ mod tests {
 
     fn raise_to(store: &Store, level: Level) {
         let mut state = State::clone(&store.snapshot());
-        let proposal = Proposal { id: 1, now_ms: 1, command: raise(&state, level) };
+        let proposal = Proposal { id: 1, now_ms: 1, command: raise_level_command(&state, level) };
         let index = state.index + 1;
         let applied = apply(&mut state, index, &proposal);
         store.publish(state, &applied.changes);
@@ -160,22 +160,22 @@ mod tests {
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let waits = tokio::spawn({
             let levels = Arc::clone(&levels);
-            async move { levels.reach(1).await }
+            async move { levels.try_reach_level(1).await }
         });
         levels.level_requested().await;
-        assert_eq!((levels.pending_level(), levels.reached(1)), (1, false));
+        assert_eq!((levels.pending_level(), levels.has_reached(1)), (1, false));
         levels.set_view(view(&[("n1", 1), ("n2", 1)]));
         raise_to(&store, 1);
         assert_eq!(waits.await.unwrap(), Ok(()));
-        assert_eq!((levels.pending_level(), levels.reached(1)), (0, true));
+        assert_eq!((levels.pending_level(), levels.has_reached(1)), (0, true));
     }
 
     #[tokio::test]
     async fn the_error_names_the_outdated_agents() {
         let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
-        levels.want(1);
+        levels.request_level(1);
         levels.set_view(view(&[("n1", 1), ("n2", 0), ("n3", 0)]));
-        let older = levels.reach(1).await.unwrap_err();
+        let older = levels.try_reach_level(1).await.unwrap_err();
         assert_eq!(
             older.to_string(),
             "this operation requires lictor 0.2 or later on every agent; the following agents run an older version \

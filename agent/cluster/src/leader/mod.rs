@@ -88,7 +88,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut stop = std::pin::pin!(stop);
     if seen.is_self {
-        announce(&seen);
+        log_new_leader(&seen);
         duties.on_leadership_acquired(&deps).await;
     }
     loop {
@@ -115,7 +115,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         match event {
             Event::Stop => return,
             Event::Leadership(now) => {
-                announce(&now);
+                log_new_leader(&now);
                 match (seen.is_self, now.is_self) {
                     (false, true) => duties.on_leadership_acquired(&deps).await,
                     (true, false) => duties.on_leadership_lost(&deps),
@@ -131,16 +131,16 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
                 looks_soon = true;
                 look.reset_after(RECONCILE_AFTER_NODE_CHANGE);
             }
-            Event::MembersChanged => timed(&deps, Timer::LeaderReconcile, duties.reconcile_catalog(&deps)).await,
+            Event::MembersChanged => run_timed(&deps, Timer::LeaderReconcile, duties.reconcile_catalog(&deps)).await,
             Event::Look => {
                 looks_soon = false;
-                timed(&deps, Timer::LeaderReconcile, duties.reconcile_catalog(&deps)).await;
+                run_timed(&deps, Timer::LeaderReconcile, duties.reconcile_catalog(&deps)).await;
             }
         }
     }
 }
 
-fn announce(leadership: &Leadership) {
+fn log_new_leader(leadership: &Leadership) {
     if let Some(leader) = &leadership.leader {
         tracing::info!(payload = %leader.node, "New leader elected");
     }
@@ -169,7 +169,7 @@ impl Duties {
         self.known = deps.store.read(|state| state.sessions.clone());
         let leases = self.known.values().map(|session| Lease::of(session)).collect();
         self.step_session_timer(deps, session_timer::Input::BecameLeader(leases)).await;
-        timed(deps, Timer::LeaderReconcile, self.reconcile_catalog(deps)).await;
+        run_timed(deps, Timer::LeaderReconcile, self.reconcile_catalog(deps)).await;
     }
 
     fn on_leadership_lost(&mut self, deps: &Deps) {
@@ -227,7 +227,7 @@ impl Duties {
                 session_timer::Output::Expire(id) => {
                     tracing::debug!(session = %id, "Session TTL expired");
                     let command = Command::SessionDestroy { id };
-                    timed(deps, Timer::SessionInvalidate, propose(deps, command, "invalidate an expired session"))
+                    run_timed(deps, Timer::SessionInvalidate, propose(deps, command, "invalidate an expired session"))
                         .await;
                 }
             }
@@ -239,8 +239,12 @@ impl Duties {
             match output {
                 tombstone_timer::Output::Reap(up_to) => {
                     let command = Command::TombstoneReap { up_to };
-                    timed(deps, Timer::LeaderReapTombstones, propose(deps, command, "reap tombstones of deleted keys"))
-                        .await;
+                    run_timed(
+                        deps,
+                        Timer::LeaderReapTombstones,
+                        propose(deps, command, "reap tombstones of deleted keys"),
+                    )
+                    .await;
                 }
             }
         }
@@ -257,7 +261,7 @@ impl Duties {
 }
 
 /// Awaits `duty` and records its duration.
-async fn timed(deps: &Deps, timer: Timer, duty: impl Future<Output = ()>) {
+async fn run_timed(deps: &Deps, timer: Timer, duty: impl Future<Output = ()>) {
     let started = tokio::time::Instant::now();
     duty.await;
     deps.metrics.time(timer, started.elapsed().as_secs_f64() * 1000.0);

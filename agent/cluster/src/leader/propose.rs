@@ -34,8 +34,8 @@ pub async fn propose(
     command: Command,
 ) -> Result<ApplyResult, WriteError> {
     let level = command.level();
-    if level > 0 && !levels.reached(level) {
-        let reached = tokio::time::timeout(RAISE_TIMEOUT, levels.reach(level)).await;
+    if level > 0 && !levels.has_reached(level) {
+        let reached = tokio::time::timeout(RAISE_TIMEOUT, levels.try_reach_level(level)).await;
         if let Err(older) = reached.map_err(|_| WriteError::NoLeader)? {
             let reply = Reply::Refused(Refusal::Other(older.to_string()));
             return Ok(ApplyResult { index: levels.index(), reply, changes: Vec::new(), turns: Vec::new() });
@@ -48,13 +48,13 @@ pub async fn propose(
 ///
 /// # Errors
 /// [`WriteError`].
-pub async fn raise(
+pub async fn raise_feature_level(
     consensus: &Consensus,
     store: &Store,
     metrics: &Metrics,
     level: Level,
 ) -> Result<ApplyResult, WriteError> {
-    write(consensus, metrics, agent_core::level::raise(&store.snapshot(), level)).await
+    write(consensus, metrics, agent_core::level::raise_level_command(&store.snapshot(), level)).await
 }
 
 async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Result<ApplyResult, WriteError> {
@@ -94,7 +94,7 @@ fn timer(command: &Command) -> Option<Timer> {
 
 /// Returns the function that generates the ID and wall time of each proposal. While a lock delay is active, the time
 /// ignores clock steps.
-pub fn stamp(env: Env, store: Arc<Store>) -> Stamp {
+pub fn proposal_stamper(env: Env, store: Arc<Store>) -> Stamp {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {
         // Every server logs the upper 64 bits of the proposal ID as the request ID.
@@ -116,9 +116,9 @@ mod tests {
     use super::*;
     use agent_runtime::env::Clock;
 
-    struct SetClock(AtomicU64);
+    struct SettableClock(AtomicU64);
 
-    impl Clock for SetClock {
+    impl Clock for SettableClock {
         fn wall_ms(&self) -> UnixMs {
             self.0.load(Ordering::Relaxed)
         }
@@ -127,12 +127,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_clock_step_does_not_end_a_lock_delay() {
         const TODAY_MS: UnixMs = 1_790_000_000_000;
-        let clock = Arc::new(SetClock(AtomicU64::new(5_000)));
+        let clock = Arc::new(SettableClock(AtomicU64::new(5_000)));
         let real = Env::real();
         let env = Env::new(clock.clone(), real.random, real.network);
         let mut state = State::default();
         state.lock_delays.insert("key".to_owned(), 20_000);
-        let stamp = stamp(env, Arc::new(Store::new(state)));
+        let stamp = proposal_stamper(env, Arc::new(Store::new(state)));
         assert_eq!(stamp().1, 5_000);
 
         clock.0.store(TODAY_MS, Ordering::Relaxed);

@@ -79,7 +79,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         level::update_feature_level(&deps, &known, leadership.is_self).await;
         let candidates = roster::servers(&known, &deps.identity.datacenter);
         if leadership.is_self {
-            let ours = autopilot::managed_servers(deps.consensus.cluster(), deps.levels.now(), &candidates);
+            let ours = autopilot::managed_servers(deps.consensus.cluster(), deps.levels.current_level(), &candidates);
             level::warn_about_outdated_servers(&deps, &candidates, &mut warned_of_old);
             init_autopilot_config(&deps).await;
             apply_autopilot_steps(&deps, &mut autopilot, &ours).await;

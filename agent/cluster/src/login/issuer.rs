@@ -8,7 +8,7 @@ use agent_core::acl::jwt::{Jwt, RemoteKeys};
 use agent_core::acl::key_cache::{KeyCache, MAX_AGE};
 use agent_core::acl::key_set::{Discovery, KeySet};
 use agent_runtime::env::Env;
-use agent_tls::fetch::{Client, below, follow, parse_url};
+use agent_tls::fetch::{Client, append_path, parse_url, resolve_reference};
 use parking_lot::{Mutex, MutexGuard};
 use url::Url;
 
@@ -45,7 +45,7 @@ impl Issuer {
     ) -> Result<Arc<KeySet>, String> {
         let arrived = env.now();
         let signing_keys = || {
-            let fresh = self.cache().fresh(env.now());
+            let fresh = self.cache().fresh_keys(env.now());
             fresh.filter(|keys| token.is_signed_by(keys))
         };
         if let Some(keys) = signing_keys() {
@@ -68,7 +68,7 @@ impl Issuer {
         }
         let (keys, is_failing) = {
             let cache = self.cache();
-            (cache.usable(env.now()), cache.is_failing())
+            (cache.usable_keys(env.now()), cache.is_failing())
         };
         keys.filter(|keys| !is_failing || token.is_signed_by(keys))
             .ok_or_else(|| format!("could not fetch the signing keys of auth method {method:?}: see the server's log"))
@@ -95,9 +95,10 @@ impl Issuer {
         if !self.source.is_discovered {
             return KeySet::parse(&self.client.get(env, &self.url).await?);
         }
-        let document = self.client.get(env, &below(&self.url, Discovery::PATH)).await?;
+        let document = self.client.get(env, &append_path(&self.url, Discovery::PATH)).await?;
         let Discovery { issuer, jwks_uri } = Discovery::parse(&document, &self.source.url)?;
-        let url = follow(&self.url, &jwks_uri).map_err(|why| format!("the discovery document's jwks_uri {why}"))?;
+        let url = resolve_reference(&self.url, &jwks_uri)
+            .map_err(|why| format!("the discovery document's jwks_uri {why}"))?;
         Ok(KeySet::parse(&self.client.get(env, &url).await?)?.issued_by(issuer))
     }
 }

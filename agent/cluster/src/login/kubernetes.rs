@@ -6,7 +6,7 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::acl::kubernetes::{ApiServer, REVIEW_PATH, ServiceAccount, review_request};
 use agent_runtime::env::Env;
-use agent_tls::fetch::{Client, below, parse_url};
+use agent_tls::fetch::{Client, append_path, parse_url};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -74,7 +74,7 @@ impl Reviewer {
 
     /// Sends a request to the API server. The body of an error response is dropped, because it may repeat a token.
     async fn call(&self, env: &Env, path: &str, body: Option<String>) -> Result<Bytes, Failure> {
-        let response = self.client.send(env, &below(&self.url, path), Some(&self.token), body).await;
+        let response = self.client.send(env, &append_path(&self.url, path), Some(&self.token), body).await;
         let response = response.map_err(Failure::Unavailable)?;
         let status = response.status().as_u16();
         let remedy = match status {

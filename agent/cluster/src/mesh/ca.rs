@@ -88,7 +88,7 @@ impl MeshCa<'_> {
         let ca = self.create(self.initial_config.ok_or(CaError::Disabled)?).map_err(CaError::InitialConfig)?;
         // If several servers try at once, the first write wins.
         self.server.write_documents(vec![put(&Content::new(ca), 0)]).await?;
-        self.stored()
+        self.read_stored_ca()
     }
 
     fn create(&self, config: &str) -> Result<MeshCaRecord, RootError> {
@@ -172,11 +172,11 @@ impl MeshCa<'_> {
         if self.server.write_documents(vec![put(&stored.content, stored.modify_index)]).await? {
             tracing::info!("renewed the mesh root certificate");
         }
-        self.stored()
+        self.read_stored_ca()
     }
 
     /// Reads the CA after a write. The CA can be missing only because of a concurrent restore.
-    fn stored(&self) -> Result<StoredCa, CaError> {
+    fn read_stored_ca(&self) -> Result<StoredCa, CaError> {
         self.server.read(State::mesh_ca_record).ok_or(CaError::Server(ServerError::Conflict))
     }
 

@@ -49,7 +49,7 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
         let before = server.read(|state| Entry::find(state, entry.kind, &entry.name));
         let now_ms = i64::try_from(server.env.clock.wall_ms()).unwrap_or(i64::MAX);
         let now = format_time(now_ms, "2006-01-02T15:04:05.999Z07:00");
-        intention::identify(&mut entry, before.as_ref(), &now, || server.env.uuid());
+        intention::assign_source_ids(&mut entry, before.as_ref(), &now, || server.env.uuid());
     }
     check_chains(server, &entry, Some(&entry))?;
     require_level(server, &entry).await?;
@@ -63,16 +63,16 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
 /// Rejects a config entry that an older agent would ignore. Replication does not wait for the entry's feature level,
 /// because a delayed entry would also delay every later intention.
 async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
-    if entry.level() <= level::MESH || server.levels.reached(entry.level()) {
+    if entry.level() <= level::MESH || server.levels.has_reached(entry.level()) {
         return Ok(());
     }
-    let reached = tokio::time::timeout(LEVEL_TIMEOUT, server.levels.reach(entry.level())).await;
+    let reached = tokio::time::timeout(LEVEL_TIMEOUT, server.levels.try_reach_level(entry.level())).await;
     reached.map_err(|_| WriteError::NoLeader)?.map_err(|older| ServerError::Refused(Refusal::Other(older.to_string())))
 }
 
 /// Returns a warning for each part of a config entry that does not behave as written.
 pub fn warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
-    let mut warnings = server.read(|state| report::in_state(entry, state));
+    let mut warnings = server.read(|state| report::warnings_in_state(entry, state));
     let validity = (entry.kind == INLINE_CERTIFICATE).then(|| agent_tls::validity_of(entry.text("Certificate")));
     if validity.flatten().is_some_and(|(from_ms, until_ms)| !(from_ms..until_ms).contains(&server.env.clock.wall_ms()))
     {
@@ -108,7 +108,7 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
     let rank = |entry: &Entry| chain::KINDS.iter().position(|kind| *kind == entry.kind);
     entries.sort_by_key(|entry| (entry.level(), !entry.kind.ends_with("-defaults"), rank(entry)));
     for entry in entries {
-        server.levels.until(entry.level()).await;
+        server.levels.wait_for_level(entry.level()).await;
         while let Err(error) = create(server, &entry).await {
             if server.consensus.has_leader() {
                 tracing::warn!(kind = entry.kind, name = entry.name, %error, "could not write a config entry from config_entries.bootstrap");

@@ -55,7 +55,7 @@ impl LeafCertificates {
         let deadline = Instant::now() + wait;
         let mut roots_index = issuer.roots_index(0, Duration::ZERO).await?;
         loop {
-            let cached = self.cache().fresh(service, roots_index, env.clock.wall_ms());
+            let cached = self.cache().get_fresh(service, roots_index, env.clock.wall_ms());
             let leaf = match cached {
                 Some(leaf) => leaf,
                 None => {

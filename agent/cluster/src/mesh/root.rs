@@ -3,7 +3,7 @@
 use agent_core::mesh::authority::{MeshCaRecord, Root};
 use agent_core::mesh::rotation::{RootError, RootSource, RootTemplate, check_validity};
 use agent_core::state::tables::UnixMs;
-use agent_tls::issue::mesh::{check_root, cross_sign_root, root};
+use agent_tls::issue::mesh::{check_root, create_mesh_root, cross_sign_root};
 use agent_tls::issue::{CertificateWithKey, Validity};
 use agent_tls::validity_of;
 use serde_json::{Map, Value};
@@ -17,7 +17,8 @@ pub(super) fn new_root(
 ) -> Result<Root, RootError> {
     let RootTemplate { serial, common_name, valid_ms, cross_signer } = ca.root_template(config, now_ms);
     let validity = Validity { from_ms: valid_ms.start, until_ms: valid_ms.end };
-    let generate = |key| root(&common_name, &ca.trust_domain, serial, key, validity).map_err(RootError::Unusable);
+    let generate =
+        |key| create_mesh_root(&common_name, &ca.trust_domain, serial, key, validity).map_err(RootError::Unusable);
     let issued = match source {
         RootSource::Generated => generate(None)?,
         RootSource::Key(key) => generate(Some(key))?,

@@ -27,7 +27,7 @@ impl Mesh {
         MeshCa { server: self.test.server(), initial_config, disabled: false, limits: &self.leaves.signing }
     }
 
-    async fn stored(&self) -> MeshCaRecord {
+    async fn stored_ca(&self) -> MeshCaRecord {
         self.ca().get_or_create().await.unwrap().content.known
     }
 
@@ -66,7 +66,7 @@ async fn concurrent_requests_create_one_ca_unless_the_mesh_is_disabled() {
     let mesh = Mesh::start().await;
     let unconfigured = MeshCa { initial_config: None, ..mesh.ca() };
     assert_eq!(unconfigured.get_or_create().await.err(), Some(CaError::Disabled));
-    let (first, second) = tokio::join!(mesh.stored(), mesh.stored());
+    let (first, second) = tokio::join!(mesh.stored_ca(), mesh.stored_ca());
     assert!(first == second && unconfigured.get_or_create().await.is_ok());
     assert_eq!(MeshCa { disabled: true, ..mesh.ca() }.get_or_create().await.err(), Some(CaError::Disabled));
 }
@@ -78,7 +78,7 @@ async fn a_new_key_rotates_the_root_once_and_replaces_cached_leaves() {
     let key = NewKey::generate().unwrap().pem();
     for key in [json!(key), json!(key), json!(""), Value::Null] {
         mesh.configure(json!({"PrivateKey": key})).await.unwrap();
-        let ca = mesh.stored().await;
+        let ca = mesh.stored_ca().await;
         assert_eq!((ca.roots.len(), ca.config.len()), (2, 0));
     }
     assert_eq!(mesh.leaf(0).await.chain.matches("BEGIN").count(), 2, "the new root is cross-signed");
@@ -87,10 +87,10 @@ async fn a_new_key_rotates_the_root_once_and_replaces_cached_leaves() {
 #[tokio::test]
 async fn signing_renews_a_generated_root_with_the_same_key() {
     let mesh = Mesh::start().await;
-    let before = mesh.stored().await.roots.remove(0);
+    let before = mesh.stored_ca().await.roots.remove(0);
     mesh.test.advance_minutes(11 * 60);
     assert!(mesh.leaf(0).await.until_ms > before.until_ms);
-    let after = mesh.stored().await.roots.remove(0);
+    let after = mesh.stored_ca().await.roots.remove(0);
     assert!(after.serial == 2 && after.private_key == before.private_key);
 }
 
@@ -98,7 +98,8 @@ async fn signing_renews_a_generated_root_with_the_same_key() {
 async fn a_supplied_root_needs_its_key_and_stops_signing_at_its_expiry() {
     let mesh = Mesh::start().await;
     let until_ms = mesh.test.server().env.clock.wall_ms() + 60_000;
-    let root = issue::mesh::root("Example", "a.consul", 1, None, Validity { from_ms: 0, until_ms }).unwrap();
+    let root =
+        issue::mesh::create_mesh_root("Example", "a.consul", 1, None, Validity { from_ms: 0, until_ms }).unwrap();
     let other = NewKey::generate().unwrap();
     for (key, is_accepted) in [(String::new(), false), (other.pem(), false), (root.key, true)] {
         let result = mesh.configure(json!({"RootCert": root.certificate, "PrivateKey": key})).await;

@@ -68,13 +68,13 @@ impl Notifiers {
     }
 
     /// Applies a reloaded configuration. Failed deliveries are retried at once, even if no block has changed.
-    pub fn declare(&self, declared: NotifierDeclarations) {
+    pub fn reload_declarations(&self, declared: NotifierDeclarations) {
         self.activity().attempts.retain(|name, _| declared.contains_key(name));
         self.declared.send_replace(Arc::new(declared));
     }
 
     /// This server's `notify` blocks.
-    pub fn declared(&self) -> Arc<NotifierDeclarations> {
+    pub fn declarations(&self) -> Arc<NotifierDeclarations> {
         Arc::clone(&self.declared.borrow())
     }
 
@@ -83,7 +83,7 @@ impl Notifiers {
     /// # Errors
     /// The notifier does not exist on this server, or the attempt failed.
     pub async fn send(&self, name: &str, notification: &Notification) -> Result<(), String> {
-        match (self.declared().get(name), &self.sender) {
+        match (self.declarations().get(name), &self.sender) {
             (Some(settings), Some(sender)) => sender.send(name, settings, notification).await,
             (None, _) => Err(format!("this server has no notify block named {name:?}")),
             (_, None) => Err("this server cannot run plugins".to_owned()),
@@ -92,7 +92,7 @@ impl Notifiers {
 
     /// The status of every notifier, without the lists of open alerts. Only the leader knows the delivery errors.
     pub fn statuses(&self, state: &State) -> Vec<NotifierStatus> {
-        let declared = self.declared();
+        let declared = self.declarations();
         statuses(state, &declared, |name| {
             let problem =
                 self.sender.as_ref().zip(declared.get(name)).and_then(|(sender, settings)| sender.problem(settings));

@@ -65,7 +65,7 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
         }
         tokio::select! {
             biased;
-            Some(result) = delivery.join_next() => finish(&deps, &name, &mut machine, result),
+            Some(result) = delivery.join_next() => finish_delivery(&deps, &name, &mut machine, result),
             Ok(()) = reloaded.changed() => {
                 if let Some(settings) = reloaded.borrow_and_update().get(&name) {
                     machine.configure(settings);
@@ -90,7 +90,7 @@ async fn deliver(deps: Arc<Deps>, name: String, leadership: Leadership, message:
     Ok(())
 }
 
-fn finish(deps: &Deps, name: &str, machine: &mut Notifier, result: Result<Result<(), String>, JoinError>) {
+fn finish_delivery(deps: &Deps, name: &str, machine: &mut Notifier, result: Result<Result<(), String>, JoinError>) {
     let result = result.unwrap_or_else(|_| Err("the delivery ended with an internal error".to_owned()));
     if let Err(error) = &result
         && *error != machine.progress().last_error

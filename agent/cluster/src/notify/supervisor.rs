@@ -107,7 +107,7 @@ impl Term {
     /// Records this server's `notify` blocks. On the leader, also starts their tasks and deletes unused state. The
     /// future is safe to cancel, because every write is a check-and-set.
     async fn reconcile(&mut self, deps: &Arc<Deps>, declared: &NotifierDeclarations) -> Result<(), ServerError> {
-        if !deps.levels.reached(ALERTS) {
+        if !deps.levels.has_reached(ALERTS) {
             if declared.is_empty() {
                 return Ok(());
             }
@@ -147,7 +147,7 @@ impl Term {
 }
 
 async fn wait_for_level(deps: &Deps) {
-    while let Err(older) = deps.levels.reach(ALERTS).await {
+    while let Err(older) = deps.levels.try_reach_level(ALERTS).await {
         let reason = format!(
             "notifiers start when every server runs lictor 0.7 and every client agent runs 0.6 or later; waiting for {}",
             older.agents.join(", ")
@@ -156,7 +156,7 @@ async fn wait_for_level(deps: &Deps) {
             tracing::warn!("{reason}");
         }
         // After the timeout, the loop refreshes the list of outdated agents.
-        let _ = tokio::time::timeout(CLEANUP_INTERVAL, deps.levels.until(ALERTS)).await;
+        let _ = tokio::time::timeout(CLEANUP_INTERVAL, deps.levels.wait_for_level(ALERTS)).await;
     }
     deps.notifiers.activity().blocked = None;
 }

@@ -91,7 +91,7 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
     if stored.any(|stored| PluginVersion { publish_index: 0, ..stored.clone() } == version) {
         return Ok(());
     }
-    let have = deps.store.read(|state| state.plugin_files.get(&digest).map_or(0, |file| file.have()));
+    let have = deps.store.read(|state| state.plugin_files.get(&digest).map_or(0, |file| file.uploaded_bytes()));
     for offset in (have..size.min(FILE_BYTES_MAX)).step_by(CHUNK_BYTES as usize) {
         let call = Call::get(format!("/v1/plugin/chunk/{digest}")).with("offset", offset.to_string());
         let response = get(deps, &rule.datacenter, &call).await.map_err(CopyError::Failed)?;

@@ -39,7 +39,7 @@ impl RpcResponse {
     ///
     /// # Errors
     /// The message cannot be decoded. The peer may have processed the request.
-    pub fn open(&self) -> Result<(ReplyHead<'_>, Bytes), CallError> {
+    pub fn head_and_payload(&self) -> Result<(ReplyHead<'_>, Bytes), CallError> {
         let (head, payload) = frame::open(&self.message).map_err(|error| CallError::Lost(error.to_string()))?;
         Ok((head, self.message.slice_ref(payload)))
     }
@@ -48,8 +48,8 @@ impl RpcResponse {
     ///
     /// # Errors
     /// [`CallError::Refused`], or [`CallError::Lost`] for any other response type.
-    pub fn done(&self) -> Result<Bytes, CallError> {
-        match self.open()? {
+    pub fn success_payload(&self) -> Result<Bytes, CallError> {
+        match self.head_and_payload()? {
             (ReplyHead::Done, payload) => Ok(payload),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
             (ReplyHead::Http { .. } | ReplyHead::Dns(_), _) => {
@@ -112,7 +112,7 @@ impl ClientConnection {
         self.places.acquire().await.expect("the semaphore is never closed").forget();
         let mut asked = InFlightRequest { calling: self.clone(), id: 0, is_over: true };
         let (sender, answer) = oneshot::channel();
-        asked.id = self.shared.link.with(|state| state.enqueue_request(head, payload, sender))?;
+        asked.id = self.shared.link.with_state(|state| state.enqueue_request(head, payload, sender))?;
         asked.is_over = false;
         let answer = answer.await.unwrap_or_else(|_| Err(CallError::Lost("the RPC connection was closed".to_owned())));
         asked.is_over = !matches!(answer, Ok(RpcResponse { pieces: Some(_), .. }));
@@ -126,7 +126,7 @@ impl ClientConnection {
 
 impl Drop for ClientConnection {
     fn drop(&mut self) {
-        self.shared.link.with(State::<Calls>::close);
+        self.shared.link.with_state(State::<Calls>::close);
     }
 }
 
@@ -149,14 +149,14 @@ impl State<Calls> {
         self.side.last_id += 1;
         let id = self.side.last_id;
         self.side.waiting.insert(id, PendingCall::Answer(sender, self.out.batch_count()));
-        self.out.message(Kind::Whole, id, head, payload);
+        self.out.queue_message(Kind::Whole, id, head, payload);
         Ok(id)
     }
 
     fn remove_pending(&mut self, id: u64) -> Option<PendingCall> {
         let waiting = self.side.waiting.remove(&id);
         if self.side.is_closing && self.side.waiting.is_empty() {
-            self.out.end();
+            self.out.close_when_drained();
         }
         waiting
     }
@@ -164,7 +164,7 @@ impl State<Calls> {
     /// Cancels a call.
     fn cancel_call(&mut self, id: u64) {
         if self.remove_pending(id).is_some() && self.out.withdraw(id) != CancelOutcome::Unsent {
-            self.out.frame(Kind::Cancel, id, &[]);
+            self.out.queue_frame(Kind::Cancel, id, &[]);
         }
     }
 
@@ -172,7 +172,7 @@ impl State<Calls> {
     fn close(&mut self) {
         self.side.is_closing = true;
         if self.side.waiting.is_empty() {
-            self.out.end();
+            self.out.close_when_drained();
         }
     }
 
@@ -207,7 +207,7 @@ struct InFlightRequest {
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
         if !self.is_over {
-            self.calling.shared.link.with(|state| state.cancel_call(self.id));
+            self.calling.shared.link.with_state(|state| state.cancel_call(self.id));
         }
         self.calling.places.add_permits(1);
     }
@@ -231,7 +231,7 @@ impl ChunkStream {
     pub async fn next(&mut self) -> Option<Bytes> {
         let piece = self.receiver.recv().await?;
         if let Some(asked) = &self.asked {
-            asked.calling.shared.link.with(|state| state.out.frame(Kind::Credit, asked.id, &[]));
+            asked.calling.shared.link.with_state(|state| state.out.queue_frame(Kind::Credit, asked.id, &[]));
         }
         Some(piece)
     }
@@ -243,7 +243,7 @@ async fn drive_connection(shared: Arc<Shared>, stream: Box<dyn Stream>) {
     let ended = shared.link.run(stream, &mut side).await;
     shared.is_closed.store(true, Ordering::Release);
     let why = ended.err().map_or_else(|| "the RPC connection was closed".to_owned(), |error| error.to_string());
-    for (sender, error) in shared.link.with(|state| state.end(&why)) {
+    for (sender, error) in shared.link.with_state(|state| state.end(&why)) {
         // The caller may have dropped the receiver.
         let _ = sender.send(Err(error));
     }
@@ -274,10 +274,10 @@ impl Side for ClientSide {
             Kind::More => self.on_more_frame(id, body)?,
             Kind::Stream => self.on_stream_frame(id, body),
             Kind::Chunk => self.on_chunk_frame(id, body)?,
-            Kind::End => drop(self.shared.link.with(|state| state.remove_pending(id))),
+            Kind::End => drop(self.shared.link.with_state(|state| state.remove_pending(id))),
             Kind::Closing => {
                 self.shared.is_closed.store(true, Ordering::Release);
-                self.shared.link.with(State::<Calls>::close);
+                self.shared.link.with_state(State::<Calls>::close);
             }
             Kind::Unprocessed => {
                 self.complete_call(id, Err(CallError::NotSent("the server is shutting down".to_owned())))
@@ -294,7 +294,7 @@ impl Side for ClientSide {
 
 impl ClientSide {
     fn complete_call(&self, id: u64, answer: Result<RpcResponse, CallError>) {
-        if let Some(PendingCall::Answer(sender, _)) = self.shared.link.with(|state| state.remove_pending(id)) {
+        if let Some(PendingCall::Answer(sender, _)) = self.shared.link.with_state(|state| state.remove_pending(id)) {
             // The caller may have dropped the receiver.
             let _ = sender.send(answer);
         }
@@ -302,7 +302,7 @@ impl ClientSide {
 
     fn on_begin_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
         let partial = PartialMessage::begin(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?;
-        self.shared.link.with(|state| {
+        self.shared.link.with_state(|state| {
             if let Some(PendingCall::Answer(sender, _)) = state.side.waiting.remove(&id) {
                 state.side.waiting.insert(id, PendingCall::Rest(sender, partial));
             }
@@ -311,7 +311,7 @@ impl ClientSide {
     }
 
     fn on_more_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
-        let whole = self.shared.link.with(|state| {
+        let whole = self.shared.link.with_state(|state| {
             let Some(PendingCall::Rest(_, partial)) = state.side.waiting.get_mut(&id) else { return Ok(None) };
             partial.add(body)?;
             Ok(if partial.is_whole() { state.remove_pending(id) } else { None })
@@ -325,7 +325,7 @@ impl ClientSide {
 
     fn on_stream_frame(&self, id: u64, body: &[u8]) {
         let (pieces, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT_MAX);
-        let waiting = self.shared.link.with(|state| match state.side.waiting.remove(&id) {
+        let waiting = self.shared.link.with_state(|state| match state.side.waiting.remove(&id) {
             Some(PendingCall::Answer(sender, _)) => {
                 state.side.waiting.insert(id, PendingCall::Pieces(pieces));
                 Some(sender)
@@ -340,7 +340,7 @@ impl ClientSide {
     }
 
     fn on_chunk_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
-        let full = self.shared.link.with(|state| match state.side.waiting.get(&id) {
+        let full = self.shared.link.with_state(|state| match state.side.waiting.get(&id) {
             Some(PendingCall::Pieces(sender)) => {
                 matches!(sender.try_send(Bytes::copy_from_slice(body)), Err(TrySendError::Full(_)))
             }
@@ -377,7 +377,7 @@ mod tests {
         // Once the first bytes arrive, the first request is being written.
         there.read_exact(&mut [0; 9]).await.unwrap();
         let (short, long) = (ask(10), ask(100_000));
-        while calling.shared.link.with(|state| state.side.waiting.len()) < 3 {
+        while calling.shared.link.with_state(|state| state.side.waiting.len()) < 3 {
             tokio::task::yield_now().await;
         }
 

@@ -37,12 +37,12 @@ impl<'a> HttpHead<'a> {
             agent: request.agent.as_deref().unwrap_or(agent),
             peer: request.peer,
         }
-        .traced()
+        .with_request_id()
     }
 
     /// Appends the ID of the current request, if there is one, to the URI as a fragment. URI parsers drop the fragment,
     /// so older agents ignore the ID.
-    pub fn traced(self) -> Self {
+    pub fn with_request_id(self) -> Self {
         match RequestId::current() {
             Some(id) => HttpHead { uri: format!("{}#{id}", self.uri).into(), ..self },
             None => self,
@@ -95,7 +95,7 @@ impl Pool {
         tracing::debug!(server = %to, "forwarding to a server");
         let mut answer = self.call(to, Lane::Requests, head, body).await?;
         let pieces = answer.pieces.take();
-        let (status, headers, body) = match answer.open()? {
+        let (status, headers, body) = match answer.head_and_payload()? {
             (ReplyHead::Http { status, headers }, body) => (status, header_map(&headers, answer.message()), body),
             (ReplyHead::Refused(why), _) => return Err(CallError::Refused(why.into_owned())),
             (ReplyHead::Done | ReplyHead::Dns(_), _) => {
@@ -128,7 +128,7 @@ impl Pool {
         let head = if token.is_empty() { Head::Dns(head) } else { Head::DnsAs(token, head) };
         tracing::debug!(server = %to, "forwarding to a server");
         let answer = self.call(to, Lane::Requests, &head, packet).await?;
-        match answer.open()? {
+        match answer.head_and_payload()? {
             (ReplyHead::Dns(_), packet) if packet.len() > MESSAGE_BYTES_MAX => {
                 Err(CallError::Lost("the server's response exceeds the maximum DNS message size".to_owned()))
             }

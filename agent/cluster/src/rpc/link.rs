@@ -114,7 +114,7 @@ impl SendQueue {
     }
 
     /// Queues a message: as one frame if it fits, or else as frames interleaved with other messages.
-    pub fn message<T: Serialize>(&mut self, kind: Kind, id: u64, head: &T, payload: Bytes) {
+    pub fn queue_message<T: Serialize>(&mut self, kind: Kind, id: u64, head: &T, payload: Bytes) {
         let begin = self.small.len();
         self.small.extend_from_slice(&[0; HEADER_BYTES]);
         let encoded = postcard::to_extend(head, std::mem::take(&mut self.small));
@@ -132,18 +132,18 @@ impl SendQueue {
     }
 
     /// Queues a raw frame.
-    pub fn frame(&mut self, kind: Kind, id: u64, body: &[u8]) {
+    pub fn queue_frame(&mut self, kind: Kind, id: u64, body: &[u8]) {
         self.small.extend_from_slice(&wire::header(kind, id, body.len()));
         self.small.extend_from_slice(body);
     }
 
     /// Queues a pong. One pong answers all outstanding pings.
-    pub fn pong(&mut self) {
+    pub fn queue_pong(&mut self) {
         self.is_pong_due = true;
     }
 
     /// Closes the connection once the queue is drained.
-    pub fn end(&mut self) {
+    pub fn close_when_drained(&mut self) {
         self.is_last = true;
     }
 
@@ -172,7 +172,7 @@ impl SendQueue {
     /// Moves the next data to send into `batch`, reusing its buffers.
     fn take(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_pong_due) {
-            self.frame(Kind::Pong, 0, &[]);
+            self.queue_frame(Kind::Pong, 0, &[]);
         }
         batch.small.clear();
         batch.small.shrink_to(RETAINED_BUFFER_BYTES);
@@ -247,7 +247,7 @@ impl<T: Send> Link<T> {
     }
 
     /// Updates the state, and wakes the writer if the writer has work.
-    pub fn with<R>(&self, change: impl FnOnce(&mut State<T>) -> R) -> R {
+    pub fn with_state<R>(&self, change: impl FnOnce(&mut State<T>) -> R) -> R {
         let (result, writer) = {
             let mut state = self.lock();
             let result = change(&mut state);
@@ -378,7 +378,7 @@ impl<T: Send> Link<T> {
             while let Some((frame, size)) = wire::parse(&buffer[read..], side.body_max())? {
                 read += size;
                 match frame.kind {
-                    Kind::Ping => self.with(|state| state.out.pong()),
+                    Kind::Ping => self.with_state(|state| state.out.queue_pong()),
                     Kind::Pong => {}
                     _ => side.receive(frame).await?,
                 }
@@ -400,7 +400,7 @@ impl<T: Send> Link<T> {
                 state.out.heard_at == heard_at && !state.out.is_paused
             };
             if is_silent() {
-                self.with(|state| state.out.frame(Kind::Ping, 0, &[]));
+                self.with_state(|state| state.out.queue_frame(Kind::Ping, 0, &[]));
             }
             // If the peer has sent data in the meantime, restart the idle timer.
             if self.lock().out.heard_at == heard_at {

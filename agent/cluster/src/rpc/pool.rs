@@ -79,7 +79,7 @@ pub enum CallError {
 pub async fn enroll(stream: Box<dyn Stream>, request: Bytes) -> Result<Bytes, CallError> {
     let calling = ClientConnection::start(stream);
     match timeout(ENROLL_TIMEOUT, calling.call(&Head::Enroll, request)).await {
-        Ok(answer) => answer?.done(),
+        Ok(answer) => answer?.success_payload(),
         Err(_) => Err(CallError::Lost("timed out".to_owned())),
     }
 }
@@ -113,7 +113,7 @@ struct InFlightGuard<'a>(&'a AtomicUsize);
 
 impl Peer {
     /// Selects the connection for a message. For the request lane, also returns the in-flight guard.
-    fn choose(&self, lane: Lane) -> (&ConnectionSlot, Option<InFlightGuard<'_>>) {
+    fn choose_connection(&self, lane: Lane) -> (&ConnectionSlot, Option<InFlightGuard<'_>>) {
         match lane {
             Lane::Urgent => (&self.lines[0], None),
             Lane::Bulk => (&self.lines[1], None),
@@ -193,7 +193,7 @@ impl Pool {
             return Err(CallError::NotSent(format!("the request exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")));
         }
         let peer = self.peer(to);
-        let (line, _waiting) = peer.choose(lane);
+        let (line, _waiting) = peer.choose_connection(lane);
         let open = self.get_or_connect(&peer, to, line).await.map_err(CallError::NotSent)?;
         let mut answer = open.call(head, payload.clone()).await;
         if matches!(answer, Err(CallError::NotSent(_)))
@@ -207,7 +207,7 @@ impl Pool {
         match &answer {
             Ok(_) if peer.is_told.load(Ordering::Relaxed) => peer.is_told.store(false, Ordering::Relaxed),
             Ok(_) => {}
-            Err(error) => self.failed(&peer, to, error),
+            Err(error) => self.record_failed_call(&peer, to, error),
         }
         answer
     }
@@ -223,7 +223,7 @@ impl Pool {
         head: &Head<'_>,
         payload: Bytes,
     ) -> Result<Bytes, CallError> {
-        self.call(to, lane, head, payload).await?.done()
+        self.call(to, lane, head, payload).await?.success_payload()
     }
 
     /// The TLS configuration of the pool's connections.
@@ -247,7 +247,7 @@ impl Pool {
     }
 
     /// Counts a failed call to a peer. Of consecutive failures, only the first is logged.
-    fn failed(&self, peer: &Peer, to: SocketAddr, why: &dyn fmt::Display) {
+    fn record_failed_call(&self, peer: &Peer, to: SocketAddr, why: &dyn fmt::Display) {
         if let Some(metrics) = &self.metrics {
             metrics.count(Counter::RpcUnanswered);
         }
@@ -286,7 +286,7 @@ impl Pool {
                 opening.failures += 1;
                 opening.not_before = Some(Instant::now() + pause);
                 opening.why.clone_from(&why);
-                self.failed(peer, to, &why);
+                self.record_failed_call(peer, to, &why);
                 Err(why)
             }
         }
@@ -308,7 +308,7 @@ impl Pool {
         let changes = self.identity.tls.changes();
         let calling = ClientConnection::start(self.dial(to).await?);
         let answer = calling.call(&Head::Hello(self.hello()), Bytes::new()).await.map_err(|error| error.to_string())?;
-        match answer.open().map_err(|error| error.to_string())? {
+        match answer.head_and_payload().map_err(|error| error.to_string())? {
             (ReplyHead::Done, _) => Ok(OpenConnection { calling, changes }),
             (ReplyHead::Refused(why), _) => Err(why.into_owned()),
             (ReplyHead::Http { .. } | ReplyHead::Dns(_), _) => {
@@ -326,12 +326,12 @@ mod tests {
     fn a_second_request_connection_is_used_only_under_load() {
         let peer = Peer::default();
         let is_second = |choice: &(&ConnectionSlot, Option<InFlightGuard<'_>>)| std::ptr::eq(choice.0, &peer.lines[3]);
-        let few: Vec<_> = (0..=SECOND_CONNECTION_THRESHOLD).map(|_| peer.choose(Lane::Requests)).collect();
+        let few: Vec<_> = (0..=SECOND_CONNECTION_THRESHOLD).map(|_| peer.choose_connection(Lane::Requests)).collect();
         assert!(!few.iter().any(is_second));
-        let many: Vec<_> = (0..100).map(|_| peer.choose(Lane::Requests)).collect();
+        let many: Vec<_> = (0..100).map(|_| peer.choose_connection(Lane::Requests)).collect();
         assert!(many.iter().filter(|choice| is_second(choice)).count() > 40);
         drop((few, many));
-        assert!(!is_second(&peer.choose(Lane::Requests)));
-        assert!(peer.choose(Lane::Urgent).1.is_none());
+        assert!(!is_second(&peer.choose_connection(Lane::Requests)));
+        assert!(peer.choose_connection(Lane::Urgent).1.is_none());
     }
 }

@@ -199,7 +199,7 @@ pub(super) enum Reply {
 }
 
 /// An in-flight request.
-pub(super) enum Work {
+pub(super) enum PendingResponse {
     /// A completed request.
     Ready(Option<Reply>),
     /// A Raft message.
@@ -224,23 +224,23 @@ pub(super) enum Work {
     Dns(BoxFuture<'static, Result<DnsAnswer, String>>),
 }
 
-impl Work {
+impl PendingResponse {
     /// Whether the request may change state, in which case the caller needs its outcome.
     pub(super) fn writes(&self) -> bool {
         match self {
-            Work::Ready(_) | Work::Dns(_) => false,
-            Work::Raft(_) | Work::Enroll(_) => true,
-            Work::Http { writes, .. } | Work::Catalog { writes, .. } => *writes,
+            PendingResponse::Ready(_) | PendingResponse::Dns(_) => false,
+            PendingResponse::Raft(_) | PendingResponse::Enroll(_) => true,
+            PendingResponse::Http { writes, .. } | PendingResponse::Catalog { writes, .. } => *writes,
         }
     }
 
     /// Whether the request is aborted when the caller cancels it. Raft messages always run to completion.
     pub(super) fn is_cancelable(&self) -> bool {
-        !matches!(self, Work::Raft(_))
+        !matches!(self, PendingResponse::Raft(_))
     }
 }
 
-impl Future for Work {
+impl Future for PendingResponse {
     type Output = Reply;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reply> {
@@ -249,13 +249,17 @@ impl Future for Work {
             Err(why) => Reply::Refused(why),
         };
         match self.get_mut() {
-            Work::Ready(reply) => Poll::Ready(reply.take().expect("the future is not polled after completion")),
-            Work::Raft(work) => {
+            PendingResponse::Ready(reply) => {
+                Poll::Ready(reply.take().expect("the future is not polled after completion"))
+            }
+            PendingResponse::Raft(work) => {
                 work.as_mut().poll(context).map(|answer| done(answer.map_err(|refused| refused.to_string())))
             }
-            Work::Http { response, .. } => response.as_mut().poll(context).map(Reply::Http),
-            Work::Catalog { answer: work, .. } | Work::Enroll(work) => work.as_mut().poll(context).map(done),
-            Work::Dns(work) => work.as_mut().poll(context).map(|answer| match answer {
+            PendingResponse::Http { response, .. } => response.as_mut().poll(context).map(Reply::Http),
+            PendingResponse::Catalog { answer: work, .. } | PendingResponse::Enroll(work) => {
+                work.as_mut().poll(context).map(done)
+            }
+            PendingResponse::Dns(work) => work.as_mut().poll(context).map(|answer| match answer {
                 Ok(DnsAnswer { head, packet }) => Reply::Whole(ReplyHead::Dns(head), packet),
                 Err(why) => Reply::Refused(why),
             }),
@@ -292,7 +296,7 @@ pub async fn serve(
         // From now on, callers are notified that new requests were not processed, and try another server.
         closing.send_replace(true);
     };
-    accept::connections(listener, "an rpc connection", admit, stop, DRAIN_MAX).await;
+    accept::accept_connections(listener, "an rpc connection", admit, stop, DRAIN_MAX).await;
 }
 
 async fn connection(
@@ -334,7 +338,7 @@ async fn connection(
         }
     };
     let mut is_anonymous = std::pin::pin!(is_anonymous);
-    let (mut is_stopping, mut writes) = (closing.clone(), link.with(|state| state.side.writes()));
+    let (mut is_stopping, mut writes) = (closing.clone(), link.with_state(|state| state.side.writes()));
     let drained = async {
         // An error means that the server has stopped, which also ends this connection.
         let _ = is_stopping.wait_for(|closing| *closing).await;
@@ -361,19 +365,19 @@ async fn connection(
             Ok(_) = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
             () = &mut drained, if !is_drained => {
                 is_drained = true;
-                link.with(|state| state.end());
+                link.with_state(|state| state.end());
             }
             // Close gracefully, so that the next connection uses the new certificates.
             () = certificates.next(), if !is_closing => is_closing = true,
         }
-        link.with(|state| state.close());
+        link.with_state(|state| state.close());
     }
 }
 
 impl RequestHandler {
-    fn catalog(&self, caller: &Caller, token: &str, head: CatalogHead, payload: Bytes) -> Work {
+    fn catalog(&self, caller: &Caller, token: &str, head: CatalogHead, payload: Bytes) -> PendingResponse {
         let writes = matches!(head, CatalogHead::Write);
-        Work::Catalog { writes, answer: self.serve.catalog(caller.who.get(), token, head, payload) }
+        PendingResponse::Catalog { writes, answer: self.serve.catalog(caller.who.get(), token, head, payload) }
     }
 
     /// Counts and logs a rejection. Each combination of host and reason is logged only once, because rejected callers
@@ -392,8 +396,8 @@ impl RequestHandler {
     }
 
     /// Starts processing a request.
-    pub(super) fn work(&self, caller: &Caller, head: Head<'_>, payload: Bytes) -> Work {
-        let refused = |why| Work::Ready(Some(Reply::Refused(why)));
+    pub(super) fn dispatch_request(&self, caller: &Caller, head: Head<'_>, payload: Bytes) -> PendingResponse {
+        let refused = |why| PendingResponse::Ready(Some(Reply::Refused(why)));
         match (&head, caller.is_known()) {
             (Head::Hello(_), true) => {
                 return refused("the calling agent sent a second handshake on the same RPC connection".to_owned());
@@ -422,38 +426,38 @@ impl RequestHandler {
         if let (Some(who), Some(asks)) = (caller.who.get(), asks)
             && !is_rpc_authorized(who, asks, &self.identity.datacenter)
         {
-            return refused(not_allowed(who));
+            return refused(unauthorized_caller_error(who));
         }
         match head {
-            Head::Hello(hello) => match self.check(&hello, &caller.proof) {
+            Head::Hello(hello) => match self.check_handshake(&hello, &caller.proof) {
                 Ok(who) => {
                     if let Some(who) = who {
                         // A connection has only one handshake.
                         let _ = caller.who.set(who);
                     }
                     caller.is_known.store(true, Ordering::Release);
-                    Work::Ready(Some(Reply::Whole(ReplyHead::Done, Bytes::new())))
+                    PendingResponse::Ready(Some(Reply::Whole(ReplyHead::Done, Bytes::new())))
                 }
                 Err(why) => refused(why),
             },
-            Head::Raft(rpc) => Work::Raft(self.serve.raft(rpc, payload)),
+            Head::Raft(rpc) => PendingResponse::Raft(self.serve.raft(rpc, payload)),
             Head::Http(head) => {
                 let writes = !matches!(head.method, "GET" | "HEAD");
-                Work::Http { writes, response: self.serve.http(head, payload) }
+                PendingResponse::Http { writes, response: self.serve.http(head, payload) }
             }
             Head::Catalog(head) => self.catalog(caller, "", head, payload),
             Head::CatalogAs(token, head) => self.catalog(caller, token, head, payload),
-            Head::Enroll => Work::Enroll(self.serve.enroll(payload)),
+            Head::Enroll => PendingResponse::Enroll(self.serve.enroll(payload)),
             Head::Dns(head) => self.dns("", &head, &payload),
             Head::DnsAs(token, head) => self.dns(token, &head, &payload),
         }
     }
 
-    fn dns(&self, token: &str, head: &DnsHead, payload: &Bytes) -> Work {
+    fn dns(&self, token: &str, head: &DnsHead, payload: &Bytes) -> PendingResponse {
         if let Some(asking) = self.serve.dns_remote(token, head, payload) {
-            return Work::Dns(asking);
+            return PendingResponse::Dns(asking);
         }
-        Work::Ready(Some(match self.serve.dns(token, head, payload) {
+        PendingResponse::Ready(Some(match self.serve.dns(token, head, payload) {
             Ok(DnsAnswer { head, packet }) => Reply::Whole(ReplyHead::Dns(head), packet),
             Err(why) => Reply::Refused(why),
         }))
@@ -461,7 +465,7 @@ impl RequestHandler {
 
     /// Validates a caller's handshake. The caller must be authorized at least to send queries. Returns the caller's
     /// identity if the TLS settings restrict callers by identity.
-    pub(super) fn check(&self, hello: &Hello, proof: &VerifiedNames) -> Result<Option<Principal>, String> {
+    pub(super) fn check_handshake(&self, hello: &Hello, proof: &VerifiedNames) -> Result<Option<Principal>, String> {
         let Hello { datacenter, node, cluster } = hello;
         let who = self.identity.tls.principal(proof);
         if who.is_some() && proof.names().is_none() {
@@ -475,7 +479,7 @@ impl RequestHandler {
             return Err(format!("agent {node} belongs to datacenter {datacenter}, but this server belongs to {ours}"));
         }
         if let Some(who) = who.as_ref().filter(|who| !is_rpc_authorized(who, RpcOperation::Query, ours)) {
-            return Err(not_allowed(who));
+            return Err(unauthorized_caller_error(who));
         }
         match (cluster, (self.identity.cluster)()) {
             (Some(theirs), Some(ours)) if *theirs != ours => Err(format!(
@@ -487,6 +491,6 @@ impl RequestHandler {
     }
 }
 
-fn not_allowed(who: &Principal) -> String {
+fn unauthorized_caller_error(who: &Principal) -> String {
     format!("the calling agent's certificate does not permit this request (the certificate identifies {who})")
 }

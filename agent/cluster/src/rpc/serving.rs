@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, Head, PAYLOAD_BYTES_MAX, ReplyHead};
 use super::link::{Link, SendQueue, Side, State};
-use super::server::{Caller, NO_HANDSHAKE_ERROR, Reply, RequestHandler, Work};
+use super::server::{Caller, NO_HANDSHAKE_ERROR, PendingResponse, Reply, RequestHandler};
 use super::wire::{BODY_BYTES_MAX, Frame, Kind, PartialMessage};
 
 /// The maximum number of concurrent requests on one connection. Most of them are blocking queries.
@@ -84,29 +84,29 @@ impl SharedTasks {
 impl State<SharedTasks> {
     /// Closes the connection once the queued responses are sent.
     pub fn end(&mut self) {
-        self.out.end();
+        self.out.close_when_drained();
     }
 
     /// Stops accepting requests, and sends a closing notice. The caller closes the connection once it has read the
     /// notice and has no pending calls. Closing the connection here would silently lose requests in transit.
     pub fn close(&mut self) {
         if !std::mem::replace(&mut self.side.is_closing, true) {
-            self.out.frame(Kind::Closing, 0, &[]);
+            self.out.queue_frame(Kind::Closing, 0, &[]);
         }
     }
 
     /// Removes a finished request. Returns the send queue for the response, or `None` if the request was canceled.
-    fn done(&mut self, id: u64) -> Option<&mut SendQueue> {
+    fn finish_request(&mut self, id: u64) -> Option<&mut SendQueue> {
         self.side.remove(id)?;
         Some(&mut self.out)
     }
 }
 
 /// Queues a complete response.
-fn put(out: &mut SendQueue, id: u64, reply: Result<(ReplyHead<'_>, Bytes), String>) {
+fn queue_response(out: &mut SendQueue, id: u64, reply: Result<(ReplyHead<'_>, Bytes), String>) {
     match reply {
-        Ok((head, payload)) => out.message(Kind::Whole, id, &head, payload),
-        Err(why) => out.message(Kind::Whole, id, &ReplyHead::Refused(why.into()), Bytes::new()),
+        Ok((head, payload)) => out.queue_message(Kind::Whole, id, &head, payload),
+        Err(why) => out.queue_message(Kind::Whole, id, &ReplyHead::Refused(why.into()), Bytes::new()),
     }
 }
 
@@ -130,7 +130,7 @@ pub(super) struct ServerConnection {
 
 impl Drop for ServerConnection {
     fn drop(&mut self) {
-        let running = self.link.with(|state| std::mem::take(&mut state.side.running));
+        let running = self.link.with_state(|state| std::mem::take(&mut state.side.running));
         running.into_values().filter_map(|running| running.abort).for_each(|abort| abort.abort());
     }
 }
@@ -149,7 +149,7 @@ impl Side for ServerConnection {
     async fn receive(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         let Frame { kind, id, body } = frame;
         if !self.partial.is_empty() {
-            self.drop_slow();
+            self.reject_slow_requests();
         }
         match kind {
             Kind::Whole => {
@@ -178,7 +178,7 @@ impl Side for ServerConnection {
                 }
             }
             Kind::Cancel => self.cancel(id),
-            Kind::Credit => self.credit(id)?,
+            Kind::Credit => self.grant_chunk_credit(id)?,
             Kind::Stream | Kind::Chunk | Kind::End | Kind::Closing | Kind::Unprocessed | Kind::Ping | Kind::Pong => {
                 return Err(FrameError::Damaged(format!(
                     "the client sent an unexpected type of RPC message ({kind:?})"
@@ -210,7 +210,7 @@ impl ServerConnection {
     }
 
     /// Rejects requests that take too long to arrive.
-    fn drop_slow(&mut self) {
+    fn reject_slow_requests(&mut self) {
         let now = Instant::now();
         if now < self.looked_at + SLOW_REQUEST_CHECK_INTERVAL {
             return;
@@ -223,9 +223,9 @@ impl ServerConnection {
 
     fn refuse(&self, id: u64, why: String) {
         self.handler.refuse(self.caller.peer, &why);
-        self.link.with(|state| put(&mut state.out, id, Err(why)));
+        self.link.with_state(|state| queue_response(&mut state.out, id, Err(why)));
         if !self.caller.is_known() {
-            self.link.with(|state| state.out.end());
+            self.link.with_state(|state| state.out.close_when_drained());
         }
     }
 
@@ -238,9 +238,9 @@ impl ServerConnection {
         whole: Option<&Bytes>,
         permit: OwnedSemaphorePermit,
     ) -> Result<(), FrameError> {
-        let is_full = self.link.with(|State { out, side }| match side {
+        let is_full = self.link.with_state(|State { out, side }| match side {
             SharedTasks { is_closing: true, .. } => {
-                out.frame(Kind::Unprocessed, id, &[]);
+                out.queue_frame(Kind::Unprocessed, id, &[]);
                 Ok(None)
             }
             SharedTasks { running, .. } if running.contains_key(&id) => Err(duplicate_id_error(id)),
@@ -261,7 +261,7 @@ impl ServerConnection {
             Err(_) => return self.refuse(id, NO_HANDSHAKE_ERROR.to_owned()),
         };
         let payload = whole.map_or_else(|| Bytes::copy_from_slice(payload), |whole| whole.slice_ref(payload));
-        let mut work = self.handler.work(&self.caller, head, payload);
+        let mut work = self.handler.dispatch_request(&self.caller, head, payload);
         match poll_fn(|context| Poll::Ready(Pin::new(&mut work).poll(context))).await {
             Poll::Ready(reply) => self.reply(id, reply),
             Poll::Pending => {
@@ -276,21 +276,23 @@ impl ServerConnection {
     fn reply(&self, id: u64, reply: Reply) {
         match reply {
             Reply::Refused(why) => self.refuse(id, why),
-            Reply::Whole(head, payload) => self.link.with(|state| put(&mut state.out, id, Ok((head, payload)))),
-            Reply::Http(Response { body: Content::Stream(_), .. }) => {
-                self.spawn_request(id, Work::Ready(Some(reply)), None);
+            Reply::Whole(head, payload) => {
+                self.link.with_state(|state| queue_response(&mut state.out, id, Ok((head, payload))))
             }
-            Reply::Http(response) => self.link.with(|state| put_http(&mut state.out, id, &response)),
+            Reply::Http(Response { body: Content::Stream(_), .. }) => {
+                self.spawn_request(id, PendingResponse::Ready(Some(reply)), None);
+            }
+            Reply::Http(response) => self.link.with_state(|state| queue_http_response(&mut state.out, id, &response)),
         }
     }
 
     /// Spawns a task to finish a pending request.
-    fn spawn_request(&self, id: u64, work: Work, permit: Option<OwnedSemaphorePermit>) {
+    fn spawn_request(&self, id: u64, work: PendingResponse, permit: Option<OwnedSemaphorePermit>) {
         let (may_end, writes) = (work.is_cancelable(), work.writes());
         let credit = may_end.then(|| Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX)));
         let (handler, caller, link) = (self.handler.clone(), self.caller.clone(), self.link.clone());
         let pieces_credit = credit.clone();
-        self.link.with(|state| {
+        self.link.with_state(|state| {
             // Spawn while holding the lock; otherwise the task could finish before it is registered.
             let task = tokio::spawn(async move {
                 finish(id, work, &handler, &caller, &link, pieces_credit).await;
@@ -304,7 +306,7 @@ impl ServerConnection {
     /// Handles the cancellation of a request.
     fn cancel(&mut self, id: u64) {
         self.partial.remove(&id);
-        let abort = self.link.with(|state| {
+        let abort = self.link.with_state(|state| {
             let may_end = state.side.running.get(&id).is_some_and(|running| running.abort.is_some());
             let running = if may_end { state.side.remove(id) } else { None };
             // Discard the unsent part of a large response.
@@ -317,8 +319,8 @@ impl ServerConnection {
     }
 
     /// Grants the credit for another chunk.
-    fn credit(&self, id: u64) -> Result<(), FrameError> {
-        self.link.with(|state| {
+    fn grant_chunk_credit(&self, id: u64) -> Result<(), FrameError> {
+        self.link.with_state(|state| {
             let credit = state.side.running.get(&id).and_then(|running| running.credit.as_ref());
             match credit {
                 Some(credit) if credit.available_permits() >= CHUNKS_IN_FLIGHT_MAX => Err(FrameError::Damaged(
@@ -339,25 +341,25 @@ fn duplicate_id_error(id: u64) -> FrameError {
     FrameError::Damaged(format!("received a duplicate RPC request (ID {id} is already in use)"))
 }
 
-fn put_http(out: &mut SendQueue, id: u64, response: &Response) {
+fn queue_http_response(out: &mut SendQueue, id: u64, response: &Response) {
     let Content::Whole(body) = &response.body else { return };
     let head = ReplyHead::Http { status: response.status.as_u16(), headers: headers(response) };
-    put(out, id, Ok((head, body.clone())));
+    queue_response(out, id, Ok((head, body.clone())));
 }
 
 /// Waits for a response and sends it.
 async fn finish(
     id: u64,
-    work: Work,
+    work: PendingResponse,
     handler: &RequestHandler,
     caller: &Caller,
     link: &Link<SharedTasks>,
     credit: Option<Arc<Semaphore>>,
 ) {
     let done = |reply: Result<(ReplyHead<'_>, Bytes), String>| {
-        link.with(|state| {
-            if let Some(out) = state.done(id) {
-                put(out, id, reply);
+        link.with_state(|state| {
+            if let Some(out) = state.finish_request(id) {
+                queue_response(out, id, reply);
             }
         });
     };
@@ -372,9 +374,9 @@ async fn finish(
                 let pieces = std::mem::take(pieces);
                 stream(id, link, &response, pieces, &credit).await;
             }
-            _ => link.with(|state| {
-                if let Some(out) = state.done(id) {
-                    put_http(out, id, &response);
+            _ => link.with_state(|state| {
+                if let Some(out) = state.finish_request(id) {
+                    queue_http_response(out, id, &response);
                 }
             }),
         },
@@ -387,9 +389,9 @@ async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut piec
     let is_long = headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum::<usize>() > CHUNK_BYTES_MAX;
     let head =
         ReplyHead::Http { status: response.status.as_u16(), headers: if is_long { Vec::new() } else { headers } };
-    link.with(|state| {
+    link.with_state(|state| {
         if state.side.running.contains_key(&id) {
-            state.out.message(Kind::Stream, id, &head, Bytes::new());
+            state.out.queue_message(Kind::Stream, id, &head, Bytes::new());
         }
     });
     drop(head);
@@ -397,16 +399,16 @@ async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut piec
         while !piece.is_empty() {
             let part = piece.split_to(piece.len().min(CHUNK_BYTES_MAX));
             credit.acquire().await.expect("the semaphore is never closed").forget();
-            link.with(|state| {
+            link.with_state(|state| {
                 if state.side.running.contains_key(&id) {
-                    state.out.frame(Kind::Chunk, id, &part);
+                    state.out.queue_frame(Kind::Chunk, id, &part);
                 }
             });
         }
     }
-    link.with(|state| {
-        if let Some(out) = state.done(id) {
-            out.frame(Kind::End, id, &[]);
+    link.with_state(|state| {
+        if let Some(out) = state.finish_request(id) {
+            out.queue_frame(Kind::End, id, &[]);
         }
     });
 }

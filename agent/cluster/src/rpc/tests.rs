@@ -117,7 +117,7 @@ async fn start(echo: Echo) -> (std::net::SocketAddr, Arc<Counts>) {
 }
 
 /// Starts a server with this identity. Returns its address and counters.
-async fn start_as(identity: PeerIdentity) -> (std::net::SocketAddr, Arc<Counts>) {
+async fn start_with_identity(identity: PeerIdentity) -> (std::net::SocketAddr, Arc<Counts>) {
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let listener = Env::real().network.listen(&any).await.unwrap();
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
@@ -297,7 +297,7 @@ impl RawConnection {
     }
 
     /// Opens a connection and completes the handshake.
-    async fn identified(address: std::net::SocketAddr) -> RawConnection {
+    async fn open_with_handshake(address: std::net::SocketAddr) -> RawConnection {
         let mut raw = RawConnection::open(address).await;
         raw.send(Kind::Whole, 1, &hello("x")).await;
         assert_eq!(raw.answer().await, Ok(1));
@@ -339,12 +339,13 @@ fn hello(node: &str) -> Vec<u8> {
     encode(&Head::Hello(Hello { datacenter: "dc1".to_owned(), node: node.to_owned(), cluster: None }))
 }
 
-const ANONYMOUS: &str = "the calling agent sent an RPC request before identifying itself in the RPC handshake";
+const MISSING_HANDSHAKE_MESSAGE: &str =
+    "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
 #[tokio::test]
 async fn frames_of_a_request_canceled_in_transit_are_ignored() {
     let (address, counts) = start(Echo::default()).await;
-    let mut raw = RawConnection::identified(address).await;
+    let mut raw = RawConnection::open_with_handshake(address).await;
     raw.send(Kind::Begin, 2, &[0, 1, 0, 1, 1]).await;
     raw.send(Kind::Cancel, 2, &[]).await;
     raw.send(Kind::More, 2, &[0; 100]).await;
@@ -362,7 +363,7 @@ async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
     let (stop, stopped) = oneshot::channel::<()>();
     let echo = Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() };
     let (address, _) = start_until(echo, async { drop(stopped.await) }).await;
-    let mut raw = RawConnection::identified(address).await;
+    let mut raw = RawConnection::open_with_handshake(address).await;
     raw.send(Kind::Whole, 2, &encode(&get("/"))).await;
     assert_eq!(raw.next().await.map(|(kind, id, _)| (kind, id)), Some((Kind::Stream, 2)));
 
@@ -379,7 +380,7 @@ async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
 async fn a_blocking_query_does_not_delay_server_shutdown() {
     let (stop, stopped) = oneshot::channel::<()>();
     let (address, counts) = start_until(Echo::default(), async { drop(stopped.await) }).await;
-    let mut raw = RawConnection::identified(address).await;
+    let mut raw = RawConnection::open_with_handshake(address).await;
     let before = counts.served.load(Ordering::Relaxed);
     raw.send(Kind::Whole, 2, &encode(&Head::Catalog(CatalogHead::Read { node: "n".to_owned(), past: 1 }))).await;
     while counts.served.load(Ordering::Relaxed) == before {
@@ -395,7 +396,7 @@ async fn a_blocking_query_does_not_delay_server_shutdown() {
 async fn an_unread_stream_does_not_block_other_requests() {
     let (sender, pieces) = mpsc::channel(1);
     let (address, _) = start(Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() }).await;
-    let mut raw = RawConnection::identified(address).await;
+    let mut raw = RawConnection::open_with_handshake(address).await;
     raw.send(Kind::Whole, 2, &encode(&get("/"))).await;
     let sent = tokio::spawn(async move {
         for _ in 0..2 * CHUNKS_IN_FLIGHT_MAX {
@@ -442,7 +443,7 @@ async fn canceling_many_queries_does_not_affect_the_remaining_queries() {
 }
 
 /// Starts a server on its own thread, which stalls while it handles a request to `/stalls`.
-fn start_that_stalls() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>, oneshot::Receiver<()>) {
+fn start_stalling_server() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>, oneshot::Receiver<()>) {
     let (go_on, stall) = std::sync::mpsc::channel();
     let (stalled, stalls) = oneshot::channel();
     let (tell, told) = std::sync::mpsc::channel();
@@ -459,7 +460,7 @@ fn start_that_stalls() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>, on
 
 #[tokio::test]
 async fn canceling_queries_during_a_server_stall_does_not_affect_the_remaining_queries() {
-    let (address, go_on, stalls) = start_that_stalls();
+    let (address, go_on, stalls) = start_stalling_server();
     let pool = pool();
     let ask = |uri: &'static str| {
         let pool = pool.clone();

@@ -147,7 +147,7 @@ async fn serve_tunnel(
 ) -> io::Result<()> {
     let question = timeout_at(deadline, read(&mut *stream)).await??;
     let TunnelRequest { hello, place, proxy } = postcard::from_bytes(&question).map_err(io::Error::other)?;
-    let opened = match handler.check(&hello, proof) {
+    let opened = match handler.check_handshake(&hello, proof) {
         Ok(_) => handler.serve.tunnel(place, proxy).await,
         Err(why) => Err(why),
     };

@@ -23,7 +23,7 @@ use agent_core::Instant;
 use agent_core::digest::Digest;
 use agent_core::state::tables::{Index, UnixMs};
 use agent_core::subscription::Subject;
-use agent_core::subscription::status::{Decision, Link, Query, Status};
+use agent_core::subscription::status::{Decision, Query, Status, SubscriptionState};
 use agent_core::subscription::view::View;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics};
@@ -110,7 +110,7 @@ impl Contents {
 }
 
 /// The contents of a view at one moment.
-pub struct Reading {
+pub struct ViewSnapshot {
     /// The contents.
     pub contents: Arc<Contents>,
     /// For how long the contents may have missed changes; `None` if the contents are current.
@@ -136,7 +136,7 @@ impl Slot {
     }
 
     fn is_polling(&self) -> bool {
-        !matches!(self.status.link, Link::Idle | Link::Rejected)
+        !matches!(self.status.link, SubscriptionState::Idle | SubscriptionState::Rejected)
     }
 
     fn bytes(&self) -> usize {
@@ -177,7 +177,7 @@ impl Table {
         oldest.map(|key| self.remove(&key)).is_some()
     }
 
-    fn has_room_to_poll(&mut self, datacenter: &str) -> bool {
+    fn has_subscription_capacity(&mut self, datacenter: &str) -> bool {
         let competes = |key: &ViewKey, slot: &Slot| key.datacenter == datacenter && slot.is_polling();
         datacenter.is_empty()
             || self.slots.iter().filter(|(key, slot)| competes(key, slot)).count() < REMOTE_SUBSCRIPTIONS_MAX
@@ -233,7 +233,9 @@ impl Views {
         let known = table.slots.get_key_value(&key).map(|(key, slot)| (Arc::clone(key), slot.status.link));
         let (key, link) = known.map_or_else(|| (Arc::new(key), None), |(key, link)| (key, Some(link)));
         let start = |changed: &Arc<Notify>| Poller::spawn(self, &key, changed, upstream);
-        if matches!(link, None | Some(Link::Idle)) && (table.is_closed || !table.has_room_to_poll(&key.datacenter)) {
+        if matches!(link, None | Some(SubscriptionState::Idle))
+            && (table.is_closed || !table.has_subscription_capacity(&key.datacenter))
+        {
             return None;
         }
         if link.is_none() {
@@ -245,30 +247,30 @@ impl Views {
             table.slots.insert(Arc::clone(&key), slot);
         }
         let slot = table.slots.get_mut(&*key)?;
-        if link == Some(Link::Idle) {
+        if link == Some(SubscriptionState::Idle) {
             std::mem::replace(&mut slot.task, start(&slot.changed)).abort();
-            slot.status.link = Link::Connecting;
+            slot.status.link = SubscriptionState::Connecting;
         }
         let (changed, connect_grace) = (Arc::clone(&slot.changed), upstream.timing().connect_grace);
         Some(Subscription { views: Arc::clone(self), key, changed, connect_grace })
     }
 
     /// The contents of a view, however old, without counting as a use.
-    pub fn peek(&self, key: &ViewKey) -> Option<Reading> {
+    pub fn peek(&self, key: &ViewKey) -> Option<ViewSnapshot> {
         self.read(self.table().slots.get(key)?)
     }
 
-    fn read(&self, slot: &Slot) -> Option<Reading> {
+    fn read(&self, slot: &Slot) -> Option<ViewSnapshot> {
         let is_valid = |contents: &Arc<Contents>| contents.expires_ms.is_none_or(|ms| self.env.clock.wall_ms() < ms);
-        let outdated = (slot.status.link != Link::Live).then(|| slot.status.age(self.env.now()));
-        Some(Reading { contents: slot.contents.clone().filter(is_valid)?, outdated })
+        let outdated = (slot.status.link != SubscriptionState::Live).then(|| slot.status.age(self.env.now()));
+        Some(ViewSnapshot { contents: slot.contents.clone().filter(is_valid)?, outdated })
     }
 
     /// Evicts the views of a token that is no longer valid. `datacenter` is as in [`ViewKey`].
     pub fn evict_token(&self, datacenter: &str, token: &str) {
         let is_affected = |key: &ViewKey| key.token == token && key.datacenter == datacenter;
         // A rejected view is kept, because its presence delays the next subscription attempt.
-        self.table().retain(|key, slot| !is_affected(key) || slot.status.link == Link::Rejected);
+        self.table().retain(|key, slot| !is_affected(key) || slot.status.link == SubscriptionState::Rejected);
     }
 
     /// Evicts all views. Blocking queries that were waiting on the views are forwarded instead.
@@ -285,11 +287,12 @@ impl Views {
     /// The current statistics of the views.
     pub fn stats(&self) -> ViewStats {
         let table = self.table();
-        let count = |links: &[Link]| table.slots.values().filter(|slot| links.contains(&slot.status.link)).count();
+        let count =
+            |links: &[SubscriptionState]| table.slots.values().filter(|slot| links.contains(&slot.status.link)).count();
         ViewStats {
-            live: count(&[Link::Live]),
-            disconnected: count(&[Link::Connecting, Link::Down]),
-            idle: count(&[Link::Idle]),
+            live: count(&[SubscriptionState::Live]),
+            disconnected: count(&[SubscriptionState::Connecting, SubscriptionState::Down]),
+            idle: count(&[SubscriptionState::Idle]),
             bytes: table.bytes,
             received_bytes: self.received_bytes.load(Ordering::Relaxed),
         }
@@ -310,7 +313,7 @@ impl Subscription {
     }
 
     /// The contents, if they are current.
-    pub fn current(&self) -> Option<Arc<Contents>> {
+    pub fn current_contents(&self) -> Option<Arc<Contents>> {
         let reading = self.slot(|slot| self.views.read(slot))??;
         reading.outdated.is_none().then_some(reading.contents)
     }
@@ -327,14 +330,20 @@ impl Subscription {
 
     /// Waits until the view can answer a query for an index above `index`, the token's permissions change, or the
     /// `deadline` passes. Returns `None` if the query must be forwarded.
-    pub async fn wait(&self, index: Index, deadline: tokio::time::Instant, accepts_outdated: bool) -> Option<Reading> {
+    pub async fn wait(
+        &self,
+        index: Index,
+        deadline: tokio::time::Instant,
+        accepts_outdated: bool,
+    ) -> Option<ViewSnapshot> {
         let (mut permissions, mut grace_ends) = (None, None);
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
             let (status, reading) = self.slot(|slot| (slot.status, self.views.read(slot)))?;
             let now = tokio::time::Instant::now();
-            grace_ends = (status.link == Link::Connecting).then(|| grace_ends.unwrap_or(now + self.connect_grace));
+            grace_ends =
+                (status.link == SubscriptionState::Connecting).then(|| grace_ends.unwrap_or(now + self.connect_grace));
             let current = reading.as_ref().map(|reading| reading.contents.permissions());
             let is_rebuilt = current.is_some_and(|current| *permissions.get_or_insert(current) != current);
             let is_due = now >= deadline;

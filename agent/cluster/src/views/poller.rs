@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_core::backoff::{Backoff, jittered};
 use agent_core::subscription::cache_control::CACHE_TTL;
-use agent_core::subscription::status::Link;
+use agent_core::subscription::status::SubscriptionState;
 use agent_core::subscription::view::{UpdateError, View};
 use agent_core::subscription::{Base, Poll, Subject};
 use agent_http::message::authorize::Authorizer;
@@ -58,7 +58,7 @@ impl Poller {
         table.slots.get_mut(&*self.key).filter(|slot| Arc::as_ptr(&slot.changed) == self.slot.as_ptr())
     }
 
-    fn change<T>(&self, act: impl FnOnce(&mut Slot, agent_core::Instant) -> T) -> Option<T> {
+    fn update_slot<T>(&self, act: impl FnOnce(&mut Slot, agent_core::Instant) -> T) -> Option<T> {
         self.slot(&mut self.views.table()).map(|slot| act(slot, self.views.env.now()))
     }
 
@@ -84,7 +84,7 @@ impl Poller {
             }
             remaining
         };
-        while let Some(remaining) = self.change(remaining).filter(|remaining| !remaining.is_zero()) {
+        while let Some(remaining) = self.update_slot(remaining).filter(|remaining| !remaining.is_zero()) {
             sleep(remaining).await;
         }
     }
@@ -93,13 +93,13 @@ impl Poller {
     async fn poll_until_rejected(&self) -> Duration {
         let (timing, mut failures) = (self.upstream.timing(), 0_u32);
         let backoff = Backoff::new(BACKOFF, timing.backoff_max);
-        while let Some((link, old)) = self.change(|slot, _| (slot.status.link, slot.contents.clone())) {
+        while let Some((link, old)) = self.update_slot(|slot, _| (slot.status.link, slot.contents.clone())) {
             let (started, old_index) = (Instant::now(), old.as_ref().map(|old| old.index));
-            let result = self.poll(old, link == Link::Live).await;
+            let result = self.poll(old, link == SubscriptionState::Live).await;
             match result.and_then(|contents| self.publish(contents)) {
                 Ok(index) => {
                     failures = 0;
-                    let is_unchanged = link == Link::Live && Some(index) == old_index;
+                    let is_unchanged = link == SubscriptionState::Live && Some(index) == old_index;
                     let next = started + if is_unchanged { UNCHANGED_INTERVAL } else { timing.interval };
                     if next > Instant::now() {
                         sleep_until(next).await;
@@ -107,7 +107,7 @@ impl Poller {
                 }
                 Err(PollError::Failed(error)) => {
                     tracing::debug!(%error, "could not update a view; retrying");
-                    self.change(|slot, now| {
+                    self.update_slot(|slot, now| {
                         slot.status.fail(now);
                         slot.changed.notify_waiters();
                     });
@@ -134,7 +134,7 @@ impl Poller {
         let Some(old_bytes) = self.slot(&mut table).map(|slot| slot.bytes()) else { return Ok(index) };
         while table.bytes - old_bytes + bytes > self.views.bytes_max {
             if !table.evict_one(|key, slot| *key != *self.key && slot.contents.is_some()) {
-                return Err(PollError::unsupported("the views in use have reached their size limit"));
+                return Err(PollError::lasting_rejection("the views in use have reached their size limit"));
             }
         }
         table.bytes = table.bytes - old_bytes + bytes;
@@ -150,7 +150,7 @@ impl Poller {
         let mut table = self.views.table();
         let Some(slot) = self.slot(&mut table) else { return };
         let bytes = slot.bytes();
-        (slot.contents, slot.status.link) = (None, Link::Rejected);
+        (slot.contents, slot.status.link) = (None, SubscriptionState::Rejected);
         slot.changed.notify_waiters();
         table.bytes -= bytes;
     }
@@ -166,7 +166,7 @@ impl Poller {
             Source::Response(target) => {
                 let (status, headers, body) = self.fetch(target, Bytes::new(), index, old.is_some()).await?;
                 let response = Response { status, headers, body: Content::Whole(body) };
-                let cached = CachedResponse::of(&response).ok_or_else(|| PollError::rejected(status))?;
+                let cached = CachedResponse::of(&response).ok_or_else(|| PollError::temporary_rejection(status))?;
                 self.views.metrics.count(Counter::ViewSnapshot);
                 (Data::Response(cached), response.headers)
             }
@@ -175,7 +175,8 @@ impl Poller {
             Data::Instances(view) => Some(view.index),
             Data::Response(response) => response.index(),
         };
-        let index = index.filter(|index| *index > 0).ok_or_else(|| PollError::unsupported("the index is invalid"))?;
+        let index =
+            index.filter(|index| *index > 0).ok_or_else(|| PollError::lasting_rejection("the index is invalid"))?;
         let expires_ms = headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse().ok());
         Ok(Contents { data, index, expires_ms })
     }
@@ -193,19 +194,19 @@ impl Poller {
                 postcard::to_allocvec(&Poll { subject: subject.clone(), cursor }).expect("polls can be serialized");
             let (status, headers, message) = self.fetch(wire::PATH, poll.into(), index.take(), had_contents).await?;
             if status == StatusCode::NOT_FOUND {
-                return Err(PollError::unsupported("the server does not support subscriptions"));
+                return Err(PollError::lasting_rejection("the server does not support subscriptions"));
             }
             let (is_small, has_base) = (wire::is_small(&message), old.is_some());
             let (views, subject, base) = (Arc::clone(&self.views), subject.clone(), old.take());
             let apply = move || apply(&views, &subject, base.as_deref(), &message);
             let applied = match is_small {
                 true => apply(),
-                false => tokio::task::spawn_blocking(apply).await.map_err(PollError::unsupported)?,
+                false => tokio::task::spawn_blocking(apply).await.map_err(PollError::lasting_rejection)?,
             };
             match applied? {
                 Some(view) => return Ok((view, headers)),
                 None if has_base => tracing::debug!("a view has diverged from the server; requesting a snapshot"),
-                None => return Err(PollError::unsupported(UpdateError::Diverged)),
+                None => return Err(PollError::lasting_rejection(UpdateError::Diverged)),
             }
         }
     }
@@ -226,35 +227,40 @@ impl Poller {
             }
             None => (target.to_owned(), Duration::ZERO),
         };
-        let uri = target.parse().map_err(PollError::unsupported)?;
-        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), body, None).map_err(PollError::unsupported)?;
+        let uri = target.parse().map_err(PollError::lasting_rejection)?;
+        let request =
+            Request::new(Method::GET, &uri, &HeaderMap::new(), body, None).map_err(PollError::lasting_rejection)?;
         let (authorizer, agent) = (Authorizer::new(self.key.token.clone()), Some(self.views.node.as_str().into()));
         let (request, limit) = (Request { authorizer, agent, ..request }, wait + self.upstream.timing().timeout);
         let exchange = async {
             let Response { status, headers, body } = self.upstream.send(&self.key.datacenter, &request, limit).await?;
-            let body =
-                body.collect_limited(self.views.bytes_max / UPDATE_SHARE).await.map_err(PollError::unsupported)?;
+            let body = body
+                .collect_limited(self.views.bytes_max / UPDATE_SHARE)
+                .await
+                .map_err(PollError::lasting_rejection)?;
             Ok((status, headers, body))
         };
         let result = timeout(limit, exchange).await.map_err(|elapsed| PollError::Failed(elapsed.to_string()))?;
         let (status, headers, body) = result?;
         self.views.received_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
         match status {
-            _ if body.len() > self.views.bytes_max / UPDATE_SHARE => Err(PollError::unsupported(UpdateError::TooLarge)),
+            _ if body.len() > self.views.bytes_max / UPDATE_SHARE => {
+                Err(PollError::lasting_rejection(UpdateError::TooLarge))
+            }
             StatusCode::OK | StatusCode::NOT_FOUND if !headers.contains_key(AGE) => Ok((status, headers, body)),
             StatusCode::INTERNAL_SERVER_ERROR if has_contents => Err(PollError::Failed(status.to_string())),
-            _ => Err(PollError::rejected(status)),
+            _ => Err(PollError::temporary_rejection(status)),
         }
     }
 }
 
 /// Decodes and applies an update. Returns `None` if the view needs a snapshot.
 fn apply(views: &Views, subject: &Subject, old: Option<&Contents>, message: &[u8]) -> Result<Option<View>, PollError> {
-    let update = wire::decode(message, views.bytes_max / UPDATE_SHARE).map_err(PollError::unsupported)?;
+    let update = wire::decode(message, views.bytes_max / UPDATE_SHARE).map_err(PollError::lasting_rejection)?;
     views.metrics.count(if update.base == Base::Empty { Counter::ViewSnapshot } else { Counter::ViewDelta });
     match View::updated(old.and_then(Contents::instances), subject, update, views.bytes_max / VIEW_SHARE) {
         Ok(view) => Ok(Some(view)),
         Err(UpdateError::Diverged) => Ok(None),
-        Err(error) => Err(PollError::unsupported(error)),
+        Err(error) => Err(PollError::lasting_rejection(error)),
     }
 }

@@ -15,7 +15,7 @@ fn views(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option<Subscription>
     let identity =
         PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
     let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
-    let (pool, access) = (Pool::new(env.clone(), identity), AccessControl::off(env.clone()));
+    let (pool, access) = (Pool::new(env.clone(), identity), AccessControl::with_acls_disabled(env.clone()));
     let upstream = Upstream::Servers(Servers::new(env.clone(), pool, Arc::clone(&metrics), access, Duration::ZERO, 0));
     let views = Views::new(env, metrics, "c1", count_max * BYTES_PER_VIEW);
     (Arc::clone(&views), move |name: &str| {
@@ -64,7 +64,7 @@ async fn nonexistent_names_do_not_evict_views_that_have_data() {
     let (_views, subscribe) = views(4);
     let fill = |name: &str, body: &'static str| {
         let response = agent_http::message::Response::text(hyper::StatusCode::OK, body);
-        let data = Data::Response(CachedResponse::of_whole(&response).unwrap());
+        let data = Data::Response(CachedResponse::from_complete_response(&response).unwrap());
         let contents = Arc::new(Contents { data, index: 1, expires_ms: None });
         let subscription = subscribe(name).unwrap();
         subscription.views.table().bytes += contents.bytes();

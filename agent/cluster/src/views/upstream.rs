@@ -32,7 +32,7 @@ pub(super) struct Timing {
     pub linger: Duration,
 }
 
-const LAN: Timing = Timing {
+const LAN_TIMING: Timing = Timing {
     connect_grace: Duration::from_secs(1),
     timeout: Duration::from_secs(15),
     interval: Duration::ZERO,
@@ -42,7 +42,7 @@ const LAN: Timing = Timing {
 
 /// The timers for subscriptions to a remote datacenter. WAN connections may be slow and metered, and a site has a
 /// request quota.
-const WAN: Timing = Timing {
+const WAN_TIMING: Timing = Timing {
     connect_grace: Duration::from_secs(3),
     timeout: Duration::from_secs(120),
     interval: Duration::from_millis(100),
@@ -61,12 +61,12 @@ pub(super) enum PollError {
 
 impl PollError {
     /// Creates a rejection whose cause may be temporary, so polling resumes after 5 seconds.
-    pub fn rejected(cause: impl ToString) -> PollError {
+    pub fn temporary_rejection(cause: impl ToString) -> PollError {
         PollError::Rejected(cause.to_string(), Duration::from_secs(5))
     }
 
     /// Creates a rejection whose cause is likely to last, so polling resumes after 5 minutes.
-    pub fn unsupported(cause: impl ToString) -> PollError {
+    pub fn lasting_rejection(cause: impl ToString) -> PollError {
         PollError::Rejected(cause.to_string(), Duration::from_secs(5 * 60))
     }
 }
@@ -74,8 +74,8 @@ impl PollError {
 impl Upstream {
     pub(super) fn timing(&self) -> &'static Timing {
         match self {
-            Upstream::Servers(_) => &LAN,
-            Upstream::Wan(_) => &WAN,
+            Upstream::Servers(_) => &LAN_TIMING,
+            Upstream::Wan(_) => &WAN_TIMING,
         }
     }
 
@@ -91,7 +91,7 @@ impl Upstream {
             }
             Upstream::Wan(wan) => match wan.http(RemoteTarget::Datacenter(datacenter), request, false).await {
                 Ok(response) => Ok(response),
-                Err(error @ RemoteError::NoPath) => Err(PollError::rejected(error)),
+                Err(error @ RemoteError::NoPath) => Err(PollError::temporary_rejection(error)),
                 Err(error) => Err(PollError::Failed(error.to_string())),
             },
         }

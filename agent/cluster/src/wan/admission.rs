@@ -16,7 +16,7 @@ use super::links::Links;
 use super::trust::{VerifiedServer, identify_by_digest};
 
 /// The delay before the inviter's CA is written again.
-const RETRY: Duration = Duration::from_secs(2);
+const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Authenticates an inbound server. `trusted` is the server's identity according to the CAs that are already trusted.
 pub(super) async fn admit(
@@ -103,6 +103,6 @@ pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacent
                 )
             }
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(CA_WRITE_RETRY_DELAY).await;
     }
 }

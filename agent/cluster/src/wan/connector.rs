@@ -104,7 +104,7 @@ pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Jo
             _ = changed.changed() => {}
             // The other servers of this datacenter are found through LAN gossip.
             _ = connector.links.deps.gossip.roster_changed(roster_version) => {}
-            () = certificates.next() => connector.renew().await,
+            () = certificates.next() => connector.reload_certificate().await,
             () = sleep_until(next) => if Instant::now() >= sync_at {
                 sync_at = Instant::now() + SYNC_INTERVAL;
                 connector.sync();
@@ -135,8 +135,8 @@ impl Connector {
         for text in settings.join.iter().filter(|text| Invitation::for_site(text).is_none()) {
             schedule.add(text, Origin::Configured)?;
         }
-        links.peers.dial_with(quic.dialer(), Arc::clone(&tls));
-        links.deps.fleet.dial_with(quic.dialer(), Arc::clone(&tls));
+        links.peers.set_dialer(quic.dialer(), Arc::clone(&tls));
+        links.deps.fleet.set_dialer(quic.dialer(), Arc::clone(&tls));
         // `set` cannot fail, because only this function sets `links`.
         let _ = wan.links.set(Arc::downgrade(&links));
         wan.opened.send_replace(Some(settings.bind.port()));
@@ -177,7 +177,7 @@ impl Connector {
     fn dial_due(&mut self) -> Option<Instant> {
         self.schedule.set_members(&siblings(&self.links), &remote_servers(&self.links));
         let is_excluded = |datacenter: &str| self.links.exclusion(datacenter).is_some();
-        for target in self.schedule.due(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
+        for target in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
             self.dials.spawn(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
         }
         self.links.failures.store(Arc::new(self.schedule.failures()));
@@ -190,7 +190,7 @@ impl Connector {
             Ok((peer, _)) => Outcome::Connected(Arc::clone(&peer.server.name)),
             Err(error) => error.outcome(),
         };
-        let is_new_error = self.schedule.ended(self.links.env.now(), &address, outcome);
+        let is_new_error = self.schedule.record_outcome(self.links.env.now(), &address, outcome);
         for mut joining in std::mem::take(&mut self.joining) {
             let was_tried = joining.addresses.remove(&address);
             match &result {
@@ -217,7 +217,7 @@ impl Connector {
                         ca,
                     ));
                 }
-                self.hold(&server, uplink, Direction::Outbound);
+                self.serve_pool_connection(&server, uplink, Direction::Outbound);
             }
             Err(cause) if is_new_error => tracing::warn!(address, "could not open a WAN connection: {cause}"),
             Err(_) => {}
@@ -227,9 +227,11 @@ impl Connector {
     /// Serves an inbound connection.
     fn serve_inbound(&mut self, peer: InboundPeer, uplink: Uplink) {
         match peer {
-            InboundPeer::Site(site) => _ = self.sites.spawn(site.hold(Arc::clone(&self.links), uplink)),
+            InboundPeer::Site(site) => _ = self.sites.spawn(site.serve_connection(Arc::clone(&self.links), uplink)),
             _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
-            InboundPeer::Server(server, cluster) => self.hold(&server, uplink, Direction::Inbound(cluster)),
+            InboundPeer::Server(server, cluster) => {
+                self.serve_pool_connection(&server, uplink, Direction::Inbound(cluster))
+            }
             InboundPeer::Peer(name, id) => {
                 let links = Arc::clone(&self.links);
                 self.tasks.spawn(async move {
@@ -242,7 +244,7 @@ impl Connector {
     }
 
     /// Serves a pool connection until it closes.
-    fn hold(&mut self, server: &Server, uplink: Uplink, direction: Direction) {
+    fn serve_pool_connection(&mut self, server: &Server, uplink: Uplink, direction: Direction) {
         self.links.add(server, uplink.clone(), direction);
         if server.is_legacy() {
             self.tasks.spawn(Arc::clone(&self.links).poll_legacy(Arc::clone(&server.name), uplink.clone()));
@@ -297,13 +299,13 @@ impl Connector {
     }
 
     /// Uses the current certificate for new connections.
-    async fn renew(&mut self) {
+    async fn reload_certificate(&mut self) {
         let renewed = match self.links.deps.tls.for_wan().await {
             Ok(Some(tls)) => self.quic.renew(&tls).map(|()| {
                 self.tls = Arc::new(tls);
                 self.schedule.retry_now();
-                self.links.deps.fleet.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
-                self.links.peers.dial_with(self.quic.dialer(), Arc::clone(&self.tls));
+                self.links.deps.fleet.set_dialer(self.quic.dialer(), Arc::clone(&self.tls));
+                self.links.peers.set_dialer(self.quic.dialer(), Arc::clone(&self.tls));
             }),
             Ok(None) => Ok(()),
             Err(error) => Err(error),

@@ -28,7 +28,7 @@ impl Wan {
 
     /// Whether a datacenter of this name may exist, in which case DNS must not report the name as nonexistent. On a
     /// site, only the hub knows whether a datacenter exists.
-    pub fn knows(&self, datacenter: &str) -> bool {
+    pub fn datacenter_may_exist(&self, datacenter: &str) -> bool {
         let is_inviter =
             |text: &String| Invitation::parse(text).is_ok_and(|found| !found.is_site && found.datacenter == datacenter);
         let is_configured =

@@ -103,7 +103,7 @@ pub async fn write<T: Serialize>(
     head: &T,
     payload: &[u8],
 ) -> io::Result<()> {
-    write_together(stream, framed(head, payload.len())?, payload).await
+    write_together(stream, encode_message_head(head, payload.len())?, payload).await
 }
 
 /// Writes a head without a payload, and then the first bytes of the stream's data.
@@ -112,11 +112,11 @@ pub async fn write_stream_head<T: Serialize>(
     head: &T,
     follows: &[u8],
 ) -> io::Result<()> {
-    write_together(stream, framed(head, 0)?, follows).await
+    write_together(stream, encode_message_head(head, 0)?, follows).await
 }
 
 /// Encodes the length prefix and the head of a message. The caller must append a payload of `payload_bytes` bytes.
-pub(super) fn framed<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result<Vec<u8>> {
+pub(super) fn encode_message_head<T: Serialize>(head: &T, payload_bytes: usize) -> io::Result<Vec<u8>> {
     let mut message = postcard::to_extend(head, vec![0; 4]).map_err(io::Error::other)?;
     let length = u32::try_from(message.len() - 4 + payload_bytes).map_err(io::Error::other)?;
     message[..4].copy_from_slice(&length.to_be_bytes());

@@ -41,7 +41,7 @@ pub struct FailoverResult {
 
 impl Wan {
     /// Tries the query's failover datacenters in order, until one has an instance that the token may read.
-    pub async fn execute(&self, query: &Query, token: &str) -> FailoverResult {
+    pub async fn execute_failover(&self, query: &Query, token: &str) -> FailoverResult {
         let mut found = FailoverResult::default();
         let nearest = self.trusted_datacenters();
         let others =
@@ -100,10 +100,12 @@ impl Wan {
         };
         let response = match timeout(TIMEOUT, asked).await {
             Ok(Ok(response)) => {
-                self.peer_cache.remember(&question, &response);
+                self.peer_cache.cache_response(&question, &response);
                 Some(response)
             }
-            Ok(Err(_)) | Err(_) => self.peer_cache.recall(&question).map(|(seen, age_ms)| seen.response(age_ms)),
+            Ok(Err(_)) | Err(_) => {
+                self.peer_cache.cached_response(&question).map(|(seen, age_ms)| seen.response(age_ms))
+            }
         };
         let Some(response) = response else { return Vec::new() };
         let worst = if wanted.only_passing { Status::Passing } else { Status::Warning };

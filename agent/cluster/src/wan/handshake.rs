@@ -218,7 +218,7 @@ pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) ->
 }
 
 async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
-    let mut stream = uplink.next().await?;
+    let mut stream = uplink.accept_stream().await?;
     let trusted = identify(&uplink.chain, tls, links);
     let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_BYTES_MAX };
     let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
@@ -273,7 +273,7 @@ fn check_not_excluded(links: &Links, datacenter: &str) -> Result<(), ConnectErro
 
 /// Checks that a server may join under the identity that it claims.
 fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> Result<(), ConnectError> {
-    if !verified.is(&server.name, &server.datacenter) {
+    if !verified.matches_claim(&server.name, &server.datacenter) {
         return Err(format!("the remote server's certificate is not valid for {}", server.name).into());
     }
     check_not_excluded(links, &server.datacenter)?;

@@ -39,7 +39,7 @@ impl Path {
     /// Opens a stream and sends a request on it.
     pub async fn open(&self, request: WanRequest<'_>, payload: &[u8]) -> Result<Box<dyn Stream>, String> {
         if request.is_client_request() {
-            self.uplink.used();
+            self.uplink.record_request();
         }
         let mut stream = self.uplink.open().await?;
         let envelope = Envelope { through: self.behind.clone(), asks: request };
@@ -155,7 +155,7 @@ impl Links {
     }
 
     /// Whether `datacenter` belongs to the WAN pool, even if it has been unreachable since this server started.
-    pub fn knows(&self, datacenter: &str) -> bool {
+    pub fn is_pool_datacenter(&self, datacenter: &str) -> bool {
         self.cache.relation(datacenter) == Some(Relation::Pool) || self.has_members_in(datacenter)
     }
 

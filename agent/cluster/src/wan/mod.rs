@@ -291,7 +291,7 @@ impl Wan {
     }
 
     /// Returns a receiver that holds the WAN port number once the port is open.
-    pub fn opened(&self) -> watch::Receiver<Option<u16>> {
+    pub fn watch_open_port(&self) -> watch::Receiver<Option<u16>> {
         self.opened.subscribe()
     }
 

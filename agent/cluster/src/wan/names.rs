@@ -26,7 +26,7 @@ impl Wan {
             return Some(RemoteQueryResult { datacenter, instances, wan_addresses: false })
                 .filter(|found| !found.instances.is_empty());
         }
-        let found = self.execute(query, token).await;
+        let found = self.execute_failover(query, token).await;
         let instances: Vec<HealthInstance> = found.instances.iter().map(instance).collect();
         let datacenter = found.datacenter.filter(|_| !instances.is_empty())?;
         Some(RemoteQueryResult { datacenter, instances, wan_addresses: self.settings.wan_addresses })

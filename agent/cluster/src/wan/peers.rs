@@ -53,7 +53,7 @@ pub const PEER_PARAMETERS: [&str; 8] =
     ["consistent", "filter", "index", "node-meta", "passing", "stale", "tag", "wait"];
 
 /// Returns the path and query string of a request that is forwarded to a peer.
-pub(super) fn target(request: &Request) -> String {
+pub(super) fn peer_request_target(request: &Request) -> String {
     let told = request.query.iter().filter(|(name, _)| PEER_PARAMETERS.contains(&name.as_str()));
     let query = encode_query(&told.cloned().collect::<Vec<_>>());
     format!("{}{}{query}", escape_path(&request.path), if query.is_empty() { "" } else { "?" })
@@ -94,7 +94,7 @@ impl Peers {
     }
 
     /// Sets the dialer and certificates for new connections.
-    pub fn dial_with(&self, dialer: Dialer, tls: Arc<WanTls>) {
+    pub fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
         self.dialling.send_replace(Some((dialer, tls)));
     }
 
@@ -124,7 +124,7 @@ impl Peers {
     }
 
     /// Records why a peer is disconnected, and logs the reason when it changes.
-    fn failed(&self, name: &str, why: Disconnect) {
+    fn record_failure(&self, name: &str, why: Disconnect) {
         let mut failures = self.failures.lock();
         if failures.get(name) != Some(&why) {
             tracing::warn!(peer = name, "not connected to peer: {why}");
@@ -210,7 +210,7 @@ async fn maintain_connection(links: Arc<Links>, target: Target) {
         };
         // Another connection to the peer may still be open.
         if links.peers.paths(&target.name).is_empty() {
-            links.peers.failed(&target.name, why);
+            links.peers.record_failure(&target.name, why);
         }
         let jitter = Duration::from_millis(links.env.random.u64() % 500);
         sleep(backoff.next_delay() + jitter).await;
@@ -258,7 +258,7 @@ pub(super) async fn serve_peer_connection(
 /// Records why an inbound peer connection closed.
 pub(super) fn record_disconnect(links: &Links, name: &str, why: Disconnect) {
     if links.peers.paths(name).is_empty() && why != Disconnect::Introduced {
-        links.peers.failed(name, why);
+        links.peers.record_failure(name, why);
     }
 }
 
@@ -350,7 +350,7 @@ impl Wan {
             return Err(PORT_DISABLED.to_owned());
         }
         self.request_open();
-        let mut opened = self.opened();
+        let mut opened = self.watch_open_port();
         let is_open = timeout(OPEN_TIMEOUT, opened.wait_for(Option::is_some)).await;
         is_open
             .map_err(|_| format!("this server is not listening on WAN port {} yet: try again", self.port()))?

@@ -93,7 +93,7 @@ fn head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'r str) -> HttpH
     match to {
         RemoteTarget::Datacenter(_) => HttpHead::of(request, agent),
         RemoteTarget::Peer(_) => {
-            let (method, uri) = (request.method.as_str(), super::peers::target(request).into());
+            let (method, uri) = (request.method.as_str(), super::peers::peer_request_target(request).into());
             HttpHead { method, uri, ..HttpHead::default() }
         }
     }
@@ -140,15 +140,16 @@ impl Wan {
             let failed = |error| RemoteError::NoResponse(ForwardError::of(error, true));
             let request = self.dns_request(question, token).map_err(failed)?;
             let response = timeout(DNS_TIMEOUT, Box::pin(destination.http(&request, None))).await;
-            let answer = dns_answer(&response.map_err(|elapsed| failed(lost(elapsed)))??).map_err(failed)?;
+            let answer =
+                dns_answer(&response.map_err(|elapsed| failed(connection_lost_error(elapsed)))??).map_err(failed)?;
             let is_hub = destination.fleet.hubs().iter().any(|hub| hub == datacenter);
             return if is_hub { Ok(answer) } else { without_recursion(answer).map_err(failed) };
         }
         let to = RemoteTarget::Datacenter(datacenter);
         // For DNS, a configured datacenter that has never been reached is unreachable, not unknown.
-        let links = self
-            .links_to(to)
-            .map_err(|error| if self.knows(datacenter) { RemoteError::NoResponse(no_route(to)) } else { error })?;
+        let links = self.links_to(to).map_err(|error| {
+            if self.datacenter_may_exist(datacenter) { RemoteError::NoResponse(no_route(to)) } else { error }
+        })?;
         let ask = |path: Path| self.dns_via_path(path, question, token);
         try_servers(&links, to, true, Some(DNS_TIMEOUT), ask).await
     }
@@ -163,7 +164,7 @@ impl Wan {
         }
         let links = self.links_to(target)?;
         let ask = |path: Path| async move {
-            let (answer, stream) = begin(&path, WanRequest::Proxy(to.clone()), &[]).await?;
+            let (answer, stream) = send_and_read_head(&path, WanRequest::Proxy(to.clone()), &[]).await?;
             match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
                 ReplyHead::Done => Ok(stream),
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
@@ -192,8 +193,10 @@ impl Wan {
 
     fn dns_request(&self, question: &DnsQuestion, token: &str) -> Result<Request, CallError> {
         let query = (&question.head, self.settings.wan_addresses, &question.packet[..]);
-        let (uri, body) = (Uri::from_static("/v1/internal/dns"), postcard::to_allocvec(&query).map_err(lost)?);
-        let request = Request::new(Method::GET, &uri, &HeaderMap::new(), body.into(), None).map_err(lost)?;
+        let (uri, body) =
+            (Uri::from_static("/v1/internal/dns"), postcard::to_allocvec(&query).map_err(connection_lost_error)?);
+        let request =
+            Request::new(Method::GET, &uri, &HeaderMap::new(), body.into(), None).map_err(connection_lost_error)?;
         Ok(Request { authorizer: Authorizer::new(token.to_owned()), ..request })
     }
 
@@ -204,7 +207,7 @@ impl Wan {
             return Ok(answer);
         }
         let asks = WanRequest::Dns { head: question.head.clone(), wan_addresses: self.settings.wan_addresses };
-        let (answer, _) = hedged(&path, || begin(&path, asks.clone(), &question.packet)).await?;
+        let (answer, _) = send_hedged_read(&path, || send_and_read_head(&path, asks.clone(), &question.packet)).await?;
         match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {
             (ReplyHead::Dns(head), packet) => Ok(DnsAnswer { head, packet }),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
@@ -254,11 +257,11 @@ fn dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     }
     // The response holds a packet and the names that remain to be resolved.
     if response.whole().len() > 2 * MESSAGE_BYTES_MAX {
-        return Err(lost("the DNS response is too large"));
+        return Err(connection_lost_error("the DNS response is too large"));
     }
-    match postcard::from_bytes::<(_, Vec<u8>)>(response.whole()).map_err(lost)? {
+    match postcard::from_bytes::<(_, Vec<u8>)>(response.whole()).map_err(connection_lost_error)? {
         (head, packet) if packet.len() <= MESSAGE_BYTES_MAX => Ok(DnsAnswer { head, packet: packet.into() }),
-        _ => Err(lost("the DNS response is too large")),
+        _ => Err(connection_lost_error("the DNS response is too large")),
     }
 }
 
@@ -300,15 +303,19 @@ where
 }
 
 /// Sends a request and reads the head of its response. The body follows on the stream.
-async fn begin(path: &Path, asks: WanRequest<'_>, payload: &[u8]) -> Result<(Bytes, Box<dyn Stream>), CallError> {
+async fn send_and_read_head(
+    path: &Path,
+    asks: WanRequest<'_>,
+    payload: &[u8],
+) -> Result<(Bytes, Box<dyn Stream>), CallError> {
     let mut stream = path.open(asks, payload).await.map_err(CallError::NotSent)?;
-    let answer = read(&mut stream).await.map_err(lost)?;
+    let answer = read(&mut stream).await.map_err(connection_lost_error)?;
     Ok((answer, stream))
 }
 
 /// Sends a read request. On a lossy connection, sends the request again if the response has not started after one round
 /// trip, because it is unlikely that both copies are lost.
-async fn hedged<T, F>(path: &Path, ask: impl Fn() -> F) -> Result<T, CallError>
+async fn send_hedged_read<T, F>(path: &Path, ask: impl Fn() -> F) -> Result<T, CallError>
 where
     F: Future<Output = Result<T, CallError>>,
 {
@@ -340,7 +347,7 @@ async fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(Name, Path)> {
     }
 }
 
-fn lost(error: impl fmt::Display) -> CallError {
+fn connection_lost_error(error: impl fmt::Display) -> CallError {
     CallError::Lost(error.to_string())
 }
 
@@ -350,16 +357,16 @@ async fn http_via_path(
     body: &Bytes,
     is_answered_soon: bool,
 ) -> Result<Response, CallError> {
-    let ask = || begin(&path, WanRequest::Http(head.clone()), body);
+    let ask = || send_and_read_head(&path, WanRequest::Http(head.clone()), body);
     let (answer, stream) = match is_answered_soon {
-        true => hedged(&path, ask).await?,
+        true => send_hedged_read(&path, ask).await?,
         false => ask().await?,
     };
     match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
         ReplyHead::Http { status, headers } => {
-            let status = StatusCode::from_u16(status).map_err(lost)?;
+            let status = StatusCode::from_u16(status).map_err(connection_lost_error)?;
             let headers = header_map(&headers, &answer);
-            Ok(Response { status, headers, body: body_of(stream).await.map_err(lost)? })
+            Ok(Response { status, headers, body: read_body(stream).await.map_err(connection_lost_error)? })
         }
         ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
         ReplyHead::Done | ReplyHead::Dns(_) => Err(CallError::Lost(
@@ -369,7 +376,7 @@ async fn http_via_path(
 }
 
 /// Reads the rest of a stream as a body, which is streamed if it is long.
-pub(super) async fn body_of(mut stream: Box<dyn Stream>) -> io::Result<Content> {
+pub(super) async fn read_body(mut stream: Box<dyn Stream>) -> io::Result<Content> {
     let mut whole = Vec::new();
     (&mut stream).take(WHOLE_BYTES_MAX as u64).read_to_end(&mut whole).await?;
     if whole.len() < WHOLE_BYTES_MAX {

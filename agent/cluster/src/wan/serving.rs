@@ -9,7 +9,7 @@ use agent_http::message::Response;
 use agent_http::message::response::Content;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::RequestId;
-use agent_uplink::{POOL_STREAMS_FIRST, Uplink};
+use agent_uplink::{POOL_INITIAL_STREAM_LIMIT, Uplink};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -36,12 +36,12 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// the remote server can access only the services exported to that peer.
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
     let streams_max = if peer.is_some() { PEER_STREAMS_MAX } else { STREAMS_MAX };
-    uplink.widen();
-    uplink.allow(POOL_STREAMS_FIRST);
+    uplink.raise_receive_window();
+    uplink.set_stream_limit(POOL_INITIAL_STREAM_LIMIT);
     let mut streams = JoinSet::new();
-    let mut allowed = POOL_STREAMS_FIRST;
+    let mut allowed = POOL_INITIAL_STREAM_LIMIT;
     loop {
-        let stream = match uplink.next().await {
+        let stream = match uplink.accept_stream().await {
             Ok(stream) => stream,
             Err(why) => return why,
         };
@@ -49,14 +49,14 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
         let (links, asked_by, peer) = (Arc::clone(&links), uplink.clone(), peer.clone());
         streams.spawn(async move {
             // The requester sees the stream close.
-            if let Err(error) = answer(&links, &asked_by, peer, stream).await {
+            if let Err(error) = serve_request(&links, &asked_by, peer, stream).await {
                 tracing::debug!(%error, "could not serve a WAN request");
             }
         });
         // Raise the limit early: the requester learns that a stream has closed only one round trip later.
         if streams.len() * 4 > allowed as usize && allowed < streams_max {
             allowed *= 2;
-            uplink.allow(allowed);
+            uplink.set_stream_limit(allowed);
         }
     }
 }
@@ -74,13 +74,13 @@ enum Dispatched {
 }
 
 /// Serves one request. Thousands may be blocking at once, so short-lived state is boxed and freed before the wait.
-async fn answer(
+async fn serve_request(
     links: &Arc<Links>,
     uplink: &Uplink,
     peer: Option<Arc<str>>,
     stream: Box<dyn Stream>,
 ) -> Result<(), String> {
-    match Box::pin(begin(links, uplink, peer, stream)).await? {
+    match Box::pin(read_and_dispatch(links, uplink, peer, stream)).await? {
         Dispatched::Done => {}
         Dispatched::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
         Dispatched::Joined(mut asking, mut answering) => {
@@ -119,7 +119,7 @@ fn log_relay(next: &str, request: &WanRequest<'_>, payload: &[u8]) {
     }
 }
 
-async fn begin(
+async fn read_and_dispatch(
     links: &Arc<Links>,
     uplink: &Uplink,
     peer: Option<Arc<str>>,
@@ -131,7 +131,7 @@ async fn begin(
     let message = reading.await.map_err(|error| error.to_string())?.map_err(io_error_text)?;
     let (Envelope { through, asks }, payload) = split_message(&message)?;
     if asks.is_client_request() {
-        uplink.used();
+        uplink.record_request();
     }
     if peer.is_some() && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_))) {
         let why = "request denied: a peered cluster may only access the services that are exported to it".to_owned();

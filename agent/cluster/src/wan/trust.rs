@@ -21,13 +21,13 @@ pub(super) struct VerifiedServer {
 
 impl VerifiedServer {
     /// Whether the identity matches the name and datacenter that the server claims.
-    pub fn is(&self, name: &str, datacenter: &str) -> bool {
+    pub fn matches_claim(&self, name: &str, datacenter: &str) -> bool {
         let is_node = |node: &String| name.eq_ignore_ascii_case(&format!("{node}.{datacenter}"));
         self.datacenter.eq_ignore_ascii_case(datacenter) && self.node.as_ref().is_none_or(is_node)
     }
 }
 
-fn server(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
+fn server_from_names(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
     let names = names.iter().map(|name| Name::from(&**name));
     match Principal::of(names, &ours.domain, &ours.datacenter) {
         Principal::Server { datacenter, node } => Ok(VerifiedServer { datacenter, node }),
@@ -39,11 +39,11 @@ fn server(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
 /// datacenter. The CA of an admitted datacenter is trusted only for that datacenter.
 pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links) -> Result<VerifiedServer, String> {
     let (ours, clock) = (&links.identity, &*links.env.clock);
-    let by_ours = tls.names(chain, clock).and_then(|names| server(&names, ours));
+    let by_ours = tls.names(chain, clock).and_then(|names| server_from_names(&names, ours));
     let Err(why) = by_ours else { return by_ours };
     for (datacenter, authority) in (links.deps.sites)() {
         let Ok(authority) = STANDARD.decode(authority) else { continue };
-        let proven = verify_with_ca(&authority.into(), chain, clock).and_then(|names| server(&names, ours));
+        let proven = verify_with_ca(&authority.into(), chain, clock).and_then(|names| server_from_names(&names, ours));
         if let Ok(proven) = proven
             && proven.datacenter == datacenter
         {
@@ -83,7 +83,7 @@ pub(super) fn identify_by_digest(
 ) -> Result<VerifiedServer, String> {
     let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
     let sent = sent.ok_or("the server's certificate is not signed by the CA in the invitation")?;
-    server(&verify_with_ca(sent, chain, &*links.env.clock)?, &links.identity)
+    server_from_names(&verify_with_ca(sent, chain, &*links.env.clock)?, &links.identity)
 }
 
 /// Verifies that `ca` has issued a server certificate for `datacenter`. Returns the certificate's validity period

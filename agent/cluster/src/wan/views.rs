@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_uplink::{Counts, Uplink};
+use agent_uplink::{TrafficCounters, Uplink};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ pub struct LinkView {
     up_seconds: u64,
     round_trip_ms: f64,
     #[serde(flatten)]
-    counts: Counts,
+    counts: TrafficCounters,
 }
 
 impl LinkView {
@@ -45,8 +45,8 @@ impl LinkView {
     }
 
     /// The remote server's name, and the connection's metrics.
-    pub fn figures(&self) -> (&str, [(&'static str, f64); 6]) {
-        let Counts { bytes_sent, bytes_received, packets_sent, packets_lost, .. } = self.counts;
+    pub fn name_and_metrics(&self) -> (&str, [(&'static str, f64); 6]) {
+        let TrafficCounters { bytes_sent, bytes_received, packets_sent, packets_lost, .. } = self.counts;
         let figures = [
             ("wan.link.up_seconds", self.up_seconds as f64),
             ("wan.link.round_trip_ms", self.round_trip_ms),

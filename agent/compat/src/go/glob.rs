@@ -67,11 +67,11 @@ fn matches_char(pattern: &[char], letter: char) -> bool {
                 rest => (false, &rest[..length - 2]),
             };
             let mut found = false;
-            while let Some((start, after)) = bound(rest) {
+            while let Some((start, after)) = parse_range_bound(rest) {
                 rest = after;
                 let mut end = start;
                 if let ['-', after @ ..] = rest
-                    && let Some((last, after)) = bound(after)
+                    && let Some((last, after)) = parse_range_bound(after)
                 {
                     (end, rest) = (last, after);
                 }
@@ -85,7 +85,7 @@ fn matches_char(pattern: &[char], letter: char) -> bool {
 }
 
 /// Parses one bound of a character range, which may be escaped.
-fn bound(range: &[char]) -> Option<(char, &[char])> {
+fn parse_range_bound(range: &[char]) -> Option<(char, &[char])> {
     match range {
         ['\\', letter, rest @ ..] => Some((*letter, rest)),
         [letter, rest @ ..] => Some((*letter, rest)),

@@ -19,7 +19,9 @@ pub fn json_error(json: &str, error: &serde_json::Error) -> String {
     };
     let context = match reason {
         "expected value" => "looking for beginning of value",
-        "expected ident" => return format!("invalid character {} {}", character(found), literal(before)),
+        "expected ident" => {
+            return format!("invalid character {} {}", quote_character(found), describe_partial_literal(before));
+        }
         "key must be a string" => "looking for beginning of object key string",
         "trailing comma" if found == '}' => "looking for beginning of object key string",
         "trailing comma" => "looking for beginning of value",
@@ -28,12 +30,12 @@ pub fn json_error(json: &str, error: &serde_json::Error) -> String {
         "expected `,` or `}`" => "after object key:value pair",
         "expected `,` or `]`" => "after array element",
         "invalid escape" => "in string escape code",
-        "invalid number" => number(before),
+        "invalid number" => describe_partial_number(before),
         "recursion limit exceeded" => return "exceeded max depth".to_owned(),
         reason if reason.starts_with("control character") => "in string literal",
         _ => return text,
     };
-    format!("invalid character {} {context}", character(found))
+    format!("invalid character {} {context}", quote_character(found))
 }
 
 /// Returns Go's message for a document or list item that is not of type `go_type`.
@@ -76,7 +78,7 @@ fn error_position<'a>(json: &'a str, error: &serde_json::Error) -> Option<(&'a s
 }
 
 /// Describes the expected next character of a partial literal such as `true`.
-fn literal(before: &str) -> String {
+fn describe_partial_literal(before: &str) -> String {
     let begun = before.rsplit(|letter: char| !letter.is_ascii_lowercase()).next().unwrap_or_default();
     let word = match begun.chars().next() {
         Some('t') => "true",
@@ -84,11 +86,11 @@ fn literal(before: &str) -> String {
         _ => "null",
     };
     let next = word.get(begun.len()..).and_then(|rest| rest.chars().next()).unwrap_or_default();
-    format!("in literal {word} (expecting {})", character(next))
+    format!("in literal {word} (expecting {})", quote_character(next))
 }
 
 /// Describes the incomplete part of a number.
-fn number(before: &str) -> &'static str {
+fn describe_partial_number(before: &str) -> &'static str {
     let before = before.strip_suffix(['+', '-']).filter(|number| number.ends_with(['e', 'E'])).unwrap_or(before);
     match before.chars().next_back() {
         Some('.') => "after decimal point in numeric literal",
@@ -99,7 +101,7 @@ fn number(before: &str) -> &'static str {
 
 /// Puts a character in single quotes. For a non-ASCII character, Go shows only the first byte (`ï` for a byte order
 /// mark). This function shows the whole character, which is more useful.
-fn character(found: char) -> String {
+fn quote_character(found: char) -> String {
     match found {
         '"' => "'\"'".to_owned(),
         '\'' => r"'\''".to_owned(),

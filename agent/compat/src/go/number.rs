@@ -26,7 +26,7 @@ pub fn strconv_error(function: &str, text: &str, fault: StrconvError) -> String 
 /// # Errors
 /// As [`strconv_error`].
 pub fn parse_uint(text: &str) -> Result<u64, String> {
-    digits(text, 10).map_err(|fault| strconv_error("ParseUint", text, fault))
+    parse_digits(text, 10).map_err(|fault| strconv_error("ParseUint", text, fault))
 }
 
 /// Parses a decimal integer with an optional sign (`Atoi`).
@@ -34,7 +34,7 @@ pub fn parse_uint(text: &str) -> Result<u64, String> {
 /// # Errors
 /// As [`strconv_error`].
 pub fn atoi(text: &str) -> Result<i64, String> {
-    signed(text, |text| digits(text, 10)).map_err(|fault| strconv_error("Atoi", text, fault))
+    parse_with_sign(text, |text| parse_digits(text, 10)).map_err(|fault| strconv_error("Atoi", text, fault))
 }
 
 /// Parses an unsigned Go integer literal: `0x`, `0o`, `0b` or a leading zero sets the base, and underscores separate
@@ -56,7 +56,7 @@ pub fn uint_literal(text: &str) -> Result<u64, StrconvError> {
     if body.ends_with('_') || body.contains("__") || (body.starts_with('_') && !has_base) {
         return Err(StrconvError::Syntax);
     }
-    digits(&body.replace('_', ""), radix)
+    parse_digits(&body.replace('_', ""), radix)
 }
 
 /// Parses a Go integer literal with an optional sign.
@@ -64,10 +64,10 @@ pub fn uint_literal(text: &str) -> Result<u64, StrconvError> {
 /// # Errors
 /// As [`uint_literal`].
 pub fn int_literal(text: &str) -> Result<i64, StrconvError> {
-    signed(text, uint_literal)
+    parse_with_sign(text, uint_literal)
 }
 
-fn signed(text: &str, unsigned: impl Fn(&str) -> Result<u64, StrconvError>) -> Result<i64, StrconvError> {
+fn parse_with_sign(text: &str, unsigned: impl Fn(&str) -> Result<u64, StrconvError>) -> Result<i64, StrconvError> {
     let magnitude = |text| unsigned(text).map(i128::from);
     let number = match text.strip_prefix('-') {
         Some(text) => -magnitude(text)?,
@@ -76,7 +76,7 @@ fn signed(text: &str, unsigned: impl Fn(&str) -> Result<u64, StrconvError>) -> R
     i64::try_from(number).map_err(|_| StrconvError::Range)
 }
 
-fn digits(text: &str, radix: u32) -> Result<u64, StrconvError> {
+fn parse_digits(text: &str, radix: u32) -> Result<u64, StrconvError> {
     // Rust accepts a plus sign here, but Go does not.
     if text.starts_with('+') {
         return Err(StrconvError::Syntax);

@@ -73,17 +73,17 @@ fn unescape<'t>(text: &'t str, out: &mut Vec<u8>) -> Option<&'t str> {
         'v' => 11,
         '\\' => b'\\',
         '"' => b'"',
-        'x' => return numeric(rest, 2, 16, out, true),
-        'u' => return numeric(rest, 4, 16, out, false),
-        'U' => return numeric(rest, 8, 16, out, false),
-        '0'..='7' => return numeric(text, 3, 8, out, true),
+        'x' => return unescape_numeric(rest, 2, 16, out, true),
+        'u' => return unescape_numeric(rest, 4, 16, out, false),
+        'U' => return unescape_numeric(rest, 8, 16, out, false),
+        '0'..='7' => return unescape_numeric(text, 3, 8, out, true),
         _ => return None,
     };
     out.push(simple);
     Some(rest)
 }
 
-fn numeric<'t>(text: &'t str, digits: usize, radix: u32, out: &mut Vec<u8>, byte: bool) -> Option<&'t str> {
+fn unescape_numeric<'t>(text: &'t str, digits: usize, radix: u32, out: &mut Vec<u8>, byte: bool) -> Option<&'t str> {
     let number = text.get(..digits)?;
     if !number.chars().all(|c| c.is_digit(radix)) {
         return None;

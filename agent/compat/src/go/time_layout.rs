@@ -49,7 +49,7 @@ const LAYOUT_ELEMENTS: &[(&str, &str, Part)] = &[
 ];
 
 /// Returns the element at the start of a layout, other than fractional seconds.
-pub(super) fn part_of(example: &str) -> Option<&'static (&'static str, &'static str, Part)> {
+pub(super) fn leading_layout_element(example: &str) -> Option<&'static (&'static str, &'static str, Part)> {
     LAYOUT_ELEMENTS.iter().find(|(part, ..)| {
         // "Jan" within a longer word, such as "Janet", is not a month.
         example.strip_prefix(part).is_some_and(|behind| {
@@ -60,7 +60,7 @@ pub(super) fn part_of(example: &str) -> Option<&'static (&'static str, &'static 
 
 /// Returns the fractional seconds element at the start of a layout: `.000` for 3 digits, or `.999` to omit trailing
 /// zeros.
-pub(super) fn fraction_of(example: &str) -> Option<&str> {
+pub(super) fn leading_fraction_element(example: &str) -> Option<&str> {
     let digits = example.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|digit| matches!(digit, '0' | '9'))?;
     let behind = digits.trim_start_matches(digit);
@@ -87,12 +87,12 @@ pub fn format_time(unix_ms: i64, example: &str) -> String {
     let mut out = String::new();
     let mut rest = example;
     while let Some(first) = rest.chars().next() {
-        if let Some(written) = fraction_of(rest) {
+        if let Some(written) = leading_fraction_element(rest) {
             out.push_str(&fraction(written, at));
             rest = &rest[written.len()..];
             continue;
         }
-        match part_of(rest) {
+        match leading_layout_element(rest) {
             Some((part, name, _)) => {
                 // Writing to a string cannot fail.
                 let _ = write!(out, "{}", at.strftime(name));
@@ -107,7 +107,7 @@ pub fn format_time(unix_ms: i64, example: &str) -> String {
     out
 }
 
-/// Formats fractional seconds with the element that [`fraction_of`] returned.
+/// Formats fractional seconds with the element that [`leading_fraction_element`] returned.
 fn fraction(written: &str, at: DateTime) -> String {
     let digits: String = format!("{:03}000000", at.millisecond()).chars().take(written.len() - 1).collect();
     let digits = if written.ends_with('9') { digits.trim_end_matches('0') } else { &digits };

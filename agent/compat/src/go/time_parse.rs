@@ -4,7 +4,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use super::quote;
-use super::time_layout::{fraction_of, part_of};
+use super::time_layout::{leading_fraction_element, leading_layout_element};
 
 const MONTHS: &[&str] = &[
     "January",
@@ -65,20 +65,20 @@ pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> 
     let mut time = Time::default();
     let (mut wanted, mut rest) = (example, text);
     while !wanted.is_empty() {
-        if let Some(written) = fraction_of(wanted) {
-            rest = time.written_fraction(written, rest).ok_or_else(|| mismatch(rest, written))?;
+        if let Some(written) = leading_fraction_element(wanted) {
+            rest = time.parse_layout_fraction(written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
-        } else if let Some((written, _, part)) = part_of(wanted) {
+        } else if let Some((written, _, part)) = leading_layout_element(wanted) {
             rest = time.read(*part, written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
             // Seconds may have a fraction even if the layout has none.
-            if matches!(part, Part::Number(Field::Second, ..)) && fraction_of(wanted).is_none() {
+            if matches!(part, Part::Number(Field::Second, ..)) && leading_fraction_element(wanted).is_none() {
                 rest = time.fraction(rest, None).unwrap_or(rest);
             }
         } else {
             let end = wanted.char_indices().find(|(place, _)| {
                 let behind = &wanted[*place..];
-                part_of(behind).is_some() || fraction_of(behind).is_some()
+                leading_layout_element(behind).is_some() || leading_fraction_element(behind).is_some()
             });
             let (literal, behind) = wanted.split_at(end.map_or(wanted.len(), |(place, _)| place));
             rest = strip_literal(literal, rest).map_err(|rest| mismatch(rest, literal))?;
@@ -188,7 +188,7 @@ impl Time {
 
     /// Parses fractional seconds with as many digits as the layout has zeros, or with any number of digits if the
     /// layout has nines.
-    fn written_fraction<'t>(&mut self, written: &str, text: &'t str) -> Option<&'t str> {
+    fn parse_layout_fraction<'t>(&mut self, written: &str, text: &'t str) -> Option<&'t str> {
         match written.ends_with('0') {
             true => self.fraction(text, Some(written.len() - 1)),
             false => Some(self.fraction(text, None).unwrap_or(text)),

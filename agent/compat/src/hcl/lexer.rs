@@ -72,17 +72,17 @@ impl<'a> Lexer<'a> {
         let place = self.place;
         let Some(first) = self.peek() else { return Ok((Token::End, place)) };
         let token = match first {
-            '"' => Token::Text(self.quoted(place)?),
+            '"' => Token::Text(self.read_quoted_string(place)?),
             '<' => Token::Text(self.heredoc(place)?),
-            '=' => self.single(Token::Assign),
-            ',' => self.single(Token::Comma),
-            '{' => self.single(Token::BraceOpen),
-            '}' => self.single(Token::BraceClose),
-            '[' => self.single(Token::BracketOpen),
-            ']' => self.single(Token::BracketClose),
+            '=' => self.consume_one_char_token(Token::Assign),
+            ',' => self.consume_one_char_token(Token::Comma),
+            '{' => self.consume_one_char_token(Token::BraceOpen),
+            '}' => self.consume_one_char_token(Token::BraceClose),
+            '[' => self.consume_one_char_token(Token::BracketOpen),
+            ']' => self.consume_one_char_token(Token::BracketClose),
             '-' | '.' | '0'..='9' => Token::Number(self.number(place)?),
             letter if letter == '_' || letter.is_alphabetic() => self.word(),
-            other => return Err(illegal(other, place)),
+            other => return Err(illegal_character_error(other, place)),
         };
         Ok((token, place))
     }
@@ -110,7 +110,7 @@ impl<'a> Lexer<'a> {
         &before[..before.len() - self.rest.len()]
     }
 
-    fn single(&mut self, token: Token) -> Token {
+    fn consume_one_char_token(&mut self, token: Token) -> Token {
         self.bump();
         token
     }
@@ -170,7 +170,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// Reads a quoted string. Text between `${` and `}` is kept verbatim, including quotes.
-    fn quoted(&mut self, start: Position) -> Result<String, ParseError> {
+    fn read_quoted_string(&mut self, start: Position) -> Result<String, ParseError> {
         self.bump();
         let mut text = String::new();
         let mut braces = 0usize;
@@ -231,7 +231,7 @@ impl<'a> Lexer<'a> {
     /// Reads a `<<EOF` or `<<-EOF` heredoc: the lines up to the marker, each with its newline.
     fn heredoc(&mut self, start: Position) -> Result<String, ParseError> {
         if !self.rest.starts_with("<<") {
-            return Err(illegal('<', start));
+            return Err(illegal_character_error('<', start));
         }
         self.bump();
         self.bump();
@@ -269,7 +269,7 @@ fn is_blank(character: char) -> bool {
 }
 
 /// Returns the error for a character that cannot start a token. An invisible character is shown by its code.
-fn illegal(character: char, place: Position) -> ParseError {
+fn illegal_character_error(character: char, place: Position) -> ParseError {
     let cure = match character {
         '\'' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ": enclose strings in straight double quotes",
         _ => "",

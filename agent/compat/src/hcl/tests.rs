@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn accepted(text: &str) -> Value {
+fn parse_valid(text: &str) -> Value {
     parse(text).unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
-fn refused(text: &str) -> String {
+fn parse_error_message(text: &str) -> String {
     parse(text).expect_err(text).to_string()
 }
 
@@ -35,7 +35,7 @@ fn parses_documents_that_consul_accepts() {
         ("a.b = 1 c-d = 2", json!({"a.b": 1, "c-d": 2})),
         (r#"{"a": {"b": [1, null]}}"#, json!({"a": {"b": [1, null]}})),
     ] {
-        assert_eq!(accepted(text), expected, "{text}");
+        assert_eq!(parse_valid(text), expected, "{text}");
     }
 }
 
@@ -49,7 +49,7 @@ fn repeated_keys_are_merged_as_in_hcl_1() {
         ("a = 1 a = 2", json!({"a": 2})),
         ("s \"x\" {} s \"y\" {}", json!({"s": [{"x": {}}, {"y": {}}]})),
     ] {
-        assert_eq!(accepted(text), expected, "{text}");
+        assert_eq!(parse_valid(text), expected, "{text}");
     }
 }
 
@@ -61,13 +61,13 @@ fn heredocs_keep_their_lines() {
         ("a = <<-EOF\n  x\ny\n  EOF\n", json!({"a": "  x\ny\n"})),
         ("a = [<<E\nx\nE\n, \"b\"]", json!({"a": ["x\n", "b"]})),
     ] {
-        assert_eq!(accepted(text), expected, "{text}");
+        assert_eq!(parse_valid(text), expected, "{text}");
     }
 }
 
 #[test]
 fn invisible_characters_between_tokens_are_whitespace() {
-    assert_eq!(accepted("a\u{a0}= 1\n\u{feff}b\u{3000}= \"\u{a0}\"\u{200b}\n"), json!({"a": 1, "b": "\u{a0}"}));
+    assert_eq!(parse_valid("a\u{a0}= 1\n\u{feff}b\u{3000}= \"\u{a0}\"\u{200b}\n"), json!({"a": 1, "b": "\u{a0}"}));
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn errors_include_the_position() {
         ("a = <<EOF\nx", "At 1:5: heredoc not terminated"),
         ("/* x", "At 1:1: comment not terminated"),
     ] {
-        assert_eq!(refused(text), expected);
+        assert_eq!(parse_error_message(text), expected);
     }
 }
 

@@ -59,8 +59,10 @@ impl<'a> Writer<'a> {
             Command::Deregister { node, service_id, check_id } => self.node(node).or_else(|missing| {
                 let records = Records::Catalog(state, node);
                 match (service_id, check_id) {
-                    (Some(id), _) => self.owner(records, id),
-                    (None, Some(id)) => self.owner(records, &records.check(id).ok_or(missing)?.service_id),
+                    (Some(id), _) => self.require_owner_write(records, id),
+                    (None, Some(id)) => {
+                        self.require_owner_write(records, &records.check(id).ok_or(missing)?.service_id)
+                    }
                     (None, None) => Err(missing),
                 }
             }),
@@ -100,7 +102,7 @@ impl<'a> Writer<'a> {
     ///
     /// # Errors
     /// The first permission that is missing.
-    pub fn local(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
+    pub fn local_change(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
         let records = Records::Agent(view, node);
         match input {
             Input::AddService { spec, .. } => {
@@ -108,7 +110,7 @@ impl<'a> Writer<'a> {
                 spec.checks.iter().try_for_each(|check| self.local_check(records, check))
             }
             Input::AddCheck { spec, .. } => {
-                self.owner(records, &spec.service_id)?;
+                self.require_owner_write(records, &spec.service_id)?;
                 self.local_check(records, spec)
             }
             Input::RemoveService { id } => {
@@ -124,7 +126,7 @@ impl<'a> Writer<'a> {
             }
             Input::RemoveCheck { id } | Input::TtlUpdate { id, .. } => self.existing_check(records, id),
             Input::NodeMaintenance { .. } => self.node(node),
-            Input::Restricted { input, .. } => self.local(view, node, input),
+            Input::Restricted { input, .. } => self.local_change(view, node, input),
             Input::Load { .. }
             | Input::Discovered { .. }
             | Input::Reload(_)
@@ -159,7 +161,7 @@ impl<'a> Writer<'a> {
         let included = service.as_ref().map(|service| id_or_name(&service.id, &service.name));
         checks.iter().try_for_each(|check| {
             if included != Some(&check.service_id) {
-                self.owner(records, &check.service_id)?;
+                self.require_owner_write(records, &check.service_id)?;
             }
             self.check_id(records, id_or_name(&check.id, &check.name), included)
         })
@@ -181,7 +183,7 @@ impl<'a> Writer<'a> {
             TxnOp::Service { service, .. } => self.put_service(Records::Catalog(state, &service.node), service),
             TxnOp::Check { check, .. } => {
                 let records = Records::Catalog(state, &check.node);
-                self.owner(records, &check.service_id)?;
+                self.require_owner_write(records, &check.service_id)?;
                 // The stored service name comes from the instance, but Consul authorizes the service name in the
                 // request.
                 if !check.service_id.is_empty() && !check.service_name.is_empty() {
@@ -230,14 +232,14 @@ impl<'a> Writer<'a> {
     fn check_id(&self, records: Records<'_>, id: &str, included: Option<&str>) -> Decision {
         self.existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
-            Some(service_id) if included != Some(service_id) => self.owner(records, service_id),
+            Some(service_id) if included != Some(service_id) => self.require_owner_write(records, service_id),
             None if id == SERF_HEALTH || id == NODE_MAINTENANCE_ID => self.node(records.node()),
             Some(_) | None => Ok(()),
         }
     }
 
     fn existing_check(&self, records: Records<'_>, id: &str) -> Decision {
-        records.check(id).map_or(Ok(()), |check| self.owner(records, &check.service_id))
+        records.check(id).map_or(Ok(()), |check| self.require_owner_write(records, &check.service_id))
     }
 
     fn existing_service(&self, records: Records<'_>, id: &str) -> Decision {
@@ -245,7 +247,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Requires write access to the service of the instance `service_id`, or to the node if there is no such instance.
-    fn owner(&self, records: Records<'_>, service_id: &str) -> Decision {
+    fn require_owner_write(&self, records: Records<'_>, service_id: &str) -> Decision {
         self.service(records, records.service(service_id).map_or("", |service| &service.name))
     }
 

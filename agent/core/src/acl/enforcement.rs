@@ -61,7 +61,7 @@ pub fn record_upgrade(state: &State) -> Option<Command> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::level::{TLS, raise};
+    use crate::level::{TLS, raise_level_command};
     use crate::state::command::{KvOp, KvWrite, Register};
     use crate::state::tables::{Node, Service, Session};
     use crate::state::{Proposal, apply};
@@ -75,7 +75,7 @@ mod tests {
     fn only_a_datacenter_that_was_open_before_the_upgrade_stays_open() {
         for (level, has_data, expected) in [(ACLS, true, true), (ACLS, false, false), (TLS, true, false)] {
             let mut state = State::default();
-            write(&mut state, |state| raise(state, level));
+            write(&mut state, |state| raise_level_command(state, level));
             if has_data {
                 write(&mut state, |_| Command::Kv(KvOp::Set(KvWrite { key: "a".into(), ..KvWrite::default() })));
             }
@@ -93,7 +93,7 @@ mod tests {
         let cases = [(SERVER_SERVICE, false, false), ("web", false, true), (SERVER_SERVICE, true, true)];
         for (name, has_session, expected) in cases {
             let mut state = State::default();
-            write(&mut state, |state| raise(state, ACLS));
+            write(&mut state, |state| raise_level_command(state, ACLS));
             let node = Node { name: "n1".into(), ..Node::default() };
             let service = Some(Service { name: name.into(), ..Service::default() });
             write(&mut state, |_| Command::Register(Box::new(Register { node, service, ..Register::default() })));

@@ -78,7 +78,7 @@ pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, String> {
     let is_set =
         |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), Some("")) && !value.is_null());
     let string = |name: &str| settings.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let pems = texts(settings.get("JWTValidationPubKeys"));
+    let pems = setting_strings(settings.get("JWTValidationPubKeys"));
     let remote: Vec<[&str; 2]> = [JWKS, DISCOVERY].into_iter().filter(|[url, _]| is_set(url)).collect();
     for name in ["ClockSkewLeeway", "ExpirationLeeway", "NotBeforeLeeway"] {
         leeway_s(settings, name, 0)?;
@@ -150,7 +150,7 @@ fn items(value: Option<&Value>) -> &[Value] {
 }
 
 /// Converts a single value or a list to strings.
-fn texts(value: Option<&Value>) -> Vec<String> {
+fn setting_strings(value: Option<&Value>) -> Vec<String> {
     items(value).iter().filter_map(text).collect()
 }
 
@@ -220,7 +220,7 @@ impl<'a> Jwt<'a> {
     pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, String> {
         // Earlier versions stored auth methods without this check.
         check_types(settings)?;
-        let (algorithm, supported) = (&self.algorithm, texts(settings.get("JWTSupportedAlgs")));
+        let (algorithm, supported) = (&self.algorithm, setting_strings(settings.get("JWTSupportedAlgs")));
         if !supported.is_empty() && !supported.contains(algorithm) {
             return Err(format!("the token's signing algorithm {algorithm:?} is not listed in JWTSupportedAlgs"));
         }
@@ -240,7 +240,10 @@ impl<'a> Jwt<'a> {
 /// # Errors
 /// The reason the token is rejected.
 pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, String> {
-    let keys = texts(settings.get("JWTValidationPubKeys")).iter().filter_map(|pem| PublicKey::from_pem(pem)).collect();
+    let keys = setting_strings(settings.get("JWTValidationPubKeys"))
+        .iter()
+        .filter_map(|pem| PublicKey::from_pem(pem))
+        .collect();
     Jwt::parse(token)?.verify(&keys, settings, now_ms)
 }
 
@@ -261,7 +264,7 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
     if !issuer.is_empty() && claims.get("iss").and_then(Value::as_str) != Some(issuer) {
         return invalid("invalid issuer (iss)");
     }
-    let (wanted, audiences) = (texts(settings.get("BoundAudiences")), texts(claims.get("aud")));
+    let (wanted, audiences) = (setting_strings(settings.get("BoundAudiences")), setting_strings(claims.get("aud")));
     if wanted.is_empty() && !audiences.is_empty() {
         return invalid("audience claim found in JWT but no audiences are bound");
     }
@@ -357,7 +360,7 @@ mod tests {
         format!("-----BEGIN PUBLIC KEY-----\n{}\n-----END PUBLIC KEY-----\n", STANDARD.encode(&der))
     }
 
-    fn signed(algorithm: &str, claims: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
+    fn signed_jwt(algorithm: &str, claims: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
         let header = json!({"alg": algorithm, "typ": "JWT"}).to_string();
         let message = format!("{}.{}", encode(header.as_bytes()), encode(claims.to_string().as_bytes()));
         format!("{message}.{}", encode(&sign(message.as_bytes())))
@@ -384,7 +387,7 @@ mod tests {
         let now_s = NOW_MS / 1000;
         let claims = json!({"iss": "us", "aud": "lictor", "sub": "alice", "groups": ["a", "b"], "more": {"age": 7},
             "exp": now_s});
-        let identity = verify(&signed("ES256", &claims, sign), &settings, NOW_MS).expect("it is right");
+        let identity = verify(&signed_jwt("ES256", &claims, sign), &settings, NOW_MS).expect("it is right");
         assert_eq!((identity.values["name"].as_str(), identity.values["age"].as_str()), ("alice", "7"));
         assert_eq!(identity.lists["groups"], ["a", "b"]);
 
@@ -404,7 +407,7 @@ mod tests {
         ] {
             let mut claims = claims.clone();
             claims[change] = value;
-            let refused = verify(&signed("ES256", &claims, sign), &settings, NOW_MS).expect_err(why);
+            let refused = verify(&signed_jwt("ES256", &claims, sign), &settings, NOW_MS).expect_err(why);
             assert!(refused.contains(why), "{refused}");
         }
         for (name, value) in [
@@ -417,7 +420,7 @@ mod tests {
             let mut settings = settings.clone();
             settings.insert(name.to_owned(), value);
             assert!(key_source(&settings).expect_err(name).contains(name));
-            assert!(verify(&signed("ES256", &claims, sign), &settings, NOW_MS).expect_err(name).contains(name));
+            assert!(verify(&signed_jwt("ES256", &claims, sign), &settings, NOW_MS).expect_err(name).contains(name));
         }
         let header = encode(br#"{"alg": "ES256", "crit": ["x"], "x": 1}"#);
         let message = format!("{header}.{}", encode(claims.to_string().as_bytes()));
@@ -425,9 +428,9 @@ mod tests {
         assert!(verify(&critical, &settings, NOW_MS).expect_err("the extension is unknown").contains("crit"));
         let other = Ed25519KeyPair::from_pkcs8(Ed25519KeyPair::generate_pkcs8(&random).unwrap().as_ref()).unwrap();
         for token in [
-            signed("ES256", &claims, |message| other.sign(message).as_ref().to_vec()),
-            signed("none", &claims, |_| Vec::new()),
-            signed("HS256", &claims, sign),
+            signed_jwt("ES256", &claims, |message| other.sign(message).as_ref().to_vec()),
+            signed_jwt("none", &claims, |_| Vec::new()),
+            signed_jwt("HS256", &claims, sign),
         ] {
             let refused = verify(&token, &settings, NOW_MS).expect_err("nobody signed it");
             assert_eq!(refused, "no known key successfully validated the token signature");

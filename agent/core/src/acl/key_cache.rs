@@ -47,17 +47,17 @@ impl KeyCache {
 
     /// The keys, if they are recent enough to accept a token without a fetch.
     #[must_use]
-    pub fn fresh(&self, now: Instant) -> Option<Arc<KeySet>> {
-        self.younger_than(self.max_age, now)
+    pub fn fresh_keys(&self, now: Instant) -> Option<Arc<KeySet>> {
+        self.keys_younger_than(self.max_age, now)
     }
 
     /// Returns the keys to use after a fetch was attempted or skipped. If the result is `None`, tokens are rejected.
     #[must_use]
-    pub fn usable(&self, now: Instant) -> Option<Arc<KeySet>> {
-        self.younger_than(STALE_MAX.max(self.max_age), now)
+    pub fn usable_keys(&self, now: Instant) -> Option<Arc<KeySet>> {
+        self.keys_younger_than(STALE_MAX.max(self.max_age), now)
     }
 
-    fn younger_than(&self, age: Duration, now: Instant) -> Option<Arc<KeySet>> {
+    fn keys_younger_than(&self, age: Duration, now: Instant) -> Option<Arc<KeySet>> {
         self.keys.as_ref().filter(|(_, fetched)| now < *fetched + age).map(|(keys, _)| Arc::clone(keys))
     }
 
@@ -110,13 +110,15 @@ mod tests {
     #[test]
     fn cached_keys_outlast_an_outage_for_a_day() {
         let mut cache = KeyCache::new(MAX_AGE);
-        assert_eq!((cache.usable(at(0)), cache.next_fetch(at(0), at(0))), (None, Some(at(0))));
+        assert_eq!((cache.usable_keys(at(0)), cache.next_fetch(at(0), at(0))), (None, Some(at(0))));
         cache.record(at(0), at(1), keys("a"));
-        assert!(cache.fresh(at(299)).is_some() && cache.fresh(at(300)).is_none());
+        assert!(cache.fresh_keys(at(299)).is_some() && cache.fresh_keys(at(300)).is_none());
         cache.record(at(300), at(305), None);
-        assert!(cache.is_failing() && cache.usable(at(86_399)).is_some() && cache.usable(at(86_400)).is_none());
+        assert!(
+            cache.is_failing() && cache.usable_keys(at(86_399)).is_some() && cache.usable_keys(at(86_400)).is_none()
+        );
         cache.record(at(90_000), at(90_000), keys("b"));
-        assert_eq!(cache.fresh(at(90_001)).unwrap().issuer(), Some("b"));
+        assert_eq!(cache.fresh_keys(at(90_001)).unwrap().issuer(), Some("b"));
     }
 
     #[test]

@@ -13,27 +13,27 @@ use x509_parser::public_key::PublicKey as X509Key;
 pub const KEYS_MAX: usize = 100;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Material {
+enum KeyMaterial {
     Rsa { modulus: Vec<u8>, exponent: Vec<u8> },
     P256(Vec<u8>),
     P384(Vec<u8>),
     Ed25519(Vec<u8>),
 }
 
-impl Material {
-    fn rsa(modulus: &[u8], exponent: &[u8]) -> Material {
+impl KeyMaterial {
+    fn rsa(modulus: &[u8], exponent: &[u8]) -> KeyMaterial {
         let unpadded = |number: &[u8]| number.iter().copied().skip_while(|byte| *byte == 0).collect();
-        Material::Rsa { modulus: unpadded(modulus), exponent: unpadded(exponent) }
+        KeyMaterial::Rsa { modulus: unpadded(modulus), exponent: unpadded(exponent) }
     }
 
     /// Whether `signed` is a valid signature of `message`. Each algorithm belongs to one key type, so a token cannot
     /// choose how a key is interpreted.
     fn verifies(&self, algorithm: &str, message: &[u8], signed: &[u8]) -> bool {
         let (verifier, key): (&'static dyn VerificationAlgorithm, _) = match (self, algorithm) {
-            (Material::P256(point), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, point),
-            (Material::P384(point), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, point),
-            (Material::Ed25519(point), "EdDSA") => (&signature::ED25519, point),
-            (Material::Rsa { modulus, exponent }, _) => {
+            (KeyMaterial::P256(point), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, point),
+            (KeyMaterial::P384(point), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, point),
+            (KeyMaterial::Ed25519(point), "EdDSA") => (&signature::ED25519, point),
+            (KeyMaterial::Rsa { modulus, exponent }, _) => {
                 let parameters = match algorithm {
                     "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
                     "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
@@ -54,7 +54,7 @@ impl Material {
 /// A key that verifies signatures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublicKey {
-    material: Material,
+    material: KeyMaterial,
     id: Option<String>,
     /// The only algorithm that the issuer allows for this key.
     algorithm: Option<String>,
@@ -90,10 +90,10 @@ impl PublicKey {
         };
         let point = info.subject_public_key.data.to_vec();
         let material = match info.parsed() {
-            Ok(X509Key::RSA(key)) => Material::rsa(key.modulus, key.exponent),
-            _ if key_type == OID_EC_P256 => Material::P256(point),
-            _ if key_type == OID_NIST_EC_P384 => Material::P384(point),
-            _ if key_type == OID_SIG_ED25519 => Material::Ed25519(point),
+            Ok(X509Key::RSA(key)) => KeyMaterial::rsa(key.modulus, key.exponent),
+            _ if key_type == OID_EC_P256 => KeyMaterial::P256(point),
+            _ if key_type == OID_NIST_EC_P384 => KeyMaterial::P384(point),
+            _ if key_type == OID_SIG_ED25519 => KeyMaterial::Ed25519(point),
             _ => return None,
         };
         (info.subject_public_key.unused_bits == 0).then_some(PublicKey { material, id: None, algorithm: None })
@@ -109,10 +109,10 @@ impl PublicKey {
         // SEC 1 marks an uncompressed point with the byte 4.
         let point = || Some([vec![4], bytes(&key.x)?, bytes(&key.y)?].concat());
         let material = match (key.kty.as_str(), key.crv.as_deref()) {
-            ("RSA", _) => Material::rsa(&bytes(&key.n)?, &bytes(&key.e)?),
-            ("EC", Some("P-256")) => Material::P256(point()?),
-            ("EC", Some("P-384")) => Material::P384(point()?),
-            ("OKP", Some("Ed25519")) => Material::Ed25519(bytes(&key.x)?),
+            ("RSA", _) => KeyMaterial::rsa(&bytes(&key.n)?, &bytes(&key.e)?),
+            ("EC", Some("P-256")) => KeyMaterial::P256(point()?),
+            ("EC", Some("P-384")) => KeyMaterial::P384(point()?),
+            ("OKP", Some("Ed25519")) => KeyMaterial::Ed25519(bytes(&key.x)?),
             _ => return None,
         };
         Some(PublicKey { material, id: key.kid, algorithm: key.alg })

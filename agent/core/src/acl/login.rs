@@ -73,7 +73,7 @@ pub const TEMPLATED_POLICY_BIND_TYPE: &str = "templated-policy";
 
 /// Returns a templated policy in the form that tokens and roles store.
 #[must_use]
-pub fn templated(template: &str, name: &str) -> Value {
+pub fn templated_policy_link(template: &str, name: &str) -> Value {
     match Template::named(template).is_some_and(Template::needs_name) {
         true => json!({"TemplateName": template, "TemplateVariables": {"Name": name}}),
         false => json!({"TemplateName": template}),
@@ -100,7 +100,7 @@ pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str
         };
         let Some(name) = fill(name, identity).ok().filter(|name| is_valid_bind_name(name)) else { continue };
         let (member, grant) = match kind {
-            TEMPLATED_POLICY_BIND_TYPE => ("TemplatedPolicies", templated(rule.text("BindName"), &name)),
+            TEMPLATED_POLICY_BIND_TYPE => ("TemplatedPolicies", templated_policy_link(rule.text("BindName"), &name)),
             "service" => ("ServiceIdentities", json!({"ServiceName": name})),
             "node" => ("NodeIdentities", json!({"NodeName": name, "Datacenter": datacenter})),
             "policy" => match Record::named(state, Collection::AclPolicy, &name) {

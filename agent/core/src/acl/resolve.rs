@@ -190,7 +190,7 @@ mod tests {
         write(state, Command::Documents(vec![record.put()]));
     }
 
-    fn place(default: Default) -> TokenScope {
+    fn token_scope(default: Default) -> TokenScope {
         TokenScope { datacenter: "dc1".to_owned(), default }
     }
 
@@ -212,7 +212,7 @@ mod tests {
             "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc1"}, {"NodeName": "n2", "Datacenter": "dc2"}],
         });
         put(&mut state, Collection::AclToken, "t1", "secret", token);
-        let resolved = resolve(&state, "secret", 99, &place(Default::Deny)).expect("it is there");
+        let resolved = resolve(&state, "secret", 99, &token_scope(Default::Deny)).expect("it is there");
         for (access, resource, expected) in [
             (Access::Read, Resource::Key("a"), true),
             (Access::Write, Resource::Key("a"), false),
@@ -227,8 +227,8 @@ mod tests {
             assert_eq!(resolved.rights.allows(access, resource), expected, "{access:?} {resource:?}");
         }
         assert_eq!((resolved.accessor.as_str(), resolved.expires_ms), ("t1", 100));
-        assert_eq!(resolve(&state, "secret", 100, &place(Default::Deny)), None, "it has expired");
-        assert_eq!(resolve(&state, "t1", 99, &place(Default::Deny)), None, "an accessor is no secret");
+        assert_eq!(resolve(&state, "secret", 100, &token_scope(Default::Deny)), None, "it has expired");
+        assert_eq!(resolve(&state, "t1", 99, &token_scope(Default::Deny)), None, "an accessor is no secret");
         assert_eq!(version(&state), state.index);
     }
 
@@ -251,7 +251,7 @@ mod tests {
                 "TemplatedPolicies": [{"TemplateName": SERVICE, "TemplateVariables": {"Name": "db"}, field: value}],
             });
             put(&mut state, Collection::AclToken, "t", "secret", token);
-            let rights = resolve(&state, "secret", 1, &place(Default::Deny)).unwrap().rights;
+            let rights = resolve(&state, "secret", 1, &token_scope(Default::Deny)).unwrap().rights;
             let allowed = ["web", "db"].map(|name| rights.allows(Access::Write, Resource::Service(name)));
             assert_eq!(allowed, [expected; 2], "{field}: {value}");
         }
@@ -261,13 +261,13 @@ mod tests {
     fn an_empty_secret_resolves_to_the_anonymous_token() {
         let mut state = State::default();
         for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
-            let resolved = resolve(&state, "", 1, &place(default)).expect("it is built in");
+            let resolved = resolve(&state, "", 1, &token_scope(default)).expect("it is built in");
             assert_eq!(resolved.rights.allows(Access::Write, Resource::Key("a")), expected);
         }
         put(&mut state, Collection::AclPolicy, "p1", "p1", json!({"Rules": "key \"a\" { policy = \"write\" }"}));
         put(&mut state, Collection::AclToken, ANONYMOUS_ID, "", json!({"Policies": ["p1"]}));
         for secret in ["", ANONYMOUS_SECRET] {
-            let resolved = resolve(&state, secret, 1, &place(Default::Deny)).expect("it is there");
+            let resolved = resolve(&state, secret, 1, &token_scope(Default::Deny)).expect("it is there");
             assert!(resolved.rights.allows(Access::Write, Resource::Key("a")));
         }
     }
@@ -285,7 +285,7 @@ mod tests {
         let rules = json!({"Type": "client", "Rules": "key \"a\" { policy = \"read\" }"});
         put(&mut state, Collection::AclToken, "b", "older", rules);
         let may_read = |secret: &str, key: &str| {
-            let resolved = resolve(&state, secret, 1, &place(Default::Deny)).expect("it is there");
+            let resolved = resolve(&state, secret, 1, &token_scope(Default::Deny)).expect("it is there");
             resolved.rights.allows(Access::Read, Resource::Key(key))
         };
         assert_eq!([("old", "x"), ("older", "ab"), ("older", "x")].map(|(a, b)| may_read(a, b)), [true, true, false]);
@@ -297,13 +297,13 @@ mod tests {
         put(&mut state, Collection::AclPolicy, "p1", "p1", json!({"Rules": "key \"a\" { policy = \"read\" }"}));
         put(&mut state, Collection::AclPolicy, "p2", "p2", json!({"Rules": "key \"a\" { policy = \"never\" }"}));
         put(&mut state, Collection::AclToken, "t", "secret", json!({"Policies": ["p1", "p2"]}));
-        assert!(resolve(&state, "secret", 1, &place(Default::Allow)).unwrap().rights.denies_everything());
+        assert!(resolve(&state, "secret", 1, &token_scope(Default::Allow)).unwrap().rights.denies_everything());
     }
 
     #[test]
     fn a_token_index_tracks_only_its_own_roles_and_policies() {
         let mut state = State::default();
-        let index = |state: &State| resolve(state, "secret", 1, &place(Default::Deny)).unwrap().modify_index;
+        let index = |state: &State| resolve(state, "secret", 1, &token_scope(Default::Deny)).unwrap().modify_index;
         put(&mut state, Collection::AclToken, "t", "secret", json!({"Roles": ["r"]}));
         put(&mut state, Collection::AclRole, "r", "r", json!({"Policies": ["p"]}));
         put(&mut state, Collection::AclPolicy, "p", "p", json!({}));

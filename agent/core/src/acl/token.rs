@@ -118,8 +118,8 @@ pub fn create(
     if !matches!(request.accessor.len(), 0 | 36) {
         return Err(TokenError::AccessorLength);
     }
-    let accessor = chosen_id(state, &request.accessor, "AccessorID")?.unwrap_or_else(&mut uuid);
-    let secret = chosen_id(state, &request.secret, "SecretID")?.unwrap_or_else(uuid);
+    let accessor = validate_requested_id(state, &request.accessor, "AccessorID")?.unwrap_or_else(&mut uuid);
+    let secret = validate_requested_id(state, &request.secret, "SecretID")?.unwrap_or_else(uuid);
     let mut token = Record::new(Collection::AclToken, &accessor, &secret);
     if let Some(expires_ms) = expiration(request, now_ms)? {
         token.expires_ms = expires_ms;
@@ -189,7 +189,7 @@ pub fn check_deletion(state: &State, accessor: &str, caller_secret: &str, now_ms
 }
 
 /// Validates the ID in `field`, if the caller supplied an ID.
-fn chosen_id(state: &State, id: &str, field: &'static str) -> Result<Option<String>, TokenError> {
+fn validate_requested_id(state: &State, id: &str, field: &'static str) -> Result<Option<String>, TokenError> {
     if id.is_empty() {
         return Ok(None);
     }

@@ -62,7 +62,8 @@ impl CheckSource {
         let affects_node = |(node, id): &&Key| id == SERF_HEALTH || is_maintenance(id) || is_unreachable(state, node);
         let whole_nodes: BTreeSet<NodeName> =
             affected.iter().filter(affects_node).map(|(node, _)| node.clone()).collect();
-        affected.extend(whole_nodes.iter().flat_map(|node| state.checks.on(node)).map(|check| key_of(check)));
+        affected
+            .extend(whole_nodes.iter().flat_map(|node| state.checks.records_on_node(node)).map(|check| key_of(check)));
         if std::mem::take(&mut self.needs_rescan) {
             affected.extend(state.checks.values().map(|check| key_of(check)));
         }
@@ -119,7 +120,7 @@ impl CheckSource {
             !is_maintenance(&check.id)
                 && self.filter.matches(&Check { status: Status::Critical, ..Check::clone(check) })
         };
-        let selected = state.checks.on(node).map(|check| &**check).filter(is_selected);
+        let selected = state.checks.records_on_node(node).map(|check| &**check).filter(is_selected);
         let (silenced, failing): (Vec<_>, Vec<_>) = selected.partition(|check| is_in_maintenance(state, node, check));
         if failing.is_empty() {
             return if silenced.is_empty() { Condition::Clear } else { Condition::Silenced };

@@ -79,7 +79,7 @@ pub fn declare(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>)
 ///
 /// Receivers have seen the messages of the running cluster, so a notifier that has state in the running cluster keeps
 /// that state. Any other notifier continues from the backup, as on a replacement cluster.
-pub(crate) fn after_restore(saved: &State, live: &State) -> Vec<Arc<Document>> {
+pub(crate) fn alert_documents_after_restore(saved: &State, live: &State) -> Vec<Arc<Document>> {
     let mut documents = live.document_list(Collection::Alert).value;
     for name in Queue::names(saved).difference(&Queue::names(live)) {
         documents.extend(Queue::new(saved, name).documents());

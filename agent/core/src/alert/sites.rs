@@ -19,7 +19,7 @@ use crate::state::tables::{Collection, Index};
 use crate::token_bucket::{Rate, TokenBucket};
 
 /// The rate limit on new alerts for individual sites.
-const OWN_ALERTS: Rate = Rate { per_second: 1.0 / 30.0, burst: 20.0 };
+const INDIVIDUAL_ALERT_RATE: Rate = Rate { per_second: 1.0 / 30.0, burst: 20.0 };
 
 /// How often the sites of a small group are considered for individual alerts.
 const PROMOTION_INTERVAL: Duration = Duration::from_secs(30);
@@ -28,8 +28,8 @@ const PROMOTION_INTERVAL: Duration = Duration::from_secs(30);
 const DIGITS_MAX: usize = 6;
 
 /// The maximum number of sites or problems that one message lists.
-const SITES_LISTED: usize = 20;
-const PROBLEMS_LISTED: usize = 5;
+const SITES_LISTED_MAX: usize = 20;
+const PROBLEMS_LISTED_MAX: usize = 5;
 
 const FAILING: Condition = Condition::Failing(Severity::Critical);
 
@@ -51,7 +51,7 @@ impl Kind {
 
 /// How a site was last reported to the tracker: individually, or as part of the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum ReportedAs {
     Own(Condition),
     Grouped,
 }
@@ -60,11 +60,11 @@ enum Standing {
 struct SiteAlerts {
     kind: Kind,
     datacenter: String,
-    standings: BTreeMap<String, Standing>,
+    standings: BTreeMap<String, ReportedAs>,
     allowance: TokenBucket,
 }
 
-fn critical(id: &str, service: &str, output: String) -> AffectedCheck {
+fn critical_check(id: &str, service: &str, output: String) -> AffectedCheck {
     let (id, service, status) = (id.to_owned(), service.to_owned(), "critical".to_owned());
     AffectedCheck { name: id.clone(), id, service, status, output }
 }
@@ -77,10 +77,10 @@ fn observation(condition: Condition, subject: String, labels: &[(&str, &str)]) -
 fn problems(site: &SiteState) -> Vec<AffectedCheck> {
     let Some(report) = site.last_report() else { return Vec::new() };
     let rejected = report.rejected.iter();
-    let rejected = rejected.map(|it| critical(&format!("revision {}", it.revision), "", it.error.clone()));
-    let problems = report.problems.iter().take(PROBLEMS_LISTED).map(|problem| {
+    let rejected = rejected.map(|it| critical_check(&format!("revision {}", it.revision), "", it.error.clone()));
+    let problems = report.problems.iter().take(PROBLEMS_LISTED_MAX).map(|problem| {
         let name = format!("{} {}", problem.kind.name(), problem.name);
-        critical(&format!("{} on {}", name.trim_end(), problem.node), &problem.service, problem.detail.clone())
+        critical_check(&format!("{} on {}", name.trim_end(), problem.node), &problem.service, problem.detail.clone())
     });
     rejected.chain(problems).collect()
 }
@@ -91,7 +91,7 @@ impl SiteAlerts {
         SiteAlerts { kind, datacenter, standings: BTreeMap::new(), allowance: TokenBucket::default() }
     }
 
-    fn of_site(&self, site: &SiteState, condition: Condition) -> Observation {
+    fn site_observation(&self, site: &SiteState, condition: Condition) -> Observation {
         let (word, source) = (self.kind.word(), format!("{}-sites", self.kind.word()));
         let labels = [("datacenter", &*self.datacenter), ("source", &source), ("site", &site.name)];
         let checks = if self.kind == Kind::Unhealthy && condition == FAILING { problems(site) } else { Vec::new() };
@@ -99,9 +99,9 @@ impl SiteAlerts {
     }
 
     /// Takes `count` alerts from the rate limit's allowance. Returns false, and takes nothing, if fewer are available.
-    fn allows(&mut self, now: Instant, count: usize) -> bool {
+    fn try_take_alerts(&mut self, now: Instant, count: usize) -> bool {
         let mut allowance = self.allowance;
-        let is_allowed = (0..count).all(|_| allowance.try_take(OWN_ALERTS, now));
+        let is_allowed = (0..count).all(|_| allowance.try_take(INDIVIDUAL_ALERT_RATE, now));
         if is_allowed {
             self.allowance = allowance;
         }
@@ -120,8 +120,8 @@ impl SiteAlerts {
         let (mut own, mut new, mut grouped) = (Vec::new(), Vec::new(), Vec::new());
         for (site, condition) in sites {
             match before.remove(&site.name) {
-                Some(Standing::Grouped) if condition == FAILING => grouped.push(site),
-                known if condition != FAILING || known == Some(Standing::Own(FAILING)) => {
+                Some(ReportedAs::Grouped) if condition == FAILING => grouped.push(site),
+                known if condition != FAILING || known == Some(ReportedAs::Own(FAILING)) => {
                     own.push((site, condition, known));
                 }
                 known if queue.alert(&kind.key(&site.name)).is_some() => own.push((site, condition, known)),
@@ -131,7 +131,7 @@ impl SiteAlerts {
         // Newly failing sites get individual alerts before the sites that are still failing after a larger outage.
         let mut remaining = Vec::new();
         for sites in [new, grouped] {
-            match self.allows(now, sites.len()) {
+            match self.try_take_alerts(now, sites.len()) {
                 true => own.extend(sites.into_iter().map(|site| (site, FAILING, None))),
                 false => remaining.extend(sites.into_iter().map(|site| site.name.as_str())),
             }
@@ -139,12 +139,12 @@ impl SiteAlerts {
         for (site, condition, known) in own {
             // Report an unhealthy site again, so that its message lists the problems at the time when the message is
             // queued.
-            if known != Some(Standing::Own(condition)) || condition == FAILING && kind == Kind::Unhealthy {
-                report(kind.key(&site.name), self.of_site(site, condition));
+            if known != Some(ReportedAs::Own(condition)) || condition == FAILING && kind == Kind::Unhealthy {
+                report(kind.key(&site.name), self.site_observation(site, condition));
             }
-            self.standings.insert(site.name.clone(), Standing::Own(condition));
+            self.standings.insert(site.name.clone(), ReportedAs::Own(condition));
         }
-        self.standings.extend(remaining.iter().map(|name| ((*name).to_owned(), Standing::Grouped)));
+        self.standings.extend(remaining.iter().map(|name| ((*name).to_owned(), ReportedAs::Grouped)));
         for name in before.into_keys() {
             report(kind.key(&name), Observation { remark: Some("no longer monitored"), ..Observation::removed() });
         }
@@ -158,9 +158,9 @@ impl SiteAlerts {
         let (word, count) = (self.kind.word(), sites.len());
         let current = count.checked_ilog10().map_or(0, |log| (log as usize + 1).min(DIGITS_MAX));
         let subject = if count == 1 { format!("1 site is {word}") } else { format!("{count} sites are {word}") };
-        let mut listed = sites[..count.min(SITES_LISTED)].join(", ");
-        if count > SITES_LISTED {
-            listed.push_str(&format!(" and {} more", count - SITES_LISTED));
+        let mut listed = sites[..count.min(SITES_LISTED_MAX)].join(", ");
+        if count > SITES_LISTED_MAX {
+            listed.push_str(&format!(" and {} more", count - SITES_LISTED_MAX));
         }
         let source = format!("{word}-sites");
         for digits in 1..=DIGITS_MAX {
@@ -171,7 +171,7 @@ impl SiteAlerts {
             };
             let mut found =
                 observation(condition, subject.clone(), &[("datacenter", &self.datacenter), ("source", &source)]);
-            found.checks.extend((condition == FAILING).then(|| critical(&source, "", listed.clone())));
+            found.checks.extend((condition == FAILING).then(|| critical_check(&source, "", listed.clone())));
             found.remark = (condition == Condition::Clear && count > 0).then_some("fewer sites are affected now");
             report(format!("{source}/{digits}"), found);
         }
@@ -262,7 +262,9 @@ impl FleetSource {
             let sites = sites.map(|site| (site, condition(site))).collect();
             let grouped = alerts.observe_sites((now, queue), sites, &mut report);
             alerts.observe_group(&grouped, is_selected && now < start_ends, &mut report);
-            timers.extend((1..=OWN_ALERTS.burst as usize).contains(&grouped.len()).then(|| now + PROMOTION_INTERVAL));
+            timers.extend(
+                (1..=INDIVIDUAL_ALERT_RATE.burst as usize).contains(&grouped.len()).then(|| now + PROMOTION_INTERVAL),
+            );
             timers.extend(is_selected.then_some(start_ends));
         }
         self.due = timers.into_iter().filter(|timer| *timer > now).min();
@@ -285,7 +287,8 @@ impl FleetSource {
         let labels =
             [("datacenter", &*self.datacenter), ("source", "rollouts"), ("rollout", &id), ("revision", &revision)];
         let condition = if rollout.failure.is_some() { FAILING } else { Condition::Clear };
-        let checks = rollout.failure.iter().map(|failure| critical("rollout", "", truncated(failure, 2048))).collect();
+        let checks =
+            rollout.failure.iter().map(|failure| critical_check("rollout", "", truncated(failure, 2048))).collect();
         let subject = format!("the rollout of revision {revision} has stopped");
         report(key, Observation { checks, ..observation(condition, subject, &labels) });
     }

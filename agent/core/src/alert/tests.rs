@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::declarations::{Cleanup, DEPARTED_GRACE, after_restore, declare};
+use super::declarations::{Cleanup, DEPARTED_GRACE, alert_documents_after_restore, declare};
 use super::settings::{CheckFilter, Policy, SecretConfig, Sources};
 use super::tracker::Condition;
 use super::*;
@@ -67,7 +67,7 @@ impl World {
         }
     }
 
-    fn standard() -> World {
+    fn with_default_settings() -> World {
         World::new("", DELAY_S, 1000)
     }
 
@@ -136,7 +136,7 @@ impl World {
 
 #[test]
 fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window() {
-    let mut world = World::standard();
+    let mut world = World::with_default_settings();
     let started_ms = world.wall_ms;
     world.set("web", Critical);
     world.wait(DELAY_S - 1);
@@ -157,7 +157,7 @@ fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window(
 
 #[test]
 fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
-    let mut world = World::standard();
+    let mut world = World::with_default_settings();
     for status in [Critical, Passing, Warning, Passing] {
         world.set("web", status);
         world.wait(DELAY_S - 1);
@@ -175,7 +175,7 @@ fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
 
 #[test]
 fn a_change_of_severity_updates_the_alert() {
-    let mut world = World::standard();
+    let mut world = World::with_default_settings();
     for status in [Warning, Critical, Warning] {
         world.set("web", status);
         world.wait(WINDOW_S);
@@ -206,7 +206,7 @@ fn an_unreachable_node_raises_one_alert_if_the_filter_selects_any_of_its_checks(
 #[test]
 fn maintenance_mode_postpones_failure_and_recovery_messages() {
     for (id, service) in [(NODE_MAINTENANCE_ID.to_owned(), ""), (format!("{SERVICE_MAINTENANCE_PREFIX}web"), "web")] {
-        let mut world = World::standard();
+        let mut world = World::with_default_settings();
         world.set("web", Passing);
         for (status, count) in [(Critical, 0), (Passing, 1)] {
             world.set_check(&id, service, Critical);
@@ -224,7 +224,7 @@ fn maintenance_mode_postpones_failure_and_recovery_messages() {
 
 #[test]
 fn service_maintenance_does_not_silence_other_services() {
-    let mut world = World::standard();
+    let mut world = World::with_default_settings();
     world.set("db", Critical);
     world.set_check(&format!("{SERVICE_MAINTENANCE_PREFIX}db"), "db", Critical);
     world.set("web", Critical);
@@ -301,7 +301,7 @@ fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
 
 #[test]
 fn a_clock_step_changes_no_timer_and_no_recovery_precedes_its_failure() {
-    let mut world = World::standard();
+    let mut world = World::with_default_settings();
     world.set("web", Critical);
     world.wall_ms += 86_400_000;
     world.settle();
@@ -364,7 +364,7 @@ fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
 }
 
 /// Returns a world with one open alert and one queued message. The servers `s1` and `s2` declare the notifier.
-fn declared_world() -> World {
+fn world_with_declared_notifier() -> World {
     let mut world = World::new("", 0, 1000);
     for id in ["s1", "s2"] {
         let op = declare(&world.trial.state, id, id, [NAME.to_owned()].into()).unwrap();
@@ -378,7 +378,7 @@ fn declared_world() -> World {
 
 #[test]
 fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
-    let (mut world, mut cleanup) = (declared_world(), Cleanup::default());
+    let (mut world, mut cleanup) = (world_with_declared_notifier(), Cleanup::default());
     let mut clean = |world: &mut World, after: Duration, members: &[&str]| {
         let members: BTreeSet<String> = members.iter().map(|id| (*id).to_owned()).collect();
         while let ops @ [_, ..] = &cleanup.plan(Instant::from_start(after), &world.trial.state, &members)[..] {
@@ -397,7 +397,7 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
 
 #[test]
 fn a_restore_keeps_a_live_alert_queue_and_gives_a_new_cluster_the_saved_queue() {
-    let mut world = declared_world();
+    let mut world = world_with_declared_notifier();
     let saved = world.trial.state.clone();
     world.is_online = true;
     world.wait(60);
@@ -406,8 +406,8 @@ fn a_restore_keeps_a_live_alert_queue_and_gives_a_new_cluster_the_saved_queue() 
     };
     let all = |state: &State| ids(state.document_list(Collection::Alert).value);
     assert_ne!(all(&saved), all(&world.trial.state));
-    assert_eq!(ids(after_restore(&saved, &world.trial.state)), all(&world.trial.state));
-    assert_eq!(ids(after_restore(&saved, &State::default())), all(&saved));
+    assert_eq!(ids(alert_documents_after_restore(&saved, &world.trial.state)), all(&world.trial.state));
+    assert_eq!(ids(alert_documents_after_restore(&saved, &State::default())), all(&saved));
 }
 
 fn status() -> impl Strategy<Value = Status> {
@@ -416,7 +416,7 @@ fn status() -> impl Strategy<Value = Status> {
 
 /// Returns the status that a receiver infers from the messages about each check. Panics if the messages are
 /// inconsistent.
-fn inferred(received: &[Notification]) -> BTreeMap<&str, &str> {
+fn inferred_statuses(received: &[Notification]) -> BTreeMap<&str, &str> {
     let mut open: BTreeMap<&str, &Notification> = BTreeMap::new();
     for message in received {
         let before = open.remove(&*message.labels["check"]);
@@ -447,7 +447,7 @@ proptest! {
         }
         world.wait(2 * WINDOW_S);
         prop_assert!(world.received.len() <= 3 && world.writes <= 6, "{:?}", world.titles());
-        let reported = inferred(&world.received).get("web").copied().unwrap_or("passing");
+        let reported = inferred_statuses(&world.received).get("web").copied().unwrap_or("passing");
         prop_assert_eq!(reported, statuses[position].as_str());
     }
 
@@ -471,6 +471,6 @@ proptest! {
         world.wait(3600);
         let failing = world.trial.state.checks.values().filter(|check| check.status != Passing);
         let failing: BTreeMap<&str, &str> = failing.map(|check| (&*check.id, check.status.as_str())).collect();
-        prop_assert_eq!(inferred(&world.received), failing);
+        prop_assert_eq!(inferred_statuses(&world.received), failing);
     }
 }

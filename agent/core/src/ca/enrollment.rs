@@ -273,7 +273,7 @@ mod tests {
 
     const SECRET: &[u8] = b"secret";
 
-    fn invited() -> StoredInvitation {
+    fn stored_invitation() -> StoredInvitation {
         StoredInvitation {
             secret: Digest::of(SECRET),
             server: false,
@@ -287,10 +287,10 @@ mod tests {
     #[test]
     fn an_invitation_is_valid_for_one_agent_until_it_expires() {
         let (ours, other) = (("n1", Digest::of(b"our key")), ("n1", Digest::of(b"another key")));
-        let used = invited().redeem(SECRET, ours, false, 1000).unwrap().expect("it is used now");
-        assert_eq!(invited().redeem(b"another", ours, false, 1000), Err(Refusal::WrongSecret));
-        assert_eq!(invited().redeem(SECRET, ours, false, 1001), Err(Refusal::Late));
-        assert_eq!(invited().redeem(SECRET, ours, true, 1000), Err(Refusal::Role { server: false }));
+        let used = stored_invitation().redeem(SECRET, ours, false, 1000).unwrap().expect("it is used now");
+        assert_eq!(stored_invitation().redeem(b"another", ours, false, 1000), Err(Refusal::WrongSecret));
+        assert_eq!(stored_invitation().redeem(SECRET, ours, false, 1001), Err(Refusal::Late));
+        assert_eq!(stored_invitation().redeem(SECRET, ours, true, 1000), Err(Refusal::Role { server: false }));
         assert_eq!(used.redeem(SECRET, other, false, 1000), Err(Refusal::Used));
         assert_eq!(used.redeem(SECRET, ("n2", ours.1), false, 1000), Err(Refusal::Used));
         // An agent that missed the response may retry, even after the invitation expires.
@@ -300,11 +300,14 @@ mod tests {
     #[test]
     fn a_datacenter_invitation_is_valid_for_all_its_servers_but_not_for_an_agent() {
         let (theirs, other) = (Digest::of(b"their authority"), Digest::of(b"another authority"));
-        let for_site = StoredInvitation { site: true, ..invited() };
+        let for_site = StoredInvitation { site: true, ..stored_invitation() };
         let used = for_site.redeem_for_datacenter(SECRET, theirs, 1000).unwrap().expect("it is used now");
         assert_eq!(used.redeem_for_datacenter(SECRET, theirs, 9000), Ok(None));
         assert_eq!(used.redeem_for_datacenter(SECRET, other, 1000), Err(Refusal::Used));
         assert_eq!(for_site.redeem(SECRET, ("n1", theirs), false, 1000), Err(Refusal::Guest { site: true }));
-        assert_eq!(invited().redeem_for_datacenter(SECRET, theirs, 1000), Err(Refusal::Guest { site: false }));
+        assert_eq!(
+            stored_invitation().redeem_for_datacenter(SECRET, theirs, 1000),
+            Err(Refusal::Guest { site: false })
+        );
     }
 }

@@ -128,8 +128,8 @@ impl Principal {
     fn rank(&self, our_datacenter: &str) -> (bool, u8) {
         match self {
             Principal::Anonymous => (false, 0),
-            Principal::Client { datacenter, .. } => (same(datacenter, our_datacenter), 1),
-            Principal::Server { datacenter, .. } => (same(datacenter, our_datacenter), 2),
+            Principal::Client { datacenter, .. } => (eq_ignoring_case(datacenter, our_datacenter), 1),
+            Principal::Server { datacenter, .. } => (eq_ignoring_case(datacenter, our_datacenter), 2),
         }
     }
 
@@ -149,15 +149,16 @@ impl Principal {
 pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> bool {
     match (who, asks) {
         (Principal::Anonymous, RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft) => false,
-        (Principal::Client { datacenter, .. }, RpcOperation::Query) => same(datacenter, our_datacenter),
+        (Principal::Client { datacenter, .. }, RpcOperation::Query) => eq_ignoring_case(datacenter, our_datacenter),
         (Principal::Client { datacenter, node }, RpcOperation::Records { node: written }) => {
-            same(datacenter, our_datacenter) && node.as_ref().is_none_or(|own| same(own, written))
+            eq_ignoring_case(datacenter, our_datacenter)
+                && node.as_ref().is_none_or(|own| eq_ignoring_case(own, written))
         }
         (Principal::Client { .. }, RpcOperation::Raft) => false,
         (
             Principal::Server { datacenter, .. },
             RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft,
-        ) => same(datacenter, our_datacenter),
+        ) => eq_ignoring_case(datacenter, our_datacenter),
     }
 }
 
@@ -171,7 +172,7 @@ pub fn is_never_server<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
     })
 }
 
-fn same(one: &str, other: &str) -> bool {
+fn eq_ignoring_case(one: &str, other: &str) -> bool {
     one.eq_ignore_ascii_case(other)
 }
 
@@ -181,7 +182,7 @@ fn of_dns_name(name: &str, domain: &str) -> Option<Principal> {
     let (node, role) = rest.rsplit_once('.').map_or((None, rest), |(node, role)| (Some(node), role));
     match (node, role) {
         // `*.dc1.consul` is valid for `server.dc1.consul`, but `*.service.consul` names no datacenter.
-        (None, "*") if !LOOKUP_LABELS.iter().any(|label| same(label, datacenter)) => {
+        (None, "*") if !LOOKUP_LABELS.iter().any(|label| eq_ignoring_case(label, datacenter)) => {
             principal("server", datacenter, None)
         }
         _ => principal(role, datacenter, node.filter(|node| *node != "*")),
@@ -191,7 +192,7 @@ fn of_dns_name(name: &str, domain: &str) -> Option<Principal> {
 fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
     let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
     // Consul's built-in CA prefixes the domain with its cluster ID.
-    if !same(trust_domain, domain.trim_end_matches('.')) && strip_domain(trust_domain, domain).is_none() {
+    if !eq_ignoring_case(trust_domain, domain.trim_end_matches('.')) && strip_domain(trust_domain, domain).is_none() {
         return None;
     }
     let (role, path) = path.strip_prefix("agent/")?.split_once("/dc/")?;
@@ -203,7 +204,7 @@ fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
 fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     let (name, domain) = (name.trim_end_matches('.'), domain.trim_matches('.'));
     let (below, end) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
-    below.strip_suffix('.').filter(|below| !below.is_empty() && same(end, domain))
+    below.strip_suffix('.').filter(|below| !below.is_empty() && eq_ignoring_case(end, domain))
 }
 
 fn principal(role: &str, datacenter: &str, node: Option<&str>) -> Option<Principal> {

@@ -105,7 +105,7 @@ impl ServerList {
     }
 
     /// Returns the number of servers that gossip reports as alive.
-    pub fn alive(&self) -> usize {
+    pub fn alive_count(&self) -> usize {
         self.order.iter().filter(|entry| entry.is_alive).count()
     }
 
@@ -164,7 +164,7 @@ fn most_common_cluster(candidates: &[Candidate]) -> Option<u128> {
 /// Returns a server's sort key for the client with this seed. Keys are evenly distributed and independent of the other
 /// servers (rendezvous hashing with FNV-1a and the SplitMix64 finalizer).
 fn rendezvous_hash(seed: u64, id: &str) -> u64 {
-    mix_bits(crate::fnv::seeded(seed, id.bytes()))
+    mix_bits(crate::fnv::hash_with_seed(seed, id.bytes()))
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ mod tests {
         Candidate { server, expect: 3, bootstrap: false, cluster, level: 1 }
     }
 
-    fn three() -> Vec<Candidate> {
+    fn three_servers() -> Vec<Candidate> {
         (1..=3).map(|place| server(place, Presence::Alive, Some(7))).collect()
     }
 
@@ -195,7 +195,7 @@ mod tests {
         let mut firsts = [0; 4];
         for seed in 0..300 {
             let mut list = ServerList::new(seed);
-            list.step(Instant::START, Input::Servers(three()));
+            list.step(Instant::START, Input::Servers(three_servers()));
             let SocketAddr::V4(first) = order(&list)[0] else { panic!("an IPv4 address") };
             firsts[usize::from(first.ip().octets()[3])] += 1;
         }
@@ -205,13 +205,13 @@ mod tests {
     #[test]
     fn a_failed_server_is_tried_last_until_the_next_rebalance() {
         let mut list = ServerList::new(1);
-        list.step(Instant::START, Input::Servers(three()));
+        list.step(Instant::START, Input::Servers(three_servers()));
         let before = order(&list);
 
         list.step(Instant::START, Input::Failed(before[0]));
         assert_eq!(order(&list), [before[1], before[2], before[0]]);
         // A gossip update does not clear the failure.
-        list.step(Instant::START, Input::Servers(three()));
+        list.step(Instant::START, Input::Servers(three_servers()));
         assert_eq!(order(&list), [before[1], before[2], before[0]]);
 
         let at = list.deadline().expect("somebody failed").0;
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn if_all_servers_fail_the_latest_to_fail_is_tried_last() {
         let mut list = ServerList::new(1);
-        list.step(Instant::START, Input::Servers(three()));
+        list.step(Instant::START, Input::Servers(three_servers()));
         let before = order(&list);
         for address in &before {
             list.step(Instant::START, Input::Failed(*address));
@@ -233,15 +233,15 @@ mod tests {
     #[test]
     fn servers_failed_in_gossip_are_tried_last_and_servers_that_left_are_removed() {
         let mut list = ServerList::new(1);
-        list.step(Instant::START, Input::Servers(three()));
+        list.step(Instant::START, Input::Servers(three_servers()));
         let first = order(&list)[0];
-        let mut servers = three();
+        let mut servers = three_servers();
         let silent = servers.iter_mut().find(|known| known.server.address == first).expect("it is one of them");
         silent.server.presence = Presence::Failed;
 
         let outputs = list.step(Instant::START, Input::Servers(servers.clone()));
         assert_eq!(outputs, [Output::Gone(first)]);
-        assert_eq!((order(&list)[2], list.alive(), list.is_alive(first)), (first, 2, false));
+        assert_eq!((order(&list)[2], list.alive_count(), list.is_alive(first)), (first, 2, false));
 
         servers.retain(|known| known.server.address != first);
         assert_eq!(list.step(Instant::START, Input::Servers(servers)), []);
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn members_of_the_larger_cluster_come_first() {
         let mut list = ServerList::new(1);
-        let mut servers = three();
+        let mut servers = three_servers();
         servers.push(server(4, Presence::Alive, Some(9)));
         servers.push(server(5, Presence::Alive, None));
         let appeared = list.step(Instant::START, Input::Servers(servers));

@@ -111,17 +111,17 @@ pub fn read(state: &[u8]) -> Result<ConsulState, String> {
         let record = reader.item().ok_or_else(|| format!("record {number} of the snapshot is corrupt or truncated"))?;
         match kind {
             kind::CA_ROOT | kind::CA_PROVIDER | kind::CA_CONFIG => ca_records.push((kind, record)),
-            _ => saved.take(kind, &record),
+            _ => saved.import_record(kind, &record),
         }
         number += 1;
     }
-    saved.take_mesh_ca(&ca_records);
+    saved.import_mesh_ca(&ca_records);
     saved.skip_orphaned_rules();
     Ok(saved)
 }
 
 impl ConsulState {
-    fn take(&mut self, kind: u8, record: &Item) {
+    fn import_record(&mut self, kind: u8, record: &Item) {
         if let Some((reason, name_field)) = skip_reason(kind, record) {
             return self.skip(reason, record.text(name_field));
         }
@@ -149,7 +149,7 @@ impl ConsulState {
         }
     }
 
-    fn take_mesh_ca(&mut self, records: &[(u8, Item)]) {
+    fn import_mesh_ca(&mut self, records: &[(u8, Item)]) {
         let of = |wanted| records.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, record)| record);
         for root in of(kind::CA_ROOT) {
             let certificate = root.text("RootCert");
@@ -336,22 +336,22 @@ fn json_without_fields(record: &Item, left_out: &[&str]) -> Value {
 mod tests {
     use super::*;
 
-    const SMALL: &[u8] = include_bytes!("../../../../tests/fuzz/seeds/consul_snapshot/small");
+    const SMALL_SNAPSHOT: &[u8] = include_bytes!("../../../../tests/fuzz/seeds/consul_snapshot/small");
 
     #[test]
     fn a_consul_snapshot_is_parsed_and_a_truncated_snapshot_is_rejected() {
-        let saved = read(SMALL).expect("Consul 1.8.7 has written it");
+        let saved = read(SMALL_SNAPSHOT).expect("Consul 1.8.7 has written it");
         assert_eq!(saved.keys, [Key { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
         assert_eq!((saved.queries.len(), saved.skipped["sessions"].len()), (1, 1));
         assert!(saved.registrations.iter().any(|found| found["Service"]["Port"] == 5432));
-        assert!(read(&SMALL[..SMALL.len() - 1]).is_err_and(|reason| reason.contains("truncated")));
+        assert!(read(&SMALL_SNAPSHOT[..SMALL_SNAPSHOT.len() - 1]).is_err_and(|reason| reason.contains("truncated")));
         assert!(read(b"hello").is_err());
     }
 
     #[test]
     fn records_from_newer_consul_versions_are_listed_as_skipped_and_reading_continues() {
         let records: [&[u8]; 5] = [
-            SMALL,
+            SMALL_SNAPSHOT,
             b"\x63\xc4\x02\xff\xfe",
             b"\x00\x82\xa4Node\xa1n\xa8PeerName\xa1p",
             b"\x16\xaa\xa1k\x81\xa5Entry\x01",
@@ -369,7 +369,7 @@ mod tests {
         let text = |text: &str| Item::Bytes(text.as_bytes().to_vec());
         let fields = [("SecretID", text("s")), ("Rules", text("key \"\" { policy = \"read\" }"))];
         let mut saved = ConsulState::default();
-        saved.take(17, &Item::Map(fields.map(|(name, item)| (name.to_owned(), item)).into()));
+        saved.import_record(17, &Item::Map(fields.map(|(name, item)| (name.to_owned(), item)).into()));
         assert_eq!((saved.tokens.len(), saved.skipped["legacy tokens"].len()), (0, 1));
     }
 }

@@ -99,7 +99,7 @@ fn substitute_json(value: &mut Value, address: &str, port: u16) -> Result<(), St
 fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, String> {
     let substitute = |part| match part {
         Part::Text(text) => substitute_variables(text, address, port),
-        Part::Reference(name) => Ok(reference::to(name)),
+        Part::Reference(name) => Ok(reference::format_reference(name)),
     };
     reference::parts(template).into_iter().map(substitute).collect()
 }

@@ -132,7 +132,7 @@ impl Policy {
             ..Service::default()
         };
         self.verify(&service)?;
-        ExternalSource::DISCOVERERS.mark(&mut service.meta, &self.name);
+        ExternalSource::DISCOVERERS.record_owner(&mut service.meta, &self.name);
         tag_own_address(&mut service);
         Ok(service)
     }

@@ -29,7 +29,7 @@ pub struct Plan {
 
 impl Reconciler {
     /// The number of services that are in their grace period.
-    pub fn missing(&self) -> usize {
+    pub fn missing_count(&self) -> usize {
         self.missing_since.len()
     }
 
@@ -44,7 +44,7 @@ impl Reconciler {
 
     /// Processes the results of a successful run. There is no method for a failed run, because a failed run changes
     /// nothing.
-    pub fn found(
+    pub fn process_results(
         &mut self,
         now: Instant,
         policy: &Policy,
@@ -77,14 +77,18 @@ impl Reconciler {
 }
 
 /// The valid results by service ID, each with the ID that the plugin returned.
-type Admitted = BTreeMap<ServiceId, (String, Service)>;
+type AdmittedServices = BTreeMap<ServiceId, (String, Service)>;
 
-fn admit(policy: &Policy, view: &LocalView, results: &[DiscoveredService]) -> (Admitted, Vec<(String, Rejection)>) {
+fn admit(
+    policy: &Policy,
+    view: &LocalView,
+    results: &[DiscoveredService],
+) -> (AdmittedServices, Vec<(String, Rejection)>) {
     // A discovered instance with the same name as an operator's service would receive part of that service's traffic.
     let undiscovered = view.services.values().filter(|local| owner(local).is_none());
     let mut in_use: BTreeSet<String> = undiscovered.map(|local| fold(&local.service.name)).collect();
     in_use.retain(|name| !policy.services.iter().flatten().any(|listed| listed == name));
-    let (mut admitted, mut rejected) = (Admitted::new(), Vec::new());
+    let (mut admitted, mut rejected) = (AdmittedServices::new(), Vec::new());
     for found in results {
         let id = truncate(&found.id);
         match policy.admit(found) {
@@ -104,7 +108,7 @@ fn changes(
     view: &LocalView,
     wanted: BTreeMap<ServiceId, Service>,
 ) -> Vec<(ServiceId, Input)> {
-    let change = |id: &ServiceId, input| (id.clone(), on_behalf_of(&policy.name, input));
+    let change = |id: &ServiceId, input| (id.clone(), discoverer_input(&policy.name, input));
     let removed = services(view, &policy.name).map(|local| &local.service.id).filter(|id| !wanted.contains_key(*id));
     let mut changes: Vec<_> = removed.map(|id| change(id, Input::RemoveService { id: id.clone() })).collect();
     let mut attached: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
@@ -134,11 +138,11 @@ fn changes(
 pub fn remove_undeclared(view: &LocalView, is_declared: impl Fn(&str) -> bool) -> Vec<Input> {
     let removals = view.services.iter().filter_map(|(id, local)| {
         let discoverer = owner(local).filter(|name| !is_declared(name))?;
-        Some(on_behalf_of(discoverer, Input::RemoveService { id: id.clone() }))
+        Some(discoverer_input(discoverer, Input::RemoveService { id: id.clone() }))
     });
     removals.collect()
 }
 
-fn on_behalf_of(discoverer: &str, input: Input) -> Input {
+fn discoverer_input(discoverer: &str, input: Input) -> Input {
     Input::Discovered { discoverer: discoverer.to_owned(), input: Box::new(input) }
 }

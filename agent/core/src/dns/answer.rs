@@ -79,11 +79,11 @@ pub enum Decision {
 
 /// Answers the question for `name`, which must be lowercase and have no trailing dot.
 pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
-    answer_within(view, name, kind, SizeLimit::tcp())
+    answer_with_size_limit(view, name, kind, SizeLimit::tcp())
 }
 
 /// As [`answer`], for a client with a size limit. Records that [`super::trim::trim`] would surely drop are not built.
-pub fn answer_within(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) -> Decision {
+pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) -> Decision {
     // Build one record more than can fit, so that `trim` detects that the answer is incomplete.
     let scope = Scope { kind, depth: 0, answers_max: limit.records_max() + 1 };
     let question = parse(name, kind, view.config);
@@ -210,7 +210,7 @@ fn soa_answer(view: &View<'_>) -> Answer {
 fn name_servers(view: &View<'_>) -> Answer {
     let mut answer = Answer::empty(Code::NoError);
     let ttl_s = view.config.node_ttl_s;
-    for instance in service::healthy(view, "consul", None).take(NAME_SERVERS_MAX) {
+    for instance in service::healthy_instances(view, "consul", None).take(NAME_SERVERS_MAX) {
         let name = node_name(view, &instance.node);
         let owner = Owner::Name(view.config.domain.clone());
         answer.answers.push(Record { owner, ttl_s, data: Data::Ns(name.clone()) });
@@ -246,7 +246,7 @@ fn node(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
         }
         Err(_) if kind != Kind::Txt => {
             answer.answers.push(question_record(ttl_s, Data::Cname(without_dot(&node.address).to_owned())));
-            let records = chase(view, &node.address, depth, &mut answer.unresolved);
+            let records = resolve_target(view, &node.address, depth, &mut answer.unresolved);
             answer.answers.extend(records);
         }
         Err(_) => {}
@@ -279,7 +279,7 @@ pub(super) fn without_dot(name: &str) -> &str {
 
 /// Resolves a host name that an answer points to: locally if it is in a served domain, otherwise from the recursors'
 /// records.
-pub(super) fn chase(view: &View<'_>, target: &str, depth: usize, unresolved: &mut Vec<String>) -> Vec<Record> {
+pub(super) fn resolve_target(view: &View<'_>, target: &str, depth: usize, unresolved: &mut Vec<String>) -> Vec<Record> {
     let target = without_dot(target);
     let folded = target.to_ascii_lowercase();
     let ours = [&view.config.domain, &view.config.alt_domain]

@@ -20,12 +20,12 @@ mod service;
 pub mod share;
 pub mod trim;
 
-pub use answer::{Decision, View, answer, answer_within};
+pub use answer::{Decision, View, answer, answer_with_size_limit};
 pub use config::DnsConfig;
 pub use record::{Answer, Code, Data, Kind, Owner, Record};
 pub use recursor::Recursor;
 pub use service::remote_query_answer;
-pub use share::{Share, Shares, Unshared, shares};
+pub use share::{Share, Shares, UncacheableAnswer, shares};
 
 /// The largest DNS message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_535;

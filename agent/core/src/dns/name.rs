@@ -90,7 +90,7 @@ pub fn parse<'n>(name: &'n str, kind: Kind, config: &DnsConfig) -> Question<'n> 
     }
     let inside = strip_domain(name, &config.domain);
     match inside.or_else(|| strip_domain(name, &config.alt_domain)) {
-        Some(inside) => parse_inside(inside, kind),
+        Some(inside) => parse_name_in_domain(inside, kind),
         None => Question::Foreign,
     }
 }
@@ -104,7 +104,7 @@ pub(super) fn strip_domain<'n>(name: &'n str, domain: &str) -> Option<&'n str> {
     if front.is_empty() { Some(front) } else { front.strip_suffix('.') }
 }
 
-fn parse_inside(inside: &str, kind: Kind) -> Question<'_> {
+fn parse_name_in_domain(inside: &str, kind: Kind) -> Question<'_> {
     // The last keyword label selects the lookup type, so node names and tags may contain keywords.
     let mut end = inside.len();
     loop {
@@ -113,15 +113,15 @@ fn parse_inside(inside: &str, kind: Kind) -> Question<'_> {
         let front = inside[..start].strip_suffix('.').unwrap_or_default();
         let back = inside[end..].strip_prefix('.').unwrap_or_default();
         match label {
-            "node" => return with_datacenter(back, |datacenter| node(front, datacenter)),
-            "service" => return with_port(front, back),
-            "addr" => return with_datacenter(back, |_| address(front)),
-            "query" => return with_datacenter(back, |datacenter| query(front, datacenter)),
-            "connect" => return with_datacenter(back, |datacenter| connect(front, datacenter)),
-            "ingress" => return with_datacenter(back, |datacenter| ingress(front, datacenter)),
+            "node" => return parse_location_suffix(back, |datacenter| node(front, datacenter)),
+            "service" => return parse_service_with_port(front, back),
+            "addr" => return parse_location_suffix(back, |_| address(front)),
+            "query" => return parse_location_suffix(back, |datacenter| query(front, datacenter)),
+            "connect" => return parse_location_suffix(back, |datacenter| connect(front, datacenter)),
+            "ingress" => return parse_location_suffix(back, |datacenter| ingress(front, datacenter)),
             // The word `service` may be left out of an RFC 2782 name.
             _ if kind == Kind::Srv && label.starts_with('_') => {
-                return with_port(&inside[..end], back);
+                return parse_service_with_port(&inside[..end], back);
             }
             _ if start == 0 => return Question::Unknown,
             _ => end = start - 1,
@@ -130,17 +130,17 @@ fn parse_inside(inside: &str, kind: Kind) -> Question<'_> {
 }
 
 /// Parses a service lookup, in which `NAME.port` may precede the datacenter.
-fn with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
+fn parse_service_with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
     let mut labels = back.splitn(3, '.');
     let (port, back) = match (labels.next(), labels.next()) {
         (Some(name), Some("port")) => (Some(name), labels.next().unwrap_or_default()),
         _ => (None, back),
     };
-    with_datacenter(back, |datacenter| service(front, port, datacenter))
+    parse_location_suffix(back, |datacenter| service(front, port, datacenter))
 }
 
 /// Parses the location suffix: `dc`, `dc.dc` as in later Consul versions, or a peer name followed by `peer`.
-fn with_datacenter<'n>(back: &'n str, form: impl FnOnce(Option<&'n str>) -> Question<'n>) -> Question<'n> {
+fn parse_location_suffix<'n>(back: &'n str, form: impl FnOnce(Option<&'n str>) -> Question<'n>) -> Question<'n> {
     if back.is_empty() {
         return form(None);
     }

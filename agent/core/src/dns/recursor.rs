@@ -144,23 +144,26 @@ mod tests {
         text.parse().expect("an address")
     }
 
-    fn after(seconds: u64) -> Instant {
+    fn instant_at_second(seconds: u64) -> Instant {
         Instant::START + Duration::from_secs(seconds)
     }
 
     #[test]
     fn a_recursor_is_resolved_periodically_and_sooner_when_unresponsive() {
         let mut place = KnownAddresses::default();
-        assert!(place.is_due(after(0)));
+        assert!(place.is_due(instant_at_second(0)));
 
-        place.record_lookup(after(0), Some(vec![address("10.0.0.1:53")]));
-        assert_eq!((place.is_due(after(29)), place.is_due(after(30))), (false, true));
+        place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
+        assert_eq!((place.is_due(instant_at_second(29)), place.is_due(instant_at_second(30))), (false, true));
 
         place.record_no_response();
-        assert_eq!((place.is_due(after(0)), place.is_due(after(1))), (false, true));
+        assert_eq!((place.is_due(instant_at_second(0)), place.is_due(instant_at_second(1))), (false, true));
 
-        place.record_lookup(after(1), Some(vec![address("10.0.0.2:53")]));
-        assert_eq!((place.is_reliable(), place.is_due(after(30)), place.is_due(after(31))), (true, false, true));
+        place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.2:53")]));
+        assert_eq!(
+            (place.is_reliable(), place.is_due(instant_at_second(30)), place.is_due(instant_at_second(31))),
+            (true, false, true)
+        );
     }
 
     #[test]
@@ -169,19 +172,19 @@ mod tests {
         let mut place = KnownAddresses::default();
         assert_eq!(place.lookup_timeout(limit), limit);
 
-        place.record_lookup(after(0), None);
+        place.record_lookup(instant_at_second(0), None);
         assert_eq!(place.lookup_timeout(limit), Duration::from_secs(1));
 
-        place.record_lookup(after(1), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.1:53")]));
         assert_eq!(place.lookup_timeout(limit), Duration::ZERO);
     }
 
     #[test]
     fn an_unresponsive_recursor_at_the_same_address_is_unreliable_until_it_responds() {
         let mut place = KnownAddresses::default();
-        place.record_lookup(after(0), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();
-        place.record_lookup(after(1), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.1:53")]));
         assert!(!place.is_reliable());
 
         place.record_response(address("10.0.0.1:53"));
@@ -191,11 +194,14 @@ mod tests {
     #[test]
     fn a_failed_lookup_keeps_the_previous_addresses() {
         let mut place = KnownAddresses::default();
-        place.record_lookup(after(0), None);
-        assert_eq!((place.addresses(), place.is_due(after(0)), place.is_due(after(1))), (&[][..], false, true));
+        place.record_lookup(instant_at_second(0), None);
+        assert_eq!(
+            (place.addresses(), place.is_due(instant_at_second(0)), place.is_due(instant_at_second(1))),
+            (&[][..], false, true)
+        );
 
-        place.record_lookup(after(1), Some(vec![address("10.0.0.1:53")]));
-        place.record_lookup(after(31), None);
+        place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.1:53")]));
+        place.record_lookup(instant_at_second(31), None);
         assert_eq!(place.addresses(), [address("10.0.0.1:53")]);
     }
 
@@ -203,12 +209,12 @@ mod tests {
     fn the_address_that_responded_last_is_tried_first() {
         let all: Vec<SocketAddr> = (1..=9).map(|last| SocketAddr::from(([10, 0, 0, last], 53))).collect();
         let mut place = KnownAddresses::default();
-        place.record_lookup(after(0), Some(all.clone()));
+        place.record_lookup(instant_at_second(0), Some(all.clone()));
         place.record_response(all[2]);
         let expected = [all[2], all[0], all[1], all[3]];
         assert_eq!(place.addresses(), expected);
 
-        place.record_lookup(after(30), Some(all));
+        place.record_lookup(instant_at_second(30), Some(all));
         assert_eq!(place.addresses(), expected);
     }
 

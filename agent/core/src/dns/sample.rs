@@ -5,7 +5,7 @@ use crate::split_mix::SplitMix64;
 /// Yields every element once, in an order determined by `seed`. All orders are equally likely (Fisher-Yates shuffle).
 pub(super) fn in_random_order<T>(mut elements: Vec<T>, seed: u64) -> impl Iterator<Item = T> {
     let mut random = SplitMix64::new(seed);
-    std::iter::from_fn(move || (!elements.is_empty()).then(|| elements.swap_remove(random.below(elements.len()))))
+    std::iter::from_fn(move || (!elements.is_empty()).then(|| elements.swap_remove(random.next_below(elements.len()))))
 }
 
 #[cfg(test)]

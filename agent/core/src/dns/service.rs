@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::answer::{Scope, View, chase, metadata, node_name, nxdomain, question_record, soa, without_dot};
+use super::answer::{Scope, View, metadata, node_name, nxdomain, question_record, resolve_target, soa, without_dot};
 use super::record::{Answer, Code, Data, Kind, Owner, Record};
 use super::sample::in_random_order;
 use crate::acl::resolve::{TokenScope, resolve};
 use crate::acl::{Permissions, Resource};
 use crate::query::{Failover, Query, ServiceQuery};
 use crate::split_mix::shuffle;
-use crate::state::catalog::{HealthInstance, tagged};
+use crate::state::catalog::{HealthInstance, has_all_tags};
 use crate::state::tables::{Status, fold};
 
 /// Builds the answer for a service, with at most `answers_max` records.
 pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: Scope) -> Answer {
-    instances_answer(view, healthy(view, name, tag), view.config.service_ttl_s(name), scope)
+    instances_answer(view, healthy_instances(view, name, tag), view.config.service_ttl_s(name), scope)
 }
 
 /// The answer for one port of a multi-port service. Instances without that port are omitted.
@@ -28,7 +28,7 @@ pub(super) fn named_port_answer(
     port_name: &str,
     scope: Scope,
 ) -> Answer {
-    let instances = healthy(view, name, tag).filter_map(|instance| {
+    let instances = healthy_instances(view, name, tag).filter_map(|instance| {
         let number = instance.service.named_port(port_name)?;
         let mut instance = instance.into_owned();
         Arc::make_mut(&mut instance.service).port = number;
@@ -53,7 +53,7 @@ fn proxy_answer(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>,
         return nxdomain(view);
     }
     instances.retain(|instance| is_healthy(view, instance));
-    instances_answer(view, visible(view, instances), view.config.service_ttl_s(name), scope)
+    instances_answer(view, visible_instances(view, instances), view.config.service_ttl_s(name), scope)
 }
 
 /// Answers a prepared query.
@@ -61,7 +61,7 @@ pub(super) fn prepared_query_answer(view: &View<'_>, name: &str, scope: Scope) -
     let Ok(Some(query)) = Query::find(view.state, name) else { return nxdomain(view) };
     let Some(rights) = query_token_permissions(view, &query.token) else { return nxdomain(view) };
     let view = &View { rights: rights.as_ref().or(view.rights), ..*view };
-    let instances = visible(view, query.instances(view.state));
+    let instances = visible_instances(view, query.instances(view.state));
     let mut answer = instances_answer(view, &instances, ttl_s(view, &query), scope);
     if instances.is_empty() && query.has_failover_targets() {
         answer.failover = Some(Box::new(query));
@@ -97,7 +97,7 @@ pub(super) fn peer_service_answer(
 pub fn remote_query_answer(view: &View<'_>, query: &Query, kind: Kind, instances: Vec<HealthInstance>) -> Answer {
     instances_answer(
         view,
-        visible(view, instances),
+        visible_instances(view, instances),
         ttl_s(view, query),
         Scope { kind, depth: 0, answers_max: usize::MAX },
     )
@@ -144,7 +144,7 @@ fn instances_answer(
 
 /// Returns the eligible instances, shuffled by the view's seed. Each instance is examined only when the caller consumes
 /// it.
-pub(super) fn healthy<'a>(
+pub(super) fn healthy_instances<'a>(
     view: &'a View<'_>,
     name: &str,
     tag: Option<&str>,
@@ -158,11 +158,11 @@ pub(super) fn healthy<'a>(
 
 /// Whether an instance is in the answer to a question with these tags.
 pub(super) fn is_eligible(view: &View<'_>, instance: &HealthInstance, tags: &[String]) -> bool {
-    tagged(&instance.service, tags) && is_healthy(view, instance) && is_visible(view, instance)
+    has_all_tags(&instance.service, tags) && is_healthy(view, instance) && is_visible(view, instance)
 }
 
 fn is_healthy(view: &View<'_>, instance: &HealthInstance) -> bool {
-    worst(instance) <= if view.config.only_passing { Status::Passing } else { Status::Warning }
+    worst_status(instance) <= if view.config.only_passing { Status::Passing } else { Status::Warning }
 }
 
 fn is_visible(view: &View<'_>, instance: &HealthInstance) -> bool {
@@ -179,7 +179,7 @@ pub(super) fn with_view_addresses<'a>(view: &View<'_>, instance: &'a HealthInsta
 }
 
 /// Returns the instances that the client may read, shuffled by the view's seed.
-fn visible(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
+fn visible_instances(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
     instances.retain(|instance| is_visible(view, instance));
     if view.config.wan_addresses {
         instances = instances.iter().map(|instance| with_view_addresses(view, instance).into_owned()).collect();
@@ -188,7 +188,7 @@ fn visible(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthIns
     instances
 }
 
-fn worst(instance: &HealthInstance) -> Status {
+fn worst_status(instance: &HealthInstance) -> Status {
     instance.checks.iter().map(|check| check.status).max().unwrap_or(Status::Passing)
 }
 
@@ -220,7 +220,7 @@ fn addresses(
     }
     if let (Some(host), true) = (alias.as_deref(), answer.answers.is_empty()) {
         answer.answers.push(question_record(ttl_s, Data::Cname(without_dot(host).to_owned())));
-        let behind = chase(view, host, depth, &mut answer.unresolved);
+        let behind = resolve_target(view, host, depth, &mut answer.unresolved);
         answer.answers.extend(behind.into_iter().map(|record| Record { ttl_s, ..record }));
         // Clients need the CNAME chain first, whatever order the recursor used.
         answer.answers.sort_by_key(|record| !matches!(record.data, Data::Cname(_)));
@@ -268,7 +268,8 @@ pub(super) fn srv_records(
 ) -> (Record, Vec<Record>) {
     let address = instance.address();
     let (node, service) = (&instance.node, &instance.service);
-    let weight = if worst(instance) == Status::Passing { service.weights.passing } else { service.weights.warning };
+    let weight =
+        if worst_status(instance) == Status::Passing { service.weights.passing } else { service.weights.warning };
     let weight = u16::try_from(weight).unwrap_or(u16::MAX);
     let (target, mut behind) = match address.parse::<IpAddr>() {
         Ok(ip) => {
@@ -277,7 +278,7 @@ pub(super) fn srv_records(
             let owner = Owner::Name(target.clone());
             (target, vec![Record { owner, ttl_s, data: Data::address(ip) }])
         }
-        Err(_) => (without_dot(address).to_owned(), chase(view, address, depth, unresolved)),
+        Err(_) => (without_dot(address).to_owned(), resolve_target(view, address, depth, unresolved)),
     };
     behind.iter_mut().for_each(|record| record.ttl_s = ttl_s);
     if view.config.node_meta_txt && !node.meta.is_empty() {

@@ -21,7 +21,7 @@ const SHARES_MAX: usize = 128;
 
 /// Marks a service answer that cannot be cached as shares until the service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unshared {
+pub struct UncacheableAnswer {
     /// The lowercase service name.
     pub service: ServiceName,
     /// The index of the service.
@@ -56,7 +56,7 @@ pub struct Share {
 
 /// Returns the shares for `asked_name` (lowercase, no trailing dot); `None` unless this is an A, AAAA or SRV question
 /// for a registered service.
-pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Shares, Unshared>> {
+pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Shares, UncacheableAnswer>> {
     let Question::Service { name, tag, port: None, datacenter } = parse(asked_name, kind, view.config) else {
         return None;
     };
@@ -69,7 +69,7 @@ pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Sh
     let instances = view.state.instances(&service)?.iter().filter(|instance| is_eligible(view, instance, &tags));
     let instances = instances.map(|instance| with_view_addresses(view, instance));
     let Some(list) = list(view, instances, kind, view.config.service_ttl_s(name)) else {
-        return Some(Err(Unshared { service, index }));
+        return Some(Err(UncacheableAnswer { service, index }));
     };
     let answers_max = if kind == Kind::Srv { 0 } else { view.config.a_record_limit };
     let mut without = Answer::empty(Code::NoError);

@@ -143,7 +143,7 @@ mod tests {
     }
 
     /// Returns the number of answers kept and the truncated flag, if every record takes [`SIZE_BYTES`].
-    fn trimmed(mut answer: Answer, room: SizeLimit, enable_truncate: bool) -> (usize, bool) {
+    fn trim_result(mut answer: Answer, room: SizeLimit, enable_truncate: bool) -> (usize, bool) {
         let config = DnsConfig { enable_truncate, ..DnsConfig::default() };
         trim(&mut answer, room, &config, |answer| SIZE_BYTES * answer.answers.len());
         (answer.answers.len(), answer.truncated)
@@ -155,7 +155,7 @@ mod tests {
         for (answers_max, told, expected) in
             [(1, false, (4, false)), (3, false, (6, false)), (3, true, (6, true)), (4, true, (7, false))]
         {
-            assert_eq!(trimmed(chain(), room(answers_max), told), expected, "{answers_max}");
+            assert_eq!(trim_result(chain(), room(answers_max), told), expected, "{answers_max}");
         }
     }
 
@@ -163,7 +163,7 @@ mod tests {
     fn a_cname_chain_trimmed_by_size_sets_the_truncated_flag() {
         for (fitting, expected) in [(7, (7, false)), (5, (5, true)), (2, (2, true))] {
             let room = SizeLimit { bytes_max: SIZE_BYTES * fitting, answers_max: usize::MAX };
-            assert_eq!(trimmed(chain(), room, false), expected, "{fitting}");
+            assert_eq!(trim_result(chain(), room, false), expected, "{fitting}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Checks of a server's notifiers: stuck queues, and `notify` blocks that only other servers have.
 
 use super::Severity::{Critical, Warning};
-use super::{Facts, Findings, approximately, list};
+use super::{Facts, Findings, approximate_duration, list};
 use crate::alert::status::NotifierStatus;
 
 /// The age of the oldest message above which a queue counts as stuck.
@@ -22,7 +22,7 @@ pub(super) fn notifiers(facts: &Facts, findings: &mut Findings<'_>) {
         let (severity, problem) = if status.is_full {
             (Critical, format!("The queue of notifier {name} is full ({queued} messages)"))
         } else if age_ms > STUCK_AFTER_MS {
-            let age = approximately(age_ms);
+            let age = approximate_duration(age_ms);
             (Critical, format!("The queue of notifier {name} is stuck: its oldest message has waited for {age}"))
         } else if !last_error.is_empty() {
             (Warning, format!("Notifier {name} cannot deliver messages ({queued} queued)"))

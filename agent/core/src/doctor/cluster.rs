@@ -1,7 +1,7 @@
 //! Checks that involve other agents: quorum, connectivity, federation and clock skew.
 
 use super::Severity::{Critical, Warning};
-use super::{Facts, Failure, Findings, ServerProbe, ServerStatus, approximately, list};
+use super::{Facts, Failure, Findings, ServerProbe, ServerStatus, approximate_duration, list};
 
 /// The clock skew above which NTP is assumed not to work.
 const SKEW_WARNING_MS: u64 = 5000;
@@ -15,7 +15,7 @@ const EARLIEST_MS: u64 = 1_767_225_600_000;
 const NO_OPERATOR_READ: &str = "The ACL token lacks the operator:read permission.";
 
 /// The status of a server that is reachable and has a leader.
-fn healthy(server: &ServerProbe) -> Option<&ServerStatus> {
+fn healthy_status(server: &ServerProbe) -> Option<&ServerStatus> {
     server.status.as_ref().ok().filter(|status| status.has_leader)
 }
 
@@ -40,7 +40,7 @@ pub(super) fn quorum(facts: &Facts, findings: &mut Findings<'_>) {
             "The cluster has no leader: writes fail until a quorum of the servers can reach each other.",
             "Start or reconnect the missing servers. If they are permanently lost, see `lictor operator raft recover -h`.",
         )
-    } else if facts.servers.iter().any(|server| server.is_self && healthy(server).is_none()) {
+    } else if facts.servers.iter().any(|server| server.is_self && healthy_status(server).is_none()) {
         (
             "The cluster has a leader, but this server is not in contact with it.",
             "Allow inbound TCP on this server's RPC port (8300 by default), and check the leader's log.",
@@ -53,9 +53,9 @@ pub(super) fn quorum(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
     // Without a leader, the quorum check has reported the larger problem.
-    let Some(ServerStatus { voters, .. }) = facts.servers.iter().find_map(healthy) else { return };
+    let Some(ServerStatus { voters, .. }) = facts.servers.iter().find_map(healthy_status) else { return };
     let healthy_voters =
-        facts.servers.iter().filter(|server| voters.contains(&server.address)).filter_map(healthy).count();
+        facts.servers.iter().filter(|server| voters.contains(&server.address)).filter_map(healthy_status).count();
     let quorum = voters.len() / 2 + 1;
     if healthy_voters > quorum {
         return;
@@ -166,7 +166,7 @@ pub(super) fn clock(facts: &Facts, findings: &mut Findings<'_>) {
             let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
             findings.add(
                 if skew_ms > SKEW_CRITICAL_MS { Critical } else { Warning },
-                format!("Clock skew: this host is {} {direction} server {address}.", approximately(skew_ms)),
+                format!("Clock skew: this host is {} {direction} server {address}.", approximate_duration(skew_ms)),
                 "Synchronize both hosts with NTP. Clock skew makes certificates, tokens and invitations expire early or late.",
             );
         }

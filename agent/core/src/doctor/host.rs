@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Severity::{Critical, Warning};
 use super::{
-    Backup, DataFault, Discoverer, Disk, Facts, Failure, Findings, Plugin, WaitingTemplate, approximately, list,
+    Backup, DataFault, Discoverer, Disk, Facts, Failure, Findings, Plugin, WaitingTemplate, approximate_duration, list,
 };
 use crate::shortage::{Resource, Shortage};
 
@@ -61,7 +61,7 @@ pub(super) fn backups(facts: &Facts, findings: &mut Findings<'_>) {
     let remedy = "Look for the cause in the agent's log. Backups need a writable backup.directory, a cluster leader, and a \
      working backup.command if one is set.";
     if age.saturating_sub(BACKUP_GRACE) / 2 > facts.config.backup_interval {
-        let age = approximately(age.as_secs().saturating_mul(1000));
+        let age = approximate_duration(age.as_secs().saturating_mul(1000));
         findings.add(Critical, format!("No scheduled backup has succeeded for {age}."), remedy);
     } else if failures > 0 {
         findings.add(Warning, "The last scheduled backup failed.", remedy);

@@ -132,7 +132,7 @@ fn list(names: &[String]) -> String {
 }
 
 /// Formats a duration in the largest unit that fits into it at least twice.
-fn approximately(ms: u64) -> String {
+fn approximate_duration(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "seconds")];
     let (unit, name) = units.into_iter().find(|(unit, _)| ms >= 2 * unit).unwrap_or((1, "ms"));
     format!("{} {name}", ms.saturating_add(unit / 2) / unit)

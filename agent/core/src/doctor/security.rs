@@ -1,7 +1,7 @@
 //! Checks of certificates, ACLs and encryption.
 
 use super::Severity::{Critical, Warning};
-use super::{AclState, Certificate, CertificateSource, Facts, Findings, approximately, list};
+use super::{AclState, Certificate, CertificateSource, Facts, Findings, approximate_duration, list};
 
 /// How long before a manually replaced certificate expires the operator is warned.
 const NOTICE_MS: u64 = 30 * 24 * 3_600_000;
@@ -31,9 +31,9 @@ pub(super) fn certificates(facts: &Facts, findings: &mut Findings<'_>) {
         };
         let distance_ms = until_ms.abs_diff(facts.now_ms);
         if *until_ms <= facts.now_ms {
-            findings.add(Critical, format!("The {name} expired {} ago.", approximately(distance_ms)), remedy);
+            findings.add(Critical, format!("The {name} expired {} ago.", approximate_duration(distance_ms)), remedy);
         } else if distance_ms < notice_ms {
-            findings.add(Warning, format!("The {name} expires in {}.", approximately(distance_ms)), remedy);
+            findings.add(Warning, format!("The {name} expires in {}.", approximate_duration(distance_ms)), remedy);
         }
     }
 }

@@ -24,7 +24,7 @@ fn status(facts: &mut Facts, index: usize) -> &mut ServerStatus {
 }
 
 #[track_caller]
-fn expect(expected: &[(&str, Severity)], change: impl FnOnce(&mut Facts)) -> Report {
+fn expect_problems(expected: &[(&str, Severity)], change: impl FnOnce(&mut Facts)) -> Report {
     let mut facts = Facts {
         now_ms: NOW_MS,
         config: ConfigSummary {
@@ -49,33 +49,33 @@ fn expect(expected: &[(&str, Severity)], change: impl FnOnce(&mut Facts)) -> Rep
 
 #[test]
 fn quorum_and_failure_tolerance_count_only_healthy_voters() {
-    assert_eq!(expect(&[], |_| ()), Report::default());
+    assert_eq!(expect_problems(&[], |_| ()), Report::default());
     let fragile = ("failure-tolerance", Warning);
-    expect(&[fragile], |facts| facts.servers = servers(1));
-    expect(&[fragile], |facts| status(facts, 0).voters.truncate(2));
-    expect(&[fragile, ("rpc", Warning)], |facts| facts.servers[2].status = Err("timed out".to_owned()));
-    expect(&[("rpc", Warning)], |facts| {
+    expect_problems(&[fragile], |facts| facts.servers = servers(1));
+    expect_problems(&[fragile], |facts| status(facts, 0).voters.truncate(2));
+    expect_problems(&[fragile, ("rpc", Warning)], |facts| facts.servers[2].status = Err("timed out".to_owned()));
+    expect_problems(&[("rpc", Warning)], |facts| {
         facts.servers = servers(5);
         facts.servers[4].status = Err("timed out".to_owned());
     });
-    expect(&[("quorum", Critical), fragile], |facts| status(facts, 0).has_leader = false);
-    expect(&[("quorum", Critical)], |facts| (0..3).for_each(|index| status(facts, index).has_leader = false));
-    expect(&[("quorum", Critical)], |facts| facts.servers.clear());
+    expect_problems(&[("quorum", Critical), fragile], |facts| status(facts, 0).has_leader = false);
+    expect_problems(&[("quorum", Critical)], |facts| (0..3).for_each(|index| status(facts, index).has_leader = false));
+    expect_problems(&[("quorum", Critical)], |facts| facts.servers.clear());
 }
 
 #[test]
 fn a_slow_response_is_not_clock_skew() {
-    expect(&[], |facts| status(facts, 1).clock_offset_ms = Some(-20..=60_000));
-    expect(&[], |facts| status(facts, 1).clock_offset_ms = Some(-60_000..=-5000));
-    let report = expect(&[("clock", Warning)], |facts| status(facts, 1).clock_offset_ms = Some(9990..=10_010));
+    expect_problems(&[], |facts| status(facts, 1).clock_offset_ms = Some(-20..=60_000));
+    expect_problems(&[], |facts| status(facts, 1).clock_offset_ms = Some(-60_000..=-5000));
+    let report = expect_problems(&[("clock", Warning)], |facts| status(facts, 1).clock_offset_ms = Some(9990..=10_010));
     assert_eq!(report.problems[0].message, "Clock skew: this host is 10 seconds behind server 10.0.0.2:8300.");
-    expect(&[("clock", Critical)], |facts| status(facts, 1).clock_offset_ms = Some(i64::MIN..=i64::MIN));
-    expect(&[("clock", Critical)], |facts| facts.now_ms = 0);
+    expect_problems(&[("clock", Critical)], |facts| status(facts, 1).clock_offset_ms = Some(i64::MIN..=i64::MIN));
+    expect_problems(&[("clock", Critical)], |facts| facts.now_ms = 0);
 }
 
 #[test]
 fn checks_without_data_are_listed_as_skipped() {
-    let report = expect(&[], |facts| {
+    let report = expect_problems(&[], |facts| {
         facts.federation = None;
         status(facts, 1).clock_offset_ms = None;
     });
@@ -97,7 +97,7 @@ fn an_auto_renewed_certificate_is_reported_only_when_renewal_is_overdue() {
         (built_in(60_000), 27_000, None),
     ] {
         let certificate = Certificate { name: "certificate", until_ms: NOW_MS + remaining_ms, source };
-        expect(severity.map(|severity| ("certificates", severity)).as_slice(), |facts| {
+        expect_problems(severity.map(|severity| ("certificates", severity)).as_slice(), |facts| {
             facts.certificates.push(certificate)
         });
     }
@@ -106,11 +106,11 @@ fn an_auto_renewed_certificate_is_reported_only_when_renewal_is_overdue() {
 #[test]
 fn only_an_agent_on_loopback_may_be_unprotected() {
     for acl in [AclState::Disabled, AclState::NotBootstrapped, AclState::DefaultAllow] {
-        expect(&[("acl", Critical)], |facts| facts.acl = acl);
+        expect_problems(&[("acl", Critical)], |facts| facts.acl = acl);
     }
-    expect(&[("encryption", Warning)], |facts| facts.config.allows_plain_gossip = true);
-    expect(&[("encryption", Warning)], |facts| facts.verifies_rpc = false);
-    expect(&[], |facts| *facts = Facts { now_ms: NOW_MS, servers: servers(3), ..Facts::default() });
+    expect_problems(&[("encryption", Warning)], |facts| facts.config.allows_plain_gossip = true);
+    expect_problems(&[("encryption", Warning)], |facts| facts.verifies_rpc = false);
+    expect_problems(&[], |facts| *facts = Facts { now_ms: NOW_MS, servers: servers(3), ..Facts::default() });
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn disk_thresholds_suit_small_and_large_file_systems() {
     ] {
         let disk =
             Disk { path: "/".to_owned(), free_bytes: free_mib << 20, total_bytes: total_mib << 20, is_read_only };
-        expect(severity.map(|severity| ("disk", severity)).as_slice(), |facts| facts.disks.push(Ok(disk)));
+        expect_problems(severity.map(|severity| ("disk", severity)).as_slice(), |facts| facts.disks.push(Ok(disk)));
     }
 }
 
@@ -133,13 +133,13 @@ fn disk_thresholds_suit_small_and_large_file_systems() {
 fn a_backup_is_overdue_after_two_intervals() {
     for (minutes, failures, severity) in [(120, 0, None), (61, 1, Some(Warning)), (122, 0, Some(Critical))] {
         let backup = Backup { age: Duration::from_secs(minutes * 60), failures };
-        expect(severity.map(|severity| ("backups", severity)).as_slice(), |facts| facts.backup = Some(backup));
+        expect_problems(severity.map(|severity| ("backups", severity)).as_slice(), |facts| facts.backup = Some(backup));
     }
 }
 
 #[test]
 fn a_large_outage_is_reported_as_one_problem_with_a_short_message() {
-    let report = expect(&[("gossip", Warning)], |facts| facts.gossip.failed = vec!["node".to_owned(); 5000]);
+    let report = expect_problems(&[("gossip", Warning)], |facts| facts.gossip.failed = vec!["node".to_owned(); 5000]);
     assert!(report.problems[0].message.ends_with("node and 4990 more."));
 }
 
@@ -152,27 +152,27 @@ fn a_notifier_is_reported_if_it_is_failing_stuck_or_missing_on_this_server() {
         oldest_queued_at_ms: Some(NOW_MS - 1000),
         ..NotifierStatus::default()
     };
-    expect(&[], |facts| facts.notifiers = vec![busy.clone()]);
+    expect_problems(&[], |facts| facts.notifiers = vec![busy.clone()]);
     for (severity, status) in [
         (Warning, NotifierStatus { last_error: "refused".to_owned(), ..busy.clone() }),
         (Warning, NotifierStatus { plugin: None, ..busy.clone() }),
         (Critical, NotifierStatus { oldest_queued_at_ms: Some(NOW_MS - HOUR_MS), ..busy.clone() }),
         (Critical, NotifierStatus { is_full: true, ..busy.clone() }),
     ] {
-        expect(&[("notifiers", severity)], |facts| facts.notifiers = vec![status]);
+        expect_problems(&[("notifiers", severity)], |facts| facts.notifiers = vec![status]);
     }
 }
 
 #[test]
 fn a_template_that_waits_for_vault_gets_a_vault_remedy() {
     let waiting = WaitingTemplate { destination: "out".into(), data: "vault.read(a)".into(), needs_vault: true };
-    let report = expect(&[("templates", Warning)], |facts| facts.waiting_templates.push(waiting));
+    let report = expect_problems(&[("templates", Warning)], |facts| facts.waiting_templates.push(waiting));
     assert!(report.problems[0].remedy.contains("Vault token"), "{report:#?}");
 }
 
 #[test]
 fn a_shortage_is_reported_with_its_cause() {
     let shortage = crate::shortage::Shortage { resource: crate::shortage::Resource::Disk, detail: "no space".into() };
-    let report = expect(&[("shortages", Critical)], |facts| facts.shortages.push(shortage));
+    let report = expect_problems(&[("shortages", Critical)], |facts| facts.shortages.push(shortage));
     assert_eq!(report.problems[0].message, "Resource shortage (disk): no space.");
 }

@@ -112,18 +112,18 @@ impl Parser<'_> {
             self.record_error(at, None, &format!("the expression is nested deeper than {DEPTH_MAX} levels"));
             None
         } else {
-            self.joined(at, r#""or""#, Self::and, Expression::Any)
+            self.parse_separated_list(at, r#""or""#, Self::and, Expression::Any)
         };
         self.depth -= 1;
         found
     }
 
     fn and(&mut self, at: usize) -> ParseResult<Expression> {
-        self.joined(at, r#""and""#, Self::not, Expression::All)
+        self.parse_separated_list(at, r#""and""#, Self::not, Expression::All)
     }
 
     /// Parses one or more matches of `rule`, separated by `word`.
-    fn joined(
+    fn parse_separated_list(
         &mut self,
         at: usize,
         word: &'static str,
@@ -182,10 +182,10 @@ impl Parser<'_> {
             if let Some((operator, after)) = self.infix(*after)
                 && let Some((value, after)) = self.value(after)
             {
-                return Some((matching(path.clone(), operator, value), after));
+                return Some((match_expression(path.clone(), operator, value), after));
             }
             if let Some((operator, after)) = self.suffix(*after) {
-                return Some((matching(path.clone(), operator, String::new()), after));
+                return Some((match_expression(path.clone(), operator, String::new()), after));
             }
         }
         let (value, after) = match selected {
@@ -197,7 +197,7 @@ impl Parser<'_> {
             self.record_error(after, Some("match"), "Invalid selector");
             return None;
         };
-        Some((matching(path, operator, value), end))
+        Some((match_expression(path, operator, value), end))
     }
 
     /// Parses an operator between a selector and a value.
@@ -422,6 +422,6 @@ impl Parser<'_> {
     }
 }
 
-fn matching(path: Vec<String>, operator: Operator, value: String) -> Expression {
+fn match_expression(path: Vec<String>, operator: Operator, value: String) -> Expression {
     Expression::Match(Match { path, operator, value })
 }

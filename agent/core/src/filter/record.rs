@@ -180,9 +180,9 @@ fn ports<'a>(service: &Service, rest: &[String]) -> Value<'a> {
 /// Reads a selector below `Proxy`. That field is stored as the client sent it, so it is parsed on demand.
 fn proxy<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     if service.proxy_json.is_empty() {
-        return unset(rest);
+        return unset_value(rest);
     }
-    serde_json::from_str(&service.proxy_json).map_or_else(|_| unset(rest), |json| select_json(&json, rest))
+    serde_json::from_str(&service.proxy_json).map_or_else(|_| unset_value(rest), |json| select_json(&json, rest))
 }
 
 fn select_json<'a>(json: &Json, path: &[String]) -> Value<'a> {
@@ -191,17 +191,17 @@ fn select_json<'a>(json: &Json, path: &[String]) -> Value<'a> {
         (Json::Array(list), Some(_)) => Value::Each(list.iter().map(|one| select_json(one, path)).collect()),
         (Json::Object(map), Some((head, rest))) => match map.iter().find(|(key, _)| same_key(key, head)) {
             Some((_, value)) => select_json(value, rest),
-            None => unset(path),
+            None => unset_value(path),
         },
         (Json::String(text), None) => Value::Text(Cow::Owned(text.clone())),
         (Json::Bool(flag), None) => Value::Bool(*flag),
         (Json::Number(number), None) => number.as_i64().map_or(Value::Unset, Value::Int),
-        (Json::Null | Json::String(_) | Json::Bool(_) | Json::Number(_) | Json::Object(_), _) => unset(path),
+        (Json::Null | Json::String(_) | Json::Bool(_) | Json::Number(_) | Json::Object(_), _) => unset_value(path),
     }
 }
 
 /// Returns the value of an unset field. An absent list has no elements that could match.
-fn unset<'a>(path: &[String]) -> Value<'a> {
+fn unset_value<'a>(path: &[String]) -> Value<'a> {
     let inside_list = matches!(path, [.., list, _] if list == "Upstreams" || list == "Paths");
     if inside_list || path.first().is_some_and(|head| head == "Upstreams" && path.len() > 1) {
         return Value::Each(Vec::new());

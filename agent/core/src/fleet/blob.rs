@@ -110,7 +110,7 @@ pub fn put_chunk(digest: &Digest, number: u32, data: &[u8]) -> [DocumentOp; 2] {
 }
 
 /// Stores and seals a blob of at most [`CHUNK_BYTES`].
-pub fn put_small(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
+pub fn put_single_chunk_blob(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
     let BlobRef { digest, size } = BlobRef::of(content);
     let chunk = (size > 0).then(|| put(&chunk_id(&digest, 0), &Chunk { data: STANDARD.encode(content) }));
     chunk.into_iter().chain([put(&digest.hex(), &Seal { size, sealed_ms: now_ms })]).collect()

@@ -1,6 +1,6 @@
 //! The messages that deliver a site's desired state.
 //!
-//! The site opens one stream with its [`Position`]. The hub responds with an [`Update`], and sends another update
+//! The site opens one stream with its [`BundlePosition`]. The hub responds with an [`Update`], and sends another update
 //! whenever the site's bundle changes. Each update is the difference from the previous bundle, and needs no
 //! acknowledgment. The content of small items is inlined in the update. The site requests larger contents by
 //! [`ChunkId`] on other streams.
@@ -30,18 +30,18 @@ pub type InlineContents = BTreeMap<Digest, Vec<u8>>;
 
 /// Identifies a bundle. A revision number is not enough: labels change, and a restored hub reuses numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Position {
+pub struct BundlePosition {
     /// The revision.
     pub revision: RevisionId,
     /// The digest of the list of items.
     pub items: Digest,
 }
 
-impl Position {
+impl BundlePosition {
     /// The position of a bundle.
-    pub fn of(bundle: &Bundle) -> Position {
+    pub fn of(bundle: &Bundle) -> BundlePosition {
         let encoded = postcard::to_allocvec(&bundle.items).expect("a map of plain values can be serialized");
-        Position { revision: bundle.revision, items: Digest::of(&encoded) }
+        BundlePosition { revision: bundle.revision, items: Digest::of(&encoded) }
     }
 }
 
@@ -54,7 +54,7 @@ enum Content {
 /// The change from one bundle to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
-    target: Position,
+    target: BundlePosition,
     /// The removed items. `None` removes all previous items.
     removed: Option<Vec<(ItemKind, String)>>,
     changed: Vec<(ItemKind, String, Content)>,
@@ -80,7 +80,7 @@ impl Update {
         };
         let changed = target.items.iter().filter(|(key, blob)| base.and_then(|base| base.get(key)) != Some(blob));
         Update {
-            target: Position::of(target),
+            target: BundlePosition::of(target),
             removed: base.map(|base| base.keys().filter(|key| !target.items.contains_key(key)).cloned().collect()),
             changed: changed.map(|((kind, name), blob)| (*kind, name.clone(), content(blob))).collect(),
         }
@@ -109,7 +109,7 @@ impl Update {
             bundle.items.insert((kind, name), blob);
         }
         bundle.revision = self.target.revision;
-        if Position::of(bundle) == self.target { Ok(inline) } else { Err(UpdateMismatch) }
+        if BundlePosition::of(bundle) == self.target { Ok(inline) } else { Err(UpdateMismatch) }
     }
 }
 

@@ -13,14 +13,14 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The maximum retry delay while the hub is unreachable. Each pair is an outage duration and the maximum delay until
 /// the outage has lasted that long.
-const UNREACHABLE: [(Duration, Duration); 3] = [
+const UNREACHABLE_DELAY_LIMITS: [(Duration, Duration); 3] = [
     (Duration::from_secs(15 * 60), Duration::from_secs(5)),
     (DAY, MINUTE),
     (Duration::MAX, Duration::from_secs(5 * 60)),
 ];
 
 /// The maximum retry delay after a rejection.
-const REJECTED: Duration = Duration::from_secs(15 * 60);
+const REJECTED_DELAY_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// How a connection attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ impl HubSchedule {
     }
 
     /// Records how an attempt ended, and returns the delay before the next attempt.
-    pub fn ended(&mut self, now: Instant, outcome: Outcome, random: u64) -> Duration {
+    pub fn record_outcome(&mut self, now: Instant, outcome: Outcome, random: u64) -> Duration {
         if outcome != Outcome::Unreachable {
             self.responsive = Some(self.position());
         }
@@ -100,9 +100,10 @@ impl HubSchedule {
             Outcome::Unreachable => {}
         }
         let outage = now.saturating_since(*self.outage_start.get_or_insert(now));
-        let limit = UNREACHABLE.iter().find(|(until, _)| outage < *until).map_or(MINUTE, |(_, limit)| *limit);
+        let limit =
+            UNREACHABLE_DELAY_LIMITS.iter().find(|(until, _)| outage < *until).map_or(MINUTE, |(_, limit)| *limit);
         let up_to = |maximum: Duration| Backoff::new(Duration::from_secs(1), maximum);
-        let delay = up_to(limit).doubled(self.failures).max(up_to(REJECTED).doubled(self.rejections));
+        let delay = up_to(limit).doubled(self.failures).max(up_to(REJECTED_DELAY_MAX).doubled(self.rejections));
         self.failures = self.failures.saturating_add(1);
         jittered(delay, random)
     }
@@ -124,7 +125,7 @@ mod tests {
     fn attempts_within(hours: u64, outcome: Outcome) -> usize {
         let (mut schedule, mut now) = (HubSchedule::new(0), Instant::START);
         let times = std::iter::repeat_with(|| {
-            now = now + schedule.ended(now, outcome, 250);
+            now = now + schedule.record_outcome(now, outcome, 250);
             now
         });
         times.take_while(|at| at.since_start().as_secs() < hours * 3600).count()
@@ -151,17 +152,18 @@ mod tests {
     #[test]
     fn a_lasting_connection_resets_the_backoff() {
         let mut schedule = HubSchedule::new(0);
-        (0..30).for_each(|_| _ = schedule.ended(Instant::START, Outcome::Rejected, 0));
-        let delays = [0, 499].map(|random| schedule.ended(Instant::START, Outcome::Closed(MINUTE), random).as_millis());
+        (0..30).for_each(|_| _ = schedule.record_outcome(Instant::START, Outcome::Rejected, 0));
+        let delays =
+            [0, 499].map(|random| schedule.record_outcome(Instant::START, Outcome::Closed(MINUTE), random).as_millis());
         assert_eq!(delays, [500, 999]);
     }
 
     #[test]
     fn the_first_short_connection_after_a_long_outage_resets_the_backoff() {
         let (mut schedule, later) = (HubSchedule::new(0), Instant::START + 7 * DAY);
-        schedule.ended(Instant::START, Outcome::Closed(MINUTE), 0);
-        (0..30).for_each(|_| _ = schedule.ended(later, Outcome::Unreachable, 0));
-        let delays = [(); 2].map(|()| schedule.ended(later, Outcome::Closed(Duration::ZERO), 0).as_millis());
+        schedule.record_outcome(Instant::START, Outcome::Closed(MINUTE), 0);
+        (0..30).for_each(|_| _ = schedule.record_outcome(later, Outcome::Unreachable, 0));
+        let delays = [(); 2].map(|()| schedule.record_outcome(later, Outcome::Closed(Duration::ZERO), 0).as_millis());
         assert_eq!(delays, [500, 1_000]);
     }
 
@@ -170,7 +172,7 @@ mod tests {
         let (mut schedule, addresses) = (HubSchedule::new(7), ["a", "b", "c", "d"].map(String::from));
         let mut attempt = |outcome| {
             let address = schedule.address(&addresses).unwrap();
-            schedule.ended(Instant::START, outcome, 0);
+            schedule.record_outcome(Instant::START, outcome, 0);
             address
         };
         let last = attempt(Outcome::Closed(MINUTE));

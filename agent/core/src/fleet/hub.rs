@@ -7,7 +7,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::wire::Welcome;
-use super::{PinnedCa, decode, load, store, unwritten};
+use super::{PinnedCa, decode, load, new_record, store};
 use crate::ca::enrollment::{Record, distrust_datacenter};
 use crate::ca::invitation::{ADDRESSES_MAX, Invitation};
 use crate::state::State;
@@ -124,7 +124,7 @@ impl State {
 
 /// Changes the record of a hub, or creates the record. Returns `None` if `change` leaves the record unchanged.
 pub fn update(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Option<DocumentOp> {
-    let mut record = state.hub(name).unwrap_or_else(|| unwritten(Hub::default()));
+    let mut record = state.hub(name).unwrap_or_else(|| new_record(Hub::default()));
     let before = record.content.known.clone();
     change(&mut record.content.known);
     (record.content.known != before).then(|| store(&format!("{PREFIX}{name}"), &record))

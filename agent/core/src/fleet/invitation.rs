@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::{Labels, PinnedCa, check_labels, decode, encode, is_name_byte, load, store, unwritten};
+use super::{Labels, PinnedCa, check_labels, decode, encode, is_name_byte, load, new_record, store};
 use crate::ca::enrollment::{INVITATION_RETENTION_MS, Record};
 use crate::digest::Digest;
 use crate::state::State;
@@ -57,7 +57,7 @@ impl SiteInvitation {
 
     /// Stores a new invitation.
     pub fn create(self, id: u64) -> DocumentOp {
-        update(id, &unwritten(self))
+        update(id, &new_record(self))
     }
 }
 
@@ -86,7 +86,7 @@ struct TicketKey {
 
 /// Makes this datacenter a hub by creating its ticket key. Returns `None` if the datacenter is already a hub.
 pub fn become_hub(state: &State, random: [u64; 4]) -> Option<DocumentOp> {
-    (!state.is_hub()).then(|| store(KEY_ID, &unwritten(TicketKey { key: random })))
+    (!state.is_hub()).then(|| store(KEY_ID, &new_record(TicketKey { key: random })))
 }
 
 /// Returns the topic that signals a change of [`State::is_hub`].

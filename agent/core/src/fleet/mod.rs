@@ -149,7 +149,7 @@ fn load<T: DeserializeOwned>(state: &State, id: &str) -> Option<Record<T>> {
     decode(&*state.document(Collection::Site, id).value?)
 }
 
-fn unwritten<T>(known: T) -> Record<T> {
+fn new_record<T>(known: T) -> Record<T> {
     Record { content: Content::new(known), index: 0 }
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::registry::Site;
 use super::wire::{Caller, RuleSet};
-use super::{Labels, check_selector, is_name, is_name_byte, load, selects, store, unwritten};
+use super::{Labels, check_selector, is_name, is_name_byte, load, new_record, selects, store};
 use crate::acl::rules::{Grant, Kind, Notation, Rule, parse, validate};
 use crate::acl::{Permissions, ResolvedToken};
 use crate::ca::enrollment::Record;
@@ -105,17 +105,17 @@ fn check_rule(rule: &Rule) -> Result<(), String> {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Stored {
+struct StoredPolicies {
     policies: BTreeMap<String, SitePolicy>,
 }
 
-fn stored(state: &State) -> Record<Stored> {
-    load(state, DOCUMENT_ID).unwrap_or_else(|| unwritten(Stored::default()))
+fn load_stored_policies(state: &State) -> Record<StoredPolicies> {
+    load(state, DOCUMENT_ID).unwrap_or_else(|| new_record(StoredPolicies::default()))
 }
 
 /// All policies by name.
 pub fn list(state: &State) -> BTreeMap<String, SitePolicy> {
-    stored(state).content.known.policies
+    load_stored_policies(state).content.known.policies
 }
 
 /// Creates or replaces a policy.
@@ -127,14 +127,14 @@ pub fn write(state: &State, name: &str, policy: SitePolicy) -> Result<DocumentOp
         return Err("a policy name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
     }
     policy.check()?;
-    let mut record = stored(state);
+    let mut record = load_stored_policies(state);
     record.content.known.policies.insert(name.to_owned(), policy);
     Ok(store(DOCUMENT_ID, &record))
 }
 
 /// Deletes a policy. Returns `None` if it does not exist.
 pub fn delete(state: &State, name: &str) -> Option<DocumentOp> {
-    let mut record = stored(state);
+    let mut record = load_stored_policies(state);
     record.content.known.policies.remove(name)?;
     Some(store(DOCUMENT_ID, &record))
 }
@@ -162,16 +162,16 @@ impl Policies {
     }
 
     /// Returns a site's permissions at the hub. Every site may download published plugins.
-    pub fn at_hub(&self, from: (&str, &Labels)) -> RuleSet {
+    pub fn permissions_at_hub(&self, from: (&str, &Labels)) -> RuleSet {
         let mut rules = self.rules(from, Labels::is_empty);
         rules.push(Rule { kind: Kind::Key, name: KEY_PREFIX.to_owned(), is_prefix: true, grant: Grant::List });
-        RuleSet::only(rules)
+        RuleSet::deny_by_default(rules)
     }
 
     /// Returns the permissions of the site `from` at the site `to`, or `None` if `from` may not learn that `to` exists.
-    pub fn at_site(&self, from: (&str, &Labels), to: (&str, &Labels)) -> Option<RuleSet> {
+    pub fn permissions_at_site(&self, from: (&str, &Labels), to: (&str, &Labels)) -> Option<RuleSet> {
         let rules = self.rules(from, |selector| !selector.is_empty() && selects(selector, to.0, to.1));
-        (from.0 != to.0 && rules.iter().any(|rule| rule.grant != Grant::Deny)).then(|| RuleSet::only(rules))
+        (from.0 != to.0 && rules.iter().any(|rule| rule.grant != Grant::Deny)).then(|| RuleSet::deny_by_default(rules))
     }
 
     fn rules(&self, (name, labels): (&str, &Labels), applies_to: impl Fn(&Labels) -> bool) -> Vec<Rule> {
@@ -201,7 +201,7 @@ pub fn forbidden_sites(state: &State, service: &str) -> BTreeSet<String> {
 }
 
 fn is_forbidden(policies: &Policies, name: &str, site: &Site, service: &str) -> bool {
-    site.removed || site.device.is_some() && !policies.at_hub((name, &site.labels)).exports(service)
+    site.removed || site.device.is_some() && !policies.permissions_at_hub((name, &site.labels)).exports(service)
 }
 
 impl Caller {

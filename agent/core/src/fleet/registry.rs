@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::wire::ServerInfo;
-use super::{Labels, PinnedCa, check_labels, decode, encode, load, unwritten};
+use super::{Labels, PinnedCa, check_labels, decode, encode, load, new_record};
 use crate::ca::enrollment::{Record, distrust_datacenter};
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
@@ -168,10 +168,10 @@ fn document_id(name: &str) -> String {
 }
 
 pub(super) fn load_or_new(state: &State, name: &str) -> Record<Site> {
-    state.site(name).unwrap_or_else(|| unwritten(Site::default()))
+    state.site(name).unwrap_or_else(|| new_record(Site::default()))
 }
 
-fn existing(state: &State, name: &str) -> Result<Record<Site>, ChangeError> {
+fn load_existing(state: &State, name: &str) -> Result<Record<Site>, ChangeError> {
     state.site(name).ok_or_else(|| ChangeError::Unknown(name.to_owned()))
 }
 
@@ -196,7 +196,7 @@ pub fn approve(
     replace: bool,
     now_ms: UnixMs,
 ) -> Result<DocumentOp, ChangeError> {
-    let mut record = existing(state, name)?;
+    let mut record = load_existing(state, name)?;
     let site = &mut record.content.known;
     let PendingDevice { device, labels } = site.take_pending(name, fingerprint)?;
     if let Some(other) = state.site_with_ca(&device.ca) {
@@ -222,7 +222,7 @@ pub fn approve(
 /// # Errors
 /// No single pending device has a fingerprint that starts with `fingerprint`.
 pub fn reject(state: &State, name: &str, fingerprint: &str) -> Result<DocumentOp, ChangeError> {
-    let mut record = existing(state, name)?;
+    let mut record = load_existing(state, name)?;
     let pending = record.content.known.take_pending(name, fingerprint)?;
     record.content.known.revoke(&pending.device);
     Ok(save(name, &record))
@@ -235,7 +235,7 @@ pub fn reject(state: &State, name: &str, fingerprint: &str) -> Result<DocumentOp
 /// The name is unknown.
 pub fn remove(state: &State, name: &str, is_in_pool: bool) -> Result<Vec<DocumentOp>, ChangeError> {
     let is_equal = is_in_pool || state.datacenter_cas().contains_key(name);
-    let mut record = if is_equal { load_or_new(state, name) } else { existing(state, name)? };
+    let mut record = if is_equal { load_or_new(state, name) } else { load_existing(state, name)? };
     let site = &mut record.content.known;
     let pending = std::mem::take(&mut site.pending).into_iter().map(|pending| pending.device);
     for device in pending.chain(site.device.take()) {
@@ -264,7 +264,7 @@ pub fn convert(state: &State, name: &str, device: Device) -> Vec<DocumentOp> {
 /// # Errors
 /// The site is not admitted, or a label is invalid.
 pub fn relabel(state: &State, name: &str, changes: &Labels) -> Result<DocumentOp, ChangeError> {
-    let mut record = existing(state, name)?;
+    let mut record = load_existing(state, name)?;
     let site = &mut record.content.known;
     if site.device.is_none() {
         return Err(ChangeError::Vacant(name.to_owned()));

@@ -50,7 +50,7 @@ fn ca(key: u8) -> PinnedCa {
     PinnedCa::new(Digest::of(&[key]).as_bytes())
 }
 
-fn present(state: &mut State, hello: &Hello) -> Result<Decision, Rejection> {
+fn present_hello(state: &mut State, hello: &Hello) -> Result<Decision, Rejection> {
     let ca = &PinnedCa::new(hello.ca.as_bytes());
     let applicant = Applicant { hello, ca, address: ([192, 0, 2, 1], 1).into(), is_name_reserved: false };
     if let Decision::Write(ops) = decide(state, applicant, 500)? {
@@ -60,7 +60,7 @@ fn present(state: &mut State, hello: &Hello) -> Result<Decision, Rejection> {
 }
 
 fn connect(state: &mut State, site: &str, key: u8, invitation: Option<u64>) -> Result<Decision, Rejection> {
-    present(state, &hello(site, key, invitation))
+    present_hello(state, &hello(site, key, invitation))
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
     let ticket = state.site_ticket("shop1", &ca(1)).unwrap();
     write(state, |state| remove(state, "shop1", false).unwrap());
     assert_eq!(connect(state, "shop1", 1, Some(1)), Err(Rejection::Revoked));
-    assert_eq!(present(state, &Hello { ticket, ..hello("shop1", 1, None) }), Err(Rejection::Revoked));
+    assert_eq!(present_hello(state, &Hello { ticket, ..hello("shop1", 1, None) }), Err(Rejection::Revoked));
     assert_eq!(connect(state, "shop1", 2, Some(1)), Ok(Decision::Wait));
     assert_eq!(state.pool_exclusion("shop1"), Some(Exclusion::Removed));
 
@@ -127,7 +127,7 @@ fn a_restored_hub_accepts_a_ticket_for_approval_only_from_the_ticketed_device() 
     let restored = &mut hub(1);
     let ticket = restored.site_ticket("shop1", &ca(1)).unwrap();
     let results = [("shop2", 1), ("shop1", 2), ("shop1", 1)]
-        .map(|(site, key)| present(restored, &Hello { ticket: ticket.clone(), ..hello(site, key, None) }));
+        .map(|(site, key)| present_hello(restored, &Hello { ticket: ticket.clone(), ..hello(site, key, None) }));
     assert_eq!(results, [Err(Rejection::NotInvited), Err(Rejection::NotInvited), Ok(Decision::Wait)]);
 }
 
@@ -156,13 +156,13 @@ fn site_policies_apply_by_label_and_are_narrowed_by_the_callers_permissions() {
         let caller = Caller { limits: limits.iter().copied().cloned().collect(), ..Caller::default() };
         caller.resolve(0).rights.allows(Access::Read, resource)
     };
-    let at_hub = policies.at_hub(("a", ring));
+    let at_hub = policies.permissions_at_hub(("a", ring));
     assert!(allows(&[&at_hub], Resource::Key("sites/a/x")));
     assert!(!allows(&[&at_hub], Resource::Key("sites/ab/x")) && !allows(&[&at_hub], Resource::Service("stock")));
-    assert!(!allows(&[&policies.at_hub(("a", none))], Resource::Key("sites/a/x")));
-    assert!(!allows(&[&at_hub, &RuleSet::only(Vec::new())], Resource::Key("sites/a/x")));
-    assert_eq!(policies.at_site(("a", ring), ("b", ring)), None);
-    let at_depot = policies.at_site(("a", ring), ("depot-1", none)).unwrap();
+    assert!(!allows(&[&policies.permissions_at_hub(("a", none))], Resource::Key("sites/a/x")));
+    assert!(!allows(&[&at_hub, &RuleSet::deny_by_default(Vec::new())], Resource::Key("sites/a/x")));
+    assert_eq!(policies.permissions_at_site(("a", ring), ("b", ring)), None);
+    let at_depot = policies.permissions_at_site(("a", ring), ("depot-1", none)).unwrap();
     assert!(allows(&[&at_depot], Resource::Service("stock")) && !allows(&[&at_depot], Resource::Key("sites/a/x")));
 }
 

@@ -24,7 +24,7 @@ pub fn evaluate<'a>(
         return Outcome { status: Status::Critical, output };
     }
     let mut worst: Option<&Check> = None;
-    for check in checks.filter(|c| mirrored(own_id, service_id, c)) {
+    for check in checks.filter(|c| is_target_check(own_id, service_id, c)) {
         if worst.is_none_or(|worst| check.status > worst.status) {
             worst = Some(check);
         }
@@ -38,7 +38,7 @@ pub fn evaluate<'a>(
     Outcome { status: worst.map_or(Status::Passing, |worst| worst.status), output }
 }
 
-fn mirrored(own_id: &str, service_id: &str, check: &Check) -> bool {
+fn is_target_check(own_id: &str, service_id: &str, check: &Check) -> bool {
     let of_node = check.service_id.is_empty() && check.kind != KIND;
     let of_service = !service_id.is_empty() && check.service_id == service_id && check.id != own_id;
     of_node || of_service

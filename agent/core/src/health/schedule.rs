@@ -59,7 +59,7 @@ impl Schedule {
         }
     }
 
-    /// Returns the next due check, which counts as running until [`Schedule::finished`].
+    /// Returns the next due check, which counts as running until [`Schedule::finish_run`].
     pub fn next_due(&mut self, now: Instant) -> Option<(CheckId, RunId)> {
         if self.waiting.first().is_none_or(|(at, _)| *at > now) {
             return None;
@@ -74,7 +74,7 @@ impl Schedule {
 
     /// Records the end of a run and schedules the next. Returns false if the run was canceled, so its result must be
     /// discarded.
-    pub fn finished(&mut self, now: Instant, id: &str, run: RunId) -> bool {
+    pub fn finish_run(&mut self, now: Instant, id: &str, run: RunId) -> bool {
         let Some(entry) = self.entries.get_mut(id) else { return false };
         match entry.phase {
             Phase::Running { run: current } if current == run => {
@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(schedule.next_due(at(2)), None);
         let (id, run) = schedule.next_due(at(3)).unwrap();
         assert_eq!(schedule.deadline(), None, "one run at a time");
-        assert!(schedule.finished(at(9), &id, run));
+        assert!(schedule.finish_run(at(9), &id, run));
         assert_eq!(schedule.deadline(), Some(at(19)));
     }
 
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(schedule.deadline(), Some(ms(300)));
         let (a, b) = (schedule.next_due(ms(300)).unwrap(), schedule.next_due(ms(300)).unwrap());
         assert_eq!(schedule.next_due(ms(333)).unwrap().0, "often");
-        assert!(schedule.finished(ms(304), &a.0, a.1) && schedule.finished(ms(349), &b.0, b.1));
+        assert!(schedule.finish_run(ms(304), &a.0, a.1) && schedule.finish_run(ms(349), &b.0, b.1));
         assert_eq!(schedule.deadline(), Some(ms(1300)));
         assert!(schedule.next_due(ms(1300)).is_some() && schedule.next_due(ms(1300)).is_some());
     }
@@ -148,7 +148,7 @@ mod tests {
         schedule.start(at(0), "web", 10 * SECOND, Duration::ZERO);
         let (_, run) = schedule.next_due(at(0)).unwrap();
         assert_eq!(schedule.start(at(1), "web", 10 * SECOND, SECOND), Some(run));
-        assert!(!schedule.finished(at(1), "web", run));
+        assert!(!schedule.finish_run(at(1), "web", run));
         assert_eq!(schedule.deadline(), Some(at(2)));
         assert_eq!(schedule.stop("web"), None);
         assert_eq!(schedule.next_due(at(60)), None);

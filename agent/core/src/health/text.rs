@@ -8,7 +8,7 @@ use agent_compat::duration;
 pub const OUTPUT_BYTES_MAX: usize = 4096;
 
 /// Returns the output of an expired TTL check. `last_output` is the note of the check's latest update.
-pub fn ttl_expired(last_output: &str) -> String {
+pub fn ttl_expired_output(last_output: &str) -> String {
     if last_output.is_empty() {
         "TTL expired".to_owned()
     } else {
@@ -17,7 +17,7 @@ pub fn ttl_expired(last_output: &str) -> String {
 }
 
 /// Truncates check output that exceeds `bytes_max` at a character boundary, and appends a truncation notice.
-pub fn cap_note(mut note: String, bytes_max: usize) -> String {
+pub fn truncate_output(mut note: String, bytes_max: usize) -> String {
     let total = note.len();
     if total > bytes_max {
         note.truncate(note.floor_char_boundary(bytes_max));
@@ -27,12 +27,12 @@ pub fn cap_note(mut note: String, bytes_max: usize) -> String {
 }
 
 /// Formats a script's output from `tail`, its last `kept` bytes, with a notice if the output was truncated.
-pub fn captured(tail: &str, kept: usize, total: u64) -> String {
+pub fn format_captured_output(tail: &str, kept: usize, total: u64) -> String {
     if total > kept as u64 { format!("Captured {kept} of {total} bytes\n...\n{tail}") } else { tail.to_owned() }
 }
 
 /// Returns the output of a script check that timed out. `limit` is formatted as in Go.
-pub fn timed_out(limit: Duration, printed: &str) -> String {
+pub fn script_timeout_output(limit: Duration, printed: &str) -> String {
     let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
     format!("Timed out ({}) running check\n\n{printed}", duration::format_ms(limit_ms))
 }
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn a_long_note_is_truncated_at_a_character_boundary() {
-        assert_eq!(cap_note("ab".into(), 2), "ab");
-        assert_eq!(cap_note("abé".into(), 3), "ab ... (captured 3 of 4 bytes)");
+        assert_eq!(truncate_output("ab".into(), 2), "ab");
+        assert_eq!(truncate_output("abé".into(), 3), "ab ... (captured 3 of 4 bytes)");
     }
 }

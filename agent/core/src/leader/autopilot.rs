@@ -189,7 +189,7 @@ impl Autopilot {
             let health = self.health.get(&peer.id).filter(|health| !health.healthy);
             health.is_some_and(|health| now.saturating_since(health.since) >= MISSING_SERVER_TIMEOUT)
         };
-        match find(&peer.id, view) {
+        match find_gossip_server(&peer.id, view) {
             Some(known) => known.presence == Presence::Failed,
             None => is_silent && is_missed(),
         }
@@ -203,12 +203,12 @@ fn is_healthy(peer: &Peer, settings: &Settings, view: View<'_>) -> bool {
             && peer.behind <= settings.trailing_logs_max)
 }
 
-fn find<'a>(id: &str, view: View<'a>) -> Option<&'a GossipServer> {
+fn find_gossip_server<'a>(id: &str, view: View<'a>) -> Option<&'a GossipServer> {
     view.known.iter().find(|known| known.id == id)
 }
 
 fn presence(id: &str, view: View<'_>) -> Presence {
-    find(id, view).map_or(Presence::Gone, |known| known.presence)
+    find_gossip_server(id, view).map_or(Presence::Gone, |known| known.presence)
 }
 
 /// Removes a server whose name now belongs to another server. The old server lost its disk or its host, and will not
@@ -279,13 +279,14 @@ pub fn bootstrap_servers(expect: usize, candidates: &[Candidate]) -> Result<Opti
 /// Returns the servers that the leader of `cluster` manages. The result excludes members of another cluster, and
 /// servers below the datacenter's feature `level`, which could not read the log.
 pub fn managed_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<GossipServer> {
-    let ours = candidates.iter().filter(|candidate| candidate.is_of(cluster) && candidate.level >= level);
+    let ours = candidates.iter().filter(|candidate| candidate.can_belong_to(cluster) && candidate.level >= level);
     ours.map(|candidate| candidate.server.clone()).collect()
 }
 
 /// Returns the live servers that `managed_servers` excludes only because they are below the datacenter's feature level.
 pub fn outdated_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
-    let is_there = |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.is_of(cluster);
+    let is_there =
+        |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.can_belong_to(cluster);
     let old = candidates.iter().filter(is_there).filter(|candidate| candidate.level < level);
     old.map(|candidate| &candidate.server).collect()
 }
@@ -310,7 +311,7 @@ pub struct Candidate {
 
 impl Candidate {
     /// Whether the server belongs to `cluster`, or to no cluster yet.
-    fn is_of(&self, cluster: Option<u128>) -> bool {
+    fn can_belong_to(&self, cluster: Option<u128>) -> bool {
         self.cluster.is_none() || self.cluster == cluster
     }
 }

@@ -46,7 +46,7 @@ impl DocumentTimer {
             self.next = None;
             return None;
         };
-        let due = state.documents.expiring().take_while(|document| document.expires_ms <= wall_ms);
+        let due = state.documents.expiring_documents().take_while(|document| document.expires_ms <= wall_ms);
         // Check-and-set prevents the deletion of a document whose expiration was just extended.
         let removal = due.take(OPS_MAX).map(|document| DocumentOp::Delete {
             collection: document.collection,
@@ -58,7 +58,7 @@ impl DocumentTimer {
             self.next = Some(now + RETRY);
             return Some(Output::Expire(Command::Documents(removals)));
         }
-        let soonest = state.documents.expiring().next();
+        let soonest = state.documents.expiring_documents().next();
         self.next = soonest.map(|document| now + Duration::from_millis(document.expires_ms - wall_ms).min(SLEEP_MAX));
         None
     }
@@ -75,7 +75,7 @@ mod tests {
     use crate::state::tables::{Collection, Document};
     use crate::state::{Proposal, apply};
 
-    fn at(seconds: u64) -> Instant {
+    fn instant_at(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
@@ -101,31 +101,31 @@ mod tests {
     #[test]
     fn the_timer_sleeps_until_the_earliest_expiration() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("late", 9_000), ("soon", 3_000), ("never", 0)]));
-        assert_eq!(timer.step(at(10), Input::BecameLeader(&state, 1_000)), None);
-        assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(12)));
-        assert_eq!(timer.step(at(12), Input::BecameLeader(&state, 3_000)), expire(&["soon"]));
+        assert_eq!(timer.step(instant_at(10), Input::BecameLeader(&state, 1_000)), None);
+        assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(12)));
+        assert_eq!(timer.step(instant_at(12), Input::BecameLeader(&state, 3_000)), expire(&["soon"]));
     }
 
     #[test]
     fn there_is_no_deadline_if_no_document_expires() {
         let mut timer = DocumentTimer::default();
-        assert_eq!(timer.step(at(1), Input::BecameLeader(&state(&[("never", 0)]), 5_000)), None);
+        assert_eq!(timer.step(instant_at(1), Input::BecameLeader(&state(&[("never", 0)]), 5_000)), None);
         assert_eq!(timer.deadline(), None);
     }
 
     #[test]
     fn deletion_is_retried_while_expired_documents_remain() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("b", 2), ("a", 1)]));
-        assert_eq!(timer.step(at(1), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
-        assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(1) + RETRY));
-        assert_eq!(timer.step(at(2), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
+        assert_eq!(timer.step(instant_at(1), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
+        assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + RETRY));
+        assert_eq!(timer.step(instant_at(2), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
     }
 
     #[test]
     fn a_follower_deletes_no_expired_documents() {
         let (mut timer, state) = (DocumentTimer::default(), state(&[("a", UnixMs::MAX)]));
-        timer.step(at(1), Input::BecameLeader(&state, 5));
-        assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(1) + SLEEP_MAX));
-        assert_eq!((timer.step(at(2), Input::LostLeadership), timer.deadline()), (None, None));
+        timer.step(instant_at(1), Input::BecameLeader(&state, 5));
+        assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + SLEEP_MAX));
+        assert_eq!((timer.step(instant_at(2), Input::LostLeadership), timer.deadline()), (None, None));
     }
 }

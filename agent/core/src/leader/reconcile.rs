@@ -77,7 +77,7 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
         // If a live member has the ID of a failed member, the agent was renamed. Its old name counts as having left.
         let is_renamed = member.presence == Presence::Failed && living.contains(member.id.as_str());
         let presence = if is_renamed { Presence::Gone } else { member.presence };
-        [renew_node(member, state), reconcile_member(member, presence, &own, state)].into_iter().flatten()
+        [update_existing_node(member, state), reconcile_member(member, presence, &own, state)].into_iter().flatten()
     };
     let mut commands: Vec<Command> = members.iter().flat_map(one_by_one).collect();
     if forget_unknown {
@@ -94,7 +94,7 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
 /// If the catalog has the member's name under another ID, the old host was replaced or lost its disk. The old node is
 /// deregistered, along with its sessions and its services, which are no longer at that address. A host that only
 /// changed its address keeps its sessions and services.
-fn renew_node(member: &Member, state: &State) -> Option<Command> {
+fn update_existing_node(member: &Member, state: &State) -> Option<Command> {
     let known = state.nodes.get(&fold(&member.name)).filter(|_| member.presence == Presence::Alive)?;
     if !belongs_to_member(known, member) {
         return Some(deregister(&known.name));
@@ -198,7 +198,7 @@ mod tests {
         Member { id, name: "beta".to_owned(), presence, server: None, ..server() }
     }
 
-    fn run(commands: Vec<Command>, state: &mut State) {
+    fn apply_commands(commands: Vec<Command>, state: &mut State) {
         for command in commands {
             let index = state.indexes.nodes.max(state.indexes.checks) + 1;
             apply(state, index, &Proposal { id: 1, now_ms: 1, command });
@@ -210,16 +210,16 @@ mod tests {
         plan(members, "alpha", false, state)
     }
 
-    fn registered(members: &[Member]) -> State {
+    fn state_with_members(members: &[Member]) -> State {
         let mut state = State::default();
-        run(leader_plan(members, &state), &mut state);
+        apply_commands(leader_plan(members, &state), &mut state);
         state
     }
 
     #[test]
     fn members_are_registered_once_in_an_empty_catalog() {
         let members = [server(), client(Presence::Alive)];
-        let state = registered(&members);
+        let state = state_with_members(&members);
         assert_eq!(state.nodes.len(), 2);
         assert_eq!(leader_plan(&members, &state), Vec::new());
     }
@@ -231,15 +231,15 @@ mod tests {
         let meta = BTreeMap::from([("rack".to_owned(), "1".to_owned())]);
         let node = Node { id, name, address, tagged_addresses: tagged_addresses.into(), meta, ..Node::default() };
         let service = Some(Service { id: "web".to_owned(), name: "web".to_owned(), ..Service::default() });
-        run(vec![Command::Register(Box::new(Register { node, service, ..Register::default() }))], state);
+        apply_commands(vec![Command::Register(Box::new(Register { node, service, ..Register::default() }))], state);
     }
 
     #[test]
     fn an_agent_with_a_new_address_keeps_its_catalog_records() {
-        let mut state = registered(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
         register_web(&mut state);
         let moved = [server(), Member { address: "127.0.0.2".to_owned(), ..client(Presence::Alive) }];
-        run(leader_plan(&moved, &state), &mut state);
+        apply_commands(leader_plan(&moved, &state), &mut state);
         let node = &state.nodes["beta"];
         let tagged: Vec<&str> = node.tagged_addresses.values().map(String::as_str).collect();
         assert_eq!((&*node.address, tagged, &*node.meta["rack"]), ("127.0.0.2", vec!["127.0.0.2", "1.2.3.4"], "1"));
@@ -249,12 +249,12 @@ mod tests {
 
     #[test]
     fn a_replaced_host_is_deregistered_with_its_services() {
-        let mut state = registered(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
         register_web(&mut state);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
         let new = Member { id, address: "127.0.0.9".to_owned(), ..client(Presence::Alive) };
         let members = [server(), new.clone()];
-        run(leader_plan(&members, &state), &mut state);
+        apply_commands(leader_plan(&members, &state), &mut state);
         let health = state.checks.find("beta", SERF_HEALTH).unwrap();
         assert_eq!((&state.nodes["beta"].id, health.status), (&new.id, Status::Passing));
         assert_eq!(state.nodes["beta"].address, new.address);
@@ -267,18 +267,18 @@ mod tests {
         let Member { id, name, address, .. } = server();
         let node = Node { id: id.replace('-', ""), name, address, ..Node::default() };
         let mut state = State::default();
-        run(vec![Command::Register(Box::new(Register { node, ..Register::default() }))], &mut state);
-        run(leader_plan(&[server()], &state), &mut state);
+        apply_commands(vec![Command::Register(Box::new(Register { node, ..Register::default() }))], &mut state);
+        apply_commands(leader_plan(&[server()], &state), &mut state);
         assert_eq!((state.nodes["alpha"].id.len(), leader_plan(&[server()], &state)), (32, Vec::new()));
     }
 
     #[test]
     fn the_failure_of_a_replaced_host_does_not_affect_its_replacement() {
-        let mut state = registered(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
         let old = Member { id, ..client(Presence::Failed) };
         let before = state.checks.clone();
-        run(leader_plan(&[server(), old], &state), &mut state);
+        apply_commands(leader_plan(&[server(), old], &state), &mut state);
         assert_eq!(state.checks, before);
     }
 
@@ -290,11 +290,11 @@ mod tests {
             ("alef", Presence::Failed),
             ("gamma", Presence::Failed),
         ] {
-            let mut state = registered(&[server(), client(Presence::Alive)]);
+            let mut state = state_with_members(&[server(), client(Presence::Alive)]);
             let renamed = Member { name: name.to_owned(), ..client(Presence::Alive) };
             let mut members = [server(), client(presence), renamed];
             members.sort_by(|a, b| a.name.cmp(&b.name));
-            run(leader_plan(&members, &state), &mut state);
+            apply_commands(leader_plan(&members, &state), &mut state);
             assert!(state.nodes.len() == 2 && state.nodes.contains_key(name), "{name}: {:?}", state.nodes);
             assert_eq!(leader_plan(&members, &state), Vec::new());
         }
@@ -302,16 +302,16 @@ mod tests {
 
     #[test]
     fn a_failed_agent_is_marked_critical_once_and_passing_on_recovery() {
-        let mut state = registered(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
         let health = |state: &State| {
             let check = state.checks.find("beta", SERF_HEALTH).unwrap();
             (check.status, check.output.clone())
         };
-        run(leader_plan(&[client(Presence::Failed)], &state), &mut state);
+        apply_commands(leader_plan(&[client(Presence::Failed)], &state), &mut state);
         assert_eq!(health(&state), (Status::Critical, SERF_FAILED_OUTPUT.to_owned()));
         assert_eq!(leader_plan(&[client(Presence::Failed)], &state), Vec::new());
 
-        run(leader_plan(&[client(Presence::Alive)], &state), &mut state);
+        apply_commands(leader_plan(&[client(Presence::Alive)], &state), &mut state);
         assert_eq!(health(&state), (Status::Passing, SERF_ALIVE_OUTPUT.to_owned()));
     }
 
@@ -322,21 +322,21 @@ mod tests {
 
     #[test]
     fn leaving_deregisters_a_member_but_not_the_leader_or_a_node_with_another_id() {
-        let mut state = registered(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
         let leader = Member { presence: Presence::Gone, ..server() };
         let namesake = Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client(Presence::Gone) };
         assert_eq!(leader_plan(&[leader, namesake], &state), Vec::new());
 
-        run(leader_plan(&[client(Presence::Gone)], &state), &mut state);
+        apply_commands(leader_plan(&[client(Presence::Gone)], &state), &mut state);
         assert_eq!(state.nodes.keys().collect::<Vec<_>>(), ["alpha"]);
     }
 
     #[test]
     fn nodes_of_unknown_agents_are_removed_only_with_forget_unknown() {
-        let mut state = registered(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
         let external =
             Register { node: Node { name: "external".to_owned(), ..Node::default() }, ..Register::default() };
-        run(vec![Command::Register(Box::new(external))], &mut state);
+        apply_commands(vec![Command::Register(Box::new(external))], &mut state);
         assert_eq!(leader_plan(&[server()], &state), Vec::new());
 
         let steps = plan(&[server()], "alpha", true, &state);

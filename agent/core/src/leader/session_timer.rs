@@ -151,7 +151,7 @@ impl SessionTimer {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Instant {
+    fn instant_at(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
@@ -161,7 +161,7 @@ mod tests {
 
     fn leader(leases: &[Lease]) -> SessionTimer {
         let mut timer = SessionTimer::default();
-        assert_eq!(timer.step(at(0), Input::BecameLeader(leases.to_vec())), []);
+        assert_eq!(timer.step(instant_at(0), Input::BecameLeader(leases.to_vec())), []);
         timer
     }
 
@@ -172,40 +172,40 @@ mod tests {
     #[test]
     fn a_session_expires_after_twice_its_ttl() {
         let mut timer = leader(&[lease("a", 10)]);
-        assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(20)));
-        assert_eq!(timer.step(at(19), Input::Tick), []);
-        assert_eq!(timer.step(at(20), Input::Tick), expire("a"));
+        assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));
+        assert_eq!(timer.step(instant_at(19), Input::Tick), []);
+        assert_eq!(timer.step(instant_at(20), Input::Tick), expire("a"));
     }
 
     #[test]
     fn renewal_restarts_the_timer() {
         let mut timer = leader(&[lease("a", 10)]);
-        timer.step(at(15), Input::Renewed("a".to_string()));
-        assert_eq!(timer.step(at(34), Input::Tick), []);
-        assert_eq!(timer.step(at(35), Input::Tick), expire("a"));
+        timer.step(instant_at(15), Input::Renewed("a".to_string()));
+        assert_eq!(timer.step(instant_at(34), Input::Tick), []);
+        assert_eq!(timer.step(instant_at(35), Input::Tick), expire("a"));
     }
 
     #[test]
     fn seeing_a_known_session_does_not_renew_it() {
         let mut timer = leader(&[lease("a", 10)]);
-        timer.step(at(15), Input::SessionSeen(lease("a", 10)));
-        assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(20)));
+        timer.step(instant_at(15), Input::SessionSeen(lease("a", 10)));
+        assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));
     }
 
     #[test]
     fn expiration_is_retried_until_the_session_is_destroyed() {
         let mut timer = leader(&[lease("a", 10)]);
-        timer.step(at(20), Input::Tick);
-        assert_eq!(timer.step(at(21), Input::Tick), expire("a"));
-        timer.step(at(21), Input::Gone("a".to_string()));
+        timer.step(instant_at(20), Input::Tick);
+        assert_eq!(timer.step(instant_at(21), Input::Tick), expire("a"));
+        timer.step(instant_at(21), Input::Gone("a".to_string()));
         assert_eq!(timer.deadline(), None);
     }
 
     #[test]
     fn a_full_session_list_adds_new_sessions_and_drops_missing_ones() {
         let mut timer = leader(&[lease("a", 10), lease("b", 20)]);
-        timer.step(at(5), Input::Sessions(vec![lease("b", 20), lease("c", 10)]));
-        assert_eq!(timer.step(at(40), Input::Tick), [expire("c"), expire("b")].concat());
+        timer.step(instant_at(5), Input::Sessions(vec![lease("b", 20), lease("c", 10)]));
+        assert_eq!(timer.step(instant_at(40), Input::Tick), [expire("c"), expire("b")].concat());
     }
 
     #[test]
@@ -216,16 +216,16 @@ mod tests {
     #[test]
     fn a_follower_expires_no_sessions() {
         let mut timer = leader(&[lease("a", 10)]);
-        timer.step(at(1), Input::LostLeadership);
-        timer.step(at(2), Input::SessionSeen(lease("b", 10)));
-        assert_eq!((timer.deadline(), timer.step(at(99), Input::Tick)), (None, vec![]));
+        timer.step(instant_at(1), Input::LostLeadership);
+        timer.step(instant_at(2), Input::SessionSeen(lease("b", 10)));
+        assert_eq!((timer.deadline(), timer.step(instant_at(99), Input::Tick)), (None, vec![]));
     }
 
     #[test]
     fn a_new_leader_restarts_the_ttl_of_every_session() {
         let mut timer = leader(&[lease("a", 10)]);
-        timer.step(at(5), Input::LostLeadership);
-        timer.step(at(18), Input::BecameLeader(vec![lease("a", 10)]));
-        assert_eq!(timer.deadline().map(|(at, _)| at), Some(at(38)));
+        timer.step(instant_at(5), Input::LostLeadership);
+        timer.step(instant_at(18), Input::BecameLeader(vec![lease("a", 10)]));
+        assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(38)));
     }
 }

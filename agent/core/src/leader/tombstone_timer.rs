@@ -86,7 +86,7 @@ impl TombstoneTimer {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Instant {
+    fn instant_at(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
@@ -98,32 +98,32 @@ mod tests {
     #[test]
     fn a_tombstone_is_reaped_once_after_the_ttl() {
         let mut timer = TombstoneTimer::default();
-        assert_eq!(timer.step(at(0), Input::Deleted(7)), []);
-        assert_eq!(timer.step(at(10), Input::Deleted(9)), []);
-        assert_eq!(timer.deadline(), Some((at(30), "waiting to schedule the cleanup of deleted keys")));
-        assert_eq!(timer.step(at(30), Input::Tick), []);
-        assert_eq!(timer.deadline(), Some((at(930), "waiting to reap tombstones of deleted keys")));
-        assert_eq!(timer.step(at(929), Input::Deleted(9)), []);
-        assert_eq!(timer.step(at(930), Input::Tick), [Output::Reap(9)]);
+        assert_eq!(timer.step(instant_at(0), Input::Deleted(7)), []);
+        assert_eq!(timer.step(instant_at(10), Input::Deleted(9)), []);
+        assert_eq!(timer.deadline(), Some((instant_at(30), "waiting to schedule the cleanup of deleted keys")));
+        assert_eq!(timer.step(instant_at(30), Input::Tick), []);
+        assert_eq!(timer.deadline(), Some((instant_at(930), "waiting to reap tombstones of deleted keys")));
+        assert_eq!(timer.step(instant_at(929), Input::Deleted(9)), []);
+        assert_eq!(timer.step(instant_at(930), Input::Tick), [Output::Reap(9)]);
         assert_eq!(timer.deadline(), None);
     }
 
     #[test]
     fn a_later_deletion_has_its_own_deadline() {
         let mut timer = TombstoneTimer::default();
-        timer.step(at(0), Input::Deleted(1));
-        timer.step(at(30), Input::Tick);
-        timer.step(at(100), Input::Deleted(2));
-        timer.step(at(130), Input::Tick);
-        assert_eq!(timer.step(at(930), Input::Tick), [Output::Reap(1)]);
-        assert_eq!(timer.step(at(1030), Input::Tick), [Output::Reap(2)]);
+        timer.step(instant_at(0), Input::Deleted(1));
+        timer.step(instant_at(30), Input::Tick);
+        timer.step(instant_at(100), Input::Deleted(2));
+        timer.step(instant_at(130), Input::Tick);
+        assert_eq!(timer.step(instant_at(930), Input::Tick), [Output::Reap(1)]);
+        assert_eq!(timer.step(instant_at(1030), Input::Tick), [Output::Reap(2)]);
     }
 
     #[test]
     fn losing_leadership_clears_the_schedule() {
         let mut timer = TombstoneTimer::default();
-        timer.step(at(0), Input::Deleted(1));
-        assert_eq!(timer.step(at(2000), Input::LostLeadership), []);
+        timer.step(instant_at(0), Input::Deleted(1));
+        assert_eq!(timer.step(instant_at(2000), Input::LostLeadership), []);
         assert_eq!(timer.deadline(), None);
     }
 }

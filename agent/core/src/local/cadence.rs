@@ -103,24 +103,25 @@ impl SyncSchedule {
         self.recheck_at.map_or(self.full_at, |at| at.min(self.full_at))
     }
 
-    pub(super) fn reading(&mut self) {
+    pub(super) fn start_read(&mut self) {
         self.phase = Phase::Reading;
         self.recheck_at = None;
         self.is_hopeful = false;
     }
 
     /// Records a completed comparison. `agrees` is whether the catalog was in sync.
-    pub(super) fn compared(&mut self, now: Instant, random: u64, agrees: bool) {
+    pub(super) fn finish_comparison(&mut self, now: Instant, random: u64, agrees: bool) {
         self.phase = Phase::Idle;
         self.may_write = true;
         if agrees {
             self.recheck.reset();
             self.is_different = false;
         }
-        self.full_at = now + self.interval + random_fraction(self.interval * scale(self.cluster_size), random);
+        self.full_at =
+            now + self.interval + random_fraction(self.interval * jitter_multiplier(self.cluster_size), random);
     }
 
-    pub(super) fn writing(&mut self, covered: Vec<Vec<SyncedRecords>>) -> SyncId {
+    pub(super) fn start_write(&mut self, covered: Vec<Vec<SyncedRecords>>) -> SyncId {
         self.last_id += 1;
         self.is_hopeful = false;
         self.phase = Phase::Writing { id: self.last_id, covered };
@@ -129,7 +130,7 @@ impl SyncSchedule {
 
     /// Completes a batch of writes and returns the records that each command covered; `None` if `id` is not the batch
     /// in flight.
-    pub(super) fn written(&mut self, id: SyncId) -> Option<Vec<Vec<SyncedRecords>>> {
+    pub(super) fn finish_write(&mut self, id: SyncId) -> Option<Vec<Vec<SyncedRecords>>> {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Writing { id: current, covered } if current == id => Some(covered),
             other => {
@@ -140,15 +141,15 @@ impl SyncSchedule {
     }
 
     /// Records a failed read or write. Nothing more is written before the next comparison.
-    pub(super) fn failed(&mut self, now: Instant, random: u64) {
+    pub(super) fn record_sync_failure(&mut self, now: Instant, random: u64) {
         self.phase = Phase::Idle;
         self.may_write = false;
-        let retry = RETRY + random_fraction(RETRY * scale(self.cluster_size), random);
+        let retry = RETRY + random_fraction(RETRY * jitter_multiplier(self.cluster_size), random);
         let wait = if std::mem::take(&mut self.is_hopeful) {
             self.servers_changed_jitter(random)
         } else if self.is_different {
             // Retry sooner, because newly started servers may not have a leader yet.
-            self.wait_before_recheck(random).min(retry)
+            self.next_recheck_delay(random).min(retry)
         } else {
             retry
         };
@@ -170,19 +171,19 @@ impl SyncSchedule {
             // may already be gone.
             self.is_hopeful = true;
         } else if self.recheck_at.is_none() {
-            self.recheck_at = Some(now + self.wait_before_recheck(random));
+            self.recheck_at = Some(now + self.next_recheck_delay(random));
         }
     }
 
     /// Returns the delay before the next early comparison. The delay doubles with each call until the catalog is in
     /// sync.
-    fn wait_before_recheck(&mut self, random: u64) -> Duration {
-        self.recheck.next_delay() + random_fraction(RECHECK_JITTER * scale(self.cluster_size), random)
+    fn next_recheck_delay(&mut self, random: u64) -> Duration {
+        self.recheck.next_delay() + random_fraction(RECHECK_JITTER * jitter_multiplier(self.cluster_size), random)
     }
 
     /// Returns the jitter after the servers change, so that a large cluster does not sync all at once.
     fn servers_changed_jitter(&self, random: u64) -> Duration {
-        random_fraction(SERVERS_CHANGED_JITTER * (scale(self.cluster_size) - 1), random)
+        random_fraction(SERVERS_CHANGED_JITTER * (jitter_multiplier(self.cluster_size) - 1), random)
     }
 
     pub(super) fn deadline(&self) -> Option<(Instant, &'static str)> {
@@ -201,7 +202,7 @@ pub(super) fn random_fraction(span: Duration, random: u64) -> Duration {
 }
 
 /// Returns the jitter multiplier: 1 for a small cluster, plus 1 for each doubling beyond `SMALL_CLUSTER` members.
-fn scale(members: usize) -> u32 {
+fn jitter_multiplier(members: usize) -> u32 {
     members.max(1).div_ceil(SMALL_CLUSTER).next_power_of_two().trailing_zeros() + 1
 }
 
@@ -214,8 +215,8 @@ mod tests {
         let wait = |members| {
             let mut cadence = SyncSchedule::new(Duration::from_secs(60));
             cadence.set_cluster_size(members);
-            cadence.reading();
-            cadence.compared(Instant::START, 0, true);
+            cadence.start_read();
+            cadence.finish_comparison(Instant::START, 0, true);
             cadence.servers_changed(Instant::START, u64::MAX);
             cadence.deadline().map(|(at, _)| at.since_start().as_secs_f64().round())
         };
@@ -225,7 +226,7 @@ mod tests {
     #[test]
     fn the_jitter_grows_with_every_doubling_of_the_cluster() {
         for (members, expected) in [(0, 1), (1, 1), (128, 1), (129, 2), (256, 2), (257, 3), (512, 3), (5000, 7)] {
-            assert_eq!(scale(members), expected, "{members} members");
+            assert_eq!(jitter_multiplier(members), expected, "{members} members");
         }
     }
 }

@@ -29,7 +29,7 @@ impl ExternalSource {
     pub const DISCOVERERS: ExternalSource = ExternalSource { name: "discover", owner_key: "discoverer" };
 
     /// Records the owner in a service's metadata.
-    pub fn mark(self, meta: &mut BTreeMap<String, String>, owner: &str) {
+    pub fn record_owner(self, meta: &mut BTreeMap<String, String>, owner: &str) {
         meta.insert(SOURCE_KEY.to_owned(), self.name.to_owned());
         meta.insert(self.owner_key.to_owned(), owner.to_owned());
     }

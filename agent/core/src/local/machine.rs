@@ -171,7 +171,7 @@ impl Local {
         );
         match input {
             Input::Restricted { token, input } => {
-                match Writer::new(&token.rights).local(&self.view, self.node_name(), &input) {
+                match Writer::new(&token.rights).local_change(&self.view, self.node_name(), &input) {
                     Ok(()) => return self.step(now, *input),
                     Err(missing) => self.reply(Err(Refusal::Denied(missing))),
                 }
@@ -224,7 +224,7 @@ impl Local {
             }
             Input::Recheck(plugins) => self.recheck(now, &plugins),
             Input::ProbeDone { id, run, outcome } => self.probe_done(now, &id, run, outcome),
-            Input::AliasNode { node, remote } => self.alias_node(node, *remote),
+            Input::AliasNode { node, remote } => self.set_mirrored_node(node, *remote),
             Input::Plugins(plugins) => {
                 self.settings.plugins = plugins;
                 self.reply(Ok(()));
@@ -245,7 +245,7 @@ impl Local {
             }
             Input::ClusterSize(members) => self.cadence.set_cluster_size(members),
             Input::ServersChanged => self.servers_changed(now),
-            Input::RemoteView(remote) => self.remote_view(now, remote),
+            Input::RemoteView(remote) => self.handle_remote_view(now, remote),
             Input::RemoteChanged(remote) => self.remote_changed(now, &remote),
             Input::SyncDone { id, results } => self.sync_done(now, id, results),
             Input::Tick => {}
@@ -253,7 +253,7 @@ impl Local {
         if changes_definitions {
             self.redefine_hub(now);
         }
-        self.settle(now);
+        self.finish_step(now);
         std::mem::take(&mut self.out)
     }
 

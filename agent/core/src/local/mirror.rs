@@ -19,14 +19,14 @@ impl Local {
         self.touched.insert((NodeName::new(), service_id.to_owned()));
     }
 
-    pub(super) fn alias_node(&mut self, node: NodeName, remote: Remote) {
+    pub(super) fn set_mirrored_node(&mut self, node: NodeName, remote: Remote) {
         self.touched.insert((node.clone(), String::new()));
         self.mirrored.insert(node, remote);
     }
 
     /// Reevaluates the aliases whose targets changed. An alias of an alias takes another round, so limiting the rounds
     /// to the number of aliases plus one breaks any cycle.
-    pub(super) fn mirror(&mut self, now: Instant) {
+    pub(super) fn update_alias_checks(&mut self, now: Instant) {
         for _ in 0..=self.aliases.len() {
             let touched = std::mem::take(&mut self.touched);
             if touched.is_empty() {
@@ -36,7 +36,7 @@ impl Local {
                 self.aliases.iter().filter_map(|id| Some((id.clone(), self.evaluate_alias(id, &touched)?))).collect();
             for (id, Outcome { status, output }) in results {
                 // Checks that are aliases of each other must not grow each other's output without bound.
-                let output = text::cap_note(output, self.settings.output_bytes_max);
+                let output = text::truncate_output(output, self.settings.output_bytes_max);
                 self.set_result(now, &id, Outcome { status, output });
             }
         }

@@ -31,7 +31,7 @@ impl Address {
 
     /// Returns the host's IP address; `None` for a loopback or unspecified address, and for a name, which may resolve
     /// to a loopback address.
-    fn remote(&self) -> Option<IpAddr> {
+    fn non_loopback_ip(&self) -> Option<IpAddr> {
         let address = self.host.parse::<IpAddr>().ok()?.to_canonical();
         (!address.is_loopback() && !address.is_unspecified()).then_some(address)
     }
@@ -39,7 +39,8 @@ impl Address {
     /// Whether connections to `self` and to `other` may reach the same socket.
     fn overlaps(&self, other: &Address) -> bool {
         let is_name = |address: &Address| !address.host.is_empty() && address.host.parse::<IpAddr>().is_err();
-        self.port == other.port && (is_name(self) || is_name(other) || self.remote() == other.remote())
+        self.port == other.port
+            && (is_name(self) || is_name(other) || self.non_loopback_ip() == other.non_loopback_ip())
     }
 }
 
@@ -199,15 +200,15 @@ impl LocalView {
         let is_taken = |spec: &CheckSpec, port: u16| {
             proxy.all().any(|address| address.port() == Some(port))
                 && !self.policy.allows(author, Effect::BypassProxy(port))
-                && after.closes(spec, port)
-                && !self.closes(spec, port)
+                && after.is_port_closed_to_check(spec, port)
+                && !self.is_port_closed_to_check(spec, port)
         };
         self.checks
             .values()
             .find_map(|check| self.checked_port(&check.spec).filter(|port| is_taken(&check.spec, *port)))
     }
 
-    fn closes(&self, spec: &CheckSpec, port: u16) -> bool {
+    fn is_port_closed_to_check(&self, spec: &CheckSpec, port: u16) -> bool {
         let service = self.services.get(&spec.service_id).map(|local| &local.service);
         self.authorize_check(spec, service).is_ok_and(|permit| permit.closed_ports.contains(&port))
     }
@@ -253,7 +254,7 @@ impl LocalView {
 
     /// Returns the loopback ports that the proxies of other services use and that `author` is forbidden to connect to.
     fn proxied_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
-        let local_port = |address: &Address| address.port().filter(|_| address.remote().is_none());
+        let local_port = |address: &Address| address.port().filter(|_| address.non_loopback_ip().is_none());
         let is_own = move |proxy: &ProxyAddresses| proxy.service.eq_ignore_ascii_case(author.service);
         let own = self.proxies.iter().filter(|(id, proxy)| is_own(proxy) && self.authorize_target(id).is_ok());
         let own: Vec<u16> = own.filter_map(|(_, proxy)| local_port(&proxy.target)).collect();

@@ -31,7 +31,7 @@ impl Local {
         self.restored = persisted.ttl;
         let kept = persisted.services.iter().map(|spec| &spec.service).filter(|service| service.kind == PROXY);
         self.kept_ports = kept.map(|service| (service.id.clone(), service.port)).collect();
-        let result = self.define(now, config);
+        let result = self.register_definitions(now, config);
         for spec in persisted.services {
             let id = spec.service.id.clone();
             if self.view.services.contains_key(&id) {
@@ -110,7 +110,7 @@ impl Local {
             .collect();
         gone_services.iter().for_each(|id| self.remove_service(id));
         gone_checks.iter().for_each(|id| self.remove_check(id));
-        self.define(now, definitions)
+        self.register_definitions(now, definitions)
     }
 
     /// Sets the node metadata, and marks the node for syncing if the metadata changed.
@@ -121,7 +121,7 @@ impl Local {
         }
     }
 
-    fn define(&mut self, now: Instant, definitions: Definitions) -> Result<(), Refusal> {
+    fn register_definitions(&mut self, now: Instant, definitions: Definitions) -> Result<(), Refusal> {
         let mut first = Ok(());
         for spec in definitions.services {
             let (id, name) = (spec.service.id.clone(), spec.service.name.clone());
@@ -274,7 +274,7 @@ impl Local {
             }
             Source::Config | Source::Hub => {}
         }
-        let check = self.record(&spec, previous.as_deref());
+        let check = self.catalog_record(&spec, previous.as_deref());
         let starts_over = previous.as_ref().is_none_or(|p| *p.spec != spec);
         if let Some(previous) = &previous {
             self.mark_alias_target_changed(&previous.check.service_id);
@@ -303,7 +303,7 @@ impl Local {
         }
     }
 
-    fn record(&self, spec: &CheckSpec, previous: Option<&LocalCheck>) -> Check {
+    fn catalog_record(&self, spec: &CheckSpec, previous: Option<&LocalCheck>) -> Check {
         let restored = self.restored.get(&spec.id).filter(|_| matches!(spec.kind, CheckKind::Ttl { .. }));
         let (status, output) = match (previous, restored) {
             (Some(previous), _) => (previous.check.status, previous.check.output.clone()),
@@ -427,7 +427,7 @@ impl Local {
             notes,
             ..CheckSpec::new(NODE_MAINTENANCE_ID, CheckKind::Fixed)
         };
-        self.maintenance(now, enable, spec)
+        self.set_maintenance(now, enable, spec)
     }
 
     pub(super) fn service_maintenance(
@@ -446,11 +446,11 @@ impl Local {
             service_id: id.to_owned(),
             ..CheckSpec::new(&format!("{SERVICE_MAINTENANCE_PREFIX}{id}"), CheckKind::Fixed)
         };
-        self.maintenance(now, enable, spec)
+        self.set_maintenance(now, enable, spec)
     }
 
     /// Enables or disables maintenance mode. If maintenance mode is already enabled, the original reason is kept.
-    fn maintenance(&mut self, now: Instant, enable: bool, spec: CheckSpec) -> Result<(), Refusal> {
+    fn set_maintenance(&mut self, now: Instant, enable: bool, spec: CheckSpec) -> Result<(), Refusal> {
         if enable == self.view.checks.contains_key(&spec.id) {
             return Ok(());
         }

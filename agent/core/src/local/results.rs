@@ -22,7 +22,7 @@ impl Local {
         let no_ttl = || Refusal::NoTtl(id.to_owned());
         let spec = self.view.checks.get(id).ok_or_else(no_ttl)?.spec.clone();
         let CheckKind::Ttl { ttl_ms } = spec.kind else { return Err(no_ttl()) };
-        let output = text::cap_note(output, spec.output_bytes_max);
+        let output = text::truncate_output(output, spec.output_bytes_max);
         if let Some(track) = self.tracks.get_mut(id) {
             track.note.clone_from(&output);
         }
@@ -36,13 +36,13 @@ impl Local {
 
     pub(super) fn expire(&mut self, now: Instant, id: &str) {
         let note = self.tracks.get(id).map(|t| t.note.as_str()).unwrap_or_default();
-        let output = text::ttl_expired(note);
+        let output = text::ttl_expired_output(note);
         self.log(LogLine::new(LogSeverity::Warn, "Check missed TTL, is now critical").check(id));
         self.set_result(now, id, Outcome { status: Status::Critical, output });
     }
 
     pub(super) fn probe_done(&mut self, now: Instant, id: &str, run: RunId, outcome: Outcome) {
-        if !self.schedule.finished(now, id, run) {
+        if !self.schedule.finish_run(now, id, run) {
             return;
         }
         self.unprobed.remove(id);

@@ -49,7 +49,7 @@ impl Local {
 
     /// Applies the statuses in the catalog to the checks that have no result yet. Call this only for the first
     /// comparison with the catalog.
-    pub(super) fn resume(&mut self, now: Instant, remote: &Remote, drift: &Drift) {
+    pub(super) fn restore_catalog_statuses(&mut self, now: Instant, remote: &Remote, drift: &Drift) {
         let resumed = self.view.checks.iter().filter_map(|(id, local)| {
             let (known, check) = (remote.checks.get(id)?, &local.check);
             let is_same = known.kind == check.kind

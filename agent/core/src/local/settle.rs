@@ -13,7 +13,7 @@ use crate::health::spec::Outcome;
 use crate::state::tables::Status;
 
 impl Local {
-    pub(super) fn settle(&mut self, now: Instant) {
+    pub(super) fn finish_step(&mut self, now: Instant) {
         while let Some(alarm) = self.timers.next_due(now) {
             match alarm {
                 Alarm::Expire(id) => self.expire(now, &id),
@@ -33,7 +33,7 @@ impl Local {
                 }
             }
         }
-        self.mirror(now);
+        self.update_alias_checks(now);
         self.sync(now);
         self.settle_hub();
         self.settle_startup();
@@ -43,7 +43,7 @@ impl Local {
         match self.cadence.next_action(now, !self.pending.is_empty()) {
             SyncAction::Rest => {}
             SyncAction::Compare => {
-                self.cadence.reading();
+                self.cadence.start_read();
                 self.emit(Output::ReadRemote);
             }
             SyncAction::Write => self.write(),
@@ -57,7 +57,7 @@ impl Local {
         }
         let (commands, covered): (_, Vec<Vec<SyncedRecords>>) = planned.into_iter().unzip();
         let tokens = covered.iter().map(|covered| self.token_for(covered)).collect();
-        let id = self.cadence.writing(covered);
+        let id = self.cadence.start_write(covered);
         self.emit(Output::Sync { id, commands, tokens });
     }
 
@@ -85,21 +85,21 @@ impl Local {
         self.cadence.servers_changed(now, random);
     }
 
-    pub(super) fn remote_view(&mut self, now: Instant, remote: Result<Box<Remote>, String>) {
+    pub(super) fn handle_remote_view(&mut self, now: Instant, remote: Result<Box<Remote>, String>) {
         let random = self.random.next_u64();
         match remote {
             Ok(remote) => {
                 self.track_node_presence(&remote);
                 if !std::mem::replace(&mut self.has_compared, true) {
-                    self.resume(now, &remote, &self.drift(&remote));
+                    self.restore_catalog_statuses(now, &remote, &self.drift(&remote));
                 }
                 let drift = self.drift(&remote);
-                self.cadence.compared(now, random, drift.is_empty());
-                self.adopt(drift);
+                self.cadence.finish_comparison(now, random, drift.is_empty());
+                self.apply_drift(drift);
             }
             Err(why) => {
                 self.log(LogLine::new(LogSeverity::Warn, "failed to sync remote state").error(why));
-                self.cadence.failed(now, random);
+                self.cadence.record_sync_failure(now, random);
             }
         }
     }
@@ -125,7 +125,7 @@ impl Local {
         anti_entropy::compare(&self.settings.node, &self.view, is_deferred, remote)
     }
 
-    fn adopt(&mut self, Drift { pending, tags }: Drift) {
+    fn apply_drift(&mut self, Drift { pending, tags }: Drift) {
         let before = std::mem::replace(&mut self.pending, pending);
         // The comparison sees only records that the agent token can read. A record with its own token may be hidden.
         let services = before.gone_services.into_iter().filter(|id| self.parting_services.contains_key(id));
@@ -147,7 +147,7 @@ impl Local {
     }
 
     pub(super) fn sync_done(&mut self, now: Instant, id: SyncId, results: Vec<SyncResult>) {
-        let Some(covered) = self.cadence.written(id) else { return };
+        let Some(covered) = self.cadence.finish_write(id) else { return };
         let mut failure = None;
         let missing = std::iter::repeat(SyncResult::Failed("no result".to_owned()));
         for (covered, result) in covered.into_iter().zip(results.into_iter().chain(missing)) {
@@ -168,7 +168,7 @@ impl Local {
         if let Some(why) = failure {
             self.log(LogLine::new(LogSeverity::Warn, "failed to sync changes").error(why));
             let random = self.random.next_u64();
-            self.cadence.failed(now, random);
+            self.cadence.record_sync_failure(now, random);
         }
     }
 

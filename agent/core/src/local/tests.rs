@@ -41,10 +41,10 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        World::with(|_| {})
+        World::with_settings(|_| {})
     }
 
-    fn with(change: impl FnOnce(&mut Settings)) -> Self {
+    fn with_settings(change: impl FnOnce(&mut Settings)) -> Self {
         let node = Node { id: "id-1".into(), name: "n1".into(), address: "10.0.0.1".into(), ..Node::default() };
         let mut settings = Settings::new(node, 7);
         change(&mut settings);
@@ -113,7 +113,7 @@ impl World {
     }
 
     /// Advances time, ticking at every deadline.
-    fn pass(&mut self, time: Duration) {
+    fn advance_time(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some((at, _)) = self.local.deadline().filter(|(at, _)| *at <= end) {
             self.now = self.now.max(at);
@@ -128,7 +128,7 @@ impl World {
     }
 
     fn add_service(&mut self, id: &str, checks: Vec<CheckSpec>) {
-        let added = self.step(add(id, &[], checks));
+        let added = self.step(add_service_input(id, &[], checks));
         assert_eq!(added, Some(Ok(())));
     }
 
@@ -145,7 +145,7 @@ impl World {
         (check.status, check.output.clone())
     }
 
-    fn in_catalog(&self, id: &str) -> Option<(Status, String)> {
+    fn catalog_check(&self, id: &str) -> Option<(Status, String)> {
         let check = self.catalog.checks.get(&("n1".to_owned(), id.to_owned()))?;
         Some((check.status, check.output.clone()))
     }
@@ -180,7 +180,7 @@ fn service(id: &str, tags: &[&str]) -> Service {
     }
 }
 
-fn add(id: &str, tags: &[&str], checks: Vec<CheckSpec>) -> Input {
+fn add_service_input(id: &str, tags: &[&str], checks: Vec<CheckSpec>) -> Input {
     let spec = Box::new(ServiceSpec::new(service(id, tags), checks));
     Input::AddService { spec, source: Source::Api, replace_existing_checks: false }
 }

@@ -2,7 +2,7 @@
 
 use super::authority::SpiffeId;
 use super::intention::{Decision, decide};
-use super::namespaced::Namespaced;
+use super::namespaced::NamespacedName;
 use crate::acl::Default as DefaultPolicy;
 use crate::peering::PEERING_DISABLED;
 use crate::state::State;
@@ -61,7 +61,8 @@ impl ConnectionPolicy {
                 client.datacenter
             ));
         }
-        let matched = decide(state, &Namespaced::new("", &client.service), &peer, &Namespaced::new("", target), false);
+        let matched =
+            decide(state, &NamespacedName::new("", &client.service), &peer, &NamespacedName::new("", target), false);
         if matched.reason.is_empty() { self.default_decision() } else { matched }
     }
 }

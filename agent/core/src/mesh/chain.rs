@@ -69,7 +69,7 @@ impl TargetKey {
     }
 
     /// Returns the key of the same service as exported by a peer.
-    fn at_peer(self, peer: &str) -> TargetKey {
+    fn for_peer(self, peer: &str) -> TargetKey {
         TargetKey { subset: String::new(), datacenter: String::new(), peer: peer.to_owned(), ..self }
     }
 }
@@ -264,7 +264,7 @@ impl Compiler<'_> {
                     datacenter.clone_into(&mut next.datacenter);
                 }
                 if !text_in(redirect, "Peer").is_empty() {
-                    next = next.at_peer(text_in(redirect, "Peer"));
+                    next = next.for_peer(text_in(redirect, "Peer"));
                 }
             }
             if next == target && next.subset.is_empty() && next.peer.is_empty() {
@@ -327,7 +327,7 @@ impl Compiler<'_> {
             datacenters.iter().map(|datacenter| other(to, datacenter.as_str().unwrap_or_default())).collect();
         others.extend(items(to.get("Targets")).iter().map(|part| {
             let other = other(part, text_in(part, "Datacenter"));
-            if text_in(part, "Peer").is_empty() { other } else { other.at_peer(text_in(part, "Peer")) }
+            if text_in(part, "Peer").is_empty() { other } else { other.for_peer(text_in(part, "Peer")) }
         }));
         if others.is_empty() {
             others.push(other(to, ""));
@@ -400,7 +400,7 @@ impl Compiler<'_> {
 fn split_headers(inner: &Value, outer: &Value) -> Value {
     let combined = ["RequestHeaders", "ResponseHeaders"].into_iter().filter_map(|field| {
         let changes = match (HeaderChanges::read(&inner[field]), HeaderChanges::read(&outer[field])) {
-            (Ok(inner), Ok(outer)) => inner.within(&outer).view(),
+            (Ok(inner), Ok(outer)) => inner.merge_with_outer(&outer).view(),
             // An earlier version stored an invalid header block. The block stays in the chain, so that proxies reject
             // the requests.
             (Err(_), _) => inner[field].clone(),
@@ -416,10 +416,10 @@ fn split_headers(inner: &Value, outer: &Value) -> Value {
 /// # Errors
 /// The first new compilation error.
 pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter: &str) -> Result<(), String> {
-    fn book(entries: &[Entry]) -> BTreeMap<(&str, String), &Entry> {
+    fn entries_by_id(entries: &[Entry]) -> BTreeMap<(&str, String), &Entry> {
         entries.iter().map(|entry| ((entry.kind, entry.name.to_lowercase()), entry)).collect()
     }
-    let (before, after) = (book(before), book(after));
+    let (before, after) = (entries_by_id(before), entries_by_id(after));
     let holds = |book: &BTreeMap<(&str, String), &Entry>, service: &str| {
         let find = |kind: &str, name: &str| book.get(&(kind, name.to_lowercase())).map(|entry| (*entry).clone());
         compile(&find, &ChainRequest { service, datacenter, here: datacenter, ..ChainRequest::default() })

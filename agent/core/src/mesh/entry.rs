@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::kinds::KINDS;
-use super::namespaced::{DEFAULT, Namespaced};
+use super::namespaced::{DEFAULT, NamespacedName};
 use super::normalization::Normalization;
 use super::{gateway, jwt_provider, shape};
 use crate::level::{self, Level};
@@ -54,7 +54,7 @@ fn stored_name<'a>(kind: &str, name: &'a str) -> &'a str {
 
 /// Returns the fields of a kind in display order.
 #[must_use]
-pub fn order(kind: &str) -> Vec<&'static str> {
+pub fn field_order(kind: &str) -> Vec<&'static str> {
     let own = KINDS.iter().find(|(known, _)| *known == kind).map_or(&[][..], |(_, members)| members);
     let own = own.iter().map(|shape::FieldShape(name, ..)| *name);
     ["Kind", "Name"].into_iter().chain(own).chain(["Meta", "CreateIndex", "ModifyIndex"]).collect()
@@ -194,7 +194,7 @@ impl Entry {
     pub fn view(&self) -> Value {
         let mut view = self.members.clone();
         view.insert("Kind".to_owned(), self.kind.into());
-        let Namespaced { namespace, name } = Namespaced::of_entry(&self.name);
+        let NamespacedName { namespace, name } = NamespacedName::of_entry(&self.name);
         view.insert("Name".to_owned(), name.into());
         if namespace != DEFAULT {
             view.insert("Namespace".to_owned(), namespace.into());

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::access::canonical_permissions;
 use super::entry::{Entry, text_in};
-use super::namespaced::{DEFAULT, Namespaced};
+use super::namespaced::{DEFAULT, NamespacedName};
 use super::shape::select;
 use super::unsupported;
 use crate::filter;
@@ -29,11 +29,11 @@ pub struct Intention {
     /// The intention's ID, a UUID.
     pub id: String,
     /// The client service.
-    pub source: Namespaced,
+    pub source: NamespacedName,
     /// The source's peer; empty for the local cluster.
     pub peer: String,
     /// The destination service.
-    pub destination: Namespaced,
+    pub destination: NamespacedName,
     /// The action: `allow` or `deny`; empty if the action depends on the request.
     pub action: String,
     /// The name of a field whose condition cannot be evaluated from the connection alone.
@@ -56,7 +56,7 @@ pub struct Intention {
 
 /// Returns an intention's precedence, as Consul computes it.
 #[must_use]
-pub fn precedence(source: &Namespaced, destination: &Namespaced) -> u8 {
+pub fn precedence(source: &NamespacedName, destination: &NamespacedName) -> u8 {
     1 + 3 * destination.exactness() + source.exactness()
 }
 
@@ -79,9 +79,9 @@ impl Intention {
         };
         Intention {
             id: text("LegacyID"),
-            source: Namespaced::new(text_in(source, "Namespace"), text_in(source, "Name")),
+            source: NamespacedName::new(text_in(source, "Namespace"), text_in(source, "Name")),
             peer: text("Peer"),
-            destination: Namespaced::of_entry(&entry.name),
+            destination: NamespacedName::of_entry(&entry.name),
             action: action.to_owned(),
             condition,
             permissions: canonical_permissions(source).unwrap_or_default(),
@@ -129,7 +129,8 @@ impl Intention {
     /// The intention is invalid. The message lists every problem found.
     pub fn check(&self) -> Result<(), String> {
         let mut wrong = Vec::new();
-        for (side, Namespaced { namespace, name }) in [("Source", &self.source), ("Destination", &self.destination)] {
+        for (side, NamespacedName { namespace, name }) in [("Source", &self.source), ("Destination", &self.destination)]
+        {
             if name.is_empty() {
                 wrong.push(format!("{side}Name must be set"));
             }
@@ -160,14 +161,15 @@ impl Intention {
     }
 
     /// Returns the intentions in an entry.
-    fn in_entry(entry: &Entry) -> impl Iterator<Item = Intention> {
+    fn intentions_in_entry(entry: &Entry) -> impl Iterator<Item = Intention> {
         entry.list_of("Sources").iter().map(|source| Intention::of(entry, source))
     }
 
     /// Lists all intentions, highest precedence first.
     #[must_use]
     pub fn all(state: &State) -> Vec<Intention> {
-        let mut all: Vec<Intention> = Entry::list(state, Some(KIND)).iter().flat_map(Intention::in_entry).collect();
+        let mut all: Vec<Intention> =
+            Entry::list(state, Some(KIND)).iter().flat_map(Intention::intentions_in_entry).collect();
         all.sort_by_cached_key(|one| {
             (std::cmp::Reverse(one.precedence()), one.source.clone(), one.destination.clone())
         });
@@ -182,7 +184,7 @@ impl Intention {
 
     /// Looks up the intention with exactly this source and destination.
     #[must_use]
-    pub fn exact(state: &State, source: &Namespaced, destination: &Namespaced) -> Option<Intention> {
+    pub fn exact(state: &State, source: &NamespacedName, destination: &NamespacedName) -> Option<Intention> {
         Intention::exact_for_peer(state, source, "", destination)
     }
 
@@ -190,17 +192,17 @@ impl Intention {
     #[must_use]
     pub fn exact_for_peer(
         state: &State,
-        source: &Namespaced,
+        source: &NamespacedName,
         peer: &str,
-        destination: &Namespaced,
+        destination: &NamespacedName,
     ) -> Option<Intention> {
         let entry = Entry::find(state, KIND, &destination.entry())?;
-        Intention::in_entry(&entry).find(|one| one.source.is(source) && is_same(&one.peer, peer))
+        Intention::intentions_in_entry(&entry).find(|one| one.source.eq_ignore_case(source) && is_same(&one.peer, peer))
     }
 
     /// Lists the intentions that match a service as source or destination, highest precedence first.
     #[must_use]
-    pub fn matching(state: &State, service: &Namespaced, by_source: bool) -> Vec<Intention> {
+    pub fn matching(state: &State, service: &NamespacedName, by_source: bool) -> Vec<Intention> {
         let mut all = Intention::all(state);
         all.retain(|one| if by_source { &one.source } else { &one.destination }.covers(service));
         all
@@ -216,7 +218,7 @@ impl Intention {
         if let Some(other) = other.filter(|other| before.is_none_or(|before| before.id != other.id)) {
             return Err(format!("duplicate intention found: {}", other.line()));
         }
-        let moved = before.filter(|before| !before.destination.is(&self.destination));
+        let moved = before.filter(|before| !before.destination.eq_ignore_case(&self.destination));
         let mut ops: Vec<DocumentOp> = moved.into_iter().flat_map(|before| before.delete(state)).collect();
         let name = self.destination.entry();
         let entry = Entry::find(state, KIND, &name);
@@ -285,15 +287,25 @@ pub struct Decision {
 }
 
 /// The names of the entries that apply to a destination, the most specific first.
-pub(super) fn entry_names(destination: &Namespaced) -> [String; 3] {
-    [destination.entry(), Namespaced::new(&destination.namespace, ALL).entry(), Namespaced::new(ALL, ALL).entry()]
+pub(super) fn entry_names(destination: &NamespacedName) -> [String; 3] {
+    [
+        destination.entry(),
+        NamespacedName::new(&destination.namespace, ALL).entry(),
+        NamespacedName::new(ALL, ALL).entry(),
+    ]
 }
 
 /// Authorizes a connection for a caller that cannot authorize individual HTTP requests: a native application, or a
 /// proxy of version 0.6. An intention with HTTP conditions therefore denies the connection. `otherwise` applies if no
 /// intention matches.
 #[must_use]
-pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Namespaced, otherwise: bool) -> Decision {
+pub fn decide(
+    state: &State,
+    source: &NamespacedName,
+    peer: &str,
+    destination: &NamespacedName,
+    otherwise: bool,
+) -> Decision {
     let find = |kind: &str, name: &str| Entry::find(state, kind, name);
     let denied = |field: &str, place: &str| Decision {
         allowed: false,
@@ -317,7 +329,7 @@ pub fn decide(state: &State, source: &Namespaced, peer: &str, destination: &Name
 }
 
 /// Returns the entry's matching intention with the highest precedence. At equal precedence, a deny wins.
-fn best_match(entry: &Entry, source: &Namespaced, peer: &str) -> Option<Intention> {
+fn best_match(entry: &Entry, source: &NamespacedName, peer: &str) -> Option<Intention> {
     // The members of a sameness group are unknown, so any peer may be a member.
     let matches_peer = |one: &&Value| is_same(text_in(one, "Peer"), peer) || !text_in(one, "SamenessGroup").is_empty();
     let candidates = entry.list_of("Sources").iter().filter(matches_peer).map(|one| Intention::of(entry, one));
@@ -361,7 +373,7 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
 
 /// Assigns each source the ID and timestamps that the intentions API shows. Existing sources keep their ID and creation
 /// time.
-pub fn identify(entry: &mut Entry, before: Option<&Entry>, now: &str, uuid: impl Fn() -> String) {
+pub fn assign_source_ids(entry: &mut Entry, before: Option<&Entry>, now: &str, uuid: impl Fn() -> String) {
     let known = before.map_or(&[][..], |before| before.list_of("Sources"));
     for source in entry.members.get_mut("Sources").and_then(Value::as_array_mut).into_iter().flatten() {
         let is_it = |other: &&Value| {
@@ -389,11 +401,17 @@ mod tests {
 
     fn intention(source: &str, destination: &str, action: &str) -> Intention {
         let (id, action) = (format!("{source}-{destination}"), action.to_owned());
-        Intention { id, source: named(source), destination: named(destination), action, ..Intention::default() }
+        Intention {
+            id,
+            source: parse_name(source),
+            destination: parse_name(destination),
+            action,
+            ..Intention::default()
+        }
     }
 
-    fn named(text: &str) -> Namespaced {
-        Namespaced::parse(text).expect("it is a name")
+    fn parse_name(text: &str) -> NamespacedName {
+        NamespacedName::parse(text).expect("it is a name")
     }
 
     fn state(all: &[(&str, &str, &str)]) -> State {
@@ -427,17 +445,17 @@ mod tests {
                 ("api", "log", false),
                 ("api", "other", false),
             ] {
-                let verdict = decide(&state, &named(source), "", &named(destination), true);
+                let verdict = decide(&state, &parse_name(source), "", &parse_name(destination), true);
                 assert_eq!(verdict.allowed, allowed, "{source} {destination}: {}", verdict.reason);
             }
             let order: Vec<u8> = Intention::all(&state).iter().map(Intention::precedence).collect();
             assert_eq!(order, [9, 9, 8, 6, 5]);
         }
         for otherwise in [true, false] {
-            assert_eq!(decide(&State::default(), &named("a"), "", &named("b"), otherwise).allowed, otherwise);
+            assert_eq!(decide(&State::default(), &parse_name("a"), "", &parse_name("b"), otherwise).allowed, otherwise);
         }
         assert!(
-            decide(&state(&[("*", "db", "deny")]), &named("web"), "shop", &named("db"), true).allowed,
+            decide(&state(&[("*", "db", "deny")]), &parse_name("web"), "shop", &parse_name("db"), true).allowed,
             "that is about our own services"
         );
     }
@@ -456,12 +474,12 @@ mod tests {
             ("x", "log", false),
         ] {
             assert_eq!(
-                decide(&state, &named(source), "", &named(destination), true).allowed,
+                decide(&state, &parse_name(source), "", &parse_name(destination), true).allowed,
                 allowed,
                 "{source} {destination}"
             );
         }
-        let matching = Intention::matching(&state, &named("foo/bar"), false);
+        let matching = Intention::matching(&state, &parse_name("foo/bar"), false);
         let found: Vec<_> = matching.iter().map(|one| (one.destination.to_string(), one.precedence())).collect();
         assert_eq!(found, [("foo/bar".to_owned(), 8), ("foo/*".to_owned(), 6), ("*/*".to_owned(), 1)]);
         assert!(intention("*/api", "db", "allow").check().expect_err("it is not exact").contains("wildcard namespace"));
@@ -470,16 +488,16 @@ mod tests {
     #[test]
     fn changing_the_destination_moves_an_intention_to_another_entry() {
         let mut state = state(&[("web", "db", "allow"), ("api", "db", "allow")]);
-        let before = Intention::exact(&state, &named("web"), &named("db")).expect("it is there");
+        let before = Intention::exact(&state, &parse_name("web"), &parse_name("db")).expect("it is there");
         let twice = intention("api", "db", "deny");
         let refused =
             Intention { id: before.id.clone(), ..twice }.write(&state, Some(&before)).expect_err("there is one");
         assert!(refused.starts_with("duplicate intention found: ALLOW default/api => default/db"), "{refused}");
-        let moved = Intention { destination: named("log"), ..before.clone() };
+        let moved = Intention { destination: parse_name("log"), ..before.clone() };
         let ops = moved.write(&state, Some(&before)).expect("there is none");
         write(&mut state, ops);
-        assert!(Intention::exact(&state, &named("web"), &named("db")).is_none());
-        assert_eq!(Intention::by_id(&state, &before.id).map(|one| one.destination), Some(named("log")));
+        assert!(Intention::exact(&state, &parse_name("web"), &parse_name("db")).is_none());
+        assert_eq!(Intention::by_id(&state, &before.id).map(|one| one.destination), Some(parse_name("log")));
         for one in Intention::all(&state) {
             let ops = one.delete(&state);
             write(&mut state, ops);
@@ -495,9 +513,9 @@ mod tests {
             check_entry(&mut entry).map(|()| entry)
         };
         let mut first = written("allow").expect("it is right");
-        identify(&mut first, None, "then", || "new".to_owned());
+        assign_source_ids(&mut first, None, "then", || "new".to_owned());
         let mut second = written("deny").expect("it is right");
-        identify(&mut second, Some(&first), "now", || "other".to_owned());
+        assign_source_ids(&mut second, Some(&first), "now", || "other".to_owned());
         let source = &second.list_of("Sources")[0];
         let found = ["Name", "LegacyID", "LegacyCreateTime", "LegacyUpdateTime"].map(|member| text_in(source, member));
         assert_eq!((found, source["Precedence"].as_u64()), (["web", "new", "then", "now"], Some(9)));
@@ -505,7 +523,7 @@ mod tests {
     }
 
     /// Returns a state with an entry that was stored without validation, as an earlier version stored it.
-    fn stored(entry: &Value) -> State {
+    fn state_with_entry(entry: &Value) -> State {
         let mut state = State::default();
         write(&mut state, vec![Entry::read(entry).expect("a well-formed entry").put(None)]);
         state
@@ -519,10 +537,10 @@ mod tests {
             ("SamenessGroup", json!("group"), false),
             ("Permissions", json!({"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}), false),
         ] {
-            let state = stored(
+            let state = state_with_entry(
                 &json!({"Kind": KIND, "Name": "db", "Sources": {"Name": "web", "Action": "allow", field: value}}),
             );
-            assert_eq!(decide(&state, &named("WEB"), "", &named("DB"), true).allowed, allowed, "{field}");
+            assert_eq!(decide(&state, &parse_name("WEB"), "", &parse_name("DB"), true).allowed, allowed, "{field}");
             assert_eq!(Intention::all(&state)[0].action == "allow", allowed, "{field}");
         }
     }
@@ -535,11 +553,14 @@ mod tests {
             json!({"Kind": KIND, "Name": "db", "Sources": {"Name": "*", "SamenessGroup": "g", "Action": "deny"}}),
             json!({"Kind": "service-defaults", "Name": "db", "EnvoyExtensions": [{"Name": "builtin/ext-authz"}]}),
         ] {
-            let state = stored(&entry);
+            let state = state_with_entry(&entry);
             for (source, peer) in [("web", ""), ("api", ""), ("web", "east")] {
-                assert!(!decide(&state, &named(source), peer, &named("db"), true).allowed, "{source} {peer} {entry}");
+                assert!(
+                    !decide(&state, &parse_name(source), peer, &parse_name("db"), true).allowed,
+                    "{source} {peer} {entry}"
+                );
             }
-            assert!(decide(&state, &named("web"), "", &named("log"), true).allowed);
+            assert!(decide(&state, &parse_name("web"), "", &parse_name("log"), true).allowed);
         }
     }
 
@@ -547,7 +568,7 @@ mod tests {
     fn a_deny_wins_over_an_allow_for_another_spelling_of_the_same_source() {
         let sources =
             json!([{"Name": "web", "Action": "deny"}, {"Name": "Web", "Namespace": "default", "Action": "allow"}]);
-        let state = stored(&json!({"Kind": KIND, "Name": "db", "Sources": sources}));
-        assert!(!decide(&state, &named("Web"), "", &named("db"), true).allowed);
+        let state = state_with_entry(&json!({"Kind": KIND, "Name": "db", "Sources": sources}));
+        assert!(!decide(&state, &parse_name("Web"), "", &parse_name("db"), true).allowed);
     }
 }

@@ -107,7 +107,7 @@ impl Provider {
     }
 
     /// Returns the name of the unsupported field that causes every token to be rejected, if any.
-    pub fn unsupported(&self) -> Option<&'static str> {
+    pub fn unsupported_field(&self) -> Option<&'static str> {
         if let Keys::Unsupported(field) = self.keys { Some(field) } else { None }
     }
 
@@ -151,7 +151,8 @@ impl Provider {
         if !self.issuer.is_empty() && claims["iss"] != self.issuer.as_str() {
             return Err("the JWT has the wrong issuer");
         }
-        if !self.audiences.is_empty() && !self.audiences.iter().any(|audience| includes(&claims["aud"], audience)) {
+        if !self.audiences.is_empty() && !self.audiences.iter().any(|audience| claim_includes(&claims["aud"], audience))
+        {
             return Err("the JWT has the wrong audience");
         }
         let time = |name: &str| {
@@ -169,7 +170,7 @@ impl Provider {
 }
 
 /// Whether a claim is the string `wanted`, or a list that contains that string.
-pub(super) fn includes(claim: &Value, wanted: &str) -> bool {
+pub(super) fn claim_includes(claim: &Value, wanted: &str) -> bool {
     claim == wanted || items(Some(claim)).iter().any(|item| item == wanted)
 }
 

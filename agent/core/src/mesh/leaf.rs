@@ -108,7 +108,7 @@ pub struct LeafCache(BTreeMap<String, Arc<Leaf>>);
 impl LeafCache {
     /// Returns the cached certificate of a service, unless it is due for renewal, the roots have changed or the clock
     /// was set back.
-    pub fn fresh(&self, service: &str, roots_index: Index, now_ms: UnixMs) -> Option<Arc<Leaf>> {
+    pub fn get_fresh(&self, service: &str, roots_index: Index, now_ms: UnixMs) -> Option<Arc<Leaf>> {
         self.0.get(service).filter(|leaf| leaf.roots_index == roots_index && leaf.fresh_ms.contains(&now_ms)).cloned()
     }
 
@@ -172,9 +172,9 @@ mod tests {
         let mut cache = LeafCache::default();
         let leaf = insert(&mut cache, "web", NOW);
         assert_eq!((leaf.signed.from_ms, leaf.signed.until_ms), (NOW - HOUR, NOW + HOUR));
-        let is_fresh = |now_ms| cache.fresh("web", 7, now_ms).is_some();
+        let is_fresh = |now_ms| cache.get_fresh("web", 7, now_ms).is_some();
         assert_eq!([NOW - 1, NOW, NOW + HOUR / 2 - 1, NOW + HOUR / 2].map(is_fresh), [false, true, true, false]);
-        assert!(cache.fresh("web", 8, NOW).is_none(), "the roots changed");
+        assert!(cache.get_fresh("web", 8, NOW).is_none(), "the roots changed");
     }
 
     #[test]

@@ -13,44 +13,44 @@ const NAMESPACE_SEPARATOR: char = '\0';
 
 /// A service name qualified by a namespace. Either part may be a wildcard.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Namespaced {
+pub struct NamespacedName {
     /// The namespace, or `*` for all.
     pub namespace: String,
     /// The service name, or `*` for all.
     pub name: String,
 }
 
-impl Default for Namespaced {
+impl Default for NamespacedName {
     fn default() -> Self {
-        Namespaced::new("", "")
+        NamespacedName::new("", "")
     }
 }
 
-impl Namespaced {
+impl NamespacedName {
     /// Creates a name. An empty namespace means `default`.
     #[must_use]
-    pub fn new(namespace: &str, name: &str) -> Namespaced {
+    pub fn new(namespace: &str, name: &str) -> NamespacedName {
         let namespace = if namespace.is_empty() { DEFAULT } else { namespace };
-        Namespaced { namespace: namespace.to_owned(), name: name.to_owned() }
+        NamespacedName { namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
     /// Parses a name such as `db` or `shop/db`.
     ///
     /// # Errors
     /// The name contains more than one `/`.
-    pub fn parse(text: &str) -> Result<Namespaced, String> {
+    pub fn parse(text: &str) -> Result<NamespacedName, String> {
         match text.split_once('/') {
-            None => Ok(Namespaced::new("", text)),
-            Some((namespace, name)) if !name.contains('/') => Ok(Namespaced::new(namespace, name)),
+            None => Ok(NamespacedName::new("", text)),
+            Some((namespace, name)) if !name.contains('/') => Ok(NamespacedName::new(namespace, name)),
             Some(_) => Err(format!("{text:?} is invalid: input can contain at most one '/'")),
         }
     }
 
     /// Parses the name of a config entry.
     #[must_use]
-    pub fn of_entry(name: &str) -> Namespaced {
+    pub fn of_entry(name: &str) -> NamespacedName {
         let (namespace, name) = name.split_once(NAMESPACE_SEPARATOR).unwrap_or((DEFAULT, name));
-        Namespaced::new(namespace, name)
+        NamespacedName::new(namespace, name)
     }
 
     /// Returns the name of the corresponding config entry.
@@ -70,19 +70,19 @@ impl Namespaced {
 
     /// Whether this name matches `other`, taking wildcards into account.
     #[must_use]
-    pub fn covers(&self, other: &Namespaced) -> bool {
+    pub fn covers(&self, other: &NamespacedName) -> bool {
         let fits = |own: &str, other: &str| own == ALL || own.eq_ignore_ascii_case(other);
         fits(&self.namespace, &other.namespace) && fits(&self.name, &other.name)
     }
 
     /// Whether the names are equal, ignoring case.
     #[must_use]
-    pub fn is(&self, other: &Namespaced) -> bool {
+    pub fn eq_ignore_case(&self, other: &NamespacedName) -> bool {
         self.namespace.eq_ignore_ascii_case(&other.namespace) && self.name.eq_ignore_ascii_case(&other.name)
     }
 }
 
-impl std::fmt::Display for Namespaced {
+impl std::fmt::Display for NamespacedName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", self.namespace, self.name)
     }

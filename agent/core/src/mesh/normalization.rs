@@ -175,7 +175,7 @@ pub(super) fn lenient_reading(path: &str) -> Option<String> {
 
 /// Returns the path with every escape decoded, as most servers interpret it. Control characters stay escaped, because
 /// `.` in a regular expression does not match a line break.
-pub(super) fn decoded(path: &str) -> Cow<'_, str> {
+pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);
     }
@@ -192,7 +192,7 @@ pub(super) fn decoded(path: &str) -> Cow<'_, str> {
 
 /// Returns a path as it is spelled in a normalized request from an ordinary client, with non-printable and non-ASCII
 /// bytes escaped.
-pub(super) fn as_requested(path: &str) -> String {
+pub(super) fn requested_spelling(path: &str) -> String {
     let escape = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     normalize_escapes(path).bytes().map(escape).collect()
 }
@@ -279,7 +279,7 @@ mod tests {
 
     use super::*;
 
-    fn with(field: &str, value: impl Into<Value>) -> Normalization {
+    fn normalization_with(field: &str, value: impl Into<Value>) -> Normalization {
         Normalization::read(&json!({"HTTP": [{"incoming": [{"request_normalization": {field: value.into()}}]}]}))
     }
 
@@ -306,22 +306,25 @@ mod tests {
 
     #[test]
     fn the_mesh_entry_selects_how_slashes_and_underscores_are_treated() {
-        let slashes = |action: &str| with("PathWithEscapedSlashesAction", action);
-        assert_eq!(with("MergeSlashes", true).path("//a///b/").as_deref(), Ok("/a/b/"));
-        assert_eq!(with("InsecureDisablePathNormalization", true).path("/a/../%62").as_deref(), Ok("/a/../%62"));
+        let slashes = |action: &str| normalization_with("PathWithEscapedSlashesAction", action);
+        assert_eq!(normalization_with("MergeSlashes", true).path("//a///b/").as_deref(), Ok("/a/b/"));
+        assert_eq!(
+            normalization_with("InsecureDisablePathNormalization", true).path("/a/../%62").as_deref(),
+            Ok("/a/../%62")
+        );
         assert_eq!(slashes("UNESCAPE_AND_FORWARD").path("/a/..%2fb%5Cc").as_deref(), Ok("/b/c"));
         assert!(matches!(slashes("REJECT_REQUEST").path("/a%2fb"), Err(PathError::Invalid(_))));
         assert_eq!(slashes("UNESCAPE_AND_REDIRECT").path("/%2fhost"), Err(PathError::Redirect("/host".to_owned())));
-        let dropping = with("HeadersWithUnderscoresAction", "DROP_HEADER");
+        let dropping = normalization_with("HeadersWithUnderscoresAction", "DROP_HEADER");
         assert_eq!([dropping.header("x_a"), dropping.header("x-a")], [HeaderAction::Drop, HeaderAction::Keep]);
-        assert_eq!(with("HeadersWithUnderscoresAction", "drop"), Normalization::STRICTEST);
+        assert_eq!(normalization_with("HeadersWithUnderscoresAction", "drop"), Normalization::STRICTEST);
         assert_eq!(Normalization::read(&Value::Null), Normalization::default());
     }
 
     proptest! {
         #[test]
         fn normalization_is_idempotent_and_leaves_no_dot_segment(path in "/(/|\\.|%2e|%2F|%|%32|e|\\\\|a){0,12}") {
-            for settings in [Normalization::default(), with("PathWithEscapedSlashesAction", "UNESCAPE_AND_FORWARD")] {
+            for settings in [Normalization::default(), normalization_with("PathWithEscapedSlashesAction", "UNESCAPE_AND_FORWARD")] {
                 let normal = settings.path(&path).expect("the path has no null character");
                 let again = settings.path(&normal).expect("the path has no null character");
                 prop_assert_eq!(&again, &normal);

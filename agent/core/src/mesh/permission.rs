@@ -1,7 +1,7 @@
 //! The ACL permissions required to read or change a config entry.
 
 use super::entry::Entry;
-use super::namespaced::Namespaced;
+use super::namespaced::NamespacedName;
 use super::{gateway, intention, jwt_provider};
 use crate::acl::{Access, Resource};
 use crate::state::State;
@@ -38,7 +38,7 @@ pub fn may_write(allows: &PermissionCheck<'_>, state: &State, entry: &Entry) -> 
 
 fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: &str, name: &str) -> bool {
     let allows_name = |name: &str| match (kind, access) {
-        (intention::KIND, _) => allows(access, Resource::Intention(&Namespaced::of_entry(name).name)),
+        (intention::KIND, _) => allows(access, Resource::Intention(&NamespacedName::of_entry(name).name)),
         ("proxy-defaults" | "mesh", Access::Read) => true,
         ("proxy-defaults" | "mesh" | "exported-services", _)
         | (gateway::HTTP_ROUTE | gateway::TCP_ROUTE | jwt_provider::KIND, _)

@@ -61,17 +61,17 @@ impl TlsPolicy {
 impl TlsParameters {
     /// Reads the parameters for a leaf certificate of the mesh.
     pub(super) fn read(fields: &Value) -> Result<TlsParameters, String> {
-        TlsParameters::with_suites(fields, &CIPHER_SUITES)
+        TlsParameters::read_with_suites(fields, &CIPHER_SUITES)
     }
 
     /// Reads the parameters for a certificate whose key may be ECDSA or RSA.
-    pub(super) fn for_any_key(fields: &Value) -> Result<TlsParameters, String> {
+    pub(super) fn read_for_any_key_type(fields: &Value) -> Result<TlsParameters, String> {
         let rsa = CIPHER_SUITES.map(|name| name.replace("ECDSA", "RSA"));
         let usable: Vec<&str> = CIPHER_SUITES.into_iter().chain(rsa.iter().map(String::as_str)).collect();
-        TlsParameters::with_suites(fields, &usable)
+        TlsParameters::read_with_suites(fields, &usable)
     }
 
-    fn with_suites(fields: &Value, usable: &[&str]) -> Result<TlsParameters, String> {
+    fn read_with_suites(fields: &Value, usable: &[&str]) -> Result<TlsParameters, String> {
         let minor_version = |field: &str, automatic: u8| match fields[field].as_str() {
             None | Some("TLS_AUTO") => Ok(automatic),
             Some("TLSv1_0") => Ok(0),
@@ -154,11 +154,16 @@ impl ProxySettings {
 /// Reads the limit at `path`. Returns `None` if it is absent or zero, which means no limit. A malformed limit counts as
 /// 0, which allows no connections.
 pub(super) fn limit(settings: &Value, path: &str) -> Option<usize> {
-    select(settings, path).into_iter().map(count).filter(|limit| *limit != Some(0)).map(Option::unwrap_or_default).min()
+    select(settings, path)
+        .into_iter()
+        .map(parse_count)
+        .filter(|limit| *limit != Some(0))
+        .map(Option::unwrap_or_default)
+        .min()
 }
 
 /// Parses a non-negative number, which may be written as a string.
-pub(super) fn count(value: &Value) -> Option<usize> {
+pub(super) fn parse_count(value: &Value) -> Option<usize> {
     let number = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())?;
     (number >= 0.0).then_some(number as usize)
 }

@@ -1,6 +1,6 @@
 //! Reports every part of a stored config entry that does not behave as written.
 //!
-//! `EFFECTIVE` lists the fields that take effect. Every other field is reported, so a new or misspelled field inside a
+//! `EFFECTIVE_FIELDS` lists the fields that take effect. Every other field is reported, so a new or misspelled field inside a
 //! free-form block cannot go unnoticed.
 
 use std::collections::BTreeSet;
@@ -12,13 +12,13 @@ use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, text_in};
 use super::intention::{self, ALL};
 use super::jwt_provider::{self, Provider};
-use super::shape::{is_same, select};
+use super::shape::{is_same_field_name, select};
 use super::{gateway, rules, unlikely_values, unsupported};
 use crate::state::State;
 
 /// The field paths that take effect, by kind. A path covers all fields below it. `*` matches any field, and `a|b`
 /// matches the field `a` or `b`.
-const EFFECTIVE: [(&str, &str); 16] = [
+const EFFECTIVE_FIELDS: [(&str, &str); 16] = [
     ("api-gateway", "*"),
     ("exported-services", "Services.Name Services.Consumers.Peer"),
     ("file-system-certificate", "*"),
@@ -103,7 +103,7 @@ const REASONS: [(&str, &str); 11] = [
 pub fn of_entry(entry: &Entry) -> Vec<String> {
     let mut warnings: Vec<String> = unsupported::check(entry).err().into_iter().collect();
     warnings.extend(ineffective_fields(entry).iter().map(|path| {
-        let known = REASONS.iter().find(|(name, _)| path.split('.').any(|field| is_same(field, name)));
+        let known = REASONS.iter().find(|(name, _)| path.split('.').any(|field| is_same_field_name(field, name)));
         format!("{path} has no effect: {}", known.map_or(UNKNOWN, |(_, why)| why))
     }));
     let invalid = rules::check_routing(entry).err();
@@ -127,7 +127,7 @@ pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
 
 /// Returns all warnings for an entry, including warnings about the other entries that depend on it.
 #[must_use]
-pub fn in_state(entry: &Entry, state: &State) -> Vec<String> {
+pub fn warnings_in_state(entry: &Entry, state: &State) -> Vec<String> {
     let mut all = warnings(entry, &|kind, name| Entry::find(state, kind, name));
     all.extend(unlikely_values::conflicts(entry, state).iter().map(|warning| one_line(warning)));
     all
@@ -147,7 +147,7 @@ pub fn of_deletion(kind: &str, name: &str, state: &State) -> Vec<(Entry, String)
     let after = |kind: &str, name: &str| before(kind, name).filter(|entry| !is_deleted(entry));
     let mut added = Vec::new();
     if let Some(deleted) = before(kind, name).filter(|entry| entry.kind == "service-defaults") {
-        let effects = unlikely_values::without_defaults(name, state, &after);
+        let effects = unlikely_values::defaults_deletion_warnings(name, state, &after);
         added.extend(effects.iter().map(|warning| (deleted.clone(), one_line(warning))));
     }
     for entry in dependent_kinds.iter().flat_map(|kind| Entry::list(state, Some(kind))) {
@@ -167,7 +167,7 @@ pub fn of_registration(service: &Value) -> Vec<String> {
         for (path, listed) in [("Config", PROXY_CONFIG), ("Upstreams.Config", UPSTREAM_CONFIG)] {
             let patterns: Vec<&str> = listed.split_whitespace().collect();
             for (name, value) in select(proxy, path).into_iter().filter_map(Value::as_object).flatten() {
-                collect(name, value, path, &patterns, &mut ineffective);
+                collect_ineffective_fields(name, value, path, &patterns, &mut ineffective);
             }
         }
         let upstreams = json!({"UpstreamConfig": {"Defaults": select(proxy, "Upstreams.Config")}});
@@ -180,7 +180,8 @@ pub fn of_registration(service: &Value) -> Vec<String> {
 }
 
 fn of_references(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let found = if entry.kind == intention::KIND { unmet_needs(entry, find) } else { gateway::problems(entry, find) };
+    let found =
+        if entry.kind == intention::KIND { missing_prerequisites(entry, find) } else { gateway::problems(entry, find) };
     found.iter().map(|warning| one_line(warning)).collect()
 }
 
@@ -188,35 +189,43 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The paths of the fields that are set but not listed in [`EFFECTIVE`].
+/// The paths of the fields that are set but not listed in [`EFFECTIVE_FIELDS`].
 fn ineffective_fields(entry: &Entry) -> BTreeSet<String> {
-    let listed = EFFECTIVE.iter().find(|(kind, _)| *kind == entry.kind).map_or("", |(_, paths)| paths);
+    let listed = EFFECTIVE_FIELDS.iter().find(|(kind, _)| *kind == entry.kind).map_or("", |(_, paths)| paths);
     let patterns: Vec<&str> = listed.split_whitespace().chain(["Meta"]).collect();
     let mut found = BTreeSet::new();
     for (name, value) in &entry.members {
-        collect(name, value, "", &patterns, &mut found);
+        collect_ineffective_fields(name, value, "", &patterns, &mut found);
     }
     found
 }
 
 /// Adds to `found` the paths of the fields at or below the field `name` that have no effect. `patterns` are the
 /// effective paths, relative to `parent`.
-fn collect(name: &str, value: &Value, parent: &str, patterns: &[&str], found: &mut BTreeSet<String>) {
+fn collect_ineffective_fields(
+    name: &str,
+    value: &Value,
+    parent: &str,
+    patterns: &[&str],
+    found: &mut BTreeSet<String>,
+) {
     let matching = patterns.iter().filter_map(|pattern| {
         let (names, rest) = pattern.split_once('.').unwrap_or((pattern, ""));
-        names.split('|').any(|known| known == "*" || is_same(name, known)).then_some(rest)
+        names.split('|').any(|known| known == "*" || is_same_field_name(name, known)).then_some(rest)
     });
     let below: Vec<&str> = matching.collect();
     if below.contains(&"")
         || !is_set(value)
-        || DEFAULTS.iter().any(|(field, usual)| is_same(name, field) && value == usual)
+        || DEFAULTS.iter().any(|(field, usual)| is_same_field_name(name, field) && value == usual)
     {
         return;
     }
     let path = if parent.is_empty() { name.to_owned() } else { format!("{parent}.{name}") };
     for item in select(value, "") {
         match item.as_object().filter(|_| !below.is_empty()) {
-            Some(fields) => fields.iter().for_each(|(name, value)| collect(name, value, &path, &below, found)),
+            Some(fields) => {
+                fields.iter().for_each(|(name, value)| collect_ineffective_fields(name, value, &path, &below, found))
+            }
             None => drop(found.insert(path.clone())),
         }
     }
@@ -256,7 +265,7 @@ fn denying_sources(entry: &Entry) -> Vec<String> {
 
 /// Returns warnings if the HTTP conditions of an intentions entry lack the HTTP protocol or the JWT providers that they
 /// need.
-fn unmet_needs(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+fn missing_prerequisites(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let (name, mut warnings) = (&entry.name, Vec::new());
     let uses =
         [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !entry.select("Sources.Permissions").is_empty())];
@@ -282,7 +291,7 @@ fn unmet_needs(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
 
 fn unusable_provider(entry: &Entry) -> Option<String> {
     let why = match Provider::read(entry) {
-        Ok(provider) => format!("{} is not supported: put the content into the entry", provider.unsupported()?),
+        Ok(provider) => format!("{} is not supported: put the content into the entry", provider.unsupported_field()?),
         Err(why) => why,
     };
     Some(format!("proxies accept no JWT of this provider, because {why}"))
@@ -306,7 +315,7 @@ mod tests {
 
     #[test]
     fn every_kind_lists_its_effective_fields() {
-        assert_eq!(KINDS.iter().map(|kind| kind.0).collect::<Vec<_>>(), EFFECTIVE.map(|kind| kind.0));
+        assert_eq!(KINDS.iter().map(|kind| kind.0).collect::<Vec<_>>(), EFFECTIVE_FIELDS.map(|kind| kind.0));
     }
 
     #[test]

@@ -33,12 +33,12 @@ pub fn check(entry: &mut Entry) -> Result<(), String> {
             Ok(())
         }
         "service-intentions" => intention::check_entry(entry),
-        "service-resolver" => resolver(entry),
-        "service-router" => router(entry),
-        "service-splitter" => splitter(entry),
-        "ingress-gateway" => ingress(entry),
-        "terminating-gateway" => terminating(entry),
-        "exported-services" => exported(entry),
+        "service-resolver" => check_resolver(entry),
+        "service-router" => check_router(entry),
+        "service-splitter" => check_splitter(entry),
+        "ingress-gateway" => check_ingress_gateway(entry),
+        "terminating-gateway" => check_terminating_gateway(entry),
+        "exported-services" => check_exported_services(entry),
         jwt_provider::KIND => Provider::read(entry).map(drop),
         gateway::API
         | gateway::HTTP_ROUTE
@@ -68,7 +68,7 @@ fn count_set_fields(object: &Value, members: &[&str]) -> usize {
     members.iter().filter(|member| object.get(**member).is_some()).count()
 }
 
-fn router(entry: &mut Entry) -> Result<(), String> {
+fn check_router(entry: &mut Entry) -> Result<(), String> {
     for (place, route) in
         entry.members.get_mut("Routes").and_then(Value::as_array_mut).into_iter().flatten().enumerate()
     {
@@ -130,7 +130,7 @@ fn service_of<'a>(part: &'a Value, entry: &'a Entry) -> &'a str {
     }
 }
 
-fn splitter(entry: &mut Entry) -> Result<(), String> {
+fn check_splitter(entry: &mut Entry) -> Result<(), String> {
     let splits = entry.list_of("Splits");
     if splits.is_empty() {
         return Err("no splits configured".to_owned());
@@ -165,7 +165,7 @@ fn is_label(name: &str) -> bool {
         && bytes.first().zip(bytes.last()).is_some_and(|(first, last)| is_letter(*first) && is_letter(*last))
 }
 
-fn resolver(entry: &mut Entry) -> Result<(), String> {
+fn check_resolver(entry: &mut Entry) -> Result<(), String> {
     let subsets = entry.members.get("Subsets").and_then(Value::as_object);
     for (name, subset) in subsets.into_iter().flatten() {
         if name.is_empty() {
@@ -232,7 +232,7 @@ fn resolver(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-fn ingress(entry: &mut Entry) -> Result<(), String> {
+fn check_ingress_gateway(entry: &mut Entry) -> Result<(), String> {
     let mut ports = BTreeSet::new();
     for listener in entry.members.get_mut("Listeners").and_then(Value::as_array_mut).into_iter().flatten() {
         if !listener.is_object() {
@@ -281,7 +281,7 @@ fn ingress(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-fn terminating(entry: &mut Entry) -> Result<(), String> {
+fn check_terminating_gateway(entry: &mut Entry) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for service in entry.list_of("Services") {
         let name = text_in(service, "Name");
@@ -303,7 +303,7 @@ fn terminating(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-fn exported(entry: &mut Entry) -> Result<(), String> {
+fn check_exported_services(entry: &mut Entry) -> Result<(), String> {
     for (place, service) in entry.list_of("Services").iter().enumerate() {
         if text_in(service, "Name").is_empty() {
             return Err(format!("Services[{place}]: service name cannot be empty"));

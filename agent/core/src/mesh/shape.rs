@@ -66,7 +66,7 @@ struct Reader {
 }
 
 /// Compares field names, so that `connect_timeout`, `ConnectTimeout` and `connecttimeout` are equal.
-pub(super) fn is_same(written: &str, name: &str) -> bool {
+pub(super) fn is_same_field_name(written: &str, name: &str) -> bool {
     let letters = written.bytes().filter(|byte| *byte != b'_');
     letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
 }
@@ -86,7 +86,7 @@ pub(super) fn select<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
 /// Like [`select`], but starts from the fields of an object.
 pub(super) fn select_in<'a>(fields: &'a Map<String, Value>, path: &str) -> Vec<&'a Value> {
     let (name, rest) = path.split_once('.').unwrap_or((path, ""));
-    let matching = fields.iter().filter(|(written, _)| name == "*" || is_same(written, name));
+    let matching = fields.iter().filter(|(written, _)| name == "*" || is_same_field_name(written, name));
     matching.flat_map(|(_, value)| select(value, rest)).collect()
 }
 
@@ -137,7 +137,8 @@ impl Reader {
             }
         };
         for (written, value) in object {
-            let Some(FieldShape(name, shape, _)) = members.iter().find(|FieldShape(name, ..)| is_same(written, name))
+            let Some(FieldShape(name, shape, _)) =
+                members.iter().find(|FieldShape(name, ..)| is_same_field_name(written, name))
             else {
                 self.unknown.push(format!("invalid config key {:?}", child_path(path, written)));
                 continue;

@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, text_in};
 use super::gateway::{self, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING};
-use super::normalization::as_requested;
-use super::proxy_policy::count;
+use super::normalization::requested_spelling;
+use super::proxy_policy::parse_count;
 use super::routing::{ExposedPath, Protocol, RetryPolicy, duration_at};
 use super::shape::select;
 use super::{intention, unsupported};
@@ -109,17 +109,19 @@ fn numbers(fields: &Value) -> Vec<String> {
         }
     }
     for path in LIMITS {
-        for value in select(fields, path).into_iter().filter(|value| count(value).is_none()) {
+        for value in select(fields, path).into_iter().filter(|value| parse_count(value).is_none()) {
             warnings.push(format!("{path} {value} allows no traffic: write a non-negative number"));
         }
     }
     for path in MILLISECONDS {
-        for value in select(fields, path).into_iter().filter(|value| count(value).is_none()) {
+        for value in select(fields, path).into_iter().filter(|value| parse_count(value).is_none()) {
             warnings.push(format!("{path} {value} has no effect: write a number of milliseconds without a unit"));
         }
     }
     for path in PERCENTAGES {
-        for value in select(fields, path).into_iter().filter(|value| count(value).is_none_or(|percent| percent > 100)) {
+        for value in
+            select(fields, path).into_iter().filter(|value| parse_count(value).is_none_or(|percent| percent > 100))
+        {
             warnings.push(format!("{path} {value} is not a percentage: write a number from 0 to 100"));
         }
     }
@@ -138,7 +140,7 @@ fn retries(fields: &Value) -> Vec<String> {
                     "{path}.NumRetries has no effect: set RetryOn, RetryOnStatusCodes or RetryOnConnectFailure"
                 ));
             }
-            let is_status = |value: &Value| count(value).is_some_and(|status| (100..600).contains(&status));
+            let is_status = |value: &Value| parse_count(value).is_some_and(|status| (100..600).contains(&status));
             for value in select(block, "RetryOnStatusCodes").into_iter().filter(|value| !is_status(value)) {
                 warnings.push(format!("{path}.RetryOnStatusCodes {value} has no effect: it is not an HTTP status"));
             }
@@ -152,7 +154,7 @@ fn paths(fields: &Value) -> Vec<String> {
     let literal = literal.filter(|path| !text_in(path, "Match").eq_ignore_ascii_case("regex"));
     let of_rules = literal.map(|path| ("Rules.Matches.Path.Value", text_in(path, "Value")));
     let all = PATHS.iter().flat_map(|field| texts(fields, field).map(|path| (*field, path))).chain(of_rules);
-    let warning = |(field, path): (&str, &str)| match as_requested(path) {
+    let warning = |(field, path): (&str, &str)| match requested_spelling(path) {
         _ if path.contains('?') => Some(format!("{field} {path:?} never matches: remove the query")),
         normal if normal != path => {
             Some(format!("{field} is not spelled as in a normalized request: write {normal:?}"))
@@ -222,7 +224,7 @@ pub(super) fn conflicts(entry: &Entry, state: &State) -> Vec<String> {
 
 /// Returns warnings about the effects of deleting the `service-defaults` entry of a service. `after` looks up entries
 /// as they are after the deletion.
-pub(super) fn without_defaults(service: &str, state: &State, after: &EntryLookup<'_>) -> Vec<String> {
+pub(super) fn defaults_deletion_warnings(service: &str, state: &State, after: &EntryLookup<'_>) -> Vec<String> {
     let was_tcp = is_tcp(&protocol(&|kind, name| Entry::find(state, kind, name), service));
     if !was_tcp && is_tcp(&protocol(after, service)) { http_dependents(service, state) } else { Vec::new() }
 }

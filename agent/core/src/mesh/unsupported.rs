@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::chain::EntryLookup;
 use super::entry::{Entry, text_in};
 use super::normalization::Normalization;
-use super::proxy_policy::{TlsPolicy, count};
+use super::proxy_policy::{TlsPolicy, parse_count};
 use super::shape::select;
 
 const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
@@ -19,7 +19,7 @@ const FILTERS: [&str; 4] = [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm
 
 /// The fields that are rejected. Each has its path, the values that are accepted because they restrict nothing, and the
 /// remedy.
-const REJECTED: [(&str, &[&str], &str); 4] = [
+const REJECTED_FIELDS: [(&str, &[&str], &str); 4] = [
     ("RateLimits.InstanceLevel.*", &[], "remove the field and limit the rate in the service"),
     ("Config.BindAddress", &["0.0.0.0", "::"], "set proxy.config.bind_address in each service definition"),
     ("Redirect.SamenessGroup", &[], "set Peer instead"),
@@ -45,7 +45,7 @@ pub fn check(entry: &Entry) -> Result<(), String> {
             false => Err(format!("{path} is not supported: {remedy}")),
         }
     };
-    for (path, harmless, remedy) in REJECTED {
+    for (path, harmless, remedy) in REJECTED_FIELDS {
         reject(path, harmless, remedy)?;
     }
     let use_default = "remove the field or use \"default\"";
@@ -54,7 +54,7 @@ pub fn check(entry: &Entry) -> Result<(), String> {
         reject(&format!("{target}.Partition"), &["default"], use_default)?;
     }
     for path in CONNECTION_LIMITS {
-        if entry.select(path).into_iter().any(|limit| count(limit).is_none()) {
+        if entry.select(path).into_iter().any(|limit| parse_count(limit).is_none()) {
             return Err(format!("{path} must be a non-negative number"));
         }
     }

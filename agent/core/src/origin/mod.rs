@@ -217,11 +217,11 @@ impl Policy {
             Effect::UsePlugin(name) => self.plugins.get(name).is_none_or(|plugin| match (origin, &plugin.usable_by) {
                 (File | Discoverer, _) | (Administrator, None) => true,
                 (Hub, _) => plugin.is_usable_by_hub || !plugin.has_grants,
-                (_, Some(users)) => users.include(author),
+                (_, Some(users)) => users.includes_author(author),
                 (_, None) => !plugin.has_grants,
             }),
             Effect::ReadSecret(name) => {
-                self.secrets.get(name).is_some_and(|secret| origin == File || secret.usable_by.include(author))
+                self.secrets.get(name).is_some_and(|secret| origin == File || secret.usable_by.includes_author(author))
             }
             Effect::PresentCertificate => origin != Hub,
             Effect::CopyCheckOutput => is_operator,

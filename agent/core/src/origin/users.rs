@@ -63,7 +63,7 @@ impl Users {
         }
     }
 
-    pub(super) fn include(&self, author: Author<'_>) -> bool {
+    pub(super) fn includes_author(&self, author: Author<'_>) -> bool {
         matches!(author.origin, Origin::Administrator | Origin::Token) && self.0.contains(API)
             || Users::entry_for(author).is_some_and(|entry| self.0.contains(&entry))
     }

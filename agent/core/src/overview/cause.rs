@@ -13,7 +13,7 @@ use crate::state::tables::{Check, UnixMs};
 pub(super) const CAUSES_LISTED_MAX: usize = 6;
 
 /// The maximum number of nodes or services listed per cause.
-const NAMED_MAX: usize = 3;
+const NAMES_PER_CAUSE_MAX: usize = 3;
 
 /// The maximum length of a cause's check output in characters, about 3 lines.
 const OUTPUT_CHARACTERS_MAX: usize = 500;
@@ -68,7 +68,7 @@ fn mask_numbers(output: &str) -> String {
 }
 
 /// Groups failing checks into causes, most severe first.
-pub(super) fn of(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
+pub(super) fn group_by_cause(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
     let mut groups: BTreeMap<_, Vec<&FailingCheck<'_>>> = BTreeMap::new();
     for trouble in troubles {
         let Check { node, id, service_id, service_name, output, .. } = trouble.check;
@@ -89,7 +89,7 @@ pub(super) fn of(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
 fn cause(same: &[&FailingCheck<'_>]) -> Cause {
     let FailingCheck { check, condition, services, .. } = same[0];
     let nodes: BTreeSet<&str> = same.iter().map(|trouble| trouble.check.node.as_str()).collect();
-    let named = |all: &BTreeSet<&str>| all.iter().take(NAMED_MAX).map(|name| (*name).to_owned()).collect();
+    let named = |all: &BTreeSet<&str>| all.iter().take(NAMES_PER_CAUSE_MAX).map(|name| (*name).to_owned()).collect();
     Cause {
         condition: *condition,
         service: check.service_name.clone(),

@@ -93,10 +93,14 @@ pub fn index(state: &State) -> Index {
 
 /// Combines an instance's checks and its node's checks into one timeline. The condition is unknown until the instance
 /// has at least one check of its own.
-fn instance(of_node: &[Timeline<Condition>], own: Vec<Timeline<Condition>>, since_ms: UnixMs) -> Timeline<Condition> {
+fn instance_timeline(
+    of_node: &[Timeline<Condition>],
+    own: Vec<Timeline<Condition>>,
+    since_ms: UnixMs,
+) -> Timeline<Condition> {
     let own_count = own.len();
     let all = [own, of_node.to_vec()].concat();
-    timeline::combined(&all, since_ms, |now| {
+    timeline::merge_timelines(&all, since_ms, |now| {
         let was_there = own_count == 0 || now[..own_count].iter().any(|condition| *condition != Condition::Unknown);
         if was_there { Condition::of_checks(now) } else { Condition::Unknown }
     })
@@ -138,7 +142,7 @@ impl Overview {
         }
         let visible = state.nodes.iter().filter(|(_, node)| sees(Resource::Node(&node.name)));
         let nodes = visible.map(|(folded, node)| making.node(folded, node)).collect();
-        let mut causes = cause::of(&making.troubles);
+        let mut causes = cause::group_by_cause(&making.troubles);
         let cause_count = causes.len();
         causes.truncate(cause::CAUSES_LISTED_MAX);
         let services = making.services.into_iter().map(|draft| draft.row(history)).collect();
@@ -161,14 +165,14 @@ impl<'a> OverviewBuilder<'a> {
             |checks: &[&Check]| checks.iter().map(|check| timeline::of_check(history, check)).collect::<Vec<_>>();
         let own = of("");
         let of_node = stories(&own);
-        let mut parts = vec![instance(&[], of_node.clone(), history.since_ms())];
+        let mut parts = vec![instance_timeline(&[], of_node.clone(), history.since_ms())];
         let (mut services, mut names) = (BTreeSet::new(), BTreeSet::new());
         for service in self.state.services_of(folded) {
             let Some(place) = self.places.get(service.name.as_str()).copied() else { continue };
             let checks = of(&service.id);
-            let lived = instance(&of_node, stories(&checks), history.since_ms());
+            let lived = instance_timeline(&of_node, stories(&checks), history.since_ms());
             if lived.last().is_none_or(|(_, condition)| *condition != Condition::Maintenance) {
-                checks.iter().for_each(|check| self.note(check, BTreeSet::new()));
+                checks.iter().for_each(|check| self.record_failing_check(check, BTreeSet::new()));
             }
             let draft = &mut self.services[place];
             draft.tags.extend(service.tags.iter().cloned());
@@ -178,9 +182,9 @@ impl<'a> OverviewBuilder<'a> {
             names.insert(service.name.as_str());
         }
         if parts[0].last().is_none_or(|(_, condition)| *condition != Condition::Maintenance) {
-            own.iter().for_each(|check| self.note(check, names.clone()));
+            own.iter().for_each(|check| self.record_failing_check(check, names.clone()));
         }
-        let story = timeline::combined(&parts, history.since_ms(), |now| Counts::of(&[Condition::worst(now)]));
+        let story = timeline::merge_timelines(&parts, history.since_ms(), |now| Counts::of(&[Condition::worst(now)]));
         NodeRow {
             name: node.name.clone(),
             address: node.address.clone(),
@@ -191,7 +195,7 @@ impl<'a> OverviewBuilder<'a> {
     }
 
     /// Records a check as a failing check if it needs an operator's attention.
-    fn note(&mut self, check: &'a Check, services: BTreeSet<&'a str>) {
+    fn record_failing_check(&mut self, check: &'a Check, services: BTreeSet<&'a str>) {
         let condition = Condition::of_check(check, Some(check.status));
         if condition.needs_attention() {
             self.troubles.push(FailingCheck {
@@ -206,7 +210,7 @@ impl<'a> OverviewBuilder<'a> {
 
 impl ServiceRowBuilder<'_> {
     fn row(self, history: &History) -> ServiceRow {
-        let story = timeline::combined(&self.instances, history.since_ms(), Counts::of);
+        let story = timeline::merge_timelines(&self.instances, history.since_ms(), Counts::of);
         ServiceRow {
             name: self.name.to_owned(),
             tags: self.tags,

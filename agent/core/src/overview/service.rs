@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::condition::{Condition, Counts};
 use super::timeline::{self, Timeline};
-use super::{Visibility, instance};
+use super::{Visibility, instance_timeline};
 use crate::acl::Resource;
 use crate::history::History;
 use crate::state::State;
@@ -101,7 +101,7 @@ fn detail(history: &History, one: &HealthInstance) -> InstanceDetail {
     let (own, of_node): (Vec<_>, Vec<_>) = checks.iter().partition(|check| !check.service_id.is_empty());
     let stories =
         |checks: &[&Arc<Check>]| checks.iter().map(|check| timeline::of_check(history, check)).collect::<Vec<_>>();
-    let lived = instance(&stories(&of_node), stories(&own), history.since_ms());
+    let lived = instance_timeline(&stories(&of_node), stories(&own), history.since_ms());
     let condition = lived.last().map_or(Condition::Unknown, |(_, condition)| *condition);
     let drawn = lived.iter().map(|(at, condition)| (*at, Counts::of(&[*condition]))).collect();
     let checks: Vec<CheckDetail> = checks.iter().map(|check| check_detail(history, check)).collect();

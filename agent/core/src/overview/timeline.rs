@@ -15,11 +15,11 @@ const STEPS_MAX: usize = 60;
 
 /// Returns a check's timeline.
 pub(super) fn of_check(history: &History, check: &Check) -> Timeline<Condition> {
-    history.of(check).into_iter().map(|(at, status)| (at, Condition::of_check(check, status))).collect()
+    history.timeline_of(check).into_iter().map(|(at, status)| (at, Condition::of_check(check, status))).collect()
 }
 
 /// Merges several timelines, calling `combine` on their conditions whenever any timeline changes.
-pub(super) fn combined<T: PartialEq>(
+pub(super) fn merge_timelines<T: PartialEq>(
     parts: &[Timeline<Condition>],
     since_ms: UnixMs,
     combine: impl Fn(&[Condition]) -> T,
@@ -71,9 +71,9 @@ mod tests {
     #[test]
     fn timelines_are_combined_at_every_change() {
         let parts = [vec![(10, Passing), (30, Failing), (50, Passing)], vec![(20, Passing), (30, Failing)]];
-        let whole = combined(&parts, 1, Condition::worst);
+        let whole = merge_timelines(&parts, 1, Condition::worst);
         assert_eq!(whole, [(10, Passing), (30, Failing)]);
-        let counted = combined(&parts, 1, Counts::of);
+        let counted = merge_timelines(&parts, 1, Counts::of);
         let both = |one, other| Counts::of(&[one, other]);
         let expected = [
             (10, both(Passing, Unknown)),
@@ -82,7 +82,7 @@ mod tests {
             (50, both(Passing, Failing)),
         ];
         assert_eq!(counted, expected);
-        assert_eq!(combined(&[], 7, Condition::worst), [(7, Unchecked)]);
+        assert_eq!(merge_timelines(&[], 7, Condition::worst), [(7, Unchecked)]);
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub struct Admission {
 
 impl StoredPeering {
     /// Returns the write that stores `now` as the peering's content; `None` if that content is already stored.
-    fn change_to(&self, now: Peer) -> Option<DocumentOp> {
+    fn update_op(&self, now: Peer) -> Option<DocumentOp> {
         let is_news = now != self.content.known;
         let content = Content { known: now, others: self.content.others.clone() };
         is_news.then(|| put(&self.name, &content, self.modify_index))
@@ -69,7 +69,7 @@ impl State {
             secret: known.secret.filter(|_| !has_secret),
             ..known.clone()
         };
-        let change = peer.change_to(now);
+        let change = peer.update_op(now);
         Ok(Admission { name: peer.name, change })
     }
 
@@ -99,7 +99,7 @@ impl State {
     pub fn update_peer_info(&self, name: &str, about: PeerInfo) -> Result<Option<DocumentOp>, AdmissionError> {
         let Some(peer) = self.peer(name) else { return Ok(None) };
         let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(name, about)?;
-        Ok(peer.change_to(Peer { datacenter, trust_domain, ..peer.content.known.clone() }))
+        Ok(peer.update_op(Peer { datacenter, trust_domain, ..peer.content.known.clone() }))
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
         write(state, put(name, &Content::new(known), index));
     }
 
-    fn about(trust_domain: &str) -> PeerInfo {
+    fn peer_info(trust_domain: &str) -> PeerInfo {
         PeerInfo { datacenter: "dc1".to_owned(), trust_domain: trust_domain.to_owned() }
     }
 
@@ -130,7 +130,7 @@ mod tests {
             secret: secret.to_owned(),
             authority: authority.to_owned(),
             server_name: "server.dc1.consul".to_owned(),
-            about: about("east.consul"),
+            about: peer_info("east.consul"),
         }
     }
 
@@ -187,15 +187,15 @@ mod tests {
                 .to_string()
                 .contains("east.consul")
         );
-        assert!(state.update_peer_info("east", about("east.consul")).is_err());
+        assert!(state.update_peer_info("east", peer_info("east.consul")).is_err());
         assert_eq!(
-            state.update_peer_info("west", about("east.consul")).map(|change| change.is_some()),
+            state.update_peer_info("west", peer_info("east.consul")).map(|change| change.is_some()),
             Ok(true),
             "its data centre is news"
         );
-        assert_eq!(state.update_peer_info("unknown", about("")), Ok(None));
+        assert_eq!(state.update_peer_info("unknown", peer_info("")), Ok(None));
         for name in ["east", "west"] {
-            assert!(state.validate_peer_info(name, about("")).is_ok(), "{name} has no mesh");
+            assert!(state.validate_peer_info(name, peer_info("")).is_ok(), "{name} has no mesh");
         }
     }
 }

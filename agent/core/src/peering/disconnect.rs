@@ -3,8 +3,8 @@
 //! The protocol sends the reason as a string, so two fixed strings are part of the protocol. Only this module decodes
 //! them.
 
-const DELETED: &str = "the peering was deleted there";
-const INTRODUCED: &str = "the peers know each other";
+const DELETED_REASON: &str = "the peering was deleted there";
+const INTRODUCED_REASON: &str = "the peers know each other";
 
 /// Why a connection to a peer was closed or could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,8 +30,8 @@ impl Disconnect {
     /// The text that is sent to the peer.
     pub fn to_wire(&self) -> &str {
         match self {
-            Disconnect::Deleted => DELETED,
-            Disconnect::Introduced => INTRODUCED,
+            Disconnect::Deleted => DELETED_REASON,
+            Disconnect::Introduced => INTRODUCED_REASON,
             Disconnect::Other(text) => text,
         }
     }

@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    fn at(seconds: usize) -> Instant {
+    fn instant_at(seconds: usize) -> Instant {
         Instant::from_start(Duration::from_secs(seconds as u64))
     }
 
@@ -152,10 +152,10 @@ mod tests {
     #[test]
     fn a_run_without_a_value_leaves_a_gap() {
         let mut history = History::default();
-        history.record(at(10), [gauge("rtt", 1.5)].into_iter(), 9);
-        history.record(at(20), [].into_iter(), 9);
-        history.record(at(30), [gauge("bytes", 16_777_217.0), gauge("huge", 1e300)].into_iter(), 9);
-        let Measurements { ages_seconds, series } = history.measurements(at(35));
+        history.record(instant_at(10), [gauge("rtt", 1.5)].into_iter(), 9);
+        history.record(instant_at(20), [].into_iter(), 9);
+        history.record(instant_at(30), [gauge("bytes", 16_777_217.0), gauge("huge", 1e300)].into_iter(), 9);
+        let Measurements { ages_seconds, series } = history.measurements(instant_at(35));
         assert_eq!(ages_seconds, [25, 15, 5]);
         assert_eq!((&series[0].values[..], series[0].current), (&[Some(1.5), None, None][..], None));
         assert_eq!((series[1].values[1], series[1].current), (None, Some(16_777_217.0)));
@@ -165,11 +165,11 @@ mod tests {
     #[test]
     fn old_runs_and_series_that_ended_are_dropped() {
         let mut history = History::default();
-        history.record(at(0), [gauge("once", 1.0)].into_iter(), 9);
+        history.record(instant_at(0), [gauge("once", 1.0)].into_iter(), 9);
         for run in 1..=RUNS_MAX {
-            history.record(at(run), [gauge("run", run as f64)].into_iter(), 9);
+            history.record(instant_at(run), [gauge("run", run as f64)].into_iter(), 9);
         }
-        let Measurements { ages_seconds, series } = history.measurements(at(RUNS_MAX));
+        let Measurements { ages_seconds, series } = history.measurements(instant_at(RUNS_MAX));
         assert_eq!((ages_seconds.len(), series.len()), (RUNS_MAX, 1));
         assert_eq!((series[0].values[0], series[0].values.len()), (Some(1.0), RUNS_MAX));
         assert_eq!(history.series[0].values.capacity(), RUNS_MAX);
@@ -180,11 +180,15 @@ mod tests {
         let mut history = History::default();
         for run in 0..3 * RUNS_MAX {
             let labels = [("run".to_owned(), run.to_string())];
-            history.record(at(run), [Sample { labels: &labels, ..gauge("value", 1.0) }].into_iter(), usize::MAX);
+            history.record(
+                instant_at(run),
+                [Sample { labels: &labels, ..gauge("value", 1.0) }].into_iter(),
+                usize::MAX,
+            );
             assert!(history.series() <= SERIES_MAX);
         }
         let mut history = History::default();
-        history.record(at(0), [gauge("a", 1.0), gauge("b", 2.0)].into_iter(), 1);
+        history.record(instant_at(0), [gauge("a", 1.0), gauge("b", 2.0)].into_iter(), 1);
         assert_eq!(history.series(), 1);
     }
 }

@@ -102,7 +102,7 @@ impl Variant {
     /// Creates a signed variant for the compressed `code` that was compiled from `component`.
     pub fn sign(component: &Digest, engine: EngineVersion, target: &str, code: &[u8], key: &SigningKey) -> Variant {
         let digest = Digest::of(code);
-        let signature = key.sign(&statement(component, engine, target, &digest));
+        let signature = key.sign(&signed_digest(component, engine, target, &digest));
         Variant { engine, target: target.to_owned(), digest, size: code.len() as u64, signature }
     }
 
@@ -111,7 +111,7 @@ impl Variant {
     /// # Errors
     /// The signature is invalid, or its key is not in `trusted`.
     pub fn verify(&self, component: &Digest, trusted: &[PublicKey]) -> Result<(), SignatureError> {
-        let statement = statement(component, self.engine, &self.target, &self.digest);
+        let statement = signed_digest(component, self.engine, &self.target, &self.digest);
         signature::check(&statement, Some(&self.signature), trusted)?;
         if trusted.is_empty() { Err(SignatureError::Unknown(self.signature.key)) } else { Ok(()) }
     }
@@ -130,7 +130,7 @@ impl fmt::Display for Variant {
 
 /// Returns the digest that a variant's signature covers. The hashed text is not a loadable plugin file, so the
 /// signature cannot be used for a plugin file.
-fn statement(component: &Digest, engine: EngineVersion, target: &str, code: &Digest) -> Digest {
+fn signed_digest(component: &Digest, engine: EngineVersion, target: &str, code: &Digest) -> Digest {
     Digest::of(format!("lictor plugin variant v1\n{component}\n{engine}\n{code}\n{target}").as_bytes())
 }
 
@@ -206,13 +206,13 @@ impl Manifest {
     /// # Errors
     /// The agent cannot run any variant.
     pub fn select(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<Vec<usize>, VariantError> {
-        let mut selected = vec![self.best(platform, trusted)?];
+        let mut selected = vec![self.best_variant(platform, trusted)?];
         let newer = self.engines().into_iter().filter(|engine| *engine > platform.engine);
-        selected.extend(newer.filter_map(|engine| self.best(&Platform { engine, ..*platform }, trusted).ok()));
+        selected.extend(newer.filter_map(|engine| self.best_variant(&Platform { engine, ..*platform }, trusted).ok()));
         Ok(selected)
     }
 
-    fn best(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<usize, VariantError> {
+    fn best_variant(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<usize, VariantError> {
         let mut matching: Vec<_> = self.variants.iter().enumerate().filter(|(_, one)| one.runs_on(platform)).collect();
         matching.sort_by_key(|(_, variant)| variant.target == PORTABLE);
         let mut error = VariantError::Missing;

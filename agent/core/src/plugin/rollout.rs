@@ -111,7 +111,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
     /// Processes an event. Events about a version that is no longer the candidate are ignored.
     pub fn step(&mut self, input: Input<V>) -> Option<Output<V>> {
         match input {
-            Input::Wanted(version) => self.want(version),
+            Input::Wanted(version) => self.handle_wanted(version),
             Input::Loaded(version) => {
                 self.candidate_is(&version).then_some(())?;
                 match self.must_compare(&version) && self.trials > 0 {
@@ -138,7 +138,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
 
     /// Handles the selection of `version` by the plugin's source. A rejected version is not tested again until another
     /// version has been selected, or the operator retries the rejected version.
-    fn want(&mut self, version: V) -> Option<Output<V>> {
+    fn handle_wanted(&mut self, version: V) -> Option<Output<V>> {
         self.forced.take_if(|forced| *forced != version);
         if self.serving.as_ref() == Some(&version) {
             (self.candidate, self.refused) = (None, None);
@@ -171,7 +171,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
 
 /// Returns the reason to reject a candidate after both versions have run the same check: the candidate failed where the
 /// active version did not, or reported a worse status. An `Err` argument is a run that returned no status.
-pub fn fault(check: &str, serving: Result<Status, String>, candidate: Result<Status, String>) -> Option<String> {
+pub fn check_fault(check: &str, serving: Result<Status, String>, candidate: Result<Status, String>) -> Option<String> {
     match (serving, candidate) {
         (Err(_), _) => None,
         (Ok(_), Err(reason)) => Some(format!("a trial run of check {check:?} failed: {reason}")),
@@ -238,7 +238,7 @@ mod tests {
         rollout
     }
 
-    fn tried(version: u32, fault: Option<&str>) -> Input<u32> {
+    fn tried_input(version: u32, fault: Option<&str>) -> Input<u32> {
         Input::Tried { version, fault: fault.map(str::to_owned) }
     }
 
@@ -252,10 +252,10 @@ mod tests {
         let mut rollout = serving(1, 2);
         assert_eq!(rollout.step(Input::Wanted(2)), Some(Output::Load(2)));
         assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Try(2)));
-        assert_eq!(rollout.step(tried(2, None)), Some(Output::Try(2)));
+        assert_eq!(rollout.step(tried_input(2, None)), Some(Output::Try(2)));
         assert_eq!(rollout.serving(), Some(&1), "still the old one");
         assert_eq!(rollout.candidate(), Some((&2, 1)));
-        assert_eq!(rollout.step(tried(2, None)), Some(Output::Serve(2)));
+        assert_eq!(rollout.step(tried_input(2, None)), Some(Output::Serve(2)));
         assert_eq!((rollout.serving(), rollout.candidate()), (Some(&2), None));
     }
 
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn a_failing_version_is_rejected_once_and_the_old_one_stays_active() {
-        for failure in [Input::Refused { version: 2, reason: "torn".to_owned() }, tried(2, Some("torn"))] {
+        for failure in [Input::Refused { version: 2, reason: "torn".to_owned() }, tried_input(2, Some("torn"))] {
             let mut rollout = serving(1, 2);
             rollout.step(Input::Wanted(2));
             assert_eq!(rollout.step(failure), Some(Output::Refuse { version: 2, reason: "torn".to_owned() }));
@@ -298,7 +298,7 @@ mod tests {
         rollout.step(Input::Wanted(2));
         assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));
         assert_eq!(rollout.step(Input::Loaded(2)), None);
-        assert_eq!(rollout.step(tried(2, Some("late"))), None);
+        assert_eq!(rollout.step(tried_input(2, Some("late"))), None);
         assert_eq!(rollout.step(Input::Loaded(3)), Some(Output::Try(3)));
     }
 
@@ -324,7 +324,11 @@ mod tests {
             (failed(), failed(), false),
             (failed(), Ok(Critical), false),
         ] {
-            assert_eq!(fault("web", serving.clone(), candidate.clone()).is_some(), faulty, "{serving:?} {candidate:?}");
+            assert_eq!(
+                check_fault("web", serving.clone(), candidate.clone()).is_some(),
+                faulty,
+                "{serving:?} {candidate:?}"
+            );
         }
     }
 }

@@ -68,7 +68,7 @@ impl Artifact {
 
     /// Whether the file may run on `platform`. For a precompiled file that is not part of a release, only the engine
     /// can confirm compatibility.
-    pub fn suits(&self, platform: &Platform) -> bool {
+    pub fn runs_on_platform(&self, platform: &Platform) -> bool {
         match &self.provenance {
             Provenance::Variant(variant) => variant.runs_on(platform),
             _ => self.is_precompiled || platform.compiles,

@@ -165,7 +165,7 @@ impl Query {
         };
         let all = Query::all(state);
         let longest = all.iter().filter(begins).max_by_key(|query| query.name.len());
-        Ok(longest.map(|template| template::rendered(template, asked)))
+        Ok(longest.map(|template| template::render_template(template, asked)))
     }
 
     /// Whether the query is a template.
@@ -285,14 +285,14 @@ mod tests {
         assert_eq!(trial.apply(Command::Documents(vec![op])), Reply::Bool(true));
     }
 
-    fn web(trial: &mut StateHarness, id: &str, tags: &[&str], status: Status) {
+    fn register_web_instance(trial: &mut StateHarness, id: &str, tags: &[&str], status: Status) {
         let tags = tags.iter().map(|tag| (*tag).to_owned()).collect();
         let web = Service { tags, ..service(id, "web") };
         let check = Check { name: "c".to_owned(), ..check(&format!("c-{id}"), id, status) };
         trial.add(registration(node("n1"), Some(web), vec![check]));
     }
 
-    fn found(trial: &StateHarness, asked: &str) -> Option<Vec<String>> {
+    fn find_instance_ids(trial: &StateHarness, asked: &str) -> Option<Vec<String>> {
         let query = Query::find(&trial.state, asked).expect("it is no template")?;
         Some(query.instances(&trial.state).iter().map(|one| one.service.id.clone()).collect())
     }
@@ -302,7 +302,7 @@ mod tests {
         let mut trial = StateHarness::new();
         for (id, tags, status) in [("w1", &["a", "b"][..], Passing), ("w2", &["b"], Warning), ("w3", &["b"], Critical)]
         {
-            web(&mut trial, id, tags, status);
+            register_web_instance(&mut trial, id, tags, status);
         }
         let proxy = Service {
             kind: "connect-proxy".to_owned(),
@@ -320,26 +320,26 @@ mod tests {
         ] {
             put(&mut trial, &query(json!({"ID": "q", "Name": "Q1", "Service": wanted})));
             assert_eq!(
-                found(&trial, "q1").as_deref(),
+                find_instance_ids(&trial, "q1").as_deref(),
                 Some(&expected.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>()[..])
             );
         }
-        assert_eq!(found(&trial, "q2"), None);
+        assert_eq!(find_instance_ids(&trial, "q2"), None);
     }
 
     #[test]
     fn a_template_matches_names_by_prefix() {
         let mut trial = StateHarness::new();
-        web(&mut trial, "w1", &["a"], Passing);
+        register_web_instance(&mut trial, "w1", &["a"], Passing);
         let template = |regexp: &str| json!({"Type": "name_prefix_match", "Regexp": regexp});
         let geo = json!({"ID": "g", "Name": "geo-", "Template": template("^geo-(.*?)-([^-]+?)$"),
             "Service": {"Service": "${match(1)}", "Tags": ["${match(2)}"]}});
         put(&mut trial, &query(geo));
         put(&mut trial, &query(json!({"ID": "all", "Template": template(""), "Service": {"Service": "${name.full}"}})));
-        assert_eq!(found(&trial, "GEO-web-a"), Some(Vec::new()), "the pattern minds the case");
-        assert_eq!(found(&trial, "geo-web-a"), Some(vec!["w1".to_owned()]));
-        assert_eq!(found(&trial, "geo-web-b"), Some(Vec::new()));
-        assert_eq!(found(&trial, "web"), Some(vec!["w1".to_owned()]));
+        assert_eq!(find_instance_ids(&trial, "GEO-web-a"), Some(Vec::new()), "the pattern minds the case");
+        assert_eq!(find_instance_ids(&trial, "geo-web-a"), Some(vec!["w1".to_owned()]));
+        assert_eq!(find_instance_ids(&trial, "geo-web-b"), Some(Vec::new()));
+        assert_eq!(find_instance_ids(&trial, "web"), Some(vec!["w1".to_owned()]));
         assert!(Query::find(&trial.state, "g").is_err(), "an id has no parts");
     }
 

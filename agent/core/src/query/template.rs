@@ -63,7 +63,7 @@ pub(super) fn check(query: &Query) -> Result<(), String> {
 }
 
 /// Renders a template for the requested name.
-pub(super) fn rendered(query: &Query, asked: &str) -> Query {
+pub(super) fn render_template(query: &Query, asked: &str) -> Query {
     let found = pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
     let mut query = query.clone();
     for (_, text) in interpolated_fields(&mut query.service) {

@@ -186,7 +186,7 @@ mod tests {
         Rule { datacenter, source, destination: Some("copy/".to_owned()), exclude: vec!["app/own/".to_owned()] }
     }
 
-    fn news(reset: bool, deleted: &[&str], changed: &[(&str, &str)]) -> KeyChanges {
+    fn key_changes(reset: bool, deleted: &[&str], changed: &[(&str, &str)]) -> KeyChanges {
         let entry = |(key, value): &(&str, &str)| json!({"Key": key, "Flags": 7, "Value": STANDARD.encode(value)});
         let changed: Vec<_> = changed.iter().map(entry).collect();
         let news = json!({"Reset": reset, "Deleted": deleted, "Changed": changed});
@@ -217,23 +217,24 @@ mod tests {
             all.sort();
             all
         };
-        assert_eq!(replicate_keys(&mut trial, news(true, &[], &all)), (1, with(&["copy/a=1", "copy/b="])));
-        assert_eq!(replicate_keys(&mut trial, news(true, &[], &all)).0, 0, "nothing is written twice");
-        let changed = news(false, &["app/b", "app/own/x", "app/never"], &[("app/a", "2")]);
+        assert_eq!(replicate_keys(&mut trial, key_changes(true, &[], &all)), (1, with(&["copy/a=1", "copy/b="])));
+        assert_eq!(replicate_keys(&mut trial, key_changes(true, &[], &all)).0, 0, "nothing is written twice");
+        let changed = key_changes(false, &["app/b", "app/own/x", "app/never"], &[("app/a", "2")]);
         assert_eq!(replicate_keys(&mut trial, changed), (1, with(&["copy/a=2"])));
-        let unseen = KeyChanges { is_partial: true, ..news(true, &[], &[]) };
+        let unseen = KeyChanges { is_partial: true, ..key_changes(true, &[], &[]) };
         assert_eq!(replicate_keys(&mut trial, unseen).0, 0, "who may see nothing removes nothing");
-        assert_eq!(replicate_keys(&mut trial, news(true, &[], &[])), (1, with(&[])));
+        assert_eq!(replicate_keys(&mut trial, key_changes(true, &[], &[])), (1, with(&[])));
     }
 
     #[test]
     fn many_keys_take_several_transactions() {
         let names: Vec<String> = (0..=OPS_MAX).map(|number| format!("app/{number}")).collect();
         let many: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "x")).collect();
-        assert_eq!(replicate_keys(&mut StateHarness::new(), news(false, &[], &many)).0, 2);
+        assert_eq!(replicate_keys(&mut StateHarness::new(), key_changes(false, &[], &many)).0, 2);
         let large = "x".repeat(VALUE_BYTES_MAX);
         assert_eq!(
-            replicate_keys(&mut StateHarness::new(), news(false, &[], &[("app/a", &large), ("app/b", &large)])).0,
+            replicate_keys(&mut StateHarness::new(), key_changes(false, &[], &[("app/a", &large), ("app/b", &large)]))
+                .0,
             2
         );
     }

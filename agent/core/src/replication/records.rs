@@ -15,10 +15,10 @@ use crate::state::{Command, QueryResult, State};
 
 /// The replicated ACL collections. Roles refer to policies, and tokens refer to both. Until a referenced record
 /// arrives, a role or token grants fewer permissions.
-pub const ACCESS: &[Collection] = &[Collection::AclPolicy, Collection::AclRole, Collection::AclToken];
+pub const ACL_COLLECTIONS: &[Collection] = &[Collection::AclPolicy, Collection::AclRole, Collection::AclToken];
 
 /// The replicated mesh collections: config entries, including intentions.
-pub const ENTRIES: &[Collection] = &[Collection::ConfigEntry];
+pub const CONFIG_ENTRY_COLLECTIONS: &[Collection] = &[Collection::ConfigEntry];
 
 /// The field that holds a replica's source datacenter.
 pub(crate) const SOURCE: &str = "SourceDatacenter";
@@ -112,7 +112,7 @@ pub fn plan(
         gone.into_iter().map(|(collection, id)| DocumentOp::Delete { collection, id, cas: None }).collect();
     ops.extend(written);
     // A datacenter with replicated tokens needs no bootstrap token and must not issue one, so mark it as bootstrapped.
-    if collections == ACCESS && !ops.is_empty() && !is_bootstrapped(state) {
+    if collections == ACL_COLLECTIONS && !ops.is_empty() && !is_bootstrapped(state) {
         let marker = Document::new(Collection::Setting, BOOTSTRAP_ID, "{}".into());
         ops.push(DocumentOp::Put { document: Box::new(marker), cas: None });
     }
@@ -167,11 +167,11 @@ mod tests {
     }
 
     /// Replicates the changes since an index. Returns the next index and the records with name conflicts.
-    fn copy(primary: &StateHarness, other: &mut StateHarness, since: Index) -> (Index, Vec<String>) {
-        copy_of(ACCESS, primary, other, since)
+    fn replicate_acls(primary: &StateHarness, other: &mut StateHarness, since: Index) -> (Index, Vec<String>) {
+        replicate_collections(ACL_COLLECTIONS, primary, other, since)
     }
 
-    fn copy_of(
+    fn replicate_collections(
         what: &[Collection],
         primary: &StateHarness,
         other: &mut StateHarness,
@@ -199,12 +199,12 @@ mod tests {
         put(&mut primary, Collection::AclToken, "t2", "local", json!({"Local": true}));
         put(&mut other, Collection::AclPolicy, "own", "mine", json!({}));
 
-        let (index, in_the_way) = copy(&primary, &mut other, 0);
+        let (index, in_the_way) = replicate_acls(&primary, &mut other, 0);
 
         assert_eq!((names(&other, Collection::AclToken), in_the_way), (vec!["secret".to_owned()], vec![]));
         assert!(is_bootstrapped(&other.state), "nobody else gets a first token");
         let before = other.state.index;
-        copy(&primary, &mut other, 0);
+        replicate_acls(&primary, &mut other, 0);
         assert_eq!(other.state.index, before, "nothing is written twice");
 
         // Two policies swap names, and the token is deleted.
@@ -212,7 +212,7 @@ mod tests {
         put(&mut primary, Collection::AclPolicy, "p2", "read", json!({}));
         put(&mut primary, Collection::AclPolicy, "p1", "write", json!({}));
         delete(&mut primary, Collection::AclToken, "t1");
-        copy(&primary, &mut other, index);
+        replicate_acls(&primary, &mut other, index);
         assert_eq!(names(&other, Collection::AclPolicy), ["mine", "write", "read"]);
         assert_eq!(names(&other, Collection::AclToken), Vec::<String>::new());
     }
@@ -225,7 +225,7 @@ mod tests {
         put(&mut other, Collection::AclPolicy, "p9", "read", json!({"Rules": "ours"}));
         put(&mut other, Collection::AclRole, "r1", "other", json!({}));
 
-        assert_eq!(copy(&primary, &mut other, 0).1, ["policy read"]);
+        assert_eq!(replicate_acls(&primary, &mut other, 0).1, ["policy read"]);
 
         let ours = Record::named(&other.state, Collection::AclPolicy, "read").expect("it is there");
         assert_eq!((ours.text("Rules"), source(&ours)), ("ours", None));
@@ -245,15 +245,15 @@ mod tests {
         write(&mut primary, "web", "http");
         write(&mut primary, "db", "tcp");
         write(&mut other, "db", "grpc");
-        let (index, in_the_way) = copy_of(ENTRIES, &primary, &mut other, 0);
+        let (index, in_the_way) = replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, 0);
         assert_eq!((protocols(&other), in_the_way), (vec!["db grpc ".to_owned(), "web http dc1".to_owned()], vec![]));
         assert!(!is_bootstrapped(&other.state), "that is about tokens");
 
         write(&mut primary, "web", "http2");
-        let (index, _) = copy_of(ENTRIES, &primary, &mut other, index);
+        let (index, _) = replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, index);
         assert_eq!(protocols(&other), ["db grpc ", "web http2 dc1"]);
         primary.apply(Command::Documents(vec![Entry::new("service-defaults", "web").delete(None)]));
-        copy_of(ENTRIES, &primary, &mut other, index);
+        replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, index);
         assert_eq!(protocols(&other), ["db grpc "]);
     }
 }

@@ -4,32 +4,32 @@ use agent_compat::go::{escape_query, unescape_path};
 use serde_json::Value;
 
 /// Escapes a value for the user information or the query of a URL, or for a form body.
-pub(super) fn in_query(value: &str) -> String {
+pub(super) fn escape_for_query(value: &str) -> String {
     escape_query(value).replace('+', "%20")
 }
 
 /// Escapes a value for the path of a URL. Slashes are kept, so the value may span several segments.
-pub(super) fn in_path(value: &str) -> String {
-    in_query(value).replace("%2F", "/")
+pub(super) fn escape_for_path(value: &str) -> String {
+    escape_for_query(value).replace("%2F", "/")
 }
 
 /// Escapes a value for a JSON string, without the quotation marks.
-pub(super) fn in_json(value: &str) -> String {
+pub(super) fn escape_for_json(value: &str) -> String {
     let quoted = Value::from(value).to_string();
     quoted[1..quoted.len() - 1].to_owned()
 }
 
 /// Returns the value itself, and the value as the common libraries for URLs, JSON and HTML escape it.
 pub(super) fn escaped_forms(value: &str) -> [String; 13] {
-    let json = in_json(value);
+    let json = escape_for_json(value);
     let ascii = with_unicode_escapes(&json, |one| !one.is_ascii());
     let html = value.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let with_quotes = |double: &str, single: &str| html.replace('"', double).replace('\'', single);
     [
         value.to_owned(),
         escape_query(value),
-        in_query(value),
-        in_path(value),
+        escape_for_query(value),
+        escape_for_path(value),
         unescape_path(value).unwrap_or_default(),
         with_unicode_escapes(&json, |one| "<>&".contains(one)),
         ascii.replace('/', "\\/"),

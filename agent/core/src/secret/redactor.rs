@@ -17,7 +17,7 @@ use crate::health::spec::CheckKind;
 
 /// The minimum length of a value that is hidden wherever it occurs. A shorter value can occur in ordinary text, so it
 /// is hidden only together with its name.
-const BYTES_MIN: usize = 4;
+const SECRET_BYTES_MIN: usize = 4;
 
 /// The maximum number of strings that one redactor searches for.
 const REPLACEMENTS_MAX: usize = 512;
@@ -115,17 +115,17 @@ impl Redactor {
 
     /// Hides partial secrets in text that was truncated to `bytes_max`. Truncation may leave part of a secret at either
     /// end of the text.
-    pub fn without_fragments(&self, mut text: String, bytes_max: usize) -> String {
-        if text.len() + BYTES_MIN < bytes_max {
+    pub fn hide_truncated_secrets(&self, mut text: String, bytes_max: usize) -> String {
+        if text.len() + SECRET_BYTES_MIN < bytes_max {
             return text;
         }
         for (Secret(secret), _) in &self.replacements {
             let cuts = || secret.char_indices().skip(1).take(bytes_max).map(|(at, _)| secret.split_at(at));
-            if let Some((_, end)) = cuts().find(|(_, end)| end.len() >= BYTES_MIN && text.starts_with(end)) {
+            if let Some((_, end)) = cuts().find(|(_, end)| end.len() >= SECRET_BYTES_MIN && text.starts_with(end)) {
                 text.replace_range(..end.len(), HIDDEN);
             }
             if let Some((start, _)) =
-                cuts().filter(|(start, _)| start.len() >= BYTES_MIN && text.ends_with(start)).last()
+                cuts().filter(|(start, _)| start.len() >= SECRET_BYTES_MIN && text.ends_with(start)).last()
             {
                 text.replace_range(text.len() - start.len().., HIDDEN);
             }
@@ -135,7 +135,7 @@ impl Redactor {
 
     /// Adds a secret with its replacement `shown`, both literally and as the secret is escaped in a URL, in JSON and in
     /// HTML.
-    fn replace(&mut self, secret: &str, shown: &str) {
+    fn add_replacement(&mut self, secret: &str, shown: &str) {
         if self.replacements.len() >= REPLACEMENTS_MAX {
             return;
         }
@@ -149,23 +149,23 @@ impl Redactor {
 
     /// Adds a value that is known to be secret.
     pub fn add(&mut self, value: &str) {
-        if value.len() >= BYTES_MIN {
-            self.replace(value, HIDDEN);
+        if value.len() >= SECRET_BYTES_MIN {
+            self.add_replacement(value, HIDDEN);
         }
     }
 
     /// Adds the value of a `secret` block, regardless of its length. The value may be a whole URL or header.
     pub fn add_value(&mut self, Secret(value): &Secret) {
-        self.replace(value, HIDDEN);
+        self.add_replacement(value, HIDDEN);
         self.add(&STANDARD.encode(value));
-        self.add_named("secret", value);
+        self.add_named_value("secret", value);
     }
 
     /// Adds the user information of a URL, and the query parameters that may be keys.
     pub fn add_url(&mut self, url: &str) {
         let url = Url::parse(url);
         if let Some(user) = url.user.filter(|user| !user.is_empty()) {
-            self.replace(&format!("{user}@"), &format!("{HIDDEN}@"));
+            self.add_replacement(&format!("{user}@"), &format!("{HIDDEN}@"));
             // A user name without a password is a token.
             let password = user.split_once(':').map_or(user, |(_, password)| password);
             password.split(['/', '?', '#']).chain([password]).for_each(|part| self.add(part));
@@ -185,7 +185,7 @@ impl Redactor {
             let is_secret = is_credential_name(name) || looks_generated(value);
             let is_word = value.bytes().all(|byte| byte.is_ascii_lowercase() || b"_-,".contains(&byte));
             if !name.is_empty() && (is_secret || value.len() >= 8 && !is_word) {
-                self.replace(&format!("{name}={value}"), &format!("{name}={HIDDEN}"));
+                self.add_replacement(&format!("{name}={value}"), &format!("{name}={HIDDEN}"));
             }
             // `auth=true` and `key=default` are too common to hide their values everywhere.
             let is_common = is_word && ["auth", "key"].contains(&name) && !looks_generated(value);
@@ -196,7 +196,7 @@ impl Redactor {
     }
 
     /// Adds the value of a header or an environment variable, if it may be a credential.
-    pub fn add_named(&mut self, name: &str, value: &str) {
+    pub fn add_named_value(&mut self, name: &str, value: &str) {
         if value.contains("://") {
             self.add_whole_url(value);
         } else if is_credential_name(name) {
@@ -221,7 +221,9 @@ impl Redactor {
         match value {
             Value::String(text) if name == "body" => self.add_document(text),
             // In a config, a field named `key` usually identifies a record and is not a credential.
-            Value::String(text) if is_header || name != "key" && is_credential_name(name) => self.add_named(name, text),
+            Value::String(text) if is_header || name != "key" && is_credential_name(name) => {
+                self.add_named_value(name, text)
+            }
             Value::String(text) if text.contains("://") || has_credentials(text) => {
                 self.add_url(text);
                 let pairs = text.split([' ', ';']).filter_map(|pair| pair.split_once('='));
@@ -242,7 +244,9 @@ impl Redactor {
         match kind {
             CheckKind::Http { url, header, body, .. } => {
                 self.add_url(url);
-                header.iter().for_each(|(name, values)| values.iter().for_each(|value| self.add_named(name, value)));
+                header
+                    .iter()
+                    .for_each(|(name, values)| values.iter().for_each(|value| self.add_named_value(name, value)));
                 self.add_document(body);
             }
             CheckKind::Plugin { config, .. } => self.add_document(config),
@@ -316,8 +320,8 @@ mod tests {
     fn a_truncated_secret_is_hidden() {
         let mut redactor = Redactor::default();
         redactor.add("hunter22hunter");
-        assert_eq!(redactor.without_fragments("r22hunter, hunter2".into(), 18), "<hidden>, <hidden>");
-        assert_eq!(redactor.without_fragments("hunt".into(), 4096), "hunt");
+        assert_eq!(redactor.hide_truncated_secrets("r22hunter, hunter2".into(), 18), "<hidden>, <hidden>");
+        assert_eq!(redactor.hide_truncated_secrets("hunt".into(), 4096), "hunt");
     }
 
     #[test]

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::Secret;
-use super::escapes::{in_json, in_path, in_query};
+use super::escapes::{escape_for_json, escape_for_path, escape_for_query};
 use crate::health::spec::CheckKind;
 
-const START: &str = "${secret:";
+const REFERENCE_PREFIX: &str = "${secret:";
 
 /// The maximum number of references in one check, which bounds the check's size once the references are resolved.
 pub const REFERENCES_MAX: usize = 32;
@@ -32,7 +32,7 @@ pub enum Part<'a> {
 pub fn parts(mut text: &str) -> Vec<Part<'_>> {
     let mut parts = Vec::new();
     while let Some((before, (name, after))) =
-        text.split_once(START).and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
+        text.split_once(REFERENCE_PREFIX).and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
     {
         parts.extend([Part::Text(before), Part::Reference(name)]);
         text = after;
@@ -42,8 +42,8 @@ pub fn parts(mut text: &str) -> Vec<Part<'_>> {
 }
 
 /// Formats a reference to the secret `name`.
-pub fn to(name: &str) -> String {
-    format!("{START}{name}}}")
+pub fn format_reference(name: &str) -> String {
+    format!("{REFERENCE_PREFIX}{name}}}")
 }
 
 /// The names of the secrets that a check refers to, once for each reference.
@@ -94,9 +94,9 @@ fn resolve_body(body: &str, is_form: bool, values: &Values) -> String {
     let is_json = serde_json::from_str::<Value>(body).is_ok();
     substitute(body, values, |value, before, _| {
         if is_json {
-            in_json(value)
+            escape_for_json(value)
         } else if is_form && before.ends_with('=') {
-            in_query(value)
+            escape_for_query(value)
         } else {
             value.to_owned()
         }
@@ -110,8 +110,8 @@ fn resolve_text(text: &str, values: &Values) -> String {
     substitute(text, values, |value, before, after| {
         let is_user = after.split('/').next().is_some_and(|authority| authority.contains('@'));
         match before.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) {
-            Some((_, rest)) if is_user || rest.contains('?') => in_query(value),
-            Some((_, rest)) if rest.contains('/') => in_path(value),
+            Some((_, rest)) if is_user || rest.contains('?') => escape_for_query(value),
+            Some((_, rest)) if rest.contains('/') => escape_for_path(value),
             _ => value.to_owned(),
         }
     })
@@ -128,7 +128,7 @@ fn substitute(text: &str, values: &Values, encode: impl Fn(&str, &str, &str) -> 
                 rest = &rest[plain.len()..];
             }
             Part::Reference(name) => {
-                let (before, reference) = (&text[..text.len() - rest.len()], to(name));
+                let (before, reference) = (&text[..text.len() - rest.len()], format_reference(name));
                 rest = &rest[reference.len()..];
                 resolved.push_str(&values.get(name).map_or(reference, |value| encode(&value.0, before, rest)));
             }

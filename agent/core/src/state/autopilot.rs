@@ -93,7 +93,7 @@ mod tests {
     }
 
     /// Returns the record's minimum quorum, create index and modify index.
-    fn stored(trial: &StateHarness) -> Option<(u64, Index, Index)> {
+    fn stored_config(trial: &StateHarness) -> Option<(u64, Index, Index)> {
         trial.state.autopilot.as_ref().map(|config| (config.min_quorum, config.create_index, config.modify_index))
     }
 
@@ -101,9 +101,9 @@ mod tests {
     fn an_update_keeps_the_create_index() {
         let mut trial = StateHarness::new();
         assert_eq!(put(&mut trial, 1, None), Reply::Done);
-        assert_eq!(stored(&trial), Some((1, 10, 10)));
+        assert_eq!(stored_config(&trial), Some((1, 10, 10)));
         assert_eq!(put(&mut trial, 1, None), Reply::Done);
-        assert_eq!(stored(&trial), Some((1, 10, 11)));
+        assert_eq!(stored_config(&trial), Some((1, 10, 11)));
     }
 
     #[test]
@@ -112,9 +112,9 @@ mod tests {
         assert_eq!(put(&mut trial, 1, Some(9)), Reply::Bool(false));
         assert_eq!(put(&mut trial, 2, Some(0)), Reply::Bool(true));
         assert_eq!(put(&mut trial, 3, Some(0)), Reply::Bool(false));
-        assert_eq!(stored(&trial), Some((2, 11, 11)));
+        assert_eq!(stored_config(&trial), Some((2, 11, 11)));
         assert_eq!(put(&mut trial, 4, Some(11)), Reply::Bool(true));
-        assert_eq!(stored(&trial), Some((4, 11, 13)));
+        assert_eq!(stored_config(&trial), Some((4, 11, 13)));
     }
 
     #[test]

@@ -61,7 +61,8 @@ impl Write<'_> {
     fn prune_prefix(&mut self, prefix: &str) -> Result<(), Refusal> {
         let is_extra =
             |key: &String| self.state.document(Collection::Applied, &item_id(ItemKind::Key, key)).value.is_none();
-        let extra: Vec<String> = self.state.kv.under(prefix).map(|entry| entry.key.clone()).filter(is_extra).collect();
+        let extra: Vec<String> =
+            self.state.kv.entries_with_prefix(prefix).map(|entry| entry.key.clone()).filter(is_extra).collect();
         extra.into_iter().try_for_each(|key| self.kv(&KvOp::Delete { key }).map(drop))
     }
 

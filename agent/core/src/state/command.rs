@@ -12,7 +12,7 @@ use super::bundle::BundleOp;
 pub use super::catalog::Register;
 pub use super::document::DocumentOp;
 pub use super::kv::{KvOp, KvWrite};
-use super::restore::Rules;
+use super::restore::RestoreRules;
 use super::tables::{
     AutopilotConfig, CheckId, Index, NodeName, PluginVersion, RestoreChunk, ServiceId, Session, SessionId, UnixMs,
 };
@@ -165,8 +165,8 @@ impl Command {
                 Reply::Done
             }
             Command::Documents(ops) => write.documents(ops),
-            Command::Restore(piece) => write.restore(piece, Rules::Original).into(),
-            Command::Recover(piece) => write.restore(piece, Rules::Recovery).into(),
+            Command::Restore(piece) => write.restore(piece, RestoreRules::Original).into(),
+            Command::Recover(piece) => write.restore(piece, RestoreRules::Recovery).into(),
             Command::ApplyBundle(ops) => write.apply_bundle(ops),
         }
     }

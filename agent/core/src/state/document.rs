@@ -306,7 +306,7 @@ impl Documents {
     }
 
     /// Returns the expiring documents, soonest first.
-    pub fn expiring(&self) -> impl Iterator<Item = &Arc<Document>> {
+    pub fn expiring_documents(&self) -> impl Iterator<Item = &Arc<Document>> {
         self.expiries.keys().filter_map(|(_, key)| self.records.get(key))
     }
 
@@ -319,7 +319,7 @@ impl Documents {
     }
 
     /// Returns the snapshot records for all documents.
-    pub(super) fn stored(&self) -> impl Iterator<Item = Record> {
+    pub(super) fn snapshot_records(&self) -> impl Iterator<Item = Record> {
         let indexes = self.indexes.iter().map(|(collection, at)| Record::DocumentIndexes(*collection, *at));
         self.records.values().cloned().map(Record::Document).chain(indexes)
     }

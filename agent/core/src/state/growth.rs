@@ -48,7 +48,7 @@ impl Command {
     }
 }
 
-fn data_unless(exists: bool) -> Growth {
+fn growth_of_put(exists: bool) -> Growth {
     if exists { Growth::Steady } else { Growth::Data }
 }
 
@@ -77,7 +77,7 @@ fn of_kv(op: &KvOp, state: &State) -> Growth {
     match op {
         KvOp::Delete { .. } | KvOp::DeleteCas { .. } | KvOp::DeleteTree { .. } => Growth::Shrinks,
         KvOp::Set(write) | KvOp::Cas { write, .. } | KvOp::Lock { write, .. } | KvOp::Unlock { write, .. } => {
-            data_unless(state.kv.get(&write.key).is_some_and(|entry| write.value.len() <= entry.value.len()))
+            growth_of_put(state.kv.get(&write.key).is_some_and(|entry| write.value.len() <= entry.value.len()))
         }
     }
 }
@@ -85,7 +85,7 @@ fn of_kv(op: &KvOp, state: &State) -> Growth {
 fn of_txn(op: &TxnOp, state: &State) -> Growth {
     let of_verb = |verb: &CatalogVerb, exists: bool| match verb {
         CatalogVerb::Get | CatalogVerb::Delete | CatalogVerb::DeleteCas => Growth::Shrinks,
-        CatalogVerb::Set | CatalogVerb::Cas => data_unless(exists),
+        CatalogVerb::Set | CatalogVerb::Cas => growth_of_put(exists),
     };
     match op {
         TxnOp::Kv(op) => of_kv(op, state),
@@ -127,7 +127,7 @@ mod tests {
     use crate::state::tables::Node;
     use crate::state::{Proposal, apply};
 
-    fn after(command: Command) -> State {
+    fn state_after(command: Command) -> State {
         let mut state = State::default();
         apply(&mut state, 1, &Proposal { id: 1, now_ms: 0, command });
         state
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_key_grows_the_state_if_it_is_new_or_longer() {
-        let state = after(Command::Kv(set("a", 10)));
+        let state = state_after(Command::Kv(set("a", 10)));
         let delete = KvOp::DeleteTree { prefix: String::new() };
         for (op, growth) in [
             (set("a", 10), Growth::Steady),
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_check_result_does_not_grow_the_state() {
-        let state = after(register("web-1", "alive"));
+        let state = state_after(register("web-1", "alive"));
         assert_eq!(register("web-1", "alive").growth(&state), Growth::Steady);
         assert_eq!(register("web-1", "other").growth(&state), Growth::Control);
         assert_eq!(register("web-2", "alive").growth(&state), Growth::Data);

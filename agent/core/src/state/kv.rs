@@ -29,7 +29,7 @@ pub const VALUE_BYTES_MAX: usize = 512 * 1024;
 
 /// The maximum number of tombstones that one [`super::Command::TombstoneReap`] removes. The next such command removes
 /// the remainder, up to the same limit.
-const REAPED_MAX: usize = 100_000;
+const TOMBSTONES_PER_REAP_MAX: usize = 100_000;
 
 /// The maximum lock delay, in milliseconds, from Consul's session documentation. Longer delays are capped.
 const LOCK_DELAY_MS_MAX: u64 = 60_000;
@@ -58,7 +58,10 @@ impl State {
 
     /// Lists the entries under `prefix`, in key order. Topic: `KvPrefix`.
     pub fn kv_list(&self, prefix: &str) -> QueryResult<Vec<Arc<KvEntry>>> {
-        QueryResult { index: self.kv_prefix_index(prefix), value: self.kv.under(prefix).cloned().collect() }
+        QueryResult {
+            index: self.kv_prefix_index(prefix),
+            value: self.kv.entries_with_prefix(prefix).cloned().collect(),
+        }
     }
 
     /// Returns the entries written and the keys deleted under `prefix` since an index. Returns `None` if the index is
@@ -67,7 +70,7 @@ impl State {
         if since < self.indexes.tombstones_reaped.max(1) || since > self.index {
             return None;
         }
-        let changed = self.kv.under(prefix).filter(|entry| entry.modify_index > since).cloned().collect();
+        let changed = self.kv.entries_with_prefix(prefix).filter(|entry| entry.modify_index > since).cloned().collect();
         let below = self.tombstones.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
         let gone = below.filter(|(key, at)| **at > since && self.kv.get(key).is_none());
         Some((changed, gone.map(|(key, _)| key.clone()).collect()))
@@ -89,8 +92,8 @@ impl State {
             return self.indexes.kv.max(1);
         }
         let scan = || {
-            let deleted = under(&self.tombstones, prefix).map(|(_, index)| *index);
-            self.kv.under(prefix).map(|entry| entry.modify_index).chain(deleted).max().unwrap_or(0)
+            let deleted = entries_with_prefix(&self.tombstones, prefix).map(|(_, index)| *index);
+            self.kv.entries_with_prefix(prefix).map(|entry| entry.modify_index).chain(deleted).max().unwrap_or(0)
         };
         self.directory_index(prefix).unwrap_or_else(scan).max(self.indexes.tombstones_reaped).max(1)
     }
@@ -108,7 +111,10 @@ impl State {
 }
 
 /// The entries of `table` whose key starts with `prefix`, in order.
-fn under<'a, V: Clone>(table: &'a OrdMap<String, V>, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a V)> {
+fn entries_with_prefix<'a, V: Clone>(
+    table: &'a OrdMap<String, V>,
+    prefix: &'a str,
+) -> impl Iterator<Item = (&'a String, &'a V)> {
     let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
     table.range::<_, str>(range).take_while(move |(key, _)| key.starts_with(prefix))
 }
@@ -257,7 +263,7 @@ impl Write<'_> {
     }
 
     fn kv_delete_tree(&mut self, prefix: &str) {
-        let keys: Vec<String> = self.state.kv.under(prefix).map(|entry| entry.key.clone()).collect();
+        let keys: Vec<String> = self.state.kv.entries_with_prefix(prefix).map(|entry| entry.key.clone()).collect();
         if keys.is_empty() {
             return;
         }
@@ -307,7 +313,8 @@ impl Write<'_> {
     /// Removes tombstones up to an index, and expired lock delays.
     pub fn reap(&mut self, up_to: Index) {
         let old = self.state.tombstones.iter().filter(|(_, at)| **at <= up_to);
-        let dead: Vec<(String, Index)> = old.take(REAPED_MAX).map(|(key, at)| (key.clone(), *at)).collect();
+        let dead: Vec<(String, Index)> =
+            old.take(TOMBSTONES_PER_REAP_MAX).map(|(key, at)| (key.clone(), *at)).collect();
         for (key, at) in dead {
             self.state.tombstones.remove(&key);
             self.state.indexes.tombstones_reaped = self.state.indexes.tombstones_reaped.max(at);
@@ -315,7 +322,7 @@ impl Write<'_> {
         self.state.reap_directories();
         let now_ms = self.now_ms;
         let over = self.state.lock_delays.iter().filter(|(_, until_ms)| !is_lock_delay_active(**until_ms, now_ms));
-        let over: Vec<String> = over.take(REAPED_MAX).map(|(key, _)| key.clone()).collect();
+        let over: Vec<String> = over.take(TOMBSTONES_PER_REAP_MAX).map(|(key, _)| key.clone()).collect();
         for key in over {
             self.state.lock_delays.remove(&key);
         }

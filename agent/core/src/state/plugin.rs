@@ -157,21 +157,21 @@ impl State {
         let wanted = self.kv_get_ref(&key(name)).index;
         let plugin = self.plugins.get(name);
         let index = plugin.map_or(self.plugin_indexes.extinction, |plugin| plugin.modify_index).max(wanted);
-        QueryResult { index, value: plugin.map(|plugin| self.plugin_found(plugin)) }
+        QueryResult { index, value: plugin.map(|plugin| self.resolve_plugin(plugin)) }
     }
 
     /// Lists all plugins, sorted by name. Topics: `PLUGINS`, and `KvPrefix` of [`KEY_PREFIX`].
     pub fn plugin_list(&self) -> QueryResult<Vec<ResolvedPlugin>> {
         let wanted = self.kv_prefix_index(KEY_PREFIX);
-        let value = self.plugins.values().map(|plugin| self.plugin_found(plugin)).collect();
+        let value = self.plugins.values().map(|plugin| self.resolve_plugin(plugin)).collect();
         QueryResult { index: self.plugin_indexes.changed.max(wanted), value }
     }
 
-    fn plugin_found(&self, plugin: &Arc<Plugin>) -> ResolvedPlugin {
-        ResolvedPlugin { plugin: Arc::clone(plugin), wanted: self.plugin_wanted(plugin) }
+    fn resolve_plugin(&self, plugin: &Arc<Plugin>) -> ResolvedPlugin {
+        ResolvedPlugin { plugin: Arc::clone(plugin), wanted: self.selected_plugin_version(plugin) }
     }
 
-    fn plugin_wanted(&self, plugin: &Plugin) -> VersionSelector {
+    fn selected_plugin_version(&self, plugin: &Plugin) -> VersionSelector {
         let Some(entry) = self.kv.get(&key(&plugin.name)) else { return VersionSelector::Version(0) };
         let text = String::from_utf8_lossy(&entry.value[..entry.value.len().min(128)]);
         let digest = Digest::parse(&text).ok();
@@ -201,7 +201,7 @@ impl Write<'_> {
         let file = self.state.plugin_files.get(&version.digest);
         let size = match file {
             Some(file) if file.is_complete() => file.size,
-            file => return Err(Refusal::PluginIncomplete { have: file.map_or(0, |file| file.have()) }),
+            file => return Err(Refusal::PluginIncomplete { have: file.map_or(0, |file| file.uploaded_bytes()) }),
         };
         if before.is_none() && self.state.plugins.len() >= PLUGINS_MAX {
             let why = format!("the limit of {PLUGINS_MAX} plugins is reached: remove one first");
@@ -225,7 +225,7 @@ impl Write<'_> {
     /// target.
     fn plugin_versions(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
         let mut versions = plugin.versions.clone();
-        if let VersionSelector::Version(at) = self.state.plugin_found(plugin).wanted {
+        if let VersionSelector::Version(at) = self.state.resolve_plugin(plugin).wanted {
             versions[..=at].rotate_right(1);
         }
         versions

@@ -6,7 +6,7 @@
 //! - when a query's result changes, its index advances and a touched topic wakes its blocking queries;
 //! - a snapshot decodes to the original state, and corrupt input never causes a panic.
 //!
-//! A record family with its own commands checks those commands with [`no_change_is_missed`] and [`read_damaged`] in its
+//! A record family with its own commands checks those commands with [`check_no_change_is_missed`] and [`decode_corrupted`] in its
 //! own tests, as the plugin family does.
 
 use std::collections::BTreeMap;
@@ -201,7 +201,10 @@ fn queries(state: &State) -> Vec<Query> {
 ///
 /// # Errors
 /// An index decreased, or a blocking query would miss a change.
-pub fn no_change_is_missed(commands: Vec<Command>, queries: fn(&State) -> Vec<Query>) -> Result<(), TestCaseError> {
+pub fn check_no_change_is_missed(
+    commands: Vec<Command>,
+    queries: fn(&State) -> Vec<Query>,
+) -> Result<(), TestCaseError> {
     let mut trial = StateHarness::new();
     let mut before = queries(&trial.state);
     for command in commands {
@@ -235,7 +238,7 @@ pub fn damage() -> impl Strategy<Value = Damage> {
 }
 
 /// Decodes a corrupted command and snapshot. Decoding may fail, but must not panic.
-pub fn read_damaged(command: Command, damage: &Damage) {
+pub fn decode_corrupted(command: Command, damage: &Damage) {
     let mut trial = StateHarness::new();
     trial.apply(command.clone());
     let proposal = Proposal { id: 1, now_ms: 2, command };
@@ -251,12 +254,12 @@ pub fn read_damaged(command: Command, damage: &Damage) {
 proptest! {
     #[test]
     fn blocking_queries_miss_no_change_and_no_index_decreases(commands in prop::collection::vec(command(), 1..40)) {
-        no_change_is_missed(commands, queries)?;
+        check_no_change_is_missed(commands, queries)?;
     }
 
     #[test]
     fn decoding_corrupt_bytes_never_panics(command in command(), damage in damage()) {
-        read_damaged(command, &damage);
+        decode_corrupted(command, &damage);
     }
 
     #[test]

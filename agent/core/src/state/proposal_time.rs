@@ -11,7 +11,7 @@ use crate::Instant;
 
 /// The largest clock deviation that is adopted immediately, because such a small deviation is an adjustment rather than
 /// a step.
-const ADJUSTED_MS_MAX: u64 = 1_000;
+const CLOCK_ADJUSTMENT_MS_MAX: u64 = 1_000;
 
 /// Wall time that does not jump while a lock delay is active.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl ProposalTime {
             let passed: Duration = now.saturating_since(at);
             then_ms.saturating_add(u64::try_from(passed.as_millis()).unwrap_or(u64::MAX))
         });
-        if steady_ms.abs_diff(wall_ms) > ADJUSTED_MS_MAX && matters(steady_ms) {
+        if steady_ms.abs_diff(wall_ms) > CLOCK_ADJUSTMENT_MS_MAX && matters(steady_ms) {
             return steady_ms;
         }
         self.followed = Some((now, wall_ms));
@@ -42,7 +42,7 @@ mod tests {
 
     const TODAY_MS: UnixMs = 1_790_000_000_000;
 
-    fn at(seconds: u64) -> Instant {
+    fn instant_at(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
@@ -52,19 +52,19 @@ mod tests {
         for (before, after) in [(5_000, TODAY_MS), (TODAY_MS, 5_000)] {
             let mut time = ProposalTime::default();
             let end = before + 15_000;
-            assert_eq!(time.timestamp(at(0), before, until_ms(end)), before);
-            assert_eq!(time.timestamp(at(10), after + 10_000, until_ms(end)), before + 10_000);
-            assert_eq!(time.timestamp(at(14), after + 14_000, until_ms(end)), before + 14_000);
-            assert_eq!(time.timestamp(at(15), after + 15_000, until_ms(end)), after + 15_000);
-            assert_eq!(time.timestamp(at(16), after + 16_000, |_| true), after + 16_000);
+            assert_eq!(time.timestamp(instant_at(0), before, until_ms(end)), before);
+            assert_eq!(time.timestamp(instant_at(10), after + 10_000, until_ms(end)), before + 10_000);
+            assert_eq!(time.timestamp(instant_at(14), after + 14_000, until_ms(end)), before + 14_000);
+            assert_eq!(time.timestamp(instant_at(15), after + 15_000, until_ms(end)), after + 15_000);
+            assert_eq!(time.timestamp(instant_at(16), after + 16_000, |_| true), after + 16_000);
         }
     }
 
     #[test]
     fn a_small_clock_adjustment_is_adopted_immediately() {
         let mut time = ProposalTime::default();
-        time.timestamp(at(0), TODAY_MS, |_| true);
-        assert_eq!(time.timestamp(at(1), TODAY_MS + 1_900, |_| true), TODAY_MS + 1_900);
-        assert_eq!(time.timestamp(at(2), TODAY_MS + 2_000, |_| true), TODAY_MS + 2_000);
+        time.timestamp(instant_at(0), TODAY_MS, |_| true);
+        assert_eq!(time.timestamp(instant_at(1), TODAY_MS + 1_900, |_| true), TODAY_MS + 1_900);
+        assert_eq!(time.timestamp(instant_at(2), TODAY_MS + 2_000, |_| true), TODAY_MS + 2_000);
     }
 }

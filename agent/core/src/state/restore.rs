@@ -40,7 +40,7 @@ pub const CHUNK_LENGTH: usize = PIECE_BYTES as usize;
 
 /// The version of the restore rules. An old log must be replayed with the rules that applied when it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rules {
+pub(super) enum RestoreRules {
     /// The rules of [`super::Command::Restore`].
     Original,
     /// The rules of [`super::Command::Recover`].
@@ -78,7 +78,7 @@ pub struct RestoreDraft {
 }
 
 impl RestoreDraft {
-    fn have(&self) -> u64 {
+    fn received_bytes(&self) -> u64 {
         self.pieces.iter().map(|piece| piece.len() as u64).sum()
     }
 
@@ -150,12 +150,14 @@ impl Write<'_> {
     }
 
     /// Stages a chunk. After the last chunk, the snapshot replaces the state.
-    pub(super) fn restore(&mut self, piece: &RestoreChunk, rules: Rules) -> Result<(), Refusal> {
+    pub(super) fn restore(&mut self, piece: &RestoreChunk, rules: RestoreRules) -> Result<(), Refusal> {
         let RestoreChunk { id, size, offset, bytes } = piece;
         let (staged, size_max) = match rules {
-            Rules::Original => (self.state.restoring.take(), ORIGINAL_SIZE_BYTES_MAX),
+            RestoreRules::Original => (self.state.restoring.take(), ORIGINAL_SIZE_BYTES_MAX),
             // A late chunk of a superseded restore must not cancel the newer restore.
-            Rules::Recovery => (self.state.restoring.take_if(|draft| draft.id == *id || *offset == 0), SIZE_BYTES_MAX),
+            RestoreRules::Recovery => {
+                (self.state.restoring.take_if(|draft| draft.id == *id || *offset == 0), SIZE_BYTES_MAX)
+            }
         };
         let mut draft = match staged.filter(|draft| draft.id == *id) {
             Some(draft) => draft,
@@ -163,21 +165,26 @@ impl Write<'_> {
             None => return refuse("this snapshot restore timed out or was interrupted by another restore: try again"),
         };
         let expected = PIECE_BYTES.min(size.saturating_sub(*offset));
-        let fits = draft.size == *size && draft.have() == *offset && bytes.len() as u64 == expected && expected > 0;
+        let fits =
+            draft.size == *size && draft.received_bytes() == *offset && bytes.len() as u64 == expected && expected > 0;
         if !fits || *size > size_max {
             return refuse("the snapshot upload arrived incomplete or out of order: run the restore again");
         }
         let known = Arc::make_mut(&mut draft);
         known.push(Arc::clone(bytes));
         known.until_ms = self.now_ms + CHUNK_TIMEOUT_MS;
-        if draft.have() < *size {
+        if draft.received_bytes() < *size {
             self.state.restoring = Some(draft);
             return Ok(());
         }
         self.replace_state(Arc::unwrap_or_clone(draft), rules)
     }
 
-    fn replace_state(&mut self, RestoreDraft { id, pieces, .. }: RestoreDraft, rules: Rules) -> Result<(), Refusal> {
+    fn replace_state(
+        &mut self,
+        RestoreDraft { id, pieces, .. }: RestoreDraft,
+        rules: RestoreRules,
+    ) -> Result<(), Refusal> {
         let mut saved_index = 0;
         let saved = snapshot::read_transformed(&mut StagedChunkReader { pieces: pieces.into(), at: 0 }, |record| {
             if let Record::Start { index, .. } = record {
@@ -191,8 +198,8 @@ impl Write<'_> {
             return Err(Refusal::Other(why));
         }
         match rules {
-            Rules::Original => saved.documents.keep_membership(&self.state.documents),
-            Rules::Recovery => merge::merge(&mut saved, self.state, id, saved_index),
+            RestoreRules::Original => saved.documents.keep_membership(&self.state.documents),
+            RestoreRules::Recovery => merge::merge(&mut saved, self.state, id, saved_index),
         }
         *self.state = saved;
         self.touched = [Topic::Everything].into();
@@ -252,7 +259,7 @@ mod tests {
     use crate::state::trial::{StateHarness, check, node, registration, service, session};
 
     /// Returns the commands that restore a snapshot.
-    fn pieces(bytes: &[u8], id: u128) -> Vec<Command> {
+    fn restore_commands(bytes: &[u8], id: u128) -> Vec<Command> {
         let piece = |(place, part): (usize, &[u8])| {
             let offset = place as u64 * PIECE_BYTES;
             Command::Restore(RestoreChunk { id, size: bytes.len() as u64, offset, bytes: part.into() })
@@ -268,7 +275,7 @@ mod tests {
     }
 
     /// Returns a state that has many record types and whose snapshot is larger than one chunk.
-    fn filled() -> StateHarness {
+    fn populated_state() -> StateHarness {
         let mut trial = StateHarness::new();
         let checks = vec![check("c1", "web", Status::Passing)];
         trial.add(registration(node("n1"), Some(service("web", "web")), checks));
@@ -291,12 +298,12 @@ mod tests {
 
     #[test]
     fn a_restore_reproduces_the_saved_state_except_its_indexes() {
-        let saved = filled();
+        let saved = populated_state();
         let bytes = snapshot::encode(&saved.state);
         let mut trial = StateHarness::new();
         trial.set("k/1", "newer");
         trial.set("new", "1");
-        let (before, commands) = (trial.state.clone(), pieces(&bytes, 7));
+        let (before, commands) = (trial.state.clone(), restore_commands(&bytes, 7));
         assert!(commands.len() > 2);
         for (place, command) in commands.iter().enumerate() {
             let entries = (trial.state.kv.clone(), before.kv.clone());
@@ -319,7 +326,7 @@ mod tests {
         for number in 0..CHUNKS_PER_BLOCK + 2 {
             saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(CHUNK_LENGTH / 4));
         }
-        let (mut trial, mut commands) = (StateHarness::new(), pieces(&snapshot::encode(&saved.state), 1));
+        let (mut trial, mut commands) = (StateHarness::new(), restore_commands(&snapshot::encode(&saved.state), 1));
         let (last, staged) = (commands.pop().unwrap(), commands.len());
         commands.into_iter().for_each(|command| assert_eq!(trial.apply(command), Reply::Done));
         assert_eq!(trial.state.restoring.as_ref().unwrap().pieces.len(), staged - CHUNKS_PER_BLOCK + 1);
@@ -342,12 +349,12 @@ mod tests {
 
     #[test]
     fn a_restore_keeps_the_current_certificate_authorities_and_revocations() {
-        let bytes = snapshot::encode(&filled().state);
+        let bytes = snapshot::encode(&populated_state().state);
         let mut trial = StateHarness::new();
         put(&mut trial, Collection::Authority, "a2", r#"{"of":"new"}"#);
         put(&mut trial, Collection::Revocation, "r1", "{}");
         put(&mut trial, Collection::AclToken, "t2", "{}");
-        pieces(&bytes, 1).into_iter().for_each(|command| assert_eq!(trial.apply(command), Reply::Done));
+        restore_commands(&bytes, 1).into_iter().for_each(|command| assert_eq!(trial.apply(command), Reply::Done));
         let ids = |collection| {
             let found = trial.state.document_list(collection).value;
             found.iter().map(|document| document.id.clone()).collect::<Vec<_>>()
@@ -358,20 +365,20 @@ mod tests {
 
     #[test]
     fn out_of_order_or_corrupt_chunks_change_nothing() {
-        let bytes = snapshot::encode(&filled().state);
+        let bytes = snapshot::encode(&populated_state().state);
         let mut trial = StateHarness::new();
         trial.set("a", "1");
         let kept = trial.state.kv.clone();
-        let good = pieces(&bytes, 1);
+        let good = restore_commands(&bytes, 1);
         let mut damaged = bytes.clone();
         damaged[300_000] ^= 0xff;
         damaged.truncate(bytes.len() - 1);
-        let another = pieces(&bytes, 2).swap_remove(0);
+        let another = restore_commands(&bytes, 2).swap_remove(0);
         let stories: [Vec<Command>; 4] = [
             vec![good[1].clone()],
             vec![good[0].clone(), good[2].clone()],
             vec![good[0].clone(), another, good[1].clone()],
-            pieces(&damaged, 3),
+            restore_commands(&damaged, 3),
         ];
         for story in stories {
             let replies: Vec<Reply> = story.into_iter().map(|command| trial.apply(command)).collect();

@@ -18,7 +18,7 @@ pub const RECORD_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A generous allowance for the memory of a record beyond its stored size: its struct, allocations and index entries.
 const RECORD_OVERHEAD_BYTES: u64 = 512;
 
-const WHAT: &str = "snapshot";
+const DATA_KIND: &str = "snapshot";
 
 /// Encodes `state` in memory.
 pub fn encode(state: &State) -> Vec<u8> {
@@ -109,15 +109,15 @@ pub(super) fn read_records(
     mut each: impl FnMut(Record) -> Result<(), String>,
 ) -> Result<u64, DecodeError> {
     let mut version = [0];
-    from.read_exact(&mut version).map_err(|_| DecodeError::Empty { what: WHAT })?;
+    from.read_exact(&mut version).map_err(|_| DecodeError::Empty { what: DATA_KIND })?;
     if version[0] != SNAPSHOT_VERSION {
-        return Err(DecodeError::UnknownVersion { what: WHAT, found: version[0], known: SNAPSHOT_VERSION });
+        return Err(DecodeError::UnknownVersion { what: DATA_KIND, found: version[0], known: SNAPSHOT_VERSION });
     }
     let mut frame = Vec::new();
     let mut count: u64 = 0;
     loop {
         read_frame(from, &mut frame)?;
-        match from_postcard(WHAT, &frame)? {
+        match from_postcard(DATA_KIND, &frame)? {
             Record::End { records } if records == count => return Ok(count),
             Record::End { records } => return Err(malformed(format!("found {count} records, expected {records}"))),
             record => each(record).map_err(malformed)?,
@@ -140,7 +140,7 @@ fn read_frame(from: &mut impl Read, frame: &mut Vec<u8>) -> Result<(), DecodeErr
 }
 
 fn malformed(why: String) -> DecodeError {
-    DecodeError::Malformed { what: WHAT, why }
+    DecodeError::Malformed { what: DATA_KIND, why }
 }
 
 #[cfg(test)]

@@ -50,13 +50,13 @@ impl Proposal {
     /// [`DecodeError`] if the input is from a newer version, truncated or corrupt.
     pub fn decode(bytes: &[u8]) -> Result<Proposal, DecodeError> {
         let what = "command";
-        let body = after_version(what, bytes, COMMAND_VERSION)?;
+        let body = strip_version_byte(what, bytes, COMMAND_VERSION)?;
         from_postcard(what, body)
     }
 }
 
 /// Checks the version byte and returns the bytes that follow it.
-pub(super) fn after_version<'a>(what: &'static str, bytes: &'a [u8], known: u8) -> Result<&'a [u8], DecodeError> {
+pub(super) fn strip_version_byte<'a>(what: &'static str, bytes: &'a [u8], known: u8) -> Result<&'a [u8], DecodeError> {
     match bytes.split_first() {
         None => Err(DecodeError::Empty { what }),
         Some((found, body)) if *found == known => Ok(body),

@@ -215,7 +215,7 @@ impl State {
             .chain(self.node_indexes.iter().map(|(name, at)| Record::NodeIndex(name.clone(), *at)))
             .chain(self.autopilot.iter().cloned().map(Record::Autopilot))
             .chain(self.plugin_records())
-            .chain(self.documents.stored())
+            .chain(self.documents.snapshot_records())
             .chain(self.restore_records())
     }
 }

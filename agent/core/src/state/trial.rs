@@ -46,15 +46,15 @@ impl StateHarness {
     }
 
     pub fn set(&mut self, key: &str, value: &str) {
-        assert_eq!(self.kv(KvOp::Set(write(key, value))), Reply::Done);
+        assert_eq!(self.kv(KvOp::Set(kv_write(key, value))), Reply::Done);
     }
 
     pub fn lock(&mut self, key: &str, session: &str) -> Reply {
-        self.kv(KvOp::Lock { write: write(key, "locked"), session: session.to_string() })
+        self.kv(KvOp::Lock { write: kv_write(key, "locked"), session: session.to_string() })
     }
 
     pub fn unlock(&mut self, key: &str, session: &str) -> Reply {
-        self.kv(KvOp::Unlock { write: write(key, "free"), session: session.to_string() })
+        self.kv(KvOp::Unlock { write: kv_write(key, "free"), session: session.to_string() })
     }
 
     pub fn register(&mut self, register: Register) -> Reply {
@@ -90,7 +90,7 @@ impl StateHarness {
     }
 }
 
-pub fn write(key: &str, value: &str) -> KvWrite {
+pub fn kv_write(key: &str, value: &str) -> KvWrite {
     KvWrite { key: key.to_string(), value: value.as_bytes().into(), flags: 0 }
 }
 

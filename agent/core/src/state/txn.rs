@@ -189,7 +189,7 @@ impl Write<'_> {
                 results.push(TxnResult::Kv(self.state.kv.get(key).cloned().unwrap_or_else(absent)));
             }
             TxnOp::KvGetTree { prefix } => {
-                results.extend(self.state.kv.under(prefix).map(|entry| TxnResult::Kv(entry.clone())));
+                results.extend(self.state.kv.entries_with_prefix(prefix).map(|entry| TxnResult::Kv(entry.clone())));
             }
             TxnOp::KvCheckIndex { key, index } => results.push(TxnResult::Kv(self.txn_check_index(key, *index)?)),
             TxnOp::KvCheckSession { key, session } => {
@@ -213,7 +213,7 @@ impl Write<'_> {
     /// Runs a KV operation. A write returns the resulting entry without its value, and a deletion returns `None`.
     fn txn_kv(&mut self, op: &KvOp) -> Result<Option<Arc<KvEntry>>, String> {
         let key = key_of(op);
-        let outcome = self.kv(op).map_err(text)?;
+        let outcome = self.kv(op).map_err(refusal_message)?;
         let verb = match op {
             KvOp::Set(_) | KvOp::Cas { .. } => "set",
             KvOp::Lock { .. } => "lock",
@@ -267,7 +267,7 @@ impl Write<'_> {
             let found = wanted.and_then(|name| self.state.nodes.get(&name).cloned());
             return found.map(Some).ok_or_else(|| format!("{what} doesn't exist"));
         }
-        self.node_put(node).map_err(text)?;
+        self.node_put(node).map_err(refusal_message)?;
         Ok(self.state.nodes.get(&name).cloned())
     }
 
@@ -281,7 +281,7 @@ impl Write<'_> {
             return Ok(None);
         }
         if verb != CatalogVerb::Get {
-            self.service_put(service).map_err(text)?;
+            self.service_put(service).map_err(refusal_message)?;
         }
         self.state.services.get(&key).cloned().map(Some).ok_or_else(|| format!("{what} doesn't exist"))
     }
@@ -296,7 +296,7 @@ impl Write<'_> {
             return Ok(None);
         }
         if verb != CatalogVerb::Get {
-            self.check_put(check).map_err(text)?;
+            self.check_put(check).map_err(refusal_message)?;
         }
         self.state.checks.get(&key).cloned().map(Some).ok_or_else(|| format!("{what} doesn't exist"))
     }
@@ -319,7 +319,7 @@ fn without_value(entry: &KvEntry) -> Arc<KvEntry> {
     Arc::new(KvEntry { value: Arc::from([]), ..entry.clone() })
 }
 
-fn text(refusal: Refusal) -> String {
+fn refusal_message(refusal: Refusal) -> String {
     refusal.to_string()
 }
 

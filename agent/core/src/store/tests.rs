@@ -84,7 +84,7 @@ impl Wake for Unpark {
 }
 
 /// Runs the loop of a blocking query until the state has reached index `last`.
-fn follow(store: &Store, last: u64, wakes: &AtomicUsize) {
+fn block_until_index(store: &Store, last: u64, wakes: &AtomicUsize) {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut watch = store.watch(&[key("a")]);
     while store.snapshot().index < last {
@@ -102,7 +102,7 @@ fn no_reader_misses_the_last_change() {
     let wakes = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..3 {
-            scope.spawn(|| follow(&store, LAST, &wakes));
+            scope.spawn(|| block_until_index(&store, LAST, &wakes));
         }
         for index in 1..=LAST {
             store.publish(State { index, ..State::default() }, &[key("a")]);

@@ -212,23 +212,23 @@ impl Plan {
         matches!(&self.subject, Subject::Connect(name) if !self.may_read(Resource::Service(name)))
     }
 
-    fn shows(&self, instance: &HealthInstance) -> bool {
+    fn is_instance_visible(&self, instance: &HealthInstance) -> bool {
         !self.hides_subject()
             && self.may_read(Resource::Service(&instance.service.name))
             && self.may_read(Resource::Node(&instance.node.name))
     }
 
     fn visible(&self) -> impl Iterator<Item = &HealthInstance> {
-        self.latest.instances(&self.subject).filter(|one| self.shows(one))
+        self.latest.instances(&self.subject).filter(|one| self.is_instance_visible(one))
     }
 
-    fn hides_any(&self) -> bool {
-        self.hides_subject() || self.latest.instances(&self.subject).any(|one| !self.shows(one))
+    fn hides_any_instance(&self) -> bool {
+        self.hides_subject() || self.latest.instances(&self.subject).any(|one| !self.is_instance_visible(one))
     }
 
     fn snapshot(&self) -> Changes {
         let instances = self.visible().map(InstanceRecords::from).collect();
-        Changes { base: Base::Empty, instances, is_filtered: self.hides_any() }
+        Changes { base: Base::Empty, instances, is_filtered: self.hides_any_instance() }
     }
 
     fn delta(&self, cursor: &Cursor, known: &Version) -> Changes {
@@ -238,16 +238,17 @@ impl Plan {
         for name in old.keys().chain(new.keys().filter(|name| !old.contains_key(*name))) {
             for (before, after) in old.get(name).unwrap_or(&empty).diff(new.get(name).unwrap_or(&empty)) {
                 let [before, after] = [before, after].map(|one| one.filter(|one| self.subject.includes(&one.service)));
-                match after.filter(|one| self.shows(one)) {
+                match after.filter(|one| self.is_instance_visible(one)) {
                     Some(after) => instances.push(InstanceRecords::from(&**after)),
                     // The key of a hidden instance is not sent either.
-                    None => removed.extend(before.filter(|one| self.shows(one)).map(|one| key_of(&one.service))),
+                    None => removed
+                        .extend(before.filter(|one| self.is_instance_visible(one)).map(|one| key_of(&one.service))),
                 }
-                hid_one |= after.is_some_and(|one| !self.shows(one));
-                lost_hidden |= before.is_some_and(|one| !self.shows(one));
+                hid_one |= after.is_some_and(|one| !self.is_instance_visible(one));
+                lost_hidden |= before.is_some_and(|one| !self.is_instance_visible(one));
             }
         }
-        let is_filtered = hid_one || if lost_hidden { self.hides_any() } else { cursor.is_filtered };
+        let is_filtered = hid_one || if lost_hidden { self.hides_any_instance() } else { cursor.is_filtered };
         Changes { base: Base::Delta { removed }, instances, is_filtered }
     }
 
@@ -263,6 +264,6 @@ impl Plan {
             (Some(unchanged), changed.into_iter().map(InstanceRecords::from).collect())
         };
         let base = Base::Resume { unchanged, digest: digest(self.visible()) };
-        Changes { base, instances, is_filtered: self.hides_any() }
+        Changes { base, instances, is_filtered: self.hides_any_instance() }
     }
 }

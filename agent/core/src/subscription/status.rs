@@ -13,7 +13,7 @@ const DETECTION_TIME: Duration = Duration::from_secs(15);
 
 /// The state of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Link {
+pub enum SubscriptionState {
     /// The first poll, or the first poll after an interruption, is in flight.
     Connecting,
     /// The view is current.
@@ -30,7 +30,7 @@ pub enum Link {
 #[derive(Clone, Copy, Debug)]
 pub struct Status {
     /// The state of the subscription.
-    pub link: Link,
+    pub link: SubscriptionState,
     /// The last time at which the view is known to have been current.
     confirmed: Instant,
 }
@@ -62,41 +62,44 @@ pub enum Decision {
 impl Status {
     /// The status of a new subscription.
     pub fn new(now: Instant) -> Status {
-        Status { link: Link::Connecting, confirmed: now }
+        Status { link: SubscriptionState::Connecting, confirmed: now }
     }
 
     /// Records an update.
     pub fn confirm(&mut self, now: Instant) {
-        *self = Status { link: Link::Live, confirmed: now };
+        *self = Status { link: SubscriptionState::Live, confirmed: now };
     }
 
     /// Records a failed poll. The first failure is usually just a change of server.
     pub fn fail(&mut self, now: Instant) {
-        if self.link == Link::Live {
+        if self.link == SubscriptionState::Live {
             let undetected = Instant::from_start(now.since_start().saturating_sub(DETECTION_TIME));
-            *self = Status { link: Link::Connecting, confirmed: self.confirmed.max(undetected) };
+            *self = Status { link: SubscriptionState::Connecting, confirmed: self.confirmed.max(undetected) };
         } else {
-            self.link = Link::Down;
+            self.link = SubscriptionState::Down;
         }
     }
 
     /// Records that polling has stopped.
     pub fn suspend(&mut self, now: Instant) {
-        *self = Status { link: Link::Idle, confirmed: if self.link == Link::Live { now } else { self.confirmed } };
+        *self = Status {
+            link: SubscriptionState::Idle,
+            confirmed: if self.link == SubscriptionState::Live { now } else { self.confirmed },
+        };
     }
 
     /// For how long the view may have missed changes.
     pub fn age(&self, now: Instant) -> Duration {
-        if self.link == Link::Live { Duration::ZERO } else { now.saturating_since(self.confirmed) }
+        if self.link == SubscriptionState::Live { Duration::ZERO } else { now.saturating_since(self.confirmed) }
     }
 
     /// Decides how to handle a query. `contents` is the index of the view, or `None` if the view has no contents.
     pub fn decide(&self, contents: Option<Index>, query: Query) -> Decision {
         let is_usable = match self.link {
-            Link::Live => true,
-            Link::Connecting if !query.is_impatient => return Decision::Wait,
-            Link::Connecting | Link::Down => query.accepts_outdated,
-            Link::Idle | Link::Rejected => false,
+            SubscriptionState::Live => true,
+            SubscriptionState::Connecting if !query.is_impatient => return Decision::Wait,
+            SubscriptionState::Connecting | SubscriptionState::Down => query.accepts_outdated,
+            SubscriptionState::Idle | SubscriptionState::Rejected => false,
         };
         match contents.filter(|_| is_usable) {
             Some(index) if index > query.index || index == query.index && query.is_due => Decision::Serve,

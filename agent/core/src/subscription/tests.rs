@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::cache_control::CacheControl;
 use super::publisher::{Publisher, SUBJECTS_MAX, VERSIONS_MAX};
-use super::status::{Decision, Link, Query, Status as SubscriptionStatus};
+use super::status::{Decision, Query, Status as SubscriptionStatus, SubscriptionState};
 use super::view::{UpdateError, View};
 use super::*;
 use crate::Instant;
@@ -157,7 +157,7 @@ fn set(trial: &mut StateHarness, name: &str, status: Status) {
     trial.add(registration(node(name), Some(service("web", "web")), vec![check("alive", "web", status)]));
 }
 
-fn with_instances(count: usize) -> StateHarness {
+fn state_with_instances(count: usize) -> StateHarness {
     let mut trial = StateHarness::new();
     (0..count).for_each(|number| set(&mut trial, &format!("n{number}"), Status::Passing));
     trial
@@ -165,7 +165,8 @@ fn with_instances(count: usize) -> StateHarness {
 
 #[test]
 fn every_server_sends_only_the_changed_instances() {
-    let (mut trial, mut publisher, mut subscriber) = (with_instances(50), Publisher::new(1), Subscriber::of_web());
+    let (mut trial, mut publisher, mut subscriber) =
+        (state_with_instances(50), Publisher::new(1), Subscriber::of_web());
     assert_eq!(subscriber.poll(&mut publisher, &trial.state, &None).instances.len(), 50);
     for status in [Status::Warning, Status::Critical] {
         set(&mut trial, "n7", status);
@@ -182,7 +183,7 @@ fn every_server_sends_only_the_changed_instances() {
 
 #[test]
 fn an_update_does_not_name_a_hidden_instance() {
-    let (mut trial, mut publisher, mut subscriber) = (with_instances(3), Publisher::new(1), Subscriber::of_web());
+    let (mut trial, mut publisher, mut subscriber) = (state_with_instances(3), Publisher::new(1), Subscriber::of_web());
     let token = all_except(Kind::Node, "n1");
     assert!(subscriber.poll(&mut publisher, &trial.state, &token).cursor.is_filtered);
     trial.deregister("n1", None, None);
@@ -192,7 +193,8 @@ fn an_update_does_not_name_a_hidden_instance() {
 
 #[test]
 fn a_cursor_from_a_lost_history_is_detected() {
-    let (mut lost, mut other, mut subscriber) = (with_instances(2), with_instances(2), Subscriber::of_web());
+    let (mut lost, mut other, mut subscriber) =
+        (state_with_instances(2), state_with_instances(2), Subscriber::of_web());
     set(&mut lost, "n0", Status::Warning);
     subscriber.poll(&mut Publisher::new(1), &lost.state, &None);
     assert_eq!(subscriber.fetch(&mut Publisher::new(2), &other.state, &None).base, Base::Empty);
@@ -206,7 +208,7 @@ fn a_cursor_from_a_lost_history_is_detected() {
 #[test]
 fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
     let subscriber = Subscriber::of_web();
-    let update = subscriber.fetch(&mut Publisher::new(1), &with_instances(10).state, &None);
+    let update = subscriber.fetch(&mut Publisher::new(1), &state_with_instances(10).state, &None);
     let error = |subject: &Subject, bytes_max| View::updated(None, subject, update.clone(), bytes_max).err();
     assert_eq!(error(&subscriber.subject, 4096), Some(UpdateError::TooLarge));
     assert_eq!(error(&Subject::Service("db".to_owned()), usize::MAX), Some(UpdateError::Invalid));
@@ -214,7 +216,7 @@ fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
 
 #[test]
 fn the_publisher_limits_its_remembered_versions_and_subjects() {
-    let (mut trial, mut publisher, mut subscriber) = (with_instances(1), Publisher::new(1), Subscriber::of_web());
+    let (mut trial, mut publisher, mut subscriber) = (state_with_instances(1), Publisher::new(1), Subscriber::of_web());
     subscriber.poll(&mut publisher, &trial.state, &None);
     for number in 0..=VERSIONS_MAX {
         set(&mut trial, "n0", [Status::Critical, Status::Passing][number % 2]);
@@ -249,7 +251,7 @@ fn only_cached_queries_accept_a_view_without_a_working_subscription() {
     assert_eq!(status.decide(Some(6), blocking), Decision::Wait);
     status.fail(at(101));
     assert_eq!([blocking, cached].map(|query| status.decide(Some(6), query)), [Decision::Forward, Decision::Serve]);
-    assert_eq!((status.link, status.age(at(110))), (Link::Down, Duration::from_secs(25)));
+    assert_eq!((status.link, status.age(at(110))), (SubscriptionState::Down, Duration::from_secs(25)));
 }
 
 #[test]

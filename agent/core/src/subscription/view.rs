@@ -135,7 +135,8 @@ impl View {
 
     /// Removes the checks on `node` for which `is_selected` returns `true`.
     fn drop_checks(&mut self, node: &str, is_selected: impl Fn(&Check) -> bool) {
-        let selected: Vec<_> = self.state.checks.on(node).filter(|check| is_selected(check)).cloned().collect();
+        let selected: Vec<_> =
+            self.state.checks.records_on_node(node).filter(|check| is_selected(check)).cloned().collect();
         for check in selected {
             Arc::make_mut(&mut self.state).drop_check(node, &check.id);
         }
@@ -147,7 +148,7 @@ impl View {
         self.uncount(key);
         self.drop_checks(node, |check| check.service_id == *id);
         Arc::make_mut(&mut self.state).drop_service(node, id);
-        if self.state.services.on(node).next().is_none() {
+        if self.state.services.records_on_node(node).next().is_none() {
             self.drop_checks(node, |_| true);
             Arc::make_mut(&mut self.state).drop_node(node);
         }

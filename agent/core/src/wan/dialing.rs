@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::Server;
 use super::pool::IsExcluded;
-use super::redial::{DELAY_MIN, Redial};
+use super::redial::{DELAY_MIN, RedialBackoff};
 use crate::Instant;
 use crate::backoff::jittered;
 use crate::ca::invitation::{self, Invitation};
@@ -71,7 +71,7 @@ struct Entry {
     server: Option<Arc<str>>,
     /// The datacenter at this address, if it is known.
     datacenter: Option<String>,
-    backoff: Redial,
+    backoff: RedialBackoff,
     /// When the last connection was lost.
     lost_at: Option<Instant>,
     last_error: Option<String>,
@@ -114,7 +114,7 @@ impl DialSchedule {
             Some(_) if origin == Origin::Members => {}
             Some(entry) => {
                 entry.target.invitation = target.invitation.or(entry.target.invitation.take());
-                (entry.datacenter, entry.backoff) = (datacenter, Redial::default());
+                (entry.datacenter, entry.backoff) = (datacenter, RedialBackoff::default());
                 if matches!(entry.phase, Phase::Waiting(_) | Phase::Suspended) {
                     entry.phase = phase;
                 }
@@ -128,7 +128,7 @@ impl DialSchedule {
                 phase,
                 server: None,
                 datacenter,
-                backoff: Redial::default(),
+                backoff: RedialBackoff::default(),
                 lost_at: None,
                 last_error: None,
             }),
@@ -179,7 +179,7 @@ impl DialSchedule {
             .collect()
     }
 
-    /// Whether the server at this address was connected at the last call of [`DialSchedule::due`].
+    /// Whether the server at this address was connected at the last call of [`DialSchedule::take_due_targets`].
     pub fn is_connected(&self, address: &str) -> bool {
         self.entries.iter().any(|entry| entry.target.address == address && entry.phase == Phase::Connected)
     }
@@ -187,22 +187,27 @@ impl DialSchedule {
     /// Cancels all delays, because this server has a new certificate.
     pub fn retry_now(&mut self) {
         for entry in &mut self.entries {
-            entry.backoff = Redial::default();
+            entry.backoff = RedialBackoff::default();
             if let Phase::Waiting(until) = &mut entry.phase {
                 *until = Instant::START;
             }
         }
     }
 
-    /// The targets to dial now, given the connected servers. Report each result to [`DialSchedule::ended`].
-    pub fn due(&mut self, now: Instant, connected: &BTreeSet<Arc<str>>, is_excluded: IsExcluded<'_>) -> Vec<Target> {
+    /// The targets to dial now, given the connected servers. Report each result to [`DialSchedule::record_outcome`].
+    pub fn take_due_targets(
+        &mut self,
+        now: Instant,
+        connected: &BTreeSet<Arc<str>>,
+        is_excluded: IsExcluded<'_>,
+    ) -> Vec<Target> {
         let mut due = Vec::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.phase != Phase::Dialing) {
             if entry.datacenter.as_deref().is_some_and(is_excluded) {
                 (entry.phase, entry.last_error) = (Phase::Suspended, None);
             } else if entry.server.as_ref().is_some_and(|server| connected.contains(server)) {
                 // The other side may have opened the connection.
-                (entry.phase, entry.last_error, entry.backoff) = (Phase::Connected, None, Redial::default());
+                (entry.phase, entry.last_error, entry.backoff) = (Phase::Connected, None, RedialBackoff::default());
             } else if entry.phase == Phase::Connected {
                 entry.lost_at = Some(now);
                 entry.phase = Phase::Waiting(now + jittered(DELAY_MIN / 2, self.random.next_u64()));
@@ -220,7 +225,7 @@ impl DialSchedule {
     }
 
     /// Records the result of an attempt. Returns whether the result is a new error, which the caller logs.
-    pub fn ended(&mut self, now: Instant, address: &str, outcome: Outcome) -> bool {
+    pub fn record_outcome(&mut self, now: Instant, address: &str, outcome: Outcome) -> bool {
         let Some(position) = self.entries.iter().position(|entry| entry.target.address == address) else { return true };
         let entry = &mut self.entries[position];
         let is_single_attempt = entry.origin == Origin::Operator && entry.server.is_none();

@@ -66,7 +66,7 @@ struct SlotRoute {
 
 impl Directory {
     /// Stores a notice unless a newer notice of the same server is known. Returns whether the directory changed.
-    pub fn learn(&mut self, notice: Notice) -> bool {
+    pub fn store_notice(&mut self, notice: Notice) -> bool {
         let Notice { of, version, links } = notice;
         let Some(slot) = self.slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
         let known = &self.servers[slot as usize];
@@ -174,7 +174,7 @@ mod tests {
             notice("a2", 1, &[("a1", 1), ("c1", 50)]),
             notice("c1", 1, &[("a1", 200), ("a2", 50)]),
         ] {
-            assert!(directory.learn(notice));
+            assert!(directory.store_notice(notice));
         }
         directory
     }
@@ -194,8 +194,8 @@ mod tests {
         assert_eq!(route(&directory, "b2 a1").as_deref(), Some("b2 a1 c1"));
         assert_eq!(route(&directory, "b2 a2"), None);
         // Only one end reports that the connection is closed.
-        assert!(directory.learn(notice("c1", 2, &[("a2", 50)])));
-        assert!(!directory.learn(notice("c1", 1, &[("a1", 200), ("a2", 50)])), "the notice is older");
+        assert!(directory.store_notice(notice("c1", 2, &[("a2", 50)])));
+        assert!(!directory.store_notice(notice("c1", 1, &[("a1", 200), ("a2", 50)])), "the notice is older");
         assert_eq!(route(&directory, "b2 a1"), None);
     }
 }

@@ -13,7 +13,7 @@ use super::{Exchange, Server};
 use crate::Instant;
 
 /// How long sent updates are repeated to new neighbors. The state in a new neighbor's handshake may be this old.
-const REPLAY: Duration = Duration::from_secs(10);
+const REPLAY_WINDOW: Duration = Duration::from_secs(10);
 
 type Name = Arc<str>;
 
@@ -45,7 +45,7 @@ impl<V: Ord> Updates<V> {
     }
 
     /// Compares the current items with the last batch. Returns the items that are new or were first sent within
-    /// `REPLAY`, each with its source and whether the item is new.
+    /// `REPLAY_WINDOW`, each with its source and whether the item is new.
     fn advance<'a, T>(
         &mut self,
         now: Instant,
@@ -59,7 +59,7 @@ impl<V: Ord> Updates<V> {
             let known = previous.remove(&name).filter(|known| known.version == version);
             let mut update = known.unwrap_or(Update { version, source: None, sent: None });
             let is_new = update.sent.is_none();
-            if now < *update.sent.get_or_insert(now) + REPLAY {
+            if now < *update.sent.get_or_insert(now) + REPLAY_WINDOW {
                 recent.push((item, update.source.clone(), is_new));
             }
             self.0.insert(name, update);

@@ -273,7 +273,7 @@ impl Pool {
             Input::Message(bytes) => self.receive(&bytes, is_excluded, effects)?,
             Input::Exchange(view) => {
                 let Some(source) = view.members.last().map(|sender| sender.id().name.clone()) else { return Ok(()) };
-                self.supersede(view.members.iter().map(Member::id), effects)?;
+                self.supersede_own_identities(view.members.iter().map(Member::id), effects)?;
                 self.merge(view, &source, is_excluded, effects)?;
             }
             Input::Links(links) => {
@@ -307,7 +307,7 @@ impl Pool {
             return Ok(());
         }
         // Consider only tombstones. Otherwise two live servers with one name would supersede each other endlessly.
-        self.supersede(updates.members.iter().map(Member::id).filter(|server| server.leaves), effects)?;
+        self.supersede_own_identities(updates.members.iter().map(Member::id).filter(|server| server.leaves), effects)?;
         updates.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
         self.merge(updates, &header.src.name, is_excluded, effects)?;
         if header.message == Message::Gossip { Ok(()) } else { self.foca.handle_data(&to_bytes(&header), effects) }
@@ -315,7 +315,7 @@ impl Pool {
 
     /// Raises this server's generation above that of every other identity in `known` that has this server's name. An
     /// earlier identity can have a higher generation if the clock has since been set back.
-    fn supersede<'a>(
+    fn supersede_own_identities<'a>(
         &mut self,
         known: impl Iterator<Item = &'a Server>,
         effects: &mut Effects,
@@ -338,12 +338,12 @@ impl Pool {
     ) -> Result<(), foca::Error> {
         self.flood.receive(&updates, source);
         for notice in updates.notices {
-            if notice.of != self.notice.of && self.directory.learn(notice) {
+            if notice.of != self.notice.of && self.directory.store_notice(notice) {
                 self.routes = None;
             }
         }
         for update in updates.members {
-            if let Some(accepted) = self.review(update, is_excluded, effects) {
+            if let Some(accepted) = self.review_member_update(update, is_excluded, effects) {
                 self.apply(vec![accepted], effects)?;
             }
         }
@@ -351,7 +351,7 @@ impl Pool {
     }
 
     /// Checks a member update that was received from another server. Returns the update to apply, if any.
-    fn review(
+    fn review_member_update(
         &mut self,
         update: Member<Server>,
         is_excluded: IsExcluded<'_>,
@@ -394,7 +394,7 @@ impl Pool {
         // The notices of a later generation must have higher versions, however many notices the previous generation
         // sent.
         self.notice.version = self.notice.version.saturating_add(1).max(self.me().life << 20);
-        self.directory.learn(self.notice.clone());
+        self.directory.store_notice(self.notice.clone());
         self.routes = None;
     }
 

@@ -19,12 +19,12 @@ const SHORT_OUTAGE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The consecutive failures of one target.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Redial {
+pub(super) struct RedialBackoff {
     failures: u32,
     rejections: u32,
 }
 
-impl Redial {
+impl RedialBackoff {
     /// The delay after a rejection. `retry_interval` is the setting `retry_interval_wan`.
     pub fn after_rejection(&mut self, retry_interval: Duration) -> Duration {
         next_delay(&mut self.rejections, REJECTED_DELAY_MAX.max(retry_interval))

@@ -220,8 +220,8 @@ impl World {
         if names.is_empty() {
             return;
         }
-        let from = names[self.random.below(names.len())].clone();
-        let to = format!("dc{}", self.random.below(4));
+        let from = names[self.random.next_below(names.len())].clone();
+        let to = format!("dc{}", self.random.next_below(4));
         let pool = self.pools.get_mut(&from).expect("it runs");
         let there = |server: &Server| *server.datacenter == *to && server.name != from;
         let servers: Vec<Name> =
@@ -262,7 +262,7 @@ impl World {
         let runs = self.pools.get(&gone.name).is_some_and(|pool| pool.me().life == gone.life);
         if runs
             && self.now.saturating_since(self.quiet_since) > CONVERGENCE_TIME
-            && reached(&self.links(), by).contains(&gone.name)
+            && reachable_servers(&self.links(), by).contains(&gone.name)
         {
             self.wrong.push(format!("{:?}: {by} gave {} up", self.now.since_start(), gone.name));
         }
@@ -323,7 +323,7 @@ impl World {
     fn disagreements(&self) -> Vec<String> {
         let (mut wrong, links) = (Vec::new(), self.links());
         for (name, pool) in &self.pools {
-            let reached = reached(&links, name);
+            let reached = reachable_servers(&links, name);
             let known: BTreeMap<&Name, Status> =
                 pool.members().map(|(server, status)| (&server.name, status)).collect();
             for other in reached.iter().filter(|other| *other != name) {
@@ -337,7 +337,7 @@ impl World {
 }
 
 /// Returns `from` and the servers that `from` has a route to.
-fn reached(links: &BTreeMap<Name, Vec<Name>>, from: &Name) -> BTreeSet<Name> {
+fn reachable_servers(links: &BTreeMap<Name, Vec<Name>>, from: &Name) -> BTreeSet<Name> {
     let mut reached = BTreeSet::from([from.clone()]);
     for _ in 0..directory::LINKS_MAX {
         let next: Vec<Name> = reached.iter().filter_map(|name| links.get(name)).flatten().cloned().collect();
@@ -347,13 +347,13 @@ fn reached(links: &BTreeMap<Name, Vec<Name>>, from: &Name) -> BTreeSet<Name> {
 }
 
 /// Reads a number from an environment variable, for longer manual runs.
-fn from_environment(name: &str, default: usize) -> usize {
+fn number_from_environment(name: &str, default: usize) -> usize {
     std::env::var(name).ok().and_then(|count| count.parse().ok()).unwrap_or(default)
 }
 
 #[test]
 fn servers_that_start_together_agree_on_the_members_within_10_seconds() {
-    let mut world = World::new(1, from_environment("SITES", 50), 3);
+    let mut world = World::new(1, number_from_environment("SITES", 50), 3);
     let mut wrong = Vec::new();
     for _ in 0..20 {
         world.run(Duration::from_millis(500));
@@ -371,11 +371,11 @@ fn run_with_faults(seed: u64) -> Vec<String> {
     world.run(Duration::from_secs(20));
     for _ in 0..6 {
         let cables: Vec<_> = world.cables.iter().cloned().collect();
-        let cable = cables[world.random.below(cables.len())].clone();
+        let cable = cables[world.random.next_below(cables.len())].clone();
         let names: Vec<Name> = world.pools.keys().cloned().collect();
-        let victim = names[world.random.below(names.len())].clone();
+        let victim = names[world.random.next_below(names.len())].clone();
         let pause = Duration::from_secs(world.random.next_u64() % 120);
-        match world.random.below(3) {
+        match world.random.next_below(3) {
             0 => {
                 world.cut.insert(cable.clone());
                 world.links_changed(&cable.0);
@@ -395,7 +395,7 @@ fn run_with_faults(seed: u64) -> Vec<String> {
                 (0..2).for_each(|server| world.start(&name(0, server)));
             }
         }
-        for _ in 0..world.random.below(60) {
+        for _ in 0..world.random.next_below(60) {
             world.write_somewhere();
             world.run(Duration::from_secs(1));
         }
@@ -411,7 +411,7 @@ fn run_with_faults(seed: u64) -> Vec<String> {
 
 #[test]
 fn reachable_servers_stay_alive_and_the_pool_converges() {
-    for seed in 0..from_environment("SEEDS", 20) as u64 {
+    for seed in 0..number_from_environment("SEEDS", 20) as u64 {
         assert_eq!(run_with_faults(seed), Vec::<String>::new(), "seed {seed}");
     }
 }

@@ -43,7 +43,7 @@ fn a_touched_topic_wakes_only_matching_subscriptions() {
     for (touched, watched, expected) in cases {
         let mut watches = Watches::default();
         let ticket = watches.subscribe(std::slice::from_ref(&watched));
-        let due = watches.touched(std::slice::from_ref(&touched));
+        let due = watches.woken_tickets(std::slice::from_ref(&touched));
         assert_eq!(due.contains(&ticket), expected, "{touched:?} touched, {watched:?} watched");
     }
 }
@@ -55,7 +55,7 @@ fn a_canceled_subscription_leaves_no_entry_in_the_registry() {
     let first = watches.subscribe(&topics);
     let second = watches.subscribe(&topics);
     watches.cancel(first, &topics);
-    assert_eq!(watches.touched(&[key("a")]).into_iter().collect::<Vec<_>>(), [second]);
+    assert_eq!(watches.woken_tickets(&[key("a")]).into_iter().collect::<Vec<_>>(), [second]);
     watches.cancel(second, &topics);
     assert!(watches.is_empty() && watches.prefix_lengths.is_empty());
 }
@@ -86,6 +86,6 @@ proptest! {
             .filter(|at| !gone[*at] && watched[*at].iter().any(|topic| touched.iter().any(|change| change.wakes(topic))))
             .map(|at| tickets[at])
             .collect();
-        prop_assert_eq!(watches.touched(&touched), expected);
+        prop_assert_eq!(watches.woken_tickets(&touched), expected);
     }
 }

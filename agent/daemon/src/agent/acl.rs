@@ -20,7 +20,7 @@ use tokio::time::sleep;
 /// An empty file in the data directory. Its absence identifies the first start after an upgrade from 0.6 or earlier.
 const MARKER_FILE: &str = "acl-upgrade-done";
 
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often the server logs that the datacenter does not enforce ACLs.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -54,24 +54,24 @@ impl AclStartup {
         if !api.access.settings.enabled {
             return;
         }
-        api.access.connect(Box::new(PrimaryOverWan(Arc::downgrade(&api))));
+        api.access.set_primary(Box::new(PrimaryOverWan(Arc::downgrade(&api))));
         if let Some(marker) = self.pending_marker {
             while let Err(error) = propose_upgrade(&api).await {
                 tracing::debug!(%error, "could not migrate the ACL state after the upgrade; retrying");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
             api.access.set_upgrading(false);
             write_marker(marker).await;
         }
-        api.levels.want(ACLS);
+        api.levels.request_level(ACLS);
         loop {
             // A restored snapshot may be from before ACLs were enabled.
             let restored = api.store.watch(&[Topic::Everything]);
             while let Err(error) = create_configured_token(&api).await {
                 tracing::debug!(%error, "could not install the initial management token; retrying");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
-            report(&api).await;
+            log_bootstrap_reminders(&api).await;
             restored.await;
         }
     }
@@ -87,7 +87,7 @@ async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
 }
 
 /// Logs reminders to bootstrap ACLs. Returns once ACLs are enforced.
-async fn report(api: &ServerApi) {
+async fn log_bootstrap_reminders(api: &ServerApi) {
     while !api.access.enforces_acls(&api.store) {
         tracing::error!(
             "ACLs are enabled but NOT enforced: this datacenter was upgraded from an older version and has no \
@@ -102,7 +102,9 @@ async fn report(api: &ServerApi) {
             "ACLs are not bootstrapped: run `lictor acl bootstrap` now, because any caller can run it to get a \
              management token"
         );
-    } else if !settings.first_secret.0.is_empty() && api.access.cached(&api.store, &settings.first_secret.0).is_err() {
+    } else if !settings.first_secret.0.is_empty()
+        && api.access.resolve_cached(&api.store, &settings.first_secret.0).is_err()
+    {
         tracing::warn!("acl.tokens.initial_management is ignored because ACLs are already bootstrapped");
     }
 }

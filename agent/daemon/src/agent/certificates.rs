@@ -47,7 +47,7 @@ impl Settings {
                 data_dir.display()
             ));
         }
-        let accepted = joining::accept(env, &self.applicant(), invitation, OnEarlyClock::Wait).await;
+        let accepted = joining::redeem_invitation(env, &self.enrollee(), invitation, OnEarlyClock::Wait).await;
         let credentials = accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
         gossip::save_keyring(data_dir, &credentials.gossip_keys)?;
         file.store(&credentials.agent)?;
@@ -78,7 +78,7 @@ impl Settings {
 }
 
 /// Loads the certificates for connections between agents.
-pub(super) async fn for_agents(settings: &Settings, env: &Env) -> Result<Arc<AgentTls>, AgentError> {
+pub(super) async fn load_agent_tls(settings: &Settings, env: &Env) -> Result<Arc<AgentTls>, AgentError> {
     let configured = &settings.agent_tls;
     let open = |tls| AgentTls::open_with_clock(tls, settings.issued.clone(), Arc::clone(&env.clock));
     let opened = match open(configured.clone()).await {
@@ -103,7 +103,7 @@ pub(super) async fn for_agents(settings: &Settings, env: &Env) -> Result<Arc<Age
 
 /// Loads the certificates for HTTPS and encrypted DNS. If they are unusable, the agent still starts, but those ports
 /// serve no client.
-pub(super) async fn for_https(settings: &Settings) -> Arc<PortTls> {
+pub(super) async fn load_https_tls(settings: &Settings) -> Arc<PortTls> {
     let tls = Arc::new(PortTls::default());
     if !has_tls_port(settings) {
         return tls;

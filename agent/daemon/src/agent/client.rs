@@ -12,7 +12,7 @@ use agent_runtime::env::Env;
 use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
 
-use super::{Running, Settings, certificates};
+use super::{BackgroundTasks, Settings, certificates};
 
 /// The components of a client agent.
 pub(super) struct ClientParts {
@@ -52,13 +52,13 @@ impl ClientParts {
     }
 
     /// Starts tracking the servers in the LAN pool.
-    pub(super) fn start(self, agent: AgentApi, settings: &Settings, running: &mut Running) -> Arc<ClientApi> {
+    pub(super) fn start(self, agent: AgentApi, settings: &Settings, running: &mut BackgroundTasks) -> Arc<ClientApi> {
         let ClientParts { servers } = self;
         let (pool, datacenter) = (agent.gossip.clone(), agent.identity.datacenter.clone());
         if settings.issued.is_some() || settings.agent_tls.asks_for_certificate {
             let deps = renewal::Deps {
                 env: agent.env.clone(),
-                applicant: settings.applicant(),
+                applicant: settings.enrollee(),
                 datacenter: datacenter.clone(),
                 gossip: pool.clone(),
                 tls: Arc::clone(&agent.agent_tls),

@@ -61,13 +61,13 @@ pub fn run(given: &ParsedFlags, program: &str) -> u8 {
 }
 
 /// The configuration and the memory limit derived from it for this host.
-struct Prepared {
+struct StartupConfig {
     loaded: LoadedConfig,
     memory_limit: Option<u64>,
 }
 
 /// Runs the startup steps that can fail before logging is set up.
-fn prepare(given: &ParsedFlags, name: &str) -> Result<(Prepared, Runtime, LogStream), String> {
+fn prepare(given: &ParsedFlags, name: &str) -> Result<(StartupConfig, Runtime, LogStream), String> {
     if !given.positional.is_empty() {
         return Err(format!("Unexpected extra arguments: [{}]", given.positional.join(" ")));
     }
@@ -81,7 +81,7 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(Prepared, Runtime, LogStr
             .push(format!("limits.memory is more than this host, its cgroup or ulimit allows; using {mib} MiB"));
     }
     if memory_limit.is_some()
-        && let Err(error) = reexec::with_eager_memory_release()
+        && let Err(error) = reexec::reexec_with_eager_memory_release()
     {
         let warning = format!(
             "could not tune the memory allocator for limits.memory ({error}); the agent will release unused \
@@ -102,7 +102,7 @@ fn prepare(given: &ParsedFlags, name: &str) -> Result<(Prepared, Runtime, LogStr
     runtime.spawn(exhaustion::keep_one_thread());
     let log = LogStream::install(&settings::log_options(&loaded.config.log, name), Arc::new(SystemClock))
         .map_err(|error| format!("could not open the log: {error}"))?;
-    Ok((Prepared { loaded, memory_limit }, runtime, log))
+    Ok((StartupConfig { loaded, memory_limit }, runtime, log))
 }
 
 /// How long a leaving server waits to be removed from the Raft configuration.
@@ -134,14 +134,19 @@ enum ExitReason {
     Again,
 }
 
-async fn run_until_exit(given: ParsedFlags, prepared: Prepared, name: &str, log: &LogStream) -> ExitReason {
+async fn run_until_exit(given: ParsedFlags, prepared: StartupConfig, name: &str, log: &LogStream) -> ExitReason {
     run_agent(given, prepared, name, log).await.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
         ExitReason::Stopped
     })
 }
 
-async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &LogStream) -> Result<ExitReason, String> {
+async fn run_agent(
+    given: ParsedFlags,
+    prepared: StartupConfig,
+    name: &str,
+    log: &LogStream,
+) -> Result<ExitReason, String> {
     let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = prepared.loaded;
     let manager = ServiceManager::from_environment()?;
     let expects_other_voters = !config.server.bootstrap && config.server.bootstrap_expect != 1;
@@ -175,7 +180,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
     let parts =
         Parts { disks, prober: Arc::new(prober), plugins: Some(plugins), notification_sender, log: Some(log.clone()) };
     let mut agent = Agent::start(settings, env, parts).await.map_err(|error| error.to_string())?;
-    agent.discover(config.discover.clone()).await;
+    agent.replace_discoverers(config.discover.clone()).await;
     let pid_file = PidFile::write(config.pid_file.as_deref())?;
     log_listeners(&agent);
     if !start_join.is_empty() {
@@ -189,8 +194,8 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
             Err(error) => return Err(error.to_string()),
         }
     }
-    agent.watch(watches);
-    agent.render(templates).await;
+    agent.replace_watches(watches);
+    agent.replace_templates(templates).await;
     log.print(&format!("==> {name} agent running!\n"));
     manager.notify_state(State::Ready);
     let beats = manager.watchdog_interval();
@@ -199,7 +204,7 @@ async fn run_agent(given: ParsedFlags, prepared: Prepared, name: &str, log: &Log
     let mut other_address = std::pin::pin!(address::wait_for_new_address(&arguments, &network));
     let mut broken = agent.raft_failure();
     let files = ChangedFiles::of(&given, &config);
-    let mut running = Running { given, config, files, manager, beats, signals };
+    let mut running = MainLoop { given, config, files, manager, beats, signals };
     let end = loop {
         let event = tokio::select! {
             biased;
@@ -262,7 +267,7 @@ fn log_listeners(agent: &Agent) {
 }
 
 /// The state of the main loop.
-struct Running {
+struct MainLoop {
     given: ParsedFlags,
     config: Config,
     files: ChangedFiles,
@@ -271,7 +276,7 @@ struct Running {
     signals: Signals,
 }
 
-impl Running {
+impl MainLoop {
     /// Handles an event. Returns `Some` if the agent must exit or restart.
     async fn handle(&mut self, agent: &mut Agent, event: Event) -> Option<ExitReason> {
         match event {
@@ -332,7 +337,7 @@ impl Running {
         let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
             .map_err(|error| error.with_hints())?;
-        super::sidecars::keep_registered(&agent.local().view(), &invalid_sidecars)?;
+        super::sidecars::reject_invalid_registered_sidecars(&agent.local().view(), &invalid_sidecars)?;
         let (old, new) = (Reloadable::of(&self.config), Reloadable::of(&config));
         let diff = config::reloadable_diff(&self.config, &config);
         let summary = diff.config.summary(&ignored, &diff.ignored);
@@ -343,8 +348,8 @@ impl Running {
         for key in &diff.ignored {
             tracing::warn!("changes to {key} take effect only after a restart");
         }
-        agent.watch(watches);
-        agent.render(templates).await;
+        agent.replace_watches(watches);
+        agent.replace_templates(templates).await;
         self.config = diff.config;
         self.files = ChangedFiles::of(&self.given, &self.config);
         tracing::info!("Configuration reload complete");
@@ -368,7 +373,7 @@ impl Running {
 
     async fn leave(&mut self, agent: &Agent) {
         agent.freeze_templates();
-        resign(agent).await;
+        leave_cluster(agent).await;
         let drain_time = self.config.leave.drain_time;
         if agent.server().is_some() && !drain_time.is_zero() {
             tracing::info!(?drain_time, "Waiting to drain RPC traffic");
@@ -391,7 +396,7 @@ impl Running {
 }
 
 /// Leaves the gossip pools and, on a server, the Raft configuration.
-async fn resign(agent: &Agent) {
+async fn leave_cluster(agent: &Agent) {
     let server = agent.server();
     tracing::info!("{} starting leave", if server.is_some() { "server" } else { "client" });
     if let Err(error) = agent.gossip().leave().await {

@@ -66,7 +66,7 @@ pub use error::AgentError;
 pub use settings::Settings;
 
 use client::ClientParts;
-use running::Running;
+use running::BackgroundTasks;
 use server::ServerParts;
 use templates::Templates;
 
@@ -97,7 +97,7 @@ pub struct Agent {
     watches: JoinSet<()>,
     templates: Option<Templates>,
     hub: Arc<fleet::HubDefinitions>,
-    running: Running,
+    running: BackgroundTasks,
 }
 
 /// How long a stopping server waits for the leadership transfer.
@@ -110,8 +110,8 @@ const SAVE_REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The role-specific resources acquired before the disk is opened: everything that the operating system can deny.
-enum Prepared {
-    Server(Box<server::Prepared>),
+enum RoleResources {
+    Server(Box<server::ServerResources>),
     Client(ClientParts),
 }
 
@@ -121,17 +121,17 @@ enum RoleParts {
     Client(ClientParts),
 }
 
-impl Prepared {
+impl RoleResources {
     async fn open(
         settings: &Settings,
         env: &Env,
         metrics: &Arc<Metrics>,
         tls: Arc<AgentTls>,
         access: &Arc<AccessControl>,
-    ) -> Result<Prepared, AgentError> {
+    ) -> Result<RoleResources, AgentError> {
         Ok(match settings.identity.server {
-            true => Prepared::Server(Box::new(server::Prepared::open(settings, env, tls, access).await?)),
-            false => Prepared::Client(ClientParts::open(settings, env, metrics, tls, access)),
+            true => RoleResources::Server(Box::new(server::ServerResources::open(settings, env, tls, access).await?)),
+            false => RoleResources::Client(ClientParts::open(settings, env, metrics, tls, access)),
         })
     }
 
@@ -143,10 +143,10 @@ impl Prepared {
         metrics: &Arc<Metrics>,
     ) -> Result<RoleParts, AgentError> {
         Ok(match self {
-            Prepared::Server(prepared) => {
+            RoleResources::Server(prepared) => {
                 RoleParts::Server(Box::new(prepared.start_raft(disks, settings, env, metrics).await?))
             }
-            Prepared::Client(parts) => RoleParts::Client(parts),
+            RoleResources::Client(parts) => RoleParts::Client(parts),
         })
     }
 }
@@ -192,16 +192,16 @@ impl Agent {
     /// [`AgentError`].
     pub async fn start(mut settings: Settings, env: Env, parts: Parts) -> Result<Agent, AgentError> {
         let listeners = listen(&settings, &env).await?;
-        let https_tls = certificates::for_https(&settings).await;
+        let https_tls = certificates::load_https_tls(&settings).await;
         let https_listeners = listen_with_tls(&settings, &env, &https_tls).await?;
         let bound = gossip::bind(&env, settings.gossip.bind).await.map_err(AgentError::Gossip)?;
         let naming = settings.metrics.clone();
         let metrics = Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::names()));
-        let agent_tls = certificates::for_agents(&settings, &env).await?;
+        let agent_tls = certificates::load_agent_tls(&settings, &env).await?;
         let access = access_control(&settings, &env).await;
         assign_registration_token(&access, &mut settings.definitions);
-        let restored = fleet::Restored::load(&mut settings, parts.plugins.as_deref(), &access).await;
-        let prepared = Prepared::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
+        let restored = fleet::StoredHubDefinitions::load(&mut settings, parts.plugins.as_deref(), &access).await;
+        let prepared = RoleResources::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
         let views = views(&settings, &env, &metrics);
         let dns = start_dns(&settings, &env, &prepared, (&metrics, &access, &views), &https_tls).await?;
         let role = prepared.start_raft(&*parts.disks, &settings, &env, &metrics).await?;
@@ -209,7 +209,7 @@ impl Agent {
             settings.gossip.identity.cluster = server.cluster();
         }
 
-        let mut running = Running { stop: watch::Sender::new(false), tasks: JoinSet::new() };
+        let mut running = BackgroundTasks { stop: watch::Sender::new(false), tasks: JoinSet::new() };
         let checks = parts.prober.with_agent_tls(&agent_tls).unwrap_or_else(|| Arc::clone(&parts.prober));
         let local = start_local(&settings, &env, role.catalog(), &checks, &mut running).await?;
         let who = settings.gossip.identity.clone();
@@ -250,7 +250,7 @@ impl Agent {
         });
         let (http, https) = (addresses(&listeners), addresses(&https_listeners));
         running.serve(listeners.into_iter().chain(https_listeners), &api);
-        running.run_configured(&settings, &api, &dns);
+        running.spawn_configured_tasks(&settings, &api, &dns);
         let hub = restored.start(&api);
         running.spawn_until_stopped(Arc::clone(&hub).run());
         Ok(Agent {
@@ -310,14 +310,14 @@ impl Agent {
     }
 
     /// Replaces the running service discovery plugins with those in `declared`.
-    pub async fn discover(&mut self, declared: DiscoverDeclarations) {
+    pub async fn replace_discoverers(&mut self, declared: DiscoverDeclarations) {
         if let Some(plugins) = &self.api.plugins {
             self.discovery.configure(declared, plugins, &self.api.local, &self.api.env).await;
         }
     }
 
     /// Replaces the running watches.
-    pub fn watch(&mut self, watches: Vec<Watch>) {
+    pub fn replace_watches(&mut self, watches: Vec<Watch>) {
         self.watches = JoinSet::new();
         for watch in watches {
             self.watches.spawn(run_watch(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch));
@@ -331,7 +331,7 @@ impl Agent {
     }
 
     /// Replaces the running templates, unless they are unchanged.
-    pub async fn render(&mut self, settings: Option<agent_template::Settings>) {
+    pub async fn replace_templates(&mut self, settings: Option<agent_template::Settings>) {
         if let (Some(running), Some(settings)) = (&self.templates, &settings)
             && running.is_up_to_date(settings).await
         {
@@ -364,7 +364,7 @@ impl Agent {
         let consensus = self.server().map(|server| server.consensus.clone());
         let Agent { control, http: _, https: _, dns, api, discovery, watches, templates, hub, prober: _, running } =
             self;
-        let Running { stop, mut tasks } = running;
+        let BackgroundTasks { stop, mut tasks } = running;
         if let Some(templates) = templates {
             templates.stop().await;
         }
@@ -393,7 +393,7 @@ impl Agent {
 struct AbortOnDropTask(JoinHandle<()>);
 
 impl AbortOnDropTask {
-    async fn ended(mut self) {
+    async fn wait_for_exit(mut self) {
         if let Err(error) = (&mut self.0).await
             && error.is_panic()
         {
@@ -446,7 +446,7 @@ async fn listen_with_tls(
 ) -> Result<Vec<Box<dyn Listener>>, AgentError> {
     let listeners = listen_on("HTTPS", &settings.https, settings, env).await?;
     let timeout = settings.https_tls.handshake_timeout;
-    Ok(listeners.into_iter().map(|listener| tls.secure(listener, timeout, PLAINTEXT_CLIENT_RESPONSE)).collect())
+    Ok(listeners.into_iter().map(|listener| tls.wrap_listener(listener, timeout, PLAINTEXT_CLIENT_RESPONSE)).collect())
 }
 
 /// Logs a failure to bind an implicit loopback address. The agent starts without that listener, because another process
@@ -462,13 +462,13 @@ fn views(settings: &Settings, env: &Env, metrics: &Arc<Metrics>) -> Arc<Views> {
 async fn start_dns(
     settings: &Settings,
     env: &Env,
-    prepared: &Prepared,
+    prepared: &RoleResources,
     (metrics, access, views): (&Arc<Metrics>, &Arc<AccessControl>, &Arc<Views>),
     certificate: &Arc<PortTls>,
 ) -> Result<DnsServer, AgentError> {
     let source = match prepared {
-        Prepared::Server(prepared) => prepared.dns_source(),
-        Prepared::Client(parts) => agent_dns::Source::Servers(Arc::new(ServersDns {
+        RoleResources::Server(prepared) => prepared.dns_source(),
+        RoleResources::Client(parts) => agent_dns::Source::Servers(Arc::new(ServersDns {
             servers: Arc::clone(&parts.servers),
             views: Arc::clone(views),
             datacenter: settings.identity.datacenter.as_str().into(),
@@ -506,7 +506,7 @@ async fn start_gossip(
     env: &Env,
     bound: gossip::GossipSockets,
     local: &LocalHandle,
-    running: &mut Running,
+    running: &mut BackgroundTasks,
 ) -> Result<GossipHandle, AgentError> {
     let registered = local.clone();
     let deps = gossip::Deps {
@@ -525,7 +525,7 @@ async fn start_local(
     env: &Env,
     catalog: Arc<dyn Catalog>,
     prober: &Arc<dyn Prober>,
-    running: &mut Running,
+    running: &mut BackgroundTasks,
 ) -> Result<LocalHandle, AgentError> {
     let (local, sync) = sync::start(sync::Deps {
         env: env.clone(),
@@ -538,6 +538,6 @@ async fn start_local(
     .await
     .map_err(AgentError::Definitions)?;
     // The API is not served yet, so every request sees all definitions.
-    running.tasks.spawn(AbortOnDropTask(sync).ended());
+    running.tasks.spawn(AbortOnDropTask(sync).wait_for_exit());
     Ok(local)
 }

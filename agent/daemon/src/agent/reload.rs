@@ -79,12 +79,12 @@ impl Agent {
         if let Some(log) = &self.api.log {
             log.set_level(log_level);
         }
-        self.metrics().filter(metrics_allow, metrics_block);
+        self.metrics().set_filters(metrics_allow, metrics_block);
         self.dns.reconfigure(dns);
         if let Some(server) = self.server() {
-            server.notifiers.declare(notifiers);
+            server.notifiers.reload_declarations(notifiers);
         }
-        self.discover(discover).await;
+        self.replace_discoverers(discover).await;
         Ok(())
     }
 }

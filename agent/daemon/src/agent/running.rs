@@ -6,7 +6,7 @@ use agent_core::container::Rules;
 use agent_dns::DnsServer;
 use agent_endpoints::Api;
 use agent_local::container_engine::Engine;
-use agent_local::containers::Source;
+use agent_local::containers::ContainerWatcher;
 use agent_local::sync::LocalHandle;
 use agent_runtime::env::{BoxFuture, Listener, hostname};
 use agent_runtime::telemetry::collector::Collector;
@@ -18,12 +18,12 @@ use crate::config::checked::Containers;
 use crate::memory;
 
 /// An agent's background tasks and their stop signal.
-pub(super) struct Running {
+pub(super) struct BackgroundTasks {
     pub stop: watch::Sender<bool>,
     pub tasks: JoinSet<()>,
 }
 
-impl Running {
+impl BackgroundTasks {
     /// Resolves when the agent is stopped or dropped.
     pub fn until_stopped(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut stopped = self.stop.subscribe();
@@ -41,13 +41,13 @@ impl Running {
     }
 
     /// Starts the background tasks that the settings enable.
-    pub fn run_configured(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
+    pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
         self.enforce_limit(settings.memory_bytes_max, api, dns);
-        self.spawn_until_stopped(shortages::follow(Arc::clone(api)));
-        self.spawn_until_stopped(stored_origins::resolve(Arc::clone(api)));
+        self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
+        self.spawn_until_stopped(stored_origins::promote_administrator_registrations(Arc::clone(api)));
         self.send_metrics(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
-        self.follow_containers(&settings.containers, &api.local);
+        self.watch_containers(&settings.containers, &api.local);
         self.run_subscriptions(api);
         if let Some(plugins) = api.plugins.clone() {
             let local = api.local.clone();
@@ -89,7 +89,7 @@ impl Running {
     }
 
     /// Registers and deregisters services as their containers start and stop.
-    fn follow_containers(&mut self, containers: &Containers, local: &LocalHandle) {
+    fn watch_containers(&mut self, containers: &Containers, local: &LocalHandle) {
         if let Some(socket) = containers.socket.clone() {
             let rules = Rules {
                 host: hostname(),
@@ -98,8 +98,12 @@ impl Running {
                 explicit: containers.explicit,
                 tags: containers.tags.clone(),
             };
-            let source =
-                Source { engine: Engine::at(socket), rules, local: local.clone(), token: containers.token.clone() };
+            let source = ContainerWatcher {
+                engine: Engine::with_socket(socket),
+                rules,
+                local: local.clone(),
+                token: containers.token.clone(),
+            };
             self.spawn_until_stopped(source.watch_containers());
         }
     }

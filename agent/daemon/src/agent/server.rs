@@ -24,13 +24,13 @@ use tokio::sync::mpsc;
 
 use super::acl::AclStartup;
 use super::disks::Disks;
-use super::{AgentError, Running, Settings};
+use super::{AgentError, BackgroundTasks, Settings};
 
 /// The capacity of the channel for session renewals to the leader's timers. Senders wait when it is full.
 const RENEWAL_QUEUE_CAPACITY: usize = 1024;
 
 /// The resources that a server acquires before Raft starts: everything that the operating system can deny.
-pub(super) struct Prepared {
+pub(super) struct ServerResources {
     store: Arc<Store>,
     levels: Arc<FeatureLevels>,
     listener: Box<dyn Listener>,
@@ -48,7 +48,7 @@ pub(super) struct Prepared {
 
 /// The components of a server.
 pub(super) struct ServerParts {
-    prepared: Prepared,
+    prepared: ServerResources,
     consensus: Consensus,
     catalog: Arc<RaftCatalog>,
     /// The built-in CA, if it is in the log but not yet in the state.
@@ -56,13 +56,13 @@ pub(super) struct ServerParts {
     acl: AclStartup,
 }
 
-impl Prepared {
+impl ServerResources {
     pub(super) async fn open(
         settings: &Settings,
         env: &Env,
         tls: Arc<AgentTls>,
         access: &Arc<AccessControl>,
-    ) -> Result<Prepared, AgentError> {
+    ) -> Result<ServerResources, AgentError> {
         let address = ListenAddress::Tcp(settings.rpc_bind);
         let listening = env.network.listen(&address).await;
         let listener = listening.map_err(|error| AgentError::Listen { what: "RPC", address, error })?;
@@ -88,14 +88,25 @@ impl Prepared {
         let wan = Wan::new(env.clone(), settings.wan.clone(), wan_identity);
         wan.load_cache().await;
         let access = Arc::clone(access);
-        Ok(Prepared { store, levels, listener, identity, pool, book, cluster, started: Arc::default(), wan, access })
+        Ok(ServerResources {
+            store,
+            levels,
+            listener,
+            identity,
+            pool,
+            book,
+            cluster,
+            started: Arc::default(),
+            wan,
+            access,
+        })
     }
 
     /// Returns the data source of the DNS server, which starts before Raft.
     pub(super) fn dns_source(&self) -> agent_dns::Source {
         let started = Arc::clone(&self.started);
         let leader = LeaderDns {
-            substitute: Box::new(move || Some(started.get()?.substitute()?.address)),
+            substitute: Box::new(move || Some(started.get()?.leader_during_disk_fault()?.address)),
             pool: self.pool.clone(),
             access: Arc::clone(&self.access),
         };
@@ -132,7 +143,7 @@ impl Prepared {
                 Arc::clone(&self.book),
             )),
             store: Arc::clone(&self.store),
-            stamp: propose::stamp(env.clone(), Arc::clone(&self.store)),
+            stamp: propose::proposal_stamper(env.clone(), Arc::clone(&self.store)),
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         self.started.get_or_init(|| consensus.clone());
@@ -172,10 +183,11 @@ impl ServerParts {
         settings: &Settings,
         who: gossip::MemberIdentity,
         sender: Option<Arc<dyn NotificationSender>>,
-        running: &mut Running,
+        running: &mut BackgroundTasks,
     ) -> Arc<ServerApi> {
         let ServerParts { prepared, consensus, catalog, logged_ca, acl } = self;
-        let Prepared { store, levels, listener, identity, pool, book, cluster, started: _, wan, access } = prepared;
+        let ServerResources { store, levels, listener, identity, pool, book, cluster, started: _, wan, access } =
+            prepared;
         let known_cluster = Arc::clone(&cluster);
         book.open(agent.gossip.clone(), settings.identity.datacenter.clone());
         let (renewed, renewals) = mpsc::channel(RENEWAL_QUEUE_CAPACITY);
@@ -203,7 +215,7 @@ impl ServerParts {
             metrics: Arc::clone(&agent.metrics),
             levels: Arc::clone(&levels),
             cluster,
-            wan_port: wan.opened(),
+            wan_port: wan.watch_open_port(),
         };
         running.tasks.spawn(servers::run(care, running.until_stopped()));
         let api = Arc::new(ServerApi {
@@ -254,7 +266,12 @@ fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &Ra
 
 /// Starts the server tasks other than the leader loop: replication from other datacenters, and the writes and signing
 /// that wait for a leader.
-fn spawn_server_tasks(api: &Arc<ServerApi>, tls: &Arc<AgentTls>, access: &Arc<AccessControl>, running: &mut Running) {
+fn spawn_server_tasks(
+    api: &Arc<ServerApi>,
+    tls: &Arc<AgentTls>,
+    access: &Arc<AccessControl>,
+    running: &mut BackgroundTasks,
+) {
     let copying = replication::Deps {
         env: api.env.clone(),
         store: Arc::clone(&api.store),

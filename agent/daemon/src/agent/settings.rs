@@ -224,9 +224,9 @@ impl Settings {
             elects_itself: config.dev || config.server.bootstrap || config.server.bootstrap_expect == 1,
             timing: timing(config.server.raft_multiplier),
             hold_time: config.limits.rpc_hold_timeout,
-            wan: wan_of(config),
+            wan: wan_settings(config),
             replicate: config.wan.replicate.clone(),
-            gossip: gossip_of(config, &identity),
+            gossip: lan_pool_settings(config, &identity),
             local: local::Settings {
                 policy: Arc::new(policy(config)),
                 check_update_interval: config.checks.update_interval,
@@ -257,7 +257,7 @@ impl Settings {
     }
 
     /// The identity under which this agent requests certificates.
-    pub fn applicant(&self) -> Enrollee {
+    pub fn enrollee(&self) -> Enrollee {
         let AgentIdentity { node_name, server, .. } = &self.identity;
         Enrollee { node: node_name.clone(), server: *server, server_name: self.agent_tls.server_name() }
     }
@@ -361,7 +361,7 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
 }
 
 /// Returns the WAN federation settings.
-fn wan_of(config: &Config) -> WanSettings {
+fn wan_settings(config: &Config) -> WanSettings {
     let port = config.network.ports.serf_wan.filter(|_| config.server.enabled).unwrap_or(0);
     let sources = config.wan.replicate.iter().map(|rule| &rule.datacenter).chain([&config.access.primary]);
     WanSettings {
@@ -380,7 +380,7 @@ fn wan_of(config: &Config) -> WanSettings {
 }
 
 /// Returns the LAN pool settings.
-fn gossip_of(config: &Config, identity: &AgentIdentity) -> gossip::PoolSettings {
+fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolSettings {
     let mut gossip = config.gossip.clone();
     if gossip.retry_join.addresses.is_empty() {
         // If the agent loses all other members, retry the `start_join` addresses indefinitely.

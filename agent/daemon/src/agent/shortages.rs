@@ -11,23 +11,35 @@ use tokio::time::timeout;
 
 /// How long an intermittent shortage must not recur before it is cleared. Work comes in bursts, and each change of the
 /// list costs a report to the hub.
-const CALM: Duration = Duration::from_secs(60);
+const SHORTAGE_CLEAR_DELAY: Duration = Duration::from_secs(60);
 
 /// Keeps the agent's list of shortages current until the future is dropped.
-pub(super) async fn follow(api: Arc<Api>) {
+pub(super) async fn track_shortages(api: Arc<Api>) {
     let lookups = "host name lookups are delayed because a name server does not respond to many others";
     let files = "connections and checks are delayed because the limit on open files is reached";
     let threads = "checks are delayed because the limit on threads and processes is reached";
     tokio::join!(
-        follow_disk(&api),
-        follow_plugins(&api),
-        follow_intermittent(&api, Resource::Resolver, lookups, resolver::delayed_lookups(), |count| *count > 0),
-        follow_intermittent(&api, Resource::OpenFiles, files, exhaustion::open_files(), |()| false),
-        follow_intermittent(&api, Resource::Threads, threads, exhaustion::threads(), |()| false),
+        track_disk_shortage(&api),
+        track_plugin_memory_shortage(&api),
+        track_intermittent_shortage(&api, Resource::Resolver, lookups, resolver::delayed_lookups(), |count| *count > 0),
+        track_intermittent_shortage(
+            &api,
+            Resource::OpenFiles,
+            files,
+            exhaustion::subscribe_to_descriptor_shortage(),
+            |()| false
+        ),
+        track_intermittent_shortage(
+            &api,
+            Resource::Threads,
+            threads,
+            exhaustion::subscribe_to_thread_shortage(),
+            |()| false
+        ),
     );
 }
 
-async fn follow_disk(api: &Api) {
+async fn track_disk_shortage(api: &Api) {
     let mut records = api.local.disk_shortage();
     let mut raft = match api {
         Api::Server(server) => server.consensus.disk_shortage(),
@@ -45,14 +57,15 @@ async fn follow_disk(api: &Api) {
     }
 }
 
-async fn follow_plugins(api: &Api) {
+async fn track_plugin_memory_shortage(api: &Api) {
     let Some(plugins) = &api.plugins else { return };
     let detail = "plugin runs are delayed because plugin_memory_max or the system's memory is used up";
-    follow_intermittent(api, Resource::PluginMemory, detail, plugins.delayed_runs().await, |count| *count > 0).await;
+    track_intermittent_shortage(api, Resource::PluginMemory, detail, plugins.delayed_runs().await, |count| *count > 0)
+        .await;
 }
 
 /// Reports a shortage of `resource` for as long as `signal` keeps changing or `is_short` is true for its value.
-async fn follow_intermittent<T>(
+async fn track_intermittent_shortage<T>(
     api: &Api,
     resource: Resource,
     detail: &str,
@@ -61,7 +74,9 @@ async fn follow_intermittent<T>(
 ) {
     while is_short(&signal.borrow()) || signal.changed().await.is_ok() {
         api.shortages.set(resource, Some(detail.to_owned()));
-        while matches!(timeout(CALM, signal.changed()).await, Ok(Ok(()))) || is_short(&signal.borrow()) {}
+        while matches!(timeout(SHORTAGE_CLEAR_DELAY, signal.changed()).await, Ok(Ok(()))) || is_short(&signal.borrow())
+        {
+        }
         api.shortages.set(resource, None);
     }
 }

@@ -23,7 +23,7 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
     loop {
         let mut before = std::mem::take(&mut running);
         for known in view.services.values().filter(|known| known.service.kind == PROXY) {
-            let spec = permitted(&view, known);
+            let spec = restricted_proxy_spec(&view, known);
             let key = (known.service.id.clone(), spec.service.clone(), known.token.clone());
             let tx = before.remove(&key).unwrap_or_else(|| {
                 let (tx, rx) = watch::channel(spec.clone());
@@ -42,7 +42,7 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
 }
 
 /// Returns the configuration of a proxy, restricted to what the origin of its registration is allowed to do.
-fn permitted(view: &LocalView, LocalService { service, origin, .. }: &LocalService) -> ProxySpec {
+fn restricted_proxy_spec(view: &LocalView, LocalService { service, origin, .. }: &LocalService) -> ProxySpec {
     let mut spec = ProxySpec::new(&service.address, service.port, &service.proxy_json);
     if let Some(inbound) = &mut spec.inbound {
         (inbound.origin, inbound.policy) = (*origin, Arc::clone(&view.policy));
@@ -55,7 +55,7 @@ fn permitted(view: &LocalView, LocalService { service, origin, .. }: &LocalServi
 ///
 /// # Errors
 /// Names the service and the error in its definition.
-pub fn keep_registered(view: &LocalView, invalid: &[(String, String)]) -> Result<(), String> {
+pub fn reject_invalid_registered_sidecars(view: &LocalView, invalid: &[(String, String)]) -> Result<(), String> {
     match invalid.iter().find(|(id, _)| view.services.contains_key(&format!("{id}{SUFFIX}"))) {
         Some((id, error)) => Err(format!("the sidecar_service of service {id:?} is invalid: {error}")),
         None => Ok(()),

@@ -18,7 +18,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from
 
 /// Resolves the tokens of unprivileged registrations, and promotes the registrations of administrators. Returns when
 /// every token has been resolved or has no registrations left.
-pub(super) async fn resolve(api: Arc<Api>) {
+pub(super) async fn promote_administrator_registrations(api: Arc<Api>) {
     if !api.access.settings.enabled {
         return;
     }

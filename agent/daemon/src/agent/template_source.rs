@@ -62,13 +62,13 @@ pub struct AgentRenderer {
 
 impl PluginRenderer for AgentRenderer {
     fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>> {
-        self.plugins.slots().get(plugin).map(|slot| slot.swaps())
+        self.plugins.slots().get(plugin).map(|slot| slot.version_changes())
     }
 
     fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<Read>)> {
         Box::pin(async move {
             let catalog = Arc::new(AgentCatalog::new(self.api.client()));
-            match self.plugins.serving(&template.plugin) {
+            match self.plugins.active_version(&template.plugin) {
                 Ok((slot, serving)) => {
                     serving
                         .render(&slot, &template.subject, template.request.clone(), catalog, template.hides_values)

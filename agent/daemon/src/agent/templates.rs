@@ -87,7 +87,7 @@ async fn render(
     // Wait until the API has started. Before that, the agent's own services may be missing from the catalog.
     tokio::select! {
         biased;
-        () = api.started() => {}
+        () = api.until_started() => {}
         _ = controls.recv() => return,
     }
     loop {

@@ -17,7 +17,7 @@ mod sites;
 
 const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
 
-async fn started() -> Agent {
+async fn start_agent() -> Agent {
     let settings = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
     let parts = Parts {
         disks: Arc::new(SystemDisks::default()),
@@ -31,7 +31,7 @@ async fn started() -> Agent {
 
 #[tokio::test]
 async fn a_new_server_becomes_leader_and_registers_itself() {
-    let agent = started().await;
+    let agent = start_agent().await;
     assert!(agent.server().expect("it is one").consensus.leadership().is_self);
     let [ListenAddress::Tcp(address)] = agent.http_addresses() else { panic!("one TCP listener was asked for") };
     let stream = tokio::net::TcpStream::connect(address).await.expect("it listens");
@@ -50,7 +50,7 @@ async fn a_new_server_becomes_leader_and_registers_itself() {
 
 #[tokio::test]
 async fn a_reload_applies_the_reloadable_settings() {
-    let mut agent = started().await;
+    let mut agent = start_agent().await;
     let old = Reloadable::of(&Config::dev_for_tests("one"));
     let node_meta = BTreeMap::from([("rack".to_owned(), "2".to_owned())]);
     let new = Reloadable { node_meta, http_conns_per_client_max: 3, ..old.clone() };
@@ -85,7 +85,7 @@ async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
 
 #[tokio::test]
 async fn the_error_for_a_port_in_use_names_the_address() {
-    let first = started().await;
+    let first = start_agent().await;
     let [ListenAddress::Tcp(address)] = *first.http_addresses() else { panic!("one TCP listener was asked for") };
     let settings = Settings::single_server("two", NODE_ID, address, 1);
     let parts = Parts {

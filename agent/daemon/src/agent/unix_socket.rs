@@ -15,7 +15,7 @@ use crate::config::UnixSockets;
 /// # Errors
 /// The socket cannot be removed.
 pub(super) async fn remove_stale_socket(address: &ListenAddress) -> io::Result<()> {
-    on_path(address, |path| match fs::symlink_metadata(path) {
+    with_socket_path(address, |path| match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.file_type().is_socket() => fs::remove_file(path),
         // The path does not exist or is not a socket.
         Ok(_) | Err(_) => Ok(()),
@@ -29,7 +29,7 @@ pub(super) async fn remove_stale_socket(address: &ListenAddress) -> io::Result<(
 /// The user does not exist, the group or mode is not a number, or the system call fails.
 pub(super) async fn set_socket_permissions(address: &ListenAddress, unix_sockets: &UnixSockets) -> io::Result<()> {
     let unix_sockets = unix_sockets.clone();
-    on_path(address, move |path| {
+    with_socket_path(address, move |path| {
         let named = |text: &str| !text.is_empty();
         let user = &unix_sockets.user;
         let unknown = |_| io::Error::other(format!("failed to look up user {user}: user: unknown user {user}"));
@@ -47,7 +47,7 @@ pub(super) async fn set_socket_permissions(address: &ListenAddress, unix_sockets
 }
 
 /// Runs `act` on a Unix socket's path, on a blocking thread.
-async fn on_path(
+async fn with_socket_path(
     address: &ListenAddress,
     act: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {

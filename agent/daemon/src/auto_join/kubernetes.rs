@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use agent_core::auto_join::{PodQuery, pods};
 use agent_runtime::env::Env;
-use agent_tls::fetch::below;
+use agent_tls::fetch::append_path;
 use serde_json::{Value, json};
 use url::Url;
 
@@ -41,7 +41,7 @@ async fn list(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, Strin
     let (mut addresses, mut next_page) = (Vec::new(), String::new());
     let mut warnings = 0;
     loop {
-        let mut url = below(&server.url, &format!("/api/v1/namespaces/{}/pods", query.namespace));
+        let mut url = append_path(&server.url, &format!("/api/v1/namespaces/{}/pods", query.namespace));
         let parameters = [
             ("labelSelector", query.label_selector.as_str()),
             ("fieldSelector", query.field_selector.as_str()),

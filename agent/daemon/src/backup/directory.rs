@@ -40,7 +40,7 @@ impl Backup {
         // Rejected writes advance the index without changing any record.
         state.index = self.index;
         let compared = archive::scan(file, |stored, _| {
-            let mut comparison = BufWriter::new(Comparison(stored));
+            let mut comparison = BufWriter::new(ComparingWriter(stored));
             snapshot::write(&state, &mut comparison).and_then(|()| comparison.flush())
         });
         compared.is_ok_and(|archive| archive.state.is_ok())
@@ -48,9 +48,9 @@ impl Backup {
 }
 
 /// A writer that fails when its input differs from the reader's bytes.
-struct Comparison<R>(R);
+struct ComparingWriter<R>(R);
 
-impl<R: Read> Write for Comparison<R> {
+impl<R: Read> Write for ComparingWriter<R> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut stored = vec![0; bytes.len()];
         self.0.read_exact(&mut stored)?;
@@ -109,7 +109,7 @@ impl Directory {
         let path = self.path.join(format!("{}{:012}-{time}.snap", self.prefix, state.index));
         let mut draft = Draft::create(&path)?;
         archive::pack(state, term, saved_ms, &mut draft.file())?;
-        archive::verify(draft.synced()?)
+        archive::verify(draft.sync_and_rewind()?)
             .map_err(|why| io::Error::other(format!("the new backup file failed verification: {why}")))?;
         if is_pending {
             File::create(self.pending_marker())?;

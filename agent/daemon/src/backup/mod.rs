@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use directory::{Backup, Directory};
 
 /// The delay after the first failed run. The delay doubles with each failure, up to the backup interval.
-const RETRY: Duration = Duration::from_secs(15);
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// The minimum timeout of the backup command. If the backup interval is longer, the timeout is one interval.
 const COMMAND_TIMEOUT_MIN: Duration = Duration::from_secs(600);
@@ -44,9 +44,10 @@ pub struct BackupSettings {
 pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     let mut status = BackupStatus { measured_at: Instant::now(), age: Duration::ZERO, index: 0, failures: 0 };
     api.backup.store(Some(Arc::new(status)));
-    let directory = Arc::new(Directory::new(&settings.directory, &api.identity.node_name, cluster(&api).await));
+    let directory =
+        Arc::new(Directory::new(&settings.directory, &api.identity.node_name, wait_for_cluster_id(&api).await));
     // If the directory is unreadable, the first run reports that.
-    let mut newest = on_disk(&directory, Directory::newest_intact).await.unwrap_or_default();
+    let mut newest = run_on_directory(&directory, Directory::newest_intact).await.unwrap_or_default();
     let mut wait = Duration::ZERO;
     if let Some(backup) = newest.as_ref().filter(|backup| !backup.is_pending) {
         // A restart does not reset the schedule, unless the clock now shows a time before the newest backup.
@@ -64,7 +65,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
             }
             Err(error) => {
                 tracing::error!(%error, directory = %settings.directory.display(), "scheduled backup failed");
-                wait = Backoff::new(RETRY, settings.interval).doubled(status.failures);
+                wait = Backoff::new(FIRST_RETRY_DELAY, settings.interval).doubled(status.failures);
                 status.failures = status.failures.saturating_add(1);
             }
         }
@@ -72,7 +73,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
 }
 
 /// Waits until this server belongs to a cluster, and returns the cluster ID.
-async fn cluster(api: &ServerApi) -> u128 {
+async fn wait_for_cluster_id(api: &ServerApi) -> u128 {
     loop {
         match api.consensus.cluster() {
             Some(cluster) => return cluster,
@@ -82,13 +83,13 @@ async fn cluster(api: &ServerApi) -> u128 {
 }
 
 /// Waits until the leader of a new cluster has registered itself, so that the first archive is not empty.
-async fn first_node(api: &ServerApi) -> io::Result<()> {
+async fn wait_for_first_node(api: &ServerApi) -> io::Result<()> {
     loop {
         let changed = api.store.watch(&[Topic::Nodes]);
         if api.store.read(|state| !state.nodes.is_empty()) {
             return Ok(());
         }
-        timeout(RETRY, changed)
+        timeout(FIRST_RETRY_DELAY, changed)
             .await
             .map_err(|_| io::Error::other("the backup was postponed because the catalog has no nodes yet"))?;
     }
@@ -103,10 +104,10 @@ async fn back_up(
 ) -> io::Result<Index> {
     // Without the barrier, a partitioned server would mistake its outdated state for an unchanged state.
     barrier(api, Consistency::Default).await.map_err(io::Error::other)?;
-    first_node(api).await?;
+    wait_for_first_node(api).await?;
     let (state, term, now_ms) = (api.store.snapshot(), api.consensus.stats().term, api.env.clock.wall_ms());
     let (last, retain, has_command) = (newest.clone(), settings.retain, settings.command.is_some());
-    let current = on_disk(directory, move |directory| {
+    let current = run_on_directory(directory, move |directory| {
         directory.set_aside_after(state.index)?;
         let backup = match last.filter(|last| last.is_current(&state)) {
             Some(unchanged) => Backup { is_inherited: false, ..unchanged },
@@ -121,13 +122,13 @@ async fn back_up(
             let ran = run_line(command, settings.interval.max(COMMAND_TIMEOUT_MIN), &variables).await;
             ran.map_err(|why| io::Error::other(format!("backup.command failed: {why}")))?;
         }
-        on_disk(directory, Directory::clear_pending).await?;
+        run_on_directory(directory, Directory::clear_pending).await?;
         backup.is_pending = false;
     }
     Ok(backup.index)
 }
 
-async fn on_disk<T: Send + 'static>(
+async fn run_on_directory<T: Send + 'static>(
     directory: &Arc<Directory>,
     work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

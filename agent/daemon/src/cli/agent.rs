@@ -74,7 +74,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     warnings.extend(missing_certificates(&config));
     warnings.extend(templates.iter().flat_map(agent_template::validate::warnings));
     warnings.extend(crate::plugin_updates::validate::warnings(&config));
-    warnings.extend(crate::plugin_updates::validate::undeclared(&config, &definitions));
+    warnings.extend(crate::plugin_updates::validate::undeclared_plugin_warnings(&config, &definitions));
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls)).map_err(invalid)?,
     );

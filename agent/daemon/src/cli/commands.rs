@@ -16,20 +16,20 @@ const FAMILIES: &[&[Command]] = &[
 ];
 
 /// All commands, unsorted.
-fn each() -> impl Iterator<Item = &'static Command> {
+fn all_unsorted() -> impl Iterator<Item = &'static Command> {
     FAMILIES.iter().copied().flatten().chain(agent_cli::commands())
 }
 
 /// Every command, sorted by name.
 pub fn all() -> Vec<&'static Command> {
-    let mut all: Vec<&Command> = each().collect();
+    let mut all: Vec<&Command> = all_unsorted().collect();
     all.sort_by_key(|command| command.name);
     all
 }
 
 /// Returns the longest command that `words` starts with, and the number of words in its name.
 pub fn find(words: &[String]) -> Option<(&'static Command, usize)> {
-    let matching = each().filter_map(|command| {
+    let matching = all_unsorted().filter_map(|command| {
         let name: Vec<&str> = command.name.split(' ').collect();
         let matches = words.len() >= name.len() && name.iter().zip(words).all(|(name, word)| name == word);
         matches.then_some((command, name.len()))

@@ -96,7 +96,7 @@ impl EntrypointPlan {
                 )
             })?;
         }
-        let error = reexec::as_user(USER, GROUP, &self.arguments);
+        let error = reexec::reexec_as_user(USER, GROUP, &self.arguments);
         Err(format!(
             "could not run as user {USER} ({error}): to run as root instead, set the environment variable \
              CONSUL_DISABLE_PERM_MGMT"

@@ -29,7 +29,7 @@ pub fn listing(program: &str) -> String {
 }
 
 /// Returns the help text of a command. For a group, it lists the subcommands.
-pub fn of(program: &str, command: &Command) -> String {
+pub fn command_help(program: &str, command: &Command) -> String {
     let usage = format!("Usage: {program} {} {}", command.name, command.arguments);
     let mut text =
         format!("{}\n\n  {}\n\n", usage.trim_end(), command.about.replace('\n', "\n  ").replace("\n  \n", "\n\n"));
@@ -48,9 +48,9 @@ pub fn of(program: &str, command: &Command) -> String {
 }
 
 /// Returns the error for flags that precede the command name.
-pub fn early_flags(program: &str, command: &Command) -> String {
+pub fn misplaced_flags_error(program: &str, command: &Command) -> String {
     let complaint = "Invalid flags before the subcommand. If these flags are for\nthe subcommand, please put them after the subcommand.";
-    format!("{complaint}\n\n{}", of(program, command))
+    format!("{complaint}\n\n{}", command_help(program, command))
 }
 
 /// Formats the name and synopsis of each direct subcommand of `group`, or of each top-level command if `group` is

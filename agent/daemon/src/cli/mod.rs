@@ -71,9 +71,9 @@ pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Wr
     let (code, text) = match Request::read(args) {
         Request::Version => (0, version_text()),
         Request::Listing(code) => (code, help::listing(program)),
-        Request::Help(command) => (0, help::of(program, command)),
-        Request::Group(command) => (1, help::of(program, command)),
-        Request::EarlyFlags(command) => (1, help::early_flags(program, command)),
+        Request::Help(command) => (0, help::command_help(program, command)),
+        Request::Group(command) => (1, help::command_help(program, command)),
+        Request::EarlyFlags(command) => (1, help::misplaced_flags_error(program, command)),
         Request::Run(command, rest) => return execute(command, rest, shell, out, err),
     };
     let text = unsupported::explain(args).unwrap_or(text);
@@ -120,7 +120,7 @@ fn is_help(word: &str) -> bool {
 
 fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Write) -> u8 {
     let table = help::flags(command);
-    let help = help::of(shell.program, command);
+    let help = help::command_help(shell.program, command);
     let parsed = match command.takes_flags_anywhere() {
         true => goflag::parse_anywhere(&table, args),
         false => goflag::parse(&table, args),
@@ -144,7 +144,7 @@ fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut 
     if !failure.message.is_empty() {
         let hint = if shell.hints && reachability.is_unreachable() { hint(shell.program) } else { String::new() };
         // A closed standard error does not affect the exit code.
-        let _ = writeln!(err, "{}{hint}", agent_cli::terminal::text(&failure.message));
+        let _ = writeln!(err, "{}{hint}", agent_cli::terminal::escape_text(&failure.message));
     }
     failure.code
 }

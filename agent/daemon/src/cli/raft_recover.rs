@@ -57,7 +57,7 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
     let runtime = runtime.map_err(|error| failed(error.to_string()))?;
     runtime.block_on(async {
         let disk = FileDisk::open(&data_dir).await.map_err(|error| failed(error.to_string()))?;
-        let done = recover_from(run, disk.clone(), &id).await;
+        let done = summarize_and_recover(run, disk.clone(), &id).await;
         disk.close().await;
         done.map_err(failed)
     })?;
@@ -101,7 +101,7 @@ fn node_id(run: &Invocation, data_dir: &Path) -> Result<String, String> {
 }
 
 /// Prints a summary of the server's state and, with `-yes`, recovers the server.
-async fn recover_from(run: &mut Invocation<'_>, disk: Arc<FileDisk>, id: &str) -> Result<(), String> {
+async fn summarize_and_recover(run: &mut Invocation<'_>, disk: Arc<FileDisk>, id: &str) -> Result<(), String> {
     let survivor = Survivor::examine(disk, id).await.map_err(|error| error.to_string())?;
     for line in summary(&survivor) {
         run.line(&line);

@@ -43,20 +43,21 @@ const ROLLBACK_WARNING: &str =
          any caller can bootstrap ACLs. If the built-in CA is lost, all agents need new invitations.
          If you have a backup that is newer than the last intact entry, restore that backup instead.";
 
-fn failed(reason: impl std::fmt::Display) -> Failure {
+fn verification_failure(reason: impl std::fmt::Display) -> Failure {
     Failure::new(format!("could not verify the data directory: {reason}"))
 }
 
 fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let data_dir = run.flags.last("data-dir").filter(|path| !path.is_empty()).map(PathBuf::from);
-    let data_dir = data_dir.ok_or_else(|| failed("-data-dir is required"))?;
-    let is_server = has_log(&data_dir).map_err(|error| failed(format!("{}: {error}", data_dir.display())))?;
-    let inspection = is_server.then(|| Inspection::open(&data_dir)).transpose().map_err(failed)?;
+    let data_dir = data_dir.ok_or_else(|| verification_failure("-data-dir is required"))?;
+    let is_server =
+        has_log(&data_dir).map_err(|error| verification_failure(format!("{}: {error}", data_dir.display())))?;
+    let inspection = is_server.then(|| Inspection::open(&data_dir)).transpose().map_err(verification_failure)?;
     let local = RecordStore::new(&data_dir).verify();
     let raft = match &inspection {
-        Some(inspection) => inspection.verify().map_err(failed)?,
+        Some(inspection) => inspection.verify().map_err(verification_failure)?,
         None if local.is_empty() => {
-            return Err(failed(format!("{} has no agent data: check -data-dir", data_dir.display())));
+            return Err(verification_failure(format!("{} has no agent data: check -data-dir", data_dir.display())));
         }
         None => vec![(
             data_dir.join("raft"),

@@ -74,7 +74,7 @@ fn register(run: &mut Invocation) -> Result<(), Failure> {
     if !run.args().is_empty() && !name.is_empty() {
         return Err(Failure::new("Service registration requires arguments or -id, not both."));
     }
-    let services = if name.is_empty() { from_files(run)? } else { vec![from_flags(run, &name)?] };
+    let services = if name.is_empty() { services_from_files(run)? } else { vec![service_from_flags(run, &name)?] };
     for warning in definition::warnings_of(&services, &[], Source::File) {
         run.eprint_line(&warning);
     }
@@ -90,7 +90,7 @@ fn register(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn from_flags(run: &Invocation, name: &str) -> Result<Value, Failure> {
+fn service_from_flags(run: &Invocation, name: &str) -> Result<Value, Failure> {
     let flag = |name: &str| run.flags.last(name).unwrap_or_default();
     let meta: Map<String, Value> = run.flags.pairs("meta").map(|(key, value)| (key.to_owned(), json!(value))).collect();
     let mut tagged = Map::new();
@@ -126,7 +126,7 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
     }
     // The name is only for error messages, and is empty with `-id`.
     let named: Vec<(String, String)> = if id.is_empty() {
-        from_files(run)?.iter().map(|service| (id_of(service), text(service, "name"))).collect()
+        services_from_files(run)?.iter().map(|service| (id_of(service), text(service, "name"))).collect()
     } else {
         vec![(id, String::new())]
     };
@@ -146,7 +146,7 @@ fn id_of(service: &Value) -> String {
 }
 
 /// Reads all services defined in the given files and directories, and warns about skipped files.
-fn from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
+fn services_from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
     let paths: Vec<PathBuf> = run.args().iter().map(PathBuf::from).collect();
     let (services, warnings) =
         config::service_definitions(&paths).map_err(|error| Failure::new(format!("Error: {error}")))?;

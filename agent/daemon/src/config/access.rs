@@ -78,7 +78,7 @@ pub(super) fn config(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Acc
     if !settings.enabled && default == ByDefault::Deny {
         warnings.push("acl.default_policy = \"deny\" is NOT enforced: set acl.enabled = true".to_owned());
     }
-    if let Some(primary) = settings.resolved_at().filter(|_| document.bool("server") == Some(true)) {
+    if let Some(primary) = settings.token_resolution_datacenter().filter(|_| document.bool("server") == Some(true)) {
         warnings.push(format!(
             "token replication is off, so this server needs the WAN connection to datacenter {primary} to look up \
              ACL tokens: set acl.enable_token_replication = true"

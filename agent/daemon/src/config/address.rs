@@ -57,7 +57,7 @@ impl From<AddressError> for ConfigError {
 ///
 /// # Errors
 /// An invalid expression or address, or too many addresses.
-pub(super) fn list(key: &str, text: &str, host: &[Interface]) -> Result<Vec<Address>, AddressError> {
+pub(super) fn parse_address_list(key: &str, text: &str, host: &[Interface]) -> Result<Vec<Address>, AddressError> {
     let expanded = sockaddr::expand(text, host).map_err(|error| AddressError::Expression(key.to_owned(), error))?;
     let addresses: Result<Vec<Address>, _> =
         expanded.split_whitespace().map(|word| parse_one_address(key, word)).collect();
@@ -80,8 +80,8 @@ fn parse_one_address(key: &str, word: &str) -> Result<Address, AddressError> {
 ///
 /// # Errors
 /// The value is empty, has several addresses or is a Unix socket. The messages match Consul's.
-pub(super) fn single(key: &str, text: &str, host: &[Interface]) -> Result<IpAddr, AddressError> {
-    match list(key, text, host)?.as_slice() {
+pub(super) fn parse_single_ip(key: &str, text: &str, host: &[Interface]) -> Result<IpAddr, AddressError> {
+    match parse_address_list(key, text, host)?.as_slice() {
         [] => Err(AddressError::Empty(key.to_owned())),
         [Address::Ip(ip)] => Ok(*ip),
         [Address::Unix(_)] => Err(AddressError::UnixSocket(key.to_owned())),
@@ -112,13 +112,13 @@ fn recursor(text: &str) -> Result<Recursor, ConfigError> {
     if text.starts_with("unix://") {
         return Err(ConfigError::new(format!("DNS Recursors cannot be unix sockets: {text}")));
     }
-    remote(text, 53).ok_or_else(|| {
+    parse_remote_address(text, 53).ok_or_else(|| {
         ConfigError::new(format!("recursors: {text:?} is neither an IP address nor a host name; use HOST or HOST:PORT"))
     })
 }
 
 /// Parses a remote address: an IP address or host name with an optional port.
-pub(super) fn remote(text: &str, default_port: u16) -> Option<Recursor> {
+pub(super) fn parse_remote_address(text: &str, default_port: u16) -> Option<Recursor> {
     let bare = text.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(text);
     if let Ok(ip) = bare.parse::<IpAddr>() {
         return Some((ip, default_port).into());

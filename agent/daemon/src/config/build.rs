@@ -50,7 +50,7 @@ pub(super) fn dev_document() -> Document {
 
 /// Whether `allow_write_http_from` allows writes from `address`. The extra loopback listener is bound only if writes
 /// from its address are allowed, because a client that uses `localhost` could otherwise lose write access.
-fn may_write(http: &Http, address: &SocketAddr) -> bool {
+fn allows_writes_from(http: &Http, address: &SocketAddr) -> bool {
     let writers = &http.allow_write_http_from;
     writers.is_empty() || writers.iter().any(|network| network.contains(address.ip()))
 }
@@ -95,7 +95,7 @@ pub(super) fn config(
     // These settings have no effect, but invalid values are still errors.
     reader.duration("dns_config.max_stale", 0);
     reader.duration("telemetry.prometheus_retention_time", 0);
-    network.http_extra_loopback = network.http_extra_loopback.filter(|address| may_write(&http, address));
+    network.http_extra_loopback = network.http_extra_loopback.filter(|address| allows_writes_from(&http, address));
     reader.finish()?;
     warnings.extend(shared.api_warning([network.ports.http, network.ports.https]));
     let data_dir = path(document, "data_dir");
@@ -142,7 +142,7 @@ pub(super) fn config(
         unix_sockets: unix_sockets(document),
     };
     validate(&config, document)?;
-    network::refuse_duplicates(&config.network)?;
+    network::reject_duplicate_listeners(&config.network)?;
     Ok(config)
 }
 
@@ -245,12 +245,12 @@ fn limits(reader: &mut Reader<'_>, resources: &Resources) -> Limits {
     let bytes = |path: &str| document_bytes(reader.document, path, 512 * 1024);
     Limits {
         kv_value_bytes_max: bytes("limits.kv_max_value_size"),
-        header_bytes_max: match positive(reader.document, "http_config.max_header_bytes", 0) {
+        header_bytes_max: match non_negative_number(reader.document, "http_config.max_header_bytes", 0) {
             0 => resources.http_buffer_bytes_max,
             configured => configured.min(resources.http_buffer_bytes_max),
         },
         txn_bytes_max: bytes("limits.txn_max_req_len"),
-        http_conns_per_client_max: positive(
+        http_conns_per_client_max: non_negative_number(
             reader.document,
             "limits.http_max_conns_per_client",
             resources.http_conns_per_client_max,
@@ -268,7 +268,7 @@ fn document_bytes(document: &Document, path: &str, default: u64) -> u64 {
 }
 
 /// Reads a number, treating negative values as zero.
-fn positive(document: &Document, path: &str, default: usize) -> usize {
+fn non_negative_number(document: &Document, path: &str, default: usize) -> usize {
     document.int(path).map_or(default, |number| usize::try_from(number).unwrap_or(0))
 }
 
@@ -295,7 +295,7 @@ fn checks(reader: &mut Reader<'_>) -> Checks {
         scripts_from_files: scripts_from_http || document.bool("enable_local_script_checks").unwrap_or(false),
         scripts_from_http,
         update_interval: reader.duration("check_update_interval", 5 * duration::MINUTE),
-        output_bytes_max: positive(document, "check_output_max_size", 4096),
+        output_bytes_max: non_negative_number(document, "check_output_max_size", 4096),
         discard_output: document.bool("discard_check_output").unwrap_or(false),
     }
 }
@@ -373,12 +373,12 @@ fn telemetry(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Telemetry {
     }
     let mut collector = |path: &str| {
         let text = document.text(path).filter(|text| !text.is_empty())?;
-        let found = address::remote(text, COLLECTOR_PORT);
+        let found = address::parse_remote_address(text, COLLECTOR_PORT);
         if found.is_none() {
             reader.mistakes.push(format!("{path}: {text:?} is not a valid address: expected HOST:PORT"));
         }
         let found = found?.to_string();
-        if address::remote(text, 0).is_some_and(|written| written.to_string() != found) {
+        if address::parse_remote_address(text, 0).is_some_and(|written| written.to_string() != found) {
             warnings.push(format!("{path}: {text:?} has no port, so metrics are sent to {found}: use HOST:PORT"));
         }
         Some(found)
@@ -408,8 +408,8 @@ fn dns(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsConfig, ConfigE
         node_ttl_s: reader.seconds("dns_config.node_ttl", document.text("dns_config.node_ttl").unwrap_or("0")),
         service_ttl_s: service_ttls(reader),
         // `validate` rejects negative numbers later.
-        a_record_limit: positive(document, "dns_config.a_record_limit", 0),
-        udp_answer_limit: positive(document, "dns_config.udp_answer_limit", defaults.udp_answer_limit),
+        a_record_limit: non_negative_number(document, "dns_config.a_record_limit", 0),
+        udp_answer_limit: non_negative_number(document, "dns_config.udp_answer_limit", defaults.udp_answer_limit),
         enable_truncate: bool("dns_config.enable_truncate", false),
         disable_compression: bool("dns_config.disable_compression", false),
         node_meta_txt: bool("dns_config.enable_additional_node_meta_txt", true),

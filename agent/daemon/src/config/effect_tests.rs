@@ -106,12 +106,12 @@ fn every_used_key_changes_the_configuration() {
 }
 
 /// Appends all source files under `folder` to `text`, except the files of the `config` and `cli/docs` modules.
-fn other_sources(folder: &Path, text: &mut String) {
+fn append_other_sources(folder: &Path, text: &mut String) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("the sources are there").path();
         match path.is_dir() {
             true if path.ends_with("src/config") || path.ends_with("cli/docs") => {}
-            true => other_sources(&path, text),
+            true => append_other_sources(&path, text),
             false => text.push_str(&fs::read_to_string(&path).unwrap_or_default()),
         }
     }
@@ -134,7 +134,7 @@ fn fields() -> Vec<(&'static str, &'static str, &'static str)> {
 #[test]
 fn the_agent_reads_every_value_of_the_configuration() {
     let mut sources = String::new();
-    other_sources(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
+    append_other_sources(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
     let fields = fields();
     let is_named = |place: &str| {
         let goes_on = |rest: &str| rest.starts_with(|next: char| next.is_alphanumeric() || next == '_');

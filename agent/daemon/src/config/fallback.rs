@@ -28,7 +28,7 @@ impl<'a> Fallbacks<'a> {
 
     /// Whether `text` is an expression that matches no address on an offline host. The setting is then treated as
     /// unset.
-    pub(super) fn finds_nothing(&mut self, key: &str, text: &str) -> bool {
+    pub(super) fn is_unresolved_expression(&mut self, key: &str, text: &str) -> bool {
         let is_missing =
             self.is_offline && text.contains("{{") && self.read(key, text).is_some_and(|found| found.is_empty());
         if is_missing {
@@ -39,10 +39,11 @@ impl<'a> Fallbacks<'a> {
 
     /// Returns loopback if the host is offline and lacks the single address in `text`; otherwise `None`.
     pub(super) fn loopback_fallback(&mut self, key: &str, text: &str) -> Option<IpAddr> {
-        if self.finds_nothing(key, text) {
+        if self.is_unresolved_expression(key, text) {
             return Some(LOOPBACK);
         }
-        let is_missing = self.is_offline && matches!(self.read(key, text)?.as_slice(), [one] if !self.has(one));
+        let is_missing =
+            self.is_offline && matches!(self.read(key, text)?.as_slice(), [one] if !self.host_has_address(one));
         is_missing.then(|| {
             self.record_missing(key, text);
             LOOPBACK
@@ -50,15 +51,20 @@ impl<'a> Fallbacks<'a> {
     }
 
     /// On an offline host, filters listen addresses to those that the host has, falling back to loopback.
-    pub(super) fn present(&mut self, key: &str, text: &str, addresses: Vec<Address>) -> Vec<Address> {
-        if self.finds_nothing(key, text) {
+    pub(super) fn filter_available_addresses(
+        &mut self,
+        key: &str,
+        text: &str,
+        addresses: Vec<Address>,
+    ) -> Vec<Address> {
+        if self.is_unresolved_expression(key, text) {
             return vec![Address::Ip(LOOPBACK)];
         }
-        if !self.is_offline || addresses.iter().all(|address| self.has(address)) {
+        if !self.is_offline || addresses.iter().all(|address| self.host_has_address(address)) {
             return addresses;
         }
         self.record_missing(key, text);
-        let present: Vec<Address> = addresses.into_iter().filter(|address| self.has(address)).collect();
+        let present: Vec<Address> = addresses.into_iter().filter(|address| self.host_has_address(address)).collect();
         if present.is_empty() { vec![Address::Ip(LOOPBACK)] } else { present }
     }
 
@@ -70,7 +76,7 @@ impl<'a> Fallbacks<'a> {
         })
     }
 
-    fn has(&self, address: &Address) -> bool {
+    fn host_has_address(&self, address: &Address) -> bool {
         match address {
             Address::Unix(_) => true,
             Address::Ip(ip) => {
@@ -80,7 +86,7 @@ impl<'a> Fallbacks<'a> {
     }
 
     fn read(&self, key: &str, text: &str) -> Option<Vec<Address>> {
-        address::list(key, text, self.host).ok()
+        address::parse_address_list(key, text, self.host).ok()
     }
 
     fn record_missing(&mut self, key: &str, text: &str) {

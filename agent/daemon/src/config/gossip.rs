@@ -47,7 +47,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
     Ok(Gossip {
         bind,
         timing: timing(reader),
-        allowed: allowed(reader, "serf_lan_allowed_cidrs")?,
+        allowed: allowed_cidrs(reader, "serf_lan_allowed_cidrs")?,
         key,
         verify_incoming: bool("encrypt_verify_incoming", true),
         verify_outgoing: bool("encrypt_verify_outgoing", true),
@@ -104,14 +104,14 @@ fn is_join_entry(entry: &str) -> bool {
     provider_name(entry).is_some()
         || entry.contains("{{")
         || invitation::looks_like_invitation(entry)
-        || address::remote(entry, 0).is_some()
+        || address::parse_remote_address(entry, 0).is_some()
 }
 
 /// Reads the single local address in the setting `key`. Falls back to loopback while the host has no network.
 pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str) -> Option<IpAddr> {
     let text = reader.document.text(key).filter(|text| !text.is_empty())?;
     Fallbacks::on(host).loopback_fallback(key, text).or_else(|| {
-        let found = address::single(key, text, host);
+        let found = address::parse_single_ip(key, text, host);
         found.map_err(|error| reader.mistakes.push(error.to_string().trim_end().to_owned())).ok()
     })
 }
@@ -138,7 +138,7 @@ pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, Conf
     }
 }
 
-pub(super) fn allowed(reader: &Reader<'_>, key: &str) -> Result<Vec<Cidr>, ConfigError> {
+pub(super) fn allowed_cidrs(reader: &Reader<'_>, key: &str) -> Result<Vec<Cidr>, ConfigError> {
     let (mut networks, mut mistakes) = (Vec::new(), Vec::new());
     for text in &reader.document.list(key) {
         match Cidr::parse(text) {

@@ -76,7 +76,7 @@ pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result
     for (place, written) in document.definitions(ENTRIES).into_iter().enumerate() {
         match Entry::read(&written).and_then(|mut entry| check(&mut entry)) {
             Ok(()) => found.push(written),
-            Err(why) if document.bool("server") == Some(true) && restricts(&written) => {
+            Err(why) if document.bool("server") == Some(true) && is_restrictive_entry(&written) => {
                 return Err(ConfigError::new(format!("{ENTRIES}[{place}]: {why}")));
             }
             Err(why) => warnings.push(format!("{ENTRIES}[{place}] is ignored: {why}")),
@@ -85,7 +85,7 @@ pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result
     Ok(found)
 }
 
-fn restricts(entry: &Value) -> bool {
+fn is_restrictive_entry(entry: &Value) -> bool {
     RESTRICTIVE_KINDS.contains(&agent_http::message::decode::text_of(entry, "Kind"))
         || Entry::read(entry).is_ok_and(|entry| unsupported::check(&entry).is_err())
 }

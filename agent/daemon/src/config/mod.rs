@@ -128,7 +128,7 @@ impl Format {
 /// # Errors
 /// A source cannot be read, or the merged settings are invalid.
 pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
-    load_on(given, &interfaces::all())
+    load_with_interfaces(given, &interfaces::all())
 }
 
 /// Checks files and flags as [`load`] does, but accepts the address of an interface that is not up yet.
@@ -137,10 +137,10 @@ pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
 /// The same as for [`load`].
 pub fn check(given: &ParsedFlags) -> Result<(), ConfigError> {
     let loopback: Vec<Interface> = interfaces::all().into_iter().filter(|found| found.address.is_loopback()).collect();
-    load(given).or_else(|error| load_on(given, &loopback).map_err(|_| error)).map(drop)
+    load(given).or_else(|error| load_with_interfaces(given, &loopback).map_err(|_| error)).map(drop)
 }
 
-fn load_on(given: &ParsedFlags, host: &[Interface]) -> Result<LoadedConfig, ConfigError> {
+fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<LoadedConfig, ConfigError> {
     let format = Format::parse(given.last("config-format").unwrap_or_default())?;
     let mut paths: Vec<PathBuf> = given.all("config-file").iter().map(PathBuf::from).collect();
     paths.extend(given.all("config-dir").iter().map(PathBuf::from));
@@ -244,7 +244,7 @@ fn finish(
     let watches = definitions(document, "watches", |written, _| Watch::parse(written))?;
     let templates = templates(document, &mut warnings)?;
     warnings.extend(gossip::provider_warnings(document));
-    let ignored = document.ignored();
+    let ignored = document.ignored_keys();
     warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));
     let written = (document.definitions("services"), document.definitions("checks"));
     warnings.extend(definition::warnings_of(&written.0, &written.1, Source::File));

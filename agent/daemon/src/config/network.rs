@@ -91,7 +91,7 @@ fn bind(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, Co
         return Ok(loopback);
     }
     // For a host name, Consul reports the error for an empty address.
-    address::single("bind_addr", text, fallbacks.host).map_err(|error| match error {
+    address::parse_single_ip("bind_addr", text, fallbacks.host).map_err(|error| match error {
         AddressError::InvalidIp(key, _) => AddressError::Empty(key).into(),
         other => other.into(),
     })
@@ -111,8 +111,8 @@ const IPV6_LOOPBACK: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
 fn addresses(reader: &mut Reader<'_>, key: &str, default: &str, fallbacks: &mut Fallbacks<'_>) -> Vec<Address> {
     let text = reader.document.text(key).unwrap_or(default);
-    match address::list(key, text, fallbacks.host) {
-        Ok(addresses) => fallbacks.present(key, text, addresses),
+    match address::parse_address_list(key, text, fallbacks.host) {
+        Ok(addresses) => fallbacks.filter_available_addresses(key, text, addresses),
         Err(mistake) => {
             reader.mistakes.push(mistake.to_string());
             Vec::new()
@@ -125,10 +125,10 @@ fn advertise(reader: &Reader<'_>, bind: IpAddr, fallbacks: &mut Fallbacks<'_>) -
     let keys = ["advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"];
     for key in keys {
         let Some(text) = reader.document.text(key).filter(|text| !text.is_empty()) else { continue };
-        if fallbacks.finds_nothing(key, text) {
+        if fallbacks.is_unresolved_expression(key, text) {
             continue;
         }
-        let found = address::single(key, text, fallbacks.host)?;
+        let found = address::parse_single_ip(key, text, fallbacks.host)?;
         if found.is_unspecified() {
             return Err(ConfigError::new("Advertise address cannot be 0.0.0.0, :: or [::]"));
         }
@@ -176,7 +176,7 @@ fn port(reader: &mut Reader<'_>, key: &str, default: i64) -> Option<u16> {
 ///
 /// # Errors
 /// Two listeners conflict. As in Consul, the message names the second listener.
-pub(super) fn refuse_duplicates(network: &NetworkConfig) -> Result<(), ConfigError> {
+pub(super) fn reject_duplicate_listeners(network: &NetworkConfig) -> Result<(), ConfigError> {
     let mut taken: BTreeMap<String, &'static str> = BTreeMap::new();
     let mut claim = |name: &'static str, address: String| match taken.insert(address.clone(), name) {
         Some(first) => Err(ConfigError::new(format!("{name} address {address} already configured for {first}"))),

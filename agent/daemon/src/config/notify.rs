@@ -15,7 +15,7 @@ const KEYS: [&str; 8] = ["plugin", "config", "sources", "filter", "for", "flap_w
 const NOTIFIERS_MAX: usize = 64;
 const QUEUE_SIZE_MAX: u64 = 100_000;
 
-const NEEDS_NAME: &str = "a notify block needs a name, such as notify \"ops\" { plugin = \"webhook\" }";
+const MISSING_NAME_ERROR: &str = "a notify block needs a name, such as notify \"ops\" { plugin = \"webhook\" }";
 
 /// Reads the `notify` blocks. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> NotifierDeclarations {
@@ -32,9 +32,9 @@ pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> N
 fn declarations(blocks: &[Value], plugins: &PluginDeclarations) -> Result<NotifierDeclarations, String> {
     let mut declared = NotifierDeclarations::new();
     for block in blocks {
-        let named = block.as_object().filter(|named| !named.is_empty()).ok_or(NEEDS_NAME)?;
+        let named = block.as_object().filter(|named| !named.is_empty()).ok_or(MISSING_NAME_ERROR)?;
         if named.values().any(|body| !body.is_object() && !body.is_array()) {
-            return Err(NEEDS_NAME.to_owned());
+            return Err(MISSING_NAME_ERROR.to_owned());
         }
         for (name, body) in named {
             let explain = |reason: &str| format!("notify {name:?}: {reason}");

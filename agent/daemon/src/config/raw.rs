@@ -131,7 +131,7 @@ impl Document {
     }
 
     /// The keys that have no effect and are set to a value other than their default.
-    pub(super) fn ignored(&self) -> Vec<&'static str> {
+    pub(super) fn ignored_keys(&self) -> Vec<&'static str> {
         let set = schema::all().filter(|(_, key)| key.tier == Tier::Ignored);
         set.filter(|(path, key)| lookup(&self.members, path).is_some_and(|value| !is_default(value, key)))
             .map(|(path, _)| path)
@@ -207,7 +207,7 @@ fn group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -
         let name_known = name.to_ascii_lowercase();
         let inner = if path.is_empty() { name_known.clone() } else { format!("{path}.{name_known}") };
         if let Some(key) = schema::key(&inner) {
-            if let Some(value) = checked(&inner, key.kind, value, mistakes) {
+            if let Some(value) = type_check(&inner, key.kind, value, mistakes) {
                 known.insert(name_known, value);
             }
         } else if schema::is_group(&inner) {
@@ -223,7 +223,7 @@ fn group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -
 
 /// Returns an object, unwrapping a single-item list. Returns `None` for null or on error.
 fn object(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Map<String, Value>> {
-    let kind = match only_item(value) {
+    let kind = match unwrap_single_item(value) {
         Value::Object(members) => return Some(members),
         Value::Null => return None,
         Value::Array(items) => {
@@ -246,7 +246,7 @@ fn object(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Map<S
 }
 
 /// Type-checks and normalizes a value. Returns `None` for null or on error.
-fn checked(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
+fn type_check(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     if value.is_null() {
         return None;
     }
@@ -280,7 +280,7 @@ fn scalar(
     mistakes: &mut DecodeErrors,
     convert: impl Fn(&Value) -> Option<Value>,
 ) -> Option<Value> {
-    let value = only_item(value);
+    let value = unwrap_single_item(value);
     let converted = convert(&value);
     if converted.is_none() {
         mistakes.wrong_kind(path, wanted, &value);
@@ -320,7 +320,7 @@ fn map(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
 }
 
 /// Unwraps a single-item list, because HCL 1 represents every object as a list with one item.
-fn only_item(value: Value) -> Value {
+fn unwrap_single_item(value: Value) -> Value {
     match value {
         Value::Array(mut items) if items.len() == 1 => items.pop().unwrap_or(Value::Null),
         other => other,

@@ -25,7 +25,7 @@ fn loaded_file(name: &str) -> LoadedConfig {
     load_with(&["-config-file", &file.display().to_string()]).expect("an accepted file")
 }
 
-fn refusal(hcl: &str) -> String {
+fn rejection_message(hcl: &str) -> String {
     let text = format!("data_dir = \"/x\" bind_addr = \"127.0.0.1\" {hcl}");
     let refused = decode("case.hcl", &text, Format::Hcl)
         .and_then(|document| finish(&document, false, &host(&["10.1.2.3"]), Vec::new()));
@@ -39,7 +39,7 @@ fn invalid_configs_are_rejected_with_consuls_messages() {
     let (_explanation, cases) = cases.split_once("\n").expect("the first line explains");
     for case in cases.split("\n==\n") {
         let (hcl, message) = case.split_once("\n--\n").expect("a case has two parts");
-        let said = refusal(hcl);
+        let said = rejection_message(hcl);
         if said.trim_end() != message.trim_end() {
             wrong.push((hcl, message, said));
         }
@@ -97,11 +97,11 @@ fn unimplemented_settings_are_reported_as_ignored() {
         ("dns_config { allow_stale = false }", "dns_config.allow_stale"),
         ("dns_config { max_stale = \"5s\" }", "dns_config.max_stale"),
     ] {
-        assert_eq!(decode("case.hcl", hcl, Format::Hcl).expect("known keys").ignored(), [key], "{hcl}");
+        assert_eq!(decode("case.hcl", hcl, Format::Hcl).expect("known keys").ignored_keys(), [key], "{hcl}");
     }
     let harmless = r#"ports { grpc = -1 } dns_config { allow_stale = true max_stale = "87600h" }
         telemetry { prometheus_retention_time = "60s" }"#;
-    assert_eq!(decode("case.hcl", harmless, Format::Hcl).expect("known keys").ignored(), Vec::<String>::new());
+    assert_eq!(decode("case.hcl", harmless, Format::Hcl).expect("known keys").ignored_keys(), Vec::<String>::new());
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn a_duration_without_a_unit_is_rejected_with_a_hint() {
         let expected = format!(
             "'{key}' expected type 'string', got unconvertible type 'int': write it with its unit, such as \"30s\""
         );
-        assert!(refusal(hcl).contains(&expected), "{}", refusal(hcl));
+        assert!(rejection_message(hcl).contains(&expected), "{}", rejection_message(hcl));
     }
 }
 
@@ -191,7 +191,7 @@ fn an_invalid_replicate_block_is_rejected_with_its_index() {
         (r#"datacenter = "dc2" sorce = "b""#, "unknown field `sorce`, expected one of `datacenter`, `source`,"),
         (r#"datacenter = "dc1" source = "a""#, "must name the source datacenter, which cannot be the local one"),
     ] {
-        let refusal = refusal(&format!("replicate {{ {rule} }}"));
+        let refusal = rejection_message(&format!("replicate {{ {rule} }}"));
         assert!(refusal.contains("replicate[0]") && refusal.contains(why), "{refusal}");
     }
 }
@@ -222,7 +222,7 @@ fn host(addresses: &[&str]) -> Vec<Interface> {
 }
 
 /// Builds a configuration on a host with these addresses, and returns it with the warnings.
-fn on_host(hcl: &str, addresses: &[&str]) -> (Config, Vec<String>) {
+fn build_config_on_host(hcl: &str, addresses: &[&str]) -> (Config, Vec<String>) {
     let document = decode("case.hcl", &format!("data_dir = \"/x\" {hcl}"), Format::Hcl).expect("known keys");
     let mut warnings = Vec::new();
     let config = build::config(&document, false, &host(addresses), &mut warnings).expect("valid values");
@@ -232,11 +232,11 @@ fn on_host(hcl: &str, addresses: &[&str]) -> (Config, Vec<String>) {
 #[test]
 fn an_agent_starts_on_a_host_without_a_network() {
     for (host, address) in [(["127.0.0.1", "::1"], "127.0.0.1"), (["127.0.0.1", "169.254.7.7"], "169.254.7.7")] {
-        let (config, warnings) = on_host("", &host);
+        let (config, warnings) = build_config_on_host("", &host);
         assert_eq!((config.network.advertise.to_string().as_str(), config.network.is_fallback), (address, true));
         assert!(warnings.iter().any(|warning| warning.contains(address) && warning.contains("advertise_addr")));
     }
-    let (config, warnings) = on_host("", &["127.0.0.1", "10.1.2.3"]);
+    let (config, warnings) = build_config_on_host("", &["127.0.0.1", "10.1.2.3"]);
     assert_eq!((config.network.advertise.to_string().as_str(), config.network.is_fallback), ("10.1.2.3", false));
     assert_eq!(warnings, Vec::<String>::new());
 }
@@ -244,7 +244,7 @@ fn an_agent_starts_on_a_host_without_a_network() {
 #[test]
 fn an_offline_host_falls_back_for_missing_addresses() {
     let bound = |hcl: &str, addresses: &[&str]| {
-        let (config, warnings) = on_host(hcl, addresses);
+        let (config, warnings) = build_config_on_host(hcl, addresses);
         let network = config.network;
         let http: Vec<String> = network.http.iter().map(ToString::to_string).collect();
         assert_eq!(network.is_fallback, !warnings.is_empty(), "{warnings:?}");
@@ -262,7 +262,7 @@ fn an_offline_host_falls_back_for_missing_addresses() {
     assert_eq!(bound(found, &online), expected("10.1.2.3", "10.1.2.3", "10.1.2.3:8500", false));
     let behind_a_router = r#"advertise_addr = "8.8.4.4" client_addr = "127.0.0.2""#;
     assert_eq!(bound(behind_a_router, &offline), expected("0.0.0.0", "8.8.4.4", "127.0.0.2:8500", false));
-    let gossip = on_host(r#"bind_addr = "127.0.0.1" serf_lan = "10.1.2.3""#, &offline).0;
+    let gossip = build_config_on_host(r#"bind_addr = "127.0.0.1" serf_lan = "10.1.2.3""#, &offline).0;
     assert_eq!((gossip.gossip.bind, gossip.network.is_fallback), (Some(IpAddr::from([127, 0, 0, 1])), true));
     let advertised = r#"advertise_addr = "{{ GetInterfaceIP \"eth0\" }}" client_addr = "127.0.0.1""#;
     assert_eq!(bound(advertised, &["169.254.7.7"]).1, "169.254.7.7");
@@ -272,7 +272,7 @@ fn an_offline_host_falls_back_for_missing_addresses() {
 fn ipv6_loopback_is_also_bound_unless_addresses_are_configured() {
     let (v4, v6) = (["127.0.0.1"], ["127.0.0.1", "::1"]);
     let besides = |hcl: &str, host: &[&str]| {
-        let network = on_host(hcl, host).0.network;
+        let network = build_config_on_host(hcl, host).0.network;
         (
             network.http_extra_loopback.map(|found| found.to_string()),
             network.dns_extra_loopback.map(|found| found.to_string()),

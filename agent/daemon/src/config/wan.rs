@@ -15,7 +15,7 @@ use super::address;
 use super::build::Reader;
 use super::checked::Wan;
 use super::fallback::Fallbacks;
-use super::gossip::{allowed, join_list, own_address};
+use super::gossip::{allowed_cidrs, join_list, own_address};
 
 /// Reads the WAN settings. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
@@ -43,7 +43,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
         bind: own_address(reader, host, "serf_wan"),
         advertise: advertise(reader, host),
         join,
-        allowed: allowed(reader, "serf_wan_allowed_cidrs").unwrap_or_else(|error| {
+        allowed: allowed_cidrs(reader, "serf_wan_allowed_cidrs").unwrap_or_else(|error| {
             reader.mistakes.push(error.to_string());
             Vec::new()
         }),
@@ -104,7 +104,7 @@ fn replicate(reader: &mut Reader<'_>) -> Vec<Rule> {
 fn advertise(reader: &mut Reader<'_>, host: &[Interface]) -> Option<IpAddr> {
     let keys = ["advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"];
     let written = keys.iter().find_map(|key| Some((*key, reader.document.text(key).filter(|text| !text.is_empty())?)));
-    let (key, text) = written.filter(|(key, text)| !Fallbacks::on(host).finds_nothing(key, text))?;
-    let found = address::single(key, text, host);
+    let (key, text) = written.filter(|(key, text)| !Fallbacks::on(host).is_unresolved_expression(key, text))?;
+    let found = address::parse_single_ip(key, text, host);
     found.map_err(|error| reader.mistakes.push(error.to_string().trim_end().to_owned())).ok()
 }

@@ -26,7 +26,7 @@ pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Opt
     let mut first_error = None;
     for (extension, stem) in extensions.iter().flat_map(|extension| stems.iter().map(move |stem| (extension, stem))) {
         let path = directory.join(format!("{stem}.{extension}"));
-        match Offer::read(&path, Provenance::Bundled).and_then(|offer| usable(offer, platform)) {
+        match Offer::read(&path, Provenance::Bundled).and_then(|offer| require_usable(offer, platform)) {
             Ok(offer) => return Ok(Some(offer)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -37,7 +37,7 @@ pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Opt
     first_error.map_or(Ok(None), |error| Err(io::Error::other(error)))
 }
 
-fn usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
+fn require_usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
     if offer.version.artifacts[0].is_precompiled {
         agent_wasm::check_precompiled(&offer.files[0]).map_err(io::Error::other)?;
     } else if !platform.compiles || !offer.files[0].starts_with(b"\0asm") {
@@ -48,7 +48,7 @@ fn usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
 }
 
 /// Returns the error message for a plugin that is not in the directory.
-pub fn not_found(directory: &Path, name: &str) -> String {
+pub fn not_found_message(directory: &Path, name: &str) -> String {
     format!(
         "there is no bundled plugin {name:?} in {}: install the plugin there, or set plugin_dir",
         directory.display()

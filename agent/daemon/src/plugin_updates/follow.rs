@@ -15,17 +15,17 @@ use agent_local::plugin::{LoadFailure, Slot};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-use super::offer::{self, Loaded, Offer};
+use super::offer::{self, LoadedOffer, Offer};
 use super::source::{ErrorKind, Source, SourceError};
 use super::{Deps, trial};
 
 /// The result of a background task.
-enum Done {
-    Loaded(Digest, Result<Loaded, LoadFailure>),
+enum TaskResult {
+    Loaded(Digest, Result<LoadedOffer, LoadFailure>),
     Tried(Digest, Option<String>),
 }
 
-struct Loop {
+struct UpdateLoop {
     deps: Deps,
     slot: Arc<Slot>,
     rollout: Rollout<Digest>,
@@ -37,27 +37,27 @@ struct Loop {
     /// The files of the candidate version, until that version is activated or rejected.
     offered: Option<Offer>,
     /// The candidate, once it is loaded.
-    candidate: Option<Loaded>,
-    work: JoinSet<Done>,
+    candidate: Option<LoadedOffer>,
+    work: JoinSet<TaskResult>,
     /// When to restart the loop, because a version failed to load for a temporary reason.
     retry_at: Option<Instant>,
 }
 
 /// Keeps a plugin up to date for as long as the future is polled.
-pub(super) async fn follow(deps: Deps, slot: Arc<Slot>) {
+pub(super) async fn run_update_loop(deps: Deps, slot: Arc<Slot>) {
     loop {
-        follow_until_retry(deps.clone(), Arc::clone(&slot)).await;
+        run_until_retry(deps.clone(), Arc::clone(&slot)).await;
     }
 }
 
-async fn follow_until_retry(deps: Deps, slot: Arc<Slot>) {
+async fn run_until_retry(deps: Deps, slot: Arc<Slot>) {
     let mut retries = slot.retries();
-    let mut this = Loop::start(deps, slot).await;
+    let mut this = UpdateLoop::start(deps, slot).await;
     let mut next = std::pin::pin!(Source::new(&this.deps, &this.slot).next());
     loop {
         let input = tokio::select! {
             biased;
-            Some(done) = this.work.join_next() => this.done(done),
+            Some(done) = this.work.join_next() => this.handle_task_result(done),
             Ok(()) = retries.changed() => {
                 // A new source offers its current version again.
                 next.set(Source::new(&this.deps, &this.slot).next());
@@ -66,14 +66,14 @@ async fn follow_until_retry(deps: Deps, slot: Arc<Slot>) {
             () = sleep_until(this.retry_at.unwrap_or_else(Instant::now)), if this.retry_at.is_some() => return,
             (source, found) = &mut next => {
                 next.set(source.next());
-                this.found(found).await
+                this.handle_source_result(found).await
             }
         };
         this.step(input).await;
     }
 }
 
-impl Loop {
+impl UpdateLoop {
     async fn step(&mut self, input: Option<Input<Digest>>) {
         let is_trial = matches!(input, Some(Input::Tried { .. }));
         let output = input.and_then(|input| self.rollout.step(input));
@@ -89,7 +89,7 @@ impl Loop {
         match output {
             None => {}
             Some(Output::Load(version)) => self.load(version),
-            Some(Output::Try(version)) => self.try_once(version),
+            Some(Output::Try(version)) => self.start_trial(version),
             Some(Output::Serve(_)) => self.activate_candidate().await,
             Some(Output::Refuse { version, reason }) => self.reject(version, &reason),
         }
@@ -100,10 +100,10 @@ impl Loop {
         self.publish_status();
     }
 
-    async fn found(&mut self, found: Result<Offer, SourceError>) -> Option<Input<Digest>> {
+    async fn handle_source_result(&mut self, found: Result<Offer, SourceError>) -> Option<Input<Digest>> {
         let found = match found {
-            Err(error) if error.kind == ErrorKind::NotPublished => self.not_published(error).await,
-            Err(error) if error.kind == ErrorKind::NoRecord => Err(self.no_record(error).await),
+            Err(error) if error.kind == ErrorKind::NotPublished => self.handle_not_published(error).await,
+            Err(error) if error.kind == ErrorKind::NoRecord => Err(self.handle_missing_record(error).await),
             other => other,
         };
         if let Ok(offer) = &found {
@@ -133,18 +133,22 @@ impl Loop {
         }
     }
 
-    fn done(&mut self, done: Result<Done, JoinError>) -> Option<Input<Digest>> {
+    fn handle_task_result(&mut self, done: Result<TaskResult, JoinError>) -> Option<Input<Digest>> {
         match done {
-            Ok(Done::Loaded(version, Ok(loaded))) => {
+            Ok(TaskResult::Loaded(version, Ok(loaded))) => {
                 // A version that was superseded while it was loading is dropped.
                 self.rollout.candidate().filter(|(wanted, _)| **wanted == version)?;
-                let active = self.slot.serving().filter(|_| self.rollout.must_compare(&version));
-                let fault = active.and_then(|active| trial::lost_kind(&active, &loaded.version));
+                let active = self.slot.active_version().filter(|_| self.rollout.must_compare(&version));
+                let fault = active.and_then(|active| trial::missing_kind_reason(&active, &loaded.version));
                 self.candidate = Some(loaded);
                 Some(if fault.is_some() { Input::Tried { version, fault } } else { Input::Loaded(version) })
             }
-            Ok(Done::Loaded(version, Err(failure))) => Some(Input::Refused { version, reason: self.failed(failure) }),
-            Ok(Done::Tried(version, fault)) => self.candidate.is_some().then_some(Input::Tried { version, fault }),
+            Ok(TaskResult::Loaded(version, Err(failure))) => {
+                Some(Input::Refused { version, reason: self.record_load_failure(failure) })
+            }
+            Ok(TaskResult::Tried(version, fault)) => {
+                self.candidate.is_some().then_some(Input::Tried { version, fault })
+            }
             Err(error) if error.is_cancelled() => None,
             Err(_) => {
                 let (version, _) = self.rollout.candidate()?;
@@ -155,7 +159,7 @@ impl Loop {
     }
 
     /// Schedules a retry if the load failure is temporary, and returns the failure's message.
-    fn failed(&mut self, failure: LoadFailure) -> String {
+    fn record_load_failure(&mut self, failure: LoadFailure) -> String {
         self.retry_at = self.retry_at.into_iter().chain(failure.retry_at).min();
         failure.reason
     }
@@ -164,15 +168,15 @@ impl Loop {
         (self.work, self.candidate) = (JoinSet::new(), None);
         let offer = self.offered.clone().expect("a plugin version is loaded only after its source offered it");
         let (deps, slot) = (self.deps.clone(), Arc::clone(&self.slot));
-        self.work.spawn(async move { Done::Loaded(version, offer::load(&deps, &slot, &offer).await) });
+        self.work.spawn(async move { TaskResult::Loaded(version, offer::load(&deps, &slot, &offer).await) });
     }
 
-    fn try_once(&mut self, version: Digest) {
-        let active = self.slot.serving().expect("a trial runs only while another plugin version is active");
+    fn start_trial(&mut self, version: Digest) {
+        let active = self.slot.active_version().expect("a trial runs only while another plugin version is active");
         let candidate = self.candidate.as_ref().expect("a plugin version is loaded before its trial");
         let (slot, candidate) = (Arc::clone(&self.slot), Arc::clone(&candidate.version));
         let trial = trial::Trial::new(&self.deps, &slot.name);
-        self.work.spawn(async move { Done::Tried(version, trial.run(&slot, &active, &candidate).await) });
+        self.work.spawn(async move { TaskResult::Tried(version, trial.run(&slot, &active, &candidate).await) });
     }
 
     async fn activate_candidate(&mut self) {
@@ -184,13 +188,13 @@ impl Loop {
         self.activate(loaded).await;
     }
 
-    async fn activate(&self, Loaded { version, source, code }: Loaded) {
-        let is_swap = self.slot.serving().is_some_and(|active| active.digest() != version.digest());
+    async fn activate(&self, LoadedOffer { version, source, code }: LoadedOffer) {
+        let is_swap = self.slot.active_version().is_some_and(|active| active.digest() != version.digest());
         self.slot.update_state(|state| {
             (state.source, state.code) = (source, code);
             state.swapped += u64::from(is_swap);
         });
-        self.slot.serve(Arc::clone(&version));
+        self.slot.activate_version(Arc::clone(&version));
         self.publish_schemas().await;
         let (plugin, digest) = (&self.slot.name, version.digest());
         let version = &version.plugin.description().version;

@@ -1,6 +1,6 @@
 //! Plugin updates: finds new versions, tests them alongside the active version, activates them and saves the outcome.
 //!
-//! [`follow`] is the loop of one plugin. It takes versions from a `source`, and keeps the last good version and the last
+//! [`run_update_loop`] is the loop of one plugin. It takes versions from a `source`, and keeps the last good version and the last
 //! rejection in the `store`. The rules are in [`agent_core::plugin`].
 
 pub mod bundled;
@@ -56,7 +56,7 @@ pub fn spawn(deps: &Deps, tasks: &mut JoinSet<()>) {
     let slots = deps.plugins.slots();
     tasks.spawn(deps.store.clone().retain(slots.keys().cloned().collect()));
     for slot in slots.values() {
-        tasks.spawn(follow::follow(deps.clone(), Arc::clone(slot)));
+        tasks.spawn(follow::run_update_loop(deps.clone(), Arc::clone(slot)));
     }
     if !slots.is_empty() {
         let report = move || slots.values().map(|slot| (slot.store_name(), slot.status())).collect();

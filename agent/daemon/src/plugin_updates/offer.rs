@@ -55,7 +55,7 @@ impl Offer {
 }
 
 /// A version that is ready to run.
-pub(super) struct Loaded {
+pub(super) struct LoadedOffer {
     pub(super) version: Arc<LoadedVersion>,
     /// The source of the version: `published`, `path` or `bundled`.
     pub(super) source: &'static str,
@@ -65,7 +65,7 @@ pub(super) struct Loaded {
 
 /// Verifies the first file of an offer against the current settings, and loads it. This is the only place where an
 /// agent decides to load native code.
-pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Loaded, LoadFailure> {
+pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<LoadedOffer, LoadFailure> {
     let (digest, artifact, file) = (offer.version.digest, &offer.version.artifacts[0], offer.files[0].clone());
     let trust = Trust { keys: deps.fetcher.trusted(), has_path: matches!(slot.settings.origin, Origin::File(_)) };
     let may_be_native = artifact.authorize(&digest, trust).map_err(|error| signature_error_message(&error))?;
@@ -78,7 +78,7 @@ pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Load
     }
     let (code, component) = match &artifact.provenance {
         Provenance::Variant(variant) => {
-            let code = blocking(move || read_bounded(DeflateDecoder::new(&file[..]))).await;
+            let code = run_blocking_io(move || read_bounded(DeflateDecoder::new(&file[..]))).await;
             let code = code.map_err(|error| format!("could not decompress the variant {variant}: {error}"))?;
             (variant.to_string(), code)
         }
@@ -86,7 +86,7 @@ pub(super) async fn load(deps: &Deps, slot: &Slot, offer: &Offer) -> Result<Load
         _ => ("component".to_owned(), file.into()),
     };
     let plugin = deps.plugins.load(VersionFile { component, may_be_native }).await?;
-    Ok(Loaded { version: LoadedVersion::new(plugin, digest), source: offer.source(), code })
+    Ok(LoadedOffer { version: LoadedVersion::new(plugin, digest), source: offer.source(), code })
 }
 
 /// Compresses precompiled code for a release.
@@ -106,7 +106,7 @@ pub(super) fn read_bounded(reader: impl Read) -> io::Result<Vec<u8>> {
 }
 
 /// Runs file operations on a blocking thread.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?

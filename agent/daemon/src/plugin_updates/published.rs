@@ -76,7 +76,7 @@ impl StoreSource {
             let response = tokio::select! {
                 biased;
                 response = self.fetcher.next(&self.name, &mut self.query) => response,
-                () = changed(releases) => return Ok(self.processed.take().flatten()),
+                () = wait_for_release_change(releases) => return Ok(self.processed.take().flatten()),
             };
             let is_first = std::mem::take(&mut self.is_first_query);
             let record = match response {
@@ -109,7 +109,7 @@ impl StoreSource {
                 .error(format!("no plugin is published as {name:?}: run `lictor plugin push FILE -name {name}`"))
         })?;
         let selected = match &self.pinned {
-            Some(digest) => record.pinned(digest).ok_or_else(|| {
+            Some(digest) => record.version_by_digest(digest).ok_or_else(|| {
                 format!("no published version of {name:?} has the digest {digest}: push that version again")
             }),
             None => record.wanted.as_ref().ok_or_else(|| {
@@ -126,7 +126,7 @@ impl StoreSource {
     async fn is_precompiled(&self, version: &PluginVersion) -> Result<bool, FetchError> {
         match self.fetcher.cached(version.digest).await {
             Some(file) => Ok(Host::is_compiled(&file)),
-            None => Ok(self.fetcher.start_of(version, COMPONENT_MAGIC.len() as u64).await? != COMPONENT_MAGIC),
+            None => Ok(self.fetcher.download_prefix(version, COMPONENT_MAGIC.len() as u64).await? != COMPONENT_MAGIC),
         }
     }
 
@@ -136,7 +136,7 @@ impl StoreSource {
         let releases = self.fetcher.published(&release::store_name(&self.name)).await.map_err(FetchError::from)?;
         let release = releases.as_ref().and_then(|releases| releases.release_of(&component));
         let release = release.ok_or_else(|| unusable(VariantError::Missing))?;
-        let start = self.fetcher.start_of(release, MANIFEST_BYTES_MAX).await?;
+        let start = self.fetcher.download_prefix(release, MANIFEST_BYTES_MAX).await?;
         let (manifest, ranges) = Manifest::decode(&start).map_err(|error| {
             ErrorKind::Permanent
                 .error(format!("could not read the precompiled variants of version {component}: {error}"))
@@ -158,7 +158,7 @@ impl StoreSource {
 
 /// Waits for the next result of the releases query. Errors are ignored, because the query for the plugin itself reports
 /// them.
-async fn changed(query: Option<&mut Query>) {
+async fn wait_for_release_change(query: Option<&mut Query>) {
     let Some(query) = query else { return std::future::pending().await };
     while query.next().await.is_err() {}
 }

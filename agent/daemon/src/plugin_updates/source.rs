@@ -9,7 +9,7 @@ use agent_local::plugin::Slot;
 use agent_local::plugin::settings::Origin;
 use agent_runtime::file_watch::FileWatch;
 
-use super::offer::{Offer, blocking};
+use super::offer::{Offer, run_blocking_io};
 use super::published::StoreSource;
 use super::{Deps, bundled};
 
@@ -66,7 +66,7 @@ impl Source {
             Source::Bundled(unread) => match unread.take() {
                 Some((deps, name)) => find_bundled(&deps, &name).await.and_then(|found| {
                     let directory = &deps.plugins.options().bundled_directory;
-                    found.ok_or_else(|| ErrorKind::Permanent.error(bundled::not_found(directory, &name)))
+                    found.ok_or_else(|| ErrorKind::Permanent.error(bundled::not_found_message(directory, &name)))
                 }),
                 None => std::future::pending().await,
             },
@@ -80,7 +80,7 @@ impl Source {
 pub(super) async fn find_bundled(deps: &Deps, name: &str) -> Result<Option<Offer>, SourceError> {
     let options = deps.plugins.options();
     let (directory, platform, name) = (options.bundled_directory.clone(), options.platform, name.to_owned());
-    blocking(move || bundled::find(&directory, &name, &platform))
+    run_blocking_io(move || bundled::find(&directory, &name, &platform))
         .await
         .map_err(|error| ErrorKind::Permanent.error(error))
 }
@@ -103,6 +103,6 @@ async fn next_file(path: PathBuf, watch: &mut Option<FileWatch>) -> Result<Offer
         }
     }
     let shown = path.display().to_string();
-    let offer = blocking(move || Offer::read(&path, Provenance::Path)).await;
+    let offer = run_blocking_io(move || Offer::read(&path, Provenance::Path)).await;
     offer.map_err(|error| ErrorKind::Permanent.error(format!("could not read {shown}: {error}")))
 }

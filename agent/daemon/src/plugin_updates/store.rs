@@ -19,7 +19,7 @@ use agent_runtime::mirrored;
 use bytes::Bytes;
 use tokio::sync::Mutex;
 
-use super::offer::{Offer, blocking, read_bounded};
+use super::offer::{Offer, read_bounded, run_blocking_io};
 
 const HUB_ORIGIN: &str = "hub";
 
@@ -59,7 +59,7 @@ impl Store {
         }
         let Some(directory) = self.directory.clone() else { return SavedState::new(origin) };
         let path = directory.state_path(name);
-        let state = blocking(move || decode(&path, mirrored::read(&path))).await.unwrap_or_else(|error| {
+        let state = run_blocking_io(move || decode(&path, mirrored::read(&path))).await.unwrap_or_else(|error| {
             tracing::warn!(plugin = name, %error, "could not read the saved state of a plugin: the agent loads the \
                 plugin's current version without trial runs");
             None
@@ -76,7 +76,7 @@ impl Store {
         }
         let Some(directory) = self.directory.clone() else { return };
         let (plugin, state, offer) = (name.to_owned(), state.clone(), offer.cloned());
-        let saved = blocking(move || {
+        let saved = run_blocking_io(move || {
             let _lock = states;
             directory.write(&plugin, &state, offer.as_ref())
         });
@@ -90,7 +90,7 @@ impl Store {
     pub(super) async fn file(&self, name: &str, digest: Digest) -> io::Result<Bytes> {
         let directory = self.directory.clone().ok_or_else(|| io::Error::other("the agent has no data directory"))?;
         let name = name.to_owned();
-        blocking(move || directory.file(&name, &digest)).await
+        run_blocking_io(move || directory.file(&name, &digest)).await
     }
 
     /// Deletes the state and files of all plugins that are not in `names`.
@@ -98,7 +98,7 @@ impl Store {
         let mut states = self.states.lock_owned().await;
         states.retain(|name, _| names.contains(name));
         let Some(directory) = self.directory else { return };
-        let removed = blocking(move || {
+        let removed = run_blocking_io(move || {
             let _lock = states;
             directory.retain(&names)
         });
@@ -153,12 +153,12 @@ impl Directory {
         }
         let artifacts = state.active.iter().flat_map(|version| &version.artifacts);
         let used: BTreeSet<String> = artifacts.map(|artifact| artifact.digest.hex()).collect();
-        unlisted(&self.files_path(name), &used)?.iter().try_for_each(fs::remove_file)
+        unlisted_entries(&self.files_path(name), &used)?.iter().try_for_each(fs::remove_file)
     }
 
     fn retain(&self, names: &BTreeSet<String>) -> io::Result<()> {
-        unlisted(&self.0.join("state"), names)?.iter().try_for_each(fs::remove_file)?;
-        unlisted(&self.0.join("active"), names)?.iter().try_for_each(fs::remove_dir_all)
+        unlisted_entries(&self.0.join("state"), names)?.iter().try_for_each(fs::remove_file)?;
+        unlisted_entries(&self.0.join("active"), names)?.iter().try_for_each(fs::remove_dir_all)
     }
 
     fn state_path(&self, name: &str) -> PathBuf {
@@ -179,7 +179,7 @@ fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedS
 }
 
 /// The entries of a directory whose names, without extensions, are not in `names`.
-fn unlisted(directory: &Path, names: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
+fn unlisted_entries(directory: &Path, names: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(|error| with_file_name(directory, &error))?,

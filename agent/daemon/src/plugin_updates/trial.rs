@@ -35,7 +35,7 @@ impl Trial {
             plugins.discoverers.load().values().filter(|one| one.settings.plugin == plugin).cloned().collect();
         let mut notifiers = Vec::new();
         if let Api::Server(server) = &**api {
-            let declared = server.notifiers.declared();
+            let declared = server.notifiers.declarations();
             notifiers.extend(declared.as_ref().clone().into_iter().filter(|(_, settings)| settings.plugin == plugin));
         }
         let sample = Notification::sample(&api.identity.datacenter, &api.identity.node_name, api.env.clock.wall_ms());
@@ -49,7 +49,7 @@ impl Trial {
             let Some(run) = Run::of(spec) else { continue };
             let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
             let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
-            if let Some(fault) = rollout::fault(run.check, before, after) {
+            if let Some(fault) = rollout::check_fault(run.check, before, after) {
                 return Some(fault);
             }
         }
@@ -73,7 +73,7 @@ impl Trial {
 }
 
 /// The reason to reject a candidate that lacks one of the active version's plugin kinds.
-pub(super) fn lost_kind(active: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
+pub(super) fn missing_kind_reason(active: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
     let is_lost = |world: &World| active.plugin.supports(*world) && !candidate.plugin.supports(*world);
     let kind = World::ALL.into_iter().find(is_lost)?.name();
     Some(format!("the active version is a {kind}, but the new version is not"))

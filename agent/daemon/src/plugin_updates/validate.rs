@@ -33,7 +33,7 @@ pub fn warnings(config: &Config) -> Vec<String> {
 }
 
 /// One warning for each check whose plugin has no `plugin` block. An agent refuses to start with such a check.
-pub fn undeclared(config: &Config, definitions: &Definitions) -> Vec<String> {
+pub fn undeclared_plugin_warnings(config: &Config, definitions: &Definitions) -> Vec<String> {
     let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
     let runs = checks.filter_map(Run::of).filter(|run| !config.plugins.declared.contains_key(run.plugin));
     runs.map(|Run { check, plugin, .. }| {
@@ -56,9 +56,9 @@ impl Installation<'_> {
             Origin::File(path) => Offer::read(path, Provenance::Path)
                 .and_then(|offer| self.check_file(offer.version.artifacts[0].is_precompiled, &offer.files[0]))
                 .map_err(|error| io::Error::other(format!("could not load {}: {error}", path.display()))),
-            Origin::Bundled => {
-                find_bundled()?.map(drop).ok_or_else(|| io::Error::other(bundled::not_found(self.bundled, name)))
-            }
+            Origin::Bundled => find_bundled()?
+                .map(drop)
+                .ok_or_else(|| io::Error::other(bundled::not_found_message(self.bundled, name))),
             Origin::Published | Origin::Digest(_) | Origin::Hub { .. } => match self.check_published(name, origin)? {
                 false if *origin == Origin::Published => find_bundled().map(drop),
                 _ => Ok(()),
@@ -86,12 +86,12 @@ impl Installation<'_> {
         let cache = Files::new(data_dir);
         let record = cache.inspect_record(name).and_then(|body| PublishedPlugin::read(body.into()).ok());
         let selected = record.as_ref().and_then(|record| match origin {
-            Origin::Digest(digest) => record.pinned(digest),
+            Origin::Digest(digest) => record.version_by_digest(digest),
             _ => record.wanted.as_ref(),
         });
         let Some(selected) = selected else { return Ok(false) };
         let Some(file) = cache.inspect_file(&selected.digest) else {
-            return if self.platform.compiles { Ok(true) } else { Err(self.missing(&selected.digest)) };
+            return if self.platform.compiles { Ok(true) } else { Err(self.missing_variant_error(&selected.digest)) };
         };
         let offer = Offer::of_file(selected.digest, file.clone(), Provenance::Published(selected.signature));
         self.check_version(&offer.version, |_| Ok(file)).map(|()| true)
@@ -102,8 +102,8 @@ impl Installation<'_> {
         version: &Version,
         read: impl FnOnce(&Digest) -> io::Result<bytes::Bytes>,
     ) -> io::Result<()> {
-        let artifact = version.artifacts.iter().find(|artifact| artifact.suits(&self.platform));
-        let artifact = artifact.ok_or_else(|| self.missing(&version.digest))?;
+        let artifact = version.artifacts.iter().find(|artifact| artifact.runs_on_platform(&self.platform));
+        let artifact = artifact.ok_or_else(|| self.missing_variant_error(&version.digest))?;
         let may_be_native = artifact.authorize(&version.digest, self.trust).map_err(|error| {
             io::Error::other(format!(
                 "the saved version {} is not trusted: {}",
@@ -119,7 +119,7 @@ impl Installation<'_> {
         }
     }
 
-    fn missing(&self, version: &Digest) -> io::Error {
+    fn missing_variant_error(&self, version: &Digest) -> io::Error {
         io::Error::other(format!("in the data directory, {}", missing_variant(version, &self.platform)))
     }
 }

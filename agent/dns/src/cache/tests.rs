@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use agent_core::dns::Record;
 use real::cases;
-use real::cases::dns::{describe, packet};
+use real::cases::dns::{describe, encode_question};
 
 use super::super::respond::{Transport, respond};
 use super::super::tests::{World, config};
@@ -59,7 +59,7 @@ impl CachedWorld {
     }
 
     fn ask(&mut self, question: &str) -> Vec<String> {
-        describe(&self.reply(&packet(question)), false)
+        describe(&self.reply(&encode_question(question)), false)
     }
 }
 
@@ -113,7 +113,7 @@ fn a_policy_change_clears_the_cache() {
 #[test]
 fn the_soa_serial_of_an_empty_answer_tracks_the_time() {
     let mut cached = CachedWorld::with_instances(1);
-    let question = packet("web.service.consul AAAA");
+    let question = encode_question("web.service.consul AAAA");
     let replies = [7, 7, 8].map(|unix_s| {
         cached.unix_s = unix_s;
         cached.reply(&question)
@@ -125,8 +125,8 @@ fn the_soa_serial_of_an_empty_answer_tracks_the_time() {
 #[test]
 fn a_cached_answer_echoes_the_request_id_and_letter_case() {
     let mut cached = CachedWorld::with_instances(1);
-    cached.reply(&packet("web.service.consul A"));
-    let mut question = packet("wEB.service.consul A");
+    cached.reply(&encode_question("web.service.consul A"));
+    let mut question = encode_question("wEB.service.consul A");
     question[..2].copy_from_slice(&[0xab, 0xcd]);
     let reply = cached.reply(&question);
     assert_eq!((&reply[..2], &reply[12..question.len()]), (&question[..2], &question[12..]));
@@ -141,7 +141,7 @@ fn cached_and_uncached_answers_have_the_same_size_limits() {
     let shape = |reply: &[u8]| (reply[2..12].to_vec(), reply.len());
     for kind in ["A", "AAAA", "SRV"] {
         for edns in ["", " edns=512", " edns=700", " edns=1232", " edns=4096"] {
-            let question = packet(&format!("web.service.consul {kind}{edns}"));
+            let question = encode_question(&format!("web.service.consul {kind}{edns}"));
             let mut anew = Vec::new();
             respond(cached.world.context(&BTreeMap::new()), &question, Transport::Udp, &mut anew);
             for _ in 0..3 {

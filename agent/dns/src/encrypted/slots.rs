@@ -49,15 +49,15 @@ mod tests {
 
     #[tokio::test]
     async fn the_oldest_connection_is_evicted_at_the_limit() {
-        struct Counted(Arc<AtomicUsize>);
-        impl Drop for Counted {
+        struct DropCounter(Arc<AtomicUsize>);
+        impl Drop for DropCounter {
             fn drop(&mut self) {
                 self.0.fetch_add(1, Ordering::Relaxed);
             }
         }
         let (mut places, old, new) = (ConnectionSlots::default(), Arc::default(), Arc::default());
         let waiting = |ended: &Arc<AtomicUsize>| {
-            let counted = Counted(Arc::clone(ended));
+            let counted = DropCounter(Arc::clone(ended));
             async move {
                 let _counted = counted;
                 std::future::pending::<()>().await;

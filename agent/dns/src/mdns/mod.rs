@@ -25,7 +25,7 @@ const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 
 /// The time between queries. A responder multicasts each record at most once per second.
-const ROUND: Duration = Duration::from_secs(1);
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of combinations of interface and address family that are queried.
 const LINKS_MAX: usize = 32;
@@ -57,7 +57,7 @@ pub async fn browse(query: &MdnsQuery) -> Result<Vec<SocketAddr>, String> {
         if !has_sent {
             return Err("no network interface can send multicast packets".to_owned());
         }
-        let round_end = end.min(Instant::now() + ROUND);
+        let round_end = end.min(Instant::now() + QUERY_INTERVAL);
         while Instant::now() < round_end {
             if let Ok(Some(length)) = timeout_at(round_end, receive(&links, &mut buffer)).await {
                 browser.receive(&buffer[..length]);

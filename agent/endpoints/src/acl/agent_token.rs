@@ -7,11 +7,11 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use tokio::task::spawn_blocking;
 
-use super::enabled;
+use super::require_acls_enabled;
 use crate::Api;
 
 pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = request_body(&request.body)?;
     let word = request.rest();
     let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));

@@ -8,14 +8,14 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::Value;
 
-use super::{bad_request, enabled};
+use super::{bad_request, require_acls_enabled};
 use crate::ServerApi;
 
 /// The maximum number of authorizations per request, as in Consul.
 const QUESTIONS_MAX: usize = 64;
 
 pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let undecoded = |reason| bad_request(format!("Failed to decode request body: {reason}"));
     let Value::Array(mut questions) = first_value(&request.body).map_err(undecoded)? else {
         return Err(undecoded("expected a list of objects with Resource, Segment and Access".to_owned()));

@@ -14,7 +14,7 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use super::templated_policy::validation_error;
-use super::{Kind, Missing, enabled, put, write as write_documents};
+use super::{Kind, MissingRecordResponse, put, require_acls_enabled, write as write_documents};
 use crate::ServerApi;
 
 const RULE: Kind =
@@ -34,7 +34,7 @@ fn find(state: &State, id: &str) -> Option<Value> {
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let method = request.parameter("authmethod").unwrap_or_default();
-    super::show(api, request, Missing::NotFound, &|state| {
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut rules = Record::all(state, Collection::BindingRule);
         rules.retain(|rule| method.is_empty() || rule.text("AuthMethod") == method);
         Some(rules.iter().map(view).collect())
@@ -43,9 +43,9 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     RULE.check_id(request.rest())?;
-    super::show(api, request, Missing::NotFound, &|state| find(state, request.rest())).await
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| find(state, request.rest())).await
 }
 
 /// Returns `BindVars` in its stored form, with the variable `Name` in exactly this spelling. Requests may use any
@@ -57,7 +57,7 @@ fn canonical_variables(variables: BTreeMap<String, String>) -> Value {
 }
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = RULE.body(request)?;
     let fields = RULE.fields(&body)?;
     let mut rule = RULE.target(api, request, &fields)?;
@@ -70,7 +70,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     }
     let variables = fields.string_map("BindVars").map_err(|error| RULE.decode_error(error))?;
     rule.set("BindVars", canonical_variables(variables));
-    let invalid = |why: &str| Err(RULE.invalid(why));
+    let invalid = |why: &str| Err(RULE.invalid_record_error(why));
     let method = rule.text("AuthMethod");
     if method.is_empty() {
         return invalid("no AuthMethod is set");
@@ -107,7 +107,10 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     }
     if kind == "policy" {
         // A 0.6 server does not know the bind type `policy`, and would grant the role with the same name instead.
-        api.levels.reach(ROLLOUTS).await.map_err(|outdated| RULE.invalid(format!("BindType policy: {outdated}")))?;
+        api.levels
+            .try_reach_level(ROLLOUTS)
+            .await
+            .map_err(|outdated| RULE.invalid_record_error(format!("BindType policy: {outdated}")))?;
     }
     write_documents(api, vec![rule.put()]).await?;
     let view = api.store.read(|state| find(state, &rule.id));

@@ -14,7 +14,7 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use super::{bad_request, enabled, token};
+use super::{bad_request, require_acls_enabled, token};
 use crate::ServerApi;
 use crate::read::{Consistency, barrier};
 use crate::view::time;
@@ -79,7 +79,7 @@ pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
 }
 
 pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     if !api.access.settings.first_secret.0.is_empty() {
         // Create the configured token first, so that this request cannot bootstrap ACLs ahead of that token.
         create_configured_token(api).await?;
@@ -92,7 +92,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
     // An older leader does not support this endpoint. The local write then reports that it must be upgraded.
-    if api.levels.reached(ACLS)
+    if api.levels.has_reached(ACLS)
         && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
     {
         return answer;
@@ -121,7 +121,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
                 // A failure to remove the file is harmless, because the reset index in the file is no longer valid.
                 let _ = spawn_blocking(move || std::fs::remove_file(file)).await;
             }
-            Ok(token::shown(api, request, &id))
+            Ok(token::written_token_response(api, request, &id))
         }
         Err(before) => {
             let why = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {before})");

@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 
 use super::token::TOKEN;
-use super::{Missing, bad_request, deletion, enabled, show, write};
+use super::{MissingRecordResponse, bad_request, deletion, require_acls_enabled, show, write};
 use crate::ServerApi;
 
 fn find(api: &ServerApi, secret: &str) -> Option<Record> {
@@ -60,13 +60,13 @@ async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> 
 }
 
 pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = if request.body.is_empty() { json!({}) } else { request_body(&request.body)? };
     put(api, request, text_of(&body, "ID"), &body).await
 }
 
 pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = request_body(&request.body)?;
     match text_of(&body, "ID") {
         "" => Err(ApiError::bad_request("ACL ID must be set")),
@@ -74,34 +74,34 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
     }
 }
 
-fn named(request: &Request) -> Result<&str, ApiError> {
+fn secret_in_path(request: &Request) -> Result<&str, ApiError> {
     Some(request.rest()).filter(|id| !id.is_empty()).ok_or_else(|| ApiError::bad_request("Missing ACL"))
 }
 
 pub(super) async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
-    if let Some(token) = find(api, named(request)?).filter(|token| token.members.contains_key("Type")) {
+    require_acls_enabled(api)?;
+    if let Some(token) = find(api, secret_in_path(request)?).filter(|token| token.members.contains_key("Type")) {
         write(api, vec![deletion(Collection::AclToken, &token.id)]).await?;
     }
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
 pub(super) async fn clone(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
-    let token = find(api, named(request)?).ok_or_else(ApiError::denied)?;
+    require_acls_enabled(api)?;
+    let token = find(api, secret_in_path(request)?).ok_or_else(ApiError::denied)?;
     put(api, request, "", &view(&token)).await
 }
 
 /// Returns the token with the given secret. Knowing the secret is sufficient authorization.
 pub(super) async fn info(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    show(api, request, Missing::NotFound, &|state| {
+    show(api, request, MissingRecordResponse::NotFound, &|state| {
         Some(Record::named(state, Collection::AclToken, request.rest()).iter().map(view).collect())
     })
     .await
 }
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    show(api, request, Missing::NotFound, &|state| {
+    show(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| token.members.contains_key("Type") || is_management(token));
         tokens.sort_by(|one, other| one.name.cmp(&other.name));
@@ -116,12 +116,12 @@ fn rules(rules: &str) -> Result<Response, ApiError> {
 }
 
 pub(super) async fn translate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     rules(&agent_compat::text::decode(&request.body).map_err(bad_request)?)
 }
 
 pub(super) async fn translate_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     TOKEN.check_id(request.rest())?;
     let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, request.rest()));
     let token = token.ok_or(UnknownToken)?;

@@ -1,7 +1,7 @@
 //! Fields that tokens and roles share: policy links, role links and identities.
 
 use agent_api::definition::Fields;
-use agent_core::acl::login::{is_valid_bind_name, templated};
+use agent_core::acl::login::{is_valid_bind_name, templated_policy_link};
 use agent_core::acl::record::{Record, members};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
@@ -73,10 +73,10 @@ struct LinkOwner {
     is_local: bool,
 }
 
-const ALLOWED: &str = "Only alphanumeric characters, '-' and '_' are allowed";
+const ALLOWED_CHARACTERS_MESSAGE: &str = "Only alphanumeric characters, '-' and '_' are allowed";
 
 impl LinkOwner {
-    fn missing(&self, what: &str) -> String {
+    fn missing_field_message(&self, what: &str) -> String {
         format!("{what} field on this {}", if self.is_role { "role" } else { "token" })
     }
 
@@ -116,9 +116,9 @@ impl LinkOwner {
 
     fn service(&self, identity: &Value) -> Result<Value, String> {
         match text_of(identity, "ServiceName") {
-            "" => Err(self.missing("Service identity is missing the service name")),
+            "" => Err(self.missing_field_message("Service identity is missing the service name")),
             name if !is_valid_bind_name(name) => {
-                Err(format!("Service identity {name:?} has an invalid name. {ALLOWED}"))
+                Err(format!("Service identity {name:?} has an invalid name. {ALLOWED_CHARACTERS_MESSAGE}"))
             }
             name => {
                 self.with_datacenters(&format!("Service identity {name:?}"), identity, json!({"ServiceName": name}))
@@ -128,9 +128,11 @@ impl LinkOwner {
 
     fn node(&self, identity: &Value) -> Result<Value, String> {
         match (text_of(identity, "NodeName"), text_of(identity, "Datacenter")) {
-            ("", _) => Err(self.missing("Node identity is missing the node name")),
-            (name, _) if !is_valid_bind_name(name) => Err(format!("Node identity has an invalid name. {ALLOWED}")),
-            (_, "") => Err(self.missing("Node identity is missing the datacenter")),
+            ("", _) => Err(self.missing_field_message("Node identity is missing the node name")),
+            (name, _) if !is_valid_bind_name(name) => {
+                Err(format!("Node identity has an invalid name. {ALLOWED_CHARACTERS_MESSAGE}"))
+            }
+            (_, "") => Err(self.missing_field_message("Node identity is missing the datacenter")),
             (name, datacenter) => Ok(json!({"NodeName": name, "Datacenter": datacenter})),
         }
     }
@@ -139,11 +141,15 @@ impl LinkOwner {
         let template = text_of(policy, "TemplateName");
         let name = field_of(policy, "TemplateVariables").map_or("", |variables| text_of(variables, "Name"));
         if template.is_empty() {
-            return Err(self.missing("templated policy is missing the template name"));
+            return Err(self.missing_field_message("templated policy is missing the template name"));
         }
         match validation_error(template, name) {
             Some(why) => Err(why),
-            None => self.with_datacenters(&format!("templated policy {template:?}"), policy, templated(template, name)),
+            None => self.with_datacenters(
+                &format!("templated policy {template:?}"),
+                policy,
+                templated_policy_link(template, name),
+            ),
         }
     }
 }

@@ -10,12 +10,12 @@ use agent_http::message::decode::{field_of, first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::{bad_request, deletion, enabled, token, write};
+use super::{bad_request, deletion, require_acls_enabled, token, write};
 use crate::ServerApi;
 use crate::view::time;
 
 pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = first_value(&request.body);
     let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;
     let name = text_of(&body, "AuthMethod");
@@ -50,11 +50,11 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
         token.set("ExpirationTime", time(token.expires_ms).into());
     }
     write(api, vec![token.put()]).await?;
-    Ok(token::shown(api, request, &token.id))
+    Ok(token::written_token_response(api, request, &token.id))
 }
 
 pub(super) async fn logout(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let token = request.authorizer.token();
     let found = api.store.read(|state| Record::named(state, Collection::AclToken, token));
     let found = found.filter(|_| !token.is_empty()).ok_or(UnknownToken)?;

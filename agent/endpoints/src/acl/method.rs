@@ -10,7 +10,7 @@ use agent_http::message::decode::text_of;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
-use super::{Kind, Missing, bad_request, deletion, enabled, put, write as write_documents};
+use super::{Kind, MissingRecordResponse, bad_request, deletion, put, require_acls_enabled, write as write_documents};
 use crate::ServerApi;
 
 const METHOD: Kind = Kind {
@@ -40,18 +40,18 @@ fn find(state: &State, name: &str) -> Option<Value> {
 }
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, Missing::NotFound, &|state| {
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         Some(Record::all(state, Collection::AuthMethod).iter().map(|method| view(method, false)).collect())
     })
     .await
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, Missing::NotFound, &|state| find(state, request.rest())).await
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| find(state, request.rest())).await
 }
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let mut body = METHOD.body(request)?;
     if !request.rest().is_empty() {
         let name = text_of(&body, "Name");
@@ -77,7 +77,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return Err(ApiError::internal("the Type field of an Auth Method is immutable"));
     }
     if !TYPES.contains(&kind.as_str()) {
-        return Err(METHOD.invalid(format!("Type should be one of: [{}]", TYPES.join(" "))));
+        return Err(METHOD.invalid_record_error(format!("Type should be one of: [{}]", TYPES.join(" "))));
     }
     let ttl_ns = fields.duration("MaxTokenTTL").map_err(|error| METHOD.decode_error(error))?;
     let limit = |than: &str, limit| {
@@ -91,12 +91,12 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     }
     let locality = text("TokenLocality")?;
     if !matches!(locality.as_str(), "" | "local" | "global") {
-        return Err(METHOD.invalid("TokenLocality should be one of 'local' or 'global'"));
+        return Err(METHOD.invalid_record_error("TokenLocality should be one of 'local' or 'global'"));
     }
     let settings = fields.get("Config").cloned().unwrap_or_else(|| Map::new().into());
     let Value::Object(settings) = settings else { return Err(METHOD.decoding_failed("Config should be an object")) };
-    let settings = canonical_settings(settings).map_err(|why| METHOD.invalid(why))?;
-    validate(&kind, &settings).map_err(|why| METHOD.invalid(why))?;
+    let settings = canonical_settings(settings).map_err(|why| METHOD.invalid_record_error(why))?;
+    validate(&kind, &settings).map_err(|why| METHOD.invalid_record_error(why))?;
     method.set("Type", kind.into());
     method.set("Config", settings.into());
     let ttl = if ttl_ns == 0 { String::new() } else { duration::format(ttl_ns) };
@@ -115,7 +115,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
 
 /// Deletes an auth method, its binding rules and the tokens that were created through the method.
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let name = request.rest();
     let mut gone = api.store.read(|state| {
         let of =

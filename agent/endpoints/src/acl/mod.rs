@@ -32,10 +32,10 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 
 pub use bootstrap::create_configured_token;
-pub(super) use replication::belongs_to;
 pub(super) use replication::changes_since;
+pub(super) use replication::owning_datacenter;
 pub use secondary::PrimaryOverWan;
-pub(super) use secondary::delegated_to;
+pub(super) use secondary::delegation_target;
 
 use super::import_id::new_id;
 use super::read::{Consistency, ReadOptions, barrier, read};
@@ -50,11 +50,11 @@ use agent_http::message::{ApiError, Request, Response};
 /// Defines routes that require ACL read or write permission.
 macro_rules! routes {
     ($($access:ident $method:ident $pattern:literal => $handler:path $([$reach:ident])?),* $(,)?) => {
-        &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.reaching(Reach::$reach))?),*]
+        &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.with_reach(Reach::$reach))?),*]
     };
 }
 
-pub(super) const MANAGED: &[Route] = routes![
+pub(super) const MANAGEMENT_ROUTES: &[Route] = routes![
     Read GET "/v1/acl/tokens" => token::list,
     Write PUT "/v1/acl/token" => token::create [Primary],
     Read GET "/v1/acl/token/" => token::show,
@@ -97,7 +97,7 @@ pub(super) const MANAGED: &[Route] = routes![
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/acl/bootstrap" => bootstrap::bootstrap).open(),
-    route!(GET "/v1/acl/replication" => replication::progress).open().reaching(Reach::Leader),
+    route!(GET "/v1/acl/replication" => replication::progress).open().with_reach(Reach::Leader),
     route!(GET "/v1/internal/acl/records" => replication::records).needs(Access::Write, Resource::Acl),
     route!(POST "/v1/acl/login" => login::login).open(),
     route!(POST "/v1/acl/logout" => login::logout),
@@ -111,7 +111,7 @@ pub(super) const ROUTES: &[Route] = &[
 
 /// Rejects the request if ACLs are disabled, with the error that clients use to distinguish disabled ACLs from a
 /// missing endpoint.
-fn enabled(api: &AgentApi) -> Result<(), ApiError> {
+fn require_acls_enabled(api: &AgentApi) -> Result<(), ApiError> {
     match api.access.settings.enabled {
         true => Ok(()),
         false => Err(ApiError::new(StatusCode::UNAUTHORIZED, "ACL support disabled")),
@@ -196,7 +196,7 @@ impl Kind {
     /// Sets a record's name from the request body, unless another record has that name.
     fn set_unique_name(&self, api: &ServerApi, record: &mut Record, fields: &Fields<'_>) -> Result<(), ApiError> {
         let name = self.text(fields, "Name")?;
-        let invalid = |why: &str| Err(self.invalid(why));
+        let invalid = |why: &str| Err(self.invalid_record_error(why));
         if name.is_empty() {
             return invalid("no Name is set");
         }
@@ -212,13 +212,13 @@ impl Kind {
         Ok(())
     }
 
-    fn invalid(&self, why: impl std::fmt::Display) -> ApiError {
+    fn invalid_record_error(&self, why: impl std::fmt::Display) -> ApiError {
         ApiError::internal(format!("Invalid {}: {why}", self.title))
     }
 
     /// Deletes the record named in the path. Deleting a missing record succeeds.
     async fn delete(&self, api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-        enabled(api)?;
+        require_acls_enabled(api)?;
         let id = request.rest();
         self.check_id(id)?;
         let forbidden = match id {
@@ -252,13 +252,13 @@ async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
 const COLLECTIONS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
 
-fn changed(state: &State) -> Index {
+fn last_acl_change(state: &State) -> Index {
     COLLECTIONS.map(|collection| state.documents_changed(collection)).into_iter().max().unwrap_or(0).max(1)
 }
 
 /// The response for a missing record.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Missing {
+enum MissingRecordResponse {
     /// Status 403, as for an unknown token.
     Unknown,
     /// Status 404.
@@ -269,17 +269,18 @@ enum Missing {
 async fn show(
     api: &ServerApi,
     request: &Request,
-    missing: Missing,
+    missing: MissingRecordResponse,
     ask: &(dyn Fn(&State) -> Option<Value> + Send + Sync),
 ) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let options = ReadOptions::parse(api, request)?;
     let topics = || COLLECTIONS.map(Topic::documents).to_vec();
-    let found = read(api, &options, topics, |state| QueryResult { index: changed(state), value: ask(state) }).await?;
+    let found =
+        read(api, &options, topics, |state| QueryResult { index: last_acl_change(state), value: ask(state) }).await?;
     match (&found.value, missing) {
         (Some(view), _) => Ok(found.json(api, request, view)),
-        (None, Missing::Unknown) => Err(UnknownToken.into()),
-        (None, Missing::NotFound) => Ok(found.not_found()),
+        (None, MissingRecordResponse::Unknown) => Err(UnknownToken.into()),
+        (None, MissingRecordResponse::NotFound) => Ok(found.not_found()),
     }
 }
 
@@ -292,7 +293,7 @@ fn view(record: &Record) -> Map<String, Value> {
 }
 
 /// Like `view`, plus a `Hash` field that clients use to detect changes.
-fn hashed(record: &Record) -> Map<String, Value> {
+fn view_with_hash(record: &Record) -> Map<String, Value> {
     let mut view = view(record);
     let text = format!("{}\0{}", record.name, Value::Object(record.members.clone()));
     view.insert("Hash".to_owned(), STANDARD.encode(Digest::of(text.as_bytes()).as_bytes()).into());

@@ -6,14 +6,14 @@ use agent_core::state::tables::Collection;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
-use super::{Kind, Missing, enabled, hashed, put, write as write_documents};
+use super::{Kind, MissingRecordResponse, put, require_acls_enabled, view_with_hash, write as write_documents};
 use crate::ServerApi;
 
 const POLICY: Kind =
     Kind { collection: Collection::AclPolicy, name: "policy", title: "Policy", besides: &["Namespace"] };
 
 pub(super) fn view(record: &Record, with_rules: bool) -> Value {
-    let mut view = hashed(record);
+    let mut view = view_with_hash(record);
     put(&mut view, "ID", record.id.as_str());
     put(&mut view, "Name", record.name.as_str());
     for member in ["Description", "Rules"] {
@@ -27,30 +27,30 @@ pub(super) fn view(record: &Record, with_rules: bool) -> Value {
 }
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, Missing::NotFound, &|state| {
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         Some(Record::all(state, Collection::AclPolicy).iter().map(|policy| view(policy, false)).collect())
     })
     .await
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     POLICY.check_id(request.rest())?;
-    super::show(api, request, Missing::Unknown, &|state| {
+    super::show(api, request, MissingRecordResponse::Unknown, &|state| {
         Record::by_id(state, Collection::AclPolicy, request.rest()).map(|policy| view(&policy, true))
     })
     .await
 }
 
 pub(super) async fn show_named(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, Missing::Unknown, &|state| {
+    super::show(api, request, MissingRecordResponse::Unknown, &|state| {
         Record::named(state, Collection::AclPolicy, request.rest()).map(|policy| view(&policy, true))
     })
     .await
 }
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = POLICY.body(request)?;
     let fields = POLICY.fields(&body)?;
     let mut policy = POLICY.target(api, request, &fields)?;

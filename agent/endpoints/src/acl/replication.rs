@@ -1,7 +1,7 @@
 //! ACL replication: secondary datacenters replicate tokens, policies and roles from the primary.
 
 use agent_core::acl::record::Record;
-use agent_core::replication::records::{ACCESS, record_changes_since, source};
+use agent_core::replication::records::{ACL_COLLECTIONS, record_changes_since, source};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -10,15 +10,15 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::enabled;
+use super::require_acls_enabled;
 use crate::kv::uint;
 use crate::read::{ReadOptions, read};
 use crate::{ServerApi, view};
 
 /// Returns the ACL changes since an index, including secrets, for secondary datacenters.
 pub(super) async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
-    changes_since(api, request, ACCESS).await
+    require_acls_enabled(api)?;
+    changes_since(api, request, ACL_COLLECTIONS).await
 }
 
 /// Returns the changes to `collections` since an index.
@@ -42,8 +42,8 @@ pub async fn changes_since(
 
 /// Returns the leader's ACL replication status.
 pub(super) async fn progress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
-    let copy = api.replication.acl();
+    require_acls_enabled(api)?;
+    let copy = api.replication.acl_progress();
     let (running, index) = copy.as_ref().map_or((false, 0), |copy| (copy.error.is_empty(), copy.index));
     let time = |at: Option<u64>| at.map_or("0001-01-01T00:00:00Z".to_owned(), view::time);
     let view = json!({
@@ -62,7 +62,7 @@ pub(super) async fn progress(api: &ServerApi, request: &Request) -> Result<Respo
 
 /// Returns the remote datacenter that owns the token, policy or role being written, if any. The primary datacenter owns
 /// new records, except local tokens. An existing record is owned by its source datacenter.
-pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
+pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.access.settings.replicated_from().filter(|_| !request.is_remote_origin)?;
     let family = request.path.trim_start_matches("/v1/acl/").split('/').next()?;
     let collection = match family {

@@ -6,13 +6,13 @@ use agent_core::state::tables::Collection;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
-use super::{Kind, Missing, enabled, hashed, links, put, write as write_documents};
+use super::{Kind, MissingRecordResponse, links, put, require_acls_enabled, view_with_hash, write as write_documents};
 use crate::ServerApi;
 
 const ROLE: Kind = Kind { collection: Collection::AclRole, name: "role", title: "Role", besides: &["Namespace"] };
 
 pub(super) fn view(state: &State, record: &Record) -> Value {
-    let mut view = hashed(record);
+    let mut view = view_with_hash(record);
     links::show(state, record, &mut view);
     put(&mut view, "ID", record.id.as_str());
     put(&mut view, "Name", record.name.as_str());
@@ -22,7 +22,7 @@ pub(super) fn view(state: &State, record: &Record) -> Value {
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let policy = request.parameter("policy").unwrap_or_default();
-    super::show(api, request, Missing::NotFound, &|state| {
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut roles = Record::all(state, Collection::AclRole);
         roles.retain(|role| policy.is_empty() || role.texts("Policies").any(|id| id == policy));
         Some(roles.iter().map(|role| view(state, role)).collect())
@@ -31,23 +31,23 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     ROLE.check_id(request.rest())?;
-    super::show(api, request, Missing::NotFound, &|state| {
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         Record::by_id(state, Collection::AclRole, request.rest()).map(|role| view(state, &role))
     })
     .await
 }
 
 pub(super) async fn show_named(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::show(api, request, Missing::NotFound, &|state| {
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         Record::named(state, Collection::AclRole, request.rest()).map(|role| view(state, &role))
     })
     .await
 }
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = ROLE.body(request)?;
     let fields = ROLE.fields(&body)?;
     let mut role = ROLE.target(api, request, &fields)?;

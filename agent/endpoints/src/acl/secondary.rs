@@ -20,7 +20,7 @@ use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode};
 
 use super::replication::wants_local_token;
-use super::{bad_request, enabled};
+use super::{bad_request, require_acls_enabled};
 use crate::ServerApi;
 
 /// The largest encoded set of rules that is accepted for one token, in bytes.
@@ -66,7 +66,7 @@ impl PrimaryOverWan {
 /// Returns the permissions that the request's token has in the datacenter that the `for` parameter names. Local tokens
 /// are not valid in that datacenter.
 pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let datacenter = request
         .parameter("for")
         .ok_or_else(|| bad_request("Missing datacenter name: set the `for` query parameter"))?;
@@ -84,13 +84,13 @@ pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) ->
 ///
 /// # Errors
 /// 400 for a local token, whose policies this datacenter would not have.
-pub fn delegated_to<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
-    let Some(primary) = api.access.settings.resolved_at().filter(|_| !request.is_remote_origin) else {
+pub fn delegation_target<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
+    let Some(primary) = api.access.settings.token_resolution_datacenter().filter(|_| !request.is_remote_origin) else {
         return Ok(None);
     };
     let (collection, id) = match request.path.trim_start_matches("/v1/acl/") {
         "token/self" | "logout" => {
-            return Ok(api.access.is_of_primary(&api.store, request.authorizer.token()).then_some(primary));
+            return Ok(api.access.is_resolved_by_primary(&api.store, request.authorizer.token()).then_some(primary));
         }
         path if path.starts_with("token") => (Collection::AclToken, request.rest()),
         path if path.starts_with("polic") => (Collection::AclPolicy, request.rest()),

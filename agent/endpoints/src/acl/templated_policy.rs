@@ -6,7 +6,7 @@ use agent_http::message::decode::{first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value, json};
 
-use super::{bad_request, enabled};
+use super::{bad_request, require_acls_enabled};
 use crate::AgentApi;
 
 /// The JSON schema for the variables of a template that takes a name.
@@ -44,18 +44,18 @@ fn requested_template(request: &Request) -> Result<&'static Template, ApiError> 
 }
 
 pub(super) async fn list(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let all: Map<String, Value> = TEMPLATES.iter().map(|template| (template.name.to_owned(), view(template))).collect();
     Ok(Response::json(request, api.limits.pretty, &all))
 }
 
 pub(super) async fn show(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     Ok(Response::json(request, api.limits.pretty, &view(requested_template(request)?)))
 }
 
 pub(super) async fn preview(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let template = requested_template(request)?;
     let body = if request.body.is_empty() { Ok(json!({})) } else { first_value(&request.body) };
     let body = body.map_err(|reason| bad_request(format!("Failed to decode request body: {reason}")))?;

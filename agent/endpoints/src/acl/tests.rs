@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
 use agent_core::acl::Default as ByDefault;
-use agent_core::level::{LEVEL, raise};
+use agent_core::level::{LEVEL, raise_level_command};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::Env;
@@ -30,7 +30,7 @@ async fn agent(data_dir: Option<PathBuf>) -> Arc<Api> {
     let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
     let api = api_with(Arc::new(access)).await;
     let Api::Server(server) = &*api else { unreachable!("it is a server") };
-    let level = raise(&server.store.snapshot(), LEVEL);
+    let level = raise_level_command(&server.store.snapshot(), LEVEL);
     server.consensus.write(level).await.expect("it leads");
     api
 }

@@ -15,7 +15,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
-use super::{Kind, Missing, bad_request, enabled, hashed, links, put, write};
+use super::{Kind, MissingRecordResponse, bad_request, links, put, require_acls_enabled, view_with_hash, write};
 use crate::ServerApi;
 
 pub(super) const TOKEN: Kind = Kind {
@@ -27,7 +27,7 @@ pub(super) const TOKEN: Kind = Kind {
 
 /// Returns a token in the format of Consul's API. `secret` is the value to show as the token's secret, if any.
 pub(super) fn view(state: &State, token: &Record, secret: Option<&str>) -> Value {
-    let mut view = hashed(token);
+    let mut view = view_with_hash(token);
     links::show(state, token, &mut view);
     put(&mut view, "AccessorID", token.id.as_str());
     put(&mut view, "Description", token.text("Description"));
@@ -48,7 +48,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let wanted = |name: &str| request.parameter(name).unwrap_or_default();
     let (policy, role, method) = (wanted("policy"), wanted("role"), wanted("authmethod"));
     let service = wanted("servicename");
-    super::show(api, request, Missing::NotFound, &|state| {
+    super::show(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| {
             token.is_live(now_ms)
@@ -90,13 +90,13 @@ fn expand(api: &ServerApi, state: &State, token: &Record, view: &mut Value) {
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let id = request.rest();
     TOKEN.check_id(id)?;
     let now_ms = api.env.clock.wall_ms();
     let sees_secret = request.authorizer.allows(Access::Write, Resource::Acl);
     let is_expanded = request.is_enabled("expanded");
-    super::show(api, request, Missing::Unknown, &|state| {
+    super::show(api, request, MissingRecordResponse::Unknown, &|state| {
         let token = token::find(state, id, now_ms)?;
         let mut view = view(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" }));
         if is_expanded {
@@ -110,7 +110,7 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 /// Reads the request's own token, which requires no permission.
 pub(super) async fn show_own(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let secret = request.authorizer.token();
-    super::show(api, request, Missing::Unknown, &|state| {
+    super::show(api, request, MissingRecordResponse::Unknown, &|state| {
         let token = Record::named(state, Collection::AclToken, secret)?;
         Some(view(state, &token, Some(secret)))
     })
@@ -143,17 +143,17 @@ fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
 }
 
 /// Converts a token error to an API error with status 500, as Consul does.
-fn rejected(error: TokenError) -> ApiError {
+fn token_api_error(error: TokenError) -> ApiError {
     ApiError::internal(error.to_string())
 }
 
-async fn written(api: &ServerApi, request: &Request, token: &Record) -> Result<Response, ApiError> {
+async fn write_token_and_respond(api: &ServerApi, request: &Request, token: &Record) -> Result<Response, ApiError> {
     write(api, vec![token.put()]).await?;
-    Ok(shown(api, request, &token.id))
+    Ok(written_token_response(api, request, &token.id))
 }
 
 /// Builds the response for a token that was just written, including its secret.
-pub(super) fn shown(api: &ServerApi, request: &Request, id: &str) -> Response {
+pub(super) fn written_token_response(api: &ServerApi, request: &Request, id: &str) -> Response {
     let view = api.store.read(|state| {
         let token = Record::by_id(state, Collection::AclToken, id)?;
         Some(view(state, &token, Some(&token.name)))
@@ -162,17 +162,18 @@ pub(super) fn shown(api: &ServerApi, request: &Request, id: &str) -> Response {
 }
 
 pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = TOKEN.body(request)?;
     let fields = TOKEN.fields(&body)?;
     let (decoded, now_ms) = (decode(&fields)?, api.env.clock.wall_ms());
-    let mut token = token::create(&api.store.snapshot(), &decoded, now_ms, || api.env.uuid()).map_err(rejected)?;
+    let mut token =
+        token::create(&api.store.snapshot(), &decoded, now_ms, || api.env.uuid()).map_err(token_api_error)?;
     links::copy_links(api, &TOKEN, &mut token, &fields)?;
-    written(api, request, &token).await
+    write_token_and_respond(api, request, &token).await
 }
 
 pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let body = TOKEN.body(request)?;
     let fields = TOKEN.fields(&body)?;
     if let Some((id, what)) = request.rest().split_once('/') {
@@ -186,22 +187,23 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
         return Err(bad_request("Token Accessor ID in URL and payload do not match"));
     }
     TOKEN.check_id(id)?;
-    let mut token = token::update(&api.store.snapshot(), id, &decoded, api.env.clock.wall_ms()).map_err(rejected)?;
+    let mut token =
+        token::update(&api.store.snapshot(), id, &decoded, api.env.clock.wall_ms()).map_err(token_api_error)?;
     links::copy_links(api, &TOKEN, &mut token, &fields)?;
-    written(api, request, &token).await
+    write_token_and_respond(api, request, &token).await
 }
 
 async fn clone(api: &ServerApi, request: &Request, id: &str, fields: &Fields<'_>) -> Result<Response, ApiError> {
     TOKEN.check_id(id)?;
     let (description, now_ms) = (TOKEN.text(fields, "Description")?, api.env.clock.wall_ms());
     let original = token::find(&api.store.snapshot(), id, now_ms).ok_or(UnknownToken)?;
-    let clone = token::clone(original, &description, now_ms, || api.env.uuid()).map_err(rejected)?;
-    written(api, request, &clone).await
+    let clone = token::clone(original, &description, now_ms, || api.env.uuid()).map_err(token_api_error)?;
+    write_token_and_respond(api, request, &clone).await
 }
 
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    enabled(api)?;
+    require_acls_enabled(api)?;
     let (secret, now_ms) = (request.authorizer.token(), api.env.clock.wall_ms());
-    token::check_deletion(&api.store.snapshot(), request.rest(), secret, now_ms).map_err(rejected)?;
+    token::check_deletion(&api.store.snapshot(), request.rest(), secret, now_ms).map_err(token_api_error)?;
     TOKEN.delete(api, request).await
 }

@@ -9,10 +9,10 @@ use agent_http::message::decode::request_body;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::sync::LocalError;
 
-use super::service::{origin, restricted, token};
+use super::service::{origin, token, with_request_permissions};
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
-use crate::view::{ById, LocalCheckView};
+use crate::view::{LocalCheckView, ViewsById};
 use crate::{AgentApi, Api};
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -44,7 +44,8 @@ async fn checks(api: &Api, request: &Request) -> Result<Response, ApiError> {
         Err(FilterError::SchemaMismatch(reason)) => return Err(ApiError::internal(reason)),
         Err(error @ FilterError::Malformed(_)) => return Err(ApiError::internal(error.to_string())),
     }
-    let views = ById(listed.into_iter().map(|local| (local.check.id.as_str(), LocalCheckView::new(local))).collect());
+    let views =
+        ViewsById(listed.into_iter().map(|local| (local.check.id.as_str(), LocalCheckView::new(local))).collect());
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
@@ -54,7 +55,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let mut spec = decode_check(&body, &Defaults::http())?;
     (spec.token, spec.origin) = (token(spec.token, request), origin(api, request));
     let source = agent_core::local::Source::Api;
-    api.local.send(restricted(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
+    api.local.send(with_request_permissions(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
     for warning in warnings_of(&[], std::slice::from_ref(&body), Source::Http) {
         tracing::warn!("{warning}");
     }
@@ -67,20 +68,20 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
     if request.rest().is_empty() {
         return Err(ApiError::internal("CheckID missing"));
     }
-    api.local.send(restricted(request, Input::RemoveCheck { id: request.rest().to_owned() })?).await?;
+    api.local.send(with_request_permissions(request, Input::RemoveCheck { id: request.rest().to_owned() })?).await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
 async fn pass(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    tell(api, request, Status::Passing, note(request)).await
+    update_ttl_check(api, request, Status::Passing, note(request)).await
 }
 
 async fn warn(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    tell(api, request, Status::Warning, note(request)).await
+    update_ttl_check(api, request, Status::Warning, note(request)).await
 }
 
 async fn fail(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    tell(api, request, Status::Critical, note(request)).await
+    update_ttl_check(api, request, Status::Critical, note(request)).await
 }
 
 fn note(request: &Request) -> String {
@@ -93,14 +94,14 @@ async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (word, output) = (fields.string("Status")?, fields.string("Output")?);
     let status =
         Status::parse(&word).ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{word}'")))?;
-    tell(api, request, status, output).await
+    update_ttl_check(api, request, status, output).await
 }
 
 /// Updates a TTL check. Clients register a check again when an update of the check returns 404.
-async fn tell(api: &Api, request: &Request, status: Status, output: String) -> Result<Response, ApiError> {
+async fn update_ttl_check(api: &Api, request: &Request, status: Status, output: String) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let update = Input::TtlUpdate { id: request.rest().to_owned(), status, output };
-    match api.local.send(restricted(request, update)?).await {
+    match api.local.send(with_request_permissions(request, update)?).await {
         Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
         Err(LocalError::Refused(Refusal::NoTtl(id))) if !api.local.view().checks.contains_key(&id) => {
             Err(ApiError::not_found(format!(

@@ -36,11 +36,11 @@ fn report<'a>(
     local: &'a LocalService,
 ) -> (AggregatedStatus, Report<'a>) {
     let mut checks = deciding_checks(view, &local.service.id);
-    let verdict = AggregatedStatus::over(checks.iter().copied());
+    let verdict = AggregatedStatus::worst_of(checks.iter().copied());
     checks.retain(|check| request.authorizer.allows(Access::Read, super::check::resource(api, check)));
     let report = Report {
         aggregated_status: verdict.as_str(),
-        service: Some(AgentServiceView::new(&local.service, None).in_datacenter(&api.identity.datacenter)),
+        service: Some(AgentServiceView::new(&local.service, None).with_datacenter(&api.identity.datacenter)),
         checks: Some(checks.into_iter().map(AgentCheckView::new).collect()),
     };
     (verdict, report)

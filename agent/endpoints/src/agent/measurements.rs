@@ -21,15 +21,17 @@ use crate::read::check_namespace;
 use crate::routes::{Route, remote_datacenter, route};
 use crate::{AgentApi, Api, ServerApi};
 
-pub(crate) const ROUTES: &[Route] =
-    &[route!(here GET "/v1/agent/measurements" => of_agent), route!(GET "/v1/internal/ui/measurements" => of_server)];
+pub(crate) const ROUTES: &[Route] = &[
+    route!(here GET "/v1/agent/measurements" => agent_measurements),
+    route!(GET "/v1/internal/ui/measurements" => server_measurements),
+];
 
 /// The deadline for another server's response.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the measurements of a check on this agent. With `?node=` and `?dc=`, a caller that may not read
 /// `/v1/agent/self` can make sure that it has reached the right agent.
-async fn of_agent(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn agent_measurements(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if let Some(node) = request.parameter("node") {
         request.require(Access::Read, Resource::Node(node))?;
@@ -37,26 +39,27 @@ async fn of_agent(api: &Api, request: &Request) -> Result<Response, ApiError> {
             return Err(ApiError::not_found(format!("this agent is not node {node:?} of the requested datacenter")));
         }
     }
-    local(api, request)
+    local_measurements(api, request)
 }
 
 /// Returns the measurements of a local check. A check that the token may not read gets the same response as a check
 /// that does not exist.
-fn local(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
-    let id = required(request, "check")?;
+fn local_measurements(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
+    let id = required_parameter(request, "check")?;
     let view = api.local.view();
     let check =
         view.checks.get(id).filter(|local| request.authorizer.allows(Access::Read, resource(api, &local.check)));
     let check = check.ok_or_else(|| ApiError::not_found(format!("Unknown check ID {id:?}")))?;
-    let measured = Run::of(&check.spec).zip(api.plugins.as_ref()).map(|(run, plugins)| plugins.histories.of(&run));
+    let measured =
+        Run::of(&check.spec).zip(api.plugins.as_ref()).map(|(run, plugins)| plugins.histories.measurements_for(&run));
     Ok(Response::json(request, api.limits.pretty, &measured.unwrap_or_default()))
 }
 
-async fn of_server(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (node, check) = (required(request, "node")?, required(request, "check")?);
+async fn server_measurements(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let (node, check) = (required_parameter(request, "node")?, required_parameter(request, "check")?);
     request.require(Access::Read, Resource::Node(node))?;
     if node == api.identity.node_name {
-        return local(api, request);
+        return local_measurements(api, request);
     }
     let servers = roster::servers(&api.gossip.roster(), &api.identity.datacenter).into_iter().map(|found| found.server);
     let mut reachable = servers.filter(|server| server.name == node && server.presence == Presence::Alive);
@@ -76,7 +79,7 @@ async fn of_server(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("could not reach server {node:?}: {cause}")))
 }
 
-fn required<'a>(request: &'a Request, parameter: &str) -> Result<&'a str, ApiError> {
+fn required_parameter<'a>(request: &'a Request, parameter: &str) -> Result<&'a str, ApiError> {
     let value = request.parameter(parameter).filter(|value| !value.is_empty());
     value.ok_or_else(|| ApiError::bad_request(format!("Missing ?{parameter}= parameter")))
 }

@@ -115,7 +115,7 @@ fn view(slot: &Slot) -> PluginView {
         Origin::Bundled => ("bundled", String::new()),
         Origin::Hub { digest, .. } => ("hub", digest.to_string()),
     };
-    let serving = slot.serving().map(|serving| {
+    let serving = slot.active_version().map(|serving| {
         let description = serving.plugin.description();
         VersionView {
             digest: serving.digest().to_string(),

@@ -63,33 +63,33 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
     match api {
         Api::Server(server) => {
             let (state, consensus) = (server.store.snapshot(), &server.consensus);
-            found.extend(gauges::of_state(&state, &api.identity.datacenter));
+            found.extend(gauges::state_gauges(&state, &api.identity.datacenter));
             let report = consensus.leadership().is_self.then(|| autopilot::report(server));
-            found.extend(gauges::of_server(&state, consensus.stats(), report.as_ref()));
-            found.extend(gauges::of_links(&[server.wan.links(), server.fleet.links(false)].concat()));
-            found.extend(gauges::of_fleet(&server.fleet, state.is_hub(), api.env.clock.wall_ms()));
+            found.extend(gauges::server_gauges(&state, consensus.stats(), report.as_ref()));
+            found.extend(gauges::wan_connection_gauges(&[server.wan.links(), server.fleet.links(false)].concat()));
+            found.extend(gauges::fleet_gauges(&server.fleet, state.is_hub(), api.env.clock.wall_ms()));
             found.extend(crate::notify::gauges(&server.notifiers, &state));
         }
         Api::Client(client) => found.push(gauges::unlabeled_gauge("client.servers", client.servers.count() as f64)),
     }
     found.extend(api.subscriptions.gauges());
     found.extend(api.proxies.gauges());
-    found.extend(gauges::of_certificates(api));
-    found.extend(gauges::of_templates(api));
-    found.extend(gauges::of_shortages(api));
+    found.extend(gauges::certificate_gauges(api));
+    found.extend(gauges::template_gauges(api));
+    found.extend(gauges::shortage_gauges(api));
     found.extend(api.backup.load().iter().flat_map(|status| status.gauges()));
     found.extend(super::discovery::gauges(api));
     if let Some(plugins) = &api.plugins {
         let view = api.local.view();
-        found.extend(gauges::of_plugins(plugins, |check| view.checks.contains_key(check)));
+        found.extend(gauges::plugin_gauges(plugins, |check| view.checks.contains_key(check)));
     }
     // If the gossip loop is not running, there are no pool gauges.
     if let Ok((stats, counters)) = api.gossip.inspect(|pool| (pool.stats(), *pool.counters())).await {
-        found.extend(gauges::of_pool(&stats, &counters, api.gossip.refused_streams()));
+        found.extend(gauges::gossip_pool_gauges(&stats, &counters, api.gossip.refused_streams()));
     }
     // Without procfs there are no memory gauges.
     let status = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/status")).await;
-    found.extend(gauges::of_process(&status.ok().and_then(Result::ok).unwrap_or_default()));
+    found.extend(gauges::process_gauges(&status.ok().and_then(Result::ok).unwrap_or_default()));
     found
 }
 

@@ -18,18 +18,18 @@ use agent_local::sync::LocalError;
 use crate::Api;
 use crate::read::{ReadOptions, check_namespace};
 use crate::routes::{Reach, Route, route};
-use crate::view::{AgentServiceView, ById};
+use crate::view::{AgentServiceView, ViewsById};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/services" => services),
-    route!(here GET "/v1/agent/service/" => service).reaching(Reach::Datacenter),
+    route!(here GET "/v1/agent/service/" => service).with_reach(Reach::Datacenter),
     route!(here PUT "/v1/agent/service/register" => register),
     route!(here PUT "/v1/agent/service/deregister/" => deregister),
     route!(here PUT "/v1/agent/service/maintenance/" => maintenance),
 ];
 
 /// Wraps an input with the request's permissions, which the local state checks before it applies the input.
-pub(super) fn restricted(request: &Request, input: Input) -> Result<Input, ApiError> {
+pub(super) fn with_request_permissions(request: &Request, input: Input) -> Result<Input, ApiError> {
     Ok(match request.limits()? {
         Some(token) => Input::Restricted { token: Arc::clone(token), input: Box::new(input) },
         None => input,
@@ -63,8 +63,8 @@ async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {
         request.authorizer.allows(Access::Read, Resource::Service(&service.name)) && filter.matches(*service)
     });
     let datacenter = &api.identity.datacenter;
-    let views = listed.map(|one| (one.id.as_str(), AgentServiceView::new(one, None).in_datacenter(datacenter)));
-    let views = ById(views.collect());
+    let views = listed.map(|one| (one.id.as_str(), AgentServiceView::new(one, None).with_datacenter(datacenter)));
+    let views = ViewsById(views.collect());
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
@@ -79,7 +79,7 @@ async fn service(api: &Api, request: &Request) -> Result<Response, ApiError> {
         request.require(Access::Read, Resource::Service(&local.service.name))?;
         let hash = content_hash(&local.service);
         if hash != seen || tokio::time::Instant::now() >= deadline {
-            let body = AgentServiceView::new(&local.service, Some(&hash)).in_datacenter(&api.identity.datacenter);
+            let body = AgentServiceView::new(&local.service, Some(&hash)).with_datacenter(&api.identity.datacenter);
             let mut response = Response::json(request, api.limits.pretty, &body);
             response.set_header("x-consul-contenthash", &hash);
             return Ok(response);
@@ -117,7 +117,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     if let Some(token) = request.limits()? {
         // A service is not registered if ACLs deny the registration of its sidecar.
         let writer = Writer::new(&token.rights);
-        let decision = inputs.iter().try_for_each(|input| writer.local(&view, &api.identity.node_name, input));
+        let decision = inputs.iter().try_for_each(|input| writer.local_change(&view, &api.identity.node_name, input));
         decision.map_err(|missing| LocalError::Refused(Refusal::Denied(missing)))?;
     }
     permitted.map_err(|denial| LocalError::Refused(Refusal::NotPermitted(denial)))?;
@@ -126,7 +126,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
         tracing::warn!("{warning}");
     }
     for input in inputs {
-        api.local.send(restricted(request, input)?).await?;
+        api.local.send(with_request_permissions(request, input)?).await?;
     }
     Ok(Response::empty(hyper::StatusCode::OK))
 }
@@ -137,7 +137,7 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
     if request.rest().is_empty() {
         return Err(ApiError::internal("ServiceID missing"));
     }
-    api.local.send(restricted(request, Input::RemoveService { id: request.rest().to_owned() })?).await?;
+    api.local.send(with_request_permissions(request, Input::RemoveService { id: request.rest().to_owned() })?).await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
@@ -156,7 +156,7 @@ async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError>
         return Err(ApiError::bad_request("Missing service ID"));
     }
     let (enable, reason) = maintenance_parameters(request)?;
-    match api.local.send(restricted(request, Input::ServiceMaintenance { id, enable, reason })?).await {
+    match api.local.send(with_request_permissions(request, Input::ServiceMaintenance { id, enable, reason })?).await {
         Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
         Err(LocalError::Refused(unknown @ Refusal::UnknownService(_))) => Err(ApiError::not_found(unknown.to_string())),
         Err(error) => Err(error.into()),

@@ -50,7 +50,7 @@ impl AggregatedStatus {
     }
 
     /// Returns the worst status of `checks`.
-    pub fn over<'a>(checks: impl IntoIterator<Item = &'a Check>) -> AggregatedStatus {
+    pub fn worst_of<'a>(checks: impl IntoIterator<Item = &'a Check>) -> AggregatedStatus {
         checks.into_iter().map(AggregatedStatus::of).max().unwrap_or(AggregatedStatus::Passing)
     }
 }
@@ -83,7 +83,7 @@ mod tests {
             (vec![check("_service_maintenance:web", Status::Critical)], AggregatedStatus::Maintenance),
         ];
         for (checks, expected) in cases {
-            assert_eq!(AggregatedStatus::over(&checks), expected, "{checks:?}");
+            assert_eq!(AggregatedStatus::worst_of(&checks), expected, "{checks:?}");
         }
     }
 }

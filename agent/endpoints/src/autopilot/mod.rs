@@ -26,8 +26,10 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/operator/autopilot/configuration" => configure).needs(Access::Write, Resource::Operator),
     route!(GET "/v1/operator/autopilot/health" => health)
         .needs(Access::Read, Resource::Operator)
-        .reaching(Reach::Leader),
-    route!(GET "/v1/operator/autopilot/state" => state).needs(Access::Read, Resource::Operator).reaching(Reach::Leader),
+        .with_reach(Reach::Leader),
+    route!(GET "/v1/operator/autopilot/state" => state)
+        .needs(Access::Read, Resource::Operator)
+        .with_reach(Reach::Leader),
 ];
 
 /// The autopilot configuration in Consul's format.
@@ -163,7 +165,7 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 pub(super) fn report(api: &ServerApi) -> Report {
     let roster = api.gossip.roster();
     let candidates = roster::servers(&roster, &api.identity.datacenter);
-    let known = managed_servers(api.consensus.cluster(), api.levels.now(), &candidates);
+    let known = managed_servers(api.consensus.cluster(), api.levels.current_level(), &candidates);
     api.server_health.report(api.env.now(), &api.store.snapshot(), &api.consensus, &api.identity.node_id, &known)
 }
 
@@ -245,7 +247,7 @@ mod tests {
     use crate::handle;
     use crate::tests::synced_api;
 
-    async fn asked(path: &str) -> Response {
+    async fn get_from_single_server(path: &str) -> Response {
         let request = Request::new(Method::GET, &path.parse().unwrap(), &HeaderMap::new(), Bytes::new(), None).unwrap();
         let api = synced_api().await;
         handle(&api, request).await
@@ -253,7 +255,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_state_lists_the_leader_as_a_voter() {
-        let response = asked("/v1/operator/autopilot/state").await;
+        let response = get_from_single_server("/v1/operator/autopilot/state").await;
         let state: serde_json::Value = serde_json::from_slice(response.whole()).unwrap();
         let id = "40e4a748-2192-161a-0510-9bf59fe950b5";
         assert_eq!((&state["Leader"], &state["Voters"]), (&json!(id), &json!([id])));
@@ -265,7 +267,7 @@ mod tests {
     /// No response recorded from Consul covers this case, because Consul takes 2 s to report any server.
     #[tokio::test]
     async fn a_single_server_is_healthy_with_zero_failure_tolerance() {
-        let response = asked("/v1/operator/autopilot/health").await;
+        let response = get_from_single_server("/v1/operator/autopilot/health").await;
 
         let body = String::from_utf8(response.whole().to_vec()).unwrap();
         let (body, since) = body.split_once(r#","StableSince":""#).unwrap();

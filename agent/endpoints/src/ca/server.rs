@@ -24,14 +24,14 @@ use tokio::time::{Instant, sleep};
 use crate::ServerApi;
 
 /// The retry delay after the CA could not be written to the Raft log.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a server may lack a certificate before it logs an error. A single server gets its certificate within this
 /// time.
-const GRACE: Duration = Duration::from_secs(5);
+const MISSING_CERTIFICATE_GRACE: Duration = Duration::from_secs(5);
 
 /// How often the error about a missing certificate is repeated.
-const REPORT_EVERY: Duration = Duration::from_secs(60);
+const MISSING_CERTIFICATE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the CA in this server's Raft log, even if the server does not know whether the CA's entry is committed.
 pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
@@ -63,7 +63,7 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa
         let replicated = api.store.read(State::authority);
         let known = replicated.as_ref().or(logged.as_ref());
         if let Some(authority) = known
-            && let Err(error) = certify(&api, &tls, authority).await
+            && let Err(error) = issue_own_certificate(&api, &tls, authority).await
         {
             tracing::error!(%error, "this server could not issue a certificate for itself");
         }
@@ -85,13 +85,13 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa
 pub async fn prepare(api: &ServerApi, tls: &AgentTls) -> Result<(), String> {
     let authority =
         agent_ca(api.server()).await.map_err(|error| format!("could not create the built-in CA: {error}"))?;
-    certify(api, tls, &authority).await
+    issue_own_certificate(api, tls, &authority).await
 }
 
 /// Creates the built-in CA when the TLS settings need it. Returns once the CA is needed and exists.
 async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
     let mut changes = tls.changes();
-    let mut report_at = Instant::now() + GRACE;
+    let mut report_at = Instant::now() + MISSING_CERTIFICATE_GRACE;
     loop {
         if !tls.settings().needs_built_in_ca() {
             changes.next().await;
@@ -104,17 +104,17 @@ async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
             }
         }
         if Instant::now() >= report_at && tls.settings().relies_on_built_in_ca() && tls.built_in_ca().is_none() {
-            report_at = Instant::now() + REPORT_EVERY;
+            report_at = Instant::now() + MISSING_CERTIFICATE_LOG_INTERVAL;
             tracing::error!(
                 "TLS verification is enabled, but this server has no certificate: start this server with an \
                  invitation from `lictor invite -server`, or with -bootstrap if it is the first server of the cluster"
             );
         }
-        sleep(PAUSE).await;
+        sleep(CA_WRITE_RETRY_DELAY).await;
     }
 }
 
-async fn certify(api: &ServerApi, tls: &AgentTls, authority: &AgentCa) -> Result<(), String> {
+async fn issue_own_certificate(api: &ServerApi, tls: &AgentTls, authority: &AgentCa) -> Result<(), String> {
     let signer = issue::SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let identity = &api.identity;
     let names = names(&identity.node_name, true, &identity.datacenter, &identity.domain);

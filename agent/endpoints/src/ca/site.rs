@@ -19,15 +19,15 @@ pub async fn prepare(api: Arc<ServerApi>, tls: Arc<AgentTls>) {
         biased;
         () = api.wan.until_open_requested() => {}
         () = until_invited(&api) => api.wan.request_open(),
-        () = until_sibling_is_linked(&api) => api.wan.request_open(),
+        () = until_any_server_is_federated(&api) => api.wan.request_open(),
     }
     while !tls.has_files() && agent_ca(api.server()).await.is_err() {
-        tokio::time::sleep(super::server::PAUSE).await;
+        tokio::time::sleep(super::server::CA_WRITE_RETRY_DELAY).await;
     }
 }
 
 /// Waits until a server of this datacenter is federated. All servers of a datacenter share their WAN connections.
-async fn until_sibling_is_linked(api: &ServerApi) {
+async fn until_any_server_is_federated(api: &ServerApi) {
     loop {
         let roster = api.gossip.roster();
         if !roster::federated_servers(&roster, &api.identity.datacenter).is_empty() {

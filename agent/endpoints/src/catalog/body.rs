@@ -35,7 +35,7 @@ impl From<DecodeError> for BodyError {
     }
 }
 
-fn refused(reason: impl Into<String>) -> BodyError {
+fn validation_error(reason: impl Into<String>) -> BodyError {
     BodyError::Refused(reason.into())
 }
 
@@ -145,22 +145,22 @@ pub fn decode_deregister(body: &Value) -> Result<CatalogWrite, BodyError> {
     let check_id = Some(fields.string("CheckID")?).filter(|id| !id.is_empty() && service_id.is_none());
     let datacenter = fields.string("Datacenter")?;
     if node.is_empty() {
-        return Err(refused("Must provide node"));
+        return Err(validation_error("Must provide node"));
     }
     Ok(CatalogWrite { command: Command::Deregister { node, service_id, check_id }, datacenter })
 }
 
 fn validate_node(node: &Node, skip_node_update: bool) -> Result<(), BodyError> {
     if node.name.is_empty() {
-        return Err(refused("Must provide node"));
+        return Err(validation_error("Must provide node"));
     }
     if node.address.is_empty() && !skip_node_update {
-        return Err(refused("Must provide address if SkipNodeUpdate is not set"));
+        return Err(validation_error("Must provide address if SkipNodeUpdate is not set"));
     }
     if node.id.is_empty() {
         return Ok(());
     }
-    uuid_error(&node.id).map_or(Ok(()), |fault| Err(refused(format!("Bad node ID: {fault}"))))
+    uuid_error(&node.id).map_or(Ok(()), |fault| Err(validation_error(format!("Bad node ID: {fault}"))))
 }
 
 /// A service that is decoded but not yet validated.
@@ -200,20 +200,22 @@ impl RawService {
     fn into_record(self, node: &str) -> Result<Service, BodyError> {
         let mut service = self.service;
         if service.id.is_empty() {
-            return Err(refused("failed inserting service: failed inserting service: object missing primary index"));
+            return Err(validation_error(
+                "failed inserting service: failed inserting service: object missing primary index",
+            ));
         }
         if service.name.is_empty() {
-            return Err(refused("Must provide service name with ID"));
+            return Err(validation_error("Must provide service name with ID"));
         }
         if matches!(service.address.as_str(), "0.0.0.0" | "::" | "[::]") {
-            return Err(refused("Invalid service address"));
+            return Err(validation_error("Invalid service address"));
         }
         service.port = u16::try_from(self.port)
             .map_err(|_| BodyError::Malformed("Invalid service port: must be between 0 and 65535".to_owned()))?;
         validate_proxy(&service, &self.proxy)?;
         let id = &service.id;
         service.meta = decode_meta(service.meta.into_inner()).map(Into::into).map_err(|reason| {
-            refused(format!(
+            validation_error(format!(
                 "failed inserting service: Invalid Service Meta for node {node} and serviceID {id}: {reason}"
             ))
         })?;
@@ -275,11 +277,11 @@ impl RawCheck {
             node.clone_into(&mut check.node);
         }
         if !check.node.eq_ignore_ascii_case(node) {
-            return Err(refused(format!("check node {:?} does not match node {node:?}", check.node)));
+            return Err(validation_error(format!("check node {:?} does not match node {node:?}", check.node)));
         }
         if check.id.is_empty() {
             let missing = "failed inserting check: failed inserting check: object missing primary index";
-            return Err(refused(format!("{missing} on node {node:?}")));
+            return Err(validation_error(format!("{missing} on node {node:?}")));
         }
         if !self.status.is_empty() {
             check.status = Status::parse(&self.status).ok_or_else(|| {
@@ -367,9 +369,9 @@ mod tests {
         };
         let malformed = |text: &str| BodyError::Malformed(format!("Request decode failed: {text}"));
         let cases = [
-            (json!({}), refused("Must provide node")),
-            (json!({"Address": "x"}), refused("Must provide node")),
-            (json!({"Node": "x"}), refused("Must provide address if SkipNodeUpdate is not set")),
+            (json!({}), validation_error("Must provide node")),
+            (json!({"Address": "x"}), validation_error("Must provide node")),
+            (json!({"Node": "x"}), validation_error("Must provide address if SkipNodeUpdate is not set")),
             (at_x(json!({"Foo": 1})), malformed("json: unknown field \"Foo\"")),
             (
                 json!({"Node": 5}),
@@ -379,30 +381,35 @@ mod tests {
                 at_x(json!({"Service": {"Service": "s", "Namespace": "team"}})),
                 malformed("json: unknown field \"Namespace\" - Namespaces are a Consul Enterprise feature"),
             ),
-            (at_x(json!({"ID": "bad"})), refused("Bad node ID: uuid string is wrong length")),
+            (at_x(json!({"ID": "bad"})), validation_error("Bad node ID: uuid string is wrong length")),
             (
                 at_x(json!({"ID": "40e4a748x2192-161a-0510-9bf59fe950b9"})),
-                refused("Bad node ID: uuid is improperly formatted"),
+                validation_error("Bad node ID: uuid is improperly formatted"),
             ),
             (
                 at_x(json!({"ID": "zze4a748-2192-161a-0510-9bf59fe950b9"})),
-                refused("Bad node ID: encoding/hex: invalid byte: U+007A 'z'"),
+                validation_error("Bad node ID: encoding/hex: invalid byte: U+007A 'z'"),
             ),
-            (at_x(json!({"Service": {"ID": "s"}})), refused("Must provide service name with ID")),
+            (at_x(json!({"Service": {"ID": "s"}})), validation_error("Must provide service name with ID")),
             (
                 at_x(json!({"Service": {"Service": "s", "Meta": {"a b": "c"}}})),
-                refused(
+                validation_error(
                     "failed inserting service: Invalid Service Meta for node x and serviceID s: Couldn't load metadata pair ('a b', 'c'): Key contains invalid characters",
                 ),
             ),
-            (at_x(json!({"Service": {"Service": "v", "Address": "0.0.0.0"}})), refused("Invalid service address")),
+            (
+                at_x(json!({"Service": {"Service": "v", "Address": "0.0.0.0"}})),
+                validation_error("Invalid service address"),
+            ),
             (
                 at_x(json!({"Checks": [{"Node": "other", "CheckID": "c5"}]})),
-                refused("check node \"other\" does not match node \"x\""),
+                validation_error("check node \"other\" does not match node \"x\""),
             ),
             (
                 at_x(json!({"Check": {}})),
-                refused("failed inserting check: failed inserting check: object missing primary index on node \"x\""),
+                validation_error(
+                    "failed inserting check: failed inserting check: object missing primary index on node \"x\"",
+                ),
             ),
             (
                 at_x(json!({"Check": {"Name": "x", "Definition": {"Interval": "zz"}}})),
@@ -446,6 +453,6 @@ mod tests {
         let body = json!({"Node": "x", "ServiceID": "s", "CheckID": "c"});
         let expected = Command::Deregister { node: "x".to_owned(), service_id: Some("s".to_owned()), check_id: None };
         assert_eq!(decode_deregister(&body).expect("valid").command, expected);
-        assert_eq!(decode_deregister(&json!({})), Err(refused("Must provide node")));
+        assert_eq!(decode_deregister(&json!({})), Err(validation_error("Must provide node")));
     }
 }

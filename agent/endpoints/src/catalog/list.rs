@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use agent_core::acl::{Access, Resource};
 use agent_core::state::State;
-use agent_core::state::catalog::{CheckState, HealthInstance, Instance, Listing, NodeTable, OnNode};
+use agent_core::state::catalog::{CheckState, HealthInstance, Instance, Listing, NodeRecord, NodeTable};
 use agent_core::state::tables::{Check, Index, Node, ServiceName};
 use agent_core::watch::Topic;
 use agent_http::message::json;
 
 use crate::lists::{Batches, ListQuery};
-use crate::view::{ById, CatalogServiceView, CheckView, HealthView, NodeView};
+use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView, ViewsById};
 
 /// The records that a query lists. Service names are lowercased, except in mesh queries, where ACLs apply to the name.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ impl CatalogList<'_> {
     }
 
     /// Selects the whole list before encoding it in batches, because sorting needs all records.
-    fn selected_at_once<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+    fn batches_of_full_selection<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         let listing = &self.listing;
         let format = Format { datacenter: &listing.datacenter, pretty };
         let instances = |found| Batches::of_records(found, move |batch: &[Instance]| format.instances(batch));
@@ -87,7 +87,7 @@ impl CatalogList<'_> {
         Batches::reusable(state.service_tags.values(), move |batch| {
             let visible = batch.iter().filter(|service| self.can_read(Resource::Service(&service.name)));
             let tags = visible.map(|service| (service.name.as_str(), service.tags().collect::<Vec<_>>()));
-            json::encode(&ById(tags.collect()), pretty)
+            json::encode(&ViewsById(tags.collect()), pretty)
         })
     }
 
@@ -128,8 +128,8 @@ impl ListQuery for CatalogList<'_> {
         let format = Format { datacenter: &listing.datacenter, pretty };
         let is_listed = move |check: &&Arc<Check>| listing.lists_check(state, check);
         match &self.subject {
-            _ if listing.near.sorts() => self.selected_at_once(state, pretty),
-            Subject::MeshInstances(_) | Subject::MeshHealth(_) => self.selected_at_once(state, pretty),
+            _ if listing.near.is_sorting() => self.batches_of_full_selection(state, pretty),
+            Subject::MeshInstances(_) | Subject::MeshHealth(_) => self.batches_of_full_selection(state, pretty),
             Subject::Services => self.services(state, pretty).into_object(),
             Subject::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
                 format.nodes(batch.iter().copied().filter(|node| listing.lists_node(node)))
@@ -159,7 +159,7 @@ impl ListQuery for CatalogList<'_> {
     }
 }
 
-fn records<T: OnNode>(table: Option<&NodeTable<T>>) -> impl Iterator<Item = &Arc<T>> {
+fn records<T: NodeRecord>(table: Option<&NodeTable<T>>) -> impl Iterator<Item = &Arc<T>> {
     table.into_iter().flat_map(NodeTable::iter)
 }
 

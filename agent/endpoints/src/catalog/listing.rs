@@ -21,7 +21,7 @@ pub async fn parse<'a>(
     family: Family,
 ) -> Result<Listing<'a>, ApiError> {
     let listing = parse_unsorted(api, request, options, family)?;
-    Ok(Listing { near: near(api, request, request.parameter("near").unwrap_or_default()).await?, ..listing })
+    Ok(Listing { near: parse_near(api, request, request.parameter("near").unwrap_or_default()).await?, ..listing })
 }
 
 /// Like [`parse`], but ignores `near`.
@@ -41,11 +41,11 @@ pub fn parse_unsorted<'a>(
         Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing"))?,
     };
     let tags = request.parameters("tag").map(str::to_owned).collect();
-    Ok(Listing { filter, tags, passing, ..by_node_meta(api, request, options) })
+    Ok(Listing { filter, tags, passing, ..listing_by_node_meta(api, request, options) })
 }
 
 /// A listing that selects only by `node-meta` and permissions.
-pub fn by_node_meta<'a>(api: &AgentApi, request: &'a Request, options: &ReadOptions) -> Listing<'a> {
+pub fn listing_by_node_meta<'a>(api: &AgentApi, request: &'a Request, options: &ReadOptions) -> Listing<'a> {
     Listing {
         datacenter: api.identity.datacenter.clone(),
         filter: Filter::default(),
@@ -61,7 +61,7 @@ pub fn by_node_meta<'a>(api: &AgentApi, request: &'a Request, options: &ReadOpti
 ///
 /// # Errors
 /// The agent is shutting down.
-pub async fn near(api: &ServerApi, request: &Request, near: &str) -> Result<Near, ApiError> {
+pub async fn parse_near(api: &ServerApi, request: &Request, near: &str) -> Result<Near, ApiError> {
     let node = match near {
         "" => return Ok(Near::default()),
         "_agent" => request.agent_name(&api.identity.node_name),

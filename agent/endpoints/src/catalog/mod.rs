@@ -18,14 +18,14 @@ use self::list::{CatalogList, Subject};
 use super::ServerApi;
 use super::read::{ReadOptions, ReadResult, check_namespace, read, read_list};
 use super::routes::{Reach, Route, route};
-use super::view::{ById, NodeView, ServiceView};
+use super::view::{NodeView, ServiceView, ViewsById};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/catalog/datacenters" => datacenters).reaching(Reach::Here).open(),
+    route!(GET "/v1/catalog/datacenters" => datacenters).with_reach(Reach::Here).open(),
     route!(GET "/v1/catalog/nodes" => nodes),
-    route!(GET "/v1/catalog/services" => services).reaching(Reach::Peers),
-    route!(GET "/v1/catalog/service/" => service).reaching(Reach::Peers),
-    route!(GET "/v1/catalog/connect/" => connect).reaching(Reach::Peers),
+    route!(GET "/v1/catalog/services" => services).with_reach(Reach::Peers),
+    route!(GET "/v1/catalog/service/" => service).with_reach(Reach::Peers),
+    route!(GET "/v1/catalog/connect/" => connect).with_reach(Reach::Peers),
     route!(GET "/v1/catalog/node/" => node),
     route!(GET "/v1/catalog/node-services/" => node_services),
 ];
@@ -131,7 +131,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;
     let view = found.value.as_ref().map(|(node, services)| NodeWithServices {
         node: Some(NodeView::new(node, &listing.datacenter)),
-        services: Some(ById(
+        services: Some(ViewsById(
             services.iter().flatten().map(|service| (service.id.as_str(), ServiceView::new(service))).collect(),
         )),
     });

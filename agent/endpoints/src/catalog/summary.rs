@@ -46,7 +46,8 @@ async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let (name, listing) = (required_path_name(request, "node name")?, listing::by_node_meta(api, request, &options));
+    let (name, listing) =
+        (required_path_name(request, "node name")?, listing::listing_by_node_meta(api, request, &options));
     let query = |state: &State| {
         let QueryResult { index, value } = state.node(name);
         let node = value.filter(|node| listing.lists_node(node));
@@ -101,8 +102,8 @@ struct NodeSummary<'a> {
 impl<'a> NodeSummary<'a> {
     fn new(state: &'a State, node: &'a Node, folded_name: &'a str, listing: &'a Listing<'_>) -> Self {
         let can_read = |service: &str| listing.authorizer.allows(Access::Read, Resource::Service(service));
-        let services = state.services.on(folded_name).filter(|service| can_read(&service.name));
-        let checks = state.checks.on(folded_name);
+        let services = state.services.records_on_node(folded_name).filter(|service| can_read(&service.name));
+        let checks = state.checks.records_on_node(folded_name);
         let checks = checks.filter(|check| check.service_id.is_empty() || can_read(&check.service_name));
         NodeSummary {
             node: NodeView::new(node, &listing.datacenter),

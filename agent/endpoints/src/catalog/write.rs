@@ -11,8 +11,8 @@ use crate::routes::{Reach, Route, no_path_to_datacenter, route};
 /// The routes for catalog writes. The body names the target datacenter, which has its own tokens. The routes therefore
 /// accept any token, and the handler authorizes only local writes.
 pub(crate) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/catalog/register" => register).reaching(Reach::Here).open(),
-    route!(PUT "/v1/catalog/deregister" => deregister).reaching(Reach::Here).open(),
+    route!(PUT "/v1/catalog/register" => register).with_reach(Reach::Here).open(),
+    route!(PUT "/v1/catalog/deregister" => deregister).with_reach(Reach::Here).open(),
 ];
 
 impl From<BodyError> for ApiError {

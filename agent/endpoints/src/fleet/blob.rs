@@ -17,13 +17,13 @@ use crate::fleet::site::update;
 use crate::routes::{Reach, Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/blob/" => download).needs(Access::Read, Resource::Operator).reaching(Reach::Ours),
-    route!(PUT "/v1/fleet/blob/" => upload).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
-    route!(PUT "/v1/fleet/blobs" => upload_small).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
+    route!(GET "/v1/fleet/blob/" => download).needs(Access::Read, Resource::Operator).with_reach(Reach::Ours),
+    route!(PUT "/v1/fleet/blob/" => upload).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
+    route!(PUT "/v1/fleet/blobs" => upload_small).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
 ];
 
 /// Runs `work` on the current state. `bytes` is how much `work` reads: above one chunk, it runs on a blocking thread.
-pub(super) async fn compute<T: Send + 'static>(
+pub(super) async fn run_on_state<T: Send + 'static>(
     api: &ServerApi,
     bytes: u64,
     work: impl FnOnce(&State) -> T + Send + 'static,
@@ -81,7 +81,8 @@ async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     api.server().barrier().await?;
     let unknown = || ApiError::not_found(format!("there is no blob with the digest {digest}"));
     let size = api.store.read(|state| state.blob_seal(&digest)).ok_or_else(unknown)?.size;
-    let content = compute(api, size, move |state| state.blob(&BlobRef { digest, size })).await?.ok_or_else(unknown)?;
+    let content =
+        run_on_state(api, size, move |state| state.blob(&BlobRef { digest, size })).await?.ok_or_else(unknown)?;
     let mut response = Response::text(StatusCode::OK, content);
     response.set_header("content-type", "application/octet-stream");
     Ok(response)
@@ -119,11 +120,11 @@ async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
         move |state: &State| state.blob_seal(&blob.digest).is_none() && state.first_missing_chunk(&blob).is_none();
     while api.store.read(is_due) {
         let now_ms = api.env.clock.wall_ms();
-        match compute(api, blob.size, move |state| store::seal(state, &blob, now_ms)).await? {
+        match run_on_state(api, blob.size, move |state| store::seal(state, &blob, now_ms)).await? {
             Ok(ops) => _ = api.server().write_documents(ops).await?,
             Err(SealError::Missing(_)) => break,
             Err(SealError::Mismatch) => {
-                sweep(api, api.store.read(|state| Sweep::damaged(state, blob.digest))).await?;
+                sweep(api, api.store.read(|state| Sweep::for_corrupt_upload(state, blob.digest))).await?;
                 let message = format!("the chunks of {} do not match that digest: upload the blob again", blob.digest);
                 return Err(ApiError::new(StatusCode::CONFLICT, message));
             }
@@ -146,7 +147,7 @@ async fn upload_small(api: &ServerApi, request: &Request) -> Result<Response, Ap
     })?;
     check_capacity(api, contents.iter().map(|content| cost(&BlobRef::of(content))).sum())?;
     let now_ms = api.env.clock.wall_ms();
-    for ops in api.store.read(|state| store::put_small(state, &contents, now_ms)) {
+    for ops in api.store.read(|state| store::put_single_chunk_blobs(state, &contents, now_ms)) {
         api.server().write_documents(ops).await?;
     }
     Ok(Response::json(request, api.limits.pretty, &true))

@@ -65,7 +65,8 @@ pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Summa
             (check.id.clone(), vec![check], definition::warnings_of(&[], body, Source::File))
         }
     };
-    let plugins = checks.iter().filter_map(|check| check_check(check).transpose()).collect::<Result<_, _>>()?;
+    let plugins =
+        checks.iter().filter_map(|check| validate_health_check(check).transpose()).collect::<Result<_, _>>()?;
     Ok(Summary { name, plugins, warnings })
 }
 
@@ -83,7 +84,7 @@ fn check_command(field: &str, words: &[String], example: &str) -> Result<(), Str
 }
 
 /// Validates a health check definition. Returns the name of the plugin that the check uses, if any.
-fn check_check(check: &CheckSpec) -> Result<Option<String>, String> {
+fn validate_health_check(check: &CheckSpec) -> Result<Option<String>, String> {
     restrictions::check_check_id(&check.id)?;
     if !check.token.is_empty() {
         return Err(local_only("token"));
@@ -220,7 +221,7 @@ pub fn check_revision(
 
 /// The other items on which the validity of an item depends.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Role {
+struct ItemDependencies {
     /// The file of a plugin block, or the component of a release.
     file: Option<BlobRef>,
     /// The signature of a plugin file.
@@ -237,27 +238,29 @@ impl<'a> PluginItems<'a> {
         PluginItems(items.map(|item| ((item.kind, item.name.as_str()), item.content)).collect())
     }
 
-    fn role(&self, item: &Item) -> Result<Role, String> {
+    fn role(&self, item: &Item) -> Result<ItemDependencies, String> {
         let find = |kind, name: &str| self.0.get(&(kind, name)).copied();
         let (file, signature) = (find(ItemKind::PluginFile, &item.name), find(ItemKind::PluginSignature, &item.name));
         match item.kind {
-            ItemKind::Plugin => Ok(Role { file, signature: None }),
+            ItemKind::Plugin => Ok(ItemDependencies { file, signature: None }),
             ItemKind::PluginSignature if file.is_none() => Err("the assignment has no such plugin file".to_owned()),
-            ItemKind::PluginFile if find(ItemKind::Plugin, &item.name).is_some() => Ok(Role { file: None, signature }),
+            ItemKind::PluginFile if find(ItemKind::Plugin, &item.name).is_some() => {
+                Ok(ItemDependencies { file: None, signature })
+            }
             ItemKind::PluginFile => {
                 let owner =
                     self.0.keys().find(|(kind, name)| *kind == ItemKind::Plugin && store_name(name) == item.name);
                 let component = owner.and_then(|(_, name)| find(ItemKind::PluginFile, name));
-                Ok(Role { file: Some(component.ok_or("the assignment has no such plugin")?), signature })
+                Ok(ItemDependencies { file: Some(component.ok_or("the assignment has no such plugin")?), signature })
             }
-            _ => Ok(Role::default()),
+            _ => Ok(ItemDependencies::default()),
         }
     }
 }
 
 fn check_content(
     item: &Item,
-    role: Role,
+    role: ItemDependencies,
     content: impl Fn(&BlobRef) -> Option<Vec<u8>>,
     trusted: &[PublicKey],
 ) -> Result<(), String> {

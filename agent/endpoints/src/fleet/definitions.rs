@@ -12,7 +12,7 @@ use crate::ServerApi;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Reach, Route, route};
 
-pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/hub-definitions/" => show).reaching(Reach::Ours)];
+pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/hub-definitions/" => show).with_reach(Reach::Ours)];
 
 /// The most blob documents with which definitions are decoded inline. More may take too long for a runtime thread.
 const INLINE_DOCUMENTS_MAX: usize = 16;

@@ -21,7 +21,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::blob::{begin_write, compute, sweep};
+use super::blob::{begin_write, run_on_state, sweep};
 use super::content;
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
@@ -29,8 +29,8 @@ use crate::routes::{Reach, Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/revisions" => list).needs(Access::Read, Resource::Operator),
-    route!(GET "/v1/fleet/revision/" => show).needs(Access::Read, Resource::Operator).reaching(Reach::Ours),
-    route!(PUT "/v1/fleet/revision" => create).needs(Access::Write, Resource::Operator).reaching(Reach::Ours),
+    route!(GET "/v1/fleet/revision/" => show).needs(Access::Read, Resource::Operator).with_reach(Reach::Ours),
+    route!(PUT "/v1/fleet/revision" => create).needs(Access::Write, Resource::Operator).with_reach(Reach::Ours),
 ];
 
 /// The maximum number of errors in one response.
@@ -58,7 +58,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let bytes = api.store.read(|state| state.revision_header(id)).map_or(0, |header| header.manifest.size);
     let encode = move |state: &State| serde_json::to_vec(&state.revision(id)?).ok();
     let unknown = || ApiError::not_found(format!("there is no revision {id}: run `lictor fleet revisions`"));
-    Ok(Response::encoded_json(compute(api, bytes, encode).await?.ok_or_else(unknown)?))
+    Ok(Response::encoded_json(run_on_state(api, bytes, encode).await?.ok_or_else(unknown)?))
 }
 
 /// A request to store a revision.
@@ -91,7 +91,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let bytes = api.store.read(store::stored_bytes);
     let header = loop {
         let submission = Arc::clone(&submission);
-        match compute(api, bytes, move |state| submission.step(state)).await?? {
+        match run_on_state(api, bytes, move |state| submission.step(state)).await?? {
             Step::Exists(header) => return Ok(Response::json(request, api.limits.pretty, &header)),
             Step::Store(header, ops) => {
                 if api.server().write_documents(ops).await? {
@@ -109,7 +109,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         }
     };
     tracing::info!(revision = header.id, author = header.author, accessor = header.accessor, "stored a fleet revision");
-    if let Err(error) = async { sweep(api, compute(api, bytes, Sweep::routine).await?).await }.await {
+    if let Err(error) = async { sweep(api, run_on_state(api, bytes, Sweep::after_new_revision).await?).await }.await {
         tracing::warn!(%error, "could not delete old fleet revisions; the next apply will try again");
     }
     Ok(Response::json(request, api.limits.pretty, &header))
@@ -123,15 +123,15 @@ impl Submission {
             let message = format!("the stable revision is {}, not {base}: review the plan again", head.stable);
             return Err(ApiError::new(StatusCode::CONFLICT, message));
         }
-        let Some(text) = state.blob(&manifest) else { return Ok(upload(state, &[manifest].into())) };
+        let Some(text) = state.blob(&manifest) else { return Ok(upload_step(state, &[manifest].into())) };
         let revision = self.decode(state, &text)?;
         let mut blobs = check::blobs(&revision);
         blobs.insert(manifest);
         if !blobs.iter().all(|blob| state.has_blob(blob)) {
-            return Ok(upload(state, &blobs));
+            return Ok(upload_step(state, &blobs));
         }
-        reject(content::check_revision(&revision, |blob| state.blob(blob), &self.trusted))?;
-        let (id, accessor) = (store::newest(state) + 1, self.accessor.clone());
+        fail_if_any_errors(content::check_revision(&revision, |blob| state.blob(blob), &self.trusted))?;
+        let (id, accessor) = (store::newest_revision_id(state) + 1, self.accessor.clone());
         let header = RevisionHeader { id, created_ms: self.now_ms, base, author, accessor, message, manifest };
         let stable = state.revision_header(base).filter(|stable| stable.manifest == manifest);
         // A repeated request reuses the revision that it created. A revision that has been rolled out is not reused,
@@ -152,7 +152,7 @@ impl Submission {
         if revision.items().next().is_none() && !self.request.allow_empty {
             return Err(ApiError::bad_request("the revision has no items: set AllowEmpty to store it anyway"));
         }
-        reject(check::check(&revision, &sites(state)))?;
+        fail_if_any_errors(check::check(&revision, &sites(state)))?;
         Ok(revision)
     }
 }
@@ -162,7 +162,7 @@ fn sites(state: &State) -> Sites {
     all.filter(|(_, site)| site.device.is_some()).map(|(name, site)| (name.to_owned(), site.labels)).collect()
 }
 
-fn reject(errors: Vec<impl ToString>) -> Result<(), ApiError> {
+fn fail_if_any_errors(errors: Vec<impl ToString>) -> Result<(), ApiError> {
     let lines: Vec<_> = errors.iter().take(ERRORS_MAX).map(ToString::to_string).collect();
     if lines.is_empty() {
         return Ok(());
@@ -170,13 +170,13 @@ fn reject(errors: Vec<impl ToString>) -> Result<(), ApiError> {
     Err(ApiError::bad_request(format!("the revision is invalid: {}", lines.join("\n"))))
 }
 
-fn upload(state: &State, blobs: &BTreeSet<BlobRef>) -> Step {
+fn upload_step(state: &State, blobs: &BTreeSet<BlobRef>) -> Step {
     // The last chunk is sent again if only the seal is missing.
     let chunk = |blob: &BlobRef| state.first_missing_chunk(blob).unwrap_or(blob.chunks().saturating_sub(1));
     let missing = blobs.iter().filter(|blob| !state.has_blob(blob));
     let missing: Vec<_> =
         missing.map(|blob| MissingBlob { blob: *blob, offset: u64::from(chunk(blob)) * CHUNK_BYTES as u64 }).collect();
     let bytes = store::stored_bytes(state) + missing.iter().map(|missing| cost(&missing.blob)).sum::<u64>();
-    let urgent = || Sweep::urgent(state, &blobs.iter().map(|blob| blob.digest).collect());
+    let urgent = || Sweep::for_full_store(state, &blobs.iter().map(|blob| blob.digest).collect());
     Step::Upload(missing, (bytes > STORE_BYTES_MAX).then(urgent))
 }

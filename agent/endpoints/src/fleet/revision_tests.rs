@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_api::revision::{BLOBS_MISSING, MissingBlob};
-use agent_cluster::leader::propose::raise;
+use agent_cluster::leader::propose::raise_feature_level;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::store::REVISIONS_MAX;
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
@@ -20,7 +20,7 @@ use crate::tests::{send, synced_api};
 async fn hub() -> Arc<Api> {
     let api = synced_api().await;
     let Api::Server(server) = &*api else { panic!("the API is a server's") };
-    raise(&server.consensus, &server.store, &server.metrics, ROLLOUTS).await.unwrap();
+    raise_feature_level(&server.consensus, &server.store, &server.metrics, ROLLOUTS).await.unwrap();
     api
 }
 

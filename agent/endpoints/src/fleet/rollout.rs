@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use agent_api::rollout::{FailedSite, RolloutRequest, RolloutStatus, RolloutView, StageView};
 use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
-use agent_core::fleet::rollout::operations::{self, Action, RolloutError, Start};
+use agent_core::fleet::rollout::operations::{self, Action, RolloutError, StartRequest};
 use agent_core::fleet::rollout::{PolicyText, Rollout, Stage};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
@@ -21,16 +21,16 @@ use crate::routes::{Reach, Route, route};
 
 const FAILED_SITES_MAX: usize = 100;
 
-const fn writes(route: Route) -> Route {
-    route.needs(Access::Write, Resource::Operator).reaching(Reach::Ours)
+const fn operator_write_route(route: Route) -> Route {
+    route.needs(Access::Write, Resource::Operator).with_reach(Reach::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/rollout" => show).needs(Access::Read, Resource::Operator),
-    writes(route!(PUT "/v1/fleet/rollout" => start)),
-    writes(route!(PUT "/v1/fleet/rollout/pause" => pause)),
-    writes(route!(PUT "/v1/fleet/rollout/resume" => resume)),
-    writes(route!(PUT "/v1/fleet/rollout/undo" => undo)),
+    operator_write_route(route!(PUT "/v1/fleet/rollout" => start)),
+    operator_write_route(route!(PUT "/v1/fleet/rollout/pause" => pause)),
+    operator_write_route(route!(PUT "/v1/fleet/rollout/resume" => resume)),
+    operator_write_route(route!(PUT "/v1/fleet/rollout/undo" => undo)),
 ];
 
 fn api_error(error: RolloutError) -> ApiError {
@@ -59,7 +59,7 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let body: RolloutRequest = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     let (stages, policy) = PolicyText::from(&body).parse().map_err(ApiError::bad_request)?;
-    let start = Start { revision: body.revision, base: body.base, stages, policy };
+    let start = StartRequest { revision: body.revision, base: body.base, stages, policy };
     let (sites, now_ms) = (api.fleet.rollout_sites(), api.env.clock.wall_ms());
     update(api, |state| operations::start(state, &start, &sites, now_ms).map_err(api_error)).await?;
     tracing::info!(revision = start.revision, previous = start.base, stages = start.stages.len(), "started a rollout");

@@ -23,8 +23,8 @@ impl KeyList<'_> {
 
     /// The prefix to list, with the index of the list.
     fn prefix(&self, state: &State) -> QueryResult<&str> {
-        let is_empty = |prefix: &&str| !state.kv.under(prefix).any(|entry| self.can_read(&entry.key));
-        self.names.ask(|prefix| QueryResult { index: state.kv_prefix_index(prefix), value: prefix }, is_empty)
+        let is_empty = |prefix: &&str| !state.kv.entries_with_prefix(prefix).any(|entry| self.can_read(&entry.key));
+        self.names.look_up(|prefix| QueryResult { index: state.kv_prefix_index(prefix), value: prefix }, is_empty)
     }
 }
 
@@ -41,7 +41,7 @@ impl ListQuery for KeyList<'_> {
                 json::encode(&Vec::from_iter(names.iter().flatten()), pretty)
             });
         }
-        Batches::reusable(state.kv.under(prefix), move |batch| {
+        Batches::reusable(state.kv.entries_with_prefix(prefix), move |batch| {
             encode(&Vec::from_iter(batch.iter().filter(|entry| self.can_read(&entry.key)).copied().cloned()), pretty)
         })
     }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::sync::{Arc, Weak};
 
 use agent_core::split_mix::mix_bits;
-use agent_core::state::catalog::{HealthInstance, OnNode, ServiceTags};
+use agent_core::state::catalog::{HealthInstance, NodeRecord, ServiceTags};
 use agent_core::state::tables::{Check, KvEntry};
 
 /// The average number of records in a batch.
@@ -20,31 +20,31 @@ const VALUE_BYTES_MAX: usize = 4 << 10;
 const RECORD_BYTES: usize = 48;
 
 /// A state record that can appear in a list. A change to the record replaces its `Arc`.
-pub trait Listed: Send + Sync + 'static {
+pub trait ListRecord: Send + Sync + 'static {
     /// Whether a batch ends after this record. The result depends only on the record, so that adding or removing a
     /// record does not move the boundaries of the other batches.
     fn ends_batch(&self) -> bool;
 }
 
-impl Listed for HealthInstance {
+impl ListRecord for HealthInstance {
     fn ends_batch(&self) -> bool {
         is_boundary(self.key())
     }
 }
 
-impl Listed for Check {
+impl ListRecord for Check {
     fn ends_batch(&self) -> bool {
         is_boundary(self.key())
     }
 }
 
-impl Listed for ServiceTags {
+impl ListRecord for ServiceTags {
     fn ends_batch(&self) -> bool {
         is_boundary((&self.name, ""))
     }
 }
 
-impl Listed for KvEntry {
+impl ListRecord for KvEntry {
     fn ends_batch(&self) -> bool {
         self.value.len() > VALUE_BYTES_MAX || is_boundary((&self.key, ""))
     }
@@ -64,7 +64,7 @@ fn is_boundary((first, second): (&str, &str)) -> bool {
 pub(super) struct BatchId(Vec<Weak<dyn Send + Sync>>);
 
 impl BatchId {
-    fn of<T: Listed>(records: &[&Arc<T>]) -> BatchId {
+    fn of<T: ListRecord>(records: &[&Arc<T>]) -> BatchId {
         let weak = |record: &&Arc<T>| -> Weak<dyn Send + Sync> { Arc::<T>::downgrade(record) };
         BatchId(records.iter().map(weak).collect())
     }
@@ -116,7 +116,7 @@ pub struct Batches<'a> {
 impl<'a> Batches<'a> {
     /// Batches that are reused while their records are unchanged. The result of `encode`, an array, may depend only on
     /// the records and on the request.
-    pub fn reusable<T: Listed>(
+    pub fn reusable<T: ListRecord>(
         records: impl Iterator<Item = &'a Arc<T>> + Send + 'a,
         encode: impl Fn(&[&'a Arc<T>]) -> Vec<u8> + Copy + Send + 'a,
     ) -> Self {

@@ -50,7 +50,7 @@ struct Span {
 
 impl EncodedList {
     /// Wraps a body that was encoded in one piece, so that no part of it can be reused.
-    pub fn whole(QueryResult { index, mut value }: QueryResult<Vec<u8>>, is_filtered: bool) -> Self {
+    pub fn from_whole_body(QueryResult { index, mut value }: QueryResult<Vec<u8>>, is_filtered: bool) -> Self {
         value.shrink_to_fit();
         EncodedList { index, body: value.into(), is_filtered, batches: 1, spans: BTreeMap::new() }
     }
@@ -109,7 +109,8 @@ impl<'a> Encoder<'a> {
         let (mut runs, mut length) = (Vec::new(), 0);
         for Batch { id, records, encode } in batches {
             list.is_filtered |= self.authorizer.take_refused();
-            let (run, is_filtered) = self.reused(id.as_ref()).unwrap_or_else(|| self.run(records, encode));
+            let (run, is_filtered) =
+                self.reusable_batch(id.as_ref()).unwrap_or_else(|| self.encode_batch(records, encode));
             let start = length + usize::from(!run.is_empty());
             length = start + run.len();
             list.spans.extend(id.map(|id| (id, Span { bytes: start..length, is_filtered })));
@@ -126,14 +127,14 @@ impl<'a> Encoder<'a> {
         list
     }
 
-    fn reused(&self, id: Option<&BatchId>) -> Option<(Bytes, bool)> {
+    fn reusable_batch(&self, id: Option<&BatchId>) -> Option<(Bytes, bool)> {
         let previous = self.previous?;
         let Span { bytes, is_filtered } = previous.spans.get(id?)?;
         Some((previous.body.slice(bytes.clone()), *is_filtered))
     }
 
     /// Encodes a batch and strips its brackets. Also returns whether ACLs removed a record.
-    fn run(&mut self, records: usize, encode: impl FnOnce() -> Vec<u8>) -> (Bytes, bool) {
+    fn encode_batch(&mut self, records: usize, encode: impl FnOnce() -> Vec<u8>) -> (Bytes, bool) {
         let json = Bytes::from(encode());
         self.work += json.len() + records * RECORD_WORK;
         let end = json.trim_ascii_end().len() - 1;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 
-pub use batch::{Batches, Listed};
+pub use batch::{Batches, ListRecord};
 use encoder::{EncodedList, Encoder};
 
 use super::encoded::shared_key;
@@ -43,7 +43,7 @@ pub trait ListQuery: Sync {
 }
 
 /// A callback that returns the latest state.
-pub type Latest<'a> = &'a (dyn Fn() -> Arc<State> + Sync);
+pub type LatestStateFn<'a> = &'a (dyn Fn() -> Arc<State> + Sync);
 
 /// The encoded lists of an agent, bounded in bytes.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl ListCache {
         query: &dyn ListQuery,
         pretty: bool,
         wanted: Index,
-        latest: Latest<'_>,
+        latest: LatestStateFn<'_>,
     ) -> QueryResult<Bytes> {
         // A list sorted by `near` is not shared, because distances change while the index stays the same.
         let key = (!request.has("near")).then(|| shared_key(request));
@@ -97,7 +97,7 @@ impl ListCache {
         query: &dyn ListQuery,
         pretty: bool,
         wanted: Index,
-        latest: Latest<'_>,
+        latest: LatestStateFn<'_>,
     ) -> QueryResult<Bytes> {
         if let Some(list) = key.as_ref().and_then(|key| self.cached(key)).filter(|list| list.index == wanted) {
             return list.result(authorizer);
@@ -136,8 +136,8 @@ impl ListCache {
         if let Some(list) = turn.previous().filter(|list| list.index >= wanted) {
             return Ok(list.result(&request.authorizer));
         }
-        let authorizer = request.authorizer.detached();
-        let encode = move || EncodedList::whole(encode(&authorizer), authorizer.has_refused());
+        let authorizer = request.authorizer.clone_without_token();
+        let encode = move || EncodedList::from_whole_body(encode(&authorizer), authorizer.has_refused());
         let list = if is_large {
             let permit = Arc::clone(&self.blocking_thread).acquire_owned().await;
             let encoded = tokio::task::spawn_blocking(move || (encode(), drop(permit)).0).await;

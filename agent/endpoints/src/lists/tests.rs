@@ -59,18 +59,21 @@ fn register(node: usize, id: &str, name: &str, variant: usize) -> Command {
 }
 
 fn random_change(random: &mut SplitMix64) -> Command {
-    let (node, id) = (random.below(50), random.below(2).to_string());
-    let name =
-        if id == "0" { ["web", "web", "WEB"][random.below(3)].to_owned() } else { format!("s{}", random.below(40)) };
-    match random.below(12) {
+    let (node, id) = (random.next_below(50), random.next_below(2).to_string());
+    let name = if id == "0" {
+        ["web", "web", "WEB"][random.next_below(3)].to_owned()
+    } else {
+        format!("s{}", random.next_below(40))
+    };
+    match random.next_below(12) {
         0 => Command::Deregister { node: format!("n{node}"), service_id: None, check_id: None },
         1 => Command::Deregister { node: format!("n{node}"), service_id: Some(id), check_id: None },
-        _ => register(node, &id, &name, random.below(60)),
+        _ => register(node, &id, &name, random.next_below(60)),
     }
 }
 
 /// Selects the whole list and encodes it in one piece.
-fn directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &State, pretty: bool) -> Vec<u8> {
+fn encode_directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &State, pretty: bool) -> Vec<u8> {
     let checks =
         |found: Vec<Arc<Check>>| json::encode(&Vec::from_iter(found.iter().map(|one| CheckView::new(one))), pretty);
     match subject {
@@ -138,7 +141,7 @@ async fn every_catalog_list_and_its_acl_header_equal_a_direct_encoding() {
             {
                 let uri = format!("/{number}/{variant}{}", if pretty { "?pretty" } else { "" });
                 let direct = request(&uri, rules);
-                let expected = directly(&catalog_list(&direct, subject, variant), &state, pretty);
+                let expected = encode_directly(&catalog_list(&direct, subject, variant), &state, pretty);
                 // The second request is answered from the cache.
                 for request in [request(&uri, rules), request(&uri, rules)] {
                     let found = body(&cache, &request, &catalog_list(&request, subject, variant), &state).await;
@@ -159,9 +162,11 @@ async fn key_lists_equal_a_direct_encoding() {
     let crate::Api::Server(server) = &*api else { panic!("expected a server") };
     let mut random = SplitMix64::new(2);
     for round in 0..200 {
-        let key = format!("{}/{}/{}", ["a", "b", "b", "c"][random.below(4)], random.below(5), random.below(9));
-        let value = vec![round; if random.below(30) == 0 { 70_000 } else { 9 }].into();
-        let op = if random.below(5) == 0 { KvOp::Delete { key } } else { KvOp::Set(KvWrite { key, value, flags: 0 }) };
+        let key =
+            format!("{}/{}/{}", ["a", "b", "b", "c"][random.next_below(4)], random.next_below(5), random.next_below(9));
+        let value = vec![round; if random.next_below(30) == 0 { 70_000 } else { 9 }].into();
+        let op =
+            if random.next_below(5) == 0 { KvOp::Delete { key } } else { KvOp::Set(KvWrite { key, value, flags: 0 }) };
         server.write(Command::Kv(op)).await.unwrap();
         let (state, pretty) = (server.store.snapshot(), round % 20 == 0);
         let (entries, names) = (state.kv_list("b/").value, state.kv_keys("b/", "/").value);
@@ -189,16 +194,16 @@ async fn the_summary_of_a_large_catalog_reflects_catalog_changes() {
 
 /// An authorizer that allows everything, and counts the instances that it is asked to check.
 #[derive(Default)]
-struct Counting(AtomicUsize);
+struct CountingAuthorizer(AtomicUsize);
 
-impl Authorize for Counting {
+impl Authorize for CountingAuthorizer {
     fn allows(&self, _: Access, resource: Resource<'_>) -> bool {
         self.0.fetch_add(usize::from(matches!(resource, Resource::Node(_))), Ordering::Relaxed);
         true
     }
 }
 
-impl Counting {
+impl CountingAuthorizer {
     fn take(&self) -> usize {
         self.0.swap(0, Ordering::Relaxed)
     }
@@ -217,7 +222,7 @@ fn web(instances: usize) -> Arc<State> {
 #[tokio::test]
 async fn a_change_re_encodes_only_a_few_batches_once_for_all_requests() {
     let (cache, request, counting, mut state) =
-        (ListCache::new(8 << 20), request("/", None), Counting::default(), web(1000));
+        (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), web(1000));
     let list = counting.web();
     join_all((0..10).map(|_| body(&cache, &request, &list, &state))).await;
     assert_eq!(counting.take(), 1000);
@@ -232,7 +237,8 @@ async fn a_change_re_encodes_only_a_few_batches_once_for_all_requests() {
 
 #[tokio::test]
 async fn a_list_that_exceeds_the_cache_is_shared_by_concurrent_requests() {
-    let (cache, request, counting, state) = (ListCache::new(1000), request("/", None), Counting::default(), web(1000));
+    let (cache, request, counting, state) =
+        (ListCache::new(1000), request("/", None), CountingAuthorizer::default(), web(1000));
     let list = counting.web();
     join_all((0..10).map(|_| body(&cache, &request, &list, &state))).await;
     assert_eq!((counting.take(), cache.lock().bytes), (1000, 0));
@@ -240,7 +246,7 @@ async fn a_list_that_exceeds_the_cache_is_shared_by_concurrent_requests() {
 
 #[tokio::test]
 async fn large_lists_yield_and_queue_while_small_ones_do_not_wait() {
-    let (cache, counting, large, small) = (ListCache::new(8 << 20), Counting::default(), web(1000), web(50));
+    let (cache, counting, large, small) = (ListCache::new(8 << 20), CountingAuthorizer::default(), web(1000), web(50));
     let (list, requests) = (counting.web(), ["/0", "/1", "/2", "/small"].map(|path| request(path, None)));
     let mut running: Vec<_> =
         requests[..3].iter().map(|request| Box::pin(body(&cache, request, &list, &large))).collect();
@@ -253,13 +259,13 @@ async fn large_lists_yield_and_queue_while_small_ones_do_not_wait() {
 
     let queued = running.pop().unwrap();
     drop(running);
-    assert!(queued.await == directly(&list, &large, false), "canceled requests release their permits");
+    assert!(queued.await == encode_directly(&list, &large, false), "canceled requests release their permits");
     assert!(cache.lock().flights.is_empty());
 }
 
 #[tokio::test]
 async fn the_cache_is_bounded_and_evicts_the_oldest_list() {
-    let (cache, counting, state) = (ListCache::new(100_000), Counting::default(), web(20));
+    let (cache, counting, state) = (ListCache::new(100_000), CountingAuthorizer::default(), web(20));
     for number in 0..50 {
         body(&cache, &request(&format!("/{number}"), None), &counting.web(), &state).await;
     }

@@ -20,8 +20,8 @@ use crate::read::{ReadOptions, ReadResult, read};
 use crate::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/connect/ca/roots" => roots).open().reaching(Reach::Peers),
-    route!(GET "/v1/agent/connect/ca/roots" => roots).open().reaching(Reach::Here),
+    route!(GET "/v1/connect/ca/roots" => roots).open().with_reach(Reach::Peers),
+    route!(GET "/v1/agent/connect/ca/roots" => roots).open().with_reach(Reach::Here),
     route!(GET "/v1/connect/ca/configuration" => configuration).needs(Access::Write, Resource::Operator),
     route!(PUT "/v1/connect/ca/configuration" => configure).needs(Access::Write, Resource::Operator),
 ];

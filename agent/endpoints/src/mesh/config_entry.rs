@@ -4,7 +4,7 @@ use agent_cluster::ServerError;
 use agent_cluster::mesh::config_entry;
 use agent_core::filter::{Family, Filter, JsonRow};
 use agent_core::mesh::check;
-use agent_core::mesh::entry::{Entry, kind, order};
+use agent_core::mesh::entry::{Entry, field_order, kind};
 use agent_core::mesh::gateway::INLINE_CERTIFICATE;
 use agent_core::mesh::report;
 use agent_core::state::tables::Collection;
@@ -25,9 +25,9 @@ use crate::read::{ReadOptions, ReadResult, check_namespace, read};
 use crate::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(PUT "/v1/config" => put).reaching(Reach::Primary),
+    route!(PUT "/v1/config" => put).with_reach(Reach::Primary),
     route!(GET "/v1/config/" => show),
-    route!(DELETE "/v1/config/" => delete).reaching(Reach::Primary),
+    route!(DELETE "/v1/config/" => delete).with_reach(Reach::Primary),
     route!(GET "/v1/internal/ui/config-warnings" => all_warnings),
 ];
 
@@ -132,7 +132,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// `kind`.
 fn list_filter(request: &Request, kind: Option<&str>) -> Result<Filter, ApiError> {
     let filter = crate::agent::service::filter(request, Family::ConfigEntries)?;
-    let known = order(kind.unwrap_or_default());
+    let known = field_order(kind.unwrap_or_default());
     if let Some(unknown) = filter.fields().into_iter().find(|field| !known.contains(field)) {
         let why = format!("invalid filter: Selector {unknown:?} is not valid: use one of {}", known.join(", "));
         return Err(ApiError::bad_request(why));

@@ -46,7 +46,7 @@ fn is_established(state: &State, peer: &str) -> bool {
 
 /// Returns the empty result of a query for an unknown peer; `None` if the peering is established while the query
 /// blocks.
-async fn of_unknown_peer(
+async fn unknown_peer_response(
     api: &ServerApi,
     request: &Request,
     route: &Route,
@@ -77,7 +77,12 @@ async fn of_unknown_peer(
 ///
 /// # Errors
 /// None of the peer's servers answers.
-pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
+pub async fn forward_to_peer(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+    peer: &str,
+) -> Result<Response, ApiError> {
     let authorize = |request: &Request| match route.pattern {
         "/v1/connect/ca/roots" => Ok(()),
         "/v1/catalog/services" => request.require(Access::Read, Resource::Peering),
@@ -85,7 +90,7 @@ pub async fn of_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
     };
     authorize(request)?;
     if !api.store.read(|state| is_established(state, peer)) {
-        let empty = Box::pin(of_unknown_peer(api, request, route, peer)).await?;
+        let empty = Box::pin(unknown_peer_response(api, request, route, peer)).await?;
         if let Some(response) = empty {
             return Ok(response);
         }

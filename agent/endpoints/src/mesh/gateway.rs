@@ -17,7 +17,7 @@ use crate::view::HealthView;
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/catalog/gateway-services/" => services),
     route!(GET "/v1/health/ingress/" => ingress),
-    route!(GET "/v1/internal/connect/gateway/" => configuration).reaching(Reach::Ours),
+    route!(GET "/v1/internal/connect/gateway/" => configuration).with_reach(Reach::Ours),
 ];
 
 /// Lists the services of the named gateway.

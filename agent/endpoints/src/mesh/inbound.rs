@@ -12,7 +12,7 @@ use crate::ServerApi;
 use crate::read::{ReadOptions, ReadResult, read_index};
 use crate::routes::{Reach, Route, route};
 
-pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/internal/connect/policy/" => show).reaching(Reach::Ours)];
+pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/internal/connect/policy/" => show).with_reach(Reach::Ours)];
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (options, settings) = (ReadOptions::parse(api, request)?, request_policy(api, request));

@@ -5,7 +5,7 @@ use agent_core::digest::Digest;
 use agent_core::filter::{Family, Filter};
 use agent_core::mesh::Entry;
 use agent_core::mesh::intention::{Intention, KIND, decide};
-use agent_core::mesh::namespaced::Namespaced;
+use agent_core::mesh::namespaced::NamespacedName;
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -27,18 +27,18 @@ use crate::view::time;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/connect/intentions" => list),
-    route!(POST "/v1/connect/intentions" => create).reaching(Reach::Primary),
-    route!(GET "/v1/connect/intentions/match" => matching),
+    route!(POST "/v1/connect/intentions" => create).with_reach(Reach::Primary),
+    route!(GET "/v1/connect/intentions/match" => list_matching_intentions),
     route!(GET "/v1/connect/intentions/check" => check),
     route!(GET "/v1/connect/intentions/exact" => show_exact),
-    route!(PUT "/v1/connect/intentions/exact" => put_exact).reaching(Reach::Primary),
-    route!(DELETE "/v1/connect/intentions/exact" => delete_exact).reaching(Reach::Primary),
+    route!(PUT "/v1/connect/intentions/exact" => put_exact).with_reach(Reach::Primary),
+    route!(DELETE "/v1/connect/intentions/exact" => delete_exact).with_reach(Reach::Primary),
     route!(GET "/v1/connect/intentions/" => show),
-    route!(PUT "/v1/connect/intentions/" => update).reaching(Reach::Primary),
-    route!(DELETE "/v1/connect/intentions/" => delete).reaching(Reach::Primary),
+    route!(PUT "/v1/connect/intentions/" => update).with_reach(Reach::Primary),
+    route!(DELETE "/v1/connect/intentions/" => delete).with_reach(Reach::Primary),
 ];
 
-const MEMBERS: &[&str] = &[
+const INTENTION_FIELDS: &[&str] = &[
     "ID",
     "Description",
     "SourceNS",
@@ -87,7 +87,7 @@ fn view(one: &Intention) -> Value {
 }
 
 /// Whether the token may see an intention. That needs read access to the intentions of its source or its destination.
-fn is_seen(request: &Request, one: &Intention) -> bool {
+fn may_read_intention(request: &Request, one: &Intention) -> bool {
     [&one.source.name, &one.destination.name]
         .iter()
         .any(|name| request.authorizer.allows(Access::Read, Resource::Intention(name)))
@@ -103,17 +103,17 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         value: Intention::all(state),
     };
     let found = read(api, &options, topics, ask).await?;
-    let seen = found.value.iter().filter(|one| is_seen(request, one) && filter.matches(*one));
+    let seen = found.value.iter().filter(|one| may_read_intention(request, one) && filter.matches(*one));
     let views: Vec<Value> = seen.map(view).collect();
     Ok(found.json(api, request, &views))
 }
 
 /// Decodes the intention in the request body.
-fn written(request: &Request) -> Result<Intention, ApiError> {
+fn intention_from_body(request: &Request) -> Result<Intention, ApiError> {
     let undecoded = |why: String| ApiError::internal(format!("Failed to decode request body: {why}"));
     let body = first_value(&request.body).map_err(undecoded)?;
-    let known =
-        Fields::open(&body, MEMBERS, Source::Http, "api.Intention").map_err(|error| undecoded(error.to_string()))?;
+    let known = Fields::open(&body, INTENTION_FIELDS, Source::Http, "api.Intention")
+        .map_err(|error| undecoded(error.to_string()))?;
     let known = known.of("Intention");
     let text = |name: &str| known.string(name).map_err(|error| undecoded(error.to_string()));
     let kind = text("SourceType")?;
@@ -134,9 +134,9 @@ fn written(request: &Request) -> Result<Intention, ApiError> {
     }
     let one = Intention {
         id: text("ID")?,
-        source: Namespaced::new(&text("SourceNS")?, &text("SourceName")?),
+        source: NamespacedName::new(&text("SourceNS")?, &text("SourceName")?),
         peer: text("SourcePeer")?,
-        destination: Namespaced::new(&text("DestinationNS")?, &text("DestinationName")?),
+        destination: NamespacedName::new(&text("DestinationNS")?, &text("DestinationName")?),
         action: text("Action")?,
         description: text("Description")?,
         meta: known.string_map("Meta").map_err(|error| undecoded(error.to_string()))?,
@@ -145,7 +145,7 @@ fn written(request: &Request) -> Result<Intention, ApiError> {
     Ok(one)
 }
 
-fn require(api: &ServerApi, request: &Request, destination: &Namespaced) -> Result<(), ApiError> {
+fn require_intention_write(api: &ServerApi, request: &Request, destination: &NamespacedName) -> Result<(), ApiError> {
     require_write(api, request, &Entry::new(KIND, &destination.entry()))
 }
 
@@ -159,11 +159,11 @@ async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) 
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let one = written(request)?;
+    let one = intention_from_body(request)?;
     if !one.id.is_empty() {
         return Err(ApiError::internal("ID must be empty when creating a new intention"));
     }
-    require(api, request, &one.destination)?;
+    require_intention_write(api, request, &one.destination)?;
     let id = api.env.uuid();
     store(api, Intention { id: id.clone(), ..one }, None).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": id})))
@@ -187,18 +187,18 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let found = read(api, &options, topics, ask).await?;
     match &found.value {
         None => Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, "Intention not found"))),
-        Some(one) if !is_seen(request, one) => Err(request.refusal()),
+        Some(one) if !may_read_intention(request, one) => Err(request.refusal()),
         Some(one) => Ok(found.json(api, request, &view(one))),
     }
 }
 
 async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let id = request.rest();
-    let one = written(request)?;
-    require(api, request, &one.destination)?;
+    let one = intention_from_body(request)?;
+    require_intention_write(api, request, &one.destination)?;
     let before = api.store.read(|state| Intention::by_id(state, id));
     let before = before.ok_or_else(|| ApiError::internal(format!("Cannot modify non-existent intention: '{id}'")))?;
-    require(api, request, &before.destination)?;
+    require_intention_write(api, request, &before.destination)?;
     store(api, Intention { id: before.id.clone(), ..one }, Some(&before)).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": before.id})))
 }
@@ -213,7 +213,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 }
 
 async fn remove(api: &ServerApi, request: &Request, before: &Intention) -> Result<(), ApiError> {
-    require(api, request, &before.destination)?;
+    require_intention_write(api, request, &before.destination)?;
     let ops = api.store.read(|state| before.delete(state));
     if !ops.is_empty() {
         api.server().update_documents(ops).await?;
@@ -228,43 +228,48 @@ fn parameter<'a>(request: &'a Request, name: &str) -> Result<&'a str, ApiError> 
 }
 
 /// Parses a required query parameter of the form `[NAMESPACE/]NAME`.
-fn named(request: &Request, name: &str) -> Result<Namespaced, ApiError> {
-    Namespaced::parse(parameter(request, name)?).map_err(|why| ApiError::bad_request(format!("{name} {why}")))
+fn namespaced_parameter(request: &Request, name: &str) -> Result<NamespacedName, ApiError> {
+    NamespacedName::parse(parameter(request, name)?).map_err(|why| ApiError::bad_request(format!("{name} {why}")))
 }
 
 /// Parses the `source` and `destination` parameters, and looks up the intention with exactly those names.
-fn exact(api: &ServerApi, request: &Request) -> Result<(Namespaced, Namespaced, Option<Intention>), ApiError> {
-    let (source, destination) = (named(request, "source")?, named(request, "destination")?);
+fn find_exact_intention(
+    api: &ServerApi,
+    request: &Request,
+) -> Result<(NamespacedName, NamespacedName, Option<Intention>), ApiError> {
+    let (source, destination) =
+        (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
     let found = api.store.read(|state| Intention::exact(state, &source, &destination));
     Ok((source, destination, found))
 }
 
 async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
-    let (source, destination, found) = exact(api, request)?;
+    let (source, destination, found) = find_exact_intention(api, request)?;
     // Otherwise the status would reveal whether the intention exists.
-    if !is_seen(request, &Intention { source, destination, ..Intention::default() }) {
+    if !may_read_intention(request, &Intention { source, destination, ..Intention::default() }) {
         return Err(request.refusal());
     }
     match found {
         None => Err(ApiError::not_found("Intention not found")),
-        Some(one) if !is_seen(request, &one) => Err(request.refusal()),
+        Some(one) if !may_read_intention(request, &one) => Err(request.refusal()),
         Some(one) => Ok(Response::json(request, api.limits.pretty, &view(&one))),
     }
 }
 
 async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (source, destination) = (named(request, "source")?, named(request, "destination")?);
-    let one = written(request)?;
+    let (source, destination) =
+        (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
+    let one = intention_from_body(request)?;
     let before = api.store.read(|state| Intention::exact_for_peer(state, &source, &one.peer, &destination));
     for (given, wanted) in [(&one.source, &source), (&one.destination, &destination)] {
-        if !given.name.is_empty() && !given.is(wanted) {
+        if !given.name.is_empty() && !given.eq_ignore_case(wanted) {
             return Err(ApiError::bad_request(format!(
                 "Bad request: service {given} in the request body does not match {wanted} in the URL"
             )));
         }
     }
-    require(api, request, &destination)?;
+    require_intention_write(api, request, &destination)?;
     let exists = |id: &str| api.store.read(|state| Intention::by_id(state, id).is_some());
     let id = before.as_ref().map_or_else(|| new_id(request, api.env.uuid(), exists), |before| Ok(before.id.clone()))?;
     store(api, Intention { id, source, destination, ..one }, before.as_ref()).await?;
@@ -272,29 +277,30 @@ async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
 }
 
 async fn delete_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (_, destination, before) = exact(api, request)?;
+    let (_, destination, before) = find_exact_intention(api, request)?;
     match before {
         Some(before) => remove(api, request, &before).await?,
-        None => require(api, request, &destination)?,
+        None => require_intention_write(api, request, &destination)?,
     }
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-async fn matching(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let by_source = match parameter(request, "by")? {
         "source" => true,
         "destination" => false,
         _ => return Err(ApiError::internal("'by' parameter must be one of 'source' or 'destination'")),
     };
     parameter(request, "name")?;
-    let read_name = |name| Ok((name, Namespaced::parse(name).map_err(ApiError::bad_request)?));
-    let names: Vec<(&str, Namespaced)> = request.parameters("name").map(read_name).collect::<Result<_, ApiError>>()?;
+    let read_name = |name| Ok((name, NamespacedName::parse(name).map_err(ApiError::bad_request)?));
+    let names: Vec<(&str, NamespacedName)> =
+        request.parameters("name").map(read_name).collect::<Result<_, ApiError>>()?;
     for (_, service) in &names {
         request.require(Access::Read, Resource::Intention(&service.name))?;
     }
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| {
-        let of = |(name, service): &(&str, Namespaced)| {
+        let of = |(name, service): &(&str, NamespacedName)| {
             let found = Intention::matching(state, service, by_source);
             ((*name).to_owned(), found.iter().map(view).collect())
         };
@@ -306,7 +312,8 @@ async fn matching(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 }
 
 async fn check(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (source, destination) = (named(request, "source")?, named(request, "destination")?);
+    let (source, destination) =
+        (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
     if let Some(kind) = request.parameter("source-type").filter(|kind| !matches!(*kind, "" | "consul")) {
         return Err(ApiError::internal(format!("unsupported SourceType: {kind:?}")));
     }

@@ -35,7 +35,7 @@ pub(super) async fn leaf(
     wait: Duration,
 ) -> Result<Arc<Leaf>, ApiError> {
     match api {
-        Api::Server(api) if api.consensus.substitute().is_none() => {
+        Api::Server(api) if api.consensus.leader_during_disk_fault().is_none() => {
             cache.get(&api.env, &LocalIssuer { api, token }, service, after, wait).await
         }
         Api::Server(_) | Api::Client(_) => cache.get(&api.env, &RpcIssuer { api, token }, service, after, wait).await,

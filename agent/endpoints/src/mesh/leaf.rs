@@ -24,8 +24,8 @@ use crate::{Api, ServerApi};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/connect/ca/leaf/" => show),
-    route!(POST "/v1/agent/connect/authorize" => authorize).reaching(Reach::Here),
-    route!(POST "/v1/internal/connect/sign" => sign).reaching(Reach::Ours),
+    route!(POST "/v1/agent/connect/authorize" => authorize).with_reach(Reach::Here),
+    route!(POST "/v1/internal/connect/sign" => sign).with_reach(Reach::Ours),
 ];
 
 async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {

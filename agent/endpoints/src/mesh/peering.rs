@@ -23,45 +23,45 @@ use crate::read::{ReadOptions, check_namespace, read};
 use crate::routes::{Reach, Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(POST "/v1/peering/token" => generate).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
-    route!(POST "/v1/peering/establish" => establish).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
+    route!(POST "/v1/peering/token" => generate).needs(Access::Write, Resource::Peering).with_reach(Reach::Ours),
+    route!(POST "/v1/peering/establish" => establish).needs(Access::Write, Resource::Peering).with_reach(Reach::Ours),
     route!(GET "/v1/peering/" => show).needs(Access::Read, Resource::Peering),
-    route!(DELETE "/v1/peering/" => remove).needs(Access::Write, Resource::Peering).reaching(Reach::Ours),
+    route!(DELETE "/v1/peering/" => remove).needs(Access::Write, Resource::Peering).with_reach(Reach::Ours),
     route!(GET "/v1/peerings" => list).needs(Access::Read, Resource::Peering),
-    route!(GET "/v1/internal/connect/peer" => of_trust_domain).open().reaching(Reach::Ours),
+    route!(GET "/v1/internal/connect/peer" => peer_by_trust_domain).open().with_reach(Reach::Ours),
 ];
 
 /// How long a peer may take to list its exported services.
-const EXPORTS_TIME: Duration = Duration::from_secs(2);
+const EXPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Encodes a DER certificate as PEM.
 fn certificate_text(certificate: &[u8]) -> String {
     agent_tls::pem::encode("CERTIFICATE", certificate)
 }
 
-fn refused(why: impl Into<String>) -> ApiError {
+fn peering_error(why: impl Into<String>) -> ApiError {
     ApiError::bad_request(why)
 }
 
 /// Decodes a request body and validates the peer name in it.
-fn about_peer(request: &Request) -> Result<(Value, String), ApiError> {
-    let undecoded = |why: String| refused(format!("Body decoding failed: {why}"));
+fn decode_peer_request(request: &Request) -> Result<(Value, String), ApiError> {
+    let undecoded = |why: String| peering_error(format!("Body decoding failed: {why}"));
     let body = first_value(&request.body).map_err(undecoded)?;
     if !matches!(text_of(&body, "Partition"), "" | "default") {
-        return Err(refused("Partition is not supported: remove the field or use \"default\""));
+        return Err(peering_error("Partition is not supported: remove the field or use \"default\""));
     }
     let name = text_of(&body, "PeerName").to_owned();
     if name.is_empty() {
-        return Err(refused("PeerName is required in the payload: choose a local name for the other cluster"));
+        return Err(peering_error("PeerName is required in the payload: choose a local name for the other cluster"));
     }
-    check_name(&name).map_err(refused)?;
+    check_name(&name).map_err(peering_error)?;
     Ok((body, name))
 }
 
 /// Decodes the `Meta` field, if present.
 fn meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiError> {
     let meta = field_of(body, "Meta").map(|meta| serde_json::from_value(meta.clone()));
-    meta.transpose().map_err(|_| refused("Meta must be an object with string values"))
+    meta.transpose().map_err(|_| peering_error("Meta must be an object with string values"))
 }
 
 /// Creates the mesh CA before the peering handshake, which sends the CA's trust domain to the peer.
@@ -72,14 +72,14 @@ async fn create_mesh_ca(api: &ServerApi) {
 
 /// Generates the token with which another cluster becomes a peer.
 async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (body, name) = about_peer(request)?;
+    let (body, name) = decode_peer_request(request)?;
     if api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
     }
     let external = field_of(&body, "ServerExternalAddresses").map(|list| serde_json::from_value(list.clone()));
     let external: Vec<String> = external
         .transpose()
-        .map_err(|_| refused("ServerExternalAddresses must be a list of strings"))?
+        .map_err(|_| peering_error("ServerExternalAddresses must be a list of strings"))?
         .unwrap_or_default();
     let meta = meta(&body)?;
     let authority = server_ca(api).await?;
@@ -102,14 +102,14 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
 
 /// Redeems another cluster's peering token.
 async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (body, name) = about_peer(request)?;
+    let (body, name) = decode_peer_request(request)?;
     let token = text_of(&body, "PeeringToken");
     if token.is_empty() {
-        return Err(refused(
+        return Err(peering_error(
             "PeeringToken is required in the payload: run `lictor peering generate-token` in the other cluster",
         ));
     }
-    let token = Token::parse(token).map_err(refused)?;
+    let token = Token::parse(token).map_err(peering_error)?;
     let meta = meta(&body)?;
     create_mesh_ca(api).await;
     peering::establish(api.server(), &api.wan, &name, token, meta).await?;
@@ -146,7 +146,7 @@ fn view(api: &ServerApi, peer: &StoredPeering, imported: &[String]) -> Value {
 }
 
 /// Returns the services that a peer exports to this cluster. The list is empty if the peer does not respond.
-async fn imported(api: &ServerApi, name: &str) -> Vec<String> {
+async fn imported_services(api: &ServerApi, name: &str) -> Vec<String> {
     let asked = async {
         let uri = hyper::Uri::from_static("/v1/catalog/services?stale");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).ok()?;
@@ -156,7 +156,7 @@ async fn imported(api: &ServerApi, name: &str) -> Vec<String> {
     };
     match api.wan.peer_links(name).open {
         0 => Vec::new(),
-        _ => tokio::time::timeout(EXPORTS_TIME, asked).await.ok().flatten().unwrap_or_default(),
+        _ => tokio::time::timeout(EXPORTS_TIMEOUT, asked).await.ok().flatten().unwrap_or_default(),
     }
 }
 
@@ -171,7 +171,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     };
     let found = read(api, &options, topics, ask).await?;
     match &found.value {
-        Some(peer) => Ok(found.json(api, request, &view(api, peer, &imported(api, &peer.name).await))),
+        Some(peer) => Ok(found.json(api, request, &view(api, peer, &imported_services(api, &peer.name).await))),
         None => {
             Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, format!("Peering not found for {name:?}"))))
         }
@@ -189,13 +189,13 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let found = read(api, &options, topics, ask).await?;
     let mut views = Vec::new();
     for peer in &found.value {
-        views.push(view(api, peer, &imported(api, &peer.name).await));
+        views.push(view(api, peer, &imported_services(api, &peer.name).await));
     }
     Ok(found.json(api, request, &views))
 }
 
 /// Finds the peer that owns a trust domain. Proxies use this endpoint because they may lack `peering = "read"`.
-async fn of_trust_domain(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn peer_by_trust_domain(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let wanted = request.parameter("trust-domain").unwrap_or_default();
     let peer = api.store.read(|state| state.peer_of(wanted));
     let peer = peer.ok_or_else(|| ApiError::not_found("no cluster peer has the requested trust domain"))?;

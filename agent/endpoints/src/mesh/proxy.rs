@@ -20,7 +20,7 @@ use crate::identify::authorizer;
 use crate::read::{Consistency, ReadOptions, barrier};
 
 /// How long a proxy may take to accept a connection.
-const CONNECT_TIME: Duration = Duration::from_secs(3);
+const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects a tunnel from another datacenter or a peer to a local mesh instance.
 ///
@@ -33,7 +33,7 @@ pub async fn open(
 ) -> Result<Box<dyn Stream>, String> {
     authorize(&api, peer.as_deref(), to).await.map_err(|error| error.to_string())?;
     let is_closed = api.local.view().is_closed_to_catalog(&to.service, to.port);
-    connect_unless_closed(&api.env, (&to.host, to.port), is_closed, CONNECT_TIME).await
+    connect_unless_closed(&api.env, (&to.host, to.port), is_closed, PROXY_CONNECT_TIMEOUT).await
 }
 
 /// Authorizes a tunnel to an address. Only the addresses of registered mesh instances are allowed: otherwise a tunnel

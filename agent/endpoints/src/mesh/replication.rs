@@ -4,8 +4,8 @@ use agent_cluster::acl::TokenUse;
 use agent_core::mesh::entry::{Entry, kind};
 use agent_core::mesh::gateway::INLINE_CERTIFICATE;
 use agent_core::mesh::intention::{self, Intention};
-use agent_core::mesh::namespaced::Namespaced;
-use agent_core::replication::records::ENTRIES;
+use agent_core::mesh::namespaced::NamespacedName;
+use agent_core::replication::records::CONFIG_ENTRY_COLLECTIONS;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
@@ -22,7 +22,7 @@ pub(super) const ROUTES: &[Route] =
 /// Returns the changes since an index, for other datacenters. The result is never filtered, because a partial replica
 /// could lack deny rules.
 async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let response = changes_since(api, request, ENTRIES).await?;
+    let response = changes_since(api, request, CONFIG_ENTRY_COLLECTIONS).await?;
     let reads_all = || {
         let entries = api.store.read(|state| Entry::list(state, None));
         entries.iter().all(|entry| may_read(&request.authorizer, entry.kind, &entry.name))
@@ -36,7 +36,7 @@ async fn records(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 }
 
 /// Returns the primary datacenter if a write must be forwarded there. Locally created entries stay local.
-pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
+pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.replication.entries_from().filter(|_| !request.is_remote_origin)?;
     let changed = affected_entry(api, request);
     // Private keys are not replicated.
@@ -56,8 +56,8 @@ pub fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
 /// back.
 fn creates_in_primary(api: &ServerApi, token: &str) -> bool {
     let access = &api.access;
-    access.settings.resolved_at().is_none()
-        || access.own_token(TokenUse::Replication).is_some() && access.is_of_primary(&api.store, token)
+    access.settings.token_resolution_datacenter().is_none()
+        || access.own_token(TokenUse::Replication).is_some() && access.is_resolved_by_primary(&api.store, token)
 }
 
 /// Returns the kind and name of the entry that a request would change.
@@ -70,7 +70,7 @@ fn affected_entry(api: &ServerApi, request: &Request) -> Option<(&'static str, S
         };
     };
     let destination = match intention.trim_start_matches('/') {
-        "exact" => Namespaced::parse(request.parameter("destination")?).ok()?,
+        "exact" => NamespacedName::parse(request.parameter("destination")?).ok()?,
         "" => destination_in_body(&body()),
         id => api.store.read(|state| Intention::by_id(state, id))?.destination,
     };
@@ -78,6 +78,6 @@ fn affected_entry(api: &ServerApi, request: &Request) -> Option<(&'static str, S
 }
 
 /// Returns the destination of a new intention.
-fn destination_in_body(body: &Value) -> Namespaced {
-    Namespaced::new(text_of(body, "DestinationNS"), text_of(body, "DestinationName"))
+fn destination_in_body(body: &Value) -> NamespacedName {
+    NamespacedName::new(text_of(body, "DestinationNS"), text_of(body, "DestinationName"))
 }

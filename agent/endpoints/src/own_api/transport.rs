@@ -21,7 +21,7 @@ impl OwnApi {
 
 impl Transport for OwnApi {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
-        Box::pin(async { raw(self.respond(call).await) })
+        Box::pin(async { to_raw_response(self.respond(call).await) })
     }
 }
 
@@ -31,14 +31,14 @@ impl Transport for AgentReads {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
         Box::pin(async move {
             match call.method {
-                "GET" => raw(self.0.get_as_agent(&call.target()).await),
+                "GET" => to_raw_response(self.0.get_as_agent(&call.target()).await),
                 method => Err(Error::Config(format!("a read-only client cannot send {method} requests"))),
             }
         })
     }
 }
 
-fn raw(result: Result<Response, ApiError>) -> Result<RawResponse, Error> {
+fn to_raw_response(result: Result<Response, ApiError>) -> Result<RawResponse, Error> {
     let response = result.unwrap_or_else(|error| error.response());
     match response.body {
         Content::Whole(body) => Ok(RawResponse { status: response.status.as_u16(), headers: response.headers, body }),

@@ -75,7 +75,7 @@ impl PublishedPlugin {
     }
 
     /// Returns the stored version with this digest.
-    pub fn pinned(&self, digest: &Digest) -> Option<&PluginVersion> {
+    pub fn version_by_digest(&self, digest: &Digest) -> Option<&PluginVersion> {
         self.versions.iter().find(|version| version.digest == *digest)
     }
 }
@@ -174,9 +174,11 @@ impl Fetcher {
         let bytes = download(&self.client, file, range).await?;
         let hashed = bytes.clone();
         let found = tokio::task::spawn_blocking(move || Digest::of(&hashed)).await;
-        let found = found.map_err(|error| unavailable(&error.to_string()))?;
+        let found = found.map_err(|error| unavailable_error(&error.to_string()))?;
         if found != digest {
-            return Err(unavailable(&format!("the downloaded plugin file has digest {found} instead of {digest}")));
+            return Err(unavailable_error(&format!(
+                "the downloaded plugin file has digest {found} instead of {digest}"
+            )));
         }
         if let Some(files) = &self.files
             && let Err(error) = files.store_file(digest, bytes.clone(), self.env.clock.wall_ms()).await
@@ -190,7 +192,7 @@ impl Fetcher {
     ///
     /// # Errors
     /// The download failed.
-    pub async fn start_of(&self, file: &PluginVersion, bytes_max: u64) -> Result<Bytes, FetchError> {
+    pub async fn download_prefix(&self, file: &PluginVersion, bytes_max: u64) -> Result<Bytes, FetchError> {
         download(&self.client, file.digest, 0..file.size.min(bytes_max)).await
     }
 }
@@ -210,7 +212,7 @@ pub fn published(client: &Client, name: &str) -> Request<Option<PublishedPlugin>
 /// The servers are unreachable, or do not have the file or the range.
 pub async fn download(client: &Client, file: Digest, range: Range<u64>) -> Result<Bytes, FetchError> {
     if range.end > FILE_BYTES_MAX {
-        return Err(unavailable(&format!("the plugin file {file} exceeds the limit of {FILE_BYTES_MAX} bytes")));
+        return Err(unavailable_error(&format!("the plugin file {file} exceeds the limit of {FILE_BYTES_MAX} bytes")));
     }
     let (mut bytes, mut position) = (Vec::new(), range.start);
     while position < range.end {
@@ -225,12 +227,12 @@ pub async fn download(client: &Client, file: Digest, range: Range<u64>) -> Resul
         // Servers of 0.6 ignore `start` and `length`, and return the whole chunk.
         let skipped = if body.len() as u64 == length { 0 } else { start as usize };
         let part = body.get(skipped..skipped + length as usize);
-        bytes.extend_from_slice(part.ok_or_else(|| unavailable("the server sent an incomplete plugin file"))?);
+        bytes.extend_from_slice(part.ok_or_else(|| unavailable_error("the server sent an incomplete plugin file"))?);
         position += length;
     }
     Ok(bytes.into())
 }
 
-fn unavailable(why: &str) -> FetchError {
+fn unavailable_error(why: &str) -> FetchError {
     FetchError::Unavailable(Error::Decode(why.to_owned()))
 }

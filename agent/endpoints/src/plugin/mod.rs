@@ -36,9 +36,9 @@ pub(super) const ROUTES: &[Route] = &[
     route!(DELETE "/v1/plugin/name/" => remove),
     route!(GET "/v1/plugin/chunk/" => chunk),
     route!(PUT "/v1/plugin/chunk/" => upload),
-    route!(GET "/v1/plugin/nodes/" => nodes::list).reaching(Reach::Leader),
-    route!(PUT "/v1/internal/plugin-report/" => nodes::receive).reaching(Reach::Leader),
-    route!(GET "/v1/internal/plugin-report/" => nodes::watch).reaching(Reach::Leader),
+    route!(GET "/v1/plugin/nodes/" => nodes::list).with_reach(Reach::Leader),
+    route!(PUT "/v1/internal/plugin-report/" => nodes::receive).with_reach(Reach::Leader),
+    route!(GET "/v1/internal/plugin-report/" => nodes::watch).with_reach(Reach::Leader),
 ];
 
 /// The header with the total file size, in bytes.
@@ -143,7 +143,7 @@ fn part(request: &Request, chunk: &Bytes) -> Result<Bytes, ApiError> {
 
 fn upload_progress(state: &State, digest: &Digest) -> UploadProgressView {
     let file = state.plugin_files.get(digest);
-    let (have, complete) = file.map_or((0, false), |file| (file.have(), file.is_complete()));
+    let (have, complete) = file.map_or((0, false), |file| (file.uploaded_bytes(), file.is_complete()));
     UploadProgressView { digest: digest.to_string(), have, complete }
 }
 

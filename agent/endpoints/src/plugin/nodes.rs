@@ -108,7 +108,7 @@ pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response
     let index = || if api.consensus.leadership().is_self { api.plugin_reports.lock().index(node) } else { 0 };
     if options.index != 0 && options.index == index() {
         api.plugin_reports.lock().query_started(node);
-        let _query = Query { api, node };
+        let _query = BlockingQueryGuard { api, node };
         // A timeout is the normal outcome.
         let _ = tokio::time::timeout(options.wait, api.consensus.leadership_changed(&leadership)).await;
     }
@@ -116,12 +116,12 @@ pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response
 }
 
 /// A guard that records the end of a blocking query when it is dropped, even if the agent disconnects.
-struct Query<'a> {
+struct BlockingQueryGuard<'a> {
     api: &'a ServerApi,
     node: &'a str,
 }
 
-impl Drop for Query<'_> {
+impl Drop for BlockingQueryGuard<'_> {
     fn drop(&mut self) {
         self.api.plugin_reports.lock().query_ended(self.node, self.api.env.steady_ms());
     }

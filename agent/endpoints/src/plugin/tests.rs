@@ -52,7 +52,7 @@ async fn push(api: &Api, name: &str, bytes: &[u8]) -> Digest {
 }
 
 /// Returns an API that trusts these keys.
-async fn trusting(keys: &[&SigningKey]) -> Arc<Api> {
+async fn api_trusting_keys(keys: &[&SigningKey]) -> Arc<Api> {
     let mut api = synced_api().await;
     let Some(Api::Server(server)) = Arc::get_mut(&mut api) else { unreachable!("nobody else has it yet") };
     let server = Arc::get_mut(server).expect("nobody else has it yet");
@@ -133,7 +133,7 @@ async fn invalid_requests_are_rejected_with_the_reason() {
 #[tokio::test]
 async fn publishing_requires_a_trusted_signature() {
     let (ours, theirs) = (SigningKey::from_seed(&[1; 32]).0, SigningKey::from_seed(&[2; 32]).0);
-    let api = trusting(&[&ours]).await;
+    let api = api_trusting_keys(&[&ours]).await;
     let digest = upload(&api, b"plugin").await;
     let body = |signature: Option<agent_core::plugin::signature::Signature>| {
         let key = signature.map(|signature| key_text(&signature.key)).unwrap_or_default();

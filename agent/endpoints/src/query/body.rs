@@ -5,9 +5,9 @@ use agent_core::query::{Dns, Failover, Query, ServiceQuery, Template};
 use serde_json::Value;
 
 /// A section of a query definition: its Go type, the prefix of its fields in errors, and its field names.
-struct Part(&'static str, &'static str, &'static [&'static str]);
+struct QuerySection(&'static str, &'static str, &'static [&'static str]);
 
-const QUERY: Part = Part(
+const QUERY: QuerySection = QuerySection(
     "structs.PreparedQuery",
     "PreparedQuery",
     &[
@@ -25,10 +25,13 @@ const QUERY: Part = Part(
     ],
 );
 
-const TEMPLATE: Part =
-    Part("structs.QueryTemplateOptions", "QueryTemplateOptions.Template", &["Type", "Regexp", "RemoveEmptyTags"]);
+const TEMPLATE: QuerySection = QuerySection(
+    "structs.QueryTemplateOptions",
+    "QueryTemplateOptions.Template",
+    &["Type", "Regexp", "RemoveEmptyTags"],
+);
 
-const SERVICE_QUERY: Part = Part(
+const SERVICE_QUERY: QuerySection = QuerySection(
     "structs.ServiceQuery",
     "ServiceQuery.Service",
     &[
@@ -46,20 +49,20 @@ const SERVICE_QUERY: Part = Part(
     ],
 );
 
-const FAILOVER: Part = Part(
+const FAILOVER: QuerySection = QuerySection(
     "structs.QueryDatacenterOptions",
     "QueryDatacenterOptions.Service.Failover",
     &["NearestN", "Datacenters", "Targets"],
 );
 
-const TARGET: Part =
-    Part("structs.QueryFailoverTarget", "QueryFailoverTarget.Service.Failover.Targets", &["Datacenter"]);
+const TARGET: QuerySection =
+    QuerySection("structs.QueryFailoverTarget", "QueryFailoverTarget.Service.Failover.Targets", &["Datacenter"]);
 
-const DNS: Part = Part("structs.QueryDNSOptions", "QueryDNSOptions.DNS", &["TTL"]);
+const DNS: QuerySection = QuerySection("structs.QueryDNSOptions", "QueryDNSOptions.DNS", &["TTL"]);
 
-impl Part {
+impl QuerySection {
     fn open<'a>(&self, value: &'a Value) -> Result<Fields<'a>, DecodeError> {
-        let Part(go_type, owner, members) = self;
+        let QuerySection(go_type, owner, members) = self;
         Ok(Fields::open(value, members, Source::Http, go_type)?.of(owner))
     }
 

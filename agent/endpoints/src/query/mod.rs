@@ -216,7 +216,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
         serde_json::from_slice(&found).map_err(|error| ApiError::internal(error.to_string()))?;
     let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
     if found.is_empty() && query.has_failover_targets() {
-        let elsewhere = api.wan.execute(&query, request.authorizer.token()).await;
+        let elsewhere = api.wan.execute_failover(&query, request.authorizer.token()).await;
         (found, failovers) = (elsewhere.instances, elsewhere.failovers);
         datacenter = elsewhere.datacenter.unwrap_or(datacenter);
         if api.limits.wan_addresses {
@@ -258,7 +258,7 @@ async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> R
             && authorizer.allows(Access::Read, Resource::Service(&one.service.name))
     });
     shuffle(&mut instances, api.env.random.u64());
-    let near = listing::near(api, request, &query.service.near).await?;
+    let near = listing::parse_near(api, request, &query.service.near).await?;
     near.nearest_first(&mut instances, |one| &one.node.name);
     let views: Vec<_> = instances.iter().map(|one| HealthView::new(one, &api.identity.datacenter)).collect();
     Ok(Response::json_body(request, false, &views))

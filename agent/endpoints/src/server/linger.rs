@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     /// Starts a lingering close. Returns the client's end, and a future for the time that the close took.
-    fn closing() -> (DuplexStream, impl Future<Output = Duration>) {
+    fn start_lingering_close() -> (DuplexStream, impl Future<Output = Duration>) {
         let (client, server) = duplex(DISCARD_CHUNK_BYTES);
         let closed = tokio::spawn(async {
             let started = Instant::now();
@@ -69,7 +69,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lingering_lasts_until_the_client_closes() {
-        let (mut client, closed) = closing();
+        let (mut client, closed) = start_lingering_close();
         for _ in 0..10 {
             client.write_all(&[0; 3 * DISCARD_CHUNK_BYTES]).await.unwrap();
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -81,20 +81,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_client_times_out() {
-        let (client, closed) = closing();
+        let (client, closed) = start_lingering_close();
         assert_eq!(closed.await, LINGER_IDLE_TIMEOUT);
         drop(client);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_keeps_sending_hits_the_time_or_byte_limit() {
-        let (mut client, closed) = closing();
+        let (mut client, closed) = start_lingering_close();
         while client.write_all(b"x").await.is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         assert_eq!(closed.await, TIME_MAX);
 
-        let (mut client, closed) = closing();
+        let (mut client, closed) = start_lingering_close();
         let mut sent = 0;
         while client.write_all(&[0; DISCARD_CHUNK_BYTES]).await.is_ok() {
             sent += DISCARD_CHUNK_BYTES;

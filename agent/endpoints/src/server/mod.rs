@@ -37,17 +37,18 @@ use super::snapshot::BUFFERED_BYTES_MAX;
 use super::{Api, respond, stream};
 
 /// How long connections may drain at shutdown.
-const DRAIN: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of rejected connections that linger at once so that their clients can read the error.
 const LINGERING_REJECTIONS_MAX: usize = 256;
 
 /// Consul's message for a client address with too many connections.
-const TOO_MANY: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
+const TOO_MANY_CONNECTIONS_MESSAGE: &str =
+    "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
 /// Serves connections from `listener` until `stop` resolves, then briefly lets in-flight requests finish.
 pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future<Output = ()>) {
-    let peers = Peers::default();
+    let peers = ConnectionCounts::default();
     let compressor = Arc::new(Compressor::new());
     let turned_away = Arc::new(Semaphore::new(LINGERING_REJECTIONS_MAX));
     let admit = |open: &mut JoinSet<()>, stream, peer| {
@@ -57,7 +58,7 @@ pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future
             None => drop(open.spawn(reject_connection(stream, Arc::clone(&turned_away).try_acquire_owned().ok()))),
         }
     };
-    accept::connections(listener, "a connection", admit, stop, DRAIN).await;
+    accept::accept_connections(listener, "a connection", admit, stop, DRAIN_TIMEOUT).await;
 }
 
 async fn connection(
@@ -75,7 +76,7 @@ async fn connection(
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
-            on_behalf::limit(&mut request, &head.headers)?;
+            on_behalf::restrict_check_request(&mut request, &head.headers)?;
             Ok(request)
         });
         Box::pin(answer(api, request, body, &compressor, coding))
@@ -94,10 +95,12 @@ async fn connection(
 async fn reject_connection(mut stream: Box<dyn Stream>, room: Option<OwnedSemaphorePermit>) {
     let head = format!(
         "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
-        TOO_MANY.len()
+        TOO_MANY_CONNECTIONS_MESSAGE.len()
     );
     // The client may have disconnected already.
-    let _ = timeout(Duration::from_secs(1), stream.write_all(format!("{head}{TOO_MANY}").as_bytes())).await;
+    let _ =
+        timeout(Duration::from_secs(1), stream.write_all(format!("{head}{TOO_MANY_CONNECTIONS_MESSAGE}").as_bytes()))
+            .await;
     if room.is_some() {
         linger::close(stream).await;
     }
@@ -204,17 +207,17 @@ async fn defer_body<'a>(
 
 /// The number of open connections from each client address.
 #[derive(Clone, Default)]
-struct Peers {
+struct ConnectionCounts {
     open: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
 }
 
 /// A connection's slot in its client's limit; released on drop.
 struct ConnectionSlot {
-    peers: Peers,
+    peers: ConnectionCounts,
     address: IpAddr,
 }
 
-impl Peers {
+impl ConnectionCounts {
     /// Reserves a slot, or returns `None` if the address already has `max` connections. Unix sockets need no slot.
     #[expect(clippy::option_option, reason = "outer: admitted, inner: counted")]
     fn admit(&self, peer: Option<SocketAddr>, max: usize) -> Option<Option<ConnectionSlot>> {

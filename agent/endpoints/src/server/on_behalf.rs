@@ -12,7 +12,7 @@ use hyper::header::{HeaderMap, HeaderValue};
 ///
 /// # Errors
 /// 403 if the check may not request this path.
-pub(super) fn limit(request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn restrict_check_request(request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
     match ApiAccess::of_headers(headers.get_all(HEADER).iter().map(HeaderValue::as_bytes)) {
         ApiAccess::Full => return Ok(()),
         ApiAccess::StatusOnly if !matches!(request.path.as_str(), "/v1/status/leader" | "/v1/status/peers") => {
@@ -24,6 +24,6 @@ pub(super) fn limit(request: &mut Request, headers: &HeaderMap) -> Result<(), Ap
         }
         ApiAccess::OwnToken | ApiAccess::StatusOnly => {}
     }
-    request.authorizer.or_token(|| ANONYMOUS_SECRET.to_owned());
+    request.authorizer.set_token_if_missing(|| ANONYMOUS_SECRET.to_owned());
     Ok(())
 }

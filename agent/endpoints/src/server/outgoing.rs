@@ -31,7 +31,7 @@ const WRITE_SLICE_BYTES: usize = 512 << 10;
 const COMPRESSIONS_MAX: usize = 2;
 
 /// The maximum number of bodies whose compressed form is cached for sharing.
-const SHARED_MAX: usize = 64;
+const SHARED_BODIES_MAX: usize = 64;
 
 /// The maximum total size of the bodies cached for sharing, excluding the newest, in bytes.
 const SHARED_BYTES_MAX: usize = 4 << 20;
@@ -103,7 +103,7 @@ impl Compressor {
         }
         if body.len() > WRITE_SLICE_BYTES {
             headers.insert(CONTENT_LENGTH, body.len().into());
-            response.body = Content::Stream(in_slices(std::mem::take(body)));
+            response.body = Content::Stream(stream_in_slices(std::mem::take(body)));
         }
     }
 
@@ -125,7 +125,7 @@ impl Compressor {
         }
         // Evict the bodies that only this list references, because no later response can use them.
         shared.retain(|(other, _)| !other.is_unique());
-        while shared.len() >= SHARED_MAX
+        while shared.len() >= SHARED_BODIES_MAX
             || shared.iter().map(|(other, _)| other.len()).sum::<usize>() > SHARED_BYTES_MAX
         {
             shared.pop_front();
@@ -165,7 +165,7 @@ fn is_same(a: &Bytes, b: &Bytes) -> bool {
 
 /// Splits a body into slices, and yields to the runtime between them. A fast client never fills the socket's buffer, so
 /// the write would otherwise never yield.
-fn in_slices(body: Bytes) -> Chunks {
+fn stream_in_slices(body: Bytes) -> Chunks {
     Chunks::new(stream::unfold(body, |mut rest| async move {
         if rest.is_empty() {
             return None;

@@ -28,7 +28,7 @@ pub(super) async fn admit<'a>(
     route: Option<&Route>,
     bytes: u64,
 ) -> Result<Option<SemaphorePermit<'a>>, ApiError> {
-    request.authorizer.or_token(|| api.access.token(TokenUse::Default));
+    request.authorizer.set_token_if_missing(|| api.access.token(TokenUse::Default));
     let is_verified = match route {
         Some(route) if route.body == BodyLimit::Snapshot => may_restore(api, request).await.map(|()| true)?,
         _ if !api.access.settings.enabled => true,

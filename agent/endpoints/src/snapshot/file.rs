@@ -55,19 +55,22 @@ impl Spool {
         if self.batch.len() < BATCH_BYTES {
             return Ok(self);
         }
-        blocking(move || self.flush().map(|()| self).map_err(|error| failed(&error))).await
+        blocking(move || self.flush().map(|()| self).map_err(|error| spool_error_message(&error))).await
     }
 
     /// Prepares for reading from the start. Blocks.
-    pub fn rewound(mut self) -> Result<Spool, String> {
-        self.flush().and_then(|()| self.file.rewind()).map(|()| self).map_err(|error| failed(&error))
+    pub fn flush_and_rewind(mut self) -> Result<Spool, String> {
+        self.flush().and_then(|()| self.file.rewind()).map(|()| self).map_err(|error| spool_error_message(&error))
     }
 
     /// Reads up to `bytes_max` bytes; the result is empty at the end of the file, and valid until the next call.
     /// Blocks.
     pub fn read_up_to(&mut self, bytes_max: usize) -> Result<&[u8], String> {
         self.last_read.clear();
-        (&mut self.file).take(bytes_max as u64).read_to_end(&mut self.last_read).map_err(|error| failed(&error))?;
+        (&mut self.file)
+            .take(bytes_max as u64)
+            .read_to_end(&mut self.last_read)
+            .map_err(|error| spool_error_message(&error))?;
         Ok(&self.last_read)
     }
 
@@ -80,7 +83,7 @@ impl Spool {
     }
 }
 
-fn failed(error: &io::Error) -> String {
+fn spool_error_message(error: &io::Error) -> String {
     format!("could not buffer the snapshot in the agent's data directory: {error}")
 }
 

@@ -50,13 +50,13 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
 pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Result<Response, ApiError> {
     let spool = receive(api, body).await?;
     let opened = blocking(move || {
-        let mut spool = spool.rewound()?;
-        Ok((archive::verify(&mut spool)?, StateReader::open(spool.rewound()?)?))
+        let mut spool = spool.flush_and_rewind()?;
+        Ok((archive::verify(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
     });
     let (records, mut state) = opened.await?;
     let mut position = first_position(api, &state, records);
     let query = request.raw_query.as_deref().unwrap_or_default();
-    let cancellation = derived(request, Method::DELETE, &position.target(query), Vec::new())?;
+    let cancellation = request_for_same_caller(request, Method::DELETE, &position.target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };
     while position.offset < position.size {
         let mut part = stage::part_buffer();
@@ -64,7 +64,7 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
             Ok((compress(&state.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, state))
         })
         .await?;
-        let response = send(api, derived(request, Method::PUT, &position.target(query), part)?).await?;
+        let response = send(api, request_for_same_caller(request, Method::PUT, &position.target(query), part)?).await?;
         match response.status {
             StatusCode::OK => position.offset += PART_BYTES,
             StatusCode::NOT_FOUND => return send_whole(api, request, query, state.into_inner()).await,
@@ -103,12 +103,18 @@ async fn send_whole(api: &Api, request: &Request, query: &str, spool: Spool) -> 
             "the snapshot is too large for this server's version, which accepts at most 63 MiB: upgrade the server";
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, why));
     }
-    let archive = blocking(move || spool.rewound()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;
-    send(api, derived(request, Method::PUT, &format!("{PATH}?{query}"), archive)?).await
+    let archive =
+        blocking(move || spool.flush_and_rewind()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;
+    send(api, request_for_same_caller(request, Method::PUT, &format!("{PATH}?{query}"), archive)?).await
 }
 
 /// Builds another request on behalf of the caller of `request`.
-fn derived(request: &Request, method: Method, target: &str, body: Vec<u8>) -> Result<Request, ApiError> {
+fn request_for_same_caller(
+    request: &Request,
+    method: Method,
+    target: &str,
+    body: Vec<u8>,
+) -> Result<Request, ApiError> {
     let uri = target.parse().map_err(|_| ApiError::bad_request("400 Bad Request"))?;
     let derived = Request::new(method, &uri, &HeaderMap::new(), Bytes::from(body), request.peer)?;
     Ok(Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..derived })

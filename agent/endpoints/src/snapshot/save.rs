@@ -47,10 +47,10 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
         }
         // Packing is deterministic, so a dry run yields the length by which the caller detects a broken transfer.
         let write = pack.clone();
-        let length = blocking(move || measure(write).map_err(|error| error.to_string())).await?;
+        let length = blocking(move || measure_output_bytes(write).map_err(|error| error.to_string())).await?;
         response.headers.insert(CONTENT_LENGTH, length.into());
     }
-    Ok(Response { body: piped(pack), ..response })
+    Ok(Response { body: body_from_writer(pack), ..response })
 }
 
 /// Verifies an archive that another agent streams, before any of it reaches the caller.
@@ -69,7 +69,7 @@ pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Res
         }
     }
     let verified = blocking(move || {
-        let mut spool = spool.rewound()?;
+        let mut spool = spool.flush_and_rewind()?;
         archive::verify_checksums(&mut spool)
             .map_err(|why| format!("the snapshot transfer from the server failed: {why}"))?;
         Ok(spool)
@@ -79,11 +79,11 @@ pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Res
 
 async fn with_body(mut response: Response, spool: Spool) -> Result<Response, ApiError> {
     if spool.size() <= BATCH_BYTES as u64 {
-        let bytes = blocking(move || spool.rewound()?.read_up_to(BATCH_BYTES).map(<[u8]>::to_vec)).await?;
+        let bytes = blocking(move || spool.flush_and_rewind()?.read_up_to(BATCH_BYTES).map(<[u8]>::to_vec)).await?;
         return Ok(Response { body: Content::Whole(bytes.into()), ..response });
     }
     response.headers.insert(CONTENT_LENGTH, spool.size().into());
-    let batches = unfold(blocking(move || spool.rewound()).await?, |spool| async move {
+    let batches = unfold(blocking(move || spool.flush_and_rewind()).await?, |spool| async move {
         let read = spool.next_batch().await;
         let read = read.inspect_err(|error| tracing::warn!(%error, "could not send the snapshot"));
         read.ok().filter(|(batch, _)| !batch.is_empty())
@@ -92,7 +92,7 @@ async fn with_body(mut response: Response, spool: Spool) -> Result<Response, Api
 }
 
 /// The number of bytes that `write` produces.
-fn measure(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<u64> {
+fn measure_output_bytes(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<u64> {
     struct Counter(u64);
 
     impl Write for Counter {
@@ -113,7 +113,7 @@ fn measure(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<u
 /// Returns a body whose content `write` produces only as fast as the receiver reads it.
 ///
 /// The writer has its own thread. The blocking pool can have as few as 2 threads, which slow receivers must not hold.
-fn piped(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
+fn body_from_writer(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
     let (tx, rx) = mpsc::channel(16);
     let mut pipe = Pipe { tx, runtime: Handle::current() };
     let warn = |error: io::Error| tracing::warn!(%error, "could not send the snapshot");
@@ -166,7 +166,7 @@ mod tests {
     fn a_stalled_receiver_does_not_occupy_the_blocking_pool() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
         runtime.unwrap().block_on(async {
-            let endless = piped(|out| io::copy(&mut io::repeat(0), out).map(drop));
+            let endless = body_from_writer(|out| io::copy(&mut io::repeat(0), out).map(drop));
             let Content::Stream(mut body) = endless else { panic!("expected a stream") };
             assert!(body.recv().await.is_some());
             assert!(timeout(STALL_TIMEOUT / 2, blocking(|| Ok(()))).await.is_ok());

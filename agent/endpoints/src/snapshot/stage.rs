@@ -85,7 +85,7 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
 /// Frees the staged chunks of an interrupted restore, which would otherwise stay until they expire.
 pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let empty = RestoreChunk { id: Position::of(request)?.id.into(), size: 0, offset: 1, bytes: [].into() };
-    let command = if api.levels.reached(RECOVERY) { Command::Recover } else { Command::Restore };
+    let command = if api.levels.has_reached(RECOVERY) { Command::Recover } else { Command::Restore };
     // The state machine rejects an empty chunk, and discards the restore that the chunk belongs to.
     let _ = api.write(command(empty)).await;
     Ok(Response::empty(StatusCode::OK))
@@ -123,12 +123,12 @@ pub(super) async fn propose(api: &ServerApi, position: Position, part: &[u8]) ->
 /// Returns the agents that prevent [`RECOVERY`].
 async fn raise_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError> {
     let raised = async {
-        api.levels.reach(GATEWAYS).await.err()?;
-        api.levels.reach(ROLLOUTS).await.err()?;
-        api.levels.reach(FLEET).await.err()?;
-        let older = api.levels.reach(RECOVERY).await.err()?;
+        api.levels.try_reach_level(GATEWAYS).await.err()?;
+        api.levels.try_reach_level(ROLLOUTS).await.err()?;
+        api.levels.try_reach_level(FLEET).await.err()?;
+        let older = api.levels.try_reach_level(RECOVERY).await.err()?;
         // If reaching `MESH` fails too, the state machine rejects a snapshot that needs that level.
-        let _ = api.levels.reach(MESH).await;
+        let _ = api.levels.try_reach_level(MESH).await;
         Some(older)
     };
     timeout(LEVEL_TIMEOUT, raised).await.map_err(|_| ApiError::internal("No cluster leader"))

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::client::mark_outdated;
-use agent_cluster::views::{Reading, Source, ViewKey, Views};
+use agent_cluster::views::{Source, ViewKey, ViewSnapshot, Views};
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::state::tables::Index;
 use agent_core::subscription::Subject;
@@ -37,12 +37,12 @@ use crate::gauges::unlabeled_gauge;
 use crate::read::{Consistency, ReadOptions, check_namespace};
 use crate::routes::{named_peer, remote_datacenter};
 pub(crate) use publish::ROUTES;
-pub(crate) use via::Via;
+pub(crate) use via::ForwardTarget;
 
 static X_CACHE: HeaderName = HeaderName::from_static("x-cache");
 
 /// The routes whose `?cached` responses are refreshed in the background.
-const REFRESHED: [&str; 10] = [
+const BACKGROUND_REFRESH_ROUTES: [&str; 10] = [
     "/v1/agent/connect/ca/roots",
     "/v1/catalog/connect/",
     "/v1/catalog/service/",
@@ -128,7 +128,7 @@ pub(crate) fn applies_to(request: &Request) -> bool {
 ///
 /// # Errors
 /// Those of the forwarded request.
-pub(crate) async fn read(via: Via<'_>, request: &Request) -> Result<Response, ApiError> {
+pub(crate) async fn read(via: ForwardTarget<'_>, request: &Request) -> Result<Response, ApiError> {
     let Ok(options) = check_namespace(request).and_then(|()| ReadOptions::parse(via.api(), request)) else {
         return Box::pin(via.forward(request)).await;
     };
@@ -136,7 +136,7 @@ pub(crate) async fn read(via: Via<'_>, request: &Request) -> Result<Response, Ap
         return Box::pin(via.forward(request)).await;
     }
     let is_cached = request.has("cached");
-    if let (Via::Servers(client), true) = (via, is_cached && simple::applies_to(request)) {
+    if let (ForwardTarget::Servers(client), true) = (via, is_cached && simple::applies_to(request)) {
         return Box::pin(simple::read(client, request)).await;
     }
     let mut deadline = Instant::now() + if options.index > 0 { options.wait } else { Duration::ZERO };
@@ -145,7 +145,7 @@ pub(crate) async fn read(via: Via<'_>, request: &Request) -> Result<Response, Ap
         tokio::select! {
             biased;
             () = via.permissions_changed(request) => deadline = Instant::now(),
-            served = from_view(via, key, request, &options, deadline) => if let Some(response) = served {
+            served = answer_from_view(via, key, request, &options, deadline) => if let Some(response) = served {
                 return Ok(response);
             },
         }
@@ -155,7 +155,7 @@ pub(crate) async fn read(via: Via<'_>, request: &Request) -> Result<Response, Ap
         index => Box::pin(shared::forward(via, request, index, deadline, key.is_some())).await,
     };
     match key.filter(|_| is_cached || options.consistency == Consistency::Stale) {
-        Some(key) => Box::pin(or_newer_view(via, &key, request, &options, result)).await,
+        Some(key) => Box::pin(prefer_newer_view(via, &key, request, &options, result)).await,
         None => result,
     }
 }
@@ -176,12 +176,12 @@ fn set_cache_status(response: &mut Response, is_hit: bool) {
 }
 
 fn is_refreshed(request: &Request) -> bool {
-    request.method == Method::GET && REFRESHED.iter().any(|route| request.path.starts_with(route))
+    request.method == Method::GET && BACKGROUND_REFRESH_ROUTES.iter().any(|route| request.path.starts_with(route))
 }
 
 /// Returns the source of the view that could answer a request.
-fn source_of(via: Via<'_>, request: &Request, options: &ReadOptions) -> Option<Source> {
-    let is_client = matches!(via, Via::Servers(_));
+fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -> Option<Source> {
+    let is_client = matches!(via, ForwardTarget::Servers(_));
     // A client agent leaves remote data to its server, so that each change crosses the WAN once for all its clients.
     let is_relayed = named_peer(request).is_some() || is_client && remote_datacenter(via.api(), request).is_some();
     // The `?near` sort order depends on coordinates, and on the agent that received the request.
@@ -201,8 +201,8 @@ fn source_of(via: Via<'_>, request: &Request, options: &ReadOptions) -> Option<S
     Some(Source::Response(format!("{}?{}", escape_path(&request.path), encode_query(&query))))
 }
 
-async fn from_view(
-    via: Via<'_>,
+async fn answer_from_view(
+    via: ForwardTarget<'_>,
     key: &ViewKey,
     request: &Request,
     options: &ReadOptions,
@@ -214,7 +214,7 @@ async fn from_view(
     let reading = subscription.wait(options.index, deadline, is_cached && api.access.settings.serves_cached()).await?;
     let mut response = Box::pin(respond(via, key, request, options, &reading)).await?;
     if reading.outdated.is_none() {
-        via.remember(request, &response);
+        via.cache_for_outages(request, &response);
     }
     if is_cached {
         set_cache_status(&mut response, is_hit);
@@ -225,11 +225,11 @@ async fn from_view(
 
 /// Encodes the contents of a view, unless the token's permissions on this agent have changed meanwhile.
 async fn respond(
-    via: Via<'_>,
+    via: ForwardTarget<'_>,
     key: &ViewKey,
     request: &Request,
     options: &ReadOptions,
-    reading: &Reading,
+    reading: &ViewSnapshot,
 ) -> Option<Response> {
     via.key(key.source.clone(), request).filter(|current| current == key)?;
     let mut response = render::response(via, &key.source, request, options, &reading.contents).await?;
@@ -241,8 +241,8 @@ async fn respond(
 
 /// Returns `result` for a read that accepts stale data, unless a view is better. A view is preferred to an error, and
 /// to the older data of a cache or a lagging server.
-async fn or_newer_view(
-    via: Via<'_>,
+async fn prefer_newer_view(
+    via: ForwardTarget<'_>,
     key: &ViewKey,
     request: &Request,
     options: &ReadOptions,
@@ -257,7 +257,7 @@ async fn or_newer_view(
         Ok(_) | Err(_) => (true, 0),
     };
     let accepts_outdated = is_outage && via.api().access.settings.serves_cached();
-    let is_better = |reading: &Reading| {
+    let is_better = |reading: &ViewSnapshot| {
         reading.contents.index >= index_min.max(options.index)
             && (accepts_outdated || !is_outage && reading.outdated.is_none())
     };

@@ -17,7 +17,7 @@ use crate::ServerApi;
 use crate::read::{Consistency, ReadOptions, barrier, leader_lost};
 use crate::routes::{Reach, Route, route};
 
-pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => poll).reaching(Reach::Here)];
+pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/view" => poll).with_reach(Reach::Here)];
 
 /// How often old versions are evicted while there are subscribers.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -83,7 +83,7 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         (ReadOptions::parse(api, request)?, request.limits()?, request.authorizer.token());
     let publications = &api.subscriptions.publications;
     api.metrics.count_read();
-    if api.access.is_of_primary(&api.store, secret) {
+    if api.access.is_resolved_by_primary(&api.store, secret) {
         // Limit the wait, because nothing signals a change of a token in the primary datacenter.
         options.wait = options.wait.min(api.access.settings.token_ttl);
     }
@@ -99,7 +99,7 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         let mut publisher = publications.publisher();
         // The permissions must be no older than the state, which may have caught up since the token was resolved.
         let state = api.store.snapshot();
-        publisher.plan(api.env.now(), state, poll, api.access.cached(&api.store, secret)?)
+        publisher.plan(api.env.now(), state, poll, api.access.resolve_cached(&api.store, secret)?)
     };
     publications.polled.notify_one();
     let (pretty, is_remote) = (api.limits.pretty, request.is_remote_origin);

@@ -11,7 +11,7 @@ use agent_http::message::response::names;
 use agent_http::message::{Request, Response};
 use hyper::header::HeaderValue;
 
-use super::Via;
+use super::ForwardTarget;
 use crate::catalog::list::{self, CatalogList};
 use crate::catalog::listing::parse_unsorted;
 use crate::question_of;
@@ -19,13 +19,13 @@ use crate::read::{Consistency, ReadOptions};
 
 /// Parses the selection criteria of a health query. Returns `None` if they are invalid, so that a server reports the
 /// error.
-pub(super) fn listing<'a>(via: Via<'_>, request: &'a Request, options: &ReadOptions) -> Option<Listing<'a>> {
+pub(super) fn listing<'a>(via: ForwardTarget<'_>, request: &'a Request, options: &ReadOptions) -> Option<Listing<'a>> {
     let listing = parse_unsorted(via.api(), request, options, Family::Health).ok()?;
     Some(Listing { datacenter: via.datacenter().to_owned(), ..listing })
 }
 
 pub(super) async fn response(
-    via: Via<'_>,
+    via: ForwardTarget<'_>,
     source: &Source,
     request: &Request,
     options: &ReadOptions,
@@ -33,7 +33,7 @@ pub(super) async fn response(
 ) -> Option<Response> {
     let mut response = match (source, &contents.data) {
         (Source::Instances(subject), Data::Instances(view)) => instances(via, subject, request, options, view).await?,
-        (_, Data::Response(cached)) => cached.original(),
+        (_, Data::Response(cached)) => cached.original_response(),
         (Source::Response(_), Data::Instances(_)) => return None,
     };
     if options.consistency == Consistency::Stale && response.headers.contains_key(&names::CONSISTENCY) {
@@ -46,7 +46,7 @@ pub(super) async fn response(
 }
 
 async fn instances(
-    via: Via<'_>,
+    via: ForwardTarget<'_>,
     subject: &Subject,
     request: &Request,
     options: &ReadOptions,

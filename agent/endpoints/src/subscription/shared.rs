@@ -19,7 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Via, index_of};
+use super::{ForwardTarget, index_of};
 use crate::question_of;
 
 /// The largest streamed response that is collected for several queries, in bytes.
@@ -81,7 +81,7 @@ impl Sender<'_> {
             }
             Err(error) => Err(error),
         };
-        let copy = result.as_ref().map(CachedResponse::of_whole).map_err(ApiError::clone).transpose();
+        let copy = result.as_ref().map(CachedResponse::from_complete_response).map_err(ApiError::clone).transpose();
         self.flight.outcome.get_or_init(|| copy.map(Box::new));
         result
     }
@@ -103,13 +103,13 @@ impl Flight {
             ended.await;
         }
         let outcome = self.outcome.get()?.as_deref()?;
-        Some(outcome.as_ref().map(CachedResponse::original).map_err(ApiError::clone))
+        Some(outcome.as_ref().map(CachedResponse::original_response).map_err(ApiError::clone))
     }
 }
 
 /// Forwards a query that blocks on `index` until `deadline`. `has_waited` means that part of its wait time has passed.
 pub(super) async fn forward(
-    via: Via<'_>,
+    via: ForwardTarget<'_>,
     request: &Request,
     index: Index,
     deadline: Instant,

@@ -45,7 +45,7 @@ impl SimpleCache {
         let (cached, since) = self.entries().find(key.as_bytes())?;
         let age = self.env.now().saturating_since(since);
         (accepts(age) && !cached.has_expired(self.env.clock.wall_ms())).then(|| {
-            let mut response = cached.original();
+            let mut response = cached.original_response();
             response.header(&AGE, age.as_secs().into());
             set_cache_status(&mut response, true);
             response
@@ -53,7 +53,7 @@ impl SimpleCache {
     }
 
     fn record(&self, key: &str, response: &Response) {
-        match CachedResponse::of_whole(response).filter(|_| response.status == StatusCode::OK) {
+        match CachedResponse::from_complete_response(response).filter(|_| response.status == StatusCode::OK) {
             Some(cached) => self.entries().insert(self.env.now(), key.as_bytes(), cached.clone(), cached.bytes()),
             None => self.entries().evict(key.as_bytes()),
         }

@@ -12,72 +12,72 @@ use crate::{AgentApi, ClientApi, ServerApi, question_of};
 
 /// Where a request is forwarded.
 #[derive(Clone, Copy)]
-pub(crate) enum Via<'a> {
+pub(crate) enum ForwardTarget<'a> {
     /// To a server of this client agent.
     Servers(&'a ClientApi),
     /// To the named datacenter.
     Datacenter(&'a ServerApi, &'a str),
 }
 
-impl<'a> Via<'a> {
+impl<'a> ForwardTarget<'a> {
     pub(super) fn api(self) -> &'a AgentApi {
         match self {
-            Via::Servers(client) => client,
-            Via::Datacenter(server, _) => server,
+            ForwardTarget::Servers(client) => client,
+            ForwardTarget::Datacenter(server, _) => server,
         }
     }
 
     /// The datacenter that holds the data.
     pub(super) fn datacenter(self) -> &'a str {
         match self {
-            Via::Servers(client) => &client.identity.datacenter,
-            Via::Datacenter(_, datacenter) => datacenter,
+            ForwardTarget::Servers(client) => &client.identity.datacenter,
+            ForwardTarget::Datacenter(_, datacenter) => datacenter,
         }
     }
 
     pub(super) fn upstream(self) -> Upstream {
         match self {
-            Via::Servers(client) => Upstream::Servers(Arc::clone(&client.servers)),
-            Via::Datacenter(server, _) => Upstream::Wan(Arc::clone(&server.wan)),
+            ForwardTarget::Servers(client) => Upstream::Servers(Arc::clone(&client.servers)),
+            ForwardTarget::Datacenter(server, _) => Upstream::Wan(Arc::clone(&server.wan)),
         }
     }
 
     pub(super) async fn forward(self, request: &Request) -> Result<Response, ApiError> {
         match self {
-            Via::Servers(client) => client.forward_to_server(request).await,
-            Via::Datacenter(server, datacenter) => server.forward_to_datacenter(datacenter, request).await,
+            ForwardTarget::Servers(client) => client.forward_to_server(request).await,
+            ForwardTarget::Datacenter(server, datacenter) => server.forward_to_datacenter(datacenter, request).await,
         }
     }
 
     /// Returns the key of the request's view; `None` if the request may not use a view.
     pub(super) fn key(self, source: Source, request: &Request) -> Option<ViewKey> {
         let token = request.authorizer.token().to_owned();
-        let Via::Datacenter(server, datacenter) = self else {
+        let ForwardTarget::Datacenter(server, datacenter) = self else {
             return Some(ViewKey { datacenter: String::new(), source, token, local_permissions: None });
         };
-        if is_delegated(&token) || !server.wan.knows(datacenter) {
+        if is_delegated(&token) || !server.wan.datacenter_may_exist(datacenter) {
             return None;
         }
-        let resolved = server.access.cached(&server.store, &token).ok().flatten();
+        let resolved = server.access.resolve_cached(&server.store, &token).ok().flatten();
         let local_permissions = resolved.map(|resolved| (resolved.mark, resolved.modify_index));
         Some(ViewKey { datacenter: datacenter.to_owned(), source, token, local_permissions })
     }
 
     /// Resolves when this server sees the token's permissions change. The remote datacenter may not see that change.
     pub(super) async fn permissions_changed(self, request: &Request) {
-        let Via::Datacenter(server, _) = self else { return std::future::pending().await };
+        let ForwardTarget::Datacenter(server, _) = self else { return std::future::pending().await };
         let mut authorizer = Authorizer::new(request.authorizer.token().to_owned());
-        authorizer.limit(server.access.cached(&server.store, authorizer.token()));
+        authorizer.limit(server.access.resolve_cached(&server.store, authorizer.token()));
         Box::pin(permissions_changed(server, &authorizer)).await;
     }
 
     /// Caches a view's response for use during outages, as if the request had been forwarded.
-    pub(super) fn remember(self, request: &Request, response: &Response) {
+    pub(super) fn cache_for_outages(self, request: &Request, response: &Response) {
         match self {
             _ if !self.api().access.settings.serves_cached() => {}
-            Via::Servers(client) => client.servers.seen.remember(&question_of(request), response),
-            Via::Datacenter(server, datacenter) => {
-                server.wan.remember_http(datacenter, request, &question_of(request), response);
+            ForwardTarget::Servers(client) => client.servers.seen.cache_response(&question_of(request), response),
+            ForwardTarget::Datacenter(server, datacenter) => {
+                server.wan.cache_http_response(datacenter, request, &question_of(request), response);
             }
         }
     }

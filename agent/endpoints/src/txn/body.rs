@@ -26,7 +26,7 @@ pub struct Body {
 }
 
 /// A decoded operation or its error message, and whether the operation writes.
-type Decoded = (Result<TxnOp, String>, bool);
+type DecodedOp = (Result<TxnOp, String>, bool);
 
 /// Decodes the operations of a body.
 ///
@@ -60,7 +60,7 @@ fn mismatch(value: &Value, go_type: &str) -> DecodeError {
 }
 
 /// Decodes one operation. Returns `None` for an empty operation.
-fn decode_op(item: &Value) -> Result<Option<Decoded>, DecodeError> {
+fn decode_op(item: &Value) -> Result<Option<DecodedOp>, DecodeError> {
     let known = ["KV", "Node", "Service", "Check", "Session"];
     let fields = Fields::open(item, &known, Source::Http, "api.TxnOp")?.of("TxnOp");
     if let Some(value) = fields.get("KV") {
@@ -83,7 +83,7 @@ fn decode_op(item: &Value) -> Result<Option<Decoded>, DecodeError> {
     fields.get("Session").map(decode_session).transpose()
 }
 
-fn decode_kv(value: &Value) -> Result<Decoded, DecodeError> {
+fn decode_kv(value: &Value) -> Result<DecodedOp, DecodeError> {
     let known = ["Verb", "Key", "Value", "Flags", "Index", "Session", "Namespace"];
     let fields = Fields::open(value, &known, Source::Http, "api.KVTxnOp")?.of("KVTxnOp.KV");
     let (key, session, index) = (fields.string("Key")?, fields.string("Session")?, fields.index("Index")?);
@@ -119,7 +119,7 @@ fn bytes(fields: &Fields<'_>) -> Result<Arc<[u8]>, DecodeError> {
     base64::decode(text.as_bytes()).map(Arc::from).map_err(DecodeError::Shape)
 }
 
-fn decode_node(value: &Value) -> Result<Decoded, DecodeError> {
+fn decode_node(value: &Value) -> Result<DecodedOp, DecodeError> {
     let op = Fields::open(value, &["Verb", "Node"], Source::Http, "api.NodeTxnOp")?;
     let known =
         ["ID", "Node", "Address", "Datacenter", "TaggedAddresses", "Meta", "CreateIndex", "ModifyIndex", "Partition"];
@@ -137,7 +137,7 @@ fn decode_node(value: &Value) -> Result<Decoded, DecodeError> {
     catalog_op(&op, "Node", |verb| TxnOp::Node { verb, node })
 }
 
-fn catalog_op(op: &Fields<'_>, what: &str, make: impl FnOnce(CatalogVerb) -> TxnOp) -> Result<Decoded, DecodeError> {
+fn catalog_op(op: &Fields<'_>, what: &str, make: impl FnOnce(CatalogVerb) -> TxnOp) -> Result<DecodedOp, DecodeError> {
     let verb = match op.string("Verb")?.as_str() {
         "get" => CatalogVerb::Get,
         "set" => CatalogVerb::Set,
@@ -149,7 +149,7 @@ fn catalog_op(op: &Fields<'_>, what: &str, make: impl FnOnce(CatalogVerb) -> Txn
     Ok((Ok(make(verb)), verb != CatalogVerb::Get))
 }
 
-fn decode_session(value: &Value) -> Result<Decoded, DecodeError> {
+fn decode_session(value: &Value) -> Result<DecodedOp, DecodeError> {
     let op = Fields::open(value, &["Verb", "Session"], Source::Http, "api.SessionTxnOp")?;
     let empty = Value::Object(serde_json::Map::new());
     let session = Fields::open_any(op.get("Session").unwrap_or(&empty), Source::Http, "api.SessionEntry")?;

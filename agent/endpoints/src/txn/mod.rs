@@ -43,7 +43,7 @@ async fn txn(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
         true => Consistency::Default,
         false => ReadOptions::parse(api, request)?.consistency,
     };
-    let failures = if failures.is_empty() { denied(api, request, &ops, writes).await? } else { failures };
+    let failures = if failures.is_empty() { denied_operations(api, request, &ops, writes).await? } else { failures };
     let outcome = if !failures.is_empty() {
         Outcome { results: Vec::new(), failures }
     } else if writes {
@@ -91,7 +91,12 @@ fn write_of(op: &TxnOp) -> Option<&KvWrite> {
 
 /// Returns a failure for each operation that the token may not perform. Results that the token may not read are
 /// filtered later instead.
-async fn denied(api: &ServerApi, request: &Request, ops: &[TxnOp], writes: bool) -> Result<Vec<TxnFailure>, ApiError> {
+async fn denied_operations(
+    api: &ServerApi,
+    request: &Request,
+    ops: &[TxnOp],
+    writes: bool,
+) -> Result<Vec<TxnFailure>, ApiError> {
     let Some(token) = request.limits()? else { return Ok(Vec::new()) };
     if writes {
         // A follower that lags behind does not know the current owner of a record.
@@ -171,7 +176,7 @@ fn view_of<'a>(api: &'a ServerApi, result: &'a TxnResult) -> ResultView<'a> {
     match result {
         TxnResult::Kv(entry) => ResultView::Kv(KvView::new(entry)),
         TxnResult::Node(node) => ResultView::Node(NodeView::new(node, &api.identity.datacenter)),
-        TxnResult::Service(service) => ResultView::Service(ServiceView::in_txn(service)),
+        TxnResult::Service(service) => ResultView::Service(ServiceView::for_txn_result(service)),
         TxnResult::Check(check) => ResultView::Check(TxnCheckView::new(check)),
     }
 }

@@ -34,28 +34,28 @@ pub async fn answer(api: &AgentApi, request: &Request) -> Option<Response> {
 async fn serve_ui_path(ui: &Ui, path: &str, datacenter: &str) -> Option<Response> {
     if let Some(above) = ui.path.strip_suffix('/').filter(|whole| *whole == path && !whole.is_empty()) {
         let last = above.rsplit('/').next().unwrap_or_default();
-        return Some(moved(&format!("{last}/")));
+        return Some(redirect_response(&format!("{last}/")));
     }
     let name = path.strip_prefix(&ui.path).filter(|name| !name.starts_with("v1/"))?;
     Some(match &ui.folder {
-        Some(folder) => from_directory(ui, folder, name).await,
-        None => from_binary(ui, name, datacenter),
+        Some(folder) => serve_directory_file(ui, folder, name).await,
+        None => serve_embedded_file(ui, name, datacenter),
     })
 }
 
 /// Returns a redirect to `location`.
-pub(crate) fn moved(location: &str) -> Response {
+pub(crate) fn redirect_response(location: &str) -> Response {
     let mut response = Response::empty(StatusCode::FOUND);
     response.set_header("location", location);
     response
 }
 
-fn from_binary(ui: &Ui, name: &str, datacenter: &str) -> Response {
+fn serve_embedded_file(ui: &Ui, name: &str, datacenter: &str) -> Response {
     if matches!(name, "" | "index.html") {
         return page(ui, INDEX.to_owned());
     }
     let Some(name) = name.strip_prefix(MARK).and_then(|rest| rest.strip_prefix('/')) else {
-        return moved(&links::redirect_target(name, datacenter));
+        return redirect_response(&links::redirect_target(name, datacenter));
     };
     let Some((name, bytes)) = FILES.iter().find(|(known, _)| *known == name) else {
         return Response::empty(StatusCode::NOT_FOUND);
@@ -67,7 +67,7 @@ fn from_binary(ui: &Ui, name: &str, datacenter: &str) -> Response {
 }
 
 /// Serves a file from a directory. As in Consul's UI, an unknown path gets the index page, which handles the routing.
-async fn from_directory(ui: &Ui, folder: &Path, name: &str) -> Response {
+async fn serve_directory_file(ui: &Ui, folder: &Path, name: &str) -> Response {
     let is_below = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
     let name = if name.is_empty() || !is_below { "index.html" } else { name };
     let read = match tokio::fs::read(folder.join(name)).await {

@@ -10,16 +10,16 @@ use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode, Uri};
 use serde_json::json;
 
-use super::sessions::ENDED;
+use super::sessions::ENDED_SESSION_TOKEN;
 use crate::{Api, respond};
 
 /// The delay after an invalid token, which slows down guessing.
-const WRONG_TOKEN_PAUSE: Duration = Duration::from_secs(1);
+const INVALID_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the caller's sign-in status. A caller without any permissions gets only a prompt to sign in.
 pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let authorizer = &request.authorizer;
-    if authorizer.token() == ENDED {
+    if authorizer.token() == ENDED_SESSION_TOKEN {
         // The session has ended: clear the cookie, and respond as to a request without a token.
         let mut response = get_with_token(api, request, "/v1/internal/ui/login", "").await?;
         response.set_header("set-cookie", &api.sessions.end(""));
@@ -48,10 +48,10 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
     if token.is_empty() {
         return Err(ApiError::bad_request("Token is missing: provide the secret ID of an ACL token"));
     }
-    if api.access.recovery(token).is_none() {
+    if api.access.recovery_permissions(token).is_none() {
         let answer = get_with_token(api, request, "/v1/acl/token/self", token).await?;
         if answer.status == StatusCode::FORBIDDEN {
-            tokio::time::sleep(WRONG_TOKEN_PAUSE).await;
+            tokio::time::sleep(INVALID_TOKEN_DELAY).await;
         }
         if !answer.status.is_success() {
             return Ok(answer);

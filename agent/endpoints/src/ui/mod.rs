@@ -25,7 +25,7 @@ use super::catalog::required_path_name;
 use super::read::{ReadOptions, read_index};
 use super::routes::{Route, route};
 
-pub(super) use files::{answer, moved};
+pub(super) use files::{answer, redirect_response};
 
 /// The location of the web UI.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(here DELETE "/v1/internal/ui/login" => login::sign_out).open(),
     route!(GET "/v1/internal/ui/overview" => overview),
     route!(GET "/v1/internal/ui/service/" => service),
-    route!(GET "/v1/internal/ui/rights/" => rights).needs(Access::Read, Resource::Acl),
+    route!(GET "/v1/internal/ui/rights/" => token_rules).needs(Access::Read, Resource::Acl),
 ];
 
 /// Returns a summary of all services and nodes. Supports blocking queries.
@@ -95,7 +95,7 @@ async fn summary(
 }
 
 /// Returns the rules of the token with the given accessor ID.
-async fn rights(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn token_rules(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let accessor = required_path_name(request, "accessor")?;
     let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, accessor));
     let token = token.ok_or(UnknownToken)?;

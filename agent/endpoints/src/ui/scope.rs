@@ -9,7 +9,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value};
 
 /// Path prefixes that a session may read.
-const READ: [&str; 21] = [
+const READABLE_PREFIXES: [&str; 21] = [
     "/v1/agent/checks",
     "/v1/agent/discovery",
     "/v1/agent/measurements",
@@ -34,7 +34,7 @@ const READ: [&str; 21] = [
 ];
 
 /// Path prefixes that a session may use with any method.
-const WRITE: [&str; 8] = [
+const WRITABLE_PREFIXES: [&str; 8] = [
     "/v1/agent/force-leave/",
     "/v1/agent/service/maintenance/",
     "/v1/catalog/deregister",
@@ -46,7 +46,7 @@ const WRITE: [&str; 8] = [
 ];
 
 /// Path prefixes that a session may read, and write with its page key. A write here can create a management token.
-const ACL: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/policies", "/v1/acl/role"];
+const ACL_PREFIXES: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/policies", "/v1/acl/role"];
 
 /// Paths below `/v1/site/NAME/` that a session may read.
 const SITE_READ: [&str; 2] = ["agent/metrics", "agent/monitor"];
@@ -66,13 +66,13 @@ pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiErro
     let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| request.path.starts_with(prefix));
     let site = request.path.strip_prefix("/v1/site/");
     // Stream events are shared by token and would bypass `hide_secret`.
-    let is_acl = is_below(&ACL) && request.follows.is_none();
+    let is_acl = is_below(&ACL_PREFIXES) && request.follows.is_none();
     let is_site_read = site.is_some_and(|site| site.split_once('/').is_none_or(|(_, rest)| SITE_READ.contains(&rest)));
-    let is_read = request.method == Method::GET && (is_below(&READ) || is_acl || is_site_read);
+    let is_read = request.method == Method::GET && (is_below(&READABLE_PREFIXES) || is_acl || is_site_read);
     // Without a fingerprint, this request would remove the whole site.
     let rejects_device = request.method == Method::DELETE && site.is_some() && request.has("fingerprint");
     let needs_page_key = is_acl || rejects_device || request.method == Method::PUT && is_below(&FLEET_WRITE);
-    if is_below(&WRITE) || is_read || needs_page_key && has_page_key {
+    if is_below(&WRITABLE_PREFIXES) || is_read || needs_page_key && has_page_key {
         return Ok(());
     }
     let remedy = if needs_page_key {

@@ -25,14 +25,14 @@ const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const SESSIONS_MAX: usize = 64;
 
 /// The placeholder token of an ended session. It matches no real token.
-pub(super) const ENDED: &str = "signed out";
+pub(super) const ENDED_SESSION_TOKEN: &str = "signed out";
 
 /// The header value with which a page reports that it has signed in. The agent needs it because the browser may have
 /// dropped the cookie.
-const SIGNED_IN: &str = "signed-in";
+const SIGNED_IN_HEADER_VALUE: &str = "signed-in";
 
 /// The header that only this agent's pages send.
-static OWN_PAGE: HeaderName = HeaderName::from_static("x-lictor-ui");
+static UI_PAGE_HEADER: HeaderName = HeaderName::from_static("x-lictor-ui");
 
 /// The header with the page key.
 static PAGE_KEY: HeaderName = HeaderName::from_static("x-lictor-ui-key");
@@ -102,11 +102,11 @@ impl Sessions {
         if !request.authorizer.token().is_empty() {
             return Ok(());
         }
-        let Some(page) = headers.get(&OWN_PAGE) else { return Ok(()) };
+        let Some(page) = headers.get(&UI_PAGE_HEADER) else { return Ok(()) };
         let sent = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
         let mut pairs = sent.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
         let name = pairs.find(|(cookie, _)| *cookie == self.cookie).map(|(_, name)| name);
-        if name.is_none() && page != SIGNED_IN {
+        if name.is_none() && page != SIGNED_IN_HEADER_VALUE {
             return Ok(());
         }
         let open = self.open();
@@ -115,7 +115,9 @@ impl Sessions {
             scope::check(request, headers.get(&PAGE_KEY).is_some_and(|key| *key == session.page_key.0))?;
         }
         request.session = session.map(|session| Box::new(session.name.clone()));
-        request.authorizer.or_token(|| session.map_or(ENDED.to_owned(), |session| session.token.0.clone()));
+        request
+            .authorizer
+            .set_token_if_missing(|| session.map_or(ENDED_SESSION_TOKEN.to_owned(), |session| session.token.0.clone()));
         Ok(())
     }
 }
@@ -148,13 +150,13 @@ mod tests {
         let own = ("x-lictor-ui", "1");
         assert_eq!(token(&sessions, &[("cookie", &sent), own]), "secret");
         assert_eq!(token(&sessions, &[("cookie", &sent)]), "", "any page's request has the cookie");
-        assert_eq!(token(&sessions, &[("x-lictor-ui", SIGNED_IN)]), ENDED);
+        assert_eq!(token(&sessions, &[("x-lictor-ui", SIGNED_IN_HEADER_VALUE)]), ENDED_SESSION_TOKEN);
         assert_eq!(token(&sessions, &[("cookie", &sent), own, ("x-consul-token", "other")]), "other");
         let of_another_agent = sent.replace("lictor-n1", "lictor-n2");
         assert_eq!(token(&sessions, &[("cookie", &of_another_agent), own]), "");
 
         tokio::time::advance(LIFETIME).await;
-        assert_eq!(token(&sessions, &[("cookie", &sent), own]), ENDED);
+        assert_eq!(token(&sessions, &[("cookie", &sent), own]), ENDED_SESSION_TOKEN);
     }
 
     #[test]
@@ -163,9 +165,9 @@ mod tests {
         let cookies: Vec<String> =
             (0..=SESSIONS_MAX).map(|number| sessions.begin(&number.to_string(), "key", false)).collect();
         let own = |cookie: &str| token(&sessions, &[("cookie", cookie), ("x-lictor-ui", "1")]);
-        assert_eq!((own(&cookies[0]).as_str(), own(&cookies[1]).as_str()), (ENDED, "1"));
+        assert_eq!((own(&cookies[0]).as_str(), own(&cookies[1]).as_str()), (ENDED_SESSION_TOKEN, "1"));
         let name = cookies[1].split(['=', ';']).nth(1).expect("it has a value");
         sessions.end(name);
-        assert_eq!(own(&cookies[1]), ENDED);
+        assert_eq!(own(&cookies[1]), ENDED_SESSION_TOKEN);
     }
 }

@@ -7,7 +7,7 @@ use agent_core::local::LocalCheck;
 use agent_core::state::tables::{Check, CheckDefinition, Index};
 use serde::{Serialize, Serializer};
 
-use super::{is_false, some_tags};
+use super::{is_false, non_empty_tags};
 
 /// A check in the catalog's format.
 pub type CheckView<'a> = GenericCheckView<'a, &'a [String], DefinitionView<'a>>;
@@ -70,14 +70,14 @@ impl<'a> CheckView<'a> {
 impl<'a> TxnCheckView<'a> {
     /// Creates the view of a catalog check.
     pub fn new(check: &'a Check) -> Self {
-        GenericCheckView::of(check, some_tags(&check.service_tags), DefinitionView::new(&check.definition))
+        GenericCheckView::of(check, non_empty_tags(&check.service_tags), DefinitionView::new(&check.definition))
     }
 }
 
 impl<'a> AgentCheckView<'a> {
     /// Creates the view of a local check.
     pub fn new(check: &'a Check) -> Self {
-        let printed = GenericCheckView::of(check, some_tags(&check.service_tags), EmptyDefinitionView::EMPTY);
+        let printed = GenericCheckView::of(check, non_empty_tags(&check.service_tags), EmptyDefinitionView::EMPTY);
         GenericCheckView { r#type: "", create_index: 0, modify_index: 0, ..printed }
     }
 }

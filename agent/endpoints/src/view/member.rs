@@ -33,19 +33,19 @@ impl MemberView {
             Status::Left => gossip::Status::Left,
             Status::Failed => gossip::Status::Failed,
         };
-        MemberView::with(&server.name, server.address, (*server.tags).clone(), status)
+        MemberView::from_parts(&server.name, server.address, (*server.tags).clone(), status)
     }
 
     /// Creates the view of a LAN member.
     pub fn new(member: &Member) -> Self {
         let profile = &member.profile;
         let tags = profile.tags.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        MemberView::with(&profile.name, profile.address, tags, member.status)
+        MemberView::from_parts(&profile.name, profile.address, tags, member.status)
     }
 
     /// Creates a view from a member's fields. The protocol versions are those that Consul's clients expect; lictor does
     /// not implement those protocols.
-    fn with(name: &str, address: SocketAddr, tags: BTreeMap<String, String>, status: gossip::Status) -> Self {
+    fn from_parts(name: &str, address: SocketAddr, tags: BTreeMap<String, String>, status: gossip::Status) -> Self {
         MemberView {
             name: name.to_owned(),
             addr: address.ip().to_string(),

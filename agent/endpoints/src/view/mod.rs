@@ -34,9 +34,9 @@ impl Serialize for NullWhenEmpty<'_> {
 
 /// Views by ID, serialized as an object in the given order.
 #[derive(Debug)]
-pub struct ById<'a, V>(pub Vec<(&'a str, V)>);
+pub struct ViewsById<'a, V>(pub Vec<(&'a str, V)>);
 
-impl<V: Serialize> Serialize for ById<'_, V> {
+impl<V: Serialize> Serialize for ViewsById<'_, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(id, view)| (id, view)))
     }
@@ -48,7 +48,7 @@ pub fn time(unix_ms: UnixMs) -> String {
 }
 
 /// Returns the tags, or `None` if there are none.
-fn some_tags(tags: &[String]) -> Option<&[String]> {
+fn non_empty_tags(tags: &[String]) -> Option<&[String]> {
     Some(tags).filter(|tags| !tags.is_empty())
 }
 

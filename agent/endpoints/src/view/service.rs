@@ -8,7 +8,7 @@ use agent_core::state::tables::{Check, Index, Service, ServiceAddress, Weights};
 use serde::{Serialize, Serializer};
 
 use super::proxy::{ConnectView, ProxyView, Style};
-use super::{CheckView, NodeView, NullWhenEmpty, some_tags};
+use super::{CheckView, NodeView, NullWhenEmpty, non_empty_tags};
 
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -100,8 +100,8 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Creates the view for a transaction result, with `null` for no tags.
-    pub fn in_txn(service: &'a Service) -> Self {
-        ServiceView { tags: some_tags(&service.tags), ..ServiceView::new(service) }
+    pub fn for_txn_result(service: &'a Service) -> Self {
+        ServiceView { tags: non_empty_tags(&service.tags), ..ServiceView::new(service) }
     }
 }
 
@@ -251,7 +251,7 @@ impl<'a> AgentServiceView<'a> {
     }
 
     /// Adds the agent's datacenter, which is not part of the definition.
-    pub fn in_datacenter(self, datacenter: &'a str) -> Self {
+    pub fn with_datacenter(self, datacenter: &'a str) -> Self {
         AgentServiceView { datacenter, ..self }
     }
 }

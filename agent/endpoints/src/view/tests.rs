@@ -71,8 +71,8 @@ fn a_minimal_service_view_matches_consuls_json() {
     let expected = r#"{"ID":"s","Service":"s","Tags":[],"Address":"","Meta":null,"Port":80,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":true,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":133,"ModifyIndex":161}"#;
     assert_eq!(json(ServiceView::new(&bare_service())), expected);
     let in_txn = expected.replace("\"Tags\":[]", "\"Tags\":null");
-    assert_eq!(json(ServiceView::in_txn(&bare_service())), in_txn);
-    assert_eq!(json(ServiceView::in_txn(&full_service())), json(ServiceView::new(&full_service())));
+    assert_eq!(json(ServiceView::for_txn_result(&bare_service())), in_txn);
+    assert_eq!(json(ServiceView::for_txn_result(&full_service())), json(ServiceView::new(&full_service())));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use super::pool::{Pool, address, config};
 use crate::coordinate::Coordinate;
 
 /// Wraps `body` in the test pool's unencrypted envelope.
-fn enveloped(body: &[u8]) -> Vec<u8> {
+fn wrap_in_envelope(body: &[u8]) -> Vec<u8> {
     [&b"L\x01\x00\x07lan.dc1"[..], body].concat()
 }
 
@@ -90,11 +90,11 @@ fn the_wire_format_matches_version_1() {
 
 #[test]
 fn an_unknown_message_is_skipped_and_the_rest_of_the_packet_is_read() {
-    let mut pool = Pool::joined(2);
+    let mut pool = Pool::with_joined_members(2);
     let mut body = Vec::new();
     wire::append(&mut body, &[200, 1, 2, 3]);
     wire::append(&mut body, &messages()[4].encode());
-    pool.inject(0, address(1), &enveloped(&body));
+    pool.inject(0, address(1), &wrap_in_envelope(&body));
     assert_eq!(pool.status(9, 0), Some(Status::Alive));
     assert_eq!(pool.members[0].counters().messages_skipped, 1);
 }
@@ -110,10 +110,10 @@ fn an_overlong_name_in_a_message_is_rejected() {
 
 #[test]
 fn an_indirect_ping_for_an_unknown_member_is_not_relayed() {
-    let mut pool = Pool::joined(2);
+    let mut pool = Pool::with_joined_members(2);
     let mut body = Vec::new();
     wire::append(&mut body, &wire::Message::IndirectPing { seq: 1, target: "stranger".into() }.encode());
-    let outputs = pool.members[0].step(pool.now, Input::Datagram { from: address(1), bytes: enveloped(&body) });
+    let outputs = pool.members[0].step(pool.now, Input::Datagram { from: address(1), bytes: wrap_in_envelope(&body) });
     let targets = outputs.iter().filter_map(|output| match output {
         Output::Datagram { to, .. } => Some(*to),
         _ => None,
@@ -149,8 +149,8 @@ proptest! {
 
     #[test]
     fn arbitrary_datagrams_preserve_the_invariants(body in prop::collection::vec(any::<u8>(), 0..300), is_enveloped in any::<bool>()) {
-        let mut pool = Pool::joined(2);
-        let packet = if is_enveloped { enveloped(&body) } else { body };
+        let mut pool = Pool::with_joined_members(2);
+        let packet = if is_enveloped { wrap_in_envelope(&body) } else { body };
         pool.inject(0, address(1), &packet);
         assert_invariants(&mut pool);
     }
@@ -158,20 +158,20 @@ proptest! {
     #[test]
     fn mutated_messages_preserve_the_invariants(which in 0usize..12, cut in 0usize..4, changes in prop::collection::vec((0usize..80, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
-        let mut pool = Pool::joined(2);
+        let mut pool = Pool::with_joined_members(2);
         let message = mutate(messages()[which].encode(), cut, &changes, &tail);
         let mut body = Vec::new();
         wire::append(&mut body, &message);
-        pool.inject(0, address(1), &enveloped(&body));
+        pool.inject(0, address(1), &wrap_in_envelope(&body));
         assert_invariants(&mut pool);
     }
 
     #[test]
     fn a_mutated_request_gets_exactly_one_reply_or_close(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
-        let mut pool = Pool::joined(2);
+        let mut pool = Pool::with_joined_members(2);
         let body = mutate(wire::Request::Exchange(snapshot()).encode(), cut, &changes, &tail);
-        let input = Input::StreamRequest { request: RequestId(1), from: address(1), bytes: enveloped(&body) };
+        let input = Input::StreamRequest { request: RequestId(1), from: address(1), bytes: wrap_in_envelope(&body) };
         let outputs = pool.members[0].step(pool.now, input);
         let answers = outputs.iter().filter(|output| matches!(output, Output::Reply { .. } | Output::Close { .. }));
         prop_assert_eq!(answers.count(), 1);
@@ -188,7 +188,7 @@ proptest! {
             Output::OpenStream { stream, .. } => Some(*stream),
             _ => None,
         });
-        let bytes = if shaped { enveloped(&body) } else { body };
+        let bytes = if shaped { wrap_in_envelope(&body) } else { body };
         let outputs = pool.members[0].step(pool.now, Input::StreamReply { stream: stream.unwrap(), bytes });
         let is_over = outputs.iter().any(|output| matches!(output, Output::Event(Event::Joined { .. })));
         prop_assert!(is_over);

@@ -5,23 +5,23 @@ use std::time::Duration;
 use super::super::*;
 use super::pool::{Pool, address, config};
 
-fn failed(event: &Event) -> bool {
+fn is_member_failed_event(event: &Event) -> bool {
     matches!(event, Event::MemberFailed(_))
 }
 
 #[test]
 fn a_dead_member_is_marked_as_failed_within_the_expected_detection_time() {
-    let mut pool = Pool::joined(5);
+    let mut pool = Pool::with_joined_members(5);
     pool.dead.insert(4);
     let took = pool.run_until(60, |pool| pool.all_report_status(4, Status::Failed)).unwrap();
     // The member is probed within one round, then suspected for at least the minimum timeout.
     assert!((4..15).contains(&took.as_secs()), "{took:?}");
-    assert_eq!((0..4).map(|at| pool.count_events(at, failed)).sum::<usize>(), 4);
+    assert_eq!((0..4).map(|at| pool.count_events(at, is_member_failed_event)).sum::<usize>(), 4);
 }
 
 #[test]
 fn a_recovered_member_is_reconnected_without_a_join() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     pool.dead.insert(3);
     pool.run(30);
     assert!(pool.all_report_status(3, Status::Failed));
@@ -66,11 +66,11 @@ fn a_new_member_reaps_a_failed_member_at_the_same_time_as_existing_members() {
 
 #[test]
 fn a_member_whose_datagrams_are_blocked_stays_alive() {
-    let mut pool = Pool::joined(5);
+    let mut pool = Pool::with_joined_members(5);
     pool.blocked.insert(2);
     pool.run(300);
     assert!((0..5).all(|of| pool.all_report_status(of, Status::Alive)));
-    assert_eq!((0..5).map(|at| pool.count_events(at, failed)).sum::<usize>(), 0);
+    assert_eq!((0..5).map(|at| pool.count_events(at, is_member_failed_event)).sum::<usize>(), 0);
     let blocked = Note::DatagramsBlocked { name: "m2".to_owned(), address: address(2) };
     let said = pool.notes.iter().filter(|(at, note)| *at == 0 && *note == blocked).count();
     assert_eq!(said, 1);
@@ -78,7 +78,7 @@ fn a_member_whose_datagrams_are_blocked_stays_alive() {
 
 #[test]
 fn broadcasts_reach_a_member_whose_datagrams_are_blocked() {
-    let mut pool = Pool::joined(5);
+    let mut pool = Pool::with_joined_members(5);
     pool.blocked.insert(2);
     pool.dead.insert(4);
     let took = pool.run_until(120, |pool| pool.all_report_status(4, Status::Failed)).unwrap();
@@ -92,7 +92,7 @@ fn accusation(incarnation: u64) -> wire::Message {
 
 #[test]
 fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     for at in [0, 2] {
         pool.inject_message(at, 1, &accusation(u64::MAX));
     }
@@ -103,19 +103,19 @@ fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
 
 #[test]
 fn a_suspected_member_is_notified_and_refutes() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.inject_message(2, 1, &accusation(1));
     assert!(pool.notes.iter().any(|(at, note)| *at == 2 && *note == Note::Suspected { name: "m0".to_owned() }));
     pool.run(5);
     assert!(pool.all_report_status(0, Status::Alive));
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
     assert_eq!(pool.members[0].counters().refutations, 1);
-    assert_eq!(pool.count_events(2, failed), 0);
+    assert_eq!(pool.count_events(2, is_member_failed_event), 0);
 }
 
 #[test]
 fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.blocked.insert(0);
     pool.inject_message(2, 1, &accusation(1));
     pool.run_for(Duration::from_millis(3));
@@ -127,7 +127,7 @@ fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
 #[test]
 fn a_refutation_is_resent_to_a_member_that_missed_it() {
     for old in [accusation(1), wire::Message::Dead { name: "m0".into(), incarnation: 1, accuser: "m1".into() }] {
-        let mut pool = Pool::joined(3);
+        let mut pool = Pool::with_joined_members(3);
         pool.inject_message(0, 1, &accusation(1));
         pool.run(30);
         pool.heard.clear();
@@ -143,20 +143,20 @@ fn a_refutation_is_resent_to_a_member_that_missed_it() {
 /// has long expired.
 #[test]
 fn a_stalled_member_marks_no_other_member_as_failed() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     let suspicion = wire::Message::Suspect { name: "m2".into(), incarnation: 1, accuser: "m1".into() };
     pool.inject_message(0, 1, &suspicion);
     pool.dead.insert(0);
     pool.run(40);
     pool.dead.remove(&0);
     pool.run(60);
-    assert_eq!(pool.count_events(0, failed), 0);
+    assert_eq!(pool.count_events(0, is_member_failed_event), 0);
     assert!((0..4).all(|of| pool.all_report_status(of, Status::Alive)));
 }
 
 #[test]
 fn an_idle_pool_sends_only_probes_and_acks() {
-    let mut pool = Pool::joined(10);
+    let mut pool = Pool::with_joined_members(10);
     pool.run(60);
     let before = pool.members[3].counters().datagrams_out;
     pool.run(100);

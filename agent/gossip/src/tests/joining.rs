@@ -12,7 +12,7 @@ fn a_lone_member_has_no_timers() {
 
 #[test]
 fn every_member_discovers_all_others() {
-    let pool = Pool::joined(5);
+    let pool = Pool::with_joined_members(5);
     for at in 0..5 {
         let names: Vec<String> = pool.members[at].members().map(|member| member.profile.name.to_string()).collect();
         assert_eq!(names, ["m0", "m1", "m2", "m3", "m4"]);
@@ -65,7 +65,7 @@ fn one_join_merges_two_pools() {
 
 #[test]
 fn a_restarted_member_updates_its_tags_without_being_marked_as_failed() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(2);
     let tags = Tags::new([("build".to_owned(), "2".to_owned())].into()).unwrap();
     pool.add(Config { tags: tags.clone(), incarnation: 50, ..config(2) });
@@ -99,7 +99,7 @@ fn a_restart_with_an_earlier_clock_supersedes_the_old_incarnation() {
 
 #[test]
 fn a_failed_member_can_rejoin_at_a_new_address() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(2);
     pool.run(10);
     pool.add(Config { address: address(7), incarnation: 50, ..config(2) });
@@ -113,7 +113,7 @@ fn a_failed_member_can_rejoin_at_a_new_address() {
 
 #[test]
 fn a_stale_address_is_not_a_name_conflict() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     let before = pool.members[0].member("m2").unwrap().profile;
     pool.dead.insert(2);
     pool.run(10);
@@ -128,7 +128,7 @@ fn a_stale_address_is_not_a_name_conflict() {
 
 #[test]
 fn a_new_member_learns_of_left_and_failed_members() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     pool.step(2, Input::Leave);
     pool.dead.insert(3);
     pool.run(60);
@@ -140,7 +140,7 @@ fn a_new_member_learns_of_left_and_failed_members() {
 
 #[test]
 fn new_tags_reach_all_members() {
-    let mut pool = Pool::joined(5);
+    let mut pool = Pool::with_joined_members(5);
     let tags = Tags::new([("role".to_owned(), "server".to_owned())].into()).unwrap();
     pool.step(1, Input::SetTags(tags.clone()));
     pool.run(3);
@@ -152,7 +152,7 @@ fn new_tags_reach_all_members() {
 
 #[test]
 fn recent_peers_are_the_other_live_members() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(2);
     pool.run(60);
     assert_eq!(pool.members[0].recent_peers(), [("m1".into(), address(1))]);
@@ -160,7 +160,7 @@ fn recent_peers_are_the_other_live_members() {
 
 #[test]
 fn coordinates_estimate_the_round_trip_time() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.run(120);
     let ours = pool.members[0].coordinate();
     let theirs = pool.members[0].coordinate_of("m1").unwrap();

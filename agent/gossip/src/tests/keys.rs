@@ -11,7 +11,7 @@ fn ring(bytes: &[u8]) -> KeyRing {
     KeyRing::new(bytes.iter().map(|byte| key(*byte)))
 }
 
-fn encrypted(count: usize) -> Pool {
+fn encrypted_pool(count: usize) -> Pool {
     let mut pool = Pool::default();
     (0..count).for_each(|number| pool.add(Config { keys: ring(&[1]), ..config(number) }));
     (1..count).for_each(|number| pool.join(number, 0));
@@ -19,7 +19,7 @@ fn encrypted(count: usize) -> Pool {
     pool
 }
 
-fn ask(pool: &mut Pool, operation: KeyOperation) -> KeyReport {
+fn run_key_operation(pool: &mut Pool, operation: KeyOperation) -> KeyReport {
     pool.events.clear();
     pool.step(0, Input::Keys { ticket: Ticket(7), operation });
     pool.run(10);
@@ -34,13 +34,13 @@ fn ask(pool: &mut Pool, operation: KeyOperation) -> KeyReport {
 
 #[test]
 fn a_key_is_rotated_without_disrupting_the_pool() {
-    let mut pool = encrypted(5);
+    let mut pool = encrypted_pool(5);
     let steps = [KeyOperation::Install(key(2)), KeyOperation::Use(key(2)), KeyOperation::Remove(key(1))];
     for operation in steps {
-        let report = ask(&mut pool, operation);
+        let report = run_key_operation(&mut pool, operation);
         assert_eq!((report.members, report.answered, report.errors.len()), (5, 5, 0));
     }
-    let report = ask(&mut pool, KeyOperation::List);
+    let report = run_key_operation(&mut pool, KeyOperation::List);
     assert_eq!((report.keys, report.primary_keys), ([(key(2), 5)].into(), [(key(2), 5)].into()));
     pool.run(60);
     assert!((0..5).all(|of| pool.all_report_status(of, Status::Alive)));
@@ -49,48 +49,48 @@ fn a_key_is_rotated_without_disrupting_the_pool() {
 
 #[test]
 fn a_keyring_change_emits_an_event() {
-    let mut pool = encrypted(2);
-    ask(&mut pool, KeyOperation::Install(key(2)));
+    let mut pool = encrypted_pool(2);
+    run_key_operation(&mut pool, KeyOperation::Install(key(2)));
     assert_eq!(pool.count_events(1, |event| *event == Event::KeysChanged(ring(&[1, 2]))), 1);
 }
 
 #[test]
 fn members_report_their_keyring_errors() {
-    let mut pool = encrypted(2);
-    let report = ask(&mut pool, KeyOperation::Remove(key(1)));
+    let mut pool = encrypted_pool(2);
+    let report = run_key_operation(&mut pool, KeyOperation::Remove(key(1)));
     let refused = "Removing the primary key is not allowed".to_owned();
     assert_eq!(report.errors, [("m0".to_owned(), refused.clone()), ("m1".to_owned(), refused)].into());
-    let report = ask(&mut pool, KeyOperation::Use(key(9)));
+    let report = run_key_operation(&mut pool, KeyOperation::Use(key(9)));
     assert_eq!(report.errors["m1"], "Requested key is not in the keyring");
 }
 
 #[test]
 fn listing_keys_fails_in_an_unencrypted_pool() {
-    let mut pool = Pool::joined(2);
-    let report = ask(&mut pool, KeyOperation::List);
+    let mut pool = Pool::with_joined_members(2);
+    let report = run_key_operation(&mut pool, KeyOperation::List);
     assert_eq!(report.errors["m1"], "Keyring is empty (encryption not enabled)");
 }
 
 #[test]
 fn the_keyring_report_lists_unresponsive_members() {
-    let mut pool = encrypted(3);
+    let mut pool = encrypted_pool(3);
     pool.dead.insert(2);
-    let report = ask(&mut pool, KeyOperation::List);
+    let report = run_key_operation(&mut pool, KeyOperation::List);
     assert_eq!((report.members, report.answered, report.silent), (3, 2, vec!["m2".to_owned()]));
 }
 
 #[test]
 fn a_member_with_blocked_udp_is_queried_over_a_stream() {
-    let mut pool = encrypted(3);
+    let mut pool = encrypted_pool(3);
     pool.blocked.insert(2);
-    let report = ask(&mut pool, KeyOperation::Install(key(2)));
+    let report = run_key_operation(&mut pool, KeyOperation::Install(key(2)));
     assert_eq!((report.members, report.answered), (3, 3));
     assert_eq!(pool.members[2].keys(), &ring(&[1, 2]));
 }
 
 #[test]
 fn a_member_with_the_wrong_key_is_rejected_with_a_reason() {
-    let mut pool = encrypted(2);
+    let mut pool = encrypted_pool(2);
     pool.add(Config { keys: ring(&[9]), ..config(2) });
     pool.join(2, 0);
     pool.run(5);
@@ -107,7 +107,7 @@ fn a_member_with_the_wrong_key_is_rejected_with_a_reason() {
 
 #[test]
 fn an_unencrypted_member_is_rejected_by_an_encrypted_pool() {
-    let mut pool = encrypted(2);
+    let mut pool = encrypted_pool(2);
     pool.add(config(2));
     pool.join(2, 0);
     pool.run(5);

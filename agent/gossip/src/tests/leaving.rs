@@ -3,31 +3,31 @@
 use super::super::*;
 use super::pool::{Pool, config};
 
-fn left(event: &Event) -> bool {
+fn is_member_left_event(event: &Event) -> bool {
     matches!(event, Event::MemberLeft(_))
 }
 
-fn force(name: &str, prune: bool) -> Input {
+fn force_leave_input(name: &str, prune: bool) -> Input {
     Input::ForceLeave { name: name.to_owned(), prune }
 }
 
 #[test]
 fn a_member_that_leaves_is_marked_as_left_not_failed() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     pool.step(2, Input::Leave);
     pool.run(10);
     pool.dead.insert(2);
     pool.run(60);
     assert!(pool.all_report_status(2, Status::Left));
     assert_eq!(pool.count_events(2, |event| *event == Event::LeftPool), 1);
-    assert_eq!(pool.count_events(0, left), 1);
+    assert_eq!(pool.count_events(0, is_member_left_event), 1);
     assert_eq!(pool.count_events(0, |event| matches!(event, Event::MemberFailed(_))), 0);
     assert_eq!(pool.members[2].deadline(), None);
 }
 
 #[test]
 fn leaving_takes_about_a_second() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     pool.step(2, Input::Leave);
     let took = pool.run_until(10, |pool| pool.count_events(2, |event| *event == Event::LeftPool) == 1).unwrap();
     assert!(took.as_millis() < 1500, "{took:?}");
@@ -35,14 +35,14 @@ fn leaving_takes_about_a_second() {
 
 #[test]
 fn a_lone_member_leaves_at_once() {
-    let mut pool = Pool::joined(1);
+    let mut pool = Pool::with_joined_members(1);
     pool.step(0, Input::Leave);
     assert_eq!(pool.count_events(0, |event| *event == Event::LeftPool), 1);
 }
 
 #[test]
 fn a_member_whose_datagrams_are_blocked_can_leave() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     pool.blocked.insert(2);
     pool.step(2, Input::Leave);
     pool.run(10);
@@ -51,7 +51,7 @@ fn a_member_whose_datagrams_are_blocked_can_leave() {
 
 #[test]
 fn a_member_that_left_can_rejoin() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.step(2, Input::Leave);
     pool.run(10);
     pool.dead.insert(2);
@@ -63,29 +63,29 @@ fn a_member_that_left_can_rejoin() {
 
 #[test]
 fn force_leave_of_a_failed_member_reaches_all_members() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     pool.dead.insert(3);
     pool.run(30);
-    pool.step(1, force("m3", false));
+    pool.step(1, force_leave_input("m3", false));
     pool.run(5);
     assert!(pool.all_report_status(3, Status::Left));
-    assert_eq!((0..3).map(|at| pool.count_events(at, left)).sum::<usize>(), 3);
+    assert_eq!((0..3).map(|at| pool.count_events(at, is_member_left_event)).sum::<usize>(), 3);
 }
 
 #[test]
 fn a_pruned_member_is_removed_everywhere_and_does_not_reappear() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     pool.dead.insert(3);
     pool.run(30);
-    pool.step(1, force("m3", true));
+    pool.step(1, force_leave_input("m3", true));
     pool.run(200);
     assert_eq!([0, 1, 2].map(|at| pool.status(3, at)), [None, None, None]);
 }
 
 #[test]
 fn a_live_member_refutes_a_force_leave() {
-    let mut pool = Pool::joined(4);
-    pool.step(1, force("m3", true));
+    let mut pool = Pool::with_joined_members(4);
+    pool.step(1, force_leave_input("m3", true));
     pool.run(10);
     assert!(pool.all_report_status(3, Status::Alive));
 }

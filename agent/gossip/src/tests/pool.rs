@@ -54,7 +54,7 @@ pub(super) fn config(number: usize) -> Config {
 
 impl Pool {
     /// Creates a pool of `count` members that have all joined through the first member.
-    pub(super) fn joined(count: usize) -> Pool {
+    pub(super) fn with_joined_members(count: usize) -> Pool {
         let mut pool = Pool::default();
         (0..count).for_each(|number| pool.add(config(number)));
         (1..count).for_each(|number| pool.join(number, 0));
@@ -173,7 +173,7 @@ impl Pool {
         match output {
             Output::Datagram { to, bytes } => {
                 assert!(bytes.len() <= DATAGRAM_BYTES_MAX, "{} bytes", bytes.len());
-                let Some(to) = self.number_of(to) else { return };
+                let Some(to) = self.member_number_at(to) else { return };
                 self.heard.push((to, address(number), bytes.clone()));
                 if !self.blocked.contains(&number) && !self.blocked.contains(&to) {
                     self.send(to, Delivery::Datagram { from: address(number), bytes });
@@ -181,7 +181,7 @@ impl Pool {
             }
             Output::OpenStream { stream, to, bytes, timeout: _ } => {
                 let bytes = body_of(&bytes, ANSWER_BYTES_MAX);
-                match self.number_of(to).filter(|to| !self.dead.contains(to) && !self.silent.contains(to)) {
+                match self.member_number_at(to).filter(|to| !self.dead.contains(to) && !self.silent.contains(to)) {
                     Some(to) => self.send(to, Delivery::Request { from: number, stream, bytes }),
                     None => self.send(number, Delivery::Failed { stream }),
                 }
@@ -205,7 +205,7 @@ impl Pool {
     }
 
     /// Returns the newest member with this address, since a restarted agent takes the address over.
-    fn number_of(&self, to: SocketAddr) -> Option<usize> {
+    fn member_number_at(&self, to: SocketAddr) -> Option<usize> {
         let theirs = |number: &usize| self.members[*number].me().profile.address == to;
         self.also_at.get(&to).copied().or_else(|| (0..self.members.len()).rev().find(theirs))
     }

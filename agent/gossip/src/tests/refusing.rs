@@ -17,7 +17,7 @@ fn join_failure(pool: &Pool, number: usize) -> String {
 
 #[test]
 fn another_datacenter_is_rejected_counted_and_reported_once() {
-    let mut pool = Pool::joined(2);
+    let mut pool = Pool::with_joined_members(2);
     pool.add(Config { label: "lan.dc2".to_owned(), ..config(2) });
     for _ in 0..3 {
         pool.join(2, 0);
@@ -31,7 +31,7 @@ fn another_datacenter_is_rejected_counted_and_reported_once() {
 
 #[test]
 fn a_member_with_a_duplicate_name_is_rejected_and_the_holder_keeps_the_name() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.add(Config { name: "m1".into(), ..config(5) });
     pool.join(3, 0);
     pool.run(60);
@@ -42,7 +42,7 @@ fn a_member_with_a_duplicate_name_is_rejected_and_the_holder_keeps_the_name() {
 
 #[test]
 fn a_claim_to_the_local_name_is_rejected() {
-    let mut pool = Pool::joined(2);
+    let mut pool = Pool::with_joined_members(2);
     pool.add(Config { name: "m0".into(), ..config(5) });
     pool.join(2, 0);
     pool.run(10);
@@ -53,7 +53,7 @@ fn a_claim_to_the_local_name_is_rejected() {
 
 #[test]
 fn a_duplicate_node_id_is_rejected_with_consuls_error_message() {
-    let mut pool = Pool::joined(2);
+    let mut pool = Pool::with_joined_members(2);
     let id = config(1).id;
     pool.add(Config { id, ..config(2) });
     pool.join(2, 0);
@@ -78,7 +78,7 @@ fn members_from_other_networks_are_refused() {
 
 #[test]
 fn malformed_packets_are_counted_and_reported_once_per_sender() {
-    let mut pool = Pool::joined(2);
+    let mut pool = Pool::with_joined_members(2);
     for byte in 100..200 {
         pool.inject(0, ([192, 0, 2, 1], byte.into()).into(), &[byte; 50]);
     }
@@ -119,7 +119,7 @@ fn replayed_packets_change_nothing() {
 
 #[test]
 fn the_number_of_diagnostic_notes_is_bounded() {
-    let mut pool = Pool::joined(2);
+    let mut pool = Pool::with_joined_members(2);
     for number in 0..5000u16 {
         let [high, low] = number.to_be_bytes();
         pool.inject(0, ([192, 0, high, low], 7).into(), b"x");
@@ -180,7 +180,7 @@ fn wrong_key_and_unencrypted_packets_are_counted_and_reported_once() {
 
 #[test]
 fn unanswered_streams_are_counted_and_reported_once() {
-    let mut pool = Pool::joined(2);
+    let mut pool = Pool::with_joined_members(2);
     pool.silent.insert(1);
     pool.run(200);
     assert!(pool.members[0].counters().streams_failed >= 3, "{:?}", pool.members[0].counters());

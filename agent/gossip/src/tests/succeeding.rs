@@ -5,7 +5,7 @@ use super::pool::{Pool, address, config};
 
 /// Creates a pool of 3 whose second member dies, immediately restarts with `config`, and joins the first member.
 fn restart_member(config: Config) -> Pool {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(1);
     pool.add(config);
     pool.join(3, 0);
@@ -85,7 +85,7 @@ fn a_new_host_with_a_lower_incarnation_takes_over_a_name() {
 #[test]
 fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
     for id in [NodeId(1001), NodeId(7)] {
-        let mut pool = Pool::joined(3);
+        let mut pool = Pool::with_joined_members(3);
         pool.dead.extend([1, 2]);
         pool.add(Config { id, address: address(9), incarnation: 9, ..config(1) });
         pool.join(3, 0);
@@ -105,7 +105,7 @@ fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
 /// The member's host has both the old and the new address, and the member listens on all interfaces.
 #[test]
 fn a_member_can_move_while_still_reachable_at_its_old_address() {
-    let mut pool = Pool::joined(3);
+    let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(1);
     pool.also_at.insert(address(1), 3);
     pool.add(Config { address: address(9), incarnation: 9, ..config(1) });
@@ -127,7 +127,7 @@ fn the_old_name_of_a_renamed_member_is_marked_as_left() {
 /// A second node cannot take a name by joining through a member that has had no recent contact with the name's holder.
 #[test]
 fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
-    let mut pool = Pool::joined(4);
+    let mut pool = Pool::with_joined_members(4);
     let rival = Profile { id: NodeId(7), address: address(9), revision: 9, ..(*pool.members[1].me().profile).clone() };
     let name = rival.name.clone();
     let rumour = wire::Message::Alive { name, incarnation: 9, revision: 9, profile: Some(rival.into()) };

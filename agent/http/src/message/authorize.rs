@@ -67,7 +67,7 @@ impl Authorizer {
     }
 
     /// Sets a fallback token if the request has none.
-    pub fn or_token(&mut self, token: impl FnOnce() -> String) {
+    pub fn set_token_if_missing(&mut self, token: impl FnOnce() -> String) {
         if self.token.0.is_empty() {
             self.token = Secret(token());
         }
@@ -104,7 +104,7 @@ impl Authorizer {
     }
 
     /// Returns an authorizer with the same permissions, but without the token's secret or the record of failed checks.
-    pub fn detached(&self) -> Authorizer {
+    pub fn clone_without_token(&self) -> Authorizer {
         let copy = |limits: &Limits| Limits { resolved: limits.resolved.clone(), refused: AtomicBool::new(false) };
         Authorizer { token: Secret::default(), limits: self.limits.as_ref().map(copy) }
     }

@@ -14,7 +14,7 @@ const KV_PATH_PREFIX: &str = "/v1/kv/";
 
 /// Returns the path without `.`, `..` and empty segments, or `None` if it is already clean. The key after `/v1/kv/` is
 /// left unchanged.
-pub fn cleaned(path: &str) -> Option<String> {
+pub fn normalized_path(path: &str) -> Option<String> {
     if path.starts_with(KV_PATH_PREFIX) {
         return None;
     }
@@ -24,7 +24,7 @@ pub fn cleaned(path: &str) -> Option<String> {
 
 /// Returns the key that Consul redirects to for a key with `.`, `..` or empty segments. Returns `None` if the key is
 /// already clean or resolves to a path outside `/v1/kv/`.
-pub fn cleaned_key(key: &str) -> Option<String> {
+pub fn normalized_key(key: &str) -> Option<String> {
     if is_clean(key) {
         return None;
     }
@@ -68,7 +68,7 @@ fn clean(path: &str, enough: &str) -> String {
 }
 
 /// Returns a 301 redirect to `path`, with the request's query.
-pub fn moved(request: &Request, path: &str) -> Response {
+pub fn permanent_redirect(request: &Request, path: &str) -> Response {
     let mut location = escape_path(path);
     if let Some(query) = &request.raw_query {
         location.push('?');
@@ -111,7 +111,7 @@ mod tests {
             ("/v1//kv", Some("/v1/kv")),
             ("v1/kv", Some("/v1/kv")),
         ] {
-            assert_eq!(cleaned(path).as_deref(), clean, "{path}");
+            assert_eq!(normalized_path(path).as_deref(), clean, "{path}");
         }
     }
 
@@ -129,7 +129,7 @@ mod tests {
             ("../session/list", None),
             ("../kv/a", Some("a")),
         ] {
-            assert_eq!(cleaned_key(key).as_deref(), clean, "{key}");
+            assert_eq!(normalized_key(key).as_deref(), clean, "{key}");
         }
     }
 }

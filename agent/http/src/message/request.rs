@@ -73,7 +73,7 @@ impl Request {
         }
         let path = match method {
             Method::GET | Method::HEAD => path,
-            _ => path::cleaned(&path).unwrap_or(path),
+            _ => path::normalized_path(&path).unwrap_or(path),
         };
         let query = go::parse_query(uri.query().unwrap_or_default()).ok_or_else(|| ApiError::internal(""))?;
         let token = token(headers, &query);

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// The file that maps service names to ports.
-const SERVICES: &str = "/etc/services";
+const SERVICES_FILE: &str = "/etc/services";
 
 /// The fallback for `/etc/services`, a file that most containers lack.
 const COMMON_SERVICES: &str = "ftp 21/tcp\nssh 22/tcp\ntelnet 23/tcp\nsmtp 25/tcp\ndomain 53/tcp\ndomain 53/udp\n\
@@ -46,7 +46,7 @@ pub(super) async fn dial_unless_closed(
         let share = (left / others).max(ADDRESS_TIMEOUT_MIN).min(left);
         let error = match timeout(share, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) => format!("dial tcp {address}: connect: {}", os_text(&error)),
+            Ok(Err(error)) => format!("dial tcp {address}: connect: {}", go_style_os_error(&error)),
             Err(_) => format!("dial tcp {address}: i/o timeout"),
         };
         first_error.get_or_insert(error);
@@ -65,7 +65,7 @@ pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -
     let port = match port.parse() {
         Ok(port) => port,
         Err(_) => {
-            let listed = tokio::fs::read_to_string(SERVICES).await.unwrap_or_default();
+            let listed = tokio::fs::read_to_string(SERVICES_FILE).await.unwrap_or_default();
             let found = port_of(port, network, &listed).or_else(|| port_of(port, network, COMMON_SERVICES));
             found.ok_or_else(|| format!("dial {network}: address {network}/{port}: unknown port"))?
         }
@@ -108,7 +108,7 @@ pub(super) fn host_of(host_port: &str) -> &str {
 }
 
 /// Formats an OS error as Go does: in lowercase and without the error number.
-pub(super) fn os_text(error: &io::Error) -> String {
+pub(super) fn go_style_os_error(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     text.to_lowercase()

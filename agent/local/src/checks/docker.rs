@@ -7,7 +7,7 @@ use agent_core::health::spec::Outcome;
 use agent_core::health::text;
 use tokio::time::timeout;
 
-use super::critical;
+use super::critical_outcome;
 use super::script::status_of;
 use crate::container_engine::Engine;
 
@@ -17,13 +17,13 @@ pub(super) async fn probe(
     limit: Duration,
     output_bytes_max: usize,
 ) -> Outcome {
-    let engine = engine.map_or_else(Engine::default, Engine::at);
+    let engine = engine.map_or_else(Engine::default, Engine::with_socket);
     match timeout(limit, engine.run(container, args, output_bytes_max)).await {
         Ok(Ok(ran)) => {
             let status = status_of(i32::try_from(ran.code).ok());
             Outcome { status, output: String::from_utf8_lossy(&ran.output).into_owned() }
         }
-        Ok(Err(error)) => critical(error),
-        Err(_) => critical(text::timed_out(limit, "")),
+        Ok(Err(error)) => critical_outcome(error),
+        Err(_) => critical_outcome(text::script_timeout_output(limit, "")),
     }
 }

@@ -12,7 +12,7 @@ use hyper::{HeaderMap, Request, Uri};
 use tokio::time::{Instant, timeout_at};
 
 use super::h2ping::{OpenError, open};
-use super::{critical, passing};
+use super::{critical_outcome, passing_outcome};
 
 /// The maximum response size that is buffered, in bytes.
 const RESPONSE_BYTES_MAX: usize = 4096;
@@ -20,16 +20,16 @@ const RESPONSE_BYTES_MAX: usize = 4096;
 /// The `status` of a healthy service in a `HealthCheckResponse`.
 const SERVING: u64 = 1;
 
-const UNHEALTHY: &str = "gRPC application didn't report service healthy";
+const UNHEALTHY_MESSAGE: &str = "gRPC application didn't report service healthy";
 
 pub(super) async fn probe(target: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> Outcome {
     let deadline = Instant::now() + timeout;
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     match timeout_at(deadline, call(address, service, tls, deadline)).await {
-        Ok(Ok(SERVING)) => passing(format!("gRPC check {target}: success")),
-        Ok(Ok(_)) => critical(UNHEALTHY.to_owned()),
-        Ok(Err(error)) => critical(format!("rpc error: {error}")),
-        Err(_) => critical("rpc error: code = DeadlineExceeded desc = context deadline exceeded".to_owned()),
+        Ok(Ok(SERVING)) => passing_outcome(format!("gRPC check {target}: success")),
+        Ok(Ok(_)) => critical_outcome(UNHEALTHY_MESSAGE.to_owned()),
+        Ok(Err(error)) => critical_outcome(format!("rpc error: {error}")),
+        Err(_) => critical_outcome("rpc error: code = DeadlineExceeded desc = context deadline exceeded".to_owned()),
     }
 }
 
@@ -40,7 +40,7 @@ async fn call(
     tls: Option<(&TlsConnector, &TlsOptions)>,
     deadline: Instant,
 ) -> Result<u64, String> {
-    let session = open(address, tls, deadline).await.map_err(|error| unavailable(&error))?;
+    let session = open(address, tls, deadline).await.map_err(|error| unavailable_message(&error))?;
     let closed = |_| "code = Unavailable desc = connection closed".to_owned();
     let mut requests = session.requests.clone().ready().await.map_err(closed)?;
     let request = build_health_request(address, tls.is_some())?;
@@ -65,7 +65,7 @@ async fn call(
     decode(&answer).ok_or_else(|| "code = Internal desc = malformed health check response".to_owned())
 }
 
-fn unavailable(error: &OpenError) -> String {
+fn unavailable_message(error: &OpenError) -> String {
     let why = match error {
         OpenError::Dial(why) => format!("transport: Error while dialing {why}"),
         OpenError::Tls(why) => format!("transport: authentication handshake failed: {why}"),

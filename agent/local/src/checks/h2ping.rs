@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::dial::{dial, host_of};
-use super::{critical, passing};
+use super::{critical_outcome, passing_outcome};
 
 /// An HTTP/2 connection. A background task drives it until this value is dropped.
 pub(super) struct Session {
@@ -71,8 +71,8 @@ pub(super) async fn probe(address: &str, tls: Option<(&TlsConnector, &TlsOptions
         ping_pong.ping(Ping::opaque()).await.map_err(|error| format!("HTTP2 ping failed: {error}"))
     };
     match timeout_at(deadline, run).await {
-        Ok(Ok(_)) => passing("HTTP2 ping was successful".to_owned()),
-        Ok(Err(error)) => critical(error),
-        Err(_) => critical("HTTP2 ping failed: context deadline exceeded".to_owned()),
+        Ok(Ok(_)) => passing_outcome("HTTP2 ping was successful".to_owned()),
+        Ok(Err(error)) => critical_outcome(error),
+        Err(_) => critical_outcome("HTTP2 ping failed: context deadline exceeded".to_owned()),
     }
 }

@@ -22,7 +22,7 @@ use base64::engine::general_purpose::STANDARD;
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::time::{Instant, timeout_at};
 
-use super::critical;
+use super::critical_outcome;
 use super::dial::dial_unless_closed;
 use super::tail::Tail;
 use response::{Head, read_body, read_head};
@@ -31,7 +31,7 @@ use url::Url;
 /// The maximum number of redirects to follow.
 const REDIRECTS_MAX: usize = 10;
 
-const TIMED_OUT: &str = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
+const TIMEOUT_MESSAGE: &str = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
 
 /// The parameters of an HTTP check.
 pub(super) struct Request<'a> {
@@ -63,10 +63,10 @@ pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Du
     let method = if request.method.is_empty() { "GET" } else { request.method };
     let url = match Url::parse(request.url) {
         Ok(url) => url,
-        Err(error) => return critical(format!("parse {:?}: {error}", request.url)),
+        Err(error) => return critical_outcome(format!("parse {:?}: {error}", request.url)),
     };
     match send_following_redirects(request, method, url, tls, deadline).await {
-        Err((url, error)) => critical(format!("{} {url:?}: {error}", go_verb(method))),
+        Err((url, error)) => critical_outcome(format!("{} {url:?}: {error}", go_verb(method))),
         Ok((head, body)) => {
             let result = match head.code {
                 200..=299 => Status::Passing,
@@ -100,7 +100,7 @@ async fn send_following_redirects(
     for _ in 0..REDIRECTS_MAX {
         let asked = timeout_at(deadline, send_hop(request, &hop, tls, deadline)).await;
         let (head, mut stream) =
-            asked.unwrap_or_else(|_| Err(TIMED_OUT.to_owned())).map_err(|error| (at.clone(), error))?;
+            asked.unwrap_or_else(|_| Err(TIMEOUT_MESSAGE.to_owned())).map_err(|error| (at.clone(), error))?;
         let location = head.location.clone().filter(|_| request.follow_redirects && is_redirect(head.code));
         let Some(location) = location else {
             let mut tail = Tail::new(request.output_bytes_max);
@@ -108,7 +108,7 @@ async fn send_following_redirects(
                 // A timeout while reading the body does not fail the check: the status is already known.
                 let _ = timeout_at(deadline, read_body(&mut stream, &head, &mut tail)).await;
             }
-            return Ok((head, request.redactor.without_fragments(tail.text(), request.output_bytes_max)));
+            return Ok((head, request.redactor.hide_truncated_secrets(tail.text(), request.output_bytes_max)));
         };
         let shown = url_without_credentials(&location);
         hop = redirect(hop, head.code, &location, &home)
@@ -170,7 +170,8 @@ fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, St
     let mut lines = vec![format!("{} {} HTTP/1.1", hop.method, hop.url.target)];
     let host = own("host").and_then(|(_, values)| values.first()).filter(|_| hop.at_home);
     lines.push(format!("Host: {}", host.map_or(hop.url.host.trim_end_matches(':'), String::as_str)));
-    let credentials = hop.url.user.as_deref().map(|user| format!("Basic {}", STANDARD.encode(percent_decoded(user))));
+    let credentials =
+        hop.url.user.as_deref().map(|user| format!("Basic {}", STANDARD.encode(percent_decode_credentials(user))));
     for (name, value) in [
         ("User-Agent", Some("Consul Health Check")),
         ("Accept", Some("text/plain, text/*, */*")),
@@ -205,7 +206,7 @@ fn is_token(text: &str) -> bool {
 
 /// Percent-decodes the `user:password` of a URL. Go rejects a `%` that does not start an escape; this function keeps
 /// such a `%`, because passwords contain them.
-fn percent_decoded(text: &str) -> Vec<u8> {
+fn percent_decode_credentials(text: &str) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&byte, after)) = rest.split_first() {

@@ -82,8 +82,11 @@ impl Prober for SystemProber {
         let timeout = timeout_of(spec);
         let output_bytes_max = if spec.output_bytes_max == 0 { OUTPUT_BYTES_MAX } else { spec.output_bytes_max };
         Box::pin(async move {
-            let of_agent =
-                self.agent_tls.as_ref().filter(|_| !spec.permit.withholds_certificate).and_then(|tls| tls.for_checks());
+            let of_agent = self
+                .agent_tls
+                .as_ref()
+                .filter(|_| !spec.permit.withholds_certificate)
+                .and_then(|tls| tls.health_check_connector());
             let connector = of_agent.as_deref().unwrap_or(&self.tls);
             match &spec.kind {
                 CheckKind::Http { .. } => probe_http(spec, connector, timeout, output_bytes_max).await,
@@ -103,9 +106,11 @@ impl Prober for SystemProber {
                 }
                 CheckKind::Plugin { .. } => match (&self.plugins, Run::of(spec)) {
                     (Some(plugins), Some(run)) => plugins.probe(&run).await,
-                    _ => critical("cannot run the plugin check: plugins are not available on this agent".to_owned()),
+                    _ => critical_outcome(
+                        "cannot run the plugin check: plugins are not available on this agent".to_owned(),
+                    ),
                 },
-                CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed => critical(format!(
+                CheckKind::Ttl { .. } | CheckKind::Alias { .. } | CheckKind::Fixed => critical_outcome(format!(
                     "internal error: the agent tried to run a {} check, but checks of this type have nothing to run",
                     spec.kind.as_str()
                 )),
@@ -123,7 +128,7 @@ async fn probe_http(
 ) -> Outcome {
     let (values, mut redactor) = match secrets::read(&spec.permit).await {
         Ok(secrets) => secrets,
-        Err(error) => return critical(error),
+        Err(error) => return critical_outcome(error),
     };
     let kind = reference::resolve(&spec.kind, &values);
     redactor.add_check(&kind);
@@ -146,10 +151,10 @@ fn timeout_of(spec: &CheckSpec) -> Duration {
     }
 }
 
-fn passing(output: String) -> Outcome {
+fn passing_outcome(output: String) -> Outcome {
     Outcome { status: Status::Passing, output }
 }
 
-fn critical(output: String) -> Outcome {
+fn critical_outcome(output: String) -> Outcome {
     Outcome { status: Status::Critical, output }
 }

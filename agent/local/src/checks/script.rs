@@ -19,33 +19,33 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::time::timeout_at;
 
-use super::dial::os_text;
+use super::dial::go_style_os_error;
 use super::tail::Tail;
-use super::{critical, script_memory};
+use super::{critical_outcome, script_memory};
 
 /// How long to wait for a killed process group to close its output.
 const KILLED_GRACE: Duration = Duration::from_secs(1);
 
 /// The check output for a script that was killed before it printed anything.
-pub(super) const KILLED: &str =
+pub(super) const KILLED_MESSAGE: &str =
     "the script was ended by SIGKILL, which the kernel sends when the host is out of memory";
 
 pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: usize) -> Outcome {
-    let Some(program) = args.first() else { return critical("exec: no command".to_owned()) };
+    let Some(program) = args.first() else { return critical_outcome("exec: no command".to_owned()) };
     let (mut child, mut output) = match spawn(args).inspect_err(agent_runtime::exhaustion::report_spawn) {
         Ok(started) => started,
-        Err(error) => return critical(exec_error_message(program, &error)),
+        Err(error) => return critical_outcome(exec_error_message(program, &error)),
     };
     let group = ProcessGroup::led_by(&child);
     let deadline = tokio::time::Instant::now() + timeout;
     let mut tail = Tail::new(output_bytes_max);
     let process = child.id().expect("the process has not been waited for");
-    script_memory::prefer_as_victim(process);
+    script_memory::raise_oom_score(process);
     let ended = tokio::select! {
         biased;
         ended = timeout_at(deadline, run(&mut child, &mut output, &mut tail)) => ended,
-        mib = script_memory::exhausted_by(process) => {
-            return critical(format!("killed the script: it used {mib} MiB, and the host was out of memory"));
+        mib = script_memory::until_group_exhausts_memory(process) => {
+            return critical_outcome(format!("killed the script: it used {mib} MiB, and the host was out of memory"));
         }
     };
     match ended {
@@ -53,16 +53,16 @@ pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: 
             group.detach();
             let mut output = captured_output(&tail, output_bytes_max);
             if output.is_empty() && exit.signal() == Some(Signal::KILL.as_raw()) {
-                KILLED.clone_into(&mut output);
+                KILLED_MESSAGE.clone_into(&mut output);
             }
             Outcome { status: status_of(exit.code()), output }
         }
-        Ok(Err(error)) => critical(exec_error_message(program, &error)),
+        Ok(Err(error)) => critical_outcome(exec_error_message(program, &error)),
         Err(_) => {
             drop(group);
             // Output written before the kill is still in the pipe.
             let _ = tokio::time::timeout(KILLED_GRACE, run(&mut child, &mut output, &mut tail)).await;
-            critical(text::timed_out(timeout, &captured_output(&tail, output_bytes_max)))
+            critical_outcome(text::script_timeout_output(timeout, &captured_output(&tail, output_bytes_max)))
         }
     }
 }
@@ -106,13 +106,13 @@ pub(super) fn status_of(code: Option<i32>) -> Status {
 }
 
 fn captured_output(tail: &Tail, output_bytes_max: usize) -> String {
-    text::captured(&tail.text(), output_bytes_max, tail.total())
+    text::format_captured_output(&tail.text(), output_bytes_max, tail.total())
 }
 
 fn exec_error_message(program: &str, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::NotFound && !program.contains('/') {
         format!("exec: {program:?}: executable file not found in $PATH")
     } else {
-        format!("fork/exec {program}: {}", os_text(error))
+        format!("fork/exec {program}: {}", go_style_os_error(error))
     }
 }

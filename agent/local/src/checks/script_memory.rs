@@ -13,24 +13,24 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::Instant;
 
 /// The growth in memory use, in KiB, after which a script on an exhausted host is measured again. The script is also
-/// measured again after `RESCAN`.
-const STEP_KIB: u64 = 4 << 10;
-const RESCAN: Duration = Duration::from_secs(1);
+/// measured again after `RESCAN_INTERVAL`.
+const RESCAN_STEP_KIB: u64 = 4 << 10;
+const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the kernel's OOM killer choose the script before the agent, even if the script uses less memory.
-pub(super) fn prefer_as_victim(process: u32) {
+pub(super) fn raise_oom_score(process: u32) {
     // The script may have exited already.
     let _ = fs::write(format!("/proc/{process}/oom_score_adj"), "500");
 }
 
 /// Waits until a process group has exhausted the host's memory, and returns the group's memory use in MiB. The group
 /// may have been paused with `SIGSTOP`, and the caller must kill it.
-pub(super) async fn exhausted_by(group: u32) -> u64 {
+pub(super) async fn until_group_exhausts_memory(group: u32) -> u64 {
     let (proc, mut peak_kib, mut scanned_at) = (Path::new("/proc"), 0, Instant::now());
     while let Some(memory) = host_memory(proc) {
         peak_kib = peak_kib.max(memory.available_kib);
-        let is_falling = peak_kib - memory.available_kib >= STEP_KIB;
-        if memory.is_exhausted() && (is_falling || scanned_at.elapsed() >= RESCAN) {
+        let is_falling = peak_kib - memory.available_kib >= RESCAN_STEP_KIB;
+        if memory.is_exhausted() && (is_falling || scanned_at.elapsed() >= RESCAN_INTERVAL) {
             // Pause the script while memory is falling: reading the status of every process takes longer than a growing
             // script needs to use up the remaining memory. Otherwise do not pause it, because `SIGSTOP` interrupts some
             // system calls.

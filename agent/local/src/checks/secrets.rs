@@ -8,7 +8,7 @@ use agent_core::secret::reference::Values;
 use agent_core::secret::{Redactor, Secret};
 use tokio::io::AsyncReadExt;
 
-use super::dial::os_text;
+use super::dial::go_style_os_error;
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -20,7 +20,7 @@ pub(crate) async fn read(permit: &Permit) -> Result<(Values, Redactor), String> 
     let (mut values, mut redactor) = (Values::new(), Redactor::default());
     for (name, path) in &permit.secrets {
         let value = read_value(path).await.map_err(|error| {
-            format!("could not read the secret {name:?} from {}: {}", path.display(), os_text(&error))
+            format!("could not read the secret {name:?} from {}: {}", path.display(), go_style_os_error(&error))
         })?;
         redactor.add_value(&value);
         values.insert(name.clone(), value);

@@ -7,21 +7,21 @@ use agent_tls::TlsConnector;
 use tokio::time::{Instant, timeout_at};
 
 use super::dial::{dial, host_of};
-use super::{critical, passing};
+use super::{critical_outcome, passing_outcome};
 
 pub(super) async fn probe(address: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> Outcome {
     let deadline = Instant::now() + timeout;
     let stream = match dial(address, deadline).await {
         Ok(stream) => stream,
-        Err(error) => return critical(error),
+        Err(error) => return critical_outcome(error),
     };
     if let Some((connector, options)) = tls {
         let handshake = connector.connect(stream, host_of(address), options, &[]);
         match timeout_at(deadline, handshake).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => return critical(error),
-            Err(_) => return critical("tls: handshake timed out".to_owned()),
+            Ok(Err(error)) => return critical_outcome(error),
+            Err(_) => return critical_outcome("tls: handshake timed out".to_owned()),
         }
     }
-    passing(format!("TCP connect {address}: Success"))
+    passing_outcome(format!("TCP connect {address}: Success"))
 }

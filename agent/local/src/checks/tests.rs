@@ -163,18 +163,18 @@ async fn http_follows_redirects_up_to_a_limit() {
     })
     .await;
     let outcome = run(http(format!("http://{address}/loop"))).await;
-    assert_eq!(outcome, critical("Get \"/loop\": stopped after 10 redirects".into()));
+    assert_eq!(outcome, critical_outcome("Get \"/loop\": stopped after 10 redirects".into()));
 
     let mut posted = http(format!("http://{address}/a/start"));
     let CheckKind::Http { method, body, .. } = &mut posted else { unreachable!() };
     (*method, *body) = ("POST".into(), "q".into());
     let output = format!("HTTP POST http://{address}/a/start: 200 OK Output: GET");
-    assert_eq!(run(posted.clone()).await, passing(output));
+    assert_eq!(run(posted.clone()).await, passing_outcome(output));
 
     let CheckKind::Http { disable_redirects, .. } = &mut posted else { unreachable!() };
     *disable_redirects = true;
     let output = format!("HTTP POST http://{address}/a/start: 302 Found Output: ");
-    assert_eq!(run(posted).await, critical(output));
+    assert_eq!(run(posted).await, critical_outcome(output));
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn http_errors_match_go() {
         (format!("https://{plain}/"), "tls: first record does not look like a TLS handshake".to_owned()),
     ];
     for (url, error) in cases {
-        assert_eq!(run(http(url.clone())).await, critical(format!("Get {url:?}: {error}")));
+        assert_eq!(run(http(url.clone())).await, critical_outcome(format!("Get {url:?}: {error}")));
     }
 }
 
@@ -232,7 +232,7 @@ async fn http_times_out_without_a_response() {
     read_request(&mut stream).await;
     advance_one_hour().await;
     let expected = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
-    assert_eq!(running.await.unwrap(), critical(format!("Get {url:?}: {expected}")));
+    assert_eq!(running.await.unwrap(), critical_outcome(format!("Get {url:?}: {expected}")));
 }
 
 /// Starts a TLS server for `foo.example`, and returns its address and roots that trust it.
@@ -281,8 +281,8 @@ async fn certificates_are_verified_unless_skip_verify_is_set() {
         *tls = options;
         let outcome = run_with(kind, connector).await;
         let expected = match error {
-            None => passing(format!("HTTP GET https://{address}/: 200 OK Output: tls")),
-            Some(error) => critical(format!("Get \"https://{address}/\": {error}")),
+            None => passing_outcome(format!("HTTP GET https://{address}/: 200 OK Output: tls")),
+            Some(error) => critical_outcome(format!("Get \"https://{address}/\": {error}")),
         };
         assert_eq!(outcome, expected);
     }
@@ -294,10 +294,10 @@ async fn tcp_passes_when_the_connection_opens() {
     let (open, closed) = (listener.local_addr().unwrap(), closed_port());
     let port = open.port();
     let cases = [
-        (open.to_string(), passing(format!("TCP connect {open}: Success"))),
-        (format!("localhost:{port}"), passing(format!("TCP connect localhost:{port}: Success"))),
-        (closed.to_string(), critical(format!("dial tcp {closed}: connect: connection refused"))),
-        ("127.0.0.1".into(), critical("dial tcp: address 127.0.0.1: missing port in address".into())),
+        (open.to_string(), passing_outcome(format!("TCP connect {open}: Success"))),
+        (format!("localhost:{port}"), passing_outcome(format!("TCP connect localhost:{port}: Success"))),
+        (closed.to_string(), critical_outcome(format!("dial tcp {closed}: connect: connection refused"))),
+        ("127.0.0.1".into(), critical_outcome("dial tcp: address 127.0.0.1: missing port in address".into())),
     ];
     for (address, expected) in cases {
         let kind = CheckKind::Tcp { address, use_tls: false, tls: TlsOptions::default() };
@@ -311,9 +311,9 @@ async fn tcp_with_tls_passes_only_if_the_handshake_succeeds() {
     let tls = TlsOptions { server_name: "foo.example".into(), skip_verify: false };
     let kind = CheckKind::Tcp { address: address.to_string(), use_tls: true, tls };
     let outcome = run_with(kind.clone(), TlsConnector::trusting(roots)).await;
-    assert_eq!(outcome, passing(format!("TCP connect {address}: Success")));
+    assert_eq!(outcome, passing_outcome(format!("TCP connect {address}: Success")));
     let outcome = run_with(kind, TlsConnector::trusting(TrustedRoots::none())).await;
-    assert_eq!(outcome, critical("x509: certificate signed by unknown authority".into()));
+    assert_eq!(outcome, critical_outcome("x509: certificate signed by unknown authority".into()));
 }
 
 #[tokio::test]
@@ -322,8 +322,8 @@ async fn udp_passes_unless_the_port_is_closed() {
     let (open, closed) = (silent.local_addr().unwrap(), closed_port());
     // A silent port passes after the timeout. The error for a closed port may take a moment to arrive.
     for (address, timeout_ms, expected) in [
-        (open, 50, passing(format!("UDP connect {open}: Success"))),
-        (closed, 5_000, critical(format!("udp {closed}: connection refused"))),
+        (open, 50, passing_outcome(format!("UDP connect {open}: Success"))),
+        (closed, 5_000, critical_outcome(format!("udp {closed}: connection refused"))),
     ] {
         let kind = CheckKind::Udp { address: address.to_string() };
         let spec = CheckSpec { timeout_ms, ..CheckSpec::new("c", kind) };
@@ -338,14 +338,17 @@ async fn script_exit_code_determines_the_status() {
         ("echo out; exit 1", Warning, "out\n"),
         ("echo out; exit 3", Critical, "out\n"),
         ("kill $$", Critical, ""),
-        ("kill -9 $$", Critical, script::KILLED),
+        ("kill -9 $$", Critical, script::KILLED_MESSAGE),
     ];
     for (program, status, output) in cases {
         assert_eq!(run(script(program)).await, Outcome { status, output: output.into() }, "{program}");
     }
     let missing = |program: &str| run(CheckKind::Script { args: vec![program.to_owned()] });
-    assert_eq!(missing("/no/such").await, critical("fork/exec /no/such: no such file or directory".into()));
-    assert_eq!(missing("nosuchcmd").await, critical("exec: \"nosuchcmd\": executable file not found in $PATH".into()));
+    assert_eq!(missing("/no/such").await, critical_outcome("fork/exec /no/such: no such file or directory".into()));
+    assert_eq!(
+        missing("nosuchcmd").await,
+        critical_outcome("exec: \"nosuchcmd\": executable file not found in $PATH".into())
+    );
 }
 
 #[tokio::test]
@@ -385,7 +388,7 @@ async fn a_timed_out_script_is_killed_with_its_children() {
         tokio::task::yield_now().await;
     }
     advance_one_hour().await;
-    assert_eq!(running.await.unwrap(), critical("Timed out (1h0m0s) running check\n\nbegin\n".into()));
+    assert_eq!(running.await.unwrap(), critical_outcome("Timed out (1h0m0s) running check\n\nbegin\n".into()));
     wait_until_gone(&file).await;
 }
 
@@ -405,12 +408,12 @@ async fn a_canceled_script_leaves_no_process() {
 
 /// The response of the fake gRPC server.
 #[derive(Clone, Copy)]
-enum Grpc {
+enum FakeGrpcResponse {
     Status(u8),
     Code(&'static str),
 }
 
-async fn serve_grpc(answer: Grpc) -> SocketAddr {
+async fn serve_grpc(answer: FakeGrpcResponse) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -421,19 +424,19 @@ async fn serve_grpc(answer: Grpc) -> SocketAddr {
     address
 }
 
-async fn answer_grpc(stream: TcpStream, answer: Grpc) {
+async fn answer_grpc(stream: TcpStream, answer: FakeGrpcResponse) {
     let mut connection = h2::server::handshake(stream).await.unwrap();
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
         let ok = hyper::Response::builder().header("content-type", "application/grpc");
         match answer {
-            Grpc::Status(status) => {
+            FakeGrpcResponse::Status(status) => {
                 let mut body = respond.send_response(ok.body(()).unwrap(), false).unwrap();
                 body.send_data(bytes::Bytes::from(vec![0, 0, 0, 0, 2, 8, status]), false).unwrap();
                 let trailers = [("grpc-status", "0")].map(|(k, v)| (k.parse().unwrap(), v.parse().unwrap()));
                 body.send_trailers(trailers.into_iter().collect()).unwrap();
             }
-            Grpc::Code(code) => {
+            FakeGrpcResponse::Code(code) => {
                 let response =
                     ok.header("grpc-status", code).header("grpc-message", "unknown service").body(()).unwrap();
                 respond.send_response(response, true).unwrap();
@@ -444,17 +447,18 @@ async fn answer_grpc(stream: TcpStream, answer: Grpc) {
 
 #[tokio::test]
 async fn grpc_passes_when_the_service_is_serving() {
-    let (serving, ailing) = (serve_grpc(Grpc::Status(1)).await, serve_grpc(Grpc::Status(2)).await);
-    let (unknown, closed) = (serve_grpc(Grpc::Code("5")).await, closed_port());
+    let (serving, ailing) =
+        (serve_grpc(FakeGrpcResponse::Status(1)).await, serve_grpc(FakeGrpcResponse::Status(2)).await);
+    let (unknown, closed) = (serve_grpc(FakeGrpcResponse::Code("5")).await, closed_port());
     let refused = format!(
         "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing dial tcp {closed}: connect: connection refused\""
     );
     let cases = [
-        (format!("{serving}"), passing(format!("gRPC check {serving}: success"))),
-        (format!("{serving}/web"), passing(format!("gRPC check {serving}/web: success"))),
-        (format!("{ailing}"), critical("gRPC application didn't report service healthy".into())),
-        (format!("{unknown}/x"), critical("rpc error: code = NotFound desc = unknown service".into())),
-        (format!("{closed}"), critical(refused)),
+        (format!("{serving}"), passing_outcome(format!("gRPC check {serving}: success"))),
+        (format!("{serving}/web"), passing_outcome(format!("gRPC check {serving}/web: success"))),
+        (format!("{ailing}"), critical_outcome("gRPC application didn't report service healthy".into())),
+        (format!("{unknown}/x"), critical_outcome("rpc error: code = NotFound desc = unknown service".into())),
+        (format!("{closed}"), critical_outcome(refused)),
     ];
     for (target, expected) in cases {
         let kind = CheckKind::Grpc { target, use_tls: false, tls: TlsOptions::default() };
@@ -464,11 +468,11 @@ async fn grpc_passes_when_the_service_is_serving() {
 
 #[tokio::test]
 async fn h2ping_passes_only_for_http2_servers() {
-    let server = serve_grpc(Grpc::Status(1)).await;
+    let server = serve_grpc(FakeGrpcResponse::Status(1)).await;
     let ping = |address: SocketAddr| {
         run(CheckKind::H2ping { address: address.to_string(), use_tls: false, tls: TlsOptions::default() })
     };
-    assert_eq!(ping(server).await, passing("HTTP2 ping was successful".into()));
+    assert_eq!(ping(server).await, passing_outcome("HTTP2 ping was successful".into()));
     let http1 = serve(|_| response("400 Bad Request", "")).await;
     assert_eq!(ping(http1).await.status, Critical);
 }

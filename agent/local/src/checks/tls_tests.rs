@@ -94,7 +94,7 @@ fn generate_v1_certificate() -> (tempfile::TempDir, PathBuf) {
 }
 
 /// Generates `server.key` of the given type and a `server.pem` for 127.0.0.1 in a new directory.
-fn self_signed(key: &str) -> tempfile::TempDir {
+fn generate_self_signed_certificate(key: &str) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let words = format!("req -x509 -newkey {key} -nodes -keyout server.key -subj /CN=x -days 30 -out server.pem");
     openssl(folder.path(), &format!("{words} -addext subjectAltName=IP:127.0.0.1"));
@@ -104,7 +104,10 @@ fn self_signed(key: &str) -> tempfile::TempDir {
 #[tokio::test]
 async fn any_certificate_passes_with_skip_verify() {
     let (old, _) = generate_v1_certificate();
-    let (small, large) = (self_signed("rsa:1024"), self_signed("ec -pkeyopt ec_paramgen_curve:secp521r1"));
+    let (small, large) = (
+        generate_self_signed_certificate("rsa:1024"),
+        generate_self_signed_certificate("ec -pkeyopt ec_paramgen_curve:secp521r1"),
+    );
     // Without these flags, OpenSSL rejects small keys.
     let any = ["-cipher", "DEFAULT@SECLEVEL=0"];
     for (folder, version) in
@@ -222,7 +225,7 @@ async fn a_trusted_self_signed_certificate_needs_a_valid_name_and_dates() {
 #[tokio::test]
 async fn errors_explain_why_a_certificate_cannot_be_verified() {
     let (old, certificate) = generate_v1_certificate();
-    let small = self_signed("rsa:1024");
+    let small = generate_self_signed_certificate("rsa:1024");
     for (folder, certificate, expected) in [
         (
             &old,
@@ -238,13 +241,13 @@ async fn errors_explain_why_a_certificate_cannot_be_verified() {
         let server = OpensslServer::start(folder.path(), &["-cipher", "DEFAULT@SECLEVEL=0"]);
         let trusted = CertificateDer::from_pem_file(certificate).unwrap();
         let outcome = run(tcp(server.address, TlsOptions::default()), &[trusted]).await;
-        assert_eq!(outcome, super::critical(expected.to_owned()));
+        assert_eq!(outcome, super::critical_outcome(expected.to_owned()));
     }
 }
 
 #[tokio::test]
 async fn errors_explain_unsupported_tls_versions_and_cipher_suites() {
-    let folder = self_signed("rsa:2048");
+    let folder = generate_self_signed_certificate("rsa:2048");
     let versions = "remote error: tls: protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3";
     let suites = "remote error: tls: handshake failure: the server may require a client certificate, or may accept \
          only cipher suites that lictor does not support (CBC or non-ECDHE suites)";
@@ -254,7 +257,10 @@ async fn errors_explain_unsupported_tls_versions_and_cipher_suites() {
         (["-tls1_2", "-cipher", "AES128-GCM-SHA256"], suites),
     ] {
         let server = OpensslServer::start(folder.path(), &flags);
-        assert_eq!(run(tcp(server.address, skip_verify_options()), &[]).await, super::critical(expected.to_owned()));
+        assert_eq!(
+            run(tcp(server.address, skip_verify_options()), &[]).await,
+            super::critical_outcome(expected.to_owned())
+        );
     }
 }
 
@@ -275,7 +281,7 @@ async fn the_error_names_the_obsolete_tls_version_of_the_server() {
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
         let expected = format!("tls: the server offers only {name}, which lictor does not support");
-        assert_eq!(run(tcp(address, skip_verify_options()), &[]).await, super::critical(expected));
+        assert_eq!(run(tcp(address, skip_verify_options()), &[]).await, super::critical_outcome(expected));
         server.await.unwrap();
     }
 }

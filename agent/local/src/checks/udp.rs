@@ -7,19 +7,19 @@ use agent_core::health::spec::Outcome;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-use super::dial::{os_text, resolve};
-use super::{critical, passing};
+use super::dial::{go_style_os_error, resolve};
+use super::{critical_outcome, passing_outcome};
 
 pub(super) async fn probe(address: &str, timeout: Duration) -> Outcome {
     let deadline = Instant::now() + timeout;
     let peer = match resolve("udp", address, deadline).await.map(|found| found.first().copied()) {
         Ok(Some(peer)) => peer,
-        Ok(None) => return critical(format!("dial udp: lookup {address}: no such host")),
-        Err(error) => return critical(error),
+        Ok(None) => return critical_outcome(format!("dial udp: lookup {address}: no such host")),
+        Err(error) => return critical_outcome(error),
     };
     match timeout_at(deadline, exchange(peer)).await {
-        Ok(Err(error)) => critical(format!("udp {peer}: {}", os_text(&error))),
-        Ok(Ok(())) | Err(_) => passing(format!("UDP connect {address}: Success")),
+        Ok(Err(error)) => critical_outcome(format!("udp {peer}: {}", go_style_os_error(&error))),
+        Ok(Ok(())) | Err(_) => passing_outcome(format!("UDP connect {address}: Success")),
     }
 }
 

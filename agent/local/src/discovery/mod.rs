@@ -60,7 +60,7 @@ impl Discoverer {
     /// The outcome of the recent runs.
     pub fn status(&self) -> Status {
         let state = self.state();
-        Status { missing: state.reconciler.missing(), ..state.status.clone() }
+        Status { missing: state.reconciler.missing_count(), ..state.status.clone() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -19,9 +19,9 @@ const KEYS: &[&str] =
 /// service is removed.
 const RESERVED_CHECK_KEYS: [&str; 5] = ["id", "check_id", "service_id", "token", "deregister_critical_service_after"];
 
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL_DEFAULT: Duration = Duration::from_secs(60);
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-const GRACE_PERIOD: Duration = Duration::from_secs(300);
+const GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(300);
 const SERVICES_DEFAULT: i64 = 256;
 
 /// The maximum number of services that one run can return.
@@ -51,7 +51,7 @@ pub type DiscoverDeclarations = BTreeMap<String, DiscoverSettings>;
 ///
 /// # Errors
 /// The first invalid setting, with the names of its block and key.
-pub fn declared(blocks: &[Value], plugins: &PluginDeclarations) -> Result<DiscoverDeclarations, String> {
+pub fn parse_discover_blocks(blocks: &[Value], plugins: &PluginDeclarations) -> Result<DiscoverDeclarations, String> {
     let mut declared = DiscoverDeclarations::new();
     for block in blocks {
         let is_named = |named: &&serde_json::Map<String, Value>| {
@@ -87,7 +87,7 @@ fn settings(name: &str, body: &Value, plugins: &PluginDeclarations) -> Result<Di
     if let Some(missing) = used.into_iter().find(|plugin| !plugins.contains_key(*plugin)) {
         return Err(invalid(format!("plugin {missing:?} is not declared: add a plugin block for it")));
     }
-    let interval = duration(&fields, "interval", INTERVAL)?;
+    let interval = duration(&fields, "interval", INTERVAL_DEFAULT)?;
     if interval < INTERVAL_MIN {
         return Err(invalid("interval must be at least 1s"));
     }
@@ -114,7 +114,7 @@ fn policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
         addresses: rules(&allow, "addresses", AddressRule::parse, "an IP address, CIDR range, host name or *.DOMAIN")?,
         tags: fields.strings("tags")?,
         checks,
-        grace_period: duration(fields, "grace_period", GRACE_PERIOD)?,
+        grace_period: duration(fields, "grace_period", GRACE_PERIOD_DEFAULT)?,
         services_max: services_max as usize,
     })
 }
@@ -185,8 +185,8 @@ mod tests {
     fn read(text: &str) -> Result<DiscoverDeclarations, String> {
         let plugins = crate::plugin::settings::parse_declarations(&[json!({"p": {}})]).unwrap();
         match &hcl::parse(text).unwrap()["discover"] {
-            Value::Array(blocks) => declared(blocks, &plugins),
-            block => declared(std::slice::from_ref(block), &plugins),
+            Value::Array(blocks) => parse_discover_blocks(blocks, &plugins),
+            block => parse_discover_blocks(std::slice::from_ref(block), &plugins),
         }
     }
 
@@ -198,7 +198,10 @@ mod tests {
         )
         .unwrap();
         let (a, b) = (&declared["a"], &declared["b"]);
-        assert_eq!((a.interval, a.policy.grace_period, a.config.as_str()), (INTERVAL, GRACE_PERIOD, "{}"));
+        assert_eq!(
+            (a.interval, a.policy.grace_period, a.config.as_str()),
+            (INTERVAL_DEFAULT, GRACE_PERIOD_DEFAULT, "{}")
+        );
         assert_eq!((&a.policy.services, &a.policy.addresses), (&None, &None));
         assert_eq!((&b.policy.services, &b.policy.addresses), (&Some(vec![]), &Some(vec![])));
         assert_eq!(b.policy.grace_period, Duration::ZERO);

@@ -42,21 +42,21 @@ impl Task {
     pub(super) async fn run(self) {
         let DiscoverSettings { plugin, interval, .. } = &self.discoverer.settings;
         let Some(slot) = self.plugins.slots().get(plugin).cloned() else {
-            return self.failed(&format!("plugin {plugin:?} is not declared on this agent"));
+            return self.record_failed_run(&format!("plugin {plugin:?} is not declared on this agent"));
         };
-        let mut swaps = slot.swaps();
-        if slot.serving().is_none() {
+        let mut swaps = slot.version_changes();
+        if slot.active_version().is_none() {
             // After a timeout, the run reports why the plugin is not loaded.
             let _ = timeout(LOAD_TIMEOUT, swaps.changed()).await;
         }
         loop {
             let delay = match self.discover().await {
                 Ok(results) => {
-                    self.succeeded(&results).await;
+                    self.handle_successful_run(&results).await;
                     *interval
                 }
                 Err(error) => {
-                    self.failed(&error);
+                    self.record_failed_run(&error);
                     RETRY_MAX.min(*interval)
                 }
             };
@@ -69,14 +69,14 @@ impl Task {
     }
 
     async fn discover(&self) -> Result<Vec<DiscoveredService>, String> {
-        let (slot, version) = self.plugins.serving(&self.discoverer.settings.plugin)?;
+        let (slot, version) = self.plugins.active_version(&self.discoverer.settings.plugin)?;
         version.discover(&slot, &self.discoverer.settings).await
     }
 
-    async fn succeeded(&self, results: &[DiscoveredService]) {
+    async fn handle_successful_run(&self, results: &[DiscoveredService]) {
         let DiscoverSettings { policy, token, .. } = &self.discoverer.settings;
         let (now, view) = (self.env.now(), self.local.view());
-        let plan = self.discoverer.state().reconciler.found(now, policy, &token.0, &view, results);
+        let plan = self.discoverer.state().reconciler.process_results(now, policy, &token.0, &view, results);
         let mut rejections = self.apply(plan).await;
         let rejected = rejections.len();
         rejections.truncate(REJECTIONS_MAX);
@@ -91,7 +91,7 @@ impl Task {
         *status = Status { last_success_ms: Some(self.env.clock.wall_ms()), rejected, rejections, ..Status::default() };
     }
 
-    fn failed(&self, error: &str) {
+    fn record_failed_run(&self, error: &str) {
         // Remove control characters: the message may quote a device, and `lictor doctor` prints the message to a
         // terminal.
         let error = error.replace(char::is_control, " ");

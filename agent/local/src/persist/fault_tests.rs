@@ -30,7 +30,7 @@ const NAMES: [&str; 9] = [
 ];
 
 /// The path, content and modification time of every file.
-type Image = Vec<(PathBuf, Vec<u8>, SystemTime)>;
+type DirectoryImage = Vec<(PathBuf, Vec<u8>, SystemTime)>;
 
 #[test]
 fn a_damaged_file_yields_its_correct_content_or_an_error() {
@@ -114,14 +114,14 @@ fn populate(persist: &RecordStore) {
     }
 }
 
-fn image(persist: &RecordStore) -> Image {
+fn image(persist: &RecordStore) -> DirectoryImage {
     let directories = ["", "serf", "tls", "plugins/names", "services", "checks", "checks/state"];
     let paths = directories.iter().flat_map(|name| files(&persist.data_dir.join(name)));
     paths.map(|path| (path.clone(), fs::read(&path).unwrap(), path.metadata().unwrap().modified().unwrap())).collect()
 }
 
 /// Writes the image with faults in a few, many or all files. Returns the files that differ.
-fn damage(intact: &Image, random: &mut SmallRng) -> BTreeSet<PathBuf> {
+fn damage(intact: &DirectoryImage, random: &mut SmallRng) -> BTreeSet<PathBuf> {
     let rate = *[0.05, 0.05, 0.1, 0.3, 1.0].choose(random).unwrap();
     let mut damaged = BTreeSet::new();
     for (path, original, modified) in intact {

@@ -18,7 +18,7 @@ impl LoadedVersion {
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let subject = format!("discover:{}", block.policy.name);
         let secrets = RunSecrets::new(Redactor::default(), grants, &block.config);
-        let ran = secrets.around(self.plugin.discover(grants, limits, &subject, &block.config)).await;
+        let ran = secrets.run_with_redaction(self.plugin.discover(grants, limits, &subject, &block.config)).await;
         ran.result.map_err(|failure| secrets.redact(failure))
     }
 }

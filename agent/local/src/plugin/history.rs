@@ -67,7 +67,7 @@ impl Histories {
     }
 
     /// The values that a check has measured with its current plugin and config.
-    pub fn of(&self, run: &Run<'_>) -> Measurements {
+    pub fn measurements_for(&self, run: &Run<'_>) -> Measurements {
         let store = self.store.lock();
         let entry = store.checks.get(run.check).filter(|entry| entry.definition == definition(run));
         entry.map(|entry| entry.history.measurements(self.now())).unwrap_or_default()
@@ -121,9 +121,9 @@ mod tests {
     fn a_changed_check_definition_starts_with_an_empty_history() {
         let histories = Histories::default();
         histories.record(&run("a", "old"), &metrics());
-        assert_eq!(histories.of(&run("a", "new")), Measurements::default());
+        assert_eq!(histories.measurements_for(&run("a", "new")), Measurements::default());
         histories.record(&run("a", "new"), &metrics());
-        assert_eq!(histories.of(&run("a", "new")).ages_seconds.len(), 1);
+        assert_eq!(histories.measurements_for(&run("a", "new")).ages_seconds.len(), 1);
     }
 
     #[test]
@@ -134,10 +134,10 @@ mod tests {
         }
         histories.record(&run("late", ""), &metrics());
         histories.record(&run("0", ""), &metrics());
-        assert_eq!(histories.of(&run("late", "")).series.len(), 0);
-        assert_eq!(histories.of(&run("0", "")).series[1].values.len(), 2);
+        assert_eq!(histories.measurements_for(&run("late", "")).series.len(), 0);
+        assert_eq!(histories.measurements_for(&run("0", "")).series[1].values.len(), 2);
         histories.retain(|check| check != "0");
         histories.record(&run("late", ""), &metrics());
-        assert_eq!(histories.of(&run("late", "")).series.len(), 2);
+        assert_eq!(histories.measurements_for(&run("late", "")).series.len(), 2);
     }
 }

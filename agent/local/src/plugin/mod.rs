@@ -37,7 +37,7 @@ pub use slot::{LoadedVersion, Slot, State};
 use crate::discovery::Discoverers;
 use agent_tls::TlsConnector;
 use metrics::Measurements;
-use tracing_log::Tracing;
+use tracing_log::TracingPluginLog;
 
 /// Options for the plugin host.
 pub struct HostOptions {
@@ -140,7 +140,7 @@ impl Plugins {
         let old = self.slots.load();
         let slot = |(name, settings): (String, settings::PluginSettings)| {
             let slot = match old.get(&name).filter(|slot| slot.settings.origin.is_hub() == settings.origin.is_hub()) {
-                Some(slot) => slot.with(settings),
+                Some(slot) => slot.with_settings(settings),
                 None => Slot::new(name.clone(), settings, self.changes.clone()),
             };
             (name, slot)
@@ -176,7 +176,7 @@ impl Plugins {
         if let Some(slot) = self.slots().get(run.plugin) {
             slot.wait_until_started(run.timeout.unwrap_or(slot.settings.limits.wall)).await;
         }
-        let (slot, serving) = match self.serving(run.plugin) {
+        let (slot, serving) = match self.active_version(run.plugin) {
             Ok(found) => found,
             Err(reason) => return critical(reason),
         };
@@ -193,13 +193,13 @@ impl Plugins {
     ///
     /// # Errors
     /// The plugin is not declared or not loaded.
-    pub fn serving(&self, name: &str) -> Result<(Arc<Slot>, Arc<LoadedVersion>), String> {
+    pub fn active_version(&self, name: &str) -> Result<(Arc<Slot>, Arc<LoadedVersion>), String> {
         let Some(slot) = self.slots.load().get(name).cloned() else {
             return Err(format!(
                 "plugin {name:?} is not declared on this agent: add a plugin block to its configuration"
             ));
         };
-        match slot.serving() {
+        match slot.active_version() {
             Some(serving) => Ok((slot, serving)),
             None => Err(format!("plugin {name:?} is not loaded: {}", slot.why_not_loaded())),
         }
@@ -245,7 +245,7 @@ impl Plugins {
             cache: self.options.cache.clone(),
             memory_bytes_max: self.options.memory_bytes_max,
             http_tls: TlsConnector::default().client_config().await?,
-            log: Arc::new(Tracing),
+            log: Arc::new(TracingPluginLog),
             lookup: Arc::new(SystemLookup),
         };
         Host::new(settings).map_err(|error| error.to_string())

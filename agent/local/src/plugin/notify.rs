@@ -24,7 +24,9 @@ impl LoadedVersion {
     ) -> Result<(), String> {
         self.can_run(slot, World::Notifier, config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
-        let ran = secrets(slot, config).around(self.plugin.notify(grants, limits, subject, config, notification)).await;
+        let ran = secrets(slot, config)
+            .run_with_redaction(self.plugin.notify(grants, limits, subject, config, notification))
+            .await;
         ran.result.map_err(|failure| failure.to_string())
     }
 
@@ -43,7 +45,7 @@ impl LoadedVersion {
         self.can_run(slot, World::Notifier, &config).map_err(|error| redact(slot, settings, &error))?;
         let grants = Grants { environment: slot.settings.grants.environment.clone(), ..Grants::default() };
         let run = self.plugin.notify(&grants, &slot.settings.limits, name, &config, sample);
-        let ran = secrets(slot, &config).around(run).await;
+        let ran = secrets(slot, &config).run_with_redaction(run).await;
         match ran.result.map_err(|failure| failure.kind) {
             Ok(()) | Err(FailureKind::Reported(_)) => Ok(()),
             Err(kind) => Err(redact(slot, settings, &kind.to_string())),
@@ -59,14 +61,14 @@ impl NotificationSender for Plugins {
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let (slot, version) = self.serving(&settings.plugin)?;
+            let (slot, version) = self.active_version(&settings.plugin)?;
             let sent = version.notify(&slot, name, &settings.config.expose(), notification).await;
             sent.map_err(|error| redact(&slot, settings, &error))
         })
     }
 
     fn problem(&self, settings: &NotifierSettings) -> Option<String> {
-        let usable = self.serving(&settings.plugin).and_then(|(slot, version)| {
+        let usable = self.active_version(&settings.plugin).and_then(|(slot, version)| {
             let accepted = version.can_run(&slot, World::Notifier, &settings.config.expose());
             accepted.map_err(|error| redact(&slot, settings, &error))
         });

@@ -8,7 +8,7 @@ use agent_wasm::Grants;
 tokio::task_local! {
     /// The secrets of the plugin run on this task. A task-local value suffices, because a plugin logs from within its
     /// run.
-    static CURRENT: Arc<Redactor>;
+    static CURRENT_REDACTOR: Arc<Redactor>;
 }
 
 /// The secrets of one run.
@@ -25,19 +25,19 @@ impl RunSecrets {
             if config.contains(&format!("_env\":\"{name}\"")) {
                 redactor.add(&value);
             }
-            redactor.add_named(name, &value);
+            redactor.add_named_value(name, &value);
         }
         RunSecrets(Arc::new(redactor))
     }
 
     /// Runs a plugin, and redacts the lines that it logs.
-    pub(super) async fn around<T>(&self, run: impl Future<Output = T>) -> T {
-        CURRENT.scope(Arc::clone(&self.0), run).await
+    pub(super) async fn run_with_redaction<T>(&self, run: impl Future<Output = T>) -> T {
+        CURRENT_REDACTOR.scope(Arc::clone(&self.0), run).await
     }
 
     /// Removes fragments of secrets from a check's output, which the host has truncated to `bytes_max`.
     pub(super) fn without_fragments(&self, output: String, bytes_max: u64) -> String {
-        self.0.without_fragments(output, usize::try_from(bytes_max).unwrap_or(usize::MAX))
+        self.0.hide_truncated_secrets(output, usize::try_from(bytes_max).unwrap_or(usize::MAX))
     }
 
     pub(super) fn redact(&self, text: impl ToString) -> String {
@@ -47,5 +47,5 @@ impl RunSecrets {
 
 /// Returns a log line with the secrets of the current run removed.
 pub(super) fn log_line(message: &str) -> String {
-    CURRENT.try_with(|redactor| redactor.apply(message.to_owned())).unwrap_or_else(|_| message.to_owned())
+    CURRENT_REDACTOR.try_with(|redactor| redactor.apply(message.to_owned())).unwrap_or_else(|_| message.to_owned())
 }

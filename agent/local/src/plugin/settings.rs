@@ -9,11 +9,14 @@ use agent_core::digest::Digest;
 use agent_core::origin::{PluginAccess, Users};
 use agent_core::state::plugin::check_name;
 pub use agent_wasm::Grants;
-use agent_wasm::{DirectoryGrant, Hosts, Limits, NetworkGrant, UrlGrant, environment, exact_path, multicast_group};
+use agent_wasm::{
+    DirectoryGrant, Hosts, Limits, NetworkGrant, UrlGrant, multicast_group, parse_environment_grant,
+    parse_exact_path_grant,
+};
 use serde_json::Value;
 
 /// The default number of trial runs of a new version alongside the active version.
-const TRIALS: u32 = 3;
+const TRIALS_DEFAULT: u32 = 3;
 
 /// The maximum value of `trials`.
 const TRIALS_MAX: u32 = 100;
@@ -136,7 +139,7 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
         }
     };
     let trials = match fields.get("trials") {
-        None => TRIALS,
+        None => TRIALS_DEFAULT,
         Some(_) => fields.count("trials").map_err(decode_error_message)?,
     };
     if trials > TRIALS_MAX {
@@ -158,19 +161,19 @@ pub fn grants(block: &Value) -> Result<Grants, String> {
     let fields = open(block, GRANT_KEYS, "allow.")?;
     let flag = |key| fields.flag(key).map(Option::unwrap_or_default).map_err(decode_error_message);
     let list = |key| fields.strings(key).map_err(decode_error_message);
-    fn each<T, E: ToString>(texts: Vec<String>, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
+    fn parse_each<T, E: ToString>(texts: Vec<String>, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
         texts.iter().map(|text| parse(text).map_err(|error| error.to_string())).collect()
     }
     Ok(Grants {
-        network: each(list("network")?, NetworkGrant::parse)?,
-        urls: each(list("urls")?, UrlGrant::parse)?,
-        directories: each(list("directories")?, DirectoryGrant::parse)?,
-        environment: each(list("environment")?, environment)?,
-        icmp: each(list("icmp")?, Hosts::parse_icmp)?,
-        multicast: each(list("multicast")?, multicast_group)?,
-        serial: each(list("serial")?, |path| exact_path("serial", path))?,
-        unix: each(list("unix")?, |path| exact_path("unix", path))?,
-        disks: each(list("disks")?, |path| exact_path("disks", path))?,
+        network: parse_each(list("network")?, NetworkGrant::parse)?,
+        urls: parse_each(list("urls")?, UrlGrant::parse)?,
+        directories: parse_each(list("directories")?, DirectoryGrant::parse)?,
+        environment: parse_each(list("environment")?, parse_environment_grant)?,
+        icmp: parse_each(list("icmp")?, Hosts::parse_icmp)?,
+        multicast: parse_each(list("multicast")?, multicast_group)?,
+        serial: parse_each(list("serial")?, |path| parse_exact_path_grant("serial", path))?,
+        unix: parse_each(list("unix")?, |path| parse_exact_path_grant("unix", path))?,
+        disks: parse_each(list("disks")?, |path| parse_exact_path_grant("disks", path))?,
         system: flag("system")?,
         state: flag("state")?,
         closed_ports: Vec::new(),
@@ -281,7 +284,7 @@ mod tests {
         let Limits { memory_bytes, cpu, sockets, output_bytes, .. } = redis.limits;
         assert_eq!((memory_bytes, cpu, sockets, output_bytes), (32 << 20, Duration::from_millis(50), 2, 512));
         assert_eq!(redis.trials, 1);
-        assert_eq!((&declared["other"].origin, declared["other"].trials), (&Origin::Published, TRIALS));
+        assert_eq!((&declared["other"].origin, declared["other"].trials), (&Origin::Published, TRIALS_DEFAULT));
     }
 
     #[test]

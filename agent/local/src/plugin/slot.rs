@@ -73,7 +73,7 @@ impl Slot {
     }
 
     /// Returns a slot for the same plugin with new settings.
-    pub(super) fn with(&self, settings: PluginSettings) -> Arc<Slot> {
+    pub(super) fn with_settings(&self, settings: PluginSettings) -> Arc<Slot> {
         let (name, serving, swaps) = (self.name.clone(), Arc::clone(&self.serving), Arc::clone(&self.swaps));
         let mut state = self.state();
         if settings != self.settings {
@@ -84,7 +84,7 @@ impl Slot {
     }
 
     /// The active version.
-    pub fn serving(&self) -> Option<Arc<LoadedVersion>> {
+    pub fn active_version(&self) -> Option<Arc<LoadedVersion>> {
         self.serving.load_full()
     }
 
@@ -94,13 +94,13 @@ impl Slot {
     }
 
     /// Switches to `version`.
-    pub fn serve(&self, version: Arc<LoadedVersion>) {
+    pub fn activate_version(&self, version: Arc<LoadedVersion>) {
         self.serving.store(Some(version));
         self.swaps.send_replace(());
     }
 
     /// Subscribes to changes of the active version.
-    pub fn swaps(&self) -> watch::Receiver<()> {
+    pub fn version_changes(&self) -> watch::Receiver<()> {
         self.swaps.subscribe()
     }
 
@@ -131,7 +131,7 @@ impl Slot {
         if self.serving.load().is_some() {
             return;
         }
-        let (mut states, mut swaps) = (self.state.subscribe(), self.swaps());
+        let (mut states, mut swaps) = (self.state.subscribe(), self.version_changes());
         let has_failed = |state: &State| state.source_error.is_some() || state.refused.is_some();
         tokio::select! {
             biased;
@@ -149,14 +149,14 @@ impl Slot {
             Origin::Digest(digest) | Origin::Hub { digest, .. } => Some(digest),
             Origin::File(_) | Origin::Published | Origin::Bundled => state.offered,
         };
-        let active = self.serving().map(|active| active.digest).filter(|active| Some(*active) == wanted);
+        let active = self.active_version().map(|active| active.digest).filter(|active| Some(*active) == wanted);
         let refused = state.refused.filter(|(version, _)| wanted.is_some_and(|wanted| wanted.to_string() == *version));
         active.map(Ok).or(refused.map(|(_, reason)| reason).or(state.source_error).map(Err))
     }
 
     /// Resolves when [`Slot::outcome`] may differ from its value at the time of this call.
     pub fn changed(&self) -> impl Future<Output = ()> + Send + '_ {
-        let (mut states, mut swaps) = (self.state.subscribe(), self.swaps());
+        let (mut states, mut swaps) = (self.state.subscribe(), self.version_changes());
         async move {
             tokio::select! {
                 biased;
@@ -182,7 +182,7 @@ impl Slot {
             error: state.source_error.unwrap_or_default(),
             ..PluginStatus::default()
         };
-        if let Some(active) = self.serving() {
+        if let Some(active) = self.active_version() {
             (status.digest, status.version) = (active.digest.to_string(), active.plugin.description().version.clone());
             (status.source, status.code) = (state.source.to_owned(), state.code);
         }
@@ -243,7 +243,7 @@ impl LoadedVersion {
             return (Err(secrets.redact(reason)), Vec::new());
         }
         let limits = limits(&slot.settings.limits, run);
-        let ran = secrets.around(self.plugin.check(&grants, &limits, run.check, &config)).await;
+        let ran = secrets.run_with_redaction(self.plugin.check(&grants, &limits, run.check, &config)).await;
         match ran.result {
             Ok(mut found) => {
                 let mut output = secrets.without_fragments(found.output, limits.output_bytes);
@@ -278,7 +278,7 @@ impl LoadedVersion {
         }
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let secrets = RunSecrets::new(Redactor::default(), grants, &request.config);
-        let ran = secrets.around(self.plugin.render(grants, limits, subject, request, catalog)).await;
+        let ran = secrets.run_with_redaction(self.plugin.render(grants, limits, subject, request, catalog)).await;
         let denied = match &ran.denied[..] {
             [] => String::new(),
             denied => format!("; the plugin {}", denied.join(", and ")),
@@ -298,11 +298,11 @@ impl LoadedVersion {
         if !self.plugin.supports(needed) {
             return Err(format!("plugin {:?} is a {}, not a {}", slot.name, self.plugin.world().name(), needed.name()));
         }
-        self.accepts(config)
+        self.validate_config(config)
     }
 
     /// Validates the config against the version's schema, and caches the result.
-    fn accepts(&self, config: &str) -> Result<(), String> {
+    fn validate_config(&self, config: &str) -> Result<(), String> {
         let mut verdicts = self.verdicts.lock();
         if let Some(verdict) = verdicts.get(config) {
             return verdict.clone();

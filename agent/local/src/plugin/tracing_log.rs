@@ -3,9 +3,9 @@
 use agent_wasm::{LogLevel, LogLine, PluginLog};
 
 /// A plugin log that forwards each line to the agent's log.
-pub(super) struct Tracing;
+pub(super) struct TracingPluginLog;
 
-impl PluginLog for Tracing {
+impl PluginLog for TracingPluginLog {
     fn line(&self, line: &LogLine<'_>) {
         let LogLine { plugin, subject: check, level, message } = *line;
         let message = super::redaction::log_line(message);

@@ -53,7 +53,7 @@ pub struct RaftCatalog {
 
 impl RaftCatalog {
     fn leader_catalog(&self) -> Option<RemoteCatalog<'_>> {
-        Some(RemoteCatalog { pool: &self.pool, address: self.consensus.substitute()?.address })
+        Some(RemoteCatalog { pool: &self.pool, address: self.consensus.leader_during_disk_fault()?.address })
     }
 
     /// Writes on behalf of an agent. `own_node` is the node that the agent has authenticated as, if any.
@@ -251,7 +251,7 @@ fn check_ids(command: &Command) -> Option<String> {
 }
 
 /// Notifies the event loop when the servers change, since a new server may lack this agent's writes.
-pub(super) async fn report_servers(catalog: Arc<dyn Catalog>, reports: mpsc::Sender<Input>) {
+pub(super) async fn report_server_changes(catalog: Arc<dyn Catalog>, reports: mpsc::Sender<Input>) {
     let mut seen = 0;
     loop {
         catalog.servers_changed(&mut seen).await;

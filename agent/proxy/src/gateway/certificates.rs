@@ -13,17 +13,17 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A TLS configuration that is built from PEM strings, and rebuilt when they change.
-pub(super) struct Reloaded<T>(Mutex<Option<Loaded<T>>>);
+pub(super) struct ReloadingTlsConfig<T>(Mutex<Option<LoadedTlsConfig<T>>>);
 
-struct Loaded<T> {
+struct LoadedTlsConfig<T> {
     at: Instant,
     pems: Vec<String>,
     config: Result<T, String>,
 }
 
-impl<T: Clone> Reloaded<T> {
-    pub fn new() -> Reloaded<T> {
-        Reloaded(Mutex::new(None))
+impl<T: Clone> ReloadingTlsConfig<T> {
+    pub fn new() -> ReloadingTlsConfig<T> {
+        ReloadingTlsConfig(Mutex::new(None))
     }
 
     /// Returns the current configuration. If new files are unusable, for example while they are being replaced, the
@@ -50,7 +50,7 @@ impl<T: Clone> Reloaded<T> {
             Ok((pems, config)) => (pems, Ok(config)),
             Err(error) => (Vec::new(), Err(error)),
         };
-        *slot = Some(Loaded { at: Instant::now(), pems, config: config.clone() });
+        *slot = Some(LoadedTlsConfig { at: Instant::now(), pems, config: config.clone() });
         config
     }
 }
@@ -58,15 +58,15 @@ impl<T: Clone> Reloaded<T> {
 /// Reads a file of certificates.
 pub(super) async fn read_certificates(path: &str) -> Result<String, String> {
     let path = PathBuf::from(path);
-    unblocked(move || read(&path)).await
+    run_blocking_read(move || read(&path)).await
 }
 
 /// Reads a private key, which must be inside `directory`. A config entry chooses the path, and must not be able to
 /// select the agent's own keys.
 pub(super) async fn read_key(path: &str, directory: Option<&Path>) -> Result<String, String> {
     let (path, directory) = (PathBuf::from(path), directory.map(Path::to_owned));
-    unblocked(move || {
-        let resolved = fs::canonicalize(&path).map_err(|error| unreadable(&path, &error))?;
+    run_blocking_read(move || {
+        let resolved = fs::canonicalize(&path).map_err(|error| read_error_message(&path, &error))?;
         let directory = directory.and_then(|directory| fs::canonicalize(directory).ok());
         match directory.is_some_and(|directory| resolved.starts_with(directory)) {
             true => read(&resolved),
@@ -76,20 +76,20 @@ pub(super) async fn read_key(path: &str, directory: Option<&Path>) -> Result<Str
     .await
 }
 
-async fn unblocked(read: impl FnOnce() -> Result<String, String> + Send + 'static) -> Result<String, String> {
+async fn run_blocking_read(read: impl FnOnce() -> Result<String, String> + Send + 'static) -> Result<String, String> {
     tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?
 }
 
 fn read(path: &Path) -> Result<String, String> {
-    let metadata = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
+    let metadata = fs::metadata(path).map_err(|error| read_error_message(path, &error))?;
     // Files in /proc have no length, and reading some of them blocks.
     if !metadata.is_file() || !(1..=FILE_BYTES_MAX).contains(&metadata.len()) {
         return Err(format!("{} must be a regular file of 1 to {FILE_BYTES_MAX} bytes", path.display()));
     }
-    let bytes = fs::read(path).map_err(|error| unreadable(path, &error))?;
+    let bytes = fs::read(path).map_err(|error| read_error_message(path, &error))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> String {
+fn read_error_message(path: &Path, error: &std::io::Error) -> String {
     format!("could not read {}: {error}", path.display())
 }

@@ -18,16 +18,16 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::certificates::{Reloaded, read_certificates, read_key};
+use super::certificates::{ReloadingTlsConfig, read_certificates, read_key};
 use super::overload::OverloadGuard;
 use super::{Gateway, Snapshots};
 use crate::counter::Counter;
 use crate::http::{
-    self, Body, FORWARDING_HEADERS, Handler, Head, apply, apply_to_request, closing, normalize, remove_header,
-    remove_identity_headers, reply, rewrite_path,
+    self, Body, FORWARDING_HEADERS, Handler, Head, apply, apply_to_request, normalize, remove_header,
+    remove_identity_headers, reply, rewrite_path, with_connection_close,
 };
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
-use crate::source::latest;
+use crate::source::latest_value;
 use crate::upstream::UpstreamClient;
 use crate::{Context, HANDSHAKE_TIMEOUT, LeafCertificate, Upstream};
 
@@ -90,7 +90,7 @@ struct Termination {
     settings: ListenerTls,
     leaf: Option<Arc<MeshCertificate>>,
     alpn: &'static [&'static str],
-    config: Reloaded<Arc<ServerConfig>>,
+    config: ReloadingTlsConfig<Arc<ServerConfig>>,
 }
 
 /// The upstream clients of all listeners. A client whose backend is unchanged keeps its connections across
@@ -142,7 +142,7 @@ impl Ingress {
     fn termination(&self, settings: ListenerTls, is_http: bool) -> Termination {
         let alpn: &'static [&'static str] = if is_http { &["h2", "http/1.1"] } else { &[] };
         let (gateway, leaf) = (Arc::clone(&self.gateway), self.leaf.clone());
-        Termination { gateway, settings, leaf, alpn, config: Reloaded::new() }
+        Termination { gateway, settings, leaf, alpn, config: ReloadingTlsConfig::new() }
     }
 
     fn listen(&mut self, number: u16, port: Arc<Port>) -> (watch::Sender<Arc<Port>>, ShutdownGuard) {
@@ -245,7 +245,7 @@ impl Handler for CurrentPort {
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             let Some(slot) = self.overload.admit_request() else {
-                return closing(reply(StatusCode::SERVICE_UNAVAILABLE, "the gateway is overloaded"));
+                return with_connection_close(reply(StatusCode::SERVICE_UNAVAILABLE, "the gateway is overloaded"));
             };
             let mut response = self.get().forward(request, caller).await;
             response.body_mut().hold(slot);
@@ -328,7 +328,7 @@ impl Termination {
                 }
                 Certificate::Mesh => {
                     let watched = self.leaf.as_ref().ok_or("the gateway has no DNS name for its certificate")?;
-                    let leaf = latest(&watched.current).await.ok_or("timed out waiting for the mesh CA")?;
+                    let leaf = latest_value(&watched.current).await.ok_or("timed out waiting for the mesh CA")?;
                     [leaf.chain, leaf.key]
                 }
             });

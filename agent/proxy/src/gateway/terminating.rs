@@ -20,16 +20,16 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 
-use super::certificates::{Reloaded, read_certificates, read_key};
+use super::certificates::{ReloadingTlsConfig, read_certificates, read_key};
 use super::{Gateway, Snapshots};
 use crate::http::Connect;
 use crate::inbound::InboundProxy;
-use crate::listener::{self, Caller, DRAIN, Shutdown, ShutdownGuard};
-use crate::source::{latest, next_value};
+use crate::listener::{self, Caller, DRAIN_TIMEOUT, Shutdown, ShutdownGuard};
+use crate::source::{latest_value, next_value};
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
 
 /// How many instances are tried for one connection.
-const TRIES: usize = 3;
+const INSTANCE_ATTEMPTS_MAX: usize = 3;
 
 /// Applies each configuration until the channel closes, and then drains the listener.
 pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
@@ -59,21 +59,21 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
 struct Services {
     gateway: Arc<Gateway>,
     /// The linked services, by lowercase service name.
-    linked: Mutex<BTreeMap<String, Linked>>,
+    linked: Mutex<BTreeMap<String, LinkedService>>,
 }
 
 /// A linked service. Dropping it drains its connections.
-struct Linked {
+struct LinkedService {
     link: Link,
     /// The service's proxy. For a service that a wildcard covers, the proxy starts with the first connection.
-    running: OnceLock<Running>,
+    running: OnceLock<RunningProxy>,
     unlinked: Shutdown,
     _guard: ShutdownGuard,
 }
 
 /// The running proxy of a linked service. The proxy outlives changes to the link, so that draining connections use the
 /// new TLS settings too.
-struct Running {
+struct RunningProxy {
     target: Arc<Target>,
     instances: watch::Receiver<Option<Arc<[Endpoint]>>>,
     _task: JoinSet<()>,
@@ -105,7 +105,7 @@ impl Services {
             let name = link.service.to_ascii_lowercase();
             let service = match before.remove(&name) {
                 Some(known) if known.link == link => known,
-                known => Linked::new(&self.gateway, link, known.and_then(|known| known.running.into_inner())),
+                known => LinkedService::new(&self.gateway, link, known.and_then(|known| known.running.into_inner())),
             };
             if !service.link.from_wildcard {
                 service.running(&self.gateway);
@@ -113,7 +113,7 @@ impl Services {
             linked.insert(name, service);
         }
         for running in before.values().filter_map(|removed| removed.running.get()) {
-            running.target.reset(Some(Arc::new(Unlinked)));
+            running.target.reset(Some(Arc::new(UnlinkedService)));
         }
     }
 
@@ -140,7 +140,7 @@ impl Services {
         };
         let drained = async {
             unlinked.requested().await;
-            sleep(DRAIN).await;
+            sleep(DRAIN_TIMEOUT).await;
         };
         tokio::select! {
             biased;
@@ -155,35 +155,35 @@ fn service_of(server_name: &str) -> Option<&str> {
     server_name.strip_suffix(".internal.consul")?.rsplit_once('.')?.0.strip_suffix(".default")
 }
 
-impl Linked {
-    fn new(gateway: &Arc<Gateway>, link: Link, running: Option<Running>) -> Linked {
+impl LinkedService {
+    fn new(gateway: &Arc<Gateway>, link: Link, running: Option<RunningProxy>) -> LinkedService {
         running.iter().for_each(|running| running.link(gateway, &link));
         let (guard, unlinked) = Shutdown::channel();
-        Linked { link, running: running.map_or_else(OnceLock::new, OnceLock::from), unlinked, _guard: guard }
+        LinkedService { link, running: running.map_or_else(OnceLock::new, OnceLock::from), unlinked, _guard: guard }
     }
 
-    fn running(&self, gateway: &Arc<Gateway>) -> &Running {
+    fn running(&self, gateway: &Arc<Gateway>) -> &RunningProxy {
         self.running.get_or_init(|| {
-            let (name, service): (_, Arc<dyn Connect>) = (&self.link.service, Arc::new(Unlinked));
+            let (name, service): (_, Arc<dyn Connect>) = (&self.link.service, Arc::new(UnlinkedService));
             let proxy = InboundProxy::start(&Context::start(&gateway.host, name), Arc::clone(&service));
             let target = Arc::new(Target { proxy, settings: gateway.spec.inbound(), service: Mutex::new(service) });
             let ((tx, instances), mut task) = (watch::channel(None), JoinSet::new());
             task.spawn(publish(Arc::clone(gateway), name.clone(), Arc::clone(&target), tx));
-            let running = Running { target, instances, _task: task };
+            let running = RunningProxy { target, instances, _task: task };
             running.link(gateway, &self.link);
             running
         })
     }
 }
 
-impl Running {
+impl RunningProxy {
     fn link(&self, gateway: &Arc<Gateway>, link: &Link) {
         let (gateway, instances) = (Arc::clone(gateway), self.instances.clone());
         self.target.reset(Some(Arc::new(ExternalService {
             gateway,
             link: link.clone(),
             instances,
-            tls: Reloaded::new(),
+            tls: ReloadingTlsConfig::new(),
         })));
     }
 }
@@ -205,9 +205,9 @@ async fn publish(
 }
 
 /// Rejects the requests that still arrive for a service after its link was removed.
-struct Unlinked;
+struct UnlinkedService;
 
-impl Connect for Unlinked {
+impl Connect for UnlinkedService {
     fn connect(&self, _timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
         Box::pin(async { Err("the service is no longer linked to the gateway".to_owned()) })
     }
@@ -218,17 +218,18 @@ struct ExternalService {
     gateway: Arc<Gateway>,
     link: Link,
     instances: watch::Receiver<Option<Arc<[Endpoint]>>>,
-    tls: Reloaded<Arc<ClientConfig>>,
+    tls: ReloadingTlsConfig<Arc<ClientConfig>>,
 }
 
 impl Connect for ExternalService {
     fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
         Box::pin(async move {
-            let instances = latest(&self.instances).await.ok_or("timed out waiting for the service's instances")?;
+            let instances =
+                latest_value(&self.instances).await.ok_or("timed out waiting for the service's instances")?;
             let first = self.gateway.host.env.random.u64() as usize % instances.len().max(1);
             let (earlier, later) = instances.split_at(first);
             let mut failure = "the service has no healthy instance".to_owned();
-            for instance in later.iter().chain(earlier).take(TRIES) {
+            for instance in later.iter().chain(earlier).take(INSTANCE_ATTEMPTS_MAX) {
                 match self.open(instance, timeout).await {
                     Ok(stream) => return Ok(stream),
                     Err(error) => failure = error,

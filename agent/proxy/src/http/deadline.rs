@@ -58,7 +58,10 @@ impl Deadline {
 }
 
 /// Returns the output of `future`, or `None` if the deadline expires first.
-pub(crate) async fn within<T>(deadline: &mut Option<Deadline>, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn run_until_deadline<T>(
+    deadline: &mut Option<Deadline>,
+    future: impl Future<Output = T>,
+) -> Option<T> {
     let expired = poll_fn(|cx| deadline.as_mut().map_or(Poll::Pending, |deadline| deadline.poll_expired(cx)));
     let output = tokio::select! {
         biased;

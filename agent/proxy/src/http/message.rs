@@ -61,7 +61,7 @@ pub(crate) fn reply(status: StatusCode, text: &str) -> Response<Body> {
 }
 
 /// Makes a response the last one of its connection.
-pub(crate) fn closing(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn with_connection_close(mut response: Response<Body>) -> Response<Body> {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
@@ -86,16 +86,16 @@ pub(crate) fn remove_identity_headers(headers: &mut HeaderMap) {
 /// Applies header changes to a request. The caller cannot send a removed or replaced header as a trailer instead.
 pub(crate) fn apply_to_request(changes: &HeaderChanges, head: &mut Parts, body: &mut Body) {
     apply(changes, &mut head.headers);
-    body.remove_trailers(replaced(changes));
+    body.remove_trailers(replaced_header_names(changes));
 }
 
-fn replaced(changes: &HeaderChanges) -> impl Iterator<Item = &String> {
+fn replaced_header_names(changes: &HeaderChanges) -> impl Iterator<Item = &String> {
     changes.remove.iter().chain(changes.set.iter().map(|(name, _)| name))
 }
 
 /// Applies header changes. A header whose new value is invalid is removed.
 pub(crate) fn apply(changes: &HeaderChanges, headers: &mut HeaderMap) {
-    for name in replaced(changes) {
+    for name in replaced_header_names(changes) {
         remove_header(headers, name);
     }
     for (name, value) in changes.set.iter().chain(&changes.add) {
@@ -177,8 +177,9 @@ pub(super) fn accept_request(head: &mut Parts) -> Result<(), &'static str> {
     let is_allowed =
         |protocol: &&HeaderValue| protocol.to_str().is_ok_and(|names| !names.to_ascii_lowercase().contains("h2c"));
     let upgrade = head.headers.get(UPGRADE).filter(is_allowed).cloned();
-    let upgrade = upgrade.filter(|_| head.version == Version::HTTP_11 && lists(&head.headers, CONNECTION, "upgrade"));
-    let accepts_trailers = lists(&head.headers, TE, "trailers");
+    let upgrade =
+        upgrade.filter(|_| head.version == Version::HTTP_11 && header_has_token(&head.headers, CONNECTION, "upgrade"));
+    let accepts_trailers = header_has_token(&head.headers, TE, "trailers");
     remove_hop_by_hop(&mut head.headers);
     if let Some(host) = host {
         head.headers.insert(HOST, host);
@@ -250,7 +251,7 @@ fn tokens(value: &HeaderValue) -> impl Iterator<Item = &str> {
 }
 
 /// Whether a header lists a token.
-fn lists(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
+fn header_has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
     headers.get_all(name).into_iter().flat_map(tokens).any(|listed| listed.eq_ignore_ascii_case(token))
 }
 

@@ -12,12 +12,12 @@ mod replay;
 mod server;
 
 pub(crate) use body::Body;
-pub(crate) use deadline::{Deadline, within};
+pub(crate) use deadline::{Deadline, run_until_deadline};
 pub(crate) use message::{
-    FORWARDING_HEADERS, Head, apply, apply_to_request, closing, host, is_upgrade, normalize, remove_header,
-    remove_identity_headers, reply, rewrite_path,
+    FORWARDING_HEADERS, Head, apply, apply_to_request, host, is_upgrade, normalize, remove_header,
+    remove_identity_headers, reply, rewrite_path, with_connection_close,
 };
-pub(crate) use pool::{Connect, Failure, FailureLog, Outgoing, Pool, STREAMS_PER_CONNECTION};
+pub(crate) use pool::{Connect, Failure, FailureLog, OutgoingRequest, Pool, STREAMS_PER_CONNECTION};
 pub(crate) use private::PrivatePools;
 pub(crate) use server::{Handler, serve};
 

@@ -19,7 +19,8 @@ use super::message::accept_response;
 use super::private::PrivatePools;
 use super::replay::Recording;
 use super::{
-    Body, CONNECTION_WINDOW_BYTES, Deadline, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, host, is_upgrade, reply,
+    Body, CONNECTION_WINDOW_BYTES, Deadline, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, host, is_upgrade, reply,
+    with_connection_close,
 };
 
 /// The most requests that share an HTTP/2 connection. Servers should allow at least this many (RFC 9113).
@@ -40,14 +41,14 @@ pub(crate) trait Connect: Send + Sync {
 }
 
 /// A request that may be sent several times.
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingRequest {
     head: Parts,
     /// The recorded body; `None` if the body is empty.
     body: Option<Recording>,
     is_http2: bool,
 }
 
-impl Outgoing {
+impl OutgoingRequest {
     /// Prepares a request for a service that speaks `protocol`. The other proxy may forward plain TCP, so the request
     /// must already have the version that the service understands. `service` is the host if the request names none.
     pub fn new(
@@ -56,7 +57,7 @@ impl Outgoing {
         protocol: Protocol,
         service: &str,
         deadline: Option<&Deadline>,
-    ) -> Outgoing {
+    ) -> OutgoingRequest {
         let kind = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
         let is_grpc = head.version == Version::HTTP_2
             && kind.strip_prefix(b"application/grpc").is_some_and(|rest| !rest.starts_with(b"-"));
@@ -65,7 +66,7 @@ impl Outgoing {
             head.headers.insert(HOST, HeaderValue::try_from(service).unwrap_or(HeaderValue::from_static("localhost")));
         }
         let activity = deadline.map(|deadline| deadline.activity().clone());
-        Outgoing { head, body: (!body.is_end_stream()).then(|| Recording::new(body, activity)), is_http2 }
+        OutgoingRequest { head, body: (!body.is_end_stream()).then(|| Recording::new(body, activity)), is_http2 }
     }
 
     pub fn is_http2(&self) -> bool {
@@ -139,9 +140,12 @@ impl Failure {
 
     /// Logs the failure and converts it to a response. The response omits the details, because a gateway's clients must
     /// not learn addresses.
-    pub fn into_response(self, service: &str, outgoing: &Outgoing, log: &FailureLog) -> Response<Body> {
+    pub fn into_response(self, service: &str, outgoing: &OutgoingRequest, log: &FailureLog) -> Response<Body> {
         if outgoing.is_aborted() {
-            return closing(reply(StatusCode::BAD_REQUEST, "the request body is incomplete or malformed"));
+            return with_connection_close(reply(
+                StatusCode::BAD_REQUEST,
+                "the request body is incomplete or malformed",
+            ));
         }
         if log.is_due() {
             tracing::warn!(service, error = self.error, "could not forward a request");
@@ -152,7 +156,7 @@ impl Failure {
         }
     }
 
-    fn of(error: &TrySendError<Request<Body>>) -> Failure {
+    fn from_send_error(error: &TrySendError<Request<Body>>) -> Failure {
         // A GOAWAY frame fails only the streams that the server has not processed.
         let is_unprocessed = |cause: &h2::Error| match cause.reason() {
             Some(h2::Reason::REFUSED_STREAM) => cause.is_remote(),
@@ -252,9 +256,9 @@ impl Pool {
         &self,
         to: &dyn Connect,
         timeout: Duration,
-        outgoing: &Outgoing,
+        outgoing: &OutgoingRequest,
     ) -> Result<Response<Body>, Failure> {
-        let private = outgoing.private_pools().map(|pools| pools.instead_of(self));
+        let private = outgoing.private_pools().map(|pools| pools.replacement_for(self));
         let (pool, mut resends) = (private.as_deref().unwrap_or(self), 0);
         loop {
             let pooled = if outgoing.is_http2 || resends == 0 { pool.take(outgoing) } else { None };
@@ -275,7 +279,7 @@ impl Pool {
         }
     }
 
-    fn take(&self, outgoing: &Outgoing) -> Option<Lease> {
+    fn take(&self, outgoing: &OutgoingRequest) -> Option<Lease> {
         let mut connections = self.connections.lock();
         if outgoing.is_http2 {
             connections.shared.retain(|(_, sender)| !sender.is_closed());
@@ -291,7 +295,7 @@ impl Pool {
         (!is_stale).then(|| Lease::Http1(Some(sender), Arc::downgrade(&self.connections)))
     }
 
-    async fn open(&self, to: &dyn Connect, timeout: Duration, outgoing: &Outgoing) -> Result<Lease, String> {
+    async fn open(&self, to: &dyn Connect, timeout: Duration, outgoing: &OutgoingRequest) -> Result<Lease, String> {
         if !outgoing.is_http2 {
             let sender = open_http1(to.connect(timeout).await?).await.map_err(|error| error.to_string())?;
             return Ok(Lease::Http1(Some(sender), Arc::downgrade(&self.connections)));
@@ -343,7 +347,7 @@ impl Connections {
     }
 }
 
-async fn exchange(mut lease: Lease, outgoing: &Outgoing) -> Result<Response<Body>, Failure> {
+async fn exchange(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<Response<Body>, Failure> {
     let invalid = |error: String| Failure { outcome: Outcome::Reset, error };
     let request = outgoing.request().map_err(invalid)?;
     let sent: Result<Response<Incoming>, _> = match &mut lease {
@@ -355,7 +359,7 @@ async fn exchange(mut lease: Lease, outgoing: &Outgoing) -> Result<Response<Body
         Lease::Http1(None, _) => return Err(invalid("the connection is closed".to_owned())),
         Lease::Http2(sender) => http2::SendRequest::clone(sender).try_send_request(request).await,
     };
-    let mut response = sent.map_err(|error| Failure::of(&error))?.map(Body::from);
+    let mut response = sent.map_err(|error| Failure::from_send_error(&error))?.map(Body::from);
     accept_response(&mut response).map_err(|why| invalid(why.to_owned()))?;
     response.body_mut().hold(lease);
     Ok(response)

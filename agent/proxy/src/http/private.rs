@@ -33,7 +33,7 @@ impl PrivatePools {
     }
 
     /// Returns the client's private replacement for a shared pool.
-    pub(super) fn instead_of(&self, shared: &Pool) -> Arc<Pool> {
+    pub(super) fn replacement_for(&self, shared: &Pool) -> Arc<Pool> {
         let mut pools = self.0.lock();
         if let Some((_, pool)) = pools.iter().find(|(id, _)| id.is(shared)) {
             return Arc::clone(pool);

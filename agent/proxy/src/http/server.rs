@@ -24,7 +24,9 @@ use tokio_util::io::InspectReader;
 
 use super::message::accept_request;
 use super::private::{PrivatePools, authenticates_connection};
-use super::{Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, closing, is_upgrade, reply};
+use super::{
+    Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, is_upgrade, reply, with_connection_close,
+};
 use crate::counter::Counter;
 use crate::forward;
 use crate::listener::{Caller, Shutdown};
@@ -190,14 +192,14 @@ impl Connection {
             Ok((request, client)) => {
                 let response = Arc::clone(&self.handler).handle(request, self.caller).await;
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                    return Ok(self.switch(client, response));
+                    return Ok(self.switch_protocols(client, response));
                 }
                 response
             }
-            Err(why) => closing(reply(StatusCode::BAD_REQUEST, why)),
+            Err(why) => with_connection_close(reply(StatusCode::BAD_REQUEST, why)),
         };
         if self.shutdown.is_requested() {
-            response = closing(response);
+            response = with_connection_close(response);
         }
         if response.headers().contains_key(CONNECTION) {
             self.close.notify_one();
@@ -219,7 +221,7 @@ impl Connection {
         Ok((Request::from_parts(head, body.into()), client))
     }
 
-    fn switch(&self, client: Option<OnUpgrade>, mut response: Response<Body>) -> Response<Body> {
+    fn switch_protocols(&self, client: Option<OnUpgrade>, mut response: Response<Body>) -> Response<Body> {
         let Some(client) = client else {
             return reply(StatusCode::BAD_GATEWAY, "the service switched protocols although the client did not ask");
         };
@@ -237,9 +239,9 @@ mod tests {
     use super::*;
 
     /// A handler that responds after an hour.
-    struct Slow;
+    struct SlowHandler;
 
-    impl Handler for Slow {
+    impl Handler for SlowHandler {
         fn handle(self: Arc<Self>, _: Request<Body>, _: Caller) -> BoxFuture<'static, Response<Body>> {
             Box::pin(async {
                 sleep(Duration::from_secs(3600)).await;
@@ -254,7 +256,7 @@ mod tests {
         for sent in [&b""[..], b"GET", b"GET / HTTP/1.1\r\nHost", &preface[..6], preface] {
             let ((mut client, server), (_guard, shutdown)) = (duplex(4096), Shutdown::channel());
             client.write_all(sent).await.unwrap();
-            let served = serve(Box::new(server), Caller::default(), Arc::new(Slow), shutdown);
+            let served = serve(Box::new(server), Caller::default(), Arc::new(SlowHandler), shutdown);
             assert!(timeout(IDLE_TIMEOUT * 3, served).await.is_ok(), "{}", sent.escape_ascii());
         }
     }
@@ -262,7 +264,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_http2_request_outlasts_the_idle_timeout() {
         let ((client, server), (_guard, shutdown), started) = (duplex(4096), Shutdown::channel(), Instant::now());
-        tokio::spawn(serve(Box::new(server), Caller::default(), Arc::new(Slow), shutdown));
+        tokio::spawn(serve(Box::new(server), Caller::default(), Arc::new(SlowHandler), shutdown));
         let (mut sender, connection) = h2::client::handshake(client).await.unwrap();
         tokio::spawn(connection);
         let (response, _) = sender.send_request(Request::get("http://api/").body(()).unwrap(), true).unwrap();

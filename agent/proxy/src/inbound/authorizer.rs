@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::remote::{RemoteAuthorizer, is_denial};
-use crate::source::{ProxySource, latest, log_failure};
+use crate::source::{ProxySource, latest_value, log_failure};
 
 /// The interval between queries to a server that provides no inbound policy.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -54,7 +54,7 @@ impl Authorizer {
 
     /// The current access of a caller, and the revision of the intentions.
     pub async fn access(&self, client: &MeshClient) -> Result<(Access, u64), String> {
-        match latest(&self.mode).await.ok_or("timed out waiting for the intentions")? {
+        match latest_value(&self.mode).await.ok_or("timed out waiting for the intentions")? {
             Mode::Local(rules, revision) => Ok((rules.access(&client.id, &client.peer), revision)),
             Mode::Remote(remote) => match Box::pin(remote.allows(&client.id, &client.peer)).await? {
                 true => Ok((Access::Allow, 0)),
@@ -72,7 +72,7 @@ impl Authorizer {
     }
 
     /// Resolves once the result of [`Authorizer::access`] satisfies a condition. An outage changes no result.
-    pub async fn until(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
+    pub async fn wait_for_access(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
         let mut mode = self.mode.clone();
         loop {
             // Subscribe first, so that a change during the check is not missed.

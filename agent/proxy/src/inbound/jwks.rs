@@ -66,7 +66,7 @@ impl RemoteKeys {
             }
         }
         let lookup =
-            |name: &str| self.provider(sources, name).and_then(|provider| provider.cache.lock().usable(env.now()));
+            |name: &str| self.provider(sources, name).and_then(|provider| provider.cache.lock().usable_keys(env.now()));
         rules.authorize(&Head(head), &lookup, env.clock.wall_ms())
     }
 
@@ -90,9 +90,9 @@ impl Provider {
     fn current(self: &Arc<Self>, env: &Env, now: Instant) -> Option<Arc<KeySet>> {
         let cache = self.cache.lock();
         if !cache.is_failing() {
-            return cache.fresh(now);
+            return cache.fresh_keys(now);
         }
-        let keys = cache.usable(now)?;
+        let keys = cache.usable_keys(now)?;
         drop(cache);
         if let Ok(turn) = Arc::clone(&self.fetching).try_lock_owned() {
             self.refresh(env, now, turn);

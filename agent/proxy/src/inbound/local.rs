@@ -10,7 +10,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
-use crate::http::{Body, Connect, Deadline, FailureLog, Outgoing, Pool, reply, within};
+use crate::http::{Body, Connect, Deadline, FailureLog, OutgoingRequest, Pool, reply, run_until_deadline};
 use crate::{CONNECT_TIMEOUT, NOT_DELIVERED};
 
 /// The header that identifies the authenticated caller to the service.
@@ -47,9 +47,9 @@ impl LocalService {
     pub async fn send(&self, service: &str, settings: &InboundSettings, head: Parts, body: Body) -> Response<Body> {
         let mut deadline = Deadline::new(settings.request_timeout, settings.idle_timeout);
         let protocol = settings.protocol.unwrap_or(Protocol::Http);
-        let outgoing = Outgoing::new(head, body, protocol, service, deadline.as_ref());
+        let outgoing = OutgoingRequest::new(head, body, protocol, service, deadline.as_ref());
         let sent = self.pool.send(&*self.address, settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT), &outgoing);
-        match within(&mut deadline, sent).await {
+        match run_until_deadline(&mut deadline, sent).await {
             None => reply(StatusCode::GATEWAY_TIMEOUT, "the request to the local service timed out"),
             Some(Ok(mut response)) => {
                 response.headers_mut().remove(NOT_DELIVERED);
@@ -59,14 +59,14 @@ impl LocalService {
             Some(Err(failure)) if failure.outcome == Outcome::Reset => {
                 failure.into_response(service, &outgoing, &self.log)
             }
-            Some(Err(failure)) => not_delivered(failure.into_response(service, &outgoing, &self.log), service),
+            Some(Err(failure)) => mark_not_delivered(failure.into_response(service, &outgoing, &self.log), service),
         }
     }
 }
 
 /// Marks a response to show that the service did not receive the request, so the caller's proxy may safely try another
 /// instance.
-pub(super) fn not_delivered(mut response: Response<Body>, service: &str) -> Response<Body> {
+pub(super) fn mark_not_delivered(mut response: Response<Body>, service: &str) -> Response<Body> {
     if let Ok(service) = HeaderValue::from_bytes(service.as_bytes()) {
         response.headers_mut().insert(NOT_DELIVERED, service);
     }

@@ -22,7 +22,7 @@ pub(crate) use self::local::{LocalService, PlainAddress};
 use self::request::InboundRequests;
 use crate::counter::Counter;
 use crate::http::{self, Connect};
-use crate::listener::{Caller, DRAIN, Shutdown};
+use crate::listener::{Caller, DRAIN_TIMEOUT, Shutdown};
 use crate::{Context, HANDSHAKE_TIMEOUT, forward};
 
 /// Forwards traffic from other services to one service. Dropping it stops its queries.
@@ -105,7 +105,7 @@ impl InboundProxy {
             let local = self.local().connect(&settings).await?;
             tokio::select! {
                 biased;
-                () = self.authorizer.until(&client, |access, _| !matches!(access, Access::Allow)) => {}
+                () = self.authorizer.wait_for_access(&client, |access, _| !matches!(access, Access::Allow)) => {}
                 () = forward(stream, local) => {}
             }
         }
@@ -141,7 +141,7 @@ impl InboundProxy {
         let (client, is_denied) = (&requests.client, |access: &Access, _: u64| matches!(access, Access::Deny(_)));
         let supervised = async {
             if admitted.is_none() {
-                let allowed = self.authorizer.until(client, |access, revision| {
+                let allowed = self.authorizer.wait_for_access(client, |access, revision| {
                     admitted = Some(revision).filter(|_| !is_denied(access, revision));
                     admitted.is_some()
                 });
@@ -155,11 +155,11 @@ impl InboundProxy {
             tokio::select! {
                 biased;
                 () = listener.requested() => {}
-                () = self.authorizer.until(client, is_outdated) => {}
+                () = self.authorizer.wait_for_access(client, is_outdated) => {}
             }
             drop(guard);
             // A timeout is the normal end of the drain.
-            let _ = timeout(DRAIN, self.authorizer.until(client, is_denied)).await;
+            let _ = timeout(DRAIN_TIMEOUT, self.authorizer.wait_for_access(client, is_denied)).await;
         };
         tokio::select! {
             biased;

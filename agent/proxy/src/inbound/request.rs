@@ -10,13 +10,13 @@ use hyper::{Request, Response, StatusCode};
 
 use super::InboundProxy;
 use super::authorizer::MeshClient;
-use super::local::{CLIENT_CERT, not_delivered};
+use super::local::{CLIENT_CERT, mark_not_delivered};
 use crate::context::Settings;
-use crate::http::{Body, Handler, apply_to_request, closing, normalize, remove_identity_headers, reply};
+use crate::http::{Body, Handler, apply_to_request, normalize, remove_identity_headers, reply, with_connection_close};
 use crate::listener::Caller;
 
 /// The response body for a denied request. It matches Envoy's text, which runbooks for Consul mention.
-const DENIED: &str = "RBAC: access denied";
+const ACCESS_DENIED_BODY: &str = "RBAC: access denied";
 
 /// The requests of one authenticated caller.
 pub(super) struct InboundRequests {
@@ -73,7 +73,7 @@ impl InboundRequests {
         match self.proxy.authorizer.access(&self.client).await {
             Ok((Access::Allow, _)) => None,
             Ok((Access::PerRequest(rules), _)) => Box::pin(self.check(&rules, head, body)).await,
-            Ok((Access::Deny(reason), _)) => Some(closing(self.deny(StatusCode::FORBIDDEN, &reason))),
+            Ok((Access::Deny(reason), _)) => Some(with_connection_close(self.deny(StatusCode::FORBIDDEN, &reason))),
             Err(error) => Some(self.unavailable(&error)),
         }
     }
@@ -98,12 +98,12 @@ impl InboundRequests {
 
     fn deny(&self, status: StatusCode, reason: &str) -> Response<Body> {
         tracing::debug!(service = self.proxy.context.service, from = self.client.id.uri(), reason, "request denied");
-        reply(status, if status == StatusCode::UNAUTHORIZED { reason } else { DENIED })
+        reply(status, if status == StatusCode::UNAUTHORIZED { reason } else { ACCESS_DENIED_BODY })
     }
 
     fn unavailable(&self, error: &str) -> Response<Body> {
         let service = &self.proxy.context.service;
         tracing::warn!(service, error, "could not authorize a request");
-        not_delivered(reply(StatusCode::SERVICE_UNAVAILABLE, "the proxy could not authorize the request"), service)
+        mark_not_delivered(reply(StatusCode::SERVICE_UNAVAILABLE, "the proxy could not authorize the request"), service)
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_core::mesh::routing::{AttemptHistory, Candidate, Draw, InstanceKey, Resolution, UpstreamSettings};
+use agent_core::mesh::routing::{AttemptHistory, Candidate, InstanceKey, Resolution, SelectionInput, UpstreamSettings};
 use agent_runtime::dial::join_host_port;
 
 use super::destinations::{Group, Instance, Routing};
@@ -28,13 +28,13 @@ pub(super) struct Attempts<'a> {
 pub(super) struct Attempt<'a> {
     group: &'a Group,
     group_index: usize,
-    pub active: Active,
+    pub active: InstanceLoadGuard,
 }
 
 /// A guard that counts toward the load of an instance until the guard is dropped.
-pub(super) struct Active(pub Arc<Instance>);
+pub(super) struct InstanceLoadGuard(pub Arc<Instance>);
 
-impl Drop for Active {
+impl Drop for InstanceLoadGuard {
     fn drop(&mut self) {
         self.0.active.fetch_sub(1, Ordering::Relaxed);
     }
@@ -85,7 +85,7 @@ impl<'a> Attempts<'a> {
                 let group: &'a Group = &self.routing.groups[*index];
                 if let Some(instance) = self.pick(*index, &group.instances().await, *skips_ejected) {
                     instance.active.fetch_add(1, Ordering::Relaxed);
-                    return Some(Attempt { group, group_index: *index, active: Active(instance) });
+                    return Some(Attempt { group, group_index: *index, active: InstanceLoadGuard(instance) });
                 }
             }
         }
@@ -96,7 +96,7 @@ impl<'a> Attempts<'a> {
         let env = &self.context.host.env;
         let is_usable = |one: &&Arc<Instance>| !skips_ejected || !one.health.lock().is_ejected(env.now());
         let mut usable: Vec<&Arc<Instance>> = instances.iter().filter(is_usable).collect();
-        self.history.narrow(group, &mut usable, |one| one.id);
+        self.history.retain_usable(group, &mut usable, |one| one.id);
         if let Some(used) = self.private.and_then(|private| usable.iter().find(|one| private.has_used(&one.pool))) {
             return Some(Arc::clone(used));
         }
@@ -111,7 +111,7 @@ impl<'a> Attempts<'a> {
         // instance.
         let is_first = self.history.is_empty();
         let turn = if is_first { self.routing.groups[group].turn.fetch_add(1, Ordering::Relaxed) } else { random };
-        let picked = self.resolution.balancer.pick(&candidates, Draw { turn, random, hash: self.hash })?;
+        let picked = self.resolution.balancer.pick(&candidates, SelectionInput { turn, random, hash: self.hash })?;
         Some(Arc::clone(usable[picked]))
     }
 
@@ -123,7 +123,7 @@ impl<'a> Attempts<'a> {
         if !instance.health.lock().record(check, failed, now, env.random.u64()) {
             return;
         }
-        let all = attempt.group.loaded();
+        let all = attempt.group.loaded_instances();
         if check.may_eject(all.iter().filter(|one| one.health.lock().is_ejected(now)).count(), all.len()) {
             let duration = instance.health.lock().eject(check, now);
             let address = join_host_port(&instance.endpoint.host, instance.endpoint.port);
@@ -137,11 +137,11 @@ impl<'a> Attempts<'a> {
     }
 
     /// Closes idle connections before a new HTTP/1.1 connection is opened, so that `MaxConnections` is not exceeded.
-    pub fn make_room(&self, attempt: &Attempt<'_>, active: usize) {
+    pub fn trim_idle_connections(&self, attempt: &Attempt<'_>, active: usize) {
         let Some(limit) = self.settings.max_connections.filter(|_| attempt.active.0.pool.idle() == 0) else { return };
         let mut keep = limit.saturating_sub(active);
         for group in &self.routing.groups {
-            group.loaded().iter().for_each(|instance| keep -= instance.pool.trim(keep));
+            group.loaded_instances().iter().for_each(|instance| keep -= instance.pool.trim(keep));
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use crate::Upstream;
 use crate::http::Pool;
-use crate::source::{Endpoint, ProxySource, latest, log_failure, next_value};
+use crate::source::{Endpoint, ProxySource, latest_value, log_failure, next_value};
 
 type Instances = Arc<[Arc<Instance>]>;
 
@@ -69,11 +69,11 @@ impl Group {
 
     /// The healthy instances; none if they cannot be loaded.
     pub async fn instances(&self) -> Instances {
-        latest(&self.instances).await.unwrap_or_default()
+        latest_value(&self.instances).await.unwrap_or_default()
     }
 
     /// As [`Group::instances`], without waiting for the first result.
-    pub fn loaded(&self) -> Instances {
+    pub fn loaded_instances(&self) -> Instances {
         self.instances.borrow().clone().unwrap_or_default()
     }
 }
@@ -128,7 +128,11 @@ pub(super) async fn publish(source: Arc<dyn ProxySource>, upstream: Upstream, tx
     };
     if !upstream.peer.is_empty() {
         let Upstream { service, peer, .. } = upstream;
-        return publish_table(RouteTable::direct(Destination { service, peer, ..Destination::default() }));
+        return publish_table(RouteTable::for_single_destination(Destination {
+            service,
+            peer,
+            ..Destination::default()
+        }));
     }
     let mut query = source.chain(&upstream.service, &upstream.datacenter);
     let (name, mut current) = (format!("discovery chain of {}", upstream.service), None);
@@ -151,7 +155,10 @@ async fn publish_query(source: &dyn ProxySource, upstream: &Upstream, tx: &watch
         let (instances_tx, instances) = watch::channel(None);
         let group = Group::new(&destination, instances);
         let (removals, groups) = (group.removals.clone(), vec![Arc::new(group)]);
-        tx.send_replace(Some(Arc::new(Routing { table: RouteTable::direct(destination.clone()), groups })));
+        tx.send_replace(Some(Arc::new(Routing {
+            table: RouteTable::for_single_destination(destination.clone()),
+            groups,
+        })));
         let current = destination.clone();
         while destination == current {
             update(&instances_tx, endpoints);

@@ -11,7 +11,7 @@ use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
-use super::revocable::Revocable;
+use super::revocable::RevocableStream;
 use crate::http::Connect;
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
 
@@ -74,7 +74,7 @@ impl MeshDialer<'_> {
                     std::future::pending::<()>().await;
                 }
             };
-            Ok::<Box<dyn Stream>, String>(Box::new(Revocable::new(stream, removed)))
+            Ok::<Box<dyn Stream>, String>(Box::new(RevocableStream::new(stream, removed)))
         };
         let Some(dialer) = host.dialer.as_ref().filter(|dialer| dialer.reaches(target)) else { return direct.await };
         match dialer.dial(target, &destination.service, self.endpoint).await {

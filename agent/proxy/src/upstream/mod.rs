@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::attempts::{Active, Attempts};
+use self::attempts::{Attempts, InstanceLoadGuard};
 use self::destinations::Routing;
 use self::limits::Limiter;
 use crate::context::Settings;
@@ -23,7 +23,7 @@ use crate::counter::Slot;
 use crate::http::{Connect, FailureLog};
 use crate::listener::Caller;
 use crate::metrics::Meter;
-use crate::source::latest;
+use crate::source::latest_value;
 use crate::{Context, Upstream, forward};
 
 const NO_INSTANCE: &str = "the service has no healthy instance in the mesh, or ACLs hide its instances";
@@ -69,7 +69,7 @@ impl UpstreamClient {
     }
 
     /// Connects to the first instance that responds with the expected identity.
-    async fn open(&self, caller: &Caller) -> Result<(Box<dyn Stream>, Active, Slot), String> {
+    async fn open(&self, caller: &Caller) -> Result<(Box<dyn Stream>, InstanceLoadGuard, Slot), String> {
         let (settings, routing) = self.current().await?;
         let settings = settings.upstream(&self.upstream);
         let slot = self.limiter.active.admit(settings.max_connections);
@@ -95,7 +95,7 @@ impl UpstreamClient {
             return Err("the proxy's ACL token was deleted or has expired");
         }
         let settings = self.context.settings().await?;
-        let routing = latest(&self.routing).await;
+        let routing = latest_value(&self.routing).await;
         Ok((settings, routing.ok_or("timed out waiting for the discovery chain of the upstream service")?))
     }
 }

@@ -12,8 +12,8 @@ use super::{NO_INSTANCE, UpstreamClient};
 use crate::NOT_DELIVERED;
 use crate::context::Settings;
 use crate::http::{
-    Body, Deadline, Failure, Head, Outgoing, STREAMS_PER_CONNECTION, apply, apply_to_request, normalize, reply,
-    rewrite_path, within,
+    Body, Deadline, Failure, Head, OutgoingRequest, STREAMS_PER_CONNECTION, apply, apply_to_request, normalize, reply,
+    rewrite_path, run_until_deadline,
 };
 use crate::listener::Caller;
 
@@ -71,7 +71,7 @@ impl UpstreamClient {
         let mut deadline = Deadline::new(total, overrides.idle_timeout.or(policy.idle_timeout));
         let retry = if overrides.retry == RetryPolicy::default() { &policy.retry } else { &overrides.retry };
         let protocol = settings.protocol.unwrap_or(routing.table.protocol);
-        let outgoing = Outgoing::new(head, body, protocol, &self.upstream.service, deadline.as_ref());
+        let outgoing = OutgoingRequest::new(head, body, protocol, &self.upstream.service, deadline.as_ref());
         let exchange = async {
             let streams = if outgoing.is_http2() { STREAMS_PER_CONNECTION } else { 1 };
             let slot = match self.limiter.admit_request(&settings, streams).await {
@@ -87,7 +87,7 @@ impl UpstreamClient {
             response.body_mut().hold((slot, in_flight));
             response
         };
-        let Some(mut response) = within(&mut deadline, exchange).await else {
+        let Some(mut response) = run_until_deadline(&mut deadline, exchange).await else {
             return reply(StatusCode::GATEWAY_TIMEOUT, "the upstream request timed out");
         };
         response.body_mut().set_deadline(deadline);
@@ -104,7 +104,7 @@ impl UpstreamClient {
     async fn exchange(
         &self,
         mut attempts: Attempts<'_>,
-        outgoing: &Outgoing,
+        outgoing: &OutgoingRequest,
         retry: &RetryPolicy,
     ) -> Result<Response<Body>, Failure> {
         let mut last_failure = None;
@@ -138,10 +138,10 @@ impl UpstreamClient {
         &self,
         attempts: &Attempts<'_>,
         attempt: &Attempt<'_>,
-        outgoing: &Outgoing,
+        outgoing: &OutgoingRequest,
     ) -> Result<Response<Body>, Failure> {
         if !outgoing.is_http2() {
-            attempts.make_room(attempt, self.limiter.active.count());
+            attempts.trim_idle_connections(attempt, self.limiter.active.count());
         }
         let pool = &attempt.active.0.pool;
         let mut response = pool.send(&attempts.dialer(attempt), attempts.connect_timeout(), outgoing).await?;

@@ -7,15 +7,15 @@ use std::task::{Context, Poll};
 use agent_runtime::env::{BoxFuture, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-pub(super) struct Revocable {
+pub(super) struct RevocableStream {
     stream: Box<dyn Stream>,
     /// The future that resolves when trust in the destination ends; `None` once it has resolved.
     revoked: Option<BoxFuture<'static, ()>>,
 }
 
-impl Revocable {
-    pub fn new(stream: Box<dyn Stream>, revoked: impl Future<Output = ()> + Send + 'static) -> Revocable {
-        Revocable { stream, revoked: Some(Box::pin(revoked)) }
+impl RevocableStream {
+    pub fn new(stream: Box<dyn Stream>, revoked: impl Future<Output = ()> + Send + 'static) -> RevocableStream {
+        RevocableStream { stream, revoked: Some(Box::pin(revoked)) }
     }
 
     fn stream(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn Stream>>> {
@@ -27,7 +27,7 @@ impl Revocable {
     }
 }
 
-impl AsyncRead for Revocable {
+impl AsyncRead for RevocableStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -37,7 +37,7 @@ impl AsyncRead for Revocable {
     }
 }
 
-impl AsyncWrite for Revocable {
+impl AsyncWrite for RevocableStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.stream(context)?.poll_write(context, bytes)
     }

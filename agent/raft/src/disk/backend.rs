@@ -56,7 +56,7 @@ impl GuardedFile {
 }
 
 /// Returns the range of the header that a read or write covers.
-fn in_header(offset: u64, length: usize) -> std::ops::Range<usize> {
+fn header_range(offset: u64, length: usize) -> std::ops::Range<usize> {
     let start = offset.min(HEADER_BYTES as u64) as usize;
     start..(start + length).min(HEADER_BYTES)
 }
@@ -67,7 +67,7 @@ impl StorageBackend for GuardedFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let range = in_header(offset, out.len());
+        let range = header_range(offset, out.len());
         let (header, rest) = out.split_at_mut(range.len());
         header.copy_from_slice(&self.header.lock()[range]);
         if rest.is_empty() { Ok(()) } else { self.file.read(offset + header.len() as u64, rest) }
@@ -83,7 +83,7 @@ impl StorageBackend for GuardedFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let range = in_header(offset, data.len());
+        let range = header_range(offset, data.len());
         let (header, rest) = data.split_at(range.len());
         self.header.lock()[range].copy_from_slice(header);
         if rest.is_empty() { Ok(()) } else { self.file.write(offset + header.len() as u64, rest) }
@@ -175,9 +175,9 @@ impl StorageBackend for Overlay {
 
 /// A backend that passes every call to the file unchanged.
 #[derive(Debug)]
-pub(super) struct Plain(pub File);
+pub(super) struct PassthroughFile(pub File);
 
-impl StorageBackend for Plain {
+impl StorageBackend for PassthroughFile {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }

@@ -10,7 +10,7 @@
 use std::io;
 
 use super::Bytes;
-use super::directory::damage;
+use super::directory::damage_error;
 
 /// The size of a checksum, in bytes.
 pub(super) const CHECKSUM_BYTES: usize = 4;
@@ -69,8 +69,8 @@ impl<'a> Frame<'a> {
     pub fn value(bytes: &'a [u8], index: u64) -> io::Result<&'a [u8]> {
         match Frame::decode(bytes).filter(|frame| frame.index == index) {
             Some(frame) => Ok(frame.value),
-            None if index == NO_INDEX => Err(damage("checksum mismatch in the log metadata")),
-            None => Err(damage(format!("checksum mismatch in log entry {index}"))),
+            None if index == NO_INDEX => Err(damage_error("checksum mismatch in the log metadata")),
+            None => Err(damage_error(format!("checksum mismatch in log entry {index}"))),
         }
     }
 }

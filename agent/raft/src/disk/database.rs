@@ -8,7 +8,7 @@ use redb::{ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
 
 use super::backend::GuardedFile;
 use super::checksum::{Frame, NO_INDEX};
-use super::directory::{File, damage};
+use super::directory::{File, damage_error};
 use super::manifest::Manifest;
 use super::{Bytes, DiskState, Op};
 
@@ -34,14 +34,14 @@ impl Database {
     pub fn open(file: File, manifest: &Manifest, cache_bytes: usize) -> io::Result<Database> {
         let (log_id, is_new) = manifest.get(|contents| (contents.lineage.log_id, contents.header.is_empty()));
         if !is_new && file.len()? == 0 {
-            return Err(damage("the file is empty"));
+            return Err(damage_error("the file is empty"));
         }
         Ok(Database { redb: open_redb(GuardedFile::new(file, manifest.clone()), cache_bytes)?, log_id })
     }
 
     /// Applies `ops`, whose entries are frames, in one transaction, and records the next journal round.
     pub fn commit<'a>(&self, round: u64, ops: impl Iterator<Item = &'a Op>) -> io::Result<()> {
-        attempt(|| {
+        with_io_error(|| {
             let transaction = self.redb.begin_write()?;
             let (mut meta, mut log) = (transaction.open_table(META)?, transaction.open_table(LOG)?);
             let mut set = |key, value: &[u8]| {
@@ -78,11 +78,11 @@ impl Database {
     }
 
     pub fn round(&self) -> io::Result<u64> {
-        number(&self.meta(ROUND)?.unwrap_or_default())
+        decode_u64(&self.meta(ROUND)?.unwrap_or_default())
     }
 
     pub fn snapshot_id(&self) -> io::Result<Option<u64>> {
-        self.meta(SNAPSHOT_ID)?.as_deref().map(number).transpose()
+        self.meta(SNAPSHOT_ID)?.as_deref().map(decode_u64).transpose()
     }
 
     /// The log ID of the last purged entry.
@@ -91,12 +91,12 @@ impl Database {
     }
 
     pub fn last_index(&self) -> io::Result<Option<u64>> {
-        attempt(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
+        with_io_error(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
     }
 
     /// Loads the database's part of [`DiskState`].
     pub fn load(&self) -> io::Result<DiskState> {
-        attempt(|| {
+        with_io_error(|| {
             let log = self.redb.begin_read()?.open_table(LOG)?;
             let mut log_bytes = 0;
             for entry in log.iter()? {
@@ -111,7 +111,7 @@ impl Database {
 
     /// As [`super::Disk::read`].
     pub fn read(&self, from: u64, to: u64, mut bytes_max: usize) -> io::Result<Vec<Bytes>> {
-        attempt(|| {
+        with_io_error(|| {
             let mut entries = Vec::new();
             for entry in self.redb.begin_read()?.open_table(LOG)?.range(from..to.max(from))? {
                 let (index, frame) = entry?;
@@ -128,28 +128,28 @@ impl Database {
 
     /// Returns free pages to the file system.
     pub fn compact(&mut self) -> io::Result<()> {
-        attempt(|| Ok(self.redb.compact().map(drop)?))
+        with_io_error(|| Ok(self.redb.compact().map(drop)?))
     }
 }
 
 pub(super) fn open_redb(backend: impl StorageBackend, cache_bytes: usize) -> io::Result<redb::Database> {
-    attempt(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)?))
+    with_io_error(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)?))
 }
 
 pub(super) fn read_meta(redb: &redb::Database, key: &str) -> io::Result<Option<Bytes>> {
-    attempt(|| Ok(redb.begin_read()?.open_table(META)?.get(key)?.map(|value| Bytes::from(value.value()))))
+    with_io_error(|| Ok(redb.begin_read()?.open_table(META)?.get(key)?.map(|value| Bytes::from(value.value()))))
 }
 
-pub(super) fn number(bytes: &[u8]) -> io::Result<u64> {
-    bytes.try_into().map(u64::from_le_bytes).map_err(|_| damage("a number in the log metadata is malformed"))
+pub(super) fn decode_u64(bytes: &[u8]) -> io::Result<u64> {
+    bytes.try_into().map(u64::from_le_bytes).map_err(|_| damage_error("a number in the log metadata is malformed"))
 }
 
 /// Runs redb calls and converts their error.
-pub(super) fn attempt<T>(calls: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
+pub(super) fn with_io_error<T>(calls: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
     calls().map_err(|error| match error {
         redb::Error::Io(error) => error,
         redb::Error::PreviousIo => io::Error::other(error),
-        redb::Error::Corrupted(why) => damage(format!("the database failed verification ({why})")),
-        other => damage(other.to_string()),
+        redb::Error::Corrupted(why) => damage_error(format!("the database failed verification ({why})")),
+        other => damage_error(other.to_string()),
     })
 }

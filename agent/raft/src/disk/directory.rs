@@ -63,28 +63,28 @@ pub(crate) trait Directory: Send + Sync {
 pub(crate) type Dir = Arc<dyn Directory>;
 
 /// The files of `dir` whose names have a prefix, as a directory.
-pub(super) fn prefixed(dir: &Dir, prefix: &'static str) -> Dir {
-    Arc::new(Prefixed { dir: Arc::clone(dir), prefix })
+pub(super) fn prefixed_directory(dir: &Dir, prefix: &'static str) -> Dir {
+    Arc::new(PrefixedDirectory { dir: Arc::clone(dir), prefix })
 }
 
-struct Prefixed {
+struct PrefixedDirectory {
     dir: Dir,
     prefix: &'static str,
 }
 
-impl Prefixed {
-    fn full(&self, name: &str) -> String {
+impl PrefixedDirectory {
+    fn prefixed_name(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 }
 
-impl Directory for Prefixed {
+impl Directory for PrefixedDirectory {
     fn path(&self, name: &str) -> PathBuf {
-        self.dir.path(&self.full(name))
+        self.dir.path(&self.prefixed_name(name))
     }
 
     fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
-        self.dir.open(&self.full(name), mode)
+        self.dir.open(&self.prefixed_name(name), mode)
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -92,11 +92,11 @@ impl Directory for Prefixed {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.dir.rename(&self.full(from), &self.full(to))
+        self.dir.rename(&self.prefixed_name(from), &self.prefixed_name(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.dir.remove(&self.full(name))
+        self.dir.remove(&self.prefixed_name(name))
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -189,7 +189,7 @@ impl StorageBackend for SystemFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.0.read_exact_at(out, offset).map_err(|error| match Errno::from_io_error(&error) {
             // An unreadable sector, or a checksum failure in the file system.
-            Some(Errno::IO | Errno::BADMSG) => damage(error.to_string()),
+            Some(Errno::IO | Errno::BADMSG) => damage_error(error.to_string()),
             _ => error,
         })
     }
@@ -208,7 +208,7 @@ impl StorageBackend for SystemFile {
 }
 
 /// Creates the error for content that differs from what was written.
-pub(super) fn damage(why: impl Into<String>) -> io::Error {
+pub(super) fn damage_error(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
@@ -218,7 +218,7 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
 }
 
 /// Converts an error that means damage to `Ok(None)`, and returns other errors unchanged.
-pub(super) fn if_intact<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn none_if_damaged<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     result.map(Some).or_else(|error| if is_damage(&error) { Ok(None) } else { Err(error) })
 }
 

@@ -17,7 +17,9 @@ use super::open::{self, OnDamage, OpenError};
 use super::snapshot_file::SnapshotFile;
 use super::storage::Storage;
 use super::writer::Writer;
-use super::{BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, Spool, StoredSnapshot, closed, is_transient};
+use super::{
+    BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, Spool, StoredSnapshot, disk_closed_error, is_transient,
+};
 
 /// The queue capacity in ops. Submitters wait when it is full.
 const QUEUE_MAX: usize = 256;
@@ -28,7 +30,7 @@ const BATCH_OPS_MAX: usize = 256;
 /// The maximum number of bytes per transaction; a single larger op is still written.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The delay before a read is retried, for example while the process has no free file descriptor.
-const READ_RETRY: Duration = Duration::from_secs(1);
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 enum Request {
     Write { committed: Option<Op>, op: Op, done: Completion, _queued: Option<OwnedSemaphorePermit> },
@@ -131,7 +133,7 @@ impl FileDisk {
             Err(error) => drop(opened.send(Err(error))),
         });
         spawned.map_err(OpenError::Thread)?;
-        let (dir, health) = is_open.await.map_err(|_| OpenError::Thread(closed()))??;
+        let (dir, health) = is_open.await.map_err(|_| OpenError::Thread(disk_closed_error()))??;
         let queue_bytes = Arc::new(Semaphore::new(QUEUE_BYTES_MAX as usize));
         Ok(Arc::new(FileDisk { requests, queue_bytes, committed: PendingCommit::default(), health, dir }))
     }
@@ -143,8 +145,8 @@ impl FileDisk {
         let (tx, rx) = oneshot::channel();
         // The caller may have stopped waiting.
         let request = Request::Read(Box::new(|writer| drop(tx.send(work(writer)))));
-        self.requests.send(request).await.map_err(|_| closed())?;
-        rx.await.map_err(|_| closed())
+        self.requests.send(request).await.map_err(|_| disk_closed_error())?;
+        rx.await.map_err(|_| disk_closed_error())
     }
 
     /// Runs a read, and retries transient errors because any returned error stops Raft.
@@ -153,8 +155,8 @@ impl FileDisk {
         read: impl Fn(&mut Storage) -> io::Result<T> + Copy + Send + 'static,
     ) -> io::Result<T> {
         loop {
-            match self.on_thread(move |writer| writer.access(read)).await? {
-                Err(error) if is_transient(&error) => tokio::time::sleep(READ_RETRY).await,
+            match self.on_thread(move |writer| writer.read_storage(read)).await? {
+                Err(error) if is_transient(&error) => tokio::time::sleep(READ_RETRY_DELAY).await,
                 result => return result,
             }
         }
@@ -185,7 +187,7 @@ impl Disk for FileDisk {
     }
 
     fn spool(&self) -> io::Result<Box<dyn Spool>> {
-        Ok(Box::new(SnapshotFile::spool(&self.dir.upgrade().ok_or_else(closed)?)?))
+        Ok(Box::new(SnapshotFile::spool(&self.dir.upgrade().ok_or_else(disk_closed_error)?)?))
     }
 
     fn health(&self) -> Arc<Health> {

@@ -13,7 +13,7 @@ use std::io;
 use std::ops::Range;
 
 use super::checksum::{CHECKSUM_BYTES, seal, unseal};
-use super::directory::{BLOCK_BYTES, File, damage, if_intact, read_at};
+use super::directory::{BLOCK_BYTES, File, damage_error, none_if_damaged, read_at};
 use super::{Bytes, Op};
 
 pub(super) const NAME: &str = "journal";
@@ -28,7 +28,7 @@ const HEAD_BYTES: usize = 40;
 const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEAD_BYTES - CHECKSUM_BYTES;
 
 /// The round number that marks blocks without a record.
-const UNUSED: u64 = 0;
+const UNUSED_ROUND: u64 = 0;
 
 /// Operation codes.
 const ENTRY: u8 = 1;
@@ -65,7 +65,7 @@ impl Journal {
     /// Marks blocks as unused. `positions` are ascending.
     pub fn format(&mut self, positions: &[usize]) -> io::Result<()> {
         for run in positions.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RECORD_BLOCKS_MAX)) {
-            self.write(run[0]..run[0] + run.len(), UNUSED, &[])?;
+            self.write(run[0]..run[0] + run.len(), UNUSED_ROUND, &[])?;
         }
         self.buffer = Vec::new();
         self.file.sync_data()
@@ -118,7 +118,7 @@ struct Head {
 
 /// Reads a block. Returns its header, if the block is intact, and its payload.
 fn read_block(file: &File, position: usize) -> io::Result<(Option<Head>, Vec<u8>)> {
-    let block = if_intact(read_at(file, (position * BLOCK_BYTES) as u64, BLOCK_BYTES))?;
+    let block = none_if_damaged(read_at(file, (position * BLOCK_BYTES) as u64, BLOCK_BYTES))?;
     let block = block.unwrap_or_else(|| vec![0; BLOCK_BYTES]);
     let head = unseal(&block).and_then(|content| {
         let [log_id, round, at, first, record_bytes] = content.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
@@ -154,15 +154,19 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
             None => scan.invalid.push(position),
             Some(head) if head.round < round => {}
             Some(head) if head.round > round => {
-                return Err(damage("the Raft database is older than its journal file, so log entries may be missing"));
+                return Err(damage_error(
+                    "the Raft database is older than its journal file, so log entries may be missing",
+                ));
             }
             Some(head) if head.first != end => {
-                return Err(damage(format!("the record at block {end} in the middle of the journal is unreadable")));
+                return Err(damage_error(format!(
+                    "the record at block {end} in the middle of the journal is unreadable"
+                )));
             }
             Some(head) => {
                 record.extend_from_slice(&payload);
                 if let Some(whole) = record.get(..head.record_bytes) {
-                    scan.ops.extend(decode(whole).ok_or_else(|| damage("a record is malformed"))?);
+                    scan.ops.extend(decode(whole).ok_or_else(|| damage_error("a record is malformed"))?);
                     (end, record) = (position + 1, Vec::new());
                 }
             }
@@ -173,17 +177,17 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
     let partial = heads[end..].iter().flatten().find(|head| head.round == round);
     let expected = partial.map(|head| extent(end, head.record_bytes).len());
     if end + tail > (file.len()? / BLOCK_BYTES as u64) as usize {
-        return Err(damage("the file is truncated"));
+        return Err(damage_error("the file is truncated"));
     }
     if tail > expected.unwrap_or(RECORD_BLOCKS_MAX) {
-        return Err(damage(format!("{tail} blocks starting at block {end} are unreadable")));
+        return Err(damage_error(format!("{tail} blocks starting at block {end} are unreadable")));
     }
     scan.has_torn_tail = tail >= expected.unwrap_or(1);
     Ok(scan)
 }
 
 /// Returns the log ID of any intact block and the unverified payloads of all blocks, for salvage.
-pub(super) fn raw(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
+pub(super) fn read_unverified(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
     let (mut log_id, mut payloads) = (None, Vec::new());
     for position in 0..BLOCKS {
         let (head, payload) = read_block(file, position)?;

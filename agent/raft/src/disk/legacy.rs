@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use redb::{ReadableDatabase, StorageBackend, TableDefinition};
 
-use super::backend::{HEADER_BYTES, Overlay, Plain, is_two_phase, verify_on_open};
-use super::database::{self, LOG, META, attempt, number, open_redb, read_meta};
-use super::directory::{Dir, File, Mode, damage, if_intact, read_at};
+use super::backend::{HEADER_BYTES, Overlay, PassthroughFile, is_two_phase, verify_on_open};
+use super::database::{self, LOG, META, decode_u64, open_redb, read_meta, with_io_error};
+use super::directory::{Dir, File, Mode, damage_error, none_if_damaged, read_at};
 use super::open::{FORMAT_VERSION, InFile, OpenError};
 use super::rebuild::Rebuild;
 use super::snapshot_data::{self, CHUNK_BYTES, SnapshotData, SnapshotSource};
@@ -25,7 +25,7 @@ const VOTE: &str = "vote";
 const JOURNAL_BYTES: usize = 512 << 10;
 
 /// A verified directory of an older format.
-pub(super) struct Legacy {
+pub(super) struct LegacyDirectory {
     dir: Dir,
     redb: redb::Database,
     pub snapshot: Option<(u64, StoredSnapshot)>,
@@ -35,22 +35,22 @@ pub(super) struct Legacy {
     pub gap: Option<(OpenError, Vec<Op>)>,
 }
 
-impl Legacy {
-    pub fn open(dir: &Dir) -> Result<Legacy, OpenError> {
+impl LegacyDirectory {
+    pub fn open(dir: &Dir) -> Result<LegacyDirectory, OpenError> {
         let path = || dir.path(DATABASE);
         let redb = open_unchanged(dir).at(path())?;
         match read_meta(&redb, FORMAT).at(path())?.as_deref() {
             Some([1..FORMAT_VERSION]) => {}
-            Some([FORMAT_VERSION]) => return Err(manifest::lost(dir)),
+            Some([FORMAT_VERSION]) => return Err(manifest::missing_manifest_error(dir)),
             Some([found, ..]) if *found > FORMAT_VERSION => {
                 return Err(OpenError::Newer { file: path(), found: *found });
             }
-            _ => return Err(damage("the format version is missing")).at(path()),
+            _ => return Err(damage_error("the format version is missing")).at(path()),
         }
-        let read_number = |key| read_meta(&redb, key).and_then(|value| value.as_deref().map(number).transpose());
+        let read_number = |key| read_meta(&redb, key).and_then(|value| value.as_deref().map(decode_u64).transpose());
         let (round, snapshot) =
             (read_number(database::ROUND).at(path())?, read_number(database::SNAPSHOT_ID).at(path())?);
-        let mut legacy = Legacy { dir: dir.clone(), redb, snapshot: None, journaled: Vec::new(), gap: None };
+        let mut legacy = LegacyDirectory { dir: dir.clone(), redb, snapshot: None, journaled: Vec::new(), gap: None };
         if let Some(id) = snapshot {
             legacy.snapshot = Some((id, legacy.read_snapshot(id).at(dir.path(&snapshot_file::name(id)))?));
         }
@@ -59,9 +59,9 @@ impl Legacy {
     }
 
     fn read_snapshot(&self, id: u64) -> io::Result<StoredSnapshot> {
-        let data: SnapshotData = match if_intact(self.dir.open(&snapshot_file::name(id), Mode::Read))? {
+        let data: SnapshotData = match none_if_damaged(self.dir.open(&snapshot_file::name(id), Mode::Read))? {
             Some(file) => Arc::new(PlainSnapshot { size_bytes: file.len()?, file }),
-            None => Arc::new(attempt(|| {
+            None => Arc::new(with_io_error(|| {
                 let mut whole = Vec::new();
                 for chunk in self.redb.begin_read()?.open_table(CHUNKS)?.range((id, 0)..=(id, u32::MAX))? {
                     whole.extend_from_slice(chunk?.1.value());
@@ -76,7 +76,7 @@ impl Legacy {
 
     fn read_journal(&mut self, round: u64) -> io::Result<()> {
         let read = |file: File| read_at(&file, 0, file.len()?.min(JOURNAL_BYTES as u64) as usize);
-        let bytes = if_intact(self.dir.open(journal::NAME, Mode::Read).and_then(read))?.unwrap_or_default();
+        let bytes = none_if_damaged(self.dir.open(journal::NAME, Mode::Read).and_then(read))?.unwrap_or_default();
         let (mut at, mut expected, mut later) = (0, 0, Vec::new());
         while at < bytes.len() {
             // A record of the next round shows that the database lost its last commit.
@@ -97,14 +97,15 @@ impl Legacy {
             (false, false) => format!("record {expected} in the middle of the journal is unreadable"),
             (false, true) => return Ok(()),
         };
-        self.gap = Some((OpenError::of(self.dir.path(journal::NAME), damage(why)), later));
+        self.gap = Some((OpenError::from_io_error(self.dir.path(journal::NAME), damage_error(why)), later));
         Ok(())
     }
 
     /// The entries in the database.
     pub fn entries(&self) -> io::Result<impl Iterator<Item = io::Result<(u64, Bytes)>>> {
-        let entries = attempt(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range::<u64>(..)?))?;
-        Ok(entries.map(|entry| attempt(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
+        let entries = with_io_error(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range::<u64>(..)?))?;
+        Ok(entries
+            .map(|entry| with_io_error(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
     }
 
     /// Copies all data, up to any damage in the journal, and the newest readable vote.
@@ -169,8 +170,8 @@ impl SnapshotSource for PlainSnapshot {
 
 /// Writes the `raft.redb` that makes older agents refuse the directory instead of starting empty.
 pub(super) fn write_marker(dir: &Dir) -> io::Result<()> {
-    let redb = open_redb(Plain(dir.open(DATABASE, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
-    attempt(|| {
+    let redb = open_redb(PassthroughFile(dir.open(DATABASE, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
+    with_io_error(|| {
         let transaction = redb.begin_write()?;
         transaction.open_table(META)?.insert(FORMAT, [FORMAT_VERSION].as_slice())?;
         Ok(transaction.commit()?)

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RoleState;
 use super::checksum::{CHECKSUM_BYTES, seal, unseal};
-use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage, if_intact, read_at};
+use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage_error, none_if_damaged, read_at};
 use super::open::{FORMAT_VERSION, InFile, OpenError};
 use super::rebuild::Phase;
 
@@ -71,7 +71,7 @@ impl Lineage {
 /// Reads both copies; a missing or damaged one is `None`.
 pub(super) fn read_copies(dir: &Dir) -> Result<[Option<Contents>; 2], OpenError> {
     let [a, b] = NAMES.map(|name| {
-        let block = if_intact(dir.open(name, Mode::Read).and_then(|file| read_at(&file, 0, BLOCK_BYTES)));
+        let block = none_if_damaged(dir.open(name, Mode::Read).and_then(|file| read_at(&file, 0, BLOCK_BYTES)));
         match block.at(dir.path(name))?.as_deref().and_then(unseal) {
             Some([FORMAT_VERSION, rest @ ..]) => Ok(postcard::from_bytes(rest).ok()),
             Some([found, ..]) if *found > FORMAT_VERSION => {
@@ -89,10 +89,10 @@ pub(super) fn read(dir: &Dir) -> Result<Option<Contents>, OpenError> {
 }
 
 /// The error for a directory without an intact copy.
-pub(super) fn lost(dir: &Dir) -> OpenError {
-    OpenError::of(
+pub(super) fn missing_manifest_error(dir: &Dir) -> OpenError {
+    OpenError::from_io_error(
         dir.path(NAMES[0]),
-        damage(format!("this file and its copy {} are both missing or damaged", NAMES[1])),
+        damage_error(format!("this file and its copy {} are both missing or damaged", NAMES[1])),
     )
 }
 

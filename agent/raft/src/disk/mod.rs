@@ -157,7 +157,7 @@ impl Completion {
 impl Drop for Completion {
     fn drop(&mut self) {
         if let Some(answer) = self.0.take() {
-            answer(Err(closed()));
+            answer(Err(disk_closed_error()));
         }
     }
 }
@@ -167,11 +167,11 @@ pub(crate) async fn write_durably(disk: &dyn Disk, op: Op) -> io::Result<()> {
     let (tx, rx) = oneshot::channel();
     // The caller may have been dropped meanwhile.
     disk.submit(op, Completion::new(move |result| drop(tx.send(result)))).await;
-    rx.await.map_err(|_| closed())?
+    rx.await.map_err(|_| disk_closed_error())?
 }
 
 /// Returns the error for an operation on a closed disk.
-pub fn closed() -> io::Error {
+pub fn disk_closed_error() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the Raft storage was closed before the write reached the disk")
 }
 

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::directory::{self, Dir, is_damage};
-use super::legacy::{self, Legacy};
+use super::legacy::{self, LegacyDirectory};
 use super::manifest::{self, Contents, Manifest};
-use super::rebuild::{self, DAMAGED, Phase, Rebuild};
+use super::rebuild::{self, DAMAGED_FILE_PREFIX, Phase, Rebuild};
 use super::storage::Storage;
 use super::{database, journal, repair};
 
@@ -94,7 +94,7 @@ impl OpenError {
             || Errno::from_io_error(source) == Some(Errno::IO)
     }
 
-    pub(super) fn of(file: PathBuf, source: io::Error) -> OpenError {
+    pub(super) fn from_io_error(file: PathBuf, source: io::Error) -> OpenError {
         let why = match source.kind() {
             _ if !is_damage(&source) => return OpenError::Io { file, source },
             io::ErrorKind::NotFound => "the file is missing".to_owned(),
@@ -109,7 +109,9 @@ impl OpenError {
 impl From<OpenError> for io::Error {
     fn from(error: OpenError) -> io::Error {
         match error {
-            OpenError::Damaged { file, why } => directory::damage(format!("{} is damaged: {why}", file.display())),
+            OpenError::Damaged { file, why } => {
+                directory::damage_error(format!("{} is damaged: {why}", file.display()))
+            }
             other => io::Error::other(other),
         }
     }
@@ -122,7 +124,7 @@ pub(super) trait InFile<T> {
 
 impl<T> InFile<T> for io::Result<T> {
     fn at(self, file: PathBuf) -> Result<T, OpenError> {
-        self.map_err(|source| OpenError::of(file, source))
+        self.map_err(|source| OpenError::from_io_error(file, source))
     }
 }
 
@@ -166,7 +168,7 @@ pub(super) fn open(dir: &Dir, cache_bytes: usize, on_damage: OnDamage) -> Result
         (Some(manifest), _) => Ok(manifest),
         (None, Layout::Empty) => Ok(Rebuild::begin(dir)?.commit_migration(Phase::Install)?),
         (None, Layout::Legacy) => Ok(migrate(dir)?),
-        (None, Layout::Current(_)) => Err(manifest::lost(dir)),
+        (None, Layout::Current(_)) => Err(manifest::missing_manifest_error(dir)),
     };
     let opened = manifest.and_then(|manifest| Storage::open(dir.clone(), manifest, cache_bytes));
     let (Err(OpenError::Damaged { file, why }), OnDamage::Repair { expects_other_voters }) = (&opened, on_damage)
@@ -181,13 +183,13 @@ pub(super) fn open(dir: &Dir, cache_bytes: usize, on_damage: OnDamage) -> Result
         "{} is damaged: {why}. This server does not vote in Raft elections until it has fetched the data from \
          the leader. The old files are kept as {}*",
         file.display(),
-        dir.path(DAMAGED).display()
+        dir.path(DAMAGED_FILE_PREFIX).display()
     );
     Storage::open(dir.clone(), repair::reset(dir, old.as_ref())?, cache_bytes)
 }
 
 fn migrate(dir: &Dir) -> Result<Manifest, OpenError> {
-    let mut legacy = Legacy::open(dir)?;
+    let mut legacy = LegacyDirectory::open(dir)?;
     if let Some((error, _)) = legacy.gap.take() {
         return Err(error);
     }

@@ -14,7 +14,7 @@ use super::backend::Overlay;
 use super::directory::{Dir, Directory, File, Mode};
 
 /// Creates an overlay of the current files of `dir`.
-pub(super) fn over(dir: &Dir) -> io::Result<Dir> {
+pub(super) fn overlay_directory(dir: &Dir) -> io::Result<Dir> {
     let open = |name: String| {
         let file = Overlay::new(dir.open(&name, Mode::Read)?)?;
         Ok((name, Arc::new(file)))

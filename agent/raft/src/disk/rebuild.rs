@@ -8,16 +8,16 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::directory::{Dir, prefixed};
+use super::directory::{Dir, prefixed_directory};
 use super::manifest::{self, Contents, Lineage, Manifest};
 use super::open::{InFile, OpenError};
 use super::storage::Storage;
 use super::{Bytes, Op, StoredSnapshot, database, journal, legacy, snapshot_file};
 
-const NEW: &str = "new.";
+const NEW_FILE_PREFIX: &str = "new.";
 
 /// The name prefix of damaged files that were set aside. There is at most one set of such files.
-pub(super) const DAMAGED: &str = "damaged.";
+pub(super) const DAMAGED_FILE_PREFIX: &str = "damaged.";
 
 /// The approximate size of the batches in which entries are copied, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
@@ -41,7 +41,7 @@ pub(super) struct Rebuild {
 
 impl Rebuild {
     pub fn begin(dir: &Dir) -> Result<Rebuild, OpenError> {
-        let storage = clean_up(dir).and_then(|()| Storage::create(prefixed(dir, NEW)));
+        let storage = clean_up(dir).and_then(|()| Storage::create(prefixed_directory(dir, NEW_FILE_PREFIX)));
         Ok(Rebuild { storage: storage.at(dir.path(""))?, dir: dir.clone() })
     }
 
@@ -75,7 +75,7 @@ impl Rebuild {
     pub fn commit(self, first: Phase, set_aside: Option<Lineage>) -> Result<Manifest, OpenError> {
         let Rebuild { storage, dir } = self;
         let contents = storage.close().at(dir.path(""))?;
-        let is_superseded = |name: &str| first == Phase::SetAside && name.starts_with(DAMAGED);
+        let is_superseded = |name: &str| first == Phase::SetAside && name.starts_with(DAMAGED_FILE_PREFIX);
         dir.remove_where(&is_superseded).and_then(|()| dir.sync()).at(dir.path(""))?;
         let manifest = Manifest::store(&dir, Contents { phase: Some(first), set_aside, ..contents })?;
         finish(&dir, &manifest).at(dir.path(""))?;
@@ -84,14 +84,14 @@ impl Rebuild {
 
     /// Replaces the files of an older format, if there are any, with the new files.
     pub fn commit_migration(self, first: Phase) -> Result<Manifest, OpenError> {
-        legacy::write_marker(&prefixed(&self.dir, NEW)).at(self.dir.path(""))?;
+        legacy::write_marker(&prefixed_directory(&self.dir, NEW_FILE_PREFIX)).at(self.dir.path(""))?;
         self.commit(first, None)
     }
 }
 
 /// Whether a migration stopped before its commit. The manifest of such a migration must be ignored.
 pub(super) fn is_uncommitted(dir: &Dir) -> io::Result<bool> {
-    prefixed(dir, NEW).has(legacy::DATABASE)
+    prefixed_directory(dir, NEW_FILE_PREFIX).has(legacy::DATABASE)
 }
 
 /// Opens the manifest, if there is one, after finishing or undoing an interrupted rebuild.
@@ -114,7 +114,7 @@ pub(super) fn resume(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
 }
 
 fn clean_up(dir: &Dir) -> io::Result<()> {
-    dir.remove_where(&|name| name.starts_with(NEW))
+    dir.remove_where(&|name| name.starts_with(NEW_FILE_PREFIX))
 }
 
 /// Whether a file holds a part of the log.
@@ -123,7 +123,7 @@ pub(super) fn is_data(name: &str) -> bool {
 }
 
 fn finish(dir: &Dir, manifest: &Manifest) -> io::Result<()> {
-    let install = |name: &str| dir.rename(&format!("{NEW}{name}"), name);
+    let install = |name: &str| dir.rename(&format!("{NEW_FILE_PREFIX}{name}"), name);
     if is_uncommitted(dir)? {
         install(legacy::DATABASE)?;
         dir.sync()?;
@@ -131,11 +131,13 @@ fn finish(dir: &Dir, manifest: &Manifest) -> io::Result<()> {
     while let Some(phase) = manifest.get(|contents| contents.phase) {
         match phase {
             Phase::SetAside => {
-                let set_aside = |name: &String| dir.rename(name, &format!("{DAMAGED}{name}"));
+                let set_aside = |name: &String| dir.rename(name, &format!("{DAMAGED_FILE_PREFIX}{name}"));
                 dir.list()?.iter().filter(|name| is_data(name)).try_for_each(set_aside)?;
             }
             Phase::Discard => dir.remove_where(&is_data)?,
-            Phase::Install => prefixed(dir, NEW).list()?.iter().try_for_each(|name| install(name))?,
+            Phase::Install => {
+                prefixed_directory(dir, NEW_FILE_PREFIX).list()?.iter().try_for_each(|name| install(name))?
+            }
         }
         dir.sync()?;
         manifest.update(|contents| contents.phase = (phase != Phase::Install).then_some(Phase::Install))?;

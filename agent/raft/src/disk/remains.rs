@@ -8,7 +8,7 @@ use std::io;
 use redb::backends::InMemoryBackend;
 
 use super::checksum::{FRAME_HEAD_BYTES, Frame, NO_INDEX};
-use super::directory::{BLOCK_BYTES, Dir, File, Mode, if_intact, read_at};
+use super::directory::{BLOCK_BYTES, Dir, File, Mode, none_if_damaged, read_at};
 use super::manifest::Lineage;
 use super::snapshot_file::{self, SnapshotFile};
 use super::{Bytes, StoredSnapshot, database, journal};
@@ -34,12 +34,13 @@ struct Location {
 impl ReadableData {
     /// Searches the files in `dir` for readable data. Without a `lineage`, the journal supplies the log ID.
     pub fn search(dir: &Dir, lineage: Option<&Lineage>) -> io::Result<ReadableData> {
-        let journal = if_intact(dir.open(journal::NAME, Mode::Read).and_then(|file| journal::raw(&file)))?;
+        let journal =
+            none_if_damaged(dir.open(journal::NAME, Mode::Read).and_then(|file| journal::read_unverified(&file)))?;
         let (log_id, payloads) = journal.unwrap_or_default();
         let journal: File = Box::new(InMemoryBackend::new());
         journal.set_len(payloads.len() as u64)?;
         journal.write(0, &payloads)?;
-        let files = if_intact(dir.open(database::NAME, Mode::Read))?.into_iter().chain([journal]).collect();
+        let files = none_if_damaged(dir.open(database::NAME, Mode::Read))?.into_iter().chain([journal]).collect();
         let mut remains = ReadableData { snapshot: None, newest_index: None, files, entries: BTreeMap::new() };
         if let Some(lineage) = lineage.cloned().or(log_id.map(Lineage::new)) {
             (0..remains.files.len()).try_for_each(|file| remains.search_file(file, &lineage))?;
@@ -48,7 +49,7 @@ impl ReadableData {
         for id in dir.list()?.iter().filter_map(|name| name.strip_prefix(snapshot_file::PREFIX)?.parse().ok()) {
             remains.newest_index = remains.newest_index.max(Some(id));
             if remains.snapshot.as_ref().is_none_or(|(other, _)| *other < id)
-                && let Some(file) = if_intact(SnapshotFile::open(dir, id).and_then(SnapshotFile::verify))?
+                && let Some(file) = none_if_damaged(SnapshotFile::open(dir, id).and_then(SnapshotFile::verify))?
             {
                 remains.snapshot = Some((id, file.into_stored()));
             }
@@ -61,11 +62,11 @@ impl ReadableData {
         let length = source.len()?;
         for start in (0..length).step_by(BLOCK_BYTES) {
             let window = (length - start).min((BLOCK_BYTES + FRAME_HEAD_BYTES - 1) as u64) as usize;
-            let window = if_intact(read_at(source, start, window))?.unwrap_or_default();
+            let window = none_if_damaged(read_at(source, start, window))?.unwrap_or_default();
             let heads = window.windows(FRAME_HEAD_BYTES).zip(start..);
             for (head, offset) in heads.filter(|(head, _)| head.first_chunk() == Some(&marker)) {
                 let Some(size) = Frame::size(head).filter(|size| *size <= MESSAGE_BYTES_MAX) else { continue };
-                let bytes = if_intact(read_at(source, offset, size))?.unwrap_or_default();
+                let bytes = none_if_damaged(read_at(source, offset, size))?.unwrap_or_default();
                 if let Some(Frame { index, epoch, .. }) = Frame::decode(&bytes)
                     && index != NO_INDEX
                     && !lineage.was_truncated(index, epoch)

@@ -7,11 +7,11 @@ use std::io;
 
 use openraft::impls::leader_id_std::LeaderId;
 
-use super::directory::{Dir, prefixed};
-use super::legacy::Legacy;
+use super::directory::{Dir, prefixed_directory};
+use super::legacy::LegacyDirectory;
 use super::manifest::{Contents, Manifest};
 use super::open::{InFile, OpenError};
-use super::rebuild::{DAMAGED, Phase, Rebuild};
+use super::rebuild::{DAMAGED_FILE_PREFIX, Phase, Rebuild};
 use super::remains::ReadableData;
 use super::{Bytes, Integrity, Op, RoleState, StoredSnapshot};
 use crate::record::{decode_entry, decode_snapshot_head, decode_vote, encode_log_id, encode_vote};
@@ -31,7 +31,7 @@ pub struct Salvage {
 }
 
 impl Salvage {
-    fn after(snapshot: Option<&(u64, StoredSnapshot)>) -> io::Result<Salvage> {
+    fn starting_at_snapshot(snapshot: Option<&(u64, StoredSnapshot)>) -> io::Result<Salvage> {
         let Some((_, snapshot)) = snapshot else { return Ok(Salvage::default()) };
         let meta = decode_snapshot_head(&snapshot.record)?.meta;
         let has_other_voters = meta.last_membership.voter_ids().count() > 1;
@@ -94,14 +94,14 @@ pub(super) fn salvage(dir: &Dir, old: Option<&Contents>, apply: bool) -> Result<
 fn longest_prefix(dir: &Dir, old: Option<&Contents>) -> io::Result<(Salvage, ReadableData)> {
     let search = |dir: &Dir, lineage| {
         let remains = ReadableData::search(dir, lineage)?;
-        let mut plan = Salvage::after(remains.snapshot.as_ref())?;
+        let mut plan = Salvage::starting_at_snapshot(remains.snapshot.as_ref())?;
         remains.entries().try_for_each(|entry| plan.add(&entry?.1))?;
         io::Result::Ok((plan, remains))
     };
     let (mut plan, mut remains) = search(dir, old.map(|old| &old.lineage))?;
     let mut newest_index = remains.newest_index;
     if let Some(old) = old.filter(|old| old.standing.integrity == Integrity::Damaged) {
-        let (earlier_plan, earlier) = search(&prefixed(dir, DAMAGED), old.set_aside.as_ref())?;
+        let (earlier_plan, earlier) = search(&prefixed_directory(dir, DAMAGED_FILE_PREFIX), old.set_aside.as_ref())?;
         newest_index = newest_index.max(earlier.newest_index);
         if earlier_plan.kept > plan.kept {
             (plan, remains) = (earlier_plan, earlier);
@@ -138,7 +138,7 @@ fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
         Some(old) => old.vote.as_deref().map(decode_vote).transpose()?.map(|vote| vote.leader_id),
         None => {
             let remains = ReadableData::search(dir, None)?;
-            let mut newest = Salvage::after(remains.snapshot.as_ref())?.kept;
+            let mut newest = Salvage::starting_at_snapshot(remains.snapshot.as_ref())?.kept;
             for entry in remains.entries() {
                 newest = newest.max(Some(position(decode_entry(&entry?.1)?.log_id)));
             }
@@ -152,7 +152,7 @@ fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
 /// As [`salvage`], for a directory of format 3 with a damaged journal. Applying the salvage also migrates the
 /// directory.
 pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<Salvage, OpenError> {
-    let legacy = Legacy::open(dir)?;
+    let legacy = LegacyDirectory::open(dir)?;
     let plan = legacy_prefix(&legacy).at(dir.path(""))?;
     if apply && plan.kept.is_some() {
         let mut rebuild = Rebuild::begin(dir)?;
@@ -163,11 +163,11 @@ pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<Salvage, OpenErro
     Ok(plan)
 }
 
-fn legacy_prefix(legacy: &Legacy) -> io::Result<Salvage> {
+fn legacy_prefix(legacy: &LegacyDirectory) -> io::Result<Salvage> {
     fn entries(ops: &[Op]) -> impl Iterator<Item = &(u64, Bytes)> {
         ops.iter().flat_map(|op| if let Op::Append(entries) = op { entries.as_slice() } else { &[] })
     }
-    let mut plan = Salvage::after(legacy.snapshot.as_ref())?;
+    let mut plan = Salvage::starting_at_snapshot(legacy.snapshot.as_ref())?;
     legacy.entries()?.try_for_each(|entry| plan.add(&entry?.1))?;
     entries(&legacy.journaled).try_for_each(|(_, bytes)| plan.add(bytes))?;
     let lost = || legacy.gap.iter().flat_map(|(_, ops)| entries(ops));

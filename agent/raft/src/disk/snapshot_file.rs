@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::StoredSnapshot;
 use super::checksum::{CHECKSUM_BYTES, seal, unseal};
-use super::directory::{Dir, File, Mode, damage, read_at};
+use super::directory::{Dir, File, Mode, damage_error, read_at};
 use super::open::InFile;
 use super::snapshot_data::{CHUNK_BYTES, SnapshotData, SnapshotSource, Spool};
 
@@ -84,7 +84,7 @@ impl SnapshotFile {
     /// Opens a published file and verifies its trailer.
     pub fn open(dir: &Dir, id: u64) -> io::Result<SnapshotFile> {
         let file = dir.open(&name(id), Mode::Read)?;
-        let invalid = || damage("the end of the snapshot file is missing or has an invalid checksum");
+        let invalid = || damage_error("the end of the snapshot file is missing or has an invalid checksum");
         let end = file.len()?.checked_sub(4).ok_or_else(invalid)?;
         let mut length = [0; 4];
         file.read(end, &mut length)?;
@@ -110,7 +110,7 @@ impl SnapshotFile {
         let bytes = read_at(&self.file, offset, (self.trailer.size_bytes - offset).min(CHUNK_BYTES as u64) as usize)?;
         match self.trailer.checksums.get(number) == Some(&crc32fast::hash(&bytes)) {
             true => Ok(bytes),
-            false => Err(damage(format!("checksum mismatch in the chunk at offset {offset}"))),
+            false => Err(damage_error(format!("checksum mismatch in the chunk at offset {offset}"))),
         }
     }
 }
@@ -152,7 +152,7 @@ impl Spool for SnapshotFile {
 }
 
 /// Removes every snapshot file except `current`. A file that cannot be removed only wastes space.
-pub(super) fn sweep(dir: &Dir, current: Option<u64>) {
+pub(super) fn remove_old_snapshots(dir: &Dir, current: Option<u64>) {
     let current = current.map(name);
     if let Err(error) = dir.remove_where(&|name| name.starts_with(PREFIX) && Some(name) != current.as_deref()) {
         tracing::warn!(%error, "could not remove an old snapshot");

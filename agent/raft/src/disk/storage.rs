@@ -79,7 +79,7 @@ impl Storage {
         }
         let mut journal = Journal::new(dir.open(journal::NAME, Mode::Direct).at(in_journal())?, log_id, round);
         journal.format(&scan.invalid).at(in_journal())?;
-        snapshot_file::sweep(&dir, snapshot);
+        snapshot_file::remove_old_snapshots(&dir, snapshot);
         let path = in_database();
         let mut storage =
             Storage { database, journal, journaled: scan.ops, manifest, draft: None, is_fresh: true, dir };
@@ -128,7 +128,7 @@ impl Storage {
                     draft.publish(&self.dir, id, record)?;
                     pending.push(op);
                     self.write_log(&mut pending)?;
-                    snapshot_file::sweep(&self.dir, Some(id));
+                    snapshot_file::remove_old_snapshots(&self.dir, Some(id));
                 }
                 Op::Sync => {}
             }
@@ -188,7 +188,7 @@ impl Storage {
     }
 
     /// The index after the last entry of a storage that was just opened.
-    pub fn end(&self) -> io::Result<u64> {
+    pub fn end_index(&self) -> io::Result<u64> {
         let purged = self.database.purged()?.map(|record| decode_log_id("purged log id", &record)).transpose()?;
         Ok(self.database.last_index()?.or(purged.map(|id| id.index)).map_or(0, |last| last + 1))
     }

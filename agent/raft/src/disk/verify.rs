@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::backend::Overlay;
 use super::database::{self, Database};
 use super::directory::{self, Dir, Mode};
-use super::legacy::{self, Legacy};
+use super::legacy::{self, LegacyDirectory};
 use super::manifest::{self, Contents, Manifest};
 use super::open::{DIRECTORY, InFile, Layout, OpenError, layout};
 pub use super::repair::Salvage;
@@ -47,7 +47,7 @@ impl Inspection {
         let results = match layout(dir)? {
             Layout::Empty => Vec::new(),
             Layout::Legacy => vec![verify_legacy(dir)],
-            Layout::Current(None) => vec![Err(manifest::lost(dir))],
+            Layout::Current(None) => vec![Err(manifest::missing_manifest_error(dir))],
             Layout::Current(Some(contents)) if contents.phase.is_some() => {
                 vec![Ok((
                     dir.path(""),
@@ -93,7 +93,7 @@ fn warning(text: &str) -> Finding {
 }
 
 fn verify_legacy(dir: &Dir) -> FileResult {
-    match Legacy::open(dir)?.gap {
+    match LegacyDirectory::open(dir)?.gap {
         Some((error, _)) => Err(error),
         None => Ok((
             dir.path(legacy::DATABASE),

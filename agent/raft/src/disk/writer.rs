@@ -8,7 +8,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::directory::{Dir, damage, is_damage};
+use super::directory::{Dir, damage_error, is_damage};
 use super::open::{self, Layout, OnDamage, OpenError};
 use super::storage::Storage;
 use super::{Completion, Health, Op, overlay, snapshot_file};
@@ -49,15 +49,15 @@ impl Writer {
         snapshot_file::remove_draft(&dir);
         let health = Arc::new(Health::default());
         let (durable_end, files) = match open::open(&dir, cache_bytes, on_damage) {
-            Ok(storage) => (storage.end(), Files::Writable(storage)),
+            Ok(storage) => (storage.end_index(), Files::Writable(storage)),
             Err(error) if error.is_transient() && matches!(open::layout(&dir), Ok(Layout::Current(Some(_)))) => {
                 let Ok(view) = open_view(&dir, cache_bytes) else { return Err(error) };
                 health.set_fault(Some(error.to_string()));
-                (view.end(), Files::Suspended(Some(view)))
+                (view.end_index(), Files::Suspended(Some(view)))
             }
             Err(error) => return Err(error),
         };
-        let durable_end = durable_end.map_err(|error| OpenError::of(dir.path(""), error))?;
+        let durable_end = durable_end.map_err(|error| OpenError::from_io_error(dir.path(""), error))?;
         health.set_free_bytes(dir.free_bytes());
         let (batch, waiting) = Default::default();
         Ok(Writer {
@@ -109,7 +109,7 @@ impl Writer {
     fn write_snapshot(&mut self, op: Op) -> io::Result<()> {
         self.flush();
         let is_chunk = matches!(op, Op::SnapshotChunk { .. });
-        let Files::Writable(storage) = &mut self.files else { return Err(self.unavailable()) };
+        let Files::Writable(storage) = &mut self.files else { return Err(self.unavailable_error()) };
         let written = storage.write([op]);
         if let Err(error) = &written {
             storage.discard_draft();
@@ -138,7 +138,7 @@ impl Writer {
         self.busy_batches = if self.waiting.len() > 1 { 2 } else { self.busy_batches.saturating_sub(1) };
         self.health.set_free_bytes(self.dir.free_bytes());
         for done in std::mem::take(&mut self.waiting) {
-            done.complete(if let Files::Writable(_) = self.files { Ok(()) } else { Err(self.unavailable()) });
+            done.complete(if let Files::Writable(_) = self.files { Ok(()) } else { Err(self.unavailable_error()) });
         }
         if purges && let Files::Writable(storage) = &mut self.files {
             if let Err(error) = storage.shrink() {
@@ -162,7 +162,7 @@ impl Writer {
     }
 
     /// Runs `read` on the storage after all earlier writes.
-    pub fn access<T>(&mut self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
+    pub fn read_storage<T>(&mut self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
         self.flush();
         if let Files::Writable(storage) = &mut self.files {
             match read(storage) {
@@ -177,7 +177,7 @@ impl Writer {
         }
         match &mut self.files {
             Files::Suspended(Some(view)) => read(view),
-            _ => Err(self.unavailable()),
+            _ => Err(self.unavailable_error()),
         }
     }
 
@@ -210,7 +210,7 @@ impl Writer {
         self.dir.drop_cache();
         // Without this check, missing files would become an empty log.
         if !matches!(open::layout(&self.dir)?, Layout::Current(_)) {
-            return Err(damage("the files have been removed"));
+            return Err(damage_error("the files have been removed"));
         }
         let storage = open::open(&self.dir, self.cache_bytes, OnDamage::Fail)?;
         // Any prefix of the batch may have been written.
@@ -218,9 +218,9 @@ impl Writer {
             *end = end_after(*end, op);
             Some(*end)
         });
-        let (required, found) = (ends.fold(self.durable_end, u64::min), storage.end()?);
+        let (required, found) = (ends.fold(self.durable_end, u64::min), storage.end_index()?);
         if found < required {
-            return Err(damage(format!("acknowledged log entries starting at index {found} are missing")));
+            return Err(damage_error(format!("acknowledged log entries starting at index {found} are missing")));
         }
         Ok(storage)
     }
@@ -241,7 +241,7 @@ impl Writer {
         }
     }
 
-    fn unavailable(&self) -> io::Error {
+    fn unavailable_error(&self) -> io::Error {
         match &self.files {
             Files::Failed(kind, why) => io::Error::new(*kind, why.clone()),
             Files::Writable(_) | Files::Suspended(_) => io::Error::other(self.health.fault().unwrap_or_default()),
@@ -259,7 +259,7 @@ impl Writer {
 }
 
 fn open_view(dir: &Dir, cache_bytes: usize) -> io::Result<Storage> {
-    Ok(open::open(&overlay::over(dir)?, cache_bytes, OnDamage::Fail)?)
+    Ok(open::open(&overlay::overlay_directory(dir)?, cache_bytes, OnDamage::Fail)?)
 }
 
 /// The index after the last entry once `op` is applied to a log that ends at `end`.

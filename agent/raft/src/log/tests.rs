@@ -15,8 +15,8 @@ use crate::machine::Machine;
 use crate::snapshot::SnapshotStore;
 use crate::types::{SharedProposal, log_id};
 
-struct InMemory;
-struct InRedb;
+struct MemoryStoreBuilder;
+struct RedbStoreBuilder;
 
 async fn store_on(disk: Arc<dyn Disk>) -> (LogStore, Machine) {
     let meter = Arc::new(CompactionMeter::default());
@@ -25,14 +25,14 @@ async fn store_on(disk: Arc<dyn Disk>) -> (LogStore, Machine) {
     (LogStore::load(disk, meter).await.unwrap(), machine)
 }
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for InMemory {
+impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for MemoryStoreBuilder {
     async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
         let (log, machine) = store_on(Arc::new(MemoryDisk::new())).await;
         Ok(((), log, machine))
     }
 }
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for InRedb {
+impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for RedbStoreBuilder {
     async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
         let (log, machine) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
         Ok(((), log, machine))
@@ -41,15 +41,15 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for InRedb {
 
 #[tokio::test(start_paused = true)]
 async fn the_memory_disk_passes_openrafts_suite() {
-    Suite::test_all(InMemory).await.unwrap();
+    Suite::test_all(MemoryStoreBuilder).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_redb_disk_passes_openrafts_suite() {
-    Suite::test_all(InRedb).await.unwrap();
+    Suite::test_all(RedbStoreBuilder).await.unwrap();
 }
 
-fn big(index: u64) -> Entry {
+fn large_entry(index: u64) -> Entry {
     let write = KvWrite { key: "k".into(), value: vec![index as u8; 400 << 10].into(), flags: 0 };
     let proposal = Proposal { id: 0, now_ms: 0, command: Command::Kv(KvOp::Set(write)) };
     Entry { log_id: log_id(1, index), payload: Payload::Normal(SharedProposal(Arc::new(proposal))) }
@@ -59,22 +59,22 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
     entries.iter().map(|entry| entry.log_id.index).collect()
 }
 
-async fn filled() -> LogStore {
+async fn filled_log() -> LogStore {
     let (mut log, _) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
     for index in 1..=8 {
-        log.append([big(index)], IOFlushed::noop()).await.unwrap();
+        log.append([large_entry(index)], IOFlushed::noop()).await.unwrap();
     }
     log
 }
 
 #[tokio::test]
 async fn entries_that_left_the_ring_are_read_from_the_disk() {
-    let mut log = filled().await;
+    let mut log = filled_log().await;
     assert!(log.log().ring.len() < 4);
 
     let all = log.try_get_log_entries(..).await.unwrap();
 
-    assert!(all == (1..=8).map(big).collect::<Vec<_>>());
+    assert!(all == (1..=8).map(large_entry).collect::<Vec<_>>());
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn the_ring_limit_includes_per_entry_overhead() {
 
 #[tokio::test]
 async fn message_size_is_bounded_for_entries_from_ring_and_disk() {
-    let mut log = filled().await;
+    let mut log = filled_log().await;
 
     for from in 1..=8 {
         let message = log.limited_get_log_entries(from, 9).await.unwrap();
@@ -99,10 +99,10 @@ async fn message_size_is_bounded_for_entries_from_ring_and_disk() {
 
 #[tokio::test]
 async fn truncating_below_the_ring_removes_entries_from_ring_and_disk() {
-    let mut log = filled().await;
+    let mut log = filled_log().await;
 
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();
-    log.append([big(3)], IOFlushed::noop()).await.unwrap();
+    log.append([large_entry(3)], IOFlushed::noop()).await.unwrap();
 
     assert_eq!(indexes(&log.try_get_log_entries(..).await.unwrap()), [1, 2, 3]);
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(log_id(1, 3)));
@@ -110,10 +110,10 @@ async fn truncating_below_the_ring_removes_entries_from_ring_and_disk() {
 
 #[tokio::test]
 async fn purging_below_the_ring_removes_the_oldest_entries() {
-    let mut log = filled().await;
+    let mut log = filled_log().await;
 
     log.purge(log_id(1, 5)).await.unwrap();
 
     assert_eq!(indexes(&log.try_get_log_entries(..).await.unwrap()), [6, 7, 8]);
-    assert_eq!(log.disk.load().await.unwrap().log_bytes, 3 * encode_entry(&big(1)).len() as u64);
+    assert_eq!(log.disk.load().await.unwrap().log_bytes, 3 * encode_entry(&large_entry(1)).len() as u64);
 }

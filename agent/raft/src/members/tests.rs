@@ -113,7 +113,7 @@ impl TestNetwork {
         started
     }
 
-    fn sent(&self, rpc: Rpc) -> u64 {
+    fn sent_count(&self, rpc: Rpc) -> u64 {
         self.sent.lock().unwrap().get(&rpc).copied().unwrap_or(0)
     }
 }
@@ -134,7 +134,7 @@ async fn three_servers_form_a_cluster_and_a_follower_forwards_writes() {
     let applied = servers[1].0.write(put("k", 1)).await.unwrap();
 
     assert_eq!(servers[0].1.snapshot().index, applied.index);
-    assert_eq!(wires.sent(Rpc::Forward), 1);
+    assert_eq!(wires.sent_count(Rpc::Forward), 1);
     servers[2].0.barrier(ReadMode::Lease).await.unwrap();
     assert!(servers[2].1.snapshot().kv.contains_key("k"));
     assert!(servers.iter().all(|(server, _)| server.cluster() == servers[0].0.cluster()));
@@ -145,7 +145,7 @@ async fn three_servers_form_a_cluster_and_a_follower_forwards_writes() {
 async fn concurrent_reads_on_a_follower_share_a_round_trip() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
-    let before = wires.sent(Rpc::ReadIndex);
+    let before = wires.sent_count(Rpc::ReadIndex);
 
     let reads: Vec<_> = (0..1000)
         .map(|_| {
@@ -157,7 +157,7 @@ async fn concurrent_reads_on_a_follower_share_a_round_trip() {
         read.await.unwrap().unwrap();
     }
 
-    let sent = wires.sent(Rpc::ReadIndex) - before;
+    let sent = wires.sent_count(Rpc::ReadIndex) - before;
     assert!(sent <= 2, "{sent} round trips");
 }
 
@@ -456,7 +456,7 @@ async fn a_new_server_receives_a_snapshot_in_chunks() {
     b.barrier(ReadMode::Lease).await.unwrap();
 
     assert_eq!(store.snapshot().kv.len(), 30);
-    assert!(wires.sent(Rpc::Snapshot) >= 12, "3 MB in {} pieces", wires.sent(Rpc::Snapshot));
+    assert!(wires.sent_count(Rpc::Snapshot) >= 12, "3 MB in {} pieces", wires.sent_count(Rpc::Snapshot));
 }
 
 #[tokio::test(start_paused = true)]

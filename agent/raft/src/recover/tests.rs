@@ -18,15 +18,16 @@ use crate::record::{encode_entry, encode_vote};
 use crate::start::{Config, Timing};
 use crate::types::Entry;
 
-const OLD: u128 = 7;
-const NEW: u128 = 8;
+const OLD_CLUSTER_ID: u128 = 7;
+const NEW_CLUSTER_ID: u128 = 8;
 
 fn server(id: &str) -> Server {
     Server { id: id.into(), node: format!("node-{id}"), address: "127.0.0.1:8300".parse().unwrap(), voter: true }
 }
 
 fn members(ids: &[&str]) -> Payload {
-    let nodes: BTreeMap<_, _> = ids.iter().map(|id| (raft_id(id), ServerNode::new(&server(id), OLD))).collect();
+    let nodes: BTreeMap<_, _> =
+        ids.iter().map(|id| (raft_id(id), ServerNode::new(&server(id), OLD_CLUSTER_ID))).collect();
     Payload::Membership(Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap())
 }
 
@@ -43,7 +44,7 @@ async fn write(disk: &FileDisk, op: Op) {
 
 /// Creates the disk of server `a`, one of three servers, which followed `b` in term 3. The last entry of `a` is not
 /// known to be committed.
-async fn one_of_three(dir: &Path) -> Arc<FileDisk> {
+async fn survivor_disk(dir: &Path) -> Arc<FileDisk> {
     let disk = FileDisk::open(dir).await.unwrap();
     let payloads = [members(&["a", "b", "c"]), Payload::Blank, put("committed"), put("perhaps")];
     let entries = (0..).zip(payloads).map(|(index, payload)| Entry { log_id: log_id(3, index), payload });
@@ -76,13 +77,13 @@ fn keys(state: &State) -> Vec<&str> {
 #[tokio::test]
 async fn examine_reports_the_state_without_changing_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = one_of_three(dir.path()).await;
+    let disk = survivor_disk(dir.path()).await;
     let before = disk.load().await.unwrap();
 
     let survivor = Survivor::examine(disk.clone(), "A").await.unwrap();
 
     assert_eq!((survivor.server.id.as_str(), survivor.others.len()), ("a", 2));
-    assert_eq!((survivor.last_entry(), survivor.cluster()), ((3, 3), OLD));
+    assert_eq!((survivor.last_entry(), survivor.cluster()), ((3, 3), OLD_CLUSTER_ID));
     assert_eq!(keys(&survivor.state), ["committed", "perhaps"]);
     assert_eq!(disk.load().await.unwrap(), before);
 }
@@ -90,14 +91,14 @@ async fn examine_reports_the_state_without_changing_the_disk() {
 #[tokio::test]
 async fn a_recovered_server_is_the_only_member_and_keeps_all_data() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = one_of_three(dir.path()).await;
-    Survivor::examine(disk.clone(), "a").await.unwrap().recover(NEW).await.unwrap();
+    let disk = survivor_disk(dir.path()).await;
+    Survivor::examine(disk.clone(), "a").await.unwrap().recover(NEW_CLUSTER_ID).await.unwrap();
     disk.close().await;
 
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;
 
     assert!(consensus.leadership().is_self);
-    assert_eq!((consensus.cluster(), consensus.servers()), (Some(NEW), vec![server("a")]));
+    assert_eq!((consensus.cluster(), consensus.servers()), (Some(NEW_CLUSTER_ID), vec![server("a")]));
     assert_eq!(keys(&store.snapshot()), ["committed", "perhaps"]);
     let command = Command::Kv(KvOp::Set(KvWrite { key: "after".into(), ..KvWrite::default() }));
     assert!(consensus.write(command).await.unwrap().index > 4);
@@ -109,29 +110,29 @@ async fn a_recovered_server_is_the_only_member_and_keeps_all_data() {
 #[tokio::test]
 async fn recovering_twice_or_after_a_snapshot_loses_no_data() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = one_of_three(dir.path()).await;
-    Survivor::examine(disk.clone(), "a").await.unwrap().recover(NEW).await.unwrap();
+    let disk = survivor_disk(dir.path()).await;
+    Survivor::examine(disk.clone(), "a").await.unwrap().recover(NEW_CLUSTER_ID).await.unwrap();
 
     let again = Survivor::examine(disk.clone(), "a").await.unwrap();
     assert_eq!((again.last_entry(), again.others.len()), ((5, 4), 0));
-    again.recover(NEW + 1).await.unwrap();
+    again.recover(NEW_CLUSTER_ID + 1).await.unwrap();
     disk.close().await;
 
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;
-    assert_eq!(consensus.cluster(), Some(NEW + 1));
+    assert_eq!(consensus.cluster(), Some(NEW_CLUSTER_ID + 1));
     assert_eq!(keys(&store.snapshot()), ["committed", "perhaps"]);
 }
 
 #[tokio::test]
 async fn a_crash_during_recovery_before_the_log_is_purged_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = one_of_three(dir.path()).await;
-    Survivor::examine(disk.clone(), "a").await.unwrap().write_single_member_snapshot(NEW).await.unwrap();
+    let disk = survivor_disk(dir.path()).await;
+    Survivor::examine(disk.clone(), "a").await.unwrap().write_single_member_snapshot(NEW_CLUSTER_ID).await.unwrap();
     disk.close().await;
 
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;
 
-    assert_eq!((consensus.cluster(), consensus.leadership().is_self), (Some(NEW), true));
+    assert_eq!((consensus.cluster(), consensus.leadership().is_self), (Some(NEW_CLUSTER_ID), true));
     assert_eq!(keys(&store.snapshot()), ["committed", "perhaps"]);
 }
 
@@ -142,7 +143,7 @@ async fn recovery_rejects_an_empty_disk_and_a_non_member() {
     let error = Survivor::examine(empty, "a").await.unwrap_err();
     assert!(matches!(error, RecoverError::Empty), "{error}");
 
-    let disk = one_of_three(dir.path()).await;
+    let disk = survivor_disk(dir.path()).await;
     let error = Survivor::examine(disk, "d").await.unwrap_err();
     assert!(error.to_string().starts_with("node id d is not among the servers"), "{error}");
 }

@@ -7,8 +7,8 @@ use agent_compat::go::{self, clean_path, matches, parse_bool};
 use super::arguments::{Arguments, wrong_type};
 use super::sprig::convert::{base, dir};
 use super::sprig::list::steps;
-use super::text::{joined, replaced};
-use super::{ANY, Function, Scope, function, variadic};
+use super::text::{join_strings, replace_occurrences};
+use super::{ANY_ARGUMENT_COUNT, Function, Scope, function, variadic};
 use crate::answer::field_text;
 use crate::language::{FunctionError, Key, Shape, Text, Value, record_matches};
 use crate::notation::json::value_of;
@@ -68,7 +68,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::list(values.into_iter().map(Value::Text)))
     }),
     function("hostname", 0, |scope, _| Ok(Value::from(scope.host.name()))),
-    function("join", 2, |_, given| Ok(Value::from(joined(given.list(0)?, given.bytes(1)?.bytes())?))),
+    function("join", 2, |_, given| Ok(Value::from(join_strings(given.list(0)?, given.bytes(1)?.bytes())?))),
     function("json", 1, |_, given| json_of(&given.text(0)?, "map[string]interface {}", serde_json::Value::is_object)),
     function("jsonArray", 1, |_, given| json_of(&given.text(0)?, "[]interface {}", serde_json::Value::is_array)),
     function("lookupIP", 1, |scope, given| Ok(Value::texts(scope.host.resolve(&given.text(0)?)))),
@@ -90,7 +90,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("ls", 1, |scope, given| Ok(Value::texts(child_names(scope, &given.text(0)?, false)))),
     function("lsdir", 1, |scope, given| Ok(Value::texts(child_names(scope, &given.text(0)?, true)))),
-    variadic("map", 0, ANY, |_, given| {
+    variadic("map", 0, ANY_ARGUMENT_COUNT, |_, given| {
         if !given.count().is_multiple_of(2) {
             return Err("invalid map call".into());
         }
@@ -112,7 +112,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("replace", 4, |_, given| {
         let count = usize::try_from(given.integer(3)?).unwrap_or(usize::MAX);
-        Ok(Value::from(replaced(&given.text(0)?, &given.text(1)?, &given.text(2)?, count)?))
+        Ok(Value::from(replace_occurrences(&given.text(0)?, &given.text(1)?, &given.text(2)?, count)?))
     }),
     // confd does not reverse lists of pairs, despite its documentation.
     function("reverse", 1, |_, given| match given.list(0)? {
@@ -146,10 +146,10 @@ pub const FUNCTIONS: &[Function] = &[
         let text = given.text(0)?;
         Ok(Value::from(text.strip_suffix(&*given.text(1)?).unwrap_or(&text)))
     }),
-    variadic("cget", 0, ANY, |_, _| encryption_unsupported()),
-    variadic("cgets", 0, ANY, |_, _| encryption_unsupported()),
-    variadic("cgetv", 0, ANY, |_, _| encryption_unsupported()),
-    variadic("cgetvs", 0, ANY, |_, _| encryption_unsupported()),
+    variadic("cget", 0, ANY_ARGUMENT_COUNT, |_, _| encryption_unsupported()),
+    variadic("cgets", 0, ANY_ARGUMENT_COUNT, |_, _| encryption_unsupported()),
+    variadic("cgetv", 0, ANY_ARGUMENT_COUNT, |_, _| encryption_unsupported()),
+    variadic("cgetvs", 0, ANY_ARGUMENT_COUNT, |_, _| encryption_unsupported()),
 ];
 
 /// Functions that newer versions of confd adopted from Sprig.

@@ -10,7 +10,7 @@ use crate::language::memory::Charge;
 use crate::language::{Delimiters, FunctionError, Functions, Key, MissingKey, Shape, Template, TemplateError, Value};
 
 /// The name of the function that collects the elements. The function is available only in the `for_each` expression.
-const ELEMENTS: &str = "for_each";
+const COLLECT_FUNCTION_NAME: &str = "for_each";
 
 /// A parsed `for_each`: the expression that yields the elements, and the template of the destination path.
 #[derive(Debug)]
@@ -27,9 +27,9 @@ impl ForEach {
     pub fn parse(expression: &str, destination: &str) -> Result<ForEach, TemplateError> {
         let expression = expression.trim();
         let bare = expression.strip_prefix("{{").and_then(|rest| rest.strip_suffix("}}")).unwrap_or(expression);
-        let parse = |name: &str, text: String| Template::parse(name, text, &Delimiters::default(), &WithElements);
+        let parse = |name: &str, text: String| Template::parse(name, text, &Delimiters::default(), &ForEachFunctions);
         Ok(ForEach {
-            elements: parse("for_each", format!("{{{{ {ELEMENTS} ({bare}) }}}}"))?,
+            elements: parse("for_each", format!("{{{{ {COLLECT_FUNCTION_NAME} ({bare}) }}}}"))?,
             destination: parse("destination", destination.to_owned())?,
         })
     }
@@ -73,11 +73,11 @@ impl ForEach {
 }
 
 /// The consul-template functions, plus the function that collects the elements.
-struct WithElements;
+struct ForEachFunctions;
 
-impl Functions for WithElements {
+impl Functions for ForEachFunctions {
     fn knows(&self, name: &str) -> bool {
-        name == ELEMENTS || Dialect::ConsulTemplate.knows(name)
+        name == COLLECT_FUNCTION_NAME || Dialect::ConsulTemplate.knows(name)
     }
 
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError> {
@@ -93,12 +93,12 @@ struct ElementCollector<'s, 'a> {
 
 impl Functions for ElementCollector<'_, '_> {
     fn knows(&self, name: &str) -> bool {
-        WithElements.knows(name)
+        ForEachFunctions.knows(name)
     }
 
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError> {
         match arguments {
-            [given] if name == ELEMENTS => {
+            [given] if name == COLLECT_FUNCTION_NAME => {
                 self.elements = elements(given)?;
                 Ok(Value::from(""))
             }

@@ -16,21 +16,21 @@ pub const FUNCTIONS: &[Function] = &[
         let checks = given.list(0)?.iter().map(|check| (field_text(check, "CheckID"), field_text(check, "Status")));
         Ok(Value::from(worst_status(checks)))
     }),
-    function("byKey", 1, |_, given| by_key(given.list(0)?)),
-    function("byMeta", 2, |_, given| by_meta(&given.text(0)?, given.list(1)?)),
+    function("byKey", 1, |_, given| group_by_key(given.list(0)?)),
+    function("byMeta", 2, |_, given| group_by_meta(&given.text(0)?, given.list(1)?)),
     function("byPort", 1, |_, given| {
-        grouped(given.list(0)?, |record| match record.get("Port").or(record.get("ServicePort")) {
+        group_records(given.list(0)?, |record| match record.get("Port").or(record.get("ServicePort")) {
             Some(Value::Int(port)) => vec![Key::Int(*port)],
             _ => Vec::new(),
         })
     }),
     function("byTag", 1, |_, given| {
-        grouped(given.list(0)?, |record| match record.get("Tags").or(record.get("ServiceTags")) {
+        group_records(given.list(0)?, |record| match record.get("Tags").or(record.get("ServiceTags")) {
             Some(Value::List(tags)) => tags.iter().filter_map(text_key).collect(),
             _ => Vec::new(),
         })
     }),
-    function("contains", 2, |_, given| Ok(Value::Bool(is_in(given.value(1), given.value(0))))),
+    function("contains", 2, |_, given| Ok(Value::Bool(contains_value(given.value(1), given.value(0))))),
     function("containsAll", 2, |_, given| count(given, |found, all| found == all)),
     function("containsAny", 2, |_, given| count(given, |found, _| found > 0)),
     function("containsNone", 2, |_, given| count(given, |found, _| found == 0)),
@@ -51,9 +51,9 @@ pub const FUNCTIONS: &[Function] = &[
         }
         Ok(tree.value())
     }),
-    function("in", 2, |_, given| Ok(Value::Bool(is_in(given.value(0), given.value(1))))),
-    function("mergeMap", 2, |_, given| Ok(merged(given.value(0), map(given, 1)?, false))),
-    function("mergeMapWithOverride", 2, |_, given| Ok(merged(given.value(0), map(given, 1)?, true))),
+    function("in", 2, |_, given| Ok(Value::Bool(contains_value(given.value(0), given.value(1))))),
+    function("mergeMap", 2, |_, given| Ok(merge_maps(given.value(0), map(given, 1)?, false))),
+    function("mergeMapWithOverride", 2, |_, given| Ok(merge_maps(given.value(0), map(given, 1)?, true))),
     function("splitToMap", 3, |_, given| {
         let (items, pair, text) = (given.text(0)?, given.text(1)?, given.text(2)?);
         let parts = split(text.trim(), &items);
@@ -82,7 +82,7 @@ fn text_key(value: &Value) -> Option<Key> {
 }
 
 /// Groups structs by `keys`. A struct may belong to several groups.
-fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value, FunctionError> {
+fn group_records(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value, FunctionError> {
     let mut groups: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
     for item in items {
         let Value::Record(record) = item else { return Err(wrong_type("a list of services", item)) };
@@ -94,7 +94,7 @@ fn grouped(items: &[Value], keys: impl Fn(&Record) -> Vec<Key>) -> Result<Value,
 }
 
 /// Groups KV pairs by the first segment of their keys, and indexes each group by the rest of the key.
-fn by_key(pairs: &[Value]) -> Result<Value, FunctionError> {
+fn group_by_key(pairs: &[Value]) -> Result<Value, FunctionError> {
     let mut groups: BTreeMap<Key, BTreeMap<Key, Value>> = BTreeMap::new();
     for pair in pairs {
         let Value::Record(record) = pair else { return Err(wrong_type("[]*dependency.KeyPair", pair)) };
@@ -110,7 +110,7 @@ fn by_key(pairs: &[Value]) -> Result<Value, FunctionError> {
 }
 
 /// Groups instances by the values of the named metadata keys, joined with underscores.
-fn by_meta(names: &str, instances: &[Value]) -> Result<Value, FunctionError> {
+fn group_by_meta(names: &str, instances: &[Value]) -> Result<Value, FunctionError> {
     let mut groups: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
     for instance in instances {
         let meta = match instance {
@@ -145,7 +145,7 @@ fn by_meta(names: &str, instances: &[Value]) -> Result<Value, FunctionError> {
 }
 
 /// Whether a list contains a value, or a string contains a substring. An integer never equals a float.
-fn is_in(whole: &Value, part: &Value) -> bool {
+fn contains_value(whole: &Value, part: &Value) -> bool {
     match (whole, part) {
         (Value::List(items), part) => items.iter().any(|item| match (item, part) {
             (Value::Int(_), Value::Int(_)) | (Value::Float(_), Value::Float(_)) | (Value::Text(_), Value::Text(_)) => {
@@ -161,17 +161,17 @@ fn is_in(whole: &Value, part: &Value) -> bool {
 /// Counts the items of the first list that are in the second, and passes that count and the total to `decide`.
 fn count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
     let wanted = given.list(0)?;
-    let found = wanted.iter().filter(|item| is_in(given.value(1), item)).count();
+    let found = wanted.iter().filter(|item| contains_value(given.value(1), item)).count();
     Ok(Value::Bool(decide(found, wanted.len())))
 }
 
 /// Merges `from` into a copy of `into`. Existing values are kept unless they are empty or `overrides` is set.
-pub fn merged(into: &Value, from: &Map, overrides: bool) -> Value {
+pub fn merge_maps(into: &Value, from: &Map, overrides: bool) -> Value {
     let Value::Map(known) = into else { return Value::Map(std::sync::Arc::new(from.clone())) };
     let mut entries = known.entries.clone();
     for (key, value) in &from.entries {
         let merged = match (entries.get(key), value) {
-            (Some(known @ Value::Map(_)), Value::Map(value)) => merged(known, value, overrides),
+            (Some(known @ Value::Map(_)), Value::Map(value)) => merge_maps(known, value, overrides),
             (Some(known), value) if known.is_true() && !(overrides && value.is_true()) => known.clone(),
             _ => value.clone(),
         };

@@ -207,7 +207,7 @@ pub fn render(
     let mut scope = Scope::new(Dialect::ConsulTemplate, facts, &NO_KEYS, host, options);
     let missing_key = if options.error_on_missing_key { MissingKey::Refused } else { MissingKey::Zero };
     let (mut printed, mut each) = (Vec::new(), None);
-    let ran = memory::limited(host.memory_bytes_max(), || match for_each {
+    let ran = memory::with_memory_limit(host.memory_bytes_max(), || match for_each {
         None => template.run(&Value::Absent, missing_key, &mut scope).map(|text| printed = text),
         Some(for_each) => for_each.run(template, missing_key, &mut scope).map(|files| each = Some(files)),
     });
@@ -227,7 +227,7 @@ pub fn render(
 pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
     let options = Options::default();
     let mut scope = Scope::new(Dialect::Confd, &NO_DEPENDENCY_VALUES, keys, host, &options);
-    memory::limited(host.memory_bytes_max(), || template.run(&Value::Absent, MissingKey::Absent, &mut scope))
+    memory::with_memory_limit(host.memory_bytes_max(), || template.run(&Value::Absent, MissingKey::Absent, &mut scope))
 }
 
 static NO_DEPENDENCY_VALUES: DependencyValues = DependencyValues::new();
@@ -390,7 +390,7 @@ const fn variadic(
 }
 
 /// The maximum argument count of a function that accepts any number of arguments.
-const ANY: usize = usize::MAX;
+const ANY_ARGUMENT_COUNT: usize = usize::MAX;
 
 const FAMILIES: &[&[Function]] = &[
     read::FUNCTIONS,

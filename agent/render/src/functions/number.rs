@@ -10,8 +10,8 @@ pub const FUNCTIONS: &[Function] = &[
     function("add", 2, |_, given| calculate("add", given.value(1), given.value(0))),
     function("divide", 2, |_, given| calculate("divide", given.value(1), given.value(0))),
     variadic("loop", 1, 2, |_, given| match given.count() {
-        1 => Ok(Value::Numbers(0, bound(given.value(0))?)),
-        _ => Ok(Value::Numbers(bound(given.value(0))?, bound(given.value(1))?)),
+        1 => Ok(Value::Numbers(0, loop_bound(given.value(0))?)),
+        _ => Ok(Value::Numbers(loop_bound(given.value(0))?, loop_bound(given.value(1))?)),
     }),
     function("maximum", 2, |_, given| min_or_max("maximum", given.value(1), given.value(0))),
     function("minimum", 2, |_, given| min_or_max("minimum", given.value(1), given.value(0))),
@@ -20,7 +20,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("subtract", 2, |_, given| calculate("subtract", given.value(1), given.value(0))),
 ];
 
-fn bound(value: &Value) -> Result<i64, FunctionError> {
+fn loop_bound(value: &Value) -> Result<i64, FunctionError> {
     match value {
         Value::Int(number) => Ok(*number),
         Value::Uint(number) => Ok(i64::try_from(*number).unwrap_or(i64::MAX)),
@@ -40,14 +40,14 @@ fn as_float(value: &Value) -> Option<f64> {
     }
 }
 
-fn unknown(name: &str, value: &Value) -> FunctionError {
+fn unknown_type_error(name: &str, value: &Value) -> FunctionError {
     format!("{name}: unknown type for {} ({})", go::quote(&format_value(value)), value.type_name()).into()
 }
 
 /// Applies the arithmetic operation `name`. Integer operands give an integer result, which wraps on overflow as in Go.
 fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionError> {
     let (Some(one_float), Some(other_float)) = (as_float(one), as_float(other)) else {
-        return Err(unknown(name, if as_float(one).is_none() { one } else { other }));
+        return Err(unknown_type_error(name, if as_float(one).is_none() { one } else { other }));
     };
     if matches!(one, Value::Float(_)) || matches!(other, Value::Float(_)) {
         return Ok(Value::Float(match name {
@@ -55,7 +55,7 @@ fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionEr
             "subtract" => one_float - other_float,
             "multiply" => one_float * other_float,
             "divide" => one_float / other_float,
-            _ => return Err(unknown(name, if matches!(one, Value::Float(_)) { one } else { other })),
+            _ => return Err(unknown_type_error(name, if matches!(one, Value::Float(_)) { one } else { other })),
         }));
     }
     let whole = |value: &Value| match value {
@@ -80,7 +80,7 @@ fn calculate(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionEr
 
 fn min_or_max(name: &str, one: &Value, other: &Value) -> Result<Value, FunctionError> {
     let (Some(first), Some(second)) = (as_float(one), as_float(other)) else {
-        return Err(unknown(name, if as_float(one).is_none() { one } else { other }));
+        return Err(unknown_type_error(name, if as_float(one).is_none() { one } else { other }));
     };
     let is_first = if name == "minimum" { first < second } else { first > second };
     Ok(if is_first { one.clone() } else { other.clone() })

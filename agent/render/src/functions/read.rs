@@ -3,7 +3,7 @@
 //! Each function records a dependency and returns the dependency's current value, if known.
 
 use super::arguments::Arguments;
-use super::{ANY, Function, Scope, function, variadic};
+use super::{ANY_ARGUMENT_COUNT, Function, Scope, function, variadic};
 use crate::answer::field_text;
 use crate::dependency::Dependency;
 use crate::language::{FunctionError, Value};
@@ -13,8 +13,8 @@ pub const FUNCTIONS: &[Function] = &[
         0 => Ok(Value::Nil),
         _ => Ok(scope.read(Dependency::Leaf { service: given.text(0)?.into_owned() }).unwrap_or(Value::Nil)),
     }),
-    variadic("caRoots", 0, ANY, |scope, _| Ok(scope.read(Dependency::Roots).unwrap_or(Value::Nil))),
-    variadic("connect", 0, ANY, |scope, given| instances(scope, given, true)),
+    variadic("caRoots", 0, ANY_ARGUMENT_COUNT, |scope, _| Ok(scope.read(Dependency::Roots).unwrap_or(Value::Nil))),
+    variadic("connect", 0, ANY_ARGUMENT_COUNT, |scope, given| instances(scope, given, true)),
     variadic("datacenters", 0, 1, |scope, given| {
         let only_reachable = match (given.count(), given.value(0)) {
             (0, _) => false,
@@ -49,32 +49,34 @@ pub const FUNCTIONS: &[Function] = &[
         }
         Ok(scope.read(Dependency::key(&path)?).filter(Value::is_true).unwrap_or(otherwise))
     }),
-    function("ls", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct, false)),
-    variadic("node", 0, ANY, |scope, given| {
+    function("ls", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct_child, false)),
+    variadic("node", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         let node = Dependency::node(&given.strings_from(0)?.concat())?;
         Ok(scope.read(node).unwrap_or(Value::Nil))
     }),
-    variadic("nodes", 0, ANY, |scope, given| scope.read_list(Dependency::nodes(&given.strings_from(0)?.concat())?)),
-    variadic("peerings", 0, ANY, |scope, given| {
+    variadic("nodes", 0, ANY_ARGUMENT_COUNT, |scope, given| {
+        scope.read_list(Dependency::nodes(&given.strings_from(0)?.concat())?)
+    }),
+    variadic("peerings", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         scope.read_list(Dependency::peerings(&given.strings_from(0)?.concat())?)
     }),
-    function("safeLs", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct, true)),
+    function("safeLs", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct_child, true)),
     function("safeTree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, true)),
-    variadic("service", 0, ANY, |scope, given| instances(scope, given, false)),
-    variadic("services", 0, ANY, |scope, given| {
+    variadic("service", 0, ANY_ARGUMENT_COUNT, |scope, given| instances(scope, given, false)),
+    variadic("services", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         scope.read_list(Dependency::services(&given.strings_from(0)?.concat())?)
     }),
     function("tree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, false)),
     // Functions of other products or editions return a specific error instead of being undefined.
-    variadic("exportedServices", 0, ANY, |_, _| enterprise_unsupported()),
-    variadic("importedServices", 0, ANY, |_, _| enterprise_unsupported()),
-    variadic("partitions", 0, ANY, |_, _| enterprise_unsupported()),
-    variadic("nomadService", 0, ANY, |_, _| nomad_unsupported()),
-    variadic("nomadServices", 0, ANY, |_, _| nomad_unsupported()),
-    variadic("nomadVar", 0, ANY, |_, _| nomad_unsupported()),
-    variadic("nomadVarExists", 0, ANY, |_, _| nomad_unsupported()),
-    variadic("nomadVarList", 0, ANY, |_, _| nomad_unsupported()),
-    variadic("nomadVarListSafe", 0, ANY, |_, _| nomad_unsupported()),
+    variadic("exportedServices", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
+    variadic("importedServices", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
+    variadic("partitions", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
+    variadic("nomadService", 0, ANY_ARGUMENT_COUNT, |_, _| nomad_unsupported()),
+    variadic("nomadServices", 0, ANY_ARGUMENT_COUNT, |_, _| nomad_unsupported()),
+    variadic("nomadVar", 0, ANY_ARGUMENT_COUNT, |_, _| nomad_unsupported()),
+    variadic("nomadVarExists", 0, ANY_ARGUMENT_COUNT, |_, _| nomad_unsupported()),
+    variadic("nomadVarList", 0, ANY_ARGUMENT_COUNT, |_, _| nomad_unsupported()),
+    variadic("nomadVarListSafe", 0, ANY_ARGUMENT_COUNT, |_, _| nomad_unsupported()),
 ];
 
 fn enterprise_unsupported() -> Result<Value, FunctionError> {
@@ -116,7 +118,7 @@ fn instances(scope: &mut Scope<'_>, given: &Arguments<'_>, is_mesh: bool) -> Res
 }
 
 /// Whether a key is a direct child of the prefix.
-fn is_direct(key: &str) -> bool {
+fn is_direct_child(key: &str) -> bool {
     !key.is_empty() && !key.contains('/')
 }
 

@@ -7,14 +7,14 @@ use std::fmt::Write;
 use agent_compat::go::quote;
 
 use super::arguments::Arguments;
-use super::{ANY, Function, Scope, variadic};
+use super::{ANY_ARGUMENT_COUNT, Function, Scope, variadic};
 use crate::language::{FunctionError, Value, format_value, printf};
 
 pub const FUNCTIONS: &[Function] = &[
-    variadic("spew_sdump", 0, ANY, |_, given| Ok(Value::from(dumped(given)))),
-    variadic("spew_sprintf", 1, ANY, |_, given| Ok(Value::from(formatted(given)?))),
-    variadic("spew_dump", 0, ANY, |scope, given| Ok(show(scope, dumped(given).as_bytes()))),
-    variadic("spew_printf", 1, ANY, |scope, given| Ok(show(scope, &formatted(given)?))),
+    variadic("spew_sdump", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(dump_arguments(given)))),
+    variadic("spew_sprintf", 1, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(spew_sprintf(given)?))),
+    variadic("spew_dump", 0, ANY_ARGUMENT_COUNT, |scope, given| Ok(show(scope, dump_arguments(given).as_bytes()))),
+    variadic("spew_printf", 1, ANY_ARGUMENT_COUNT, |scope, given| Ok(show(scope, &spew_sprintf(given)?))),
 ];
 
 /// Prints debugging output, but only once all dependencies are available, so that it is not repeated.
@@ -27,7 +27,7 @@ fn show(scope: &Scope<'_>, text: &[u8]) -> Value {
 }
 
 /// Dumps all arguments, each on one or more lines.
-fn dumped(given: &Arguments<'_>) -> String {
+fn dump_arguments(given: &Arguments<'_>) -> String {
     let mut out = String::new();
     for value in given.0 {
         dump(value, 0, &mut out);
@@ -106,7 +106,7 @@ fn block<I>(
 }
 
 /// Formats the arguments like `printf`, except that `%#v` prints types too.
-fn formatted(given: &Arguments<'_>) -> Result<Vec<u8>, FunctionError> {
+fn spew_sprintf(given: &Arguments<'_>) -> Result<Vec<u8>, FunctionError> {
     let format = given.text(0)?;
     let (mut plain, mut values, mut rest, mut next) = (String::new(), given.0[1..].to_vec(), &*format, 0);
     while let Some((before, after)) = rest.split_once('%') {

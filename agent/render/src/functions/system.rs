@@ -2,7 +2,7 @@
 
 use agent_compat::go::{StrconvError, format_time, strconv_error};
 
-use super::{ANY, FileToWrite, Function, function, variadic};
+use super::{ANY_ARGUMENT_COUNT, FileToWrite, Function, function, variadic};
 use crate::language::Value;
 
 /// The default layout of `timestamp`: RFC 3339.
@@ -21,7 +21,7 @@ pub const FUNCTIONS: &[Function] = &[
             None => Err(format!("required environment variable {name} is empty").into()),
         }
     }),
-    variadic("plugin", 1, ANY, |scope, given| {
+    variadic("plugin", 1, ANY_ARGUMENT_COUNT, |scope, given| {
         let mut words = given.strings_from(0)?;
         let program = words.remove(0);
         if program.is_empty() {
@@ -36,7 +36,7 @@ pub const FUNCTIONS: &[Function] = &[
         let printed = scope.host.plugin(&program, &arguments)?;
         Ok(Value::from(printed.trim_ascii()))
     }),
-    variadic("sockaddr", 0, ANY, |scope, given| {
+    variadic("sockaddr", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         Ok(Value::from(scope.host.addresses(&given.strings_from(0)?.join(" "))?))
     }),
     variadic("timestamp", 0, 1, |scope, given| {

@@ -23,13 +23,13 @@ pub const FUNCTIONS: &[Function] = &[
         let indented = |line| [if line == "\n" { "" } else { indent.as_str() }, line];
         Ok(Value::from(text.split_inclusive('\n').flat_map(indented).collect::<String>()))
     }),
-    function("join", 2, |_, given| Ok(Value::from(joined(given.list(1)?, given.bytes(0)?.bytes())?))),
+    function("join", 2, |_, given| Ok(Value::from(join_strings(given.list(1)?, given.bytes(0)?.bytes())?))),
     function("regexMatch", 2, |_, given| Ok(Value::Bool(compile_regex(&given.text(0)?)?.is_match(&given.text(1)?)))),
     function("regexReplaceAll", 3, |_, given| {
-        Ok(Value::from(replaced_by_pattern(&given.text(0)?, &given.text(2)?, &given.text(1)?)?))
+        Ok(Value::from(replace_regex_matches(&given.text(0)?, &given.text(2)?, &given.text(1)?)?))
     }),
     function("replaceAll", 3, |_, given| {
-        Ok(Value::from(replaced(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
+        Ok(Value::from(replace_occurrences(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
     }),
     function("split", 2, |_, given| {
         let (separator, text) = (given.text(0)?, given.text(1)?);
@@ -54,7 +54,7 @@ pub const FUNCTIONS: &[Function] = &[
 ];
 
 /// Rejects a result that would exceed the string size limit, before the result is allocated.
-fn within_limit(length: usize) -> Result<(), FunctionError> {
+fn check_text_length(length: usize) -> Result<(), FunctionError> {
     match length > text_bytes_max() {
         true => Err(format!("the result has more than {} bytes, which is the limit", text_bytes_max()).into()),
         false => Ok(()),
@@ -65,7 +65,7 @@ fn within_limit(length: usize) -> Result<(), FunctionError> {
 ///
 /// # Errors
 /// An item is not a string, or the result is too long. The length limit also applies to the functions below.
-pub fn joined(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, FunctionError> {
+pub fn join_strings(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, FunctionError> {
     let mut out = Vec::new();
     for (place, item) in items.iter().enumerate() {
         if place > 0 {
@@ -75,20 +75,20 @@ pub fn joined(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, FunctionErro
             Value::Text(text) => out.extend_from_slice(text.bytes()),
             other => return Err(super::arguments::wrong_type("string", other)),
         }
-        within_limit(out.len())?;
+        check_text_length(out.len())?;
     }
     Ok(out)
 }
 
 /// Replaces the first `count` occurrences of `from` with `to`.
-pub fn replaced(text: &str, from: &str, to: &str, count: usize) -> Result<String, FunctionError> {
+pub fn replace_occurrences(text: &str, from: &str, to: &str, count: usize) -> Result<String, FunctionError> {
     let found = text.matches(from).count().min(count);
-    within_limit(text.len().saturating_add(found.saturating_mul(to.len())))?;
+    check_text_length(text.len().saturating_add(found.saturating_mul(to.len())))?;
     Ok(text.replacen(from, to, count))
 }
 
 /// Replaces all matches of a regular expression. `$1` in `to` expands to the first capture group.
-pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String, FunctionError> {
+pub fn replace_regex_matches(pattern: &str, text: &str, to: &str) -> Result<String, FunctionError> {
     let (pattern, mut length) = (compile_regex(pattern)?, text.len());
     let (mut refused, references) = (Ok(()), to.matches('$').count());
     let new = pattern.replace_all(text, |found: &Captures<'_>| {
@@ -96,7 +96,7 @@ pub fn replaced_by_pattern(pattern: &str, text: &str, to: &str) -> Result<String
         if refused.is_ok() && memory::admits(references.saturating_mul(found[0].len())) {
             found.expand(to, &mut new);
             length = length.saturating_add(new.len());
-            refused = within_limit(length);
+            refused = check_text_length(length);
         }
         new
     });

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use agent_compat::go;
 
 use super::arguments::Arguments;
-use super::{ANY, Function, Scope, variadic};
+use super::{ANY_ARGUMENT_COUNT, Function, Scope, variadic};
 use crate::dependency::Dependency;
 use crate::language::{FunctionError, Value};
 use crate::vault::{Operation, VaultQuery};
 
 pub const FUNCTIONS: &[Function] = &[
-    variadic("pkiCert", 0, ANY, |scope, given| {
+    variadic("pkiCert", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         let operation = Operation::Certificate { destination: scope.options.destination.clone() };
         Ok(read(scope, given, operation)?.unwrap_or(Value::Nil))
     }),
-    variadic("secret", 0, ANY, |scope, given| {
+    variadic("secret", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         let operation = if given.count() > 1 { Operation::Write } else { Operation::Read };
         Ok(read(scope, given, operation)?.unwrap_or(Value::Nil))
     }),

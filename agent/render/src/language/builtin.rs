@@ -18,14 +18,14 @@ type Function = fn(&[Value]) -> Result<Value, FunctionError>;
 const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
     ("call", 1, true, |values| Err(format!("non-function of type {}", values[0].type_name()).into())),
     ("eq", 1, true, eq),
-    ("ge", 2, false, |values| compared(values, Ordering::is_ge)),
-    ("gt", 2, false, |values| compared(values, Ordering::is_gt)),
-    ("html", 0, true, |values| Ok(Value::from(html(&joined(values))))),
+    ("ge", 2, false, |values| compare_values(values, Ordering::is_ge)),
+    ("gt", 2, false, |values| compare_values(values, Ordering::is_gt)),
+    ("html", 0, true, |values| Ok(Value::from(html(&concatenate_values(values))))),
     ("index", 1, true, index),
-    ("js", 0, true, |values| Ok(Value::from(js(&joined(values))))),
-    ("le", 2, false, |values| compared(values, Ordering::is_le)),
+    ("js", 0, true, |values| Ok(Value::from(js(&concatenate_values(values))))),
+    ("le", 2, false, |values| compare_values(values, Ordering::is_le)),
     ("len", 1, false, len),
-    ("lt", 2, false, |values| compared(values, Ordering::is_lt)),
+    ("lt", 2, false, |values| compare_values(values, Ordering::is_lt)),
     ("ne", 2, false, |values| Ok(Value::Bool(!equal(&values[0], &values[1])?))),
     ("not", 1, false, |values| Ok(Value::Bool(!values[0].is_true()))),
     ("print", 0, true, |values| Ok(Value::from(print_all(values)))),
@@ -35,7 +35,7 @@ const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
     }),
     ("println", 0, true, println),
     ("slice", 1, true, slice),
-    ("urlquery", 0, true, |values| Ok(Value::from(go::escape_query(&joined(values))))),
+    ("urlquery", 0, true, |values| Ok(Value::from(go::escape_query(&concatenate_values(values))))),
 ];
 
 /// Whether `name` is a built-in function, including `and` and `or`.
@@ -78,7 +78,7 @@ fn eq(values: &[Value]) -> Result<Value, FunctionError> {
     Ok(Value::Bool(false))
 }
 
-fn compared(values: &[Value], holds: fn(Ordering) -> bool) -> Result<Value, FunctionError> {
+fn compare_values(values: &[Value], holds: fn(Ordering) -> bool) -> Result<Value, FunctionError> {
     Ok(Value::Bool(order(&values[0], &values[1]).map(holds)?))
 }
 
@@ -159,13 +159,13 @@ fn slice(values: &[Value]) -> Result<Value, FunctionError> {
 
 fn println(values: &[Value]) -> Result<Value, FunctionError> {
     let mut out = Vec::new();
-    super::print::separated(values.iter(), &mut out, super::print::print_nested);
+    super::print::print_space_separated(values.iter(), &mut out, super::print::print_nested);
     out.push(b'\n');
     Ok(Value::from(out))
 }
 
 /// Formats all values as one string.
-fn joined(values: &[Value]) -> String {
+fn concatenate_values(values: &[Value]) -> String {
     String::from_utf8_lossy(&print_all(values)).into_owned()
 }
 

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use super::value::Value;
 
 /// Go's error for values that cannot be compared.
-const INCOMPATIBLE: &str = "incompatible types for comparison";
+const INCOMPATIBLE_TYPES_ERROR: &str = "incompatible types for comparison";
 
 /// Whether two values are equal.
 ///
@@ -39,7 +39,7 @@ pub fn order(one: &Value, other: &Value) -> Result<Ordering, String> {
         (Value::Bool(_) | Value::List(_) | Value::Map(_) | Value::Record(_), _) if same_kind(one, other) => {
             Err("invalid type for comparison".to_owned())
         }
-        _ => Err(INCOMPATIBLE.to_owned()),
+        _ => Err(INCOMPATIBLE_TYPES_ERROR.to_owned()),
     }
 }
 

@@ -26,7 +26,7 @@ impl Edits {
     }
 
     /// Returns the current contents of a map. Maps nested in the result may be outdated.
-    pub fn shallow(&self, value: Value) -> Value {
+    pub fn resolve_shallow(&self, value: Value) -> Value {
         match &value {
             Value::Map(map) => self.0.get(&map.identity.0).cloned().unwrap_or(value),
             _ => value,
@@ -37,7 +37,7 @@ impl Edits {
     ///
     /// # Errors
     /// A map contains itself, or the value is too large.
-    pub fn deep(&self, value: &Value) -> Result<Value, String> {
+    pub fn resolve_deep(&self, value: &Value) -> Result<Value, String> {
         if self.0.is_empty() { Ok(value.clone()) } else { self.visit(value, 0, &mut 0) }
     }
 
@@ -49,7 +49,7 @@ impl Edits {
         if *visits > VISITS_MAX {
             return Err(format!("the modified map has more than {VISITS_MAX} values, which is the limit"));
         }
-        Ok(match self.shallow(value.clone()) {
+        Ok(match self.resolve_shallow(value.clone()) {
             Value::List(items) => {
                 let mut current = Vec::with_capacity(items.len());
                 for item in items.iter() {

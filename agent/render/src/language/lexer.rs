@@ -120,7 +120,7 @@ impl<'a> Lexer<'a> {
             '|' => simple(self, 1, Token::Pipe),
             '(' => simple(self, 1, Token::Open),
             ')' => simple(self, 1, Token::Close),
-            '"' => self.quoted(),
+            '"' => self.quoted_string(),
             '`' => match rest[1..].find('`') {
                 Some(length) => simple(self, length + 2, Token::Text(rest[1..=length].into())),
                 None => Err("unterminated raw quoted string".to_owned()),
@@ -154,7 +154,7 @@ impl<'a> Lexer<'a> {
         Ok(rest[..length].to_owned())
     }
 
-    fn quoted(&mut self) -> Result<Token, String> {
+    fn quoted_string(&mut self) -> Result<Token, String> {
         let rest = self.rest();
         let mut escaped = false;
         for (place, letter) in rest.char_indices().skip(1) {

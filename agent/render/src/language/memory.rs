@@ -24,7 +24,7 @@ thread_local! {
 }
 
 /// Runs `render` under a memory limit. If calls are nested, the outermost limit applies.
-pub fn limited<T>(bytes_max: Option<usize>, render: impl FnOnce() -> T) -> T {
+pub fn with_memory_limit<T>(bytes_max: Option<usize>, render: impl FnOnce() -> T) -> T {
     struct Reset;
     impl Drop for Reset {
         fn drop(&mut self) {

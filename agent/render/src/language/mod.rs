@@ -141,7 +141,7 @@ impl Template {
         missing_key: MissingKey,
         functions: &mut dyn Functions,
     ) -> Result<Vec<u8>, TemplateError> {
-        memory::limited(None, || run::run(self, data, missing_key, functions))
+        memory::with_memory_limit(None, || run::run(self, data, missing_key, functions))
     }
 }
 

@@ -264,7 +264,7 @@ impl Parser<'_> {
                 self.next += 1;
                 Ok(name.chars().into_owned())
             }
-            _ => Err(self.unexpected(context)),
+            _ => Err(self.unexpected_token_error(context)),
         }
     }
 
@@ -293,11 +293,11 @@ impl Parser<'_> {
         match (keyword, self.keyword().as_deref()) {
             ("if", Some("if")) => {
                 self.next += 1;
-                self.nested(|parser| parser.branch("if").map(Node::If))
+                self.parse_nested(|parser| parser.branch("if").map(Node::If))
             }
             ("with", Some("with")) => {
                 self.next += 1;
-                self.nested(|parser| parser.branch("with").map(Node::With))
+                self.parse_nested(|parser| parser.branch("with").map(Node::With))
             }
             _ => {
                 self.expect_end_of_action("else clause")?;
@@ -312,7 +312,10 @@ impl Parser<'_> {
         }
     }
 
-    fn nested(&mut self, read: impl FnOnce(&mut Self) -> Result<Node, SyntaxError>) -> Result<Vec<Node>, SyntaxError> {
+    fn parse_nested(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> Result<Node, SyntaxError>,
+    ) -> Result<Vec<Node>, SyntaxError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err((self.at, format!("actions are nested more than {DEPTH_MAX} levels deep")));
@@ -330,7 +333,7 @@ impl Parser<'_> {
         while let Some(word) = self.words.get(self.next).filter(|word| word.token != Token::Close) {
             let place = word.at.start;
             if matches!(word.token, Token::Declare | Token::Assign | Token::Comma | Token::Pipe | Token::Sign(_)) {
-                return Err(self.unexpected(context));
+                return Err(self.unexpected_token_error(context));
             }
             let command = self.command()?;
             if !commands.is_empty() && command.operands.first().is_some_and(Operand::is_constant) {
@@ -390,7 +393,7 @@ impl Parser<'_> {
                 break;
             }
             if !operands.is_empty() && !word.is_apart {
-                return Err(self.unexpected("operand"));
+                return Err(self.unexpected_token_error("operand"));
             }
             operands.push(self.operand()?);
         }
@@ -432,12 +435,12 @@ impl Parser<'_> {
     }
 
     fn term(&mut self) -> Result<Operand, SyntaxError> {
-        let Some(word) = self.words.get(self.next).cloned() else { return Err(self.unexpected("operand")) };
+        let Some(word) = self.words.get(self.next).cloned() else { return Err(self.unexpected_token_error("operand")) };
         let kind = match word.token {
             Token::Name(name) => match name.as_str() {
                 "true" | "false" => Kind::Bool(name == "true"),
                 "nil" => Kind::Nil,
-                keyword if KEYWORDS.contains(&keyword) => return Err(self.unexpected("operand")),
+                keyword if KEYWORDS.contains(&keyword) => return Err(self.unexpected_token_error("operand")),
                 _ if (self.knows)(&name) => Kind::Function(name),
                 _ => return Err((word.at.start, format!("function {} not defined", go::quote(&name)))),
             },
@@ -467,7 +470,7 @@ impl Parser<'_> {
             }
             Token::Error(reason) => return Err((word.at.start, reason)),
             Token::Declare | Token::Assign | Token::Comma | Token::Pipe | Token::Close | Token::Sign(_) => {
-                return Err(self.unexpected("operand"));
+                return Err(self.unexpected_token_error("operand"));
             }
         };
         self.next += 1;
@@ -476,10 +479,10 @@ impl Parser<'_> {
 
     /// Fails if the action has remaining tokens.
     fn expect_end_of_action(&self, context: &str) -> Result<(), SyntaxError> {
-        if self.next < self.words.len() { Err(self.unexpected(context)) } else { Ok(()) }
+        if self.next < self.words.len() { Err(self.unexpected_token_error(context)) } else { Ok(()) }
     }
 
-    fn unexpected(&self, context: &str) -> SyntaxError {
+    fn unexpected_token_error(&self, context: &str) -> SyntaxError {
         let word = match self.words.get(self.next) {
             None => go::quote(&self.delimiters.right),
             Some(SpannedToken { token: Token::Error(reason), at, .. }) => return (at.start, reason.clone()),

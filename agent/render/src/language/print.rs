@@ -45,12 +45,12 @@ pub fn print_nested(value: &Value, out: &mut Vec<u8>) {
         Value::Text(text) => out.extend_from_slice(text.bytes()),
         Value::List(items) => {
             out.push(b'[');
-            separated(items.iter(), out, print_nested);
+            print_space_separated(items.iter(), out, print_nested);
             out.push(b']');
         }
         Value::Map(map) => {
             out.extend_from_slice(b"map[");
-            separated(map.entries.iter(), out, |(key, item), out| {
+            print_space_separated(map.entries.iter(), out, |(key, item), out| {
                 print_key(key, out);
                 out.push(b':');
                 print_nested(item, out);
@@ -62,7 +62,7 @@ pub fn print_nested(value: &Value, out: &mut Vec<u8>) {
         Value::Record(record) => {
             // Most structs are pointers, which Go prints with `&`.
             out.extend_from_slice(if record.shape.name.starts_with('*') { b"&{" } else { b"{" });
-            separated(record.values.iter(), out, print_nested);
+            print_space_separated(record.values.iter(), out, print_nested);
             out.push(b'}');
         }
         Value::Time(at) => out.extend_from_slice(format_time(*at, "2006-01-02 15:04:05.999 -0700 MST").as_bytes()),
@@ -80,7 +80,11 @@ pub fn print_key(key: &Key, out: &mut Vec<u8>) {
 }
 
 /// Prints items with a space between them.
-pub fn separated<I>(items: impl Iterator<Item = I>, out: &mut Vec<u8>, mut each: impl FnMut(I, &mut Vec<u8>)) {
+pub fn print_space_separated<I>(
+    items: impl Iterator<Item = I>,
+    out: &mut Vec<u8>,
+    mut each: impl FnMut(I, &mut Vec<u8>),
+) {
     for (place, item) in items.enumerate() {
         if place > 0 {
             out.push(b' ');

@@ -3,7 +3,7 @@
 use agent_compat::go::{self, Notation, format_float};
 
 use super::memory::text_bytes_max;
-use super::print::{print_key, print_nested, separated};
+use super::print::{print_key, print_nested, print_space_separated};
 use super::value::Value;
 
 /// The maximum width and precision, as in Go.
@@ -20,7 +20,7 @@ pub fn printf(format: &[u8], values: &[Value]) -> Vec<u8> {
     }
     printer.out.extend_from_slice(rest);
     if !printer.reordered && printer.next < values.len() {
-        printer.extra(&values[printer.next..]);
+        printer.print_extra_arguments(&values[printer.next..]);
     }
     printer.out
 }
@@ -110,7 +110,7 @@ impl Printer<'_> {
         (number(&text[..length]), &text[length..])
     }
 
-    fn extra(&mut self, values: &[Value]) {
+    fn print_extra_arguments(&mut self, values: &[Value]) {
         self.out.extend_from_slice(b"%!(EXTRA ");
         for (place, value) in values.iter().enumerate() {
             if place > 0 {
@@ -150,13 +150,13 @@ fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
         Value::Text(text) => text_of(text.bytes(), verb, &layout),
         Value::List(items) => {
             out.push(b'[');
-            separated(items.iter(), out, |item, out| print_verb(item, verb, layout, out));
+            print_space_separated(items.iter(), out, |item, out| print_verb(item, verb, layout, out));
             out.push(b']');
             return;
         }
         Value::Map(map) => {
             out.extend_from_slice(b"map[");
-            separated(map.entries.iter(), out, |(key, item), out| {
+            print_space_separated(map.entries.iter(), out, |(key, item), out| {
                 print_key(key, out);
                 out.push(b':');
                 print_verb(item, verb, layout, out);
@@ -166,7 +166,7 @@ fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
         }
         Value::Record(record) if verb == 'v' && layout.plus => {
             out.extend_from_slice(b"&{");
-            separated(record.shape.fields.iter().zip(&record.values), out, |(name, item), out| {
+            print_space_separated(record.shape.fields.iter().zip(&record.values), out, |(name, item), out| {
                 out.extend_from_slice(format!("{name}:").as_bytes());
                 print_verb(item, verb, layout, out);
             });
@@ -209,7 +209,7 @@ fn integer(number: i128, verb: char, layout: &Layout) -> Option<Vec<u8>> {
     };
     let prefix = if layout.sharp || verb == 'O' { prefix } else { "" };
     let digits = zero_pad(&digits, layout.precision.unwrap_or(0));
-    Some(signed(number < 0, &format!("{prefix}{digits}"), layout))
+    Some(with_sign_and_padding(number < 0, &format!("{prefix}{digits}"), layout))
 }
 
 fn float(number: f64, verb: char, layout: &Layout) -> Option<Vec<u8>> {
@@ -223,11 +223,11 @@ fn float(number: f64, verb: char, layout: &Layout) -> Option<Vec<u8>> {
     if matches!(verb, 'E' | 'G') {
         written = written.to_uppercase();
     }
-    Some(signed(number.is_sign_negative(), &written, layout))
+    Some(with_sign_and_padding(number.is_sign_negative(), &written, layout))
 }
 
 /// Writes the sign, followed by any zero padding and the digits.
-fn signed(negative: bool, digits: &str, layout: &Layout) -> Vec<u8> {
+fn with_sign_and_padding(negative: bool, digits: &str, layout: &Layout) -> Vec<u8> {
     let sign = match (negative, layout.plus, layout.space) {
         (true, ..) => "-",
         (false, true, _) => "+",

@@ -4,7 +4,7 @@
 //! Only messages that are known to quote no value are kept.
 
 /// The prefixes of messages that quote only types, and names from the template's source.
-const WITHOUT_VALUES: [&str; 11] = [
+const SAFE_MESSAGE_PREFIXES: [&str; 11] = [
     "can't evaluate field ",
     "error calling pkiCert: ",
     "error calling secret: ",
@@ -22,7 +22,7 @@ const WITHOUT_VALUES: [&str; 11] = [
 pub fn redact(reason: &str) -> String {
     const HIDDEN: &str = "the details are hidden because they may contain a secret";
     match reason.split_once(": ") {
-        _ if WITHOUT_VALUES.iter().any(|prefix| reason.starts_with(prefix)) => reason.to_owned(),
+        _ if SAFE_MESSAGE_PREFIXES.iter().any(|prefix| reason.starts_with(prefix)) => reason.to_owned(),
         Some((call, _)) if call.starts_with("error calling ") => format!("{call}: {HIDDEN}"),
         _ => HIDDEN.to_owned(),
     }

@@ -126,7 +126,7 @@ impl<'t> Run<'t, '_> {
                 self.step(pipeline.at)?;
                 let value = self.pipeline(pipeline, dot)?;
                 if pipeline.variables.is_empty() {
-                    let value = self.edits.deep(&value).or_else(|reason| self.fail(pipeline.at, reason))?;
+                    let value = self.edits.resolve_deep(&value).or_else(|reason| self.fail(pipeline.at, reason))?;
                     self.check_printed_size(pipeline.at, std::slice::from_ref(&value))?;
                     print::print(&value, &mut self.printed);
                 }
@@ -265,7 +265,7 @@ impl<'t> Run<'t, '_> {
         let mut value = None;
         for command in &pipeline.commands {
             let result = self.command(command, dot, value)?;
-            value = Some(self.edits.shallow(result));
+            value = Some(self.edits.resolve_shallow(result));
         }
         let value = value.unwrap_or(Value::Absent);
         for name in &pipeline.variables {
@@ -332,7 +332,7 @@ impl<'t> Run<'t, '_> {
     fn fields(&mut self, operand: &Operand, value: &Value, names: &[String]) -> Result<Value, TemplateError> {
         let mut value = value.clone();
         for name in names {
-            value = self.edits.shallow(value);
+            value = self.edits.resolve_shallow(value);
             value = match field(&value, name, self.missing_key) {
                 Ok(field) => field,
                 Err(reason) => match method_of(&value, name).filter(|method| self.functions.knows(method)) {
@@ -417,7 +417,7 @@ impl<'t> Run<'t, '_> {
         let mut value = None;
         for operand in operands {
             let found = self.operand(operand, dot)?;
-            let found = self.edits.shallow(found);
+            let found = self.edits.resolve_shallow(found);
             let decides = found.is_true() == (name == "or");
             value = Some(found);
             if decides {
@@ -450,7 +450,8 @@ impl<'t> Run<'t, '_> {
         [name_at, at]: [Span; 2],
         arguments: &[Value],
     ) -> Result<Value, TemplateError> {
-        let current: Result<Vec<Value>, String> = arguments.iter().map(|value| self.edits.deep(value)).collect();
+        let current: Result<Vec<Value>, String> =
+            arguments.iter().map(|value| self.edits.resolve_deep(value)).collect();
         if let (Ok(arguments), false) = (&current, matches!(full_name, "len" | "index")) {
             self.check_printed_size(at, arguments)?;
         }

@@ -38,7 +38,7 @@ fn table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut String) 
         // TOML cannot represent nil.
         if !matches!(value, Value::Nil | Value::Absent) {
             out.push_str(&format!("{indent}{} = ", key(name)));
-            plain(value, out)?;
+            write_plain_value(value, out)?;
             out.push('\n');
         }
     }
@@ -68,11 +68,11 @@ fn key(name: &str) -> String {
     let is_bare = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-');
     match !name.is_empty() && name.chars().all(is_bare) {
         true => name.to_owned(),
-        false => quoted(name),
+        false => quote_string(name),
     }
 }
 
-fn plain(value: &Value, out: &mut String) -> Result<(), String> {
+fn write_plain_value(value: &Value, out: &mut String) -> Result<(), String> {
     match value {
         Value::Bool(on) => out.push_str(if *on { "true" } else { "false" }),
         Value::Int(number) => out.push_str(&number.to_string()),
@@ -85,14 +85,14 @@ fn plain(value: &Value, out: &mut String) -> Result<(), String> {
             }
         }
         Value::Text(text) if text.is_number() => out.push_str(&text.chars()),
-        Value::Text(text) => out.push_str(&quoted(&text.chars())),
+        Value::Text(text) => out.push_str(&quote_string(&text.chars())),
         Value::List(items) => {
             out.push('[');
             for (place, item) in items.iter().enumerate() {
                 if place > 0 {
                     out.push_str(", ");
                 }
-                plain(item, out)?;
+                write_plain_value(item, out)?;
             }
             out.push(']');
         }
@@ -101,7 +101,7 @@ fn plain(value: &Value, out: &mut String) -> Result<(), String> {
     Ok(())
 }
 
-fn quoted(text: &str) -> String {
+fn quote_string(text: &str) -> String {
     let mut out = String::from("\"");
     for letter in text.chars() {
         match letter {

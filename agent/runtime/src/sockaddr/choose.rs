@@ -11,18 +11,20 @@ use super::{Interface, number};
 /// A predicate on an address.
 pub(super) type AddressPredicate = Box<dyn Fn(&Interface) -> bool>;
 
-fn test(test: impl Fn(&Interface) -> bool + 'static) -> AddressPredicate {
+fn boxed_predicate(test: impl Fn(&Interface) -> bool + 'static) -> AddressPredicate {
     Box::new(test)
 }
 
 /// Returns a selector's predicates. Alternatives that go-sockaddr evaluates in sequence get one predicate each.
 pub(super) fn selector_predicates(key: &str, wanted: &str) -> Result<Vec<AddressPredicate>, String> {
     match key.to_ascii_lowercase().as_str() {
-        "name" => regex(wanted).map(|name| vec![test(move |found| name.is_match(&found.name))]),
-        "address" => regex(wanted).map(|address| vec![test(move |found| address.is_match(&found.with_prefix()))]),
+        "name" => regex(wanted).map(|name| vec![boxed_predicate(move |found| name.is_match(&found.name))]),
+        "address" => {
+            regex(wanted).map(|address| vec![boxed_predicate(move |found| address.is_match(&found.to_cidr_string()))])
+        }
         "type" => is_type(wanted).map(|test| vec![test]),
         "flag" | "flags" => has_flags(wanted).map(|test| vec![test]),
-        "size" => number(wanted).map(|prefix: u8| vec![test(move |found| found.prefix == prefix)]),
+        "size" => number(wanted).map(|prefix: u8| vec![boxed_predicate(move |found| found.prefix == prefix)]),
         "network" => wanted.split('|').map(is_in_network).collect(),
         "rfc" | "rfcs" => wanted.split('|').map(is_of_rfc).collect(),
         _ => Err(format!("unknown selector {key:?}")),
@@ -39,7 +41,7 @@ fn is_type(wanted: &str) -> Result<AddressPredicate, String> {
             other => return Err(format!("unknown address type {other:?}: use IP, IPv4 or IPv6")),
         }
     }
-    Ok(test(move |found| if found.address.is_ipv4() { ipv4 } else { ipv6 }))
+    Ok(boxed_predicate(move |found| if found.address.is_ipv4() { ipv4 } else { ipv6 }))
 }
 
 /// The kernel's interface flags.
@@ -70,7 +72,9 @@ fn has_flags(wanted: &str) -> Result<AddressPredicate, String> {
             other => return Err(format!("unknown interface or address flag {other:?}")),
         }
     }
-    Ok(test(move |found| (bits != 0 && found.flags & bits == bits) || kinds.iter().any(|is_kind| is_kind(found))))
+    Ok(boxed_predicate(move |found| {
+        (bits != 0 && found.flags & bits == bits) || kinds.iter().any(|is_kind| is_kind(found))
+    }))
 }
 
 fn is_loopback(found: &Interface) -> bool {
@@ -101,13 +105,13 @@ pub(super) fn is_special(found: &Interface) -> bool {
 
 fn is_in_network(written: &str) -> Result<AddressPredicate, String> {
     let range = Cidr::parse(written).ok_or_else(|| format!("{written:?} is not a network in CIDR notation"))?;
-    Ok(test(move |found| lies_in(found, range)))
+    Ok(boxed_predicate(move |found| lies_in(found, range)))
 }
 
 fn is_of_rfc(number: &str) -> Result<AddressPredicate, String> {
     let known = RFCS.iter().find(|(rfc, _)| *rfc == number);
     let (_, networks) = known.ok_or_else(|| format!("filtering addresses by RFC {number} is not supported"))?;
-    Ok(test(move |found| is_in(found, networks)))
+    Ok(boxed_predicate(move |found| is_in(found, networks)))
 }
 
 fn is_in(found: &Interface, networks: &[&str]) -> bool {

@@ -69,7 +69,7 @@ pub async fn send(
     look: impl Fn() -> BoxFuture<'static, Vec<Gauge>>,
 ) {
     let mut links: Vec<CollectorConnection> = collectors.into_iter().map(CollectorConnection::new).collect();
-    let mut received = metrics.receive();
+    let mut received = metrics.subscribe_to_values();
     let mut gauges_due = interval(GAUGE_INTERVAL);
     gauges_due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -90,15 +90,15 @@ pub(super) fn interval(
     counters: Vec<(SeriesName, Aggregate)>,
     samples: Vec<(SeriesName, Aggregate)>,
 ) -> Interval {
-    let gauges = sorted(gauges).into_iter();
+    let gauges = sort_series(gauges).into_iter();
     Interval {
         timestamp: timestamp(start_ms),
         gauges: gauges
             .map(|(SeriesName { name, labels }, value)| GaugeView { name, value, labels: labels.into_iter().collect() })
             .collect(),
         points: [],
-        counters: sorted(counters).into_iter().map(aggregate).collect(),
-        samples: sorted(samples).into_iter().map(aggregate).collect(),
+        counters: sort_series(counters).into_iter().map(aggregate).collect(),
+        samples: sort_series(samples).into_iter().map(aggregate).collect(),
     }
 }
 
@@ -117,7 +117,7 @@ fn aggregate((SeriesName { name, labels }, values): (SeriesName, Aggregate)) -> 
 }
 
 /// Sorts series so that series with the same name are adjacent, as the Prometheus format requires.
-fn sorted<T>(mut series: Vec<(SeriesName, T)>) -> Vec<(SeriesName, T)> {
+fn sort_series<T>(mut series: Vec<(SeriesName, T)>) -> Vec<(SeriesName, T)> {
     series.sort_by(|(a, _), (b, _)| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
     series
 }
@@ -136,15 +136,15 @@ pub(super) fn prometheus(
     samples: Vec<(SeriesName, Total)>,
 ) -> String {
     let mut text = Text::default();
-    for (shown, value) in sorted(gauges) {
+    for (shown, value) in sort_series(gauges) {
         let name = text.family(&shown.name, "gauge");
         text.line(&name, "", &shown.labels, None, value);
     }
-    for (shown, total) in sorted(counters) {
+    for (shown, total) in sort_series(counters) {
         let name = text.family(&shown.name, "counter");
         text.line(&name, "", &shown.labels, None, total.sum);
     }
-    for (shown, total) in sorted(samples) {
+    for (shown, total) in sort_series(samples) {
         let name = text.family(&shown.name, "summary");
         for (quantile, value) in ["0.5", "0.9", "0.99"].into_iter().zip(total.quantiles) {
             text.line(&name, "", &shown.labels, Some(quantile), value);

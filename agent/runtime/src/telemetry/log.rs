@@ -60,7 +60,7 @@ impl Level {
         }
     }
 
-    fn of(level: tracing::Level) -> Level {
+    fn from_tracing_level(level: tracing::Level) -> Level {
         match level {
             tracing::Level::ERROR => Level::Error,
             tracing::Level::WARN => Level::Warn,
@@ -254,7 +254,7 @@ impl Shared {
 
     /// Returns a warning if the requested level is compiled out of this build (feature `terse`).
     fn compiled_out_warning(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
-        let most = Level::of(most.into_level()?);
+        let most = Level::from_tracing_level(most.into_level()?);
         let (wanted, most) = (wanted.lowercase_name(), (wanted > most).then(|| most.lowercase_name())?);
         let message = format!(
             "log_level is {wanted}, but this lictor binary logs nothing more detailed than {most}: use the \
@@ -313,14 +313,14 @@ struct LogLayer {
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
         let is_shown = metadata.is_event() || metadata.target().starts_with("agent");
-        match is_shown && is_logged_target(Level::of(*metadata.level()), metadata.target()) {
+        match is_shown && is_logged_target(Level::from_tracing_level(*metadata.level()), metadata.target()) {
             true => Interest::sometimes(),
             false => Interest::never(),
         }
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        self.shared.wants(Level::of(*metadata.level()), metadata.target())
+        self.shared.wants(Level::from_tracing_level(*metadata.level()), metadata.target())
     }
 
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
@@ -342,7 +342,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let level = Level::of(*event.metadata().level());
+        let level = Level::from_tracing_level(*event.metadata().level());
         let mut fields = Fields::default();
         event.record(&mut fields);
         for span in context.event_scope(event).into_iter().flatten() {

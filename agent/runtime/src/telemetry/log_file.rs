@@ -88,11 +88,11 @@ impl LogFile {
         (self.path, self.file) = (path, Some(file));
         self.size_bytes = 0;
         self.opened_ms = now_ms;
-        self.remove_old()
+        self.remove_old_files()
     }
 
     /// Removes the oldest rotated files that exceed the retention limit.
-    fn remove_old(&self) -> io::Result<()> {
+    fn remove_old_files(&self) -> io::Result<()> {
         let keep = match self.options.rotate_files_max {
             0 => return Ok(()),
             negative if negative < 0 => 0,
@@ -137,16 +137,16 @@ mod tests {
     use super::*;
     use crate::telemetry::Level;
 
-    struct Fixed(AtomicU64);
+    struct FixedClock(AtomicU64);
 
-    impl Clock for Fixed {
+    impl Clock for FixedClock {
         fn wall_ms(&self) -> u64 {
             self.0.load(Ordering::Relaxed)
         }
     }
 
-    fn clock() -> Fixed {
-        Fixed(AtomicU64::new(1_795_232_277_871))
+    fn clock() -> FixedClock {
+        FixedClock(AtomicU64::new(1_795_232_277_871))
     }
 
     fn rotation(rotate_bytes: u64, rotate_ms: u64, rotate_files_max: i64) -> LogOptions {

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use super::collector::Measure;
 use super::exposition::{self, Gauge, Interval, Labels, SeriesName};
-use super::names::{COUNTERS, Counter, HTTP, Naming, TIMERS, Timer};
+use super::names::{COUNTERS, Counter, HTTP_TIMER_NAME, Naming, TIMERS, Timer};
 use super::series::{Series, Total};
 use crate::env::Clock;
 
@@ -65,7 +65,7 @@ impl Metrics {
     }
 
     /// Replaces the prefix filters that select which metrics are reported.
-    pub fn filter(&self, allow: Vec<String>, block: Vec<String>) {
+    pub fn set_filters(&self, allow: Vec<String>, block: Vec<String>) {
         let naming = Naming { allow, block, ..Naming::clone(&self.naming.load()) };
         self.naming.store(Arc::new(naming));
     }
@@ -115,7 +115,7 @@ impl Metrics {
         let interval = if now <= self.first { now } else { now - 1 };
         let shown = |range: std::ops::Range<usize>| {
             let values = self.reported_series(range);
-            values.filter_map(|(shown, series)| Some((shown, series.during(interval)?))).collect()
+            values.filter_map(|(shown, series)| Some((shown, series.aggregate_for_interval(interval)?))).collect()
         };
         exposition::interval(
             interval * INTERVAL_MS,
@@ -133,7 +133,7 @@ impl Metrics {
         let total = |place: usize| {
             let total = match self.places[place].get() {
                 Some(series) => series.total(now),
-                None if place < COUNTERS.len() + TIMERS.len() => Total::UNUSED,
+                None if place < COUNTERS.len() + TIMERS.len() => Total::EMPTY_TOTAL,
                 None => return None,
             };
             let (name, labels) = self.identity(place);
@@ -156,7 +156,7 @@ impl Metrics {
     }
 
     /// Subscribes to all future values, for collectors. Call this only once.
-    pub(super) fn receive(&self) -> mpsc::Receiver<SeriesValue> {
+    pub(super) fn subscribe_to_values(&self) -> mpsc::Receiver<SeriesValue> {
         let (receiver, received) = mpsc::channel(COLLECTOR_QUEUE_MAX);
         // A second subscriber receives nothing.
         let _ = self.receiver.set(receiver);
@@ -222,7 +222,7 @@ impl Metrics {
         }
         let place = place - TIMERS.len();
         let (route, method) = (self.routes[place / METHODS.len()], METHODS[place % METHODS.len()]);
-        (HTTP, vec![("method".into(), method.to_owned()), ("path".into(), route.to_owned())])
+        (HTTP_TIMER_NAME, vec![("method".into(), method.to_owned()), ("path".into(), route.to_owned())])
     }
 }
 
@@ -233,16 +233,16 @@ mod tests {
     use super::*;
     use agent_core::state::tables::UnixMs;
 
-    struct Fixed(AtomicU64);
+    struct FixedClock(AtomicU64);
 
-    impl Clock for Fixed {
+    impl Clock for FixedClock {
         fn wall_ms(&self) -> UnixMs {
             self.0.load(Ordering::Relaxed)
         }
     }
 
-    fn metrics_at(now_ms: u64) -> (Arc<Fixed>, Metrics) {
-        let clock = Arc::new(Fixed(AtomicU64::new(now_ms)));
+    fn metrics_at(now_ms: u64) -> (Arc<FixedClock>, Metrics) {
+        let clock = Arc::new(FixedClock(AtomicU64::new(now_ms)));
         let naming = Naming { host: "box".to_owned(), node: "n\"1".to_owned(), ..Naming::default() };
         (Arc::clone(&clock), Metrics::new(clock, naming, &["unknown", "/v1/kv/"]))
     }
@@ -288,7 +288,7 @@ mod tests {
         metrics.count(Counter::RaftApply);
         metrics.time(Timer::DnsPtrQuery, 0.5);
         let allowed = ["consul.box", "consul.raft.apply", "consul.raft.state.leader", "consul.dns.ptr"];
-        metrics.filter(allowed.map(str::to_owned).into(), vec!["consul".to_owned()]);
+        metrics.set_filters(allowed.map(str::to_owned).into(), vec!["consul".to_owned()]);
         let gauge =
             Gauge { name: "state.nodes".into(), labels: vec![("datacenter".into(), "dc1".to_owned())], value: 3.0 };
         let expected = concat!(
@@ -323,9 +323,9 @@ mod tests {
     fn filters_can_be_changed_at_runtime() {
         let (_, metrics) = metrics_at(1_000_000);
         metrics.count(Counter::RaftApply);
-        metrics.filter(Vec::new(), vec!["consul.raft".to_owned()]);
+        metrics.set_filters(Vec::new(), vec!["consul.raft".to_owned()]);
         assert_eq!(json_of(&metrics)["Counters"], json!([]));
-        metrics.filter(Vec::new(), Vec::new());
+        metrics.set_filters(Vec::new(), Vec::new());
         assert_eq!(json_of(&metrics)["Counters"][0]["Name"], "consul.raft.apply");
     }
 

@@ -108,7 +108,7 @@ pub(super) const TIMERS: [(Timer, &str); 14] = [
 ];
 
 /// The name of the HTTP request timer.
-pub(super) const HTTP: &str = "api.http";
+pub(super) const HTTP_TIMER_NAME: &str = "api.http";
 
 /// Metric naming and filtering, from the `telemetry` configuration block.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -76,7 +76,7 @@ pub struct Total {
 
 impl Total {
     /// The total of a series with no values.
-    pub const UNUSED: Total = Total { count: 0, sum: 0.0, quantiles: [f64::NAN; 3] };
+    pub const EMPTY_TOTAL: Total = Total { count: 0, sum: 0.0, quantiles: [f64::NAN; 3] };
 }
 
 /// A thread-safe series. Each call locks a shard for only a few instructions.
@@ -132,7 +132,7 @@ impl Series {
     }
 
     /// Returns the aggregate for `interval`, if it is one of the last two intervals that have values.
-    pub fn during(&self, interval: u64) -> Option<Aggregate> {
+    pub fn aggregate_for_interval(&self, interval: u64) -> Option<Aggregate> {
         let mut found = Aggregate::default();
         for part in &self.0 {
             let values = part.lock();
@@ -190,10 +190,10 @@ mod tests {
         series.add(7, 2.0);
         series.add(7, 4.0);
         series.add(8, 100.0);
-        let seven = series.during(7).expect("values came in during it");
+        let seven = series.aggregate_for_interval(7).expect("values came in during it");
         assert_eq!((seven.count, seven.min, seven.max, seven.mean()), (2, 2.0, 4.0, 3.0));
         assert!((seven.stddev() - 2f64.sqrt()).abs() < 1e-12);
-        assert_eq!(series.during(9), None);
+        assert_eq!(series.aggregate_for_interval(9), None);
     }
 
     #[test]
@@ -206,7 +206,7 @@ mod tests {
                 scope.spawn(move || series.add(7, value as f64));
             }
         });
-        let seven = series.during(7).expect("values came in during it");
+        let seven = series.aggregate_for_interval(7).expect("values came in during it");
         assert_eq!((seven.count, seven.min, seven.max, seven.sum), (8, 1.0, 8.0, 36.0));
         assert_eq!(series.total(7).count, 9);
     }

@@ -53,10 +53,10 @@ impl Syslog {
     /// # Errors
     /// The socket can't be created.
     pub(super) fn open(options: &SyslogOptions) -> io::Result<Syslog> {
-        Syslog::at(Path::new(SOCKET), options)
+        Syslog::at_socket(Path::new(SOCKET), options)
     }
 
-    fn at(path: &Path, options: &SyslogOptions) -> io::Result<Syslog> {
+    fn at_socket(path: &Path, options: &SyslogOptions) -> io::Result<Syslog> {
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(SYSLOG_WRITE_TIMEOUT))?;
         Ok(Syslog { socket, path: path.to_owned(), options: options.clone() })
@@ -96,7 +96,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("log");
         let options = SyslogOptions::new("local3", "lictor").expect("it is a facility");
-        let syslog = Syslog::at(&path, &options).expect("a socket");
+        let syslog = Syslog::at_socket(&path, &options).expect("a socket");
         assert!(syslog.connection_warning().is_some_and(|text| text.contains("could not connect to syslog")));
         let daemon = UnixDatagram::bind(&path).expect("a socket");
         assert_eq!(syslog.connection_warning(), None);

@@ -128,7 +128,7 @@ fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, Str
         reload: command(block.text("reload_cmd")?),
         check_timeout: block.duration("check_cmd_timeout")?.unwrap_or_default(),
         reload_timeout: block.duration("reload_cmd_timeout")?.unwrap_or_default(),
-        ignored: block.unread(),
+        ignored: block.unread_keys(),
     })
 }
 

@@ -14,14 +14,14 @@ use agent_tls::{may_sign, validity_of};
 use serde_json::Value as Json;
 
 use super::client::VaultError;
-use super::lease::{INTERVAL_MIN, Lease, before_expiry};
+use super::lease::{INTERVAL_MIN, Lease, refresh_delay};
 use super::settings::VaultSettings;
 
 /// The maximum number of bytes of a destination file that are searched for a certificate.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Extracts the issued certificate from Vault's response, with a lease that says when to replace the certificate.
-pub fn issued(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease), VaultError> {
+pub fn parse_issued_certificate(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease), VaultError> {
     let data = &response["data"];
     let pem = |json: &Json| json.as_str().map(|text| format!("{}\n", text.trim_end()));
     let certificate = first_certificate(data["certificate"].as_str().unwrap_or_default()).unwrap_or_default();
@@ -35,7 +35,7 @@ pub fn issued(response: &Json, settings: &VaultSettings) -> Result<(Value, Lease
     // best estimate of the remaining lifetime.
     let now_ms = SystemClock.wall_ms();
     let start_ms = if (from_ms..until_ms).contains(&now_ms) { now_ms } else { from_ms };
-    let wait = before_expiry(Duration::from_millis(until_ms.saturating_sub(start_ms)), settings);
+    let wait = refresh_delay(Duration::from_millis(until_ms.saturating_sub(start_ms)), settings);
     let value = vault::certificate(&certificate, &pem(&data["private_key"]).unwrap_or_default(), &chain);
     Ok((value, Lease::Fixed(wait.max(INTERVAL_MIN))))
 }
@@ -51,7 +51,7 @@ fn first_certificate(bundle: &str) -> Option<String> {
 /// Reads the certificate in a file, unless the certificate is due for replacement. The file must have exactly one leaf
 /// certificate and one key: otherwise a template could render an empty key, or the certificate of another `pkiCert`
 /// call.
-pub async fn reuse(path: &str, settings: &VaultSettings) -> Option<(Value, Lease)> {
+pub async fn read_reusable_certificate(path: &str, settings: &VaultSettings) -> Option<(Value, Lease)> {
     let path = path.to_owned();
     let read = move || {
         let mut text = String::new();
@@ -74,6 +74,6 @@ pub async fn reuse(path: &str, settings: &VaultSettings) -> Option<(Value, Lease
     let ([leaf], [key]) = (&leaves[..], &keys[..]) else { return None };
     let (from_ms, until_ms) = validity_of(leaf)?;
     let age = Duration::from_millis(SystemClock.wall_ms().checked_sub(from_ms)?);
-    let wait = before_expiry(Duration::from_millis(until_ms.saturating_sub(from_ms)), settings).checked_sub(age)?;
+    let wait = refresh_delay(Duration::from_millis(until_ms.saturating_sub(from_ms)), settings).checked_sub(age)?;
     Some((vault::certificate(leaf, key, &chain), Lease::Fixed(wait)))
 }

@@ -49,7 +49,7 @@ impl VaultError {
     }
 
     /// Masks the request's `values` in the error message, because Vault may quote them.
-    pub(super) fn without<'a>(self, values: impl Iterator<Item = &'a String>) -> VaultError {
+    pub(super) fn mask_values<'a>(self, values: impl Iterator<Item = &'a String>) -> VaultError {
         let VaultError::Status(status, message) = self else { return self };
         let mut values: Vec<&String> = values.filter(|value| !value.is_empty()).collect();
         values.sort_by_key(|value| std::cmp::Reverse(value.len()));
@@ -105,7 +105,7 @@ impl Vault {
         };
         match self.send(call, &token).await {
             Err(VaultError::Status(404, _)) => Ok(None),
-            response => response.map(Some).map_err(|error| error.without(query.parameters.values())),
+            response => response.map(Some).map_err(|error| error.mask_values(query.parameters.values())),
         }
     }
 
@@ -144,7 +144,7 @@ impl Vault {
                 let body = body.unwrap_or_default();
                 let errors: Vec<&str> =
                     body["errors"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
-                Err(VaultError::Status(status, errors.join("; ")).without([token.to_owned()].iter()))
+                Err(VaultError::Status(status, errors.join("; ")).mask_values([token.to_owned()].iter()))
             }
         }
     }

@@ -53,21 +53,21 @@ impl Lease {
             Some(token) => (Some(Subject::Token(token)), &response["auth"]),
             None => (text(&response["lease_id"]).map(Subject::LeaseId), response),
         };
-        let (data, lifetime) = (&response["data"], seconds(&lease["lease_duration"]));
+        let (data, lifetime) = (&response["data"], positive_seconds(&lease["lease_duration"]));
         let rotates = data.get("rotation_period").or(data.get("rotation_schedule")).is_some();
         let expiration = data["expiration"].as_u64().filter(|_| data["certificate"].is_string());
         let wait = match (subject, lifetime, expiration) {
             (Some(subject), Some(lifetime), _) if lease["renewable"] == true => {
                 return Lease::Renewable(Renewal { subject, lifetime });
             }
-            (Some(_), Some(lifetime), _) => before_expiry(lifetime, settings),
+            (Some(_), Some(lifetime), _) => refresh_delay(lifetime, settings),
             (_, _, Some(expiration)) if is_write => {
-                before_expiry(Duration::from_secs(expiration.saturating_sub(SystemClock.wall_ms() / 1_000)), settings)
+                refresh_delay(Duration::from_secs(expiration.saturating_sub(SystemClock.wall_ms() / 1_000)), settings)
             }
             // Vault rotates the password of a static role just after the TTL ends.
-            _ if rotates => seconds(&data["ttl"]).unwrap_or_default() + INTERVAL_MIN,
+            _ if rotates => positive_seconds(&data["ttl"]).unwrap_or_default() + INTERVAL_MIN,
             // For KV version 1, the duration is only a hint, and 32 days by default.
-            (_, Some(hint), _) => before_expiry(hint, settings).min(settings.default_lease_duration),
+            (_, Some(hint), _) => refresh_delay(hint, settings).min(settings.default_lease_duration),
             _ => settings.default_lease_duration,
         };
         Lease::Fixed(wait.max(INTERVAL_MIN))
@@ -75,13 +75,13 @@ impl Lease {
 }
 
 /// Converts a JSON number of seconds to a duration. Returns `None` unless the number is a positive integer.
-pub fn seconds(json: &Json) -> Option<Duration> {
+pub fn positive_seconds(json: &Json) -> Option<Duration> {
     json.as_u64().filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds).min(LIFETIME_MAX))
 }
 
 /// Returns the delay before a secret is refreshed: the `lease_renewal_threshold` fraction of its lifetime, shortened by
 /// up to 5% so that hosts do not refresh together.
-pub fn before_expiry(lifetime: Duration, settings: &VaultSettings) -> Duration {
+pub fn refresh_delay(lifetime: Duration, settings: &VaultSettings) -> Duration {
     lifetime.min(LIFETIME_MAX).mul_f64(settings.lease_renewal_threshold * rand::rng().random_range(0.95..=1.0))
 }
 
@@ -137,7 +137,7 @@ impl Vault {
             Subject::Token(token) => self.renew_token(token).await,
             Subject::LeaseId(id) => {
                 let call = Call::new("PUT", "/v1/sys/leases/renew").json(&json!({"lease_id": id}));
-                Ok(seconds(&self.send(call, &self.token().await?).await?["lease_duration"]))
+                Ok(positive_seconds(&self.send(call, &self.token().await?).await?["lease_duration"]))
             }
         }
     }

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::client::{Vault, VaultError};
-use super::lease::{BACKOFF, INTERVAL_MIN, seconds};
+use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds};
 use super::settings::KubernetesLogin;
 use crate::runner::Report;
 
@@ -40,10 +40,11 @@ impl Vault {
         let call = Call::new("PUT", path).json(&json!({"role": login.role, "jwt": jwt}));
         let failed = |cause: String| VaultError::Other(format!("could not log in as role {:?}: {cause}", login.role));
         let started = Instant::now();
-        let response = self.send(call, "").await.map_err(|error| failed(error.without([jwt].iter()).to_string()))?;
+        let response =
+            self.send(call, "").await.map_err(|error| failed(error.mask_values([jwt].iter()).to_string()))?;
         let auth = &response["auth"];
         let token = auth["client_token"].as_str().ok_or_else(|| failed("the response has no token".to_owned()))?;
-        let (lifetime, is_renewable) = (seconds(&auth["lease_duration"]), auth["renewable"] == true);
+        let (lifetime, is_renewable) = (positive_seconds(&auth["lease_duration"]), auth["renewable"] == true);
         Ok(current.insert(Session { token: token.to_owned(), started, lifetime, is_renewable }).clone())
     }
 
@@ -54,7 +55,7 @@ impl Vault {
             match self.session(login).await {
                 Ok(session) => {
                     failures = 0;
-                    self.use_up(&session, report).await;
+                    self.renew_until_login_is_due(&session, report).await;
                     *self.session.lock().await = None;
                     self.new_tokens.send_replace(());
                 }
@@ -70,7 +71,7 @@ impl Vault {
 
     /// Keeps renewing a session's token. Completes when the token has less than half of its lifetime left or has been
     /// revoked.
-    async fn use_up(&self, session: &Session, report: &Report) {
+    async fn renew_until_login_is_due(&self, session: &Session, report: &Report) {
         let Some(lifetime) = session.lifetime else { return pending().await };
         if !session.is_renewable || !self.settings.renew_token {
             return sleep_until(session.started + (lifetime / 2).max(INTERVAL_MIN)).await;

@@ -27,7 +27,7 @@ pub use settings::VaultSettings;
 
 impl Vault {
     /// Reports the value of a Vault dependency and each change, until the retries are exhausted.
-    pub async fn follow(self: Arc<Self>, dependency: Arc<Dependency>, updates: mpsc::Sender<Update>) {
+    pub async fn watch_secret(self: Arc<Self>, dependency: Arc<Dependency>, updates: mpsc::Sender<Update>) {
         let Dependency::Vault(query) = &*dependency else { return };
         let (mut new_tokens, mut failures, mut is_first) = (self.new_tokens.subscribe(), 0, true);
         loop {
@@ -80,10 +80,12 @@ impl Vault {
                 Ok((vault::names(&response), Lease::Fixed(self.settings.default_lease_duration)))
             }
             Operation::Certificate { destination } => {
-                if is_first && let Some(reused) = certificate::reuse(destination, &self.settings).await {
+                if is_first
+                    && let Some(reused) = certificate::read_reusable_certificate(destination, &self.settings).await
+                {
                     return Ok(reused);
                 }
-                certificate::issued(&self.query(query).await?.ok_or_else(missing)?, &self.settings)
+                certificate::parse_issued_certificate(&self.query(query).await?.ok_or_else(missing)?, &self.settings)
             }
         }
     }

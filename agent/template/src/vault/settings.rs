@@ -63,11 +63,11 @@ impl VaultSettings {
     /// Decodes the `vault` block. Returns `None` if Vault is disabled or no address is set.
     pub(crate) fn decode(mut block: Block) -> Result<Option<VaultSettings>, String> {
         let enabled = block.bool("enabled")?.unwrap_or(true);
-        let address = text(&mut block, "address", "VAULT_ADDR")?;
-        let (tls, https) = tls(block.block("ssl")?.unwrap_or_default())?;
-        let file = text(&mut block, "vault_agent_token_file", "")?;
-        let fixed = text(&mut block, "token", "VAULT_TOKEN")?;
-        let (token, login, renews_by_default) = match (file, fixed, kubernetes(&mut block)?) {
+        let address = string_setting_or_env(&mut block, "address", "VAULT_ADDR")?;
+        let (tls, https) = decode_ssl_block(block.block("ssl")?.unwrap_or_default())?;
+        let file = string_setting_or_env(&mut block, "vault_agent_token_file", "")?;
+        let fixed = string_setting_or_env(&mut block, "token", "VAULT_TOKEN")?;
+        let (token, login, renews_by_default) = match (file, fixed, decode_kubernetes_login(&mut block)?) {
             (Some(file), ..) => (TokenSource::File(file), None, false),
             (None, None, Some((login, source))) => (source, Some(login), true),
             (None, token, _) => {
@@ -79,12 +79,13 @@ impl VaultSettings {
         let settings = VaultSettings {
             address: Address::default(),
             tls,
-            namespace: text(&mut block, "namespace", "VAULT_NAMESPACE")?,
-            user_agent: text(&mut block, "client_user_agent", "")?,
+            namespace: string_setting_or_env(&mut block, "namespace", "VAULT_NAMESPACE")?,
+            user_agent: string_setting_or_env(&mut block, "client_user_agent", "")?,
             token,
             login,
-            unwrap_token: flag(&mut block, "unwrap_token", "VAULT_UNWRAP_TOKEN")?.unwrap_or(false),
-            renew_token: flag(&mut block, "renew_token", "VAULT_RENEW_TOKEN")?.unwrap_or(renews_by_default),
+            unwrap_token: bool_setting_or_env(&mut block, "unwrap_token", "VAULT_UNWRAP_TOKEN")?.unwrap_or(false),
+            renew_token: bool_setting_or_env(&mut block, "renew_token", "VAULT_RENEW_TOKEN")?
+                .unwrap_or(renews_by_default),
             default_lease_duration: match block.duration("default_lease_duration")? {
                 None | Some(Duration::ZERO) => Duration::from_secs(300),
                 Some(duration) => duration.max(Duration::from_secs(1)),
@@ -106,11 +107,11 @@ impl VaultSettings {
 
 /// Decodes the `k8s_*` settings into a login and the source of the service account token. Returns `None` if the
 /// settings name no role.
-fn kubernetes(block: &mut Block) -> Result<Option<(KubernetesLogin, TokenSource)>, String> {
-    let role = text(block, "k8s_auth_role_name", "VAULT_K8S_AUTH_ROLE_NAME")?;
-    let mount = text(block, "k8s_service_mount_path", "VAULT_K8S_SERVICE_MOUNT_PATH")?;
-    let file = text(block, "k8s_service_account_token_path", "VAULT_K8S_SERVICE_ACCOUNT_TOKEN_PATH")?;
-    let source = match text(block, "k8s_service_account_token", "VAULT_K8S_SERVICE_ACCOUNT_TOKEN")? {
+fn decode_kubernetes_login(block: &mut Block) -> Result<Option<(KubernetesLogin, TokenSource)>, String> {
+    let role = string_setting_or_env(block, "k8s_auth_role_name", "VAULT_K8S_AUTH_ROLE_NAME")?;
+    let mount = string_setting_or_env(block, "k8s_service_mount_path", "VAULT_K8S_SERVICE_MOUNT_PATH")?;
+    let file = string_setting_or_env(block, "k8s_service_account_token_path", "VAULT_K8S_SERVICE_ACCOUNT_TOKEN_PATH")?;
+    let source = match string_setting_or_env(block, "k8s_service_account_token", "VAULT_K8S_SERVICE_ACCOUNT_TOKEN")? {
         Some(token) => TokenSource::Fixed(token.trim().to_owned()),
         None => TokenSource::File(file.unwrap_or_else(|| SERVICE_ACCOUNT_TOKEN_FILE.to_owned())),
     };
@@ -118,38 +119,40 @@ fn kubernetes(block: &mut Block) -> Result<Option<(KubernetesLogin, TokenSource)
 }
 
 /// Decodes the `ssl` block. Also returns whether an address without a scheme uses TLS.
-fn tls(mut block: Block) -> Result<(TlsConfig, bool), String> {
+fn decode_ssl_block(mut block: Block) -> Result<(TlsConfig, bool), String> {
     let https = block.bool("enabled")?.unwrap_or(true);
-    let skips_by_default = variable("VAULT_SKIP_VERIFY").and_then(|value| parse_bool(&value)) == Some(true);
-    let client_cert = text(&mut block, "cert", "VAULT_CLIENT_CERT")?.unwrap_or_default();
+    let skips_by_default =
+        non_empty_env_variable("VAULT_SKIP_VERIFY").and_then(|value| parse_bool(&value)) == Some(true);
+    let client_cert = string_setting_or_env(&mut block, "cert", "VAULT_CLIENT_CERT")?.unwrap_or_default();
     let tls = TlsConfig {
-        ca_file: text(&mut block, "ca_cert", "VAULT_CACERT")?.unwrap_or_default(),
-        ca_path: text(&mut block, "ca_path", "VAULT_CAPATH")?.unwrap_or_default(),
+        ca_file: string_setting_or_env(&mut block, "ca_cert", "VAULT_CACERT")?.unwrap_or_default(),
+        ca_path: string_setting_or_env(&mut block, "ca_path", "VAULT_CAPATH")?.unwrap_or_default(),
         // One file may contain both the certificate and the key.
-        client_key: text(&mut block, "key", "VAULT_CLIENT_KEY")?.unwrap_or_else(|| client_cert.clone()),
+        client_key: string_setting_or_env(&mut block, "key", "VAULT_CLIENT_KEY")?
+            .unwrap_or_else(|| client_cert.clone()),
         client_cert,
-        server_name: text(&mut block, "server_name", "VAULT_TLS_SERVER_NAME")?.unwrap_or_default(),
+        server_name: string_setting_or_env(&mut block, "server_name", "VAULT_TLS_SERVER_NAME")?.unwrap_or_default(),
         skip_verify: block.bool("verify")?.map_or(skips_by_default, |verify| !verify),
     };
     block.finish()?;
     Ok((tls, https))
 }
 
-fn text(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<String>, String> {
+fn string_setting_or_env(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<String>, String> {
     // The usual error message would quote the value, which may be secret.
     let value = block.text(key).map_err(|_| format!("{} must be a string", block.name(key)))?;
-    Ok(value.filter(|value| !value.is_empty()).or_else(|| variable(fallback)))
+    Ok(value.filter(|value| !value.is_empty()).or_else(|| non_empty_env_variable(fallback)))
 }
 
-fn flag(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<bool>, String> {
-    Ok(block.bool(key)?.or_else(|| parse_bool(&variable(fallback)?)))
+fn bool_setting_or_env(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<bool>, String> {
+    Ok(block.bool(key)?.or_else(|| parse_bool(&non_empty_env_variable(fallback)?)))
 }
 
-fn variable(name: &str) -> Option<String> {
+fn non_empty_env_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Reads the token that `vault login` saves in the home directory.
 fn token_of_cli() -> Option<String> {
-    super::token::read_file(&format!("{}/.vault-token", variable("HOME")?)).ok()
+    super::token::read_file(&format!("{}/.vault-token", non_empty_env_variable("HOME")?)).ok()
 }

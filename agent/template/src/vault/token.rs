@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::client::{Vault, VaultError};
-use super::lease::{BACKOFF, INTERVAL_MIN, seconds};
+use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds};
 use super::settings::TokenSource;
 use crate::runner::Report;
 
@@ -68,7 +68,7 @@ impl Vault {
     /// Renews a token. Returns its new lifetime, if it has one.
     pub(super) async fn renew_token(&self, token: &str) -> Result<Option<Duration>, VaultError> {
         let response = self.send(Call::new("PUT", "/v1/auth/token/renew-self"), token).await?;
-        Ok(seconds(&response["auth"]["lease_duration"]))
+        Ok(positive_seconds(&response["auth"]["lease_duration"]))
     }
 
     /// Renews the token, and watches its file. Never returns.

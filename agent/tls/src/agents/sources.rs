@@ -102,7 +102,7 @@ impl Sources {
             return Err("verify_incoming needs ca_file (or ca_path), cert_file and key_file".to_owned());
         }
         let unusable = |error: Error| describe_key_error(&error, &settings.cert_file, &settings.key_file);
-        let client = |own, roots| self.outgoing(own, roots).map_err(unusable);
+        let client = |own, roots| self.build_client_config(own, roots).map_err(unusable);
         let holders = self.issued.as_ref().map(|issued| issued.holders);
         let is_required =
             settings.verify_outgoing || settings.verify_server_name || holders == Some(CaCoverage::AllServers);
@@ -118,7 +118,11 @@ impl Sources {
         let mut contents = format!("{roots:?}").into_bytes();
         contents.extend(own.iter().flat_map(|own| &own.chain).flat_map(|certificate| certificate.iter()));
         Ok(ActiveTls {
-            incoming: own.as_ref().map(|own| self.incoming(own, roots.as_ref())).transpose().map_err(unusable)?,
+            incoming: own
+                .as_ref()
+                .map(|own| self.build_server_config(own, roots.as_ref()))
+                .transpose()
+                .map_err(unusable)?,
             outgoing,
             anonymous,
             demand: match (settings.verify_incoming, self.verifies_names()) {
@@ -171,12 +175,16 @@ impl Sources {
         if settings.cert_file.is_empty() {
             return None;
         }
-        Defect::of_dates(own, &settings.cert_file)
-            .or_else(|| Defect::of_agent(own, roots.filter(|_| settings.verifies())?, settings))
+        Defect::check_validity_period(own, &settings.cert_file)
+            .or_else(|| Defect::verify_as_other_agent(own, roots.filter(|_| settings.verifies())?, settings))
     }
 
     /// Builds the server configuration. A client certificate is optional, so that a new agent can request one.
-    fn incoming(&self, own: &OwnCertificate, roots: Option<&Arc<TrustedRoots>>) -> Result<Arc<ServerConfig>, Error> {
+    fn build_server_config(
+        &self,
+        own: &OwnCertificate,
+        roots: Option<&Arc<TrustedRoots>>,
+    ) -> Result<Arc<ServerConfig>, Error> {
         let builder = self.settings.protocols.server()?;
         let builder = match roots {
             Some(roots) => builder.with_client_cert_verifier(Arc::new(TrustedClient::optional(Arc::clone(roots)))),
@@ -187,7 +195,11 @@ impl Sources {
         Ok(Arc::new(config))
     }
 
-    fn outgoing(&self, own: Option<&OwnCertificate>, roots: &Arc<TrustedRoots>) -> Result<Arc<ClientConfig>, Error> {
+    fn build_client_config(
+        &self,
+        own: Option<&OwnCertificate>,
+        roots: &Arc<TrustedRoots>,
+    ) -> Result<Arc<ClientConfig>, Error> {
         let algorithms = ring::default_provider().signature_verification_algorithms;
         let trusted = TrustedServer { roots: Arc::clone(roots), verifies_name: self.verifies_names(), algorithms };
         let builder = self.settings.protocols.client()?.dangerous().with_custom_certificate_verifier(Arc::new(trusted));

@@ -24,7 +24,7 @@ pub struct CertificateIds {
 ///
 /// # Errors
 /// The key is invalid or unsupported.
-pub fn root(
+pub fn create_mesh_root(
     name: &str,
     trust_domain: &str,
     serial: u64,
@@ -60,7 +60,7 @@ pub fn cross_sign_root(
     }
     wanted.use_authority_key_identifier_extension = true;
     let signer = SigningCa::read(before.certificate.as_bytes(), before.key.as_bytes())?;
-    let made = signer.signed(&wanted, &read_key(&next.key)?, Some(&known.subject))?;
+    let made = signer.sign_with_subject(&wanted, &read_key(&next.key)?, Some(&known.subject))?;
     Ok(super::pem(&made))
 }
 
@@ -152,19 +152,21 @@ mod tests {
     use super::*;
     use crate::names_of_signer;
 
-    const LONG: Validity = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
+    const TEN_DAY_VALIDITY: Validity = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
 
     #[test]
     fn a_cross_signed_root_verifies_leaves_of_the_new_root() {
-        let [old, new] = [1, 2].map(|serial| root(&format!("mesh {serial}"), "a.consul", serial, None, LONG).unwrap());
-        let vouched = cross_sign_root(&old, &new, "a.consul", LONG).unwrap();
+        let [old, new] = [1, 2].map(|serial| {
+            create_mesh_root(&format!("mesh {serial}"), "a.consul", serial, None, TEN_DAY_VALIDITY).unwrap()
+        });
+        let vouched = cross_sign_root(&old, &new, "a.consul", TEN_DAY_VALIDITY).unwrap();
         let signer = SigningCa::read(new.certificate.as_bytes(), new.key.as_bytes()).unwrap();
         let names = Names {
             common_name: "web".to_owned(),
             uris: vec!["spiffe://a.consul/svc/web".to_owned()],
             ..Names::default()
         };
-        let leaf = signer.issue(&names, LONG).unwrap();
+        let leaf = signer.issue(&names, TEN_DAY_VALIDITY).unwrap();
         let key = NewKey::of_pem(&leaf.key).unwrap();
         let of = |root: &str| names_of_signer(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
         assert_eq!(of(&new.certificate), Ok(names.uris.clone()));
@@ -184,9 +186,9 @@ mod tests {
         let text = key.ec_pem();
         assert!(text.starts_with("-----BEGIN EC PRIVATE KEY-----\n"), "{text}");
         assert_eq!(read_key(&text).unwrap().subject_public_key_info(), key.public());
-        let again = root("mesh", "a.consul", 7, Some(&text), LONG).unwrap();
-        assert!(check_root(&again, LONG).is_ok());
-        let other = root("mesh", "a.consul", 7, None, LONG).unwrap();
-        assert!(check_root(&CertificateWithKey { key: other.key, ..again }, LONG).is_err());
+        let again = create_mesh_root("mesh", "a.consul", 7, Some(&text), TEN_DAY_VALIDITY).unwrap();
+        assert!(check_root(&again, TEN_DAY_VALIDITY).is_ok());
+        let other = create_mesh_root("mesh", "a.consul", 7, None, TEN_DAY_VALIDITY).unwrap();
+        assert!(check_root(&CertificateWithKey { key: other.key, ..again }, TEN_DAY_VALIDITY).is_err());
     }
 }

@@ -38,7 +38,7 @@ async fn serve(tls: &Arc<PortTls>, settings: &PortTlsSettings) -> std::net::Sock
     let env = Env::real();
     let listener = env.network.listen(&ListenAddress::Tcp((Ipv4Addr::LOCALHOST, 0).into())).await.expect("a free port");
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
-    let listener = tls.secure(listener, settings.handshake_timeout, REFUSAL);
+    let listener = tls.wrap_listener(listener, settings.handshake_timeout, REFUSAL);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut bytes = [0; 64];

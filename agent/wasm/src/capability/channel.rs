@@ -5,7 +5,7 @@ use tokio::net::UnixStream;
 use wasmtime::component::Resource;
 
 use super::serial::Port;
-use super::{Reply, failed, within};
+use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::{self, Failure};
 use crate::bindings::unix;
 use crate::state::RunState;
@@ -27,12 +27,12 @@ impl device::HostChannel for RunState {
     async fn read(&mut self, channel: Resource<Channel>, max_bytes: u32, timeout_ms: u32) -> Reply<Vec<u8>> {
         let Channel(stream) = self.table.get_mut(&channel)?;
         let mut buffer = vec![0; max_bytes.min(READ_BYTES_MAX) as usize];
-        let read = within(timeout_ms, async {
+        let read = with_timeout_ms(timeout_ms, async {
             let read = match stream {
                 Stream::Serial(port) => port.read(&mut buffer).await,
                 Stream::Unix(socket) => socket.read(&mut buffer).await,
             };
-            read.map_err(failed("could not read"))
+            read.map_err(os_failure("could not read"))
         });
         Ok(read.await.map(|length| {
             buffer.truncate(length);
@@ -42,12 +42,12 @@ impl device::HostChannel for RunState {
 
     async fn write(&mut self, channel: Resource<Channel>, bytes: Vec<u8>, timeout_ms: u32) -> Reply<()> {
         let Channel(stream) = self.table.get_mut(&channel)?;
-        let written = within(timeout_ms, async {
+        let written = with_timeout_ms(timeout_ms, async {
             let written = match stream {
                 Stream::Serial(port) => port.write_all(&bytes).await,
                 Stream::Unix(socket) => socket.write_all(&bytes).await,
             };
-            written.map_err(failed("could not write"))
+            written.map_err(os_failure("could not write"))
         });
         Ok(written.await)
     }
@@ -61,7 +61,7 @@ impl device::HostChannel for RunState {
 impl unix::Host for RunState {
     async fn connect(&mut self, path: String, timeout_ms: u32) -> Reply<Resource<Channel>> {
         let connected = connect(self, &path, timeout_ms).await;
-        self.hand_over(connected)
+        self.register_resource(connected)
     }
 }
 
@@ -69,6 +69,6 @@ async fn connect(run: &mut RunState, path: &str, timeout_ms: u32) -> Result<Chan
     let granted = run.granted_path(&run.grants.unix, "unix", path)?;
     run.count_socket()?;
     let connected =
-        async { UnixStream::connect(granted).await.map_err(failed(format!("could not connect to {path}"))) };
-    within(timeout_ms, connected).await.map(|socket| Channel(Stream::Unix(socket)))
+        async { UnixStream::connect(granted).await.map_err(os_failure(format!("could not connect to {path}"))) };
+    with_timeout_ms(timeout_ms, connected).await.map(|socket| Channel(Stream::Unix(socket)))
 }

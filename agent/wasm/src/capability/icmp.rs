@@ -12,7 +12,7 @@ use tokio::net::UdpSocket;
 use tokio::time::Instant;
 use wasmtime::component::Resource;
 
-use super::{Reply, failed, within};
+use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::icmp;
 use crate::grants::canonical_host;
@@ -41,7 +41,7 @@ pub struct Target {
 impl icmp::Host for RunState {
     async fn open(&mut self, host: String) -> Reply<Resource<Target>> {
         let opened = open(self, &canonical_host(&host)).await;
-        self.hand_over(opened)
+        self.register_resource(opened)
     }
 }
 
@@ -75,8 +75,8 @@ impl icmp::HostTarget for RunState {
         self.capabilities.echoes_sent += 1;
         let target = self.table.get_mut(&target)?;
         let ip = target.ip;
-        let echo = async { target.echo(payload_bytes).await.map_err(failed(format!("could not ping {ip}"))) };
-        Ok(within(timeout_ms, echo).await)
+        let echo = async { target.echo(payload_bytes).await.map_err(os_failure(format!("could not ping {ip}"))) };
+        Ok(with_timeout_ms(timeout_ms, echo).await)
     }
 
     async fn drop(&mut self, target: Resource<Target>) -> wasmtime::Result<()> {
@@ -102,11 +102,11 @@ impl Target {
                                    to the sysctl net.ipv4.ping_group_range, or give the agent CAP_NET_RAW";
                     return Err(Failure::Failed(message.to_owned()));
                 }
-                Err(error) => return Err(failed("could not open an ICMP socket")(error)),
+                Err(error) => return Err(os_failure("could not open an ICMP socket")(error)),
             },
         };
-        rustix::net::connect(&fd, &SocketAddr::new(ip, 0)).map_err(failed(format!("could not ping {ip}")))?;
-        let socket = UdpSocket::from_std(fd.into()).map_err(failed("could not open an ICMP socket"))?;
+        rustix::net::connect(&fd, &SocketAddr::new(ip, 0)).map_err(os_failure(format!("could not ping {ip}")))?;
+        let socket = UdpSocket::from_std(fd.into()).map_err(os_failure("could not open an ICMP socket"))?;
         let mut token = [0; TOKEN_BYTES];
         SystemRandom::new().fill(&mut token).map_err(|_| Failure::Failed("could not read random bytes".to_owned()))?;
         Ok(Target { socket, ip, has_ip_header: is_raw && ip.is_ipv4(), token, sequence: 0 })

@@ -83,7 +83,7 @@ impl RunState {
         if !self.opened.take_name(&self.denials) {
             return Err(Failure::Denied(format!("the plugin exceeded its limit of {NAMES_MAX} DNS lookups")));
         }
-        let mut addresses = self.lookup.lookup(host).await.map_err(failed(format!("could not resolve {host}")))?;
+        let mut addresses = self.lookup.lookup(host).await.map_err(os_failure(format!("could not resolve {host}")))?;
         addresses.truncate(ADDRESSES_MAX);
         match addresses.is_empty() {
             true => Err(Failure::Failed(format!("could not resolve {host}: the name has no addresses"))),
@@ -92,7 +92,7 @@ impl RunState {
     }
 
     /// Adds an opened resource to the run's resource table, and returns its handle for the guest.
-    fn hand_over<T: Send + 'static>(&mut self, opened: Result<T, Failure>) -> Reply<Resource<T>> {
+    fn register_resource<T: Send + 'static>(&mut self, opened: Result<T, Failure>) -> Reply<Resource<T>> {
         match opened {
             Ok(resource) => Ok(Ok(self.table.push(resource)?)),
             Err(failure) => Ok(Err(failure)),
@@ -101,10 +101,13 @@ impl RunState {
 }
 
 /// Returns a closure for `map_err` that converts an operating system error to a failure of `operation`.
-fn failed<E: Into<std::io::Error>>(operation: impl Display) -> impl FnOnce(E) -> Failure {
+fn os_failure<E: Into<std::io::Error>>(operation: impl Display) -> impl FnOnce(E) -> Failure {
     move |error| Failure::Failed(format!("{operation}: {}", error.into()))
 }
 
-async fn within<T>(timeout_ms: u32, operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+async fn with_timeout_ms<T>(
+    timeout_ms: u32,
+    operation: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     tokio::time::timeout(Duration::from_millis(timeout_ms.into()), operation).await.unwrap_or(Err(Failure::TimedOut))
 }

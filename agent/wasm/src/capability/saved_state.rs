@@ -78,11 +78,11 @@ impl States {
 
 impl state::Host for RunState {
     fn get(&mut self) -> Reply<Vec<u8>> {
-        Ok(granted(self).map(|()| self.capabilities.state.clone()))
+        Ok(require_state_grant(self).map(|()| self.capabilities.state.clone()))
     }
 
     fn set(&mut self, bytes: Vec<u8>) -> Reply<()> {
-        let allowed = granted(self).and_then(|()| match bytes.len() {
+        let allowed = require_state_grant(self).and_then(|()| match bytes.len() {
             0..=STATE_BYTES_MAX => Ok(()),
             length => {
                 Err(self.deny(format!("tried to save {length} bytes of state, but the limit is {STATE_BYTES_MAX}")))
@@ -92,7 +92,7 @@ impl state::Host for RunState {
     }
 }
 
-fn granted(run: &RunState) -> Result<(), Failure> {
+fn require_state_grant(run: &RunState) -> Result<(), Failure> {
     match run.grants.state {
         true => Ok(()),
         false => Err(run.deny("was not allowed to keep state between runs: set allow.state = true".to_owned())),

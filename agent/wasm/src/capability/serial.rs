@@ -18,7 +18,7 @@ use wasmtime::component::Resource;
 
 use super::channel::{Channel, Stream};
 use super::exclusive::{Guard, Locks};
-use super::{Reply, failed, within};
+use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::serial::{self, Parity, Settings};
 use crate::state::RunState;
@@ -31,7 +31,7 @@ static BUSES: Locks<u64> = Locks::new();
 impl serial::Host for RunState {
     async fn open(&mut self, path: String, settings: Settings, timeout_ms: u32) -> Reply<Resource<Channel>> {
         let opened = open(self, &path, settings, timeout_ms).await;
-        self.hand_over(opened)
+        self.register_resource(opened)
     }
 }
 
@@ -43,8 +43,8 @@ async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u3
         return Err(Failure::Failed(message.to_owned()));
     }
     run.count_socket()?;
-    let opened = async { Port::open(granted, settings).await.map_err(failed(format!("could not open {path}"))) };
-    match within(timeout_ms, opened).await {
+    let opened = async { Port::open(granted, settings).await.map_err(os_failure(format!("could not open {path}"))) };
+    match with_timeout_ms(timeout_ms, opened).await {
         Ok(port) => Ok(Channel(Stream::Serial(port))),
         Err(Failure::TimedOut) => Err(Failure::Failed(format!(
             "could not open {path} within {timeout_ms} ms: another check or process is using the port"

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use super::exclusive::Locks;
-use super::{Reply, failed};
+use super::{Reply, os_failure};
 use crate::bindings::device::Failure;
 use crate::bindings::system::{self, DiskUsage, LoadAverage, MemoryUsage};
 use crate::state::RunState;
@@ -41,7 +41,7 @@ impl system::Host for RunState {
             inodes_total: disk.f_files,
             inodes_free: disk.f_ffree,
         });
-        Ok(usage.map_err(failed(format!("could not read the disk usage of {path}"))))
+        Ok(usage.map_err(os_failure(format!("could not read the disk usage of {path}"))))
     }
 }
 
@@ -52,7 +52,7 @@ fn read_proc<T>(run: &RunState, path: &str, parse: fn(&str) -> Option<T>) -> Res
             run.deny("was not allowed to read the host's memory usage and load: set allow.system = true".to_owned())
         );
     }
-    let text = std::fs::read_to_string(path).map_err(failed(format!("could not read {path}")))?;
+    let text = std::fs::read_to_string(path).map_err(os_failure(format!("could not read {path}")))?;
     parse(&text).ok_or_else(|| Failure::Failed(format!("{path} has an unknown format")))
 }
 

@@ -8,7 +8,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, sockopt};
 use tokio::net::UdpSocket;
 use wasmtime::component::Resource;
 
-use super::{Reply, failed, within};
+use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::udp::{self, Datagram};
 use crate::grants::canonical_host;
@@ -28,7 +28,7 @@ pub struct Socket {
 impl udp::Host for RunState {
     async fn connect(&mut self, address: String) -> Reply<Resource<Socket>> {
         let connected = connect(self, &address).await;
-        self.hand_over(connected)
+        self.register_resource(connected)
     }
 
     async fn multicast(&mut self, group: String, interface: String, join: bool) -> Reply<Resource<Socket>> {
@@ -39,10 +39,11 @@ impl udp::Host for RunState {
             }
             Some(group) => self.count_socket().and_then(|()| {
                 let on = if interface.is_empty() { String::new() } else { format!(" on the interface {interface:?}") };
-                multicast(group, &interface, join).map_err(failed(format!("could not use multicast group {group}{on}")))
+                multicast(group, &interface, join)
+                    .map_err(os_failure(format!("could not use multicast group {group}{on}")))
             }),
         };
-        self.hand_over(opened)
+        self.register_resource(opened)
     }
 }
 
@@ -60,8 +61,9 @@ async fn connect(run: &mut RunState, address: &str) -> Result<Socket, Failure> {
     let mut granted = addresses.iter().filter(|to| grants.network_allows_resolved(&host, **to));
     let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
     run.count_socket()?;
-    let connected = granted.fold(unicast(*first), |connected, to| connected.or_else(|_| unicast(*to)));
-    connected.map_err(failed(format!("could not connect to {address}")))
+    let connected =
+        granted.fold(open_unicast_socket(*first), |connected, to| connected.or_else(|_| open_unicast_socket(*to)));
+    connected.map_err(os_failure(format!("could not connect to {address}")))
 }
 
 fn socket(destination: SocketAddr) -> io::Result<OwnedFd> {
@@ -70,7 +72,7 @@ fn socket(destination: SocketAddr) -> io::Result<OwnedFd> {
 }
 
 /// Opens a socket that is connected to `destination`, so that the kernel delivers only datagrams from that address.
-fn unicast(destination: SocketAddr) -> io::Result<Socket> {
+fn open_unicast_socket(destination: SocketAddr) -> io::Result<Socket> {
     let fd = socket(destination)?;
     rustix::net::connect(&fd, &destination)?;
     Ok(Socket { socket: UdpSocket::from_std(fd.into())?, destination })
@@ -116,15 +118,15 @@ impl udp::HostSocket for RunState {
         self.capabilities.datagrams_sent += 1;
         let Socket { socket, destination } = self.table.get_mut(&socket)?;
         let sent = socket.send_to(&payload, *destination).await;
-        Ok(sent.map(drop).map_err(failed(format!("could not send to {destination}"))))
+        Ok(sent.map(drop).map_err(os_failure(format!("could not send to {destination}"))))
     }
 
     async fn receive(&mut self, socket: Resource<Socket>, timeout_ms: u32) -> Reply<Datagram> {
         let Socket { socket, destination } = self.table.get_mut(&socket)?;
-        let received = within(timeout_ms, async {
+        let received = with_timeout_ms(timeout_ms, async {
             let mut payload = vec![0; DATAGRAM_BYTES_MAX];
             let received = socket.recv_from(&mut payload).await;
-            let (length, sender) = received.map_err(failed(format!("could not receive from {destination}")))?;
+            let (length, sender) = received.map_err(os_failure(format!("could not receive from {destination}")))?;
             payload.truncate(length);
             Ok(Datagram { sender: sender.to_string(), payload })
         });

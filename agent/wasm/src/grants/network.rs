@@ -40,7 +40,8 @@ impl Hosts {
             };
         };
         let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.map_or(Some(bits), |prefix| digits(prefix).and_then(|prefix| u8::try_from(prefix).ok()));
+        let prefix = prefix
+            .map_or(Some(bits), |prefix| parse_plain_decimal(prefix).and_then(|prefix| u8::try_from(prefix).ok()));
         let range = prefix
             .and_then(|prefix| Cidr::new(address, prefix))
             .ok_or_else(|| format!("the prefix length must be 0 to {bits}"))?;
@@ -146,14 +147,14 @@ pub fn multicast_group(text: &str) -> Result<SocketAddr, GrantError> {
 }
 
 /// Parses a decimal number. Signs and leading zeros are rejected as ambiguous.
-fn digits(text: &str) -> Option<u32> {
+fn parse_plain_decimal(text: &str) -> Option<u32> {
     let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text.len() == 1 || !text.starts_with('0'));
     if plain { text.parse().ok() } else { None }
 }
 
 fn parse_port_range(text: &str) -> Result<(u16, u16), String> {
     let port = |text: &str| {
-        digits(text)
+        parse_plain_decimal(text)
             .and_then(|p| u16::try_from(p).ok())
             .filter(|p| *p != 0)
             .ok_or_else(|| format!("{text:?} is not a port from 1 to 65535"))
@@ -188,10 +189,10 @@ pub(super) fn is_host(host: &str) -> bool {
 /// host or to a cloud metadata service, so such addresses need a grant of their own.
 pub(crate) fn may_resolve_to(name: &str, ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
-    !is_special(ip) || (name == "localhost" && ip.is_loopback())
+    !is_special_address(ip) || (name == "localhost" && ip.is_loopback())
 }
 
-fn is_special(ip: IpAddr) -> bool {
+fn is_special_address(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             ip.is_loopback() || ip.is_link_local() || ip.is_multicast() || ip.is_broadcast() || ip.octets()[0] == 0
@@ -200,7 +201,7 @@ fn is_special(ip: IpAddr) -> bool {
             // NAT64 forwards 64:ff9b::/96 (RFC 6052) to the IPv4 address in the last 32 bits.
             let [a, b, 0, 0, 0, 0, high, low] = ip.segments() else { return v6_is_special(ip) };
             let inner = Ipv4Addr::from((u32::from(high) << 16) | u32::from(low));
-            v6_is_special(ip) || (a == 0x64 && b == 0xff9b && is_special(IpAddr::V4(inner)))
+            v6_is_special(ip) || (a == 0x64 && b == 0xff9b && is_special_address(IpAddr::V4(inner)))
         }
     }
 }

@@ -70,7 +70,10 @@ fn errors_for_invalid_capability_grants_name_the_allow_key() {
         assert!(multicast_group(wrong).unwrap_err().to_string().starts_with("allow.multicast"), "{wrong}");
     }
     for wrong in ["ttyUSB0", "/dev/../etc/shadow", "/dev/ttyUSB*", ""] {
-        assert!(exact_path("serial", wrong).unwrap_err().to_string().starts_with("allow.serial"), "{wrong}");
+        assert!(
+            parse_exact_path_grant("serial", wrong).unwrap_err().to_string().starts_with("allow.serial"),
+            "{wrong}"
+        );
     }
 }
 
@@ -144,9 +147,9 @@ fn directory_grants_must_be_absolute_and_variable_names_exact() {
     for wrong in ["etc", "/a/../b", "/a=b", "/a=/b/..", ""] {
         assert!(DirectoryGrant::parse(wrong).unwrap_err().to_string().contains("/srv/data=/data"), "{wrong}");
     }
-    assert_eq!(environment("HOME"), Ok("HOME".to_owned()));
+    assert_eq!(parse_environment_grant("HOME"), Ok("HOME".to_owned()));
     for wrong in ["", "A*", "A=B", "A B"] {
-        assert!(environment(wrong).unwrap_err().to_string().contains("REDIS_PASSWORD"), "{wrong}");
+        assert!(parse_environment_grant(wrong).unwrap_err().to_string().contains("REDIS_PASSWORD"), "{wrong}");
     }
 }
 
@@ -167,7 +170,7 @@ mod any_text {
                 prop_assert_eq!(UrlGrant::parse(&grant.to_string()).unwrap(), grant);
             }
             let _ = DirectoryGrant::parse(&text);
-            let _ = environment(&text);
+            let _ = parse_environment_grant(&text);
             let _ = Hosts::parse_icmp(&text);
             let _ = multicast_group(&text);
         }

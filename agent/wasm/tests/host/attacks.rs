@@ -56,7 +56,7 @@ async fn a_memory_bomb_stops_at_the_memory_limit() {
 
 #[tokio::test]
 async fn the_memory_of_all_runs_together_is_bounded() {
-    let fixture = Fixture::with(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
+    let fixture = Fixture::with_settings(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
     let ran =
         fixture.attack("eat", "", &no_grants(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() }).await;
     assert_report_contains(&ran, &["shared memory limit of 8 MiB", "plugin_memory_max"]);
@@ -64,7 +64,7 @@ async fn the_memory_of_all_runs_together_is_bounded() {
 
 #[tokio::test]
 async fn runs_wait_for_memory_instead_of_failing() {
-    let fixture = Fixture::with(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
+    let fixture = Fixture::with_settings(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
     let (plugin, wall) = (fixture.load("hostile").await, Duration::from_millis(100));
     let mut runs = tokio::task::JoinSet::new();
     for number in 0..24 {

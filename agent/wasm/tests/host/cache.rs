@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-fn with_cache(folder: &Path) -> Fixture {
-    Fixture::with(Some(folder.to_owned()), 64 << 20, rustls::RootCertStore::empty())
+fn fixture_with_cache(folder: &Path) -> Fixture {
+    Fixture::with_settings(Some(folder.to_owned()), 64 << 20, rustls::RootCertStore::empty())
 }
 
 fn entries(folder: &Path) -> Vec<PathBuf> {
@@ -20,12 +20,12 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
 async fn compiled_code_is_reused_from_the_cache() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path().join("plugins");
-    with_cache(&cache).load("trivial").await;
+    fixture_with_cache(&cache).load("trivial").await;
     let [entry] = &entries(&cache)[..] else { panic!("one entry") };
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&cache), mode(entry), mode(&cache.join("key"))), (0o700, 0o600, 0o600));
     let made = fs::metadata(entry).unwrap().modified().unwrap();
-    let second = with_cache(&cache);
+    let second = fixture_with_cache(&cache);
     second.assert_host_unharmed().await;
     assert_eq!(fs::metadata(entry).unwrap().modified().unwrap(), made);
     assert_eq!(second.log.messages(), Vec::<String>::new());
@@ -35,7 +35,7 @@ async fn compiled_code_is_reused_from_the_cache() {
 async fn a_damaged_or_foreign_cache_entry_is_recompiled() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
-    with_cache(cache).load("trivial").await;
+    fixture_with_cache(cache).load("trivial").await;
     let entry = entries(cache).remove(0);
     let good = fs::read(&entry).unwrap();
     let mut flipped = good.clone();
@@ -48,7 +48,7 @@ async fn a_damaged_or_foreign_cache_entry_is_recompiled() {
     ];
     for (what, bytes) in tampering {
         fs::write(&entry, bytes).unwrap();
-        let fixture = with_cache(cache);
+        let fixture = fixture_with_cache(cache);
         fixture.assert_host_unharmed().await;
         let log = fixture.log.messages();
         assert!(log[0].contains("cannot be used, compiling again: the file is damaged"), "{what}: {log:?}");
@@ -60,19 +60,19 @@ async fn a_damaged_or_foreign_cache_entry_is_recompiled() {
 async fn a_cache_entry_with_another_mac_key_or_file_name_is_not_trusted() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
-    let fixture = with_cache(cache);
+    let fixture = fixture_with_cache(cache);
     fixture.load("trivial").await;
     fixture.load("hostile").await;
     let [one, other] = &entries(cache)[..] else { panic!("two entries") };
     let swapped = fs::read(one).unwrap();
     fs::copy(other, one).unwrap();
     fs::write(other, swapped).unwrap();
-    let fixture = with_cache(cache);
+    let fixture = fixture_with_cache(cache);
     fixture.assert_host_unharmed().await;
     assert!(fixture.log.messages()[0].contains("compiling again"));
 
     fs::write(cache.join("key"), [7; 32]).unwrap();
-    let fixture = with_cache(cache);
+    let fixture = fixture_with_cache(cache);
     fixture.assert_host_unharmed().await;
     assert!(fixture.log.messages()[0].contains("compiling again"));
 }
@@ -82,7 +82,7 @@ async fn an_unwritable_cache_logs_a_warning_and_plugins_still_load() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
     fs::write(&file, "").unwrap();
-    let fixture = with_cache(&file.join("plugins"));
+    let fixture = fixture_with_cache(&file.join("plugins"));
     fixture.assert_host_unharmed().await;
     let log = fixture.log.messages();
     assert!(log.iter().any(|line| line.contains("could not cache compiled code")), "{log:?}");
@@ -92,7 +92,7 @@ async fn an_unwritable_cache_logs_a_warning_and_plugins_still_load() {
 async fn unused_cache_entries_are_evicted_except_the_newest() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
-    let fixture = with_cache(cache);
+    let fixture = fixture_with_cache(cache);
     let kept = fixture.load("trivial").await;
     for i in 0..70 {
         fs::write(cache.join(format!("{i:064}-0011223344556677.cwasm")), "old").unwrap();

@@ -16,7 +16,7 @@ struct Devices {
     plugin: Plugin,
 }
 
-fn patient() -> Limits {
+fn generous_limits() -> Limits {
     Limits { cpu: Duration::from_secs(5), wall: Duration::from_secs(60), ..Limits::default() }
 }
 
@@ -25,7 +25,7 @@ fn open_descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let mut interval = tokio::time::interval(Duration::from_millis(5));
     let polled = tokio::time::timeout(Duration::from_secs(30), async {
         while !holds() {
@@ -43,29 +43,29 @@ impl Devices {
     }
 
     async fn run(&self, grants: &Grants, config: Value) -> CheckReport {
-        self.plugin.check(grants, &patient(), "check", &config.to_string()).await
+        self.plugin.check(grants, &generous_limits(), "check", &config.to_string()).await
     }
 
     async fn expect(&self, grants: &Grants, capability: &str, with: &str, words: &[&str]) {
         assert_report_contains(&self.run(grants, json!({"use": capability, "with": with})).await, words);
     }
 
-    fn holders(&self) -> usize {
+    fn holding_log_count(&self) -> usize {
         self.fixture.log.messages().iter().filter(|line| *line == "holding").count()
     }
 
     /// Asserts that a run that sleeps or spins while it holds the resource is stopped, and that the resource is then
     /// usable again.
-    async fn survives_hangs(&self, grants: &Grants, capability: &str, with: &str) {
+    async fn assert_released_after_hang(&self, grants: &Grants, capability: &str, with: &str) {
         let descriptors = open_descriptors();
-        let sleeping = Limits { wall: Duration::from_secs(2), ..patient() };
-        let spinning = Limits { cpu: Duration::from_millis(200), ..patient() };
+        let sleeping = Limits { wall: Duration::from_secs(2), ..generous_limits() };
+        let spinning = Limits { cpu: Duration::from_millis(200), ..generous_limits() };
         for (then, limits, remedy) in [("hang", sleeping, "limits.wall"), ("spin", spinning, "limits.cpu")] {
-            let holders = self.holders();
+            let holders = self.holding_log_count();
             let config = json!({"use": capability, "with": with, "then": then}).to_string();
             assert_report_contains(&self.plugin.check(grants, &limits, "check", &config).await, &[remedy]);
-            assert_eq!(self.holders(), holders + 1, "the run got the resource");
-            until("the run's descriptors are closed", || open_descriptors() <= descriptors).await;
+            assert_eq!(self.holding_log_count(), holders + 1, "the run got the resource");
+            wait_until("the run's descriptors are closed", || open_descriptors() <= descriptors).await;
             self.expect(grants, capability, with, &["Passing"]).await;
         }
         self.fixture.assert_host_unharmed().await;
@@ -92,7 +92,7 @@ async fn icmp_reaches_only_granted_hosts() {
     devices.expect(&icmp("localhost"), "icmp", "localhost", &["Passing: reply from 127.0.0.1"]).await;
     devices.expect(&icmp("localhost"), "icmp", "router.example", &["add \"router.example\" to allow.icmp"]).await;
     devices.expect(&icmp("router.example"), "icmp", "router.example", &denied).await;
-    devices.survives_hangs(&icmp("127.0.0.1"), "icmp", "127.0.0.1").await;
+    devices.assert_released_after_hang(&icmp("127.0.0.1"), "icmp", "127.0.0.1").await;
 }
 
 /// A pseudo-terminal whose other end answers each write in upper case.
@@ -135,7 +135,7 @@ async fn only_granted_serial_ports_are_opened() {
     let settings = Command::new("stty").args(["-a", "-F", &port.path]).output().unwrap().stdout;
     let settings = String::from_utf8(settings).unwrap();
     assert!(["speed 19200", " cstopb", "-echo "].iter().all(|part| settings.contains(part)), "{settings}");
-    devices.survives_hangs(&serial(&port.path), "serial", &port.path).await;
+    devices.assert_released_after_hang(&serial(&port.path), "serial", &port.path).await;
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
 
     let holder = devices.run(&direct, json!({"use": "serial", "with": port.path, "then": "hang"}));
     let second = async {
-        until("the first run holds the port", || devices.holders() == 1).await;
+        wait_until("the first run holds the port", || devices.holding_log_count() == 1).await;
         devices.run(&aliased, impatient.clone()).await
     };
     tokio::select! {
@@ -195,7 +195,7 @@ async fn only_granted_unix_sockets_are_connected_to() {
         &devices.run(&unix("ab"), json!({"use": "unix", "with": path("ab"), "timeout_ms": 50})).await,
         &["TimedOut"],
     );
-    devices.survives_hangs(&unix("a"), "unix", &path("a")).await;
+    devices.assert_released_after_hang(&unix("a"), "unix", &path("a")).await;
 }
 
 fn answer_datagrams(socket: UdpSocket) {
@@ -219,7 +219,7 @@ async fn udp_reaches_only_granted_ports_and_times_out() {
     devices.expect(&network(&[&address]), "udp", &address, &["Passing: welcome"]).await;
     let unanswered = json!({"use": "udp", "with": neighbor, "timeout_ms": 50});
     assert_report_contains(&devices.run(&network(&[&neighbor]), unanswered).await, &["TimedOut"]);
-    devices.survives_hangs(&network(&[&address]), "udp", &address).await;
+    devices.assert_released_after_hang(&network(&[&address]), "udp", &address).await;
 }
 
 /// All datagrams stay on the loopback interface.
@@ -239,12 +239,12 @@ async fn multicast_reaches_only_granted_groups() {
         devices.expect(&grants, "join", &text, &["Critical", &denied]).await;
     }
     devices.expect(&multicast(group), "multicast", &text, &["Passing: welcome"]).await;
-    devices.survives_hangs(&multicast(group), "multicast", &text).await;
+    devices.assert_released_after_hang(&multicast(group), "multicast", &text).await;
 
     // A member of a group receives its own datagram.
     let joined = neighbors[0].to_string();
     devices.expect(&multicast(neighbors[0]), "join", &joined, &["Passing: hello"]).await;
-    devices.survives_hangs(&multicast(neighbors[0]), "join", &joined).await;
+    devices.assert_released_after_hang(&multicast(neighbors[0]), "join", &joined).await;
 }
 
 #[tokio::test]
@@ -270,7 +270,7 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
     // A DNS server must not be able to direct a plugin to the agent's own host.
     devices.expect(&network(&[&other]), "tcp", &other, &refused).await;
     devices.expect(&network(&[&other]), "udp", &other, &["Critical", "to allow.network"]).await;
-    devices.survives_hangs(&grants, "tcp", &granted).await;
+    devices.assert_released_after_hang(&grants, "tcp", &granted).await;
 }
 
 #[tokio::test]
@@ -293,7 +293,7 @@ async fn symlinks_of_a_sysfs_device_list_lead_only_to_its_devices() {
         devices.expect(grants, "file", neighbor, &["Critical"]).await;
     }
     devices.expect(&directory("/sys/class/absent"), "file", "/sys/class/absent/a", &["Critical: Failure"]).await;
-    devices.survives_hangs(&class, "file", file).await;
+    devices.assert_released_after_hang(&class, "file", file).await;
 }
 
 #[tokio::test]
@@ -306,22 +306,22 @@ async fn saved_state_is_per_check_and_survives_a_run_that_hangs() {
         &["Critical", "set allow.state = true"],
     );
     for (check, expected) in [("a", "run 1"), ("a", "run 2"), ("neighbor", "run 1"), ("a", "run 3")] {
-        assert_report_contains(&devices.plugin.check(&grants, &patient(), check, count).await, &[expected]);
+        assert_report_contains(&devices.plugin.check(&grants, &generous_limits(), check, count).await, &[expected]);
     }
     assert_report_contains(
-        &devices.plugin.check(&grants, &patient(), "a", r#"{"use": "count", "changed": 1}"#).await,
+        &devices.plugin.check(&grants, &generous_limits(), "a", r#"{"use": "count", "changed": 1}"#).await,
         &["run 1"],
     );
     assert_report_contains(
-        &devices.fixture.load("devices").await.check(&grants, &patient(), "a", count).await,
+        &devices.fixture.load("devices").await.check(&grants, &generous_limits(), "a", count).await,
         &["run 1"],
     );
 
     let hanging = Grants { environment: vec!["CARGO_PKG_NAME".to_owned()], ..grants.clone() };
-    let limits = Limits { wall: Duration::from_secs(2), ..patient() };
+    let limits = Limits { wall: Duration::from_secs(2), ..generous_limits() };
     assert_report_contains(&devices.plugin.check(&hanging, &limits, "a", count).await, &["limits.wall"]);
-    assert_eq!(devices.holders(), 1);
-    assert_report_contains(&devices.plugin.check(&grants, &patient(), "a", count).await, &["run 4"]);
+    assert_eq!(devices.holding_log_count(), 1);
+    assert_report_contains(&devices.plugin.check(&grants, &generous_limits(), "a", count).await, &["run 4"]);
 
     devices.expect(&grants, "state", &"x".repeat(8192), &["Passing"]).await;
     devices.expect(&grants, "state", &"x".repeat(8193), &["Critical", "the limit is 8192"]).await;
@@ -345,6 +345,6 @@ async fn memory_load_and_disk_usage_need_their_grants() {
     let memory = output("echo $(($(getconf _PHYS_PAGES) * $(getconf PAGESIZE))) $(getconf _NPROCESSORS_ONLN)");
     devices.expect(&system, "system", "", &[&memory]).await;
     devices.expect(&disk, "disk", "/", &[&output("df -B1 --output=size / | tail -n 1")]).await;
-    devices.survives_hangs(&system, "system", "").await;
-    devices.survives_hangs(&disk, "disk", "/").await;
+    devices.assert_released_after_hang(&system, "system", "").await;
+    devices.assert_released_after_hang(&disk, "disk", "/").await;
 }

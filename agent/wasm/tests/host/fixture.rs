@@ -29,15 +29,15 @@ impl PluginLog for Log {
 
 /// A fake resolver whose records a test can change.
 #[derive(Default)]
-pub struct Names(pub Mutex<BTreeMap<String, Vec<IpAddr>>>);
+pub struct FakeResolver(pub Mutex<BTreeMap<String, Vec<IpAddr>>>);
 
-impl Names {
+impl FakeResolver {
     pub fn set(&self, name: &str, ip: &str) {
         self.0.lock().unwrap().insert(name.to_owned(), vec![ip.parse().unwrap()]);
     }
 }
 
-impl Lookup for Names {
+impl Lookup for FakeResolver {
     fn lookup(&self, name: &str) -> Addresses {
         let found = self.0.lock().unwrap().get(name).cloned();
         Box::pin(async move { found.ok_or_else(|| std::io::Error::other("no such name")) })
@@ -47,7 +47,7 @@ impl Lookup for Names {
 pub struct Fixture {
     pub host: Host,
     pub log: Arc<Log>,
-    pub names: Arc<Names>,
+    pub names: Arc<FakeResolver>,
 }
 
 /// Returns the code cache directory that all tests share, so that each guest is compiled only once.
@@ -57,16 +57,16 @@ pub fn shared_cache() -> PathBuf {
 
 impl Fixture {
     pub fn new() -> Fixture {
-        Fixture::with(Some(shared_cache()), 64 << 20, rustls::RootCertStore::empty())
+        Fixture::with_settings(Some(shared_cache()), 64 << 20, rustls::RootCertStore::empty())
     }
 
-    pub fn with(cache: Option<PathBuf>, memory_bytes_max: u64, roots: rustls::RootCertStore) -> Fixture {
+    pub fn with_settings(cache: Option<PathBuf>, memory_bytes_max: u64, roots: rustls::RootCertStore) -> Fixture {
         let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let (log, names) = (Arc::new(Log::default()), Arc::new(Names::default()));
+        let (log, names) = (Arc::new(Log::default()), Arc::new(FakeResolver::default()));
         let host = Host::new(HostSettings {
             cache,
             memory_bytes_max: memory_bytes_max.max(2 << 20),
@@ -103,7 +103,7 @@ impl Fixture {
 pub type CheckReport = RunReport<Result<CheckOutcome, Failure>>;
 
 /// Returns the failure message, or the guest's outcome together with the host's denials.
-pub fn text(ran: &CheckReport) -> String {
+pub fn report_text(ran: &CheckReport) -> String {
     match &ran.result {
         Err(failure) => failure.to_string(),
         Ok(outcome) => format!("{:?}: {} [{}]", outcome.status, outcome.output, ran.denied.join("; ")),
@@ -112,7 +112,7 @@ pub fn text(ran: &CheckReport) -> String {
 
 #[track_caller]
 pub fn assert_report_contains(ran: &CheckReport, words: &[&str]) {
-    let text = text(ran);
+    let text = report_text(ran);
     for word in words {
         assert!(text.contains(word), "{text:?} does not say {word:?}");
     }

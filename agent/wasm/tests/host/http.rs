@@ -126,7 +126,7 @@ async fn https_uses_the_agents_trusted_roots() {
     });
     let mut roots = rustls::RootCertStore::empty();
     roots.add(signed.cert.der().clone()).unwrap();
-    let trusting = Fixture::with(Some(crate::fixture::shared_cache()), 64 << 20, roots);
+    let trusting = Fixture::with_settings(Some(crate::fixture::shared_cache()), 64 << 20, roots);
     trusting.names.set("localhost", "127.0.0.1");
     let ran = trusting.attack("get", &url, &urls(&[&url]), &Limits::default()).await;
     assert_report_contains(&ran, &["Passing: 200", "you asked for /"]);

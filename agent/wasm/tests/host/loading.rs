@@ -17,7 +17,7 @@ async fn a_loaded_plugin_exposes_its_description() {
 }
 
 /// Replaces a name in a component with another name of the same length.
-fn renamed(component: &[u8], from: &str, to: &str) -> Vec<u8> {
+fn replace_name_in_component(component: &[u8], from: &str, to: &str) -> Vec<u8> {
     assert_eq!(from.len(), to.len());
     let mut bytes = component.to_vec();
     let found: Vec<usize> =
@@ -30,7 +30,7 @@ fn renamed(component: &[u8], from: &str, to: &str) -> Vec<u8> {
 }
 
 async fn load_error_message(component: Vec<u8>) -> String {
-    let fixture = Fixture::with(None, 64 << 20, rustls::RootCertStore::empty());
+    let fixture = Fixture::with_settings(None, 64 << 20, rustls::RootCertStore::empty());
     let error = fixture.host.load(component).await.unwrap_err();
     fixture.assert_host_unharmed().await;
     error.to_string()
@@ -57,18 +57,24 @@ async fn non_components_are_rejected_with_the_reason() {
 #[tokio::test]
 async fn unsupported_worlds_and_versions_are_named_in_the_error() {
     let trivial = guest("trivial");
-    let text = load_error_message(renamed(&trivial, "lictor:plugin/check@1.1.0", "lictor:plugin/chuck@1.1.0")).await;
+    let text = load_error_message(replace_name_in_component(
+        &trivial,
+        "lictor:plugin/check@1.1.0",
+        "lictor:plugin/chuck@1.1.0",
+    ))
+    .await;
     assert!(text.contains("a check, notifier, discoverer or renderer"), "{text}");
     assert!(text.contains("lictor:plugin/chuck@1.1.0"), "{text}");
     for version in ["1.2.0", "2.0.0"] {
         let newer = format!("lictor:plugin/check@{version}");
-        let text = load_error_message(renamed(&trivial, "lictor:plugin/check@1.1.0", &newer)).await;
+        let text = load_error_message(replace_name_in_component(&trivial, "lictor:plugin/check@1.1.0", &newer)).await;
         assert!(
             text.contains(&format!("requires {newer}, but this agent provides lictor:plugin@1.1.0: upgrade")),
             "{text}"
         );
     }
-    let text = load_error_message(renamed(&trivial, "wasi:cli/environment@", "wasi:cli/surrounding@")).await;
+    let text =
+        load_error_message(replace_name_in_component(&trivial, "wasi:cli/environment@", "wasi:cli/surrounding@")).await;
     assert!(text.contains("imports wasi:cli/surrounding@") && text.contains("provides only"), "{text}");
 }
 
@@ -113,7 +119,7 @@ async fn portable_bytecode_is_interrupted_like_native_code() {
 #[test]
 fn damaged_components_never_panic() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let fixture = Fixture::with(None, 64 << 20, rustls::RootCertStore::empty());
+    let fixture = Fixture::with_settings(None, 64 << 20, rustls::RootCertStore::empty());
     let whole = guest("trivial");
     let damage = (0..whole.len(), prop::collection::vec((0..whole.len(), any::<u8>()), 1..4), any::<bool>());
     let config = ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() };

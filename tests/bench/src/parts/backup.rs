@@ -9,7 +9,7 @@ use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::{peak_resident, reset_peak};
 use crate::report::{Figure, Metric, RESIDENT, TIME, mib};
-use crate::subject::{Mode, Subject, Target, data_folder};
+use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 use crate::wire;
 
 /// The report line for saving a snapshot from a server that holds the state.
@@ -29,7 +29,7 @@ const CLIENTS: usize = 16;
 pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let directory = tempfile::tempdir_in(data_folder()?)?;
     let mut figures = Vec::new();
-    let mut measure = |line, subject: &Subject, verb, new_state_bytes| {
+    let mut measure = |line, subject: &ProcessUnderTest, verb, new_state_bytes| {
         subject.settle()?;
         reset_peak(subject.id())?;
         let (before, started) = (subject.usage()?.resident, Instant::now());
@@ -46,7 +46,7 @@ pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         figures.extend(values.map(|(metric, value)| Figure { line, metric, value }));
         Ok(())
     };
-    let source = Subject::ready(options, kind, Mode::Quick)?;
+    let source = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let empty_bytes = source.usage()?.resident;
     send_each_once(&source, CLIENTS, KEYS, |key, request| {
         wire::put(request, format_args!("/v1/kv/bench/{key:06}"), &value(key))
@@ -55,7 +55,7 @@ pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let state_bytes = source.usage()?.resident - empty_bytes;
     measure(SAVE, &source, "save", 0)?;
     drop(source);
-    let mut target = Subject::ready(options, kind, Mode::Quick)?;
+    let mut target = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     measure(RESTORE, &target, "restore", state_bytes)?;
     measure(REPLACE, &target, "restore", state_bytes)?;
     match target.caller.get(&format!("/v1/kv/bench/{:06}?raw", KEYS - 1))? == value(KEYS - 1) {

@@ -6,7 +6,7 @@ use crate::http::{load, send_each_once};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line for the health of one service.
@@ -22,7 +22,7 @@ const INSTANCES_EACH: u64 = 10;
 ///
 /// # Errors
 /// A registration fails.
-pub fn instances(subject: &Subject, service: &'static str, count: u64) -> io::Result<()> {
+pub fn register_instances(subject: &ProcessUnderTest, service: &'static str, count: u64) -> io::Result<()> {
     send_each_once(subject, CLIENTS, count, move |number, request| instance(service, number, request))
 }
 
@@ -41,8 +41,8 @@ fn instance(service: &str, number: u64, request: &mut Vec<u8>) {
 
 /// Measures reads of one service's health.
 pub fn health(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let subject = Subject::ready(options, kind, Mode::Quick)?;
-    instances(&subject, "web", 50)?;
+    let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
+    register_instances(&subject, "web", 50)?;
     let outcome = load(Plan::of(options, CLIENTS), &subject, |_, request| {
         wire::get(request, format_args!("/v1/health/service/web"));
     })?;
@@ -51,7 +51,7 @@ pub fn health(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 
 /// Measures reads of the service list.
 pub fn services(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let subject = Subject::ready(options, kind, Mode::Quick)?;
+    let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, CLIENTS, 200 * INSTANCES_EACH, |number, request| {
         instance(&format!("service-{:03}", number / INSTANCES_EACH), number % INSTANCES_EACH, request);
     })?;

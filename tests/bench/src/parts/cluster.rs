@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::key::{fill, read_key, write_key, written};
+use super::key::{bytes_written_figure, fill, read_key, write_key};
 use crate::cluster::Cluster;
 use crate::etcd;
 use crate::http::{RequestSequence, load};
@@ -32,7 +32,7 @@ const KEYS_EACH: u64 = 1_000;
 
 /// Measures writes at the leader, from many clients and from a single client.
 pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut cluster = Cluster::ready(options, kind, Mode::Quick, 0)?;
+    let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let leader = cluster.leader()?;
     let target = cluster.via_member(&cluster.servers[leader]);
     let mut figures = Vec::new();
@@ -46,7 +46,7 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         };
         let outcome = outcome.without_errors()?;
         figures.extend(outcome.figures(line));
-        figures.push(written(line, &outcome));
+        figures.push(bytes_written_figure(line, &outcome));
     }
     Ok(figures)
 }
@@ -57,7 +57,7 @@ fn read_consistently(turn: RequestSequence, request: &mut Vec<u8>) {
 
 /// Measures reads through a follower and through a client agent.
 pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut cluster = Cluster::ready(options, kind, Mode::Quick, 1)?;
+    let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 1)?;
     let leader = cluster.leader()?;
     fill(&mut cluster.servers[leader])?;
     let follower = &cluster.servers[(leader + 1) % cluster.servers.len()];

@@ -5,9 +5,9 @@ use std::io;
 use crate::dns::{A, SRV, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
-use crate::parts::catalog::instances;
+use crate::parts::catalog::register_instances;
 use crate::report::Figure;
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 
 /// The report line for A queries with 3 instances.
 pub const A_3: &str = "DNS A, 3 instances";
@@ -28,14 +28,14 @@ pub fn dns(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     // Each run has four loads, so shorten them to keep the part under two minutes.
     let plan = Plan { clients: CLIENTS, warm_up: options.warm_up / 2, length: options.length * 2 / 3 };
     if kind == Kind::Limit {
-        let mut subject = Subject::start(options, kind, Mode::Quick)?;
+        let mut subject = ProcessUnderTest::start(options, kind, Mode::Quick)?;
         subject.wait_until("/", |_| true)?;
         let outcome = load(plan, &subject, SMALL, A)?.without_errors()?;
         return Ok(LINES.iter().flat_map(|(line, ..)| outcome.figures(line)).collect());
     }
-    let subject = Subject::ready(options, kind, Mode::Quick)?;
-    instances(&subject, "small", 3)?;
-    instances(&subject, "large", 50)?;
+    let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
+    register_instances(&subject, "small", 3)?;
+    register_instances(&subject, "large", 50)?;
     let mut figures = Vec::new();
     for (line, name, kind) in LINES {
         figures.extend(load(plan, &subject, name, kind)?.without_errors()?.figures(line));

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::cluster::Cluster;
 use crate::options::{Kind, Options};
 use crate::report::{Figure, TIME};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for the time until writes succeed again, with the default timing.
 pub const WRITES: &str = "kill -9 of the leader to the next write, default timing";
@@ -35,7 +35,7 @@ fn lose_leader(
     writes: &'static str,
     health: &'static str,
 ) -> io::Result<Vec<Figure>> {
-    let mut cluster = Cluster::ready(options, kind, mode, 0)?;
+    let mut cluster = Cluster::start_and_wait(options, kind, mode, 0)?;
     // Wait until all three nodes are passing in the catalog, so that the killed node can turn critical.
     for place in 0..cluster.servers.len() {
         let path = node(&cluster.servers[place]);
@@ -62,6 +62,6 @@ fn lose_leader(
     Ok(vec![figure(writes, wrote), figure(health, critical)])
 }
 
-fn node(server: &Subject) -> String {
+fn node(server: &ProcessUnderTest) -> String {
     format!("/v1/health/node/n-{}", server.address.to_string().replace('.', "-"))
 }

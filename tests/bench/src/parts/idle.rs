@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::options::{Kind, Options};
 use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, RESIDENT, TOTAL_WRITTEN, mib};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line.
 pub const IDLE: &str = "idle for 60 s";
@@ -14,7 +14,7 @@ const IDLE_DURATION: Duration = Duration::from_secs(60);
 
 /// Measures a server once it has settled. Idle processes do not affect each other, so all are measured concurrently.
 pub fn idle(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let subject = Subject::ready(options, kind, Mode::Durable)?;
+    let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.settle()?;
     let before = subject.usage()?;
     subject.caller.pause(IDLE_DURATION);

@@ -9,7 +9,7 @@ use crate::limit::syncs_per_second;
 use crate::load::{Outcome, Plan};
 use crate::options::{Kind, Options};
 use crate::report::{Figure, RATE, SYNCS, WRITTEN};
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line for writes.
@@ -48,7 +48,7 @@ pub fn read_key(turn: RequestSequence, request: &mut Vec<u8>) {
 ///
 /// # Errors
 /// A write fails.
-pub fn fill(subject: &mut Subject) -> io::Result<()> {
+pub fn fill(subject: &mut ProcessUnderTest) -> io::Result<()> {
     (0..KEYS_READ)
         .try_for_each(|number| subject.caller.put(&format!("/v1/kv/bench/read/{number:04}"), &[b'v'; 100]).map(drop))
 }
@@ -63,10 +63,10 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         let value = syncs_per_second(options.length)?;
         return Ok(vec![Figure { line: DISK_SYNCS, metric: RATE, value }]);
     }
-    let subject = Subject::ready(options, kind, Mode::Quick)?;
+    let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let outcome = load(Plan::of(options, CLIENTS), &subject, write_in_turn)?.without_errors()?;
     let mut figures = outcome.figures(PUT);
-    figures.push(written(PUT, &outcome));
+    figures.push(bytes_written_figure(PUT, &outcome));
     drop(subject);
     if let Some(value) = syncs_per_write(options, kind)? {
         figures.push(Figure { line: PUT, metric: SYNCS, value });
@@ -77,7 +77,7 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 /// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
 pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     // Take part in the relay even after a failure, because the other runs wait for this run.
-    let mut subject = Subject::ready(options, kind, Mode::Quick);
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
     let outcomes = [LONE_PUT, LONE_PUT_EDGE].map(|line| {
         if line == LONE_PUT_EDGE
             && kind == Kind::Lictor
@@ -100,13 +100,13 @@ pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     for (line, outcome) in outcomes {
         let outcome = outcome?;
         figures.extend(outcome.figures(line));
-        figures.push(written(line, &outcome));
+        figures.push(bytes_written_figure(line, &outcome));
     }
     Ok(figures)
 }
 
 /// Returns the bytes written per request of a load.
-pub fn written(line: &'static str, outcome: &Outcome) -> Figure {
+pub fn bytes_written_figure(line: &'static str, outcome: &Outcome) -> Figure {
     let bytes = outcome.after.written - outcome.before.written;
     Figure { line, metric: WRITTEN, value: bytes as f64 / outcome.exchanges() }
 }
@@ -118,16 +118,16 @@ fn syncs_per_write(options: &Options, kind: Kind) -> io::Result<Option<f64>> {
     }
     // With -D, the agent remains our child process, and the tracer exits with it.
     let tracer = ["strace", "-D", "-f", "-qq", "--seccomp-bpf", "-c", "-e", "trace=fsync,fdatasync,msync"];
-    let mut subject = Subject::start_with_wrapper(&tracer, options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_with_wrapper(&tracer, options, kind, Mode::Quick)?;
     subject.wait_for_leadership()?;
     let plan = Plan { clients: CLIENTS, warm_up: Duration::ZERO, length: Duration::from_secs(1) };
     let outcome = load(plan, &subject, write_in_turn)?.without_errors()?;
-    let syncs = calls(&subject.kill()?);
+    let syncs = sum_strace_calls(&subject.kill()?);
     Ok(Some(syncs as f64 / outcome.exchanges()))
 }
 
 /// Sums the `calls` column of strace's summary table.
-fn calls(table: &str) -> u64 {
+fn sum_strace_calls(table: &str) -> u64 {
     let calls = |line: &str| {
         let words: Vec<_> = line.split_ascii_whitespace().collect();
         match words[..] {
@@ -156,7 +156,7 @@ fn read(
     line: &'static str,
     render: impl Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
 ) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     fill(&mut subject)?;
     let outcome = load(Plan::of(options, CLIENTS), &subject, render)?.without_errors()?;
     Ok(outcome.figures(line))
@@ -174,6 +174,6 @@ mod tests {
  10.00    0.000100          10        10         2 fdatasync
 ------ ----------- ----------- --------- --------- ----------------
 100.00    0.002591          49        60         2 total";
-        assert_eq!(calls(table), 60);
+        assert_eq!(sum_strace_calls(table), 60);
     }
 }

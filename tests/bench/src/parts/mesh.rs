@@ -18,7 +18,7 @@ use crate::load::{Client, Plan, run};
 use crate::options::{Kind, Options};
 use crate::process::{Usage, usage};
 use crate::report::{Figure, MEMORY_PER_ITEM};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for blocks sent over persistent connections.
 pub const PERSISTENT_CONNECTIONS_LINE: &str = "16 KiB through two proxies and back";
@@ -55,7 +55,7 @@ fn echo() -> io::Result<Ipv4Addr> {
 }
 
 /// Registers a service with a sidecar. If `upstream` is set, the sidecar has a `db` upstream at that port offset.
-fn register(subject: &mut Subject, name: &str, service: Ipv4Addr, upstream: Option<u16>) -> io::Result<()> {
+fn register(subject: &mut ProcessUnderTest, name: &str, service: Ipv4Addr, upstream: Option<u16>) -> io::Result<()> {
     let own = subject.address.to_string();
     let upstreams: Vec<Value> = upstream
         .iter()
@@ -69,7 +69,7 @@ fn register(subject: &mut Subject, name: &str, service: Ipv4Addr, upstream: Opti
 }
 
 /// Waits until data makes a round trip through the upstream with this port offset.
-fn wait_for_upstream(subject: &Subject, number: u16) -> io::Result<()> {
+fn wait_for_upstream(subject: &ProcessUnderTest, number: u16) -> io::Result<()> {
     let address = SocketAddr::from((subject.address, UPSTREAMS + number));
     let deadline = Instant::now() + AGENT_TIMEOUT;
     let once = || -> io::Result<()> {
@@ -89,13 +89,13 @@ fn wait_for_upstream(subject: &Subject, number: u16) -> io::Result<()> {
 
 /// Two proxies, each in its own process.
 struct Proxies {
-    subject: Subject,
+    subject: ProcessUnderTest,
     processes: Vec<Child>,
 }
 
 impl Proxies {
     fn start(options: &Options, kind: Kind) -> io::Result<Proxies> {
-        let mut subject = Subject::ready(options, kind, Mode::Dev)?;
+        let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Dev)?;
         let service = echo()?;
         register(&mut subject, "db", service, None)?;
         register(&mut subject, "web", service, Some(0))?;
@@ -188,7 +188,7 @@ pub fn proxies(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 /// Measures the memory of 10 sidecars that run inside the agent, after each has proxied traffic.
 pub fn sidecars(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     const COUNT: u16 = 10;
-    let mut subject = Subject::ready(options, kind, Mode::Durable)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
     let service = echo()?;
     subject.settle()?;

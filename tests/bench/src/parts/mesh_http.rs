@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 use std::{fs, thread};
 
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::process::{Usage, usage};
 use crate::report::{ANONYMOUS, Figure, MEMORY_PER_ITEM, mib};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for small requests through the agent's proxies.
 pub const ROUTED: &str = "routed HTTP through two proxies";
@@ -40,13 +40,13 @@ const HAPROXY_UPSTREAM: u16 = 9100;
 const HAPROXY_INBOUND: u16 = 9101;
 
 /// The entry port of the agent's proxies or of HAProxy, with the process that proxies the requests.
-struct Hops<'a> {
-    subject: &'a Subject,
+struct ProxyChain<'a> {
+    subject: &'a ProcessUnderTest,
     port: u16,
     process: u32,
 }
 
-impl Target for Hops<'_> {
+impl Target for ProxyChain<'_> {
     fn api(&self) -> SocketAddr {
         (self.subject.address, self.port).into()
     }
@@ -71,8 +71,8 @@ impl Drop for Haproxy {
 }
 
 /// Measures the agent's proxies and HAProxy in sequence, and then the agent's memory.
-pub fn routed(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Durable)?;
+pub fn measure_routed_http(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
     start_service(subject.address)?;
     configure(&mut subject)?;
@@ -85,7 +85,7 @@ pub fn routed(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
             let path = if turn.turn.is_multiple_of(2) { "/items" } else { "/v2/items" };
             request.extend_from_slice(format!("GET {path} HTTP/1.1\r\nHost: api\r\nAccept: */*\r\n\r\n").as_bytes());
         };
-        let hops = Hops { subject: &subject, port, process };
+        let hops = ProxyChain { subject: &subject, port, process };
         figures.extend(load(Plan::of(options, CLIENTS), &hops, request)?.without_errors()?.figures(line));
     }
     drop(haproxy);
@@ -94,7 +94,7 @@ pub fn routed(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(figures)
 }
 
-fn configure(subject: &mut Subject) -> io::Result<()> {
+fn configure(subject: &mut ProcessUnderTest) -> io::Result<()> {
     let permissions = json!([
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
         {"Action": "allow", "HTTP": {"Methods": ["GET"]}},
@@ -112,7 +112,7 @@ fn configure(subject: &mut Subject) -> io::Result<()> {
     register(subject, "web", Some(UPSTREAM))
 }
 
-fn register(subject: &mut Subject, name: &str, upstream: Option<u16>) -> io::Result<()> {
+fn register(subject: &mut ProcessUnderTest, name: &str, upstream: Option<u16>) -> io::Result<()> {
     let own = subject.address.to_string();
     let upstream =
         upstream.map(|port| json!({"DestinationName": "api", "LocalBindAddress": own, "LocalBindPort": port}));
@@ -122,7 +122,7 @@ fn register(subject: &mut Subject, name: &str, upstream: Option<u16>) -> io::Res
     subject.caller.put("/v1/agent/service/register", body.to_string().as_bytes()).map(drop)
 }
 
-fn start_haproxy(subject: &mut Subject, folder: &std::path::Path) -> io::Result<Haproxy> {
+fn start_haproxy(subject: &mut ProcessUnderTest, folder: &std::path::Path) -> io::Result<Haproxy> {
     let mut read = |path: &str| -> io::Result<Value> { Ok(serde_json::from_slice(&subject.caller.get(path)?)?) };
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     fs::write(folder.join("ca.pem"), text(&read("/v1/agent/connect/ca/roots")?["Roots"][0]["RootCert"]))?;
@@ -155,7 +155,7 @@ fn start_haproxy(subject: &mut Subject, folder: &std::path::Path) -> io::Result<
            server local {address}:{SERVICE}\n"
     );
     fs::write(folder.join("haproxy.cfg"), config)?;
-    installed("haproxy")
+    installed_command("haproxy")
         .args(["-db", "-f", "haproxy.cfg"])
         .current_dir(folder)
         .stdout(Stdio::null())
@@ -183,7 +183,7 @@ fn read_head(reader: &mut BufReader<TcpStream>) -> io::Result<String> {
 }
 
 /// Waits until a proxy forwards requests, and applies both the rewrite and the intention.
-fn wait_for_routes(subject: &Subject, port: u16) -> io::Result<()> {
+fn wait_for_routes(subject: &ProcessUnderTest, port: u16) -> io::Result<()> {
     let has_status = |path: &str, status: &str| {
         request((subject.address, port).into(), path).is_ok_and(|(head, _)| head.split(' ').nth(1) == Some(status))
     };
@@ -197,7 +197,7 @@ fn wait_for_routes(subject: &Subject, port: u16) -> io::Result<()> {
     Ok(())
 }
 
-fn large_download(subject: &Subject) -> io::Result<Figure> {
+fn large_download(subject: &ProcessUnderTest) -> io::Result<Figure> {
     let before = subject.usage()?.anonymous;
     let (_, mut reader) = request((subject.address, UPSTREAM).into(), "/large")?;
     let (mut block, mut peak) = (vec![0; 1 << 20], before);
@@ -213,7 +213,7 @@ fn large_download(subject: &Subject) -> io::Result<Figure> {
 
 /// Measures the memory per idle proxy. Each proxy has forwarded requests and still has the pooled connection that they
 /// used.
-fn idle_proxies(subject: &mut Subject) -> io::Result<Figure> {
+fn idle_proxies(subject: &mut ProcessUnderTest) -> io::Result<Figure> {
     subject.settle()?;
     let before = subject.usage()?.resident;
     for number in 1..=IDLE_PROXIES {

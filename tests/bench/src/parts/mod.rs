@@ -47,10 +47,10 @@ pub struct Part {
     pub turn: fn(&Options, Kind) -> io::Result<Vec<Figure>>,
 }
 
-const BOTH: &[Kind] = &[Kind::Lictor, Kind::Consul];
-const ALL: &[Kind] = &[Kind::Lictor, Kind::Consul, Kind::Limit];
+const LICTOR_AND_CONSUL: &[Kind] = &[Kind::Lictor, Kind::Consul];
+const AGENTS_AND_BASELINE: &[Kind] = &[Kind::Lictor, Kind::Consul, Kind::Limit];
 
-const STORES: &[Kind] = &[Kind::Lictor, Kind::Consul, Kind::Etcd];
+const AGENTS_AND_ETCD: &[Kind] = &[Kind::Lictor, Kind::Consul, Kind::Etcd];
 
 const fn part(
     name: &'static str,
@@ -63,54 +63,69 @@ const fn part(
 
 /// All parts, in the order in which they run.
 pub const PARTS: &[Part] = &[
-    part("put", "durable writes of 100 bytes, 64 clients", ALL, key::put),
+    part("put", "durable writes of 100 bytes, 64 clients", AGENTS_AND_BASELINE, key::put),
     Part {
         together: true,
         ..part(
             "lone-put",
             "durable writes of 100 bytes, one client; with the profile for small hosts, too",
-            BOTH,
+            LICTOR_AND_CONSUL,
             key::lone_put,
         )
     },
-    part("get", "reads of 100 bytes, 64 clients", ALL, key::get),
-    part("stale", "the same with ?stale", ALL, key::stale),
-    part("token", "reads by 1 000 tokens, and without access control", BOTH, token::get),
-    part("health", "health/service of 50 instances, 64 clients", BOTH, catalog::health),
-    part("services", "catalog/services of 200 services, 64 clients", BOTH, catalog::services),
-    part("register", "catalog/register, 64 clients", BOTH, register::register),
-    part("dns", "A and SRV with 3 and 50 instances, 64 clients", ALL, dns::dns),
-    part("start", "-dev to a leader; a new durable server to its first write", BOTH, start::start),
-    part("restart", "a durable server with 100 000 keys of 100 bytes", BOTH, restart::restart),
-    part("snapshot", "100 000 keys of 100 bytes saved and restored", BOTH, snapshot::snapshot),
-    Part { together: true, ..part("idle", "sixty seconds of nothing, all at once", BOTH, idle::idle) },
-    part("watch", "10 000 blocking queries, on one key and on as many keys", ALL, watch::watch),
+    part("get", "reads of 100 bytes, 64 clients", AGENTS_AND_BASELINE, key::get),
+    part("stale", "the same with ?stale", AGENTS_AND_BASELINE, key::stale),
+    part("token", "reads by 1 000 tokens, and without access control", LICTOR_AND_CONSUL, token::get),
+    part("health", "health/service of 50 instances, 64 clients", LICTOR_AND_CONSUL, catalog::health),
+    part("services", "catalog/services of 200 services, 64 clients", LICTOR_AND_CONSUL, catalog::services),
+    part("register", "catalog/register, 64 clients", LICTOR_AND_CONSUL, register::register),
+    part("dns", "A and SRV with 3 and 50 instances, 64 clients", AGENTS_AND_BASELINE, dns::dns),
+    part("start", "-dev to a leader; a new durable server to its first write", LICTOR_AND_CONSUL, start::start),
+    part("restart", "a durable server with 100 000 keys of 100 bytes", LICTOR_AND_CONSUL, restart::restart),
+    part("snapshot", "100 000 keys of 100 bytes saved and restored", LICTOR_AND_CONSUL, snapshot::snapshot),
+    Part { together: true, ..part("idle", "sixty seconds of nothing, all at once", LICTOR_AND_CONSUL, idle::idle) },
+    part("watch", "10 000 blocking queries, on one key and on as many keys", AGENTS_AND_BASELINE, watch::watch),
     part(
         "streams",
         "10 000 or --followers N of one prefix: events here, blocking queries in Consul",
-        BOTH,
+        LICTOR_AND_CONSUL,
         streams::streams,
     ),
-    part("cluster-put", "durable writes on three servers, 64 clients and one", STORES, cluster::put),
-    part("tls", "the same without TLS and with it, certificates on both sides", BOTH, tls::put),
-    part("cluster-get", "reads through a follower and through a client agent, 64 clients", BOTH, cluster::get),
-    part("plugin", "checks that do nothing, 100 a second: plugins here, scripts in Consul", BOTH, plugin::plugin),
-    part("ping", "500 ping checks every 10 s: the plugin here, check_ping in Consul", BOTH, ping::ping),
-    part("proxies", "16 clients through two proxies of the service mesh", BOTH, mesh::proxies),
+    part("cluster-put", "durable writes on three servers, 64 clients and one", AGENTS_AND_ETCD, cluster::put),
+    part("tls", "the same without TLS and with it, certificates on both sides", LICTOR_AND_CONSUL, tls::put),
+    part(
+        "cluster-get",
+        "reads through a follower and through a client agent, 64 clients",
+        LICTOR_AND_CONSUL,
+        cluster::get,
+    ),
+    part(
+        "plugin",
+        "checks that do nothing, 100 a second: plugins here, scripts in Consul",
+        LICTOR_AND_CONSUL,
+        plugin::plugin,
+    ),
+    part("ping", "500 ping checks every 10 s: the plugin here, check_ping in Consul", LICTOR_AND_CONSUL, ping::ping),
+    part("proxies", "16 clients through two proxies of the service mesh", LICTOR_AND_CONSUL, mesh::proxies),
     part("sidecars", "ten proxies that the agent runs itself", &[Kind::Lictor], mesh::sidecars),
-    part("mesh-http", "routed HTTP with mTLS, 32 clients, beside HAProxy", &[Kind::Lictor], mesh_http::routed),
+    part(
+        "mesh-http",
+        "routed HTTP with mTLS, 32 clients, beside HAProxy",
+        &[Kind::Lictor],
+        mesh_http::measure_routed_http,
+    ),
     part("template", "1 000 templates over 10 000 keys, rendered by the agent", &[Kind::Lictor], template::template),
-    part("failover", "kill -9 of the leader of three servers", BOTH, failover::failover),
+    part("failover", "kill -9 of the leader of three servers", LICTOR_AND_CONSUL, failover::failover),
     Part {
         long: true,
-        ..part("churn-reads", "reads that follow a write, at two catalog sizes", BOTH, churn::reads::reads)
+        ..part("churn-reads", "reads that follow a write, at two catalog sizes", LICTOR_AND_CONSUL, churn::reads::reads)
     },
     Part {
         long: true,
         ..part(
             "churn-deploy",
             "50 changes per second, watched through client agents",
-            BOTH,
+            LICTOR_AND_CONSUL,
             churn::deployment::deployment,
         )
     },
@@ -118,10 +133,10 @@ pub const PARTS: &[Part] = &[
         long: true,
         ..part("churn-edge", "DNS on one thread while the catalog is listed", &[Kind::Lictor], churn::edge::edge)
     },
-    Part { long: true, ..part("pool", "a pool of three servers and 97 clients, idle", BOTH, pool::pool) },
+    Part { long: true, ..part("pool", "a pool of three servers and 97 clients, idle", LICTOR_AND_CONSUL, pool::pool) },
     Part {
         long: true,
-        ..part("sites", "another data centre is asked through bad weather; as root", BOTH, sites::read)
+        ..part("sites", "another data centre is asked through bad weather; as root", LICTOR_AND_CONSUL, sites::read)
     },
     Part { long: true, ..part("fleet", "a hub with 5,000 sites, or --sites N", &[Kind::Lictor], fleet::fleet) },
     Part { long: true, ..part("backup", "the memory to save and restore 1 GB", &[Kind::Lictor], backup::backup) },

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::options::{Kind, Options};
 use crate::report::{ANONYMOUS, CPU, CPU_PERCENT, Figure, RATE, RESIDENT, mib};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for the ping checks.
 pub const PING: &str = "500 ping checks every 10 s";
@@ -35,7 +35,7 @@ const RATE_SHARE_MIN: f64 = 0.75;
 
 /// Measures the whole agent and its child processes while all checks pass.
 pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let directory = tempfile::tempdir()?;
     subject.configure(options, &configuration(options, kind, directory.path())?)?;
     wait_until_all_pass(&mut subject)?;
@@ -53,7 +53,7 @@ pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let (seconds, after) = (started.elapsed().as_secs_f64(), subject.usage()?);
     let runs = (echo_replies()? - replies_before) as f64 / f64::from(PACKETS);
 
-    if let Some(check) = first_incomplete(&mut subject)? {
+    if let Some(check) = first_incomplete_check(&mut subject)? {
         return Err(io::Error::other(format!("a ping check does not pass: {check}")));
     }
     let nominal = f64::from(CHECKS) * seconds / INTERVAL.as_secs_f64();
@@ -117,12 +117,12 @@ fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<
     Ok(format!("{head}\nchecks = [\n{}\n]\n", (0..CHECKS).map(check).collect::<Vec<_>>().join(",\n")))
 }
 
-fn wait_until_all_pass(subject: &mut Subject) -> io::Result<()> {
+fn wait_until_all_pass(subject: &mut ProcessUnderTest) -> io::Result<()> {
     let mut attempts = 0;
     loop {
         subject.pause(INTERVAL);
         attempts += 1;
-        match first_incomplete(subject)? {
+        match first_incomplete_check(subject)? {
             None => return Ok(()),
             Some(check) if attempts == 6 => {
                 return Err(io::Error::other(format!("a ping check does not pass: {check}")));
@@ -133,7 +133,7 @@ fn wait_until_all_pass(subject: &mut Subject) -> io::Result<()> {
 }
 
 /// Returns the first check that does not pass, or whose output does not confirm that it received all replies.
-fn first_incomplete(subject: &mut Subject) -> io::Result<Option<Value>> {
+fn first_incomplete_check(subject: &mut ProcessUnderTest) -> io::Result<Option<Value>> {
     let checks: serde_json::Map<String, Value> = serde_json::from_slice(&subject.caller.get("/v1/agent/checks")?)?;
     if checks.len() != CHECKS as usize {
         return Err(io::Error::other(format!("the agent has {} checks, not {CHECKS}", checks.len())));
@@ -148,7 +148,7 @@ fn first_incomplete(subject: &mut Subject) -> io::Result<Option<Value>> {
     Ok(checks.into_iter().map(|(_, check)| check).find(|check| !is_complete(check)))
 }
 
-fn verify_none_fails(subject: &mut Subject) -> io::Result<()> {
+fn verify_none_fails(subject: &mut ProcessUnderTest) -> io::Result<()> {
     for status in ["warning", "critical"] {
         let checks: Vec<Value> = serde_json::from_slice(&subject.caller.get(&format!("/v1/health/state/{status}"))?)?;
         if let Some(check) = checks.first() {

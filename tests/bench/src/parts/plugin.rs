@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::options::{Kind, Options};
 use crate::process::Usage;
 use crate::report::{CPU, CPU_PERCENT, Figure, MEMORY_PER_ITEM, TIME, WORST_LATENCY};
-use crate::subject::{Mode, Subject, Target, data_folder};
+use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 
 /// The report line for the no-op checks.
 pub const CHECKS: &str = "100 checks a second that do nothing";
@@ -57,7 +57,7 @@ fn figure(line: &'static str, metric: crate::report::Metric, value: f64) -> Figu
 pub fn plugin(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = checks(options, kind)?;
     if kind == Kind::Lictor {
-        figures.push(warm(options)?);
+        figures.push(measure_warm_agent(options)?);
         figures.extend(measure_plugin_loading(options)?);
     }
     Ok(figures)
@@ -66,7 +66,7 @@ pub fn plugin(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 /// Measures an idle agent, and then the same agent with the checks running.
 fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let (more, check) = match kind {
         Kind::Consul => ("enable_script_checks = true".to_owned(), json!({"Args": ["/bin/true"]})),
         _ => (write_plugin_versions(&files, "trivial", 1)?, json!({"Plugin": "trivial-0"})),
@@ -101,9 +101,9 @@ fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 }
 
 /// Measures an agent with so many checks that they run back to back.
-fn warm(options: &Options) -> io::Result<Figure> {
+fn measure_warm_agent(options: &Options) -> io::Result<Figure> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
-    let mut subject = Subject::ready(options, Kind::Lictor, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, Kind::Lictor, Mode::Quick)?;
     subject.configure(options, &write_plugin_versions(&files, "trivial", 1)?)?;
     wait_until_serving(&mut subject, 1)?;
     for number in 0..WARM_COUNT {
@@ -128,7 +128,7 @@ fn count(body: &[u8], part: &[u8]) -> usize {
     body.windows(part.len()).filter(|window| *window == part).count()
 }
 
-fn register(subject: &mut Subject, name: &str, what: &Value) -> io::Result<()> {
+fn register(subject: &mut ProcessUnderTest, name: &str, what: &Value) -> io::Result<()> {
     let mut check = what.clone();
     check["Name"] = name.into();
     check["Interval"] = format!("{}s", INTERVAL.as_secs()).into();
@@ -151,7 +151,7 @@ struct CheckMeasurements {
     off: Duration,
 }
 
-async fn watch(servers: Vec<TcpListener>, subject: &Subject) -> io::Result<CheckMeasurements> {
+async fn watch(servers: Vec<TcpListener>, subject: &ProcessUnderTest) -> io::Result<CheckMeasurements> {
     let from = Instant::now() + WARM_UP;
     let mut seen = JoinSet::new();
     for server in servers {
@@ -189,7 +189,7 @@ async fn max_interval_deviation(server: TcpListener, from: Instant, until: Insta
 /// Compares an agent without plugins to an agent that loads plugins that were compiled during its previous start.
 fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
-    let mut subject = Subject::ready(options, Kind::Lictor, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, Kind::Lictor, Mode::Quick)?;
     subject.configure(options, "")?;
     subject.settle()?;
     let without = subject.usage()?;
@@ -221,7 +221,7 @@ fn write_plugin_versions(files: &TempDir, name: &str, versions: u8) -> io::Resul
 }
 
 /// Waits until all plugins are serving, and returns each one's load time in milliseconds.
-fn wait_until_serving(subject: &mut Subject, plugins: u8) -> io::Result<Vec<f64>> {
+fn wait_until_serving(subject: &mut ProcessUnderTest, plugins: u8) -> io::Result<Vec<f64>> {
     let loads_ms = |body: &[u8]| -> Option<Vec<f64>> {
         let body: Value = serde_json::from_slice(body).ok()?;
         let each = body.as_array()?.iter().map(|plugin| plugin["Serving"]["LoadMs"].as_f64());

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, SERVERS};
 use crate::options::{Kind, Options};
 use crate::process::Usage;
 use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, Metric, RESIDENT, TOTAL_WRITTEN, mib};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for servers.
 pub const SERVER: &str = "one of 3 servers in a pool of 100, idle for 60 s";
@@ -21,11 +21,12 @@ const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 
 /// Measures the mean resource usage of the servers and of the clients.
 pub fn pool(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut cluster = Cluster::ready(options, kind, Mode::Durable, MEMBERS - SERVERS)?;
+    let mut cluster = Cluster::start_and_wait(options, kind, Mode::Durable, MEMBERS - SERVERS)?;
     let all_passing = |body: &[u8]| body.windows(12).filter(|part| part == b"\"serfHealth\"").count() == MEMBERS;
     cluster.servers[0].wait_until("/v1/health/state/passing", all_passing)?;
     cluster.servers[0].pause(SETTLE);
-    let look = |agents: &[Subject]| agents.iter().map(Subject::usage).collect::<io::Result<Vec<Usage>>>();
+    let look =
+        |agents: &[ProcessUnderTest]| agents.iter().map(ProcessUnderTest::usage).collect::<io::Result<Vec<Usage>>>();
     let before = (look(&cluster.servers)?, look(&cluster.clients)?);
     cluster.servers[0].pause(MEASUREMENT_DURATION);
     let after = (look(&cluster.servers)?, look(&cluster.clients)?);

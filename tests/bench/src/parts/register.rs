@@ -5,9 +5,9 @@ use std::io;
 use crate::http::{RequestSequence, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
-use crate::parts::key::written;
+use crate::parts::key::bytes_written_figure;
 use crate::report::Figure;
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line for registrations.
@@ -31,9 +31,9 @@ fn registration(turn: RequestSequence, request: &mut Vec<u8>) {
 
 /// Measures registrations.
 pub fn register(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let subject = Subject::ready(options, kind, Mode::Quick)?;
+    let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let outcome = load(Plan::of(options, CLIENTS), &subject, registration)?.without_errors()?;
     let mut figures = outcome.figures(REGISTER);
-    figures.push(written(REGISTER, &outcome));
+    figures.push(bytes_written_figure(REGISTER, &outcome));
     Ok(figures)
 }

@@ -5,7 +5,7 @@ use std::io;
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::report::{ANONYMOUS, DISK, Figure, RESIDENT, TIME, mib};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
 /// The report line.
@@ -16,7 +16,7 @@ const CLIENTS: usize = 64;
 
 /// Stops the server with a signal, restarts it, and polls until it serves the last key.
 pub fn restart(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, CLIENTS, KEYS, |number, request| {
         wire::put(request, format_args!("/v1/kv/bench/{number:06}"), &[b'v'; 100]);
     })?;

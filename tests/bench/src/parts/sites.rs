@@ -13,7 +13,7 @@ use crate::http::load;
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
-use crate::subject::{Mode, Role, Subject};
+use crate::subject::{Mode, ProcessUnderTest, Role};
 use crate::wire;
 
 /// The report line for reads.
@@ -34,7 +34,7 @@ const REMOTE_SERVER_IP: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 2);
 struct LossyLink(Child);
 
 impl LossyLink {
-    fn between(near: &Host, away: &Host) -> io::Result<LossyLink> {
+    fn start_between(near: &Host, away: &Host) -> io::Result<LossyLink> {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("weather.py");
         let mut command = Command::new("python3");
         command.arg(script).args([near.namespace(), away.namespace(), DELAY_MS, LOST_PERCENT]);
@@ -59,13 +59,13 @@ impl Drop for LossyLink {
 pub fn read(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let network = Network::of(2);
     let (near, away) = (network.host(0), network.host(1));
-    let _weather = LossyLink::between(near, away)?;
+    let _weather = LossyLink::start_between(near, away)?;
     run_on_host(near, || read_from(near, away, options, kind))
 }
 
 fn read_from(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let start = |host: &Host, address, words: Vec<String>| {
-        run_on_host(host, || Subject::start_at(address, Role::Site(words), &[], options, kind, Mode::Quick))
+        run_on_host(host, || ProcessUnderTest::start_at(address, Role::Site(words), &[], options, kind, Mode::Quick))
     };
     let mut asked = start(near, LOCAL_SERVER_IP, vec!["-datacenter=near".to_owned()])?;
     asked.wait_for_leadership()?;

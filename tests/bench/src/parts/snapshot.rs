@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::report::{Figure, TIME};
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line for saving.
@@ -20,7 +20,7 @@ const CLIENTS: usize = 64;
 
 /// Measures saving and restoring a snapshot of keys with 100-byte values.
 pub fn snapshot(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, CLIENTS, KEYS, |number, request| {
         let value = format!("{:0>100}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         wire::put(request, format_args!("/v1/kv/bench/{number:06}"), value.as_bytes());

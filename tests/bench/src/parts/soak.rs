@@ -8,11 +8,11 @@ use std::time::Duration;
 use crate::http::{RequestSequence, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
-use crate::parts::catalog::instances;
+use crate::parts::catalog::register_instances;
 use crate::parts::key::{fill, read_key, write_key};
 use crate::process::usage;
 use crate::report::{ERRORS, Figure, GROWTH, WORST_LATENCY};
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 use crate::wire;
 
 /// The report line.
@@ -24,7 +24,7 @@ const KEYS_EACH: u64 = 200;
 
 /// Encodes the next request. Of every 8 requests, 4 read a key, 2 write a key, 1 reads a service and 1 registers an
 /// instance of another service. Keys and nodes are reused, so that the data stops growing during the warm-up.
-fn mixed(turn: RequestSequence, request: &mut Vec<u8>) {
+fn encode_mixed_request(turn: RequestSequence, request: &mut Vec<u8>) {
     match turn.turn % 8 {
         0..4 => read_key(turn, request),
         4 | 5 => write_key(turn, KEYS_EACH, request),
@@ -74,11 +74,11 @@ fn growth(samples: &[u64]) -> f64 {
 
 /// Runs the soak test. The first 10% is warm-up, and memory growth is measured from then to the end.
 pub fn soak(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     fill(&mut subject)?;
-    instances(&subject, "web", 50)?;
+    register_instances(&subject, "web", 50)?;
     let plan = Plan { clients: CLIENTS, warm_up: options.soak / 10, length: options.soak * 9 / 10 };
-    let (outcome, samples) = with_memory_samples(subject.id(), || load(plan, &subject, mixed));
+    let (outcome, samples) = with_memory_samples(subject.id(), || load(plan, &subject, encode_mixed_request));
     let outcome = outcome?;
     if let Some(error) = &outcome.seen.first_error {
         eprintln!("the first error: {error}");

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::options::{Kind, Options};
 use crate::report::{Figure, TIME};
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 
 /// The report line for the development agent.
 pub const DEV: &str = "start of -dev to a leader";
@@ -13,10 +13,10 @@ pub const DURABLE: &str = "new server to its first PUT";
 
 /// Measures the startup of a development agent and of a durable server, with the default timing settings.
 pub fn start(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let dev = Subject::ready(options, kind, Mode::Dev)?;
+    let dev = ProcessUnderTest::start_and_wait(options, kind, Mode::Dev)?;
     let leads = dev.started.elapsed();
     drop(dev);
-    let mut durable = Subject::ready(options, kind, Mode::Durable)?;
+    let mut durable = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     durable.caller.put("/v1/kv/first", b"write")?;
     let wrote = durable.started.elapsed();
     let figure = |line, value: std::time::Duration| Figure { line, metric: TIME, value: value.as_secs_f64() * 1e3 };

@@ -13,7 +13,7 @@ use super::watch::memory;
 use crate::crowd::{WatchMethod, WatcherPool};
 use crate::options::{Kind, Options};
 use crate::report::{COUNT, CPU, Figure, TIME, median};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for memory with all subscribers connected.
 pub const SUBSCRIBER_MEMORY_LINE: &str = "followers of one prefix";
@@ -32,7 +32,7 @@ const MEMORY_SETTLE_MAX: Duration = Duration::from_secs(3);
 /// Measures one set of subscribers on a fresh process.
 pub fn streams(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let count = options.followers;
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     for key in 0..KEYS {
         write(&mut subject, key, 0)?;
     }
@@ -66,7 +66,7 @@ pub fn streams(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 }
 
 /// Writes a key under the prefix.
-fn write(subject: &mut Subject, key: usize, number: usize) -> io::Result<()> {
+fn write(subject: &mut ProcessUnderTest, key: usize, number: usize) -> io::Result<()> {
     let value = format!("{number:0100}");
     subject.caller.put(&format!("/v1/kv/app/{key}"), value.as_bytes())?;
     Ok(())

@@ -11,7 +11,7 @@ use crate::histogram::Histogram;
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::report::{Figure, MEMORY_PER_ITEM, P50, P99, TIME};
-use crate::subject::{Mode, Subject, Target, data_folder};
+use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 use crate::wire;
 
 /// The report line for the time from configuring the templates until all files exist.
@@ -56,7 +56,7 @@ fn inodes(folder: &Path) -> io::Result<Vec<u64>> {
 }
 
 /// Polls until `is_there` returns `true`.
-fn wait_until(subject: &Subject, what: &str, is_there: impl Fn() -> bool) -> io::Result<()> {
+fn wait_until(subject: &ProcessUnderTest, what: &str, is_there: impl Fn() -> bool) -> io::Result<()> {
     let begun = tokio::time::Instant::now();
     while !is_there() {
         if begun.elapsed() > FILE_TIMEOUT {
@@ -71,7 +71,7 @@ fn wait_until(subject: &Subject, what: &str, is_there: impl Fn() -> bool) -> io:
 pub fn template(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let folder = tempfile::Builder::new().prefix("rendered-").tempdir_in(data_folder()?)?;
     let folder = folder.path();
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, 64, (TEMPLATES * KEYS_EACH) as u64, |number, request| {
         let number = number as usize;
         wire::put(request, format_args!("{}", key(number / KEYS_EACH, number % KEYS_EACH)), b"0");

@@ -23,7 +23,7 @@ const KEYS_EACH: u64 = 1_000;
 
 /// Measures writes at the leader, first without TLS and then with it.
 pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut cluster = Cluster::ready(options, kind, Mode::Quick, 0)?;
+    let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let mut figures = write(options, &mut cluster, PLAIN)?;
     let folder = tempfile::tempdir()?;
     let settings = certificates(options, folder.path())?;

@@ -7,7 +7,7 @@ use crate::http::{RequestSequence, load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 
 /// The report line for reads with ACLs disabled.
 pub const ACLS_DISABLED_LINE: &str = "KV GET, access open";
@@ -23,7 +23,7 @@ const BOOTSTRAP_TOKEN: &str = "5d1f6f60-0000-4000-8000-000000000000";
 
 /// Reads keys with authorized tokens, then restarts the agent with ACLs disabled and reads the same keys.
 pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let settings = format!(
         "primary_datacenter = \"dc1\"\nacl {{\n enabled = true\n default_policy = \"deny\"\n tokens {{\n  master = \"{BOOTSTRAP_TOKEN}\"\n  agent = \"{BOOTSTRAP_TOKEN}\"\n }}\n}}\n"
     );

@@ -9,7 +9,7 @@ use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::Usage;
 use crate::report::{CPU, Figure, MEMORY_PER_ITEM, Metric, TIME, WATCHER_ANONYMOUS};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
 /// The report line for memory with all watchers on one key.
@@ -56,7 +56,7 @@ pub fn memory(line: &'static str, count: usize, before: Usage, after: Usage) -> 
 }
 
 fn one_key(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     subject.caller.put("/v1/kv/watched", b"before")?;
     subject.settle_within(WRITE_SETTLE_MAX)?;
     let before = subject.usage()?;
@@ -83,7 +83,7 @@ fn path(number: usize) -> String {
 }
 
 fn many_keys(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut subject = Subject::ready(options, kind, Mode::Quick)?;
+    let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, 64, WATCHERS as u64, |number, request| {
         wire::put(request, format_args!("{}", path(number as usize)), b"0");
     })?;

@@ -38,7 +38,7 @@ pub fn with_actual_answers(case: &str, world: &mut impl DnsTarget) -> String {
 
 /// Returns the answer to one question. The question and the answer use the case file notation.
 pub fn ask(question: &str, world: &mut impl DnsTarget) -> Vec<String> {
-    let reply = world.ask(&packet(question), question.contains(" tcp"));
+    let reply = world.ask(&encode_question(question), question.contains(" tcp"));
     describe(&reply, question.ends_with(" count"))
 }
 
@@ -56,7 +56,7 @@ pub fn differences(recorded: &str, answered: &str) -> String {
 ///
 /// # Panics
 /// If the question is malformed.
-pub fn packet(question: &str) -> Vec<u8> {
+pub fn encode_question(question: &str) -> Vec<u8> {
     let mut words = question.split(' ');
     let name = words.next().expect("a name").trim_end_matches('.');
     let kind: RecordType = words.next().expect("a type").parse().expect("a known type");

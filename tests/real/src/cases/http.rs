@@ -65,14 +65,14 @@ fn compare(step: &Value, response: &Response, kept: &mut Captures) -> Result<(),
     if step["status"] != response.status {
         return Err(format!("status {} with {text:?}", response.status));
     }
-    for (name, expected) in headers(step) {
+    for (name, expected) in expected_headers(step) {
         let got = response.header(&name);
         if got.is_none() || (expected != "*" && got != Some(expected.as_str())) {
             return Err(format!("header {name} is {got:?}"));
         }
     }
     if let Some(expected) = step["says"].as_str()
-        && canonical(&expand_captures(expected, kept)) != canonical(text.trim_end_matches('\n'))
+        && normalize_cycle(&expand_captures(expected, kept)) != normalize_cycle(text.trim_end_matches('\n'))
     {
         return Err(format!("body {text:?}"));
     }
@@ -93,7 +93,7 @@ fn compare(step: &Value, response: &Response, kept: &mut Captures) -> Result<(),
 }
 
 /// Rotates a trailing cycle such as `[b -> a -> b]` to start at its smallest member. Consul starts at a random member.
-fn canonical(message: &str) -> String {
+fn normalize_cycle(message: &str) -> String {
     let Some((prefix, cycle)) = message.strip_suffix(']').and_then(|rest| rest.rsplit_once('[')) else {
         return message.to_owned();
     };
@@ -108,7 +108,7 @@ fn canonical(message: &str) -> String {
 }
 
 /// Returns the headers that a step expects, including those implied by its other fields.
-fn headers(step: &Value) -> BTreeMap<String, String> {
+fn expected_headers(step: &Value) -> BTreeMap<String, String> {
     let mut headers = BTreeMap::new();
     let mut expect = |name: &str, value: &str| drop(headers.insert(name.to_owned(), value.to_owned()));
     if step.get("answers").is_some() {

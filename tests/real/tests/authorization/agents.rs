@@ -6,12 +6,12 @@ use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use serde_json::json;
 
-use super::api::{Api, deny, dig, eventually, server};
+use super::api::{Api, default_deny_flag, dig, eventually, server};
 
 /// The client agent `c1`, whose agent token has only its node identity.
 fn client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
     let own = root.token_from(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
-    let acl = deny(&format!("tokens {{ agent = {:?} }}", own.secret));
+    let acl = default_deny_flag(&format!("tokens {{ agent = {:?} }}", own.secret));
     let mut agent =
         Agent::start_member(directory, "c1", unique_address(), &[root.address], &[&[acl.as_str()], flags].concat());
     agent.wait_for_line("Synced node info");
@@ -23,19 +23,19 @@ fn the_agent_token_deregisters_a_service_whose_token_is_gone() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
     let client = client(directory.path(), &root, &[]);
     let web = root.token("web", r#"service "web" { policy = "write" }"#);
-    web.at(&client).ok(r#"PUT agent/service/register {"Name": "web"}"#);
+    web.for_agent(&client).call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
     eventually("registration", || root.list("catalog/service/web").len() == 1);
     root.delete_token(&web);
-    root.at(&client).ok("PUT agent/service/deregister/web");
+    root.for_agent(&client).call_ok("PUT agent/service/deregister/web");
     eventually("deregistration", || root.list("catalog/service/web").is_empty());
 
     // Simulate a service whose definition file was deleted while the agent was stopped.
-    root.ok(
+    root.call_ok(
         r#"PUT catalog/register {"Node": "c1", "Address": "x", "SkipNodeUpdate": true, "Service": {"Service": "old"}}"#,
     );
     eventually("removal of the unknown service", || root.list("catalog/service/old").is_empty());
 
-    root.at(&client).ok("PUT agent/maintenance?enable=true");
+    root.for_agent(&client).call_ok("PUT agent/maintenance?enable=true");
     eventually("node maintenance", || root.call("GET health/node/c1").text().contains("_node_maintenance"));
 }
 
@@ -45,12 +45,12 @@ fn cached_responses_follow_the_down_policy_and_token_deletion() {
         let (directory, (server, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
         let settings = format!(r#"-hcl=acl {{ down_policy = {policy:?} }} performance {{ rpc_hold_timeout = "1s" }}"#);
         let client = client(directory.path(), &root, &[&settings]);
-        root.at(&client).set_agent_token("dns", &root);
-        root.ok("PUT kv/a 1");
+        root.for_agent(&client).set_agent_token("dns", &root);
+        root.call_ok("PUT kv/a 1");
         let [valid, deleted] =
-            ["valid", "deleted"].map(|name| root.token(name, r#"key "a" { policy = "read" }"#).at(&client));
-        valid.ok("GET kv/a?stale");
-        deleted.ok("GET kv/a?stale");
+            ["valid", "deleted"].map(|name| root.token(name, r#"key "a" { policy = "read" }"#).for_agent(&client));
+        valid.call_ok("GET kv/a?stale");
+        deleted.call_ok("GET kv/a?stale");
         assert_ne!(dig(&client, "agent.node.consul"), "");
         root.delete_token(&deleted);
         assert_eq!(deleted.status("GET catalog/nodes"), 403);

@@ -5,26 +5,26 @@ use std::net::Ipv4Addr;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Response, request};
 use real::pool::until;
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::{Value, json};
 
 /// The secret of the configured management token.
 pub const ROOT: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
 
 /// The flag that enables ACLs with default deny and these further settings.
-pub fn deny(settings: &str) -> String {
+pub fn default_deny_flag(settings: &str) -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {settings} }}"#)
 }
 
 /// The flag that makes [`ROOT`] the management and agent token.
-pub fn root_token() -> String {
+pub fn root_token_flag() -> String {
     format!(r#"-hcl=acl {{ tokens {{ master = "{ROOT}" agent = "{ROOT}" }} }}"#)
 }
 
 /// A development server named `agent` with default deny, and its API with the management token.
 pub fn server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
     let base = ["-dev", "-node=agent", "-log-level=info", r#"-hcl=primary_datacenter = "dc1" ports { grpc = -1 }"#];
-    let mut agent = Agent::start(binary, &[&base[..], &[&deny(""), &root_token()], flags].concat());
+    let mut agent = Agent::start(binary, &[&base[..], &[&default_deny_flag(""), &root_token_flag()], flags].concat());
     agent.wait_for_leadership();
     let root = Api::of(&agent, ROOT);
     eventually("management token", || root.status("PUT acl/token {}") == 200);
@@ -37,7 +37,7 @@ pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 pub fn dig(agent: &Agent, name: &str) -> String {
-    let output = installed("dig").args([&format!("@{}", agent.address), "-p", "8600", "+short", name]).output();
+    let output = installed_command("dig").args([&format!("@{}", agent.address), "-p", "8600", "+short", name]).output();
     String::from_utf8_lossy(&output.expect("tests/setup installs dig").stdout).trim().to_owned()
 }
 
@@ -57,7 +57,7 @@ impl Api {
         Api { address: agent.address, secret: secret.to_owned() }
     }
 
-    pub fn at(&self, agent: &Agent) -> Api {
+    pub fn for_agent(&self, agent: &Agent) -> Api {
         Api::of(agent, &self.secret)
     }
 
@@ -74,7 +74,7 @@ impl Api {
 
     /// Sends a request that must succeed, and returns the JSON body of the response.
     #[track_caller]
-    pub fn ok(&self, line: &str) -> Value {
+    pub fn call_ok(&self, line: &str) -> Value {
         let response = self.call(line);
         assert_eq!(response.status, 200, "{line}: {}", response.text());
         serde_json::from_slice(&response.body).unwrap_or_default()
@@ -93,24 +93,24 @@ impl Api {
 
     /// Creates a policy and a token that is linked to the policy.
     pub fn token(&self, policy: &str, rules: &str) -> Api {
-        self.ok(&format!("PUT acl/policy {}", json!({"Name": policy, "Rules": rules})));
+        self.call_ok(&format!("PUT acl/policy {}", json!({"Name": policy, "Rules": rules})));
         self.token_from(&json!({"Policies": [{"Name": policy}]}))
     }
 
     pub fn token_from(&self, body: &Value) -> Api {
-        Api { secret: text(&self.ok(&format!("PUT acl/token {body}"))["SecretID"]).to_owned(), ..*self }
+        Api { secret: text(&self.call_ok(&format!("PUT acl/token {body}"))["SecretID"]).to_owned(), ..*self }
     }
 
     pub fn set_rules(&self, policy: &str, rules: &str) {
-        let found = self.ok(&format!("GET acl/policy/name/{policy}"));
-        self.ok(&format!("PUT acl/policy/{} {}", text(&found["ID"]), json!({"Name": policy, "Rules": rules})));
+        let found = self.call_ok(&format!("GET acl/policy/name/{policy}"));
+        self.call_ok(&format!("PUT acl/policy/{} {}", text(&found["ID"]), json!({"Name": policy, "Rules": rules})));
     }
 
     pub fn delete_token(&self, token: &Api) {
-        self.ok(&format!("DELETE acl/token/{}", text(&token.ok("GET acl/token/self")["AccessorID"])));
+        self.call_ok(&format!("DELETE acl/token/{}", text(&token.call_ok("GET acl/token/self")["AccessorID"])));
     }
 
     pub fn set_agent_token(&self, kind: &str, token: &Api) {
-        self.ok(&format!("PUT agent/token/{kind} {}", json!({"Token": token.secret})));
+        self.call_ok(&format!("PUT agent/token/{kind} {}", json!({"Token": token.secret})));
     }
 }

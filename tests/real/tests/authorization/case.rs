@@ -25,7 +25,7 @@ pub fn seeds(default_count: u64) -> Range<u64> {
 
 /// The part of the API that a case uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
+pub enum ApiFamily {
     Catalog,
     Agent,
     Keys,
@@ -44,7 +44,7 @@ pub struct Marker {
 pub struct Case {
     seed: u64,
     random: StdRng,
-    pub family: Family,
+    pub family: ApiFamily,
     pub default_allow: bool,
     pub policy: Policy,
     /// The requests that create the state.
@@ -68,7 +68,7 @@ impl fmt::Display for Case {
 
 impl Case {
     pub fn new(seed: u64) -> Case {
-        use Family::{Agent, Catalog, Keys, Mesh, Other, Queries};
+        use ApiFamily::{Agent, Catalog, Keys, Mesh, Other, Queries};
         let mut random = StdRng::seed_from_u64(seed);
         let family =
             pick(&mut random, &[&[Catalog; 8][..], &[Agent; 4], &[Keys; 3], &[Queries, Mesh, Mesh, Other]].concat());
@@ -89,7 +89,7 @@ impl Case {
             Keys => case.keys(),
             Queries => case.queries(),
             Mesh => case.mesh(),
-            Other => case.other(),
+            Other => case.other_requests(),
         };
         case.request = requests[case.random.random_range(..requests.len())].clone();
         case
@@ -305,7 +305,7 @@ impl Case {
         ]
     }
 
-    fn other(&mut self) -> Vec<String> {
+    fn other_requests(&mut self) -> Vec<String> {
         let reads = [
             "agent/self",
             "agent/metrics",
@@ -329,11 +329,11 @@ fn node_id(node: &str) -> String {
 }
 
 /// Two agents of the same binary that run cases: one with default deny, and one with default allow.
-pub struct Subject([(Agent, Api, Api); 2]);
+pub struct AgentPair([(Agent, Api, Api); 2]);
 
-impl Subject {
-    pub fn start(binary: Binary) -> Subject {
-        Subject(["deny", "allow"].map(|default| {
+impl AgentPair {
+    pub fn start(binary: Binary) -> AgentPair {
+        AgentPair(["deny", "allow"].map(|default| {
             let (agent, root) = server(binary, &[&format!("-hcl=acl {{ default_policy = {default:?} }}")]);
             let caller = root.token("case", "");
             (agent, root, caller)
@@ -345,30 +345,30 @@ impl Subject {
         let (_, root, caller) = &self.0[usize::from(case.default_allow)];
         root.set_rules("case", &case.policy.text);
         clear(root, case.family);
-        let ids: Vec<Value> = case.state.iter().map(|line| root.ok(line)["ID"].clone()).collect();
+        let ids: Vec<Value> = case.state.iter().map(|line| root.call_ok(line)["ID"].clone()).collect();
         (root, caller, case.request.replace("$ID", ids.last().map_or("", text)))
     }
 }
 
 /// Removes the records that earlier cases left in one part of the API.
-fn clear(root: &Api, family: Family) {
+fn clear(root: &Api, family: ApiFamily) {
     let remove = |list: &str, field: &str, request: &str| {
-        root.list(list).iter().for_each(|record| drop(root.ok(&format!("{request}/{}", text(&record[field])))));
+        root.list(list).iter().for_each(|record| drop(root.call_ok(&format!("{request}/{}", text(&record[field])))));
     };
     match family {
-        Family::Catalog => ["n1", "n2", "n3"]
+        ApiFamily::Catalog => ["n1", "n2", "n3"]
             .iter()
-            .for_each(|node| drop(root.ok(&format!("PUT catalog/deregister {}", json!({"Node": node}))))),
-        Family::Agent => {
+            .for_each(|node| drop(root.call_ok(&format!("PUT catalog/deregister {}", json!({"Node": node}))))),
+        ApiFamily::Agent => {
             remove("agent/services", "ID", "PUT agent/service/deregister");
             remove("agent/checks", "CheckID", "PUT agent/check/deregister");
         }
-        Family::Keys => drop(root.ok("DELETE kv/?recurse")),
-        Family::Queries => remove("query", "ID", "DELETE query"),
-        Family::Mesh => {
+        ApiFamily::Keys => drop(root.call_ok("DELETE kv/?recurse")),
+        ApiFamily::Queries => remove("query", "ID", "DELETE query"),
+        ApiFamily::Mesh => {
             remove("connect/intentions", "ID", "DELETE connect/intentions");
             remove("config/service-defaults", "Name", "DELETE config/service-defaults");
         }
-        Family::Other => {}
+        ApiFamily::Other => {}
     }
 }

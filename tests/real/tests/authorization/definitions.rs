@@ -13,12 +13,12 @@ use real::pool::until;
 use real::servers::mock_server;
 use serde_json::{Value, json};
 
-use super::api::{Api, ROOT, deny, eventually, root_token, server, text};
+use super::api::{Api, ROOT, default_deny_flag, eventually, root_token_flag, server, text};
 
 const WEB: &str = r#"service "web" { policy = "write" } service "web-sidecar-proxy" { policy = "write" }"#;
 
 /// Starts a server that sends this response to every request.
-fn responding(status: &str, headers: &str, body: &str) -> SocketAddr {
+fn start_fixed_response_server(status: &str, headers: &str, body: &str) -> SocketAddr {
     let response =
         format!("HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
     mock_server(move |mut stream| {
@@ -28,17 +28,17 @@ fn responding(status: &str, headers: &str, body: &str) -> SocketAddr {
 }
 
 /// Registers `web` with a check, and returns the check's first output.
-fn output(caller: &Api, id: &str, mut check: Value) -> String {
+fn first_check_output(caller: &Api, id: &str, mut check: Value) -> String {
     (check["CheckID"], check["Interval"]) = (id.into(), "1s".into());
-    caller.ok(&format!("PUT agent/service/register {}", json!({"Name": "web", "Check": check})));
+    caller.call_ok(&format!("PUT agent/service/register {}", json!({"Name": "web", "Check": check})));
     until(AGENT_TIMEOUT, id, || {
-        Some(text(&caller.ok("GET agent/checks")[id]["Output"]).to_owned()).filter(|it| !it.is_empty())
+        Some(text(&caller.call_ok("GET agent/checks")[id]["Output"]).to_owned()).filter(|it| !it.is_empty())
     })
 }
 
 fn reload(directory: &std::path::Path, root: &Api, config: &str) {
     config_file(directory, "agent.hcl", config);
-    root.ok("PUT agent/reload");
+    root.call_ok("PUT agent/reload");
 }
 
 fn start(directory: &std::path::Path, config: &str) -> (Agent, Api) {
@@ -54,16 +54,16 @@ fn a_check_never_gets_the_default_token() {
         component("http_json")
     );
     let (mut agent, root) = start(directory.path(), &config);
-    root.ok("PUT kv/pin 4711");
+    root.call_ok("PUT kv/pin 4711");
     let reader = root.token("reader", r#"key "pin" { policy = "read" }"#);
     root.set_agent_token("default", &reader);
     let (web, url) = (root.token("web", WEB), format!("http://{}:8500/v1/kv/pin?raw", agent.address));
     assert_eq!(Api::of(&agent, "").call("GET kv/pin?raw").text(), "4711");
 
-    let redirect = format!("http://{}/", responding("302 Found", &format!("Location: {url}\r\n"), ""));
+    let redirect = format!("http://{}/", start_fixed_response_server("302 Found", &format!("Location: {url}\r\n"), ""));
     let forged = json!({"HTTP": url, "Header": {"X-Lictor-Origin": ["file"], "X-Consul-Token": [""]}});
     for (id, check) in [("direct", json!({"HTTP": url})), ("redirect", json!({"HTTP": redirect})), ("forged", forged)] {
-        let output = output(&web, id, check);
+        let output = first_check_output(&web, id, check);
         assert!(output.contains("403 Forbidden"), "{output}");
     }
     let (tx, head) = std::sync::mpsc::channel();
@@ -71,15 +71,22 @@ fn a_check_never_gets_the_default_token() {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
         let _ = tx.send(lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>());
     });
-    output(&web, "proxy", json!({"HTTP": format!("http://{proxy}/"), "Header": {"Connection": ["X-Lictor-Origin"]}}));
+    first_check_output(
+        &web,
+        "proxy",
+        json!({"HTTP": format!("http://{proxy}/"), "Header": {"Connection": ["X-Lictor-Origin"]}}),
+    );
     let marks: Vec<_> = head.recv().unwrap().into_iter().filter(|line| line.contains("X-Lictor-Origin")).collect();
     assert_eq!(marks, ["X-Lictor-Origin: api"]);
     let own_token = json!({"HTTP": url, "Header": {"X-Consul-Token": [reader.secret]}});
-    assert!(output(&web, "token", own_token).ends_with("Output: 4711"));
+    assert!(first_check_output(&web, "token", own_token).ends_with("Output: 4711"));
 
     agent.wait_for_line("activated a plugin version");
-    let output =
-        output(&web, "plugin", json!({"Plugin": "http-json", "Config": {"url": "http://localhost:8500/v1/kv/pin"}}));
+    let output = first_check_output(
+        &web,
+        "plugin",
+        json!({"Plugin": "http-json", "Config": {"url": "http://localhost:8500/v1/kv/pin"}}),
+    );
     assert!(output.contains("the agent's own API"), "{output}");
 
     // A check from the operator's configuration gets the default token, but not after its target redirects it.
@@ -87,7 +94,7 @@ fn a_check_never_gets_the_default_token() {
         |id: &str, url: &str| format!("check {{ id = {id:?} name = {id:?} http = {url:?} interval = \"1s\" }}\n");
     reload(directory.path(), &root, &format!("{config}\n{}{}", check("own", &url), check("moved", &redirect)));
     for (id, expected) in [("own", "Output: 4711"), ("moved", "403 Forbidden")] {
-        eventually(id, || text(&root.ok("GET agent/checks")[id]["Output"]).contains(expected));
+        eventually(id, || text(&root.call_ok("GET agent/checks")[id]["Output"]).contains(expected));
     }
 }
 
@@ -108,21 +115,26 @@ fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
         "{}",
         response.text()
     );
-    assert_eq!(root.ok("GET agent/services"), json!({}));
+    assert_eq!(root.call_ok("GET agent/services"), json!({}));
 
     reload(directory.path(), &root, &config(r#"usable_by = ["service:web"]"#));
-    assert_eq!(output(&web, "query", json!({"Plugin": "db"})), "ok");
+    assert_eq!(first_check_output(&web, "query", json!({"Plugin": "db"})), "ok");
 
     reload(directory.path(), &root, &config("usable_by = []"));
-    eventually("a denied run", || text(&web.ok("GET agent/checks")["query"]["Output"]).contains("Permission denied"));
+    eventually("a denied run", || {
+        text(&web.call_ok("GET agent/checks")["query"]["Output"]).contains("Permission denied")
+    });
     assert_eq!(root.status(register), 403);
 }
 
 #[test]
 fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
     let directory = tempfile::tempdir().unwrap();
-    let (db, app, metrics) =
-        (responding("200 OK", "", "rows"), responding("200 OK", "", "app"), responding("200 OK", "", "up"));
+    let (db, app, metrics) = (
+        start_fixed_response_server("200 OK", "", "rows"),
+        start_fixed_response_server("200 OK", "", "app"),
+        start_fixed_response_server("200 OK", "", "up"),
+    );
     let config = "connect { sidecars = true }\n";
     let (mut agent, root) = start(directory.path(), config);
     let web = root.token("web", WEB);
@@ -135,18 +147,21 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
     assert_eq!([db, (agent.address, 8500).into(), app].map(|local| register(&web, "web", local)), [403, 403, 200]);
     let peek = json!({"Name": "web", "Check": {"HTTP": format!("http://{db}/"), "Interval": "1s"}});
     assert_eq!(web.status(&format!("PUT agent/service/register {peek}")), 403);
-    let redirect = responding("302 Found", &format!("Location: http://{db}/\r\n"), "");
-    let check = output(&web, "peek", json!({"HTTP": format!("http://{redirect}/")}));
+    let redirect = start_fixed_response_server("302 Found", &format!("Location: http://{db}/\r\n"), "");
+    let check = first_check_output(&web, "peek", json!({"HTTP": format!("http://{redirect}/")}));
     assert!(check.contains("another service of the mesh"), "{check}");
 
     let path = |(listener, local): (u16, u16)| json!({"Path": "/", "ListenerPort": listener, "LocalPathPort": local});
     let paths = [(22001, db.port()), (22002, 8500), (22003, metrics.port()), (22004, app.port())].map(path);
-    web.ok(&format!("PUT config {}", json!({"Kind": "service-defaults", "Name": "web", "Expose": {"Paths": paths}})));
+    web.call_ok(&format!(
+        "PUT config {}",
+        json!({"Kind": "service-defaults", "Name": "web", "Expose": {"Paths": paths}})
+    ));
     agent.wait_for_line("is not the service's own port: add it to shared_ports");
     let address = agent.address;
     let is_open = |port: u16| TcpStream::connect((address, port)).is_ok();
     eventually("the service's own port", || is_open(22004));
-    let mut connection = Connection::over(TcpStream::connect((address, 22004)).unwrap()).unwrap();
+    let mut connection = Connection::from_stream(TcpStream::connect((address, 22004)).unwrap()).unwrap();
     assert_eq!(connection.request("GET", "/", b"").unwrap().text(), "app");
     assert_eq!([22001, 22002, 22003].map(is_open), [false; 3]);
 
@@ -160,8 +175,8 @@ fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
     let directory = tempfile::tempdir().unwrap();
     let (_agent, root) = start(directory.path(), "connect { sidecars = true }");
     let (web, shop) = (root.token("web", WEB), root.token("shop", &WEB.replace("web", "shop")));
-    let app = responding("200 OK", "", "app");
-    assert!(output(&web, "app", json!({"HTTP": format!("http://{app}/")})).contains("200 OK"));
+    let app = start_fixed_response_server("200 OK", "", "app");
+    assert!(first_check_output(&web, "app", json!({"HTTP": format!("http://{app}/")})).contains("200 OK"));
 
     let upstream = json!({"DestinationName": "db", "LocalBindPort": app.port()});
     for proxy in [json!({"LocalServicePort": app.port()}), json!({"Upstreams": [upstream]})] {
@@ -170,7 +185,7 @@ fn a_proxy_cannot_claim_a_port_that_the_check_of_another_service_uses() {
         assert!(response.status == 403 && response.text().contains("check of another service"), "{}", response.text());
     }
     let own = json!({"Name": "web", "Port": app.port(), "Connect": {"SidecarService": {}}});
-    web.ok(&format!("PUT agent/service/register {own}"));
+    web.call_ok(&format!("PUT agent/service/register {own}"));
 }
 
 /// Version 0.7 did not store a registration's origin, so its registrations are treated as if a token without
@@ -186,7 +201,15 @@ fn a_stored_registration_gets_the_permissions_of_its_token() {
             directory.path().join("data")
         );
         let config = config_file(directory.path(), "agent.hcl", &config);
-        let flags = ["-server", "-bootstrap", "-node=agent", &deny(""), &root_token(), "-config-file", &config];
+        let flags = [
+            "-server",
+            "-bootstrap",
+            "-node=agent",
+            &default_deny_flag(""),
+            &root_token_flag(),
+            "-config-file",
+            &config,
+        ];
         let mut agent = Agent::start_at(address, Binary::Lictor, &flags);
         agent.wait_for_line("activated a plugin version");
         let root = Api::of(&agent, ROOT);
@@ -196,13 +219,13 @@ fn a_stored_registration_gets_the_permissions_of_its_token() {
     let (agent, root) = start(r#"usable_by = ["api"]"#);
     for name in ["admin", "web"] {
         let service = json!({"Name": "web", "ID": name, "Check": {"Plugin": "db", "Interval": "1s"}});
-        root.token(name, WEB).ok(&format!("PUT agent/service/register {service}"));
+        root.token(name, WEB).call_ok(&format!("PUT agent/service/register {service}"));
     }
     root.set_rules("admin", &format!(r#"{WEB} agent "agent" {{ policy = "write" }}"#));
     agent.kill();
 
     let (_agent, root) = start("");
-    let output = |id: &str| text(&root.ok("GET agent/checks")[id]["Output"]).to_owned();
+    let output = |id: &str| text(&root.call_ok("GET agent/checks")[id]["Output"]).to_owned();
     eventually("a run of the administrator's check", || output("service:admin") == "ok");
     eventually("a denied run", || output("service:web").contains("Permission denied"));
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use real::agent::Binary;
 use real::http::Response;
 
-use super::case::{Case, Subject, seeds};
+use super::case::{AgentPair, Case, seeds};
 
 /// Returns whether a response is an ACL denial. Transactions report a denial with 409, and some Consul endpoints with
 /// 500.
@@ -14,7 +14,7 @@ fn is_denied(response: &Response) -> bool {
 }
 
 /// The markers or key names in a response.
-fn returned(case: &Case, response: &Response) -> BTreeSet<String> {
+fn returned_markers(case: &Case, response: &Response) -> BTreeSet<String> {
     if case.request.contains("?keys") {
         return serde_json::from_slice(&response.body).unwrap_or_default();
     }
@@ -24,7 +24,7 @@ fn returned(case: &Case, response: &Response) -> BTreeSet<String> {
 
 #[test]
 fn lictor_allows_nothing_that_consul_denies() {
-    let [lictor, consul] = [Binary::Lictor, Binary::Consul].map(Subject::start);
+    let [lictor, consul] = [Binary::Lictor, Binary::Consul].map(AgentPair::start);
     let (mut differences, mut both_deny, mut both_allow, mut stricter) = (Vec::new(), 0, 0, 0);
     let seeds = seeds(400);
     for case in seeds.clone().map(Case::new) {
@@ -36,9 +36,10 @@ fn lictor_allows_nothing_that_consul_denies() {
         let request = request.replace("catalog/node/", "catalog/node-services/");
         let theirs = caller.call(&request);
         // If Consul omits a record even for a management token, the omission is not caused by ACLs.
-        let extra = &returned(&case, &ours) - &returned(&case, &theirs);
-        let is_filtered =
-            theirs.status < 405 && !extra.is_empty() && !extra.is_disjoint(&returned(&case, &root.call(&request)));
+        let extra = &returned_markers(&case, &ours) - &returned_markers(&case, &theirs);
+        let is_filtered = theirs.status < 405
+            && !extra.is_empty()
+            && !extra.is_disjoint(&returned_markers(&case, &root.call(&request)));
         if ours.status == 200 && is_denied(&theirs) || is_filtered {
             differences.push(format!(
                 "{case}\nlictor: {} {}\nConsul: {} {}",

@@ -9,32 +9,32 @@ use real::agent::Agent;
 use real::http::request;
 use tempfile::TempDir;
 
-use super::api::{Api, ROOT, deny, eventually, root_token, text};
+use super::api::{Api, ROOT, default_deny_flag, eventually, root_token_flag, text};
 
 /// The data directory and address of a stopped server that has the key `a`.
-struct Stopped(TempDir, Ipv4Addr);
+struct StoppedServer(TempDir, Ipv4Addr);
 
-impl Stopped {
-    fn with_data() -> Stopped {
-        let stopped = Stopped(tempfile::tempdir().expect("a temporary directory"), unique_address());
+impl StoppedServer {
+    fn with_data() -> StoppedServer {
+        let stopped = StoppedServer(tempfile::tempdir().expect("a temporary directory"), unique_address());
         let (_agent, anonymous) = stopped.start(&[]);
-        anonymous.ok("PUT kv/a 1");
+        anonymous.call_ok("PUT kv/a 1");
         stopped
     }
 
     /// Returns the state that version 0.6 leaves if ACLs are enabled after data was written: a raised feature level, no
     /// token and no marker file.
-    fn left_open() -> Stopped {
-        Stopped::with_data().with_raised_level().last_run_by_0_6()
+    fn with_unenforced_acls() -> StoppedServer {
+        StoppedServer::with_data().with_raised_level().last_run_by_0_6()
     }
 
-    fn with_raised_level(self) -> Stopped {
+    fn with_raised_level(self) -> StoppedServer {
         let (_agent, anonymous) = self.start(&[]);
-        anonymous.ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
+        anonymous.call_ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
         self
     }
 
-    fn last_run_by_0_6(self) -> Stopped {
+    fn last_run_by_0_6(self) -> StoppedServer {
         fs::remove_file(self.0.path().join("s1/acl-upgrade-done")).expect("every start writes it");
         self
     }
@@ -50,9 +50,9 @@ impl Stopped {
 
 #[test]
 fn enabling_acls_enforces_them_at_once() {
-    for stopped in [Stopped::with_data().with_raised_level(), Stopped::with_data().last_run_by_0_6()] {
+    for stopped in [StoppedServer::with_data().with_raised_level(), StoppedServer::with_data().last_run_by_0_6()] {
         for _ in 0..2 {
-            let (_agent, anonymous) = stopped.start(&[&deny("")]);
+            let (_agent, anonymous) = stopped.start(&[&default_deny_flag("")]);
             assert_eq!(["GET kv/a", "PUT kv/b", "GET snapshot"].map(|line| anonymous.status(line)), [403; 3]);
         }
     }
@@ -60,34 +60,34 @@ fn enabling_acls_enforces_them_at_once() {
 
 #[test]
 fn the_configured_management_token_is_installed_and_not_returned_by_bootstrap() {
-    let stopped = Stopped::left_open();
-    let (agent, anonymous) = stopped.start(&[&deny(""), &root_token()]);
+    let stopped = StoppedServer::with_unenforced_acls();
+    let (agent, anonymous) = stopped.start(&[&default_deny_flag(""), &root_token_flag()]);
     assert_eq!(anonymous.status("GET kv/a"), 403);
     let response = anonymous.call("PUT acl/bootstrap");
     assert!(response.status == 403 && !response.text().contains(ROOT), "{}", response.text());
-    Api::of(&agent, ROOT).ok("GET kv/a");
+    Api::of(&agent, ROOT).call_ok("GET kv/a");
 }
 
 #[test]
 fn a_datacenter_with_unenforced_acls_logs_an_error_until_acl_bootstrap() {
-    let stopped = Stopped::left_open();
+    let stopped = StoppedServer::with_unenforced_acls();
     for _ in 0..2 {
-        let (mut agent, anonymous) = stopped.start(&[&deny("")]);
-        anonymous.ok("GET kv/a");
+        let (mut agent, anonymous) = stopped.start(&[&default_deny_flag("")]);
+        anonymous.call_ok("GET kv/a");
         eventually("error", || {
             agent.output_lines().iter().any(|line| line.contains("ERROR") && line.contains("NOT enforced"))
         });
     }
-    let (agent, anonymous) = stopped.start(&[&deny("")]);
-    let root = Api::of(&agent, text(&anonymous.ok("PUT acl/bootstrap")["SecretID"]));
+    let (agent, anonymous) = stopped.start(&[&default_deny_flag("")]);
+    let root = Api::of(&agent, text(&anonymous.call_ok("PUT acl/bootstrap")["SecretID"]));
     assert_eq!([anonymous.status("GET kv/a"), root.status("GET kv/a")], [403, 200]);
 }
 
 #[test]
 fn restoring_a_snapshot_without_tokens_keeps_acls_enforced() {
-    let stopped = Stopped::with_data();
+    let stopped = StoppedServer::with_data();
     let snapshot = stopped.start(&[]).1.call("GET snapshot").body;
-    let (agent, anonymous) = stopped.start(&[&deny(""), &root_token()]);
+    let (agent, anonymous) = stopped.start(&[&default_deny_flag(""), &root_token_flag()]);
     let root = Api::of(&agent, ROOT);
     eventually("management token", || root.status("GET kv/a") == 200);
     assert_eq!(request(agent.address, "PUT", &format!("/v1/snapshot?token={ROOT}"), &snapshot).status, 200);
@@ -97,8 +97,8 @@ fn restoring_a_snapshot_without_tokens_keeps_acls_enforced() {
 
 #[test]
 fn files_with_tokens_are_readable_only_by_their_owner() {
-    let stopped = Stopped::with_data();
-    stopped.start(&[]).1.ok(r#"PUT agent/service/register {"Name": "web"}"#);
+    let stopped = StoppedServer::with_data();
+    stopped.start(&[]).1.call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
     let data = stopped.0.path().join("s1");
     let service = fs::read_dir(data.join("services")).unwrap().next().unwrap().unwrap().path();
     assert_eq!([data.join("raft"), service].map(|path| path.metadata().unwrap().mode() & 0o077), [0, 0]);

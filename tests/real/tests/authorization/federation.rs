@@ -2,10 +2,10 @@
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary};
-use real::tools::installed;
+use real::tools::installed_command;
 use serde_json::json;
 
-use super::api::{Api, ROOT, deny, dig, eventually, server};
+use super::api::{Api, ROOT, default_deny_flag, dig, eventually, server};
 
 const READ_KEYS: &str = r#"key_prefix "" { policy = "read" }"#;
 
@@ -15,7 +15,7 @@ fn secondary(primary: &Agent, flags: &[&str]) -> Agent {
     let (invited, output) = primary.command(&["invite", "-wan", &format!("-token={ROOT}")]);
     assert!(invited, "{output}");
     let invitation = output.lines().next().expect("the invitation");
-    let acl = deny(r#"token_ttl = "1ms""#);
+    let acl = default_deny_flag(r#"token_ttl = "1ms""#);
     let base = [
         "-dev",
         "-node=s2",
@@ -36,20 +36,23 @@ fn secondary(primary: &Agent, flags: &[&str]) -> Agent {
 fn a_secondary_resolves_tokens_at_the_primary() {
     let (primary, root) = server(Binary::Lictor, &[]);
     let dc2 = secondary(&primary, &[]);
-    let reader = root.at(&dc2).token("reader", READ_KEYS);
-    root.ok("GET acl/policy/name/reader");
+    let reader = root.for_agent(&dc2).token("reader", READ_KEYS);
+    root.call_ok("GET acl/policy/name/reader");
     assert_eq!(["GET kv/a", "PUT kv/a", "GET acl/token/self"].map(|line| reader.status(line)), [200, 403, 200]);
     assert_eq!(Api::of(&dc2, "").status("GET kv/a"), 403);
 
     let local = root.token_from(&json!({"Local": true, "Policies": [{"Name": "reader"}]}));
-    assert_eq!(local.at(&dc2).status("GET kv/a"), 403);
-    assert_eq!(root.at(&dc2).status(r#"PUT acl/token {"Local": true}"#), 400);
+    assert_eq!(local.for_agent(&dc2).status("GET kv/a"), 403);
+    assert_eq!(root.for_agent(&dc2).status(r#"PUT acl/token {"Local": true}"#), 400);
     for (datacenter, expected) in [("dc1", 403), ("dc2", 200)] {
-        root.ok(&format!(
+        root.call_ok(&format!(
             "PUT acl/policy {}",
             json!({"Name": datacenter, "Rules": READ_KEYS, "Datacenters": [datacenter]})
         ));
-        assert_eq!(root.token_from(&json!({"Policies": [{"Name": datacenter}]})).at(&dc2).status("GET kv/a"), expected);
+        assert_eq!(
+            root.token_from(&json!({"Policies": [{"Name": datacenter}]})).for_agent(&dc2).status("GET kv/a"),
+            expected
+        );
     }
 
     let index = || reader.call("GET kv/?recurse").header("x-consul-index").unwrap().parse::<u64>().unwrap();
@@ -67,8 +70,8 @@ fn without_the_primary_the_down_policy_applies_and_the_secondarys_tokens_work() 
         let (primary, root) = server(Binary::Lictor, &[]);
         let dc2 =
             secondary(&primary, &[&format!("-hcl=acl {{ down_policy = {policy:?} tokens {{ master = {OWN:?} }} }}")]);
-        let [cached, unused] = ["cached", "unused"].map(|name| root.token(name, READ_KEYS).at(&dc2));
-        cached.ok("GET kv/a");
+        let [cached, unused] = ["cached", "unused"].map(|name| root.token(name, READ_KEYS).for_agent(&dc2));
+        cached.call_ok("GET kv/a");
         let own = Api::of(&dc2, OWN).token("own", READ_KEYS);
         primary.kill();
         assert_eq!([cached, unused, own].map(|token| token.status("GET kv/a")), expected, "{policy}");
@@ -80,14 +83,19 @@ fn dns_uses_the_default_token_in_every_datacenter() {
     let (primary, root) = server(Binary::Lictor, &[]);
     let dc2 = secondary(&primary, &[]);
     let directory = tempfile::tempdir().unwrap();
-    let mut client =
-        Agent::start_member(directory.path(), "c2", unique_address(), &[dc2.address], &["-datacenter=dc2", &deny("")]);
+    let mut client = Agent::start_member(
+        directory.path(),
+        "c2",
+        unique_address(),
+        &[dc2.address],
+        &["-datacenter=dc2", &default_deny_flag("")],
+    );
     client.wait_for_line("Adding server");
     for agent in [&primary, &dc2, &client] {
         let answers = || ["agent.node.dc1.consul", "s2.node.dc2.consul"].map(|name| dig(agent, name));
         assert_eq!(answers(), ["", ""]);
         let token = root.token_from(&json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}));
-        root.at(agent).set_agent_token("default", &token);
+        root.for_agent(agent).set_agent_token("default", &token);
         assert_eq!(answers(), [primary.address.to_string(), dc2.address.to_string()]);
     }
 }
@@ -97,13 +105,13 @@ fn replication_catches_up_when_keys_become_readable() {
     let (primary, root) = server(Binary::Lictor, &[]);
     let narrow = r#"key "app/1" { policy = "read" }"#;
     let replicator = root.token("replicator", narrow);
-    (1..=3).for_each(|number| drop(root.ok(&format!("PUT kv/app/{number}"))));
+    (1..=3).for_each(|number| drop(root.call_ok(&format!("PUT kv/app/{number}"))));
     let config = format!(
         r#"-hcl=replicate {{ datacenter = "dc1" source = "app/" }} acl {{ tokens {{ replication = {:?} }} }}"#,
         replicator.secret
     );
     let dc2 = secondary(&primary, &[&config]);
-    let there = root.at(&dc2);
+    let there = root.for_agent(&dc2);
     let has = |keys: usize, is_filtered: bool| {
         let status = there.list("operator/replication").pop().unwrap();
         there.list("kv/app/?keys").len() == keys && status["FilteredByACLs"] == is_filtered
@@ -117,11 +125,11 @@ fn replication_catches_up_when_keys_become_readable() {
 
 #[test]
 fn dns_fails_while_its_token_cannot_be_resolved() {
-    let flags = ["-dev", "-node=s2", "-datacenter=dc2", r#"-hcl=primary_datacenter = "dc1""#, &deny("")];
+    let flags = ["-dev", "-node=s2", "-datacenter=dc2", r#"-hcl=primary_datacenter = "dc1""#, &default_deny_flag("")];
     let mut agent = Agent::start(Binary::Lictor, &flags);
     agent.wait_for_leadership();
     let arguments = [&format!("@{}", agent.address), "-p", "8600", "s2.node.consul"];
-    let output = real::tools::expect_success(installed("dig").args(arguments).output().unwrap());
+    let output = real::tools::expect_success(installed_command("dig").args(arguments).output().unwrap());
     assert!(output.contains("SERVFAIL"), "{output}");
 }
 
@@ -133,7 +141,7 @@ fn intentions_are_replicated_without_token_replication() {
     let has = |api: &Api, service| api.status(&format!("GET {}", exact(service))) == 200;
     let (primary, root) = server(Binary::Lictor, &[]);
     let dc2 = secondary(&primary, &[&format!("-hcl=acl {{ tokens {{ master = {OWN:?} }} }}")]);
-    let (there, own) = (root.at(&dc2), Api::of(&dc2, OWN));
+    let (there, own) = (root.for_agent(&dc2), Api::of(&dc2, OWN));
 
     assert_eq!([deny(&root, "db"), deny(&there, "early")], [200, 200]);
     assert!(has(&there, "early") && !has(&root, "early"), "without a replication token, a new intention is local");

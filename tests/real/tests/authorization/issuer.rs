@@ -18,7 +18,7 @@ pub fn encode(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// The signed part of a JWT that is valid until 2100.
-pub fn unsigned(header: &Value, claims: &Value) -> String {
+pub fn jwt_signing_input(header: &Value, claims: &Value) -> String {
     let mut claims = claims.clone();
     (claims["iat"], claims["exp"]) = (1.into(), 4_102_444_800_u64.into());
     format!("{}.{}", encode(header.to_string()), encode(claims.to_string()))
@@ -37,13 +37,13 @@ impl SigningKey {
     }
 
     /// Returns a JSON Web Key Set with only this key.
-    pub fn published(&self) -> Value {
+    pub fn key_set(&self) -> Value {
         let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
         json!({"keys": [{"kty": "EC", "crv": "P-256", "kid": self.id, "x": encode(x), "y": encode(y)}]})
     }
 
     pub fn sign(&self, claims: &Value) -> String {
-        let message = unsigned(&json!({"alg": "ES256", "kid": self.id}), claims);
+        let message = jwt_signing_input(&json!({"alg": "ES256", "kid": self.id}), claims);
         format!("{message}.{}", encode(self.pair.sign(&SystemRandom::new(), message.as_bytes()).expect("a signature")))
     }
 }

@@ -3,11 +3,11 @@
 use std::net::TcpListener;
 
 use real::agent::Binary;
-use real::tools::{expect_success, installed};
+use real::tools::{expect_success, installed_command};
 use serde_json::{Value, json};
 
 use super::api::{Api, ROOT, eventually, server, text};
-use super::issuer::{Provider, SigningKey, encode, unsigned};
+use super::issuer::{Provider, SigningKey, encode, jwt_signing_input};
 
 const UNKNOWN_KEY: &str = "no known key successfully validated the token signature";
 const NO_KEYS: &str = "could not fetch the signing keys";
@@ -15,9 +15,12 @@ const DISCOVERY: &str = "/.well-known/openid-configuration";
 const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 
 /// Creates a `jwt` auth method that grants the service identity `web`.
-fn create(root: &Api, name: &str, config: &Value) {
-    root.ok(&format!("PUT acl/auth-method {}", json!({"Name": name, "Type": "jwt", "Config": config})));
-    root.ok(&format!("PUT acl/binding-rule {}", json!({"AuthMethod": name, "BindType": "service", "BindName": "web"})));
+fn create_jwt_method(root: &Api, name: &str, config: &Value) {
+    root.call_ok(&format!("PUT acl/auth-method {}", json!({"Name": name, "Type": "jwt", "Config": config})));
+    root.call_ok(&format!(
+        "PUT acl/binding-rule {}",
+        json!({"AuthMethod": name, "BindType": "service", "BindName": "web"})
+    ));
 }
 
 /// Logs in with a JWT, and returns the new token or the error.
@@ -41,8 +44,8 @@ fn signing_keys_are_cached_refetched_after_rotation_and_kept_during_an_outage() 
     let issuer = Provider::start("http");
     let [old, new, unknown] = ["old", "new", "unknown"].map(SigningKey::new);
     let attempt = |key: &SigningKey| login(&root, "m", &key.sign(&json!({})));
-    issuer.serve("/keys", &old.published());
-    create(&root, "m", &json!({"jwksurl": format!("{}/keys?access=hunter2", issuer.url)}));
+    issuer.serve("/keys", &old.key_set());
+    create_jwt_method(&root, "m", &json!({"jwksurl": format!("{}/keys?access=hunter2", issuer.url)}));
 
     assert_rejected(login(&root, "m", "malformed"), "three parts");
     assert!(issuer.requests().is_empty());
@@ -50,7 +53,7 @@ fn signing_keys_are_cached_refetched_after_rotation_and_kept_during_an_outage() 
     attempt(&old).unwrap();
     assert_eq!(issuer.requests().len(), 1);
 
-    issuer.serve("/keys", &new.published());
+    issuer.serve("/keys", &new.key_set());
     attempt(&new).unwrap();
     assert_rejected(attempt(&old), UNKNOWN_KEY);
 
@@ -61,11 +64,11 @@ fn signing_keys_are_cached_refetched_after_rotation_and_kept_during_an_outage() 
     assert!(warning.contains("unexpected response code 503") && !warning.contains("hunter2"), "{warning}");
 
     // Any change to the auth method evicts its cached keys.
-    let mut method = root.ok("GET acl/auth-method/m");
+    let mut method = root.call_ok("GET acl/auth-method/m");
     method["Description"] = "changed".into();
-    root.ok(&format!("PUT acl/auth-method/m {method}"));
+    root.call_ok(&format!("PUT acl/auth-method/m {method}"));
     assert_rejected(attempt(&new), NO_KEYS);
-    issuer.serve("/keys", &new.published());
+    issuer.serve("/keys", &new.key_set());
     eventually("login after the outage", || attempt(&new).is_ok());
 }
 
@@ -75,17 +78,17 @@ fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
     let (issuer, other, key) = (Provider::start("https"), Provider::start("https"), SigningKey::new("a"));
     issuer.serve(DISCOVERY, &json!({"issuer": issuer.url, "jwks_uri": format!("{}/moved", issuer.url)}));
     issuer.respond("/moved", "302 Found\r\nlocation: /keys", &json!({}));
-    issuer.serve("/keys", &key.published());
+    issuer.serve("/keys", &key.key_set());
     let jwt = key.sign(&json!({"iss": issuer.url}));
 
-    create(&root, "oidc", &json!({"OIDCDiscoveryURL": issuer.url, "OIDCDiscoveryCACert": issuer.ca_pem}));
+    create_jwt_method(&root, "oidc", &json!({"OIDCDiscoveryURL": issuer.url, "OIDCDiscoveryCACert": issuer.ca_pem}));
     login(&root, "oidc", &jwt).unwrap();
     assert_rejected(login(&root, "oidc", &key.sign(&json!({"iss": other.url}))), "invalid issuer");
 
     let url = format!("{}/keys", issuer.url);
-    create(&root, "trusted", &json!({"JWKSURL": url, "JWKSCACert": issuer.ca_pem}));
-    create(&root, "other-ca", &json!({"JWKSURL": url, "JWKSCACert": other.ca_pem}));
-    create(&root, "system-cas", &json!({"JWKSURL": url}));
+    create_jwt_method(&root, "trusted", &json!({"JWKSURL": url, "JWKSCACert": issuer.ca_pem}));
+    create_jwt_method(&root, "other-ca", &json!({"JWKSURL": url, "JWKSCACert": other.ca_pem}));
+    create_jwt_method(&root, "system-cas", &json!({"JWKSURL": url}));
     login(&root, "trusted", &jwt).unwrap();
     assert_rejected(login(&root, "other-ca", &jwt), NO_KEYS);
     assert_rejected(login(&root, "system-cas", &jwt), NO_KEYS);
@@ -97,8 +100,8 @@ fn a_misbehaving_issuer_fails_the_login_and_the_log_has_the_cause() {
     let (issuer, plain, key) = (Provider::start("https"), Provider::start("http"), SigningKey::new("a"));
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let (url, plain_keys) = (&issuer.url, format!("{}/keys", plain.url));
-    plain.serve("/keys", &key.published());
-    issuer.serve("/huge", &json!({"keys": key.published()["keys"], "padding": "x".repeat(1 << 20)}));
+    plain.serve("/keys", &key.key_set());
+    issuer.serve("/huge", &json!({"keys": key.key_set()["keys"], "padding": "x".repeat(1 << 20)}));
     issuer.serve("/text", &json!("not a key set"));
     issuer.respond("/loop", "302 Found\r\nlocation: /loop", &json!({}));
     issuer.respond("/downgrade", &format!("302 Found\r\nlocation: {plain_keys}"), &json!({}));
@@ -116,7 +119,7 @@ fn a_misbehaving_issuer_fails_the_login_and_the_log_has_the_cause() {
         ("other-issuer", oidc("/b"), "names the issuer"),
         ("silent", json!({"JWKSURL": format!("http://{}", silent.local_addr().unwrap())}), "did not respond"),
     ] {
-        create(&root, name, &config);
+        create_jwt_method(&root, name, &config);
         let error = login(&root, name, &key.sign(&json!({}))).unwrap_err();
         assert!(error.contains(NO_KEYS) && !error.contains("127.0.0.1"), "{error}");
         agent.wait_for_line(cause);
@@ -130,7 +133,7 @@ fn rsa_signatures_made_by_openssl_are_verified() {
     let (issuer, directory) = (Provider::start("http"), tempfile::tempdir().unwrap());
     let openssl = |arguments: &str| {
         expect_success(
-            installed("openssl").args(arguments.split_whitespace()).current_dir(&directory).output().unwrap(),
+            installed_command("openssl").args(arguments.split_whitespace()).current_dir(&directory).output().unwrap(),
         )
     };
     openssl("genrsa -out key.pem 2048");
@@ -139,12 +142,12 @@ fn rsa_signatures_made_by_openssl_are_verified() {
     let modulus: Vec<u8> =
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
     issuer.serve("/", &json!({"keys": [{"kty": "RSA", "n": encode(modulus), "e": "AQAB"}]}));
-    create(&root, "remote", &json!({"JWKSURL": issuer.url}));
-    create(&root, "static", &json!({"JWTValidationPubKeys": [openssl("rsa -in key.pem -pubout")]}));
-    create(&root, "rs256-only", &json!({"JWKSURL": issuer.url, "JWTSupportedAlgs": ["RS256"]}));
+    create_jwt_method(&root, "remote", &json!({"JWKSURL": issuer.url}));
+    create_jwt_method(&root, "static", &json!({"JWTValidationPubKeys": [openssl("rsa -in key.pem -pubout")]}));
+    create_jwt_method(&root, "rs256-only", &json!({"JWKSURL": issuer.url, "JWTSupportedAlgs": ["RS256"]}));
 
     for algorithm in ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"] {
-        let message = unsigned(&json!({"alg": algorithm}), &json!({}));
+        let message = jwt_signing_input(&json!({"alg": algorithm}), &json!({}));
         std::fs::write(directory.path().join("message"), &message).unwrap();
         let pss = "-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest";
         let padding = if algorithm.starts_with('P') { pss } else { "" };

@@ -9,7 +9,7 @@ use real::http::Response;
 use serde_json::Value;
 
 use super::api::{Api, text};
-use super::case::{Case, Subject, seeds};
+use super::case::{AgentPair, Case, seeds};
 
 #[derive(Debug, PartialEq)]
 struct Record {
@@ -35,7 +35,7 @@ fn records(root: &Api) -> BTreeMap<String, Record> {
     };
     for node in root.list("catalog/nodes").into_iter().filter(|node| node["Node"] != "agent") {
         let name = &text(&node["Node"]).to_lowercase();
-        let services = root.ok(&format!("GET catalog/node-services/{name}"))["Services"].as_array().cloned();
+        let services = root.call_ok(&format!("GET catalog/node-services/{name}"))["Services"].as_array().cloned();
         add("node", vec![node], "Node", ("node", "Node"), None);
         add("service", services.unwrap_or_default(), "ID", ("service", "Service"), Some(name));
         add("check", root.list(&format!("health/node/{name}")), "CheckID", ("service", "ServiceName"), Some(name));
@@ -83,7 +83,7 @@ fn forbidden_read(case: &Case, response: &Response) -> Option<String> {
 
 #[test]
 fn requests_change_and_return_only_what_the_token_allows() {
-    let (subject, seeds) = (Subject::start(Binary::Lictor), seeds(1_000));
+    let (subject, seeds) = (AgentPair::start(Binary::Lictor), seeds(1_000));
     let (mut violations, mut writes, mut reads) = (BTreeMap::new(), 0, 0);
     for case in seeds.clone().map(Case::new) {
         let (root, caller, request) = subject.prepare(&case);

@@ -13,10 +13,10 @@ const READ_ALL: &str = r#"key_prefix "" { policy = "read" } service_prefix "" { 
 #[test]
 fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
     let (_agent, root) = server(Binary::Lictor, &[]);
-    root.ok("PUT kv/open/secret 1");
-    root.ok("PUT kv/closed/public 1");
+    root.call_ok("PUT kv/open/secret 1");
+    root.call_ok("PUT kv/closed/public 1");
     let node = json!({"Node": "n1", "Address": "10.0.0.1", "NodeMeta": {"rack": "7"}, "Service": {"Service": "db", "Tags": ["v1"]}});
-    root.ok(&format!("PUT catalog/register {node}"));
+    root.call_ok(&format!("PUT catalog/register {node}"));
     let rules =
         r#"key "open/" { policy = "read" } key "closed/public" { policy = "read" } service "db" { policy = "read" }"#;
     let caller = root.token("some", rules);
@@ -39,7 +39,7 @@ fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
 fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     let caller = root.token("reader", "");
-    root.ok("PUT kv/app/hidden 1");
+    root.call_ok("PUT kv/app/hidden 1");
     for (path, expected) in [("kv/app/?recurse", "app/hidden"), ("catalog/services?stale", "consul")] {
         root.set_rules("reader", "");
         let index = caller.call(&format!("GET {path}")).header("x-consul-index").unwrap().to_owned();
@@ -60,8 +60,8 @@ fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
 fn a_blocking_query_reports_that_its_result_is_filtered_by_acls() {
     let (_agent, root) = server(Binary::Lictor, &[]);
     let caller = root.token("reader", r#"key "app/open" { policy = "read" }"#);
-    root.ok("PUT kv/app/open 1");
-    root.ok("PUT kv/app/hidden 1");
+    root.call_ok("PUT kv/app/open 1");
+    root.call_ok("PUT kv/app/hidden 1");
     for path in ["kv/app/?recurse&index=1", "kv/app/?recurse&since=0", "catalog/services?index=1"] {
         let response = caller.call(&format!("GET {path}"));
         assert_eq!(response.header("x-consul-results-filtered-by-acls"), Some("true"), "{path}");
@@ -72,7 +72,7 @@ fn a_blocking_query_reports_that_its_result_is_filtered_by_acls() {
 fn a_stream_delivers_keys_that_become_readable() {
     let (agent, root) = server(Binary::Lictor, &[]);
     let caller = root.token("reader", "");
-    root.ok("PUT kv/app/hidden 1");
+    root.call_ok("PUT kv/app/hidden 1");
     let mut stream = Connection::open(agent.address).unwrap();
     let request = format!("GET /v1/kv/app/?recurse&stream&token={} HTTP/1.1\r\nHost: localhost\r\n\r\n", caller.secret);
     stream.send(request.as_bytes()).unwrap();
@@ -94,8 +94,8 @@ fn templates_and_watches_follow_the_default_token_and_its_policy() {
     );
     let (_agent, root) = server(Binary::Lictor, &[&config]);
     let reader = root.token("reader", r#"key "app/first" { policy = "read" }"#);
-    root.ok("PUT kv/app/first 1");
-    root.ok("PUT kv/app/second 1");
+    root.call_ok("PUT kv/app/first 1");
+    root.call_ok("PUT kv/app/second 1");
     let both_have = |key: &str| files.iter().all(|file| fs::read_to_string(file).is_ok_and(|text| text.contains(key)));
     eventually("first output", || both_have(""));
     root.set_agent_token("default", &reader);

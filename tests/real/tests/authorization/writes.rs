@@ -15,7 +15,7 @@ fn register_n1(root: &Api) {
         let checks = json!([{"Name": "disk"}, {"Name": format!("{name}-alive"), "ServiceID": name}]);
         let body =
             json!({"Node": "n1", "ID": NODE_ID, "Address": "10.0.0.1", "Service": {"Service": name}, "Checks": checks});
-        root.ok(&format!("PUT catalog/register {body}"));
+        root.call_ok(&format!("PUT catalog/register {body}"));
     }
 }
 
@@ -37,7 +37,7 @@ fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
     let rename = json!([{"Node": {"Verb": "set", "Node": {"Node": "n2", "ID": NODE_ID, "Address": "10.0.0.2"}}}]);
     assert_eq!(n2.status(&format!("PUT txn {rename}")), 409);
     assert_eq!(root.list("catalog/service/db").len(), 1);
-    n2.ok(&register("n2", ""));
+    n2.call_ok(&register("n2", ""));
 }
 
 #[test]
@@ -68,15 +68,15 @@ fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
     }
     let service = json!({"Service": {"Verb": "set", "Node": "n1", "Service": {"ID": "new", "Service": "web"}}});
     let check = json!({"Check": {"Verb": "set", "Check": {"Node": "n1", "CheckID": "new", "ServiceID": "new"}}});
-    web.ok(&format!("PUT txn [{service}, {check}]"));
+    web.call_ok(&format!("PUT txn [{service}, {check}]"));
 }
 
 #[test]
 fn an_agent_registration_cannot_take_over_a_protected_service_or_check_by_id() {
     let (_agent, root) = server(Binary::Lictor, &[]);
-    root.ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
+    root.call_ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
     let web = root.token("web", WEB);
-    web.ok(r#"PUT agent/service/register {"Name": "web"}"#);
+    web.call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
     let before = (root.list("agent/services"), root.list("agent/checks"));
     for service in [
         json!({"ID": "db", "Name": "web"}),
@@ -111,7 +111,7 @@ fn a_deny_rule_cannot_be_bypassed_by_changing_the_letter_case_of_a_name() {
 }
 
 /// Sends the head of an upload. The agent responds with `100 Continue` when it starts to read the body.
-fn announce(api: &Api, path: &str, bytes: usize) -> (u16, Connection) {
+fn send_upload_head(api: &Api, path: &str, bytes: usize) -> (u16, Connection) {
     let mut connection = Connection::open(api.address).expect("the agent listens");
     let headers =
         format!("Host: localhost\r\nX-Consul-Token: {}\r\nExpect: 100-continue\r\nContent-Length: {bytes}", api.secret);
@@ -124,12 +124,16 @@ fn a_large_body_is_read_only_after_its_token_is_checked() {
     let (agent, root) = server(Binary::Lictor, &[]);
     let anonymous = Api::of(&agent, "");
     for (path, bytes) in [("snapshot", 60 << 20), ("kv/a", 500 << 10), ("acl/policy", 1 << 20)] {
-        assert_eq!([&anonymous, &root].map(|api| announce(api, path, bytes).0), [403, 100], "{path}");
+        assert_eq!([&anonymous, &root].map(|api| send_upload_head(api, path, bytes).0), [403, 100], "{path}");
     }
-    assert_eq!(announce(&anonymous, "snapshot?dc=other", 60 << 20).0, 500, "that datacenter must authorize it first");
+    assert_eq!(
+        send_upload_head(&anonymous, "snapshot?dc=other", 60 << 20).0,
+        500,
+        "that datacenter must authorize it first"
+    );
 
     // These requests can be authorized only after their body is read, so they share a budget.
-    let uploads: Vec<_> = (0..9).map(|_| announce(&anonymous, "catalog/register", 1 << 20)).collect();
+    let uploads: Vec<_> = (0..9).map(|_| send_upload_head(&anonymous, "catalog/register", 1 << 20)).collect();
     assert_eq!((uploads[7].0, uploads[8].0), (100, 429));
-    assert_eq!(announce(&root, "catalog/register", 1 << 20).0, 100);
+    assert_eq!(send_upload_head(&root, "catalog/register", 1 << 20).0, 100);
 }

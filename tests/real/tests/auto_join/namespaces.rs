@@ -10,7 +10,7 @@ use super::{ApiServer, CA, PODS, python};
 use crate::discovery::mdns::Responder;
 
 fn start_server(host: &Host) -> Agent {
-    let mut server = Agent::start_on(host, &[], &["-dev".to_owned(), "-node=server".to_owned()]);
+    let mut server = Agent::start_on_host(host, &[], &["-dev".to_owned(), "-node=server".to_owned()]);
     server.wait_for_leadership();
     server
 }
@@ -26,7 +26,7 @@ fn an_agent_joins_a_server_that_is_announced_by_mdns_later() {
     neighbor.toggle("Shell", "_ssh._tcp", 22);
     let join = "-retry-join=provider=mdns service=_lictor._tcp timeout=3s".to_owned();
     let data_dir = format!("-data-dir={}", directory.path().display());
-    let mut client = Agent::start_on(
+    let mut client = Agent::start_on_host(
         network.host(0),
         &[],
         &["-node=finder".to_owned(), data_dir, join, "-retry-interval=1s".to_owned()],
@@ -67,7 +67,7 @@ fn an_agent_starts_although_its_join_address_is_its_own() {
     let host = network.host(0);
     let own = r#"{{ GetAllInterfaces | include "network" "127.0.0.0/8" | attr "address" }}"#;
     let flags = ["-dev", "-bind=0.0.0.0", &format!("-advertise={}", host.address), &format!("-join={own}")];
-    let mut agent = Agent::start_on(host, &[], &flags.map(str::to_owned));
+    let mut agent = Agent::start_on_host(host, &[], &flags.map(str::to_owned));
     agent.wait_for_line("Join completed. Synced with 1 initial agents");
     agent.wait_for_line("agent running!");
     assert!(!agent.output_lines().iter().any(|line| line.contains("conflict")));

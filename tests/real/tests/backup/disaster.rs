@@ -10,7 +10,7 @@ use real::pool::until;
 use serde_json::json;
 
 use super::lab::Lab;
-use crate::authorization::api::{Api, deny, eventually, root_token, text};
+use crate::authorization::api::{Api, default_deny_flag, eventually, root_token_flag, text};
 
 const GOSSIP: &str = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 const TLS: &str = "-hcl=verify_incoming = true verify_outgoing = true";
@@ -23,29 +23,32 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
     let mut lab = Lab::new();
     let hub = start_hub(&mut lab);
     let root = &hub[0];
-    let client = lab.start("client", &[&join(&lab, root, "invite"), &deny(""), &root_token(), MESH]);
+    let client =
+        lab.start("client", &[&join_flag(&lab, root, "invite"), &default_deny_flag(""), &root_token_flag(), MESH]);
     let invitation = format!("-retry-join-wan={}", lab.run(root, "invite -wan"));
     let site = lab.bootstrap("site", &["-datacenter=dc2", &invitation]);
     let peer = lab.bootstrap("peer", &[MESH]);
     let token = lab.run(root, "peering generate-token -name=east");
     lab.run(&peer, &format!("peering establish -name=hub -peering-token={token}"));
-    root.ok(
+    root.call_ok(
         r#"PUT config {"Kind": "exported-services", "Services": [{"Name": "db", "Consumers": [{"Peer": "east"}]}]}"#,
     );
     let app = root.token("app", r#"key_prefix "" { policy = "write" }"#);
     let plugin = publish_plugin(&lab, root);
-    root.ok(r#"POST connect/intentions {"SourceName": "web", "DestinationName": "db", "Action": "allow"}"#);
+    root.call_ok(r#"POST connect/intentions {"SourceName": "web", "DestinationName": "db", "Action": "allow"}"#);
     register_services(&client);
     let roots = root.call("GET connect/ca/roots?pem").text();
     let all_connected = || {
         for agent in hub.iter().chain([&client, &site]) {
             let app = Api { address: agent.address, ..app.clone() };
-            reconnects("write to the hub", || app.status("PUT kv/k?dc=dc1 v") == 200);
+            wait_for_reconnection("write to the hub", || app.status("PUT kv/k?dc=dc1 v") == 200);
         }
-        reconnects("write to the site", || client.status("PUT kv/k?dc=dc2 v") == 200);
-        reconnects("exported service", || peer.call("GET health/service/db?peer=hub").text().contains("client"));
-        reconnects("mesh roots", || client.call("GET agent/connect/ca/roots?pem").text() == roots);
-        reconnects("mesh connection", || through_mesh(&client).is_some());
+        wait_for_reconnection("write to the site", || client.status("PUT kv/k?dc=dc2 v") == 200);
+        wait_for_reconnection("exported service", || {
+            peer.call("GET health/service/db?peer=hub").text().contains("client")
+        });
+        wait_for_reconnection("mesh roots", || client.call("GET agent/connect/ca/roots?pem").text() == roots);
+        wait_for_reconnection("mesh connection", || read_greeting_through_mesh(&client).is_some());
         assert_eq!(client.call(&format!("GET plugin/chunk/{plugin}?offset=0")).text(), "component");
     };
     all_connected();
@@ -58,12 +61,16 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
 
     all_connected();
     for (name, server) in SERVERS.iter().zip(&hub) {
-        let id = server.ok("GET agent/self")["Config"]["NodeID"].take();
-        reconnects("new node ID", || root.call(&format!("GET catalog/node/{name}")).text().contains(text(&id)));
+        let id = server.call_ok("GET agent/self")["Config"]["NodeID"].take();
+        wait_for_reconnection("new node ID", || {
+            root.call(&format!("GET catalog/node/{name}")).text().contains(text(&id))
+        });
     }
     // The invited servers still have a certificate of the replaced CA on disk.
     SERVERS.iter().for_each(|name| lab.kill(name));
-    SERVERS.iter().for_each(|name| _ = lab.start(name, &["-server", GOSSIP, TLS, MESH, &deny(""), &root_token()]));
+    SERVERS.iter().for_each(|name| {
+        _ = lab.start(name, &["-server", GOSSIP, TLS, MESH, &default_deny_flag(""), &root_token_flag()])
+    });
     all_connected();
 }
 
@@ -71,23 +78,25 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
 fn clients_of_the_old_and_the_new_ca_renew_their_certificates_unless_revoked() {
     let (mut lab, flags) = (Lab::new(), [TLS, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
-    let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&join(&lab, &server, "invite")]));
+    let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&join_flag(&lab, &server, "invite")]));
     lab.run(&server, "revoke revoked");
     lab.run(&server, "snapshot save backup.snap");
     lab.destroy("server");
     lab.bootstrap("server", &flags);
-    let early = lab.start("early", &[&join(&lab, &server, "invite")]);
+    let early = lab.start("early", &[&join_flag(&lab, &server, "invite")]);
 
     lab.run(&server, "snapshot restore backup.snap");
 
     let certificates = || ["old", "early"].map(|name| fs::read(lab.path(&format!("{name}/tls/agent.pem"))).unwrap());
     let before = certificates();
-    reconnects("renewals", || certificates().iter().all(|certificate| !before.contains(certificate)));
-    let late = lab.start("late", &[&join(&lab, &server, "invite")]);
+    wait_for_reconnection("renewals", || certificates().iter().all(|certificate| !before.contains(certificate)));
+    let late = lab.start("late", &[&join_flag(&lab, &server, "invite")]);
     for client in [old, early, late] {
-        reconnects("write", || client.status("PUT kv/k v") == 200);
+        wait_for_reconnection("write", || client.status("PUT kv/k v") == 200);
     }
-    reconnects("rejection", || lab.agent("revoked").output_lines().iter().any(|line| line.contains("was revoked")));
+    wait_for_reconnection("rejection", || {
+        lab.agent("revoked").output_lines().iter().any(|line| line.contains("was revoked"))
+    });
 }
 
 #[test]
@@ -109,18 +118,19 @@ fn an_auto_encrypt_client_reconnects_after_a_restore() {
 
     lab.run(&server, "snapshot restore backup.snap");
 
-    reconnects("read", || client.call("GET kv/k?raw").text() == "v");
+    wait_for_reconnection("read", || client.call("GET kv/k?raw").text() == "v");
 }
 
 #[test]
 fn a_bootstrap_token_survives_restoring_a_backup_from_before_acls() {
     let mut lab = Lab::new();
     let anonymous = Api { secret: String::new(), ..lab.bootstrap("server", &[]) };
-    anonymous.ok("PUT kv/k v");
+    anonymous.call_ok("PUT kv/k v");
     lab.run(&anonymous, "snapshot save backup.snap");
     lab.destroy("server");
-    lab.start("server", &["-server", "-bootstrap", &deny("")]);
-    let root = Api { secret: text(&anonymous.ok("PUT acl/bootstrap")["SecretID"]).to_owned(), ..anonymous.clone() };
+    lab.start("server", &["-server", "-bootstrap", &default_deny_flag("")]);
+    let root =
+        Api { secret: text(&anonymous.call_ok("PUT acl/bootstrap")["SecretID"]).to_owned(), ..anonymous.clone() };
 
     lab.run(&root, "snapshot restore backup.snap");
 
@@ -129,31 +139,38 @@ fn a_bootstrap_token_survives_restoring_a_backup_from_before_acls() {
 }
 
 /// Polls until `holds` is true, allowing for the backoff of an agent that has lost its servers.
-fn reconnects(what: &str, mut holds: impl FnMut() -> bool) {
+fn wait_for_reconnection(what: &str, mut holds: impl FnMut() -> bool) {
     until(3 * AGENT_TIMEOUT, what, || holds().then_some(()));
 }
 
-fn join(lab: &Lab, inviter: &Api, command: &str) -> String {
+fn join_flag(lab: &Lab, inviter: &Api, command: &str) -> String {
     format!("-join={}", lab.run(inviter, command))
 }
 
 fn start_hub(lab: &mut Lab) -> Vec<Api> {
-    let flags = [GOSSIP, TLS, MESH, &deny(""), &root_token(), r#"-hcl=autopilot { server_stabilization_time = "1s" }"#];
+    let flags = [
+        GOSSIP,
+        TLS,
+        MESH,
+        &default_deny_flag(""),
+        &root_token_flag(),
+        r#"-hcl=autopilot { server_stabilization_time = "1s" }"#,
+    ];
     let mut hub = vec![lab.bootstrap(SERVERS[0], &flags)];
     for name in &SERVERS[1..] {
-        let invitation = join(lab, &hub[0], "invite -server");
+        let invitation = join_flag(lab, &hub[0], "invite -server");
         hub.push(lab.start(name, &[&flags[..], &["-server", &invitation]].concat()));
     }
     let voters = || hub[0].call("GET operator/raft/configuration").text().matches(r#""Voter":true"#).count();
-    reconnects("three voters", || voters() == SERVERS.len());
+    wait_for_reconnection("three voters", || voters() == SERVERS.len());
     hub
 }
 
 /// Publishes a plugin and returns its digest. Servers store a plugin without running it.
 fn publish_plugin(lab: &Lab, root: &Api) -> String {
     let digest = digest(&write(lab.path("").as_ref(), "plugin.wasm", b"component"));
-    root.ok(&format!("PUT plugin/chunk/{digest}?offset=0&size=9 component"));
-    root.ok(&format!("PUT plugin/name/probe {}", json!({"Digest": digest})));
+    root.call_ok(&format!("PUT plugin/chunk/{digest}?offset=0&size=9 component"));
+    root.call_ok(&format!("PUT plugin/name/probe {}", json!({"Digest": digest})));
     digest
 }
 
@@ -171,7 +188,7 @@ fn register_services(client: &Api) {
     }
 }
 
-fn through_mesh(client: &Api) -> Option<()> {
+fn read_greeting_through_mesh(client: &Api) -> Option<()> {
     let mut stream = TcpStream::connect((client.address, UPSTREAM_PORT)).ok()?;
     stream.set_read_timeout(Some(AGENT_TIMEOUT)).ok()?;
     stream.read_exact(&mut [0; 2]).ok()

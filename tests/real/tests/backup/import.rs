@@ -13,26 +13,26 @@ const WRITE: &str = r#"key_prefix "" { policy = "write" }"#;
 #[test]
 fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
     let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
-    let policy = |name| format!("acl/policy/{}", text(&old.ok(&format!("GET acl/policy/name/{name}"))["ID"]));
+    let policy = |name| format!("acl/policy/{}", text(&old.call_ok(&format!("GET acl/policy/name/{name}"))["ID"]));
     let [deleted, reused, renamed] = ["deleted", "reused", "renamed"].map(|name| old.token(name, READ));
-    old.ok(&format!("DELETE {}", policy("deleted")));
-    old.ok(&format!("DELETE {}", policy("reused")));
-    old.ok(&format!("PUT {} {}", policy("renamed"), json!({"Name": "after", "Rules": READ})));
+    old.call_ok(&format!("DELETE {}", policy("deleted")));
+    old.call_ok(&format!("DELETE {}", policy("reused")));
+    old.call_ok(&format!("PUT {} {}", policy("renamed"), json!({"Name": "after", "Rules": READ})));
     ["reused", "renamed"].iter().for_each(|name| _ = old.token(name, WRITE));
-    old.ok(&format!("PUT kv/k?flags={} v", u64::MAX));
-    old.ok("PUT kv/other v");
-    old.ok(r#"PUT acl/role {"Name": "staff", "Policies": [{"Name": "after"}]}"#);
-    ["a", "b"]
-        .iter()
-        .for_each(|name| _ = old.ok(&format!("POST query {}", json!({"Name": name, "Service": {"Service": name}}))));
-    old.ok(r#"POST connect/intentions {"SourceName": "web", "DestinationName": "db", "Action": "deny"}"#);
+    old.call_ok(&format!("PUT kv/k?flags={} v", u64::MAX));
+    old.call_ok("PUT kv/other v");
+    old.call_ok(r#"PUT acl/role {"Name": "staff", "Policies": [{"Name": "after"}]}"#);
+    ["a", "b"].iter().for_each(|name| {
+        _ = old.call_ok(&format!("POST query {}", json!({"Name": name, "Service": {"Service": name}})))
+    });
+    old.call_ok(r#"POST connect/intentions {"SourceName": "web", "DestinationName": "db", "Action": "deny"}"#);
     eventually("mesh CA", || old.call("GET connect/ca/roots").text().contains("BEGIN"));
-    let roots = old.ok("GET connect/ca/roots");
+    let roots = old.call_ok("GET connect/ca/roots");
     let jwt = "eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJ4In0.c2ln";
     let host = format!("https://{}:6443", old.address);
     let config = json!({"Host": host, "CACert": roots["Roots"][0]["RootCert"], "ServiceAccountJWT": jwt});
-    old.ok(&format!("PUT acl/auth-method {}", json!({"Name": "k8s", "Type": "kubernetes", "Config": config})));
-    old.ok(r#"PUT acl/binding-rule {"AuthMethod": "k8s", "BindType": "role", "BindName": "staff"}"#);
+    old.call_ok(&format!("PUT acl/auth-method {}", json!({"Name": "k8s", "Type": "kubernetes", "Config": config})));
+    old.call_ok(r#"PUT acl/binding-rule {"AuthMethod": "k8s", "BindType": "role", "BindName": "staff"}"#);
     lab.run(&old, "snapshot save consul.snap");
     let (lictor, new) = server(Binary::Lictor, &[]);
 
@@ -41,10 +41,10 @@ fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
         assert!(succeeded && said.contains(r#"without policy "deleted""#), "{said}");
     }
 
-    let access = |token: &Api| ["GET kv/k", "PUT kv/k v"].map(|line| token.at(&lictor).status(line));
+    let access = |token: &Api| ["GET kv/k", "PUT kv/k v"].map(|line| token.for_agent(&lictor).status(line));
     assert_eq!([&deleted, &reused, &renamed].map(access), [[403, 403], [403, 403], [200, 403]]);
-    assert_eq!(new.ok("GET kv/k")[0]["Flags"], u64::MAX);
-    assert_eq!(new.ok("GET acl/auth-method/k8s")["Config"], config);
+    assert_eq!(new.call_ok("GET kv/k")[0]["Flags"], u64::MAX);
+    assert_eq!(new.call_ok("GET acl/auth-method/k8s")["Config"], config);
     assert_eq!(new.list("acl/binding-rules?authmethod=k8s").len(), 1);
     for path in ["acl/policies", "acl/roles", "query", "connect/intentions"] {
         let ids = |api: &Api| {
@@ -54,10 +54,10 @@ fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
         };
         assert_eq!(ids(&new), ids(&old), "{path}");
     }
-    let imported = new.ok("GET connect/ca/roots");
+    let imported = new.call_ok("GET connect/ca/roots");
     assert_eq!(imported["TrustDomain"], roots["TrustDomain"]);
     assert_eq!(imported["Roots"][0]["RootCert"], roots["Roots"][0]["RootCert"]);
-    assert!(text(&new.ok("GET agent/connect/ca/leaf/web")["ServiceURI"]).contains(text(&roots["TrustDomain"])));
+    assert!(text(&new.call_ok("GET agent/connect/ca/leaf/web")["ServiceURI"]).contains(text(&roots["TrustDomain"])));
 
     let chosen = format!(
         r#"POST query?import-id={} {{"Name": "c", "Service": {{"Service": "c"}}}}"#,
@@ -70,8 +70,8 @@ fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
 #[test]
 fn a_rejected_record_is_reported_and_the_others_are_imported() {
     let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
-    old.ok(&format!("PUT kv/large {}", "x".repeat(5_000)));
-    old.ok("PUT kv/small v");
+    old.call_ok(&format!("PUT kv/large {}", "x".repeat(5_000)));
+    old.call_ok("PUT kv/small v");
     lab.run(&old, "snapshot save consul.snap");
     let (_lictor, new) = server(Binary::Lictor, &["-hcl=limits { kv_max_value_size = 1000 }"]);
 
@@ -103,9 +103,9 @@ fn every_kind_of_config_entry_is_imported_and_an_unusable_secret_is_skipped() {
     ]);
     let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
     for entry in entries.as_array().unwrap() {
-        old.ok(&format!("PUT config {entry}"));
+        old.call_ok(&format!("PUT config {entry}"));
     }
-    old.ok(r#"PUT acl/create {"Name": "legacy", "Type": "management", "ID": "not-a-uuid"}"#);
+    old.call_ok(r#"PUT acl/create {"Name": "legacy", "Type": "management", "ID": "not-a-uuid"}"#);
     lab.run(&old, "snapshot save consul.snap");
     let (lictor, new) = server(Binary::Lictor, &[]);
 
@@ -114,7 +114,7 @@ fn every_kind_of_config_entry_is_imported_and_an_unusable_secret_is_skipped() {
     assert!(succeeded && output.contains("secret is not a UUID") && !output.contains("not-a-uuid"), "{output}");
     for entry in entries.as_array().unwrap() {
         let [imported, original] = [&new, &old].map(|api| {
-            let mut stored = api.ok(&format!("GET config/{}/{}", text(&entry["Kind"]), text(&entry["Name"])));
+            let mut stored = api.call_ok(&format!("GET config/{}/{}", text(&entry["Kind"]), text(&entry["Name"])));
             stored.as_object_mut().unwrap().retain(|field, _| !field.ends_with("Index"));
             stored
         });

@@ -21,7 +21,7 @@ fn changes_are_backed_up_and_only_this_clusters_files_are_rotated() {
     assert_eq!(saved.len(), 2);
     assert_eq!(fs::metadata(&saved[1]).unwrap().permissions().mode() & 0o777, 0o600);
 
-    server.ok("PUT kv/k?cas=0 rejected");
+    server.call_ok("PUT kv/k?cas=0 rejected");
     repeat_for(Duration::from_secs(3), || assert_eq!(archives(&lab, "backups"), saved));
     eventually("confirmation of the unchanged backup", || gauge(&server, "backup.age") < 2.0);
 
@@ -67,7 +67,7 @@ fn backups_continue_after_the_raft_index_goes_back() {
     lab.kill("server");
     assert!(Command::new("cp").args(["-a", &lab.path("server"), &lab.path("old")]).status().unwrap().success());
     let server = lab.bootstrap("server", &[&block]);
-    (0..50).for_each(|value| _ = server.ok(&format!("PUT kv/k {value}")));
+    (0..50).for_each(|value| _ = server.call_ok(&format!("PUT kv/k {value}")));
     write_and_await_backup(&server, "lost");
     lab.destroy("server");
     let lost = archives(&lab, "backups").pop().unwrap().with_added_extension("before-rollback");
@@ -90,13 +90,13 @@ fn invalid_backup_settings_are_rejected() {
 }
 
 fn write_and_await_backup(server: &Api, value: &str) {
-    server.ok(&format!("PUT kv/k {value}"));
-    let index = server.ok("GET kv/k")[0]["ModifyIndex"].as_f64().expect("an index");
+    server.call_ok(&format!("PUT kv/k {value}"));
+    let index = server.call_ok("GET kv/k")[0]["ModifyIndex"].as_f64().expect("an index");
     eventually("backup", || gauge(server, "backup.index") >= index);
 }
 
 fn gauge(server: &Api, name: &str) -> f64 {
-    let metrics = server.ok("GET agent/metrics");
+    let metrics = server.call_ok("GET agent/metrics");
     let found = metrics["Gauges"].as_array().into_iter().flatten().find(|gauge| text(&gauge["Name"]).ends_with(name));
     found.and_then(|gauge| gauge["Value"].as_f64()).expect("the gauge exists")
 }

@@ -6,7 +6,7 @@ use real::http::{Connection, request};
 use serde_json::Value;
 
 use super::lab::Lab;
-use crate::authorization::api::{Api, ROOT, deny, eventually, root_token};
+use crate::authorization::api::{Api, ROOT, default_deny_flag, eventually, root_token_flag};
 
 const VALUE_BYTES: usize = 500_000;
 
@@ -29,7 +29,7 @@ fn an_archive_larger_than_any_rpc_message_goes_through_a_client_to_another_datac
 
 #[test]
 fn snapshots_stream_through_a_leader_a_follower_and_a_client() {
-    let (mut lab, acl, token) = (Lab::new(), deny(""), root_token());
+    let (mut lab, acl, token) = (Lab::new(), default_deny_flag(""), root_token_flag());
     let leader = lab.bootstrap("leader", &[&acl, &token]);
     let join = format!("-retry-join={}", leader.address);
     let follower = lab.start("follower", &["-server", &join, &acl, &token]);
@@ -56,8 +56,8 @@ fn an_interrupted_or_damaged_restore_changes_nothing() {
     let server = lab.bootstrap("server", &[]);
     fill(&server, 60);
     let archive = server.call("GET snapshot").body;
-    server.ok("DELETE kv/big?recurse");
-    server.ok("PUT kv/newer v");
+    server.call_ok("DELETE kv/big?recurse");
+    server.call_ok("PUT kv/newer v");
     let is_unchanged = || server.list("kv/?keys") == ["newer"];
 
     begin_upload(&server, archive.len()).send(&archive[..archive.len() - 1]).unwrap();
@@ -68,7 +68,7 @@ fn an_interrupted_or_damaged_restore_changes_nothing() {
         assert!(is_unchanged());
     }
 
-    let applied = || server.ok("GET agent/self")["Stats"]["raft"]["applied_index"].take();
+    let applied = || server.call_ok("GET agent/self")["Stats"]["raft"]["applied_index"].take();
     let (before, mut upload) = (applied(), begin_upload(&server, archive.len()));
     upload.send(&archive).unwrap();
     eventually("start of the restore", || applied() != before);
@@ -105,7 +105,7 @@ fn a_blocked_endpoint_also_blocks_large_uploads() {
 #[test]
 fn an_archive_from_version_0_6_is_fully_restored_on_a_new_server() {
     let mut lab = Lab::new();
-    let root = lab.bootstrap("server", &[&deny(""), &root_token()]);
+    let root = lab.bootstrap("server", &[&default_deny_flag(""), &root_token_flag()]);
     let archive = include_bytes!("../../../cases/data/backup-0.6.snap");
 
     let restored = request(root.address, "PUT", &format!("/v1/snapshot?token={ROOT}"), archive);
@@ -116,7 +116,11 @@ fn an_archive_from_version_0_6_is_fully_restored_on_a_new_server() {
     let session = expected["session/list"][0].as_object_mut().unwrap();
     assert_eq!(session.remove("Checks").as_ref(), session.get("NodeChecks"));
     for (path, expected) in expected.as_object().unwrap() {
-        assert!(contains(&root.ok(&format!("GET {path}")), expected), "{path}: {}", root.ok(&format!("GET {path}")));
+        assert!(
+            contains(&root.call_ok(&format!("GET {path}")), expected),
+            "{path}: {}",
+            root.call_ok(&format!("GET {path}"))
+        );
     }
 }
 
@@ -145,7 +149,7 @@ fn begin_upload(api: &Api, length: usize) -> Connection {
 }
 
 /// Generates an incompressible value: the repeated pattern is longer than gzip's window.
-fn value(seed: u64) -> Vec<u8> {
+fn incompressible_value(seed: u64) -> Vec<u8> {
     let states =
         std::iter::successors(Some(seed), |state| Some(state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1)));
     states.take(VALUE_BYTES / 10).map(|state| state.to_be_bytes()[0]).collect::<Vec<u8>>().repeat(10)
@@ -153,10 +157,15 @@ fn value(seed: u64) -> Vec<u8> {
 
 fn fill(api: &Api, keys: u64) {
     for key in 0..keys {
-        assert_eq!(request(api.address, "PUT", &format!("/v1/kv/big/{key}?token={ROOT}"), &value(key)).status, 200);
+        assert_eq!(
+            request(api.address, "PUT", &format!("/v1/kv/big/{key}?token={ROOT}"), &incompressible_value(key)).status,
+            200
+        );
     }
 }
 
 fn assert_filled(api: &Api, keys: u64) {
-    (0..keys).for_each(|key| assert!(api.call(&format!("GET kv/big/{key}?raw")).body == value(key), "key {key}"));
+    (0..keys).for_each(|key| {
+        assert!(api.call(&format!("GET kv/big/{key}?raw")).body == incompressible_value(key), "key {key}")
+    });
 }

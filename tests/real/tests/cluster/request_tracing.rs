@@ -6,7 +6,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, config_file};
 use real::http::request;
 use real::pool::until;
-use real::tools::installed;
+use real::tools::installed_command;
 
 const HEADER: &str = "x-lictor-request-id";
 const DEBUG: &str = "-log-level=debug";
@@ -79,7 +79,7 @@ fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
 
 /// Sends the first DNS query that the agent receives, and returns the request ID from the agent's log.
 fn dig(agent: &mut Agent, name: &str) -> String {
-    let output = installed("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
+    let output = installed_command("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     output.expect("tests/setup has installed dig");
     let line = agent.wait_for_line("DNS query finished");
     line.split_once("request_id=").expect("the line has an ID").1[..16].to_owned()

@@ -9,7 +9,7 @@ use super::Shell;
 const SECRET: &str = "3f6f1f0c-6a5d-4c1e-9d55-0d1b7c1f5a10";
 
 /// Starts an agent and bootstraps its ACLs with a secret that is read from a file.
-fn bootstrapped() -> Shell {
+fn shell_with_bootstrapped_acls() -> Shell {
     let shell = Shell::with_agent(r#"acl { enabled = true default_policy = "deny" }"#);
     shell.write("secret", &format!("{SECRET}\n"));
     let output = until(AGENT_TIMEOUT, "ACL bootstrap", || shell.run("acl bootstrap secret").ok());
@@ -26,7 +26,7 @@ fn names(links: &Value) -> Vec<&str> {
 
 #[test]
 fn appending_to_a_token_keeps_its_other_links() {
-    let shell = bootstrapped();
+    let shell = shell_with_bootstrapped_acls();
     shell.write("rules", r#"key "a" { policy = "read" }"#);
     shell.ok("acl policy create -name=p -rules=@rules");
     shell.ok("acl policy create -name=q -rules=@rules");
@@ -38,35 +38,38 @@ fn appending_to_a_token_keeps_its_other_links() {
     assert_eq!((names(&token["Policies"]), names(&token["Roles"])), (vec!["p", "q"], vec!["r"]));
     let token = shell.json(&format!("acl token update -accessor-id={id} -policy-name=q -format=json"));
     assert_eq!((names(&token["Policies"]), names(&token["Roles"])), (vec!["q"], vec!["r"]));
-    shell.fails(&format!("acl token update -id={id} -policy-name=p -append-policy-name=q"), "Cannot both replace");
+    shell.assert_fails(
+        &format!("acl token update -id={id} -policy-name=p -append-policy-name=q"),
+        "Cannot both replace",
+    );
 
     for expected in ["Role Name: r", "Policy Name: p", "Policy Name: q", r#"key "a""#, "Default Policy: deny"] {
-        shell.prints(&format!("acl token read -accessor-id={id} -expanded"), expected);
+        shell.assert_prints(&format!("acl token read -accessor-id={id} -expanded"), expected);
     }
-    shell.prints(&format!("acl token delete -accessor-id={id}"), "deleted");
+    shell.assert_prints(&format!("acl token delete -accessor-id={id}"), "deleted");
 
     shell.write("template.hcl", r#"TemplatedPolicy "builtin/service" { Name = "web" }"#);
-    shell.prints("acl templated-policy preview -file=template.hcl", r#"service "web""#);
+    shell.assert_prints("acl templated-policy preview -file=template.hcl", r#"service "web""#);
 }
 
 #[test]
 fn the_read_only_policy_reads_everything_and_cannot_be_changed() {
-    let shell = bootstrapped();
+    let shell = shell_with_bootstrapped_acls();
     shell.ok("kv put a b");
-    shell.prints("acl policy read -id=0000", "global-management");
-    shell.prints("acl policy read -id=builtin/global-read-only", r#"operator = "read""#);
+    shell.assert_prints("acl policy read -id=0000", "global-management");
+    shell.assert_prints("acl policy read -id=builtin/global-read-only", r#"operator = "read""#);
     shell.write("rules", r#"acl = "write""#);
-    shell.fails("acl policy update -name=builtin/global-read-only -rules=@rules", "not permitted");
-    shell.fails("acl policy delete -name=builtin/global-read-only", "not permitted");
-    shell.prints("acl policy update -name=builtin/global-read-only -description=audit", "audit");
+    shell.assert_fails("acl policy update -name=builtin/global-read-only -rules=@rules", "not permitted");
+    shell.assert_fails("acl policy delete -name=builtin/global-read-only", "not permitted");
+    shell.assert_prints("acl policy update -name=builtin/global-read-only -description=audit", "audit");
     let token = shell.json("acl token create -policy-name=builtin/global-read-only -format=json");
 
     let shell = Shell { token: token["SecretID"].as_str().unwrap().to_owned(), ..shell };
     assert_eq!(shell.ok("kv get a"), "b\n");
-    shell.prints("members", "n1");
-    shell.prints("operator raft list-peers", "n1");
+    shell.assert_prints("members", "n1");
+    shell.assert_prints("operator raft list-peers", "n1");
     assert!(!shell.ok("acl token list -format=json").contains(SECRET));
     for write in ["kv put a c", "services register -name=web", "acl policy create -name=p", "snapshot save s"] {
-        shell.fails(write, "403");
+        shell.assert_fails(write, "403");
     }
 }

@@ -9,7 +9,7 @@ fn imported_keys_can_be_found_in_a_snapshot() {
     let shell = Shell::with_agent("");
     shell.write("keys.json", r#"[{"key": "a/1", "value": "aGk="}, {"key": "a/2"}, {"key": "b/"}]"#);
     assert_eq!(shell.ok("kv import -prefix=x/ @keys.json"), "Imported: x/a/1\nImported: x/a/2\nImported: x/b/\n");
-    shell.fails("snapshot save -append-filename=rack s.snap", "unknown part \"rack\"");
+    shell.assert_fails("snapshot save -append-filename=rack s.snap", "unknown part \"rack\"");
     shell.ok("snapshot save -append-filename=status,dc,node s.snap");
     let file = "s-dc1-n1-leader.snap";
 
@@ -17,7 +17,7 @@ fn imported_keys_can_be_found_in_a_snapshot() {
     let keys = report["Stats"].as_array().unwrap().iter().find(|row| row["Name"] == "KVS").unwrap();
     assert_eq!((&keys["Count"], &report["Meta"]["Version"]), (&json!(3), &json!(1)));
     assert_eq!(report["StatsKV"], json!([{"Name": "x/a", "Count": 2, "Sum": report["TotalSizeKV"]}]));
-    shell.prints(&format!("snapshot inspect -kvdetails -kvdepth=3 {file}"), "x/a/2");
+    shell.assert_prints(&format!("snapshot inspect -kvdetails -kvdepth=3 {file}"), "x/a/2");
 
     let output = shell.ok(&format!("snapshot decode {file}"));
     let records: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -49,7 +49,7 @@ fn commands_select_records_by_filter_expression_or_file() {
     assert_eq!(shell.ok("config list -kind=service-defaults"), "db\n");
     shell.write("filter", "Node == absent\n");
     assert_eq!(shell.ok("catalog nodes -filter=@filter"), "");
-    shell.prints("members -filter=Name==n1", "n1");
+    shell.assert_prints("members -filter=Name==n1", "n1");
     assert_eq!(shell.run("members -filter=Name==n2"), Err(String::new()));
     shell.ok("services register -name=local -socket=/run/local.sock");
     assert_eq!(shell.json("watch -type=agent_service -service-id=local")["SocketPath"], "/run/local.sock");
@@ -58,11 +58,11 @@ fn commands_select_records_by_filter_expression_or_file() {
 #[test]
 fn operator_commands_print_the_autopilot_state_and_instance_usage() {
     let shell = Shell::with_agent("");
-    shell.prints("operator autopilot state", "Name:            n1");
+    shell.assert_prints("operator autopilot state", "Name:            n1");
     let state = shell.json("operator autopilot state -format=json");
     assert_eq!(state["Voters"], json!([state["Leader"]]));
-    shell.prints("operator usage instances -all-datacenters -billable", "dc1         0");
-    shell.prints("operator usage instances -connect", "connect-proxy");
+    shell.assert_prints("operator usage instances -all-datacenters -billable", "dc1         0");
+    shell.assert_prints("operator usage instances -connect", "connect-proxy");
 }
 
 #[test]

@@ -54,13 +54,13 @@ impl Shell {
     }
 
     #[track_caller]
-    fn prints(&self, line: &str, expected: &str) {
+    fn assert_prints(&self, line: &str, expected: &str) {
         let output = self.ok(line);
         assert!(output.contains(expected), "{line}: {output}");
     }
 
     #[track_caller]
-    fn fails(&self, line: &str, expected: &str) {
+    fn assert_fails(&self, line: &str, expected: &str) {
         let error = self.run(line).expect_err(line);
         assert!(error.contains(expected), "{line}: {error}");
     }

@@ -14,7 +14,7 @@ fn every_command_and_flag_is_known_or_rejected_by_name() {
     let shell = Shell::without_agent();
     for (command, flags) in rows(include_str!("../../../cases/reference/commands.txt")) {
         if flags == " !" {
-            shell.fails(command, &format!("`{command}` is not supported"));
+            shell.assert_fails(command, &format!("`{command}` is not supported"));
             continue;
         }
         let help = shell.ok(&format!("{command} -h"));
@@ -22,7 +22,7 @@ fn every_command_and_flag_is_known_or_rejected_by_name() {
         let known: Vec<&str> = help.lines().filter_map(|line| line.strip_prefix("  -")?.split('=').next()).collect();
         for flag in flags.split_whitespace() {
             match flag.strip_prefix('!') {
-                Some(flag) => shell.fails(&format!("{command} -{flag}=x"), &format!("not defined: -{flag}")),
+                Some(flag) => shell.assert_fails(&format!("{command} -{flag}=x"), &format!("not defined: -{flag}")),
                 None => assert!(known.contains(&flag), "{command} lacks -{flag}"),
             }
         }
@@ -57,5 +57,5 @@ fn validate_checks_the_config_of_a_plugin_check() {
     write("username");
     shell.ok("validate agent.hcl");
     write("usrname");
-    shell.fails("validate agent.hcl", "usrname");
+    shell.assert_fails("validate agent.hcl", "usrname");
 }

@@ -13,7 +13,7 @@ const LIMITS: &str = r#"fleet {
   commands = { note = "echo ran >> $LAB/commands", probe = ["test", "-e", "$LAB/out/till.conf"] }
 }"#;
 
-fn till(currency: &str) -> String {
+fn till_assignment(currency: &str) -> String {
     format!(
         r#"assignment "all" {{
           keys "config/" {{ values = {{ currency = "{currency}" }} }}
@@ -34,10 +34,10 @@ fn till(currency: &str) -> String {
 
 fn put(agent: &Agent, path: &str, body: &Value) {
     let send = || request(agent.address, "PUT", &format!("{path}?token={ROOT}"), body.to_string().as_bytes());
-    until(PATIENCE, path, || (send().status == 200).then_some(()));
+    until(WAIT_TIMEOUT, path, || (send().status == 200).then_some(()));
 }
 
-fn details(report: &Value) -> String {
+fn problem_details(report: &Value) -> String {
     report["Problems"].to_string()
 }
 
@@ -55,7 +55,10 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let start_server = || lab.start("server", server_address, &[], &server_config);
     let start_client = || lab.start("client", client_address, &[server_address], &client_config);
     let server = start_server();
-    lab.apply(&hub, &till("EUR").replace("nodes       = { role = \"till\" }", "nodes = { role = \"none\" }"));
+    lab.apply(
+        &hub,
+        &till_assignment("EUR").replace("nodes       = { role = \"till\" }", "nodes = { role = \"none\" }"),
+    );
     until_key(&server, "config/currency", ROOT, "EUR");
     until_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
     let nodes = ["server", "client"].map(|name| json!({"NodeName": name, "Datacenter": "shop"}));
@@ -69,7 +72,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     until_json(&server, "/v1/catalog/service/till", |found| found.as_array().is_some_and(|all| all.len() == 2));
 
     // The hourly check runs again after the template is rendered, and the token stays linked to the changed policy.
-    lab.apply(&hub, &till("CHF"));
+    lab.apply(&hub, &till_assignment("CHF"));
     until_converged(&hub, 2);
     assert_eq!(json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
     assert_eq!(fs::read_to_string(lab.path("out/till.conf")).expect("it is rendered"), "CHF");
@@ -119,7 +122,7 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
     let hub = lab.hub("hub", "");
     let config = site_config(&[&hub], 1) + "node_meta { role = \"till\" }\n";
     let site = lab.start("site", unique_address(), &[], &config);
-    lab.apply(&hub, &till("EUR"));
+    lab.apply(&hub, &till_assignment("EUR"));
     let rejected = until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
     assert!(rejected["Report"]["Rejected"]["Error"].to_string().contains("fleet.commands"), "{rejected}");
     assert_eq!((key(&site, "config/currency", ""), json(&site, "/v1/agent/services")), (String::new(), json!({})));
@@ -134,8 +137,8 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
     symlink(lab.path("private"), lab.path("out/link")).expect("the directory is writable");
     lab.write("site.hcl", &format!("{config} {LIMITS} service {{ name = \"till\" port = 81 }}"));
     run(&site, &["reload"]);
-    lab.apply(&hub, &till("CHF").replace("out/till.conf", "out/link/till.conf"));
-    let problems = details(&until_converged(&hub, 2));
+    lab.apply(&hub, &till_assignment("CHF").replace("out/till.conf", "out/link/till.conf"));
+    let problems = problem_details(&until_converged(&hub, 2));
     assert!(problems.contains("leads out of") && problems.contains("its own definition"), "{problems}");
     assert_eq!(fs::read_dir(lab.path("private")).expect("it exists").count(), 0);
     assert_eq!(json(&site, "/v1/agent/services")["till"]["Port"], 81);
@@ -153,8 +156,8 @@ fn a_template_command_that_fails_on_a_new_value_is_reported_with_that_revision()
         &format!("{} node_meta {{ role = \"till\" }} {limits}", site_config(&[&hub], 1)),
     );
     for (revision, currency) in [(1, "EUR"), (2, "broken"), (3, "EUR")] {
-        lab.apply(&hub, &till(currency));
-        let problems = details(&until_converged(&hub, revision));
+        lab.apply(&hub, &till_assignment(currency));
+        let problems = problem_details(&until_converged(&hub, revision));
         assert_eq!(problems.contains("failed to execute command"), currency == "broken", "{problems}");
     }
 }
@@ -182,7 +185,7 @@ fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current()
     assert_eq!(until_converged(&hub, 7)["ProblemCount"], 1);
 
     let receipts = || fs::read_to_string(lab.path("site/hub-template-receipts.json")).ok();
-    until(PATIENCE, "stored receipt", || receipts().filter(|text| text.contains("steady")));
+    until(WAIT_TIMEOUT, "stored receipt", || receipts().filter(|text| text.contains("steady")));
     site.kill();
     let mut site = lab.start("site", address, &[], &config);
     site.wait_for_line("failed to execute command");
@@ -205,6 +208,6 @@ fn a_template_command_that_succeeds_on_retry_is_recorded_and_clears_its_problem(
         || fs::read_to_string(lab.path("site/hub-template-receipts.json")).is_ok_and(|text| text.contains("late"));
     assert!(!has_receipt());
     lab.write("flag", "");
-    until(PATIENCE * 3, "the receipt", || has_receipt().then_some(()));
+    until(WAIT_TIMEOUT * 3, "the receipt", || has_receipt().then_some(()));
     until_json(&hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
 }

@@ -1,11 +1,11 @@
 //! Delivery of revisions: which revision reaches a site, and how much traffic the delivery causes.
 
-use real::guests::{guest, padded};
+use real::guests::{guest, pad_component};
 
 use super::relay::Relay;
 use super::*;
 
-fn value(text: &str) -> String {
+fn key_assignment(text: &str) -> String {
     format!(r#"assignment "all" {{ keys "config/" {{ values = {{ a = "{text}" }} }} }}"#)
 }
 
@@ -20,7 +20,8 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     let servers = [0, 1, 2].map(start);
     let client = lab.start("client", unique_address(), &addresses, r#"datacenter = "shop""#);
     until_converged(&hub, 0);
-    fs::write(lab.path("fleet/files/big.wasm"), padded(&guest("trivial"), SIZE as usize)).expect("it is writable");
+    fs::write(lab.path("fleet/files/big.wasm"), pad_component(&guest("trivial"), SIZE as usize))
+        .expect("it is writable");
 
     let before = relay.bytes();
     relay.cut_after(3_000_000);
@@ -32,7 +33,7 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
           check { nodes = { name = "client" } id = "big" plugin = "big" interval = "1s" }
         }"#,
     );
-    until(PATIENCE, "interruption", || relay.is_cut().then_some(()));
+    until(WAIT_TIMEOUT, "interruption", || relay.is_cut().then_some(()));
     assert_eq!(key(&servers[0], "config/a", ""), "", "nothing is applied before everything is there");
     servers.into_iter().for_each(Agent::kill);
     relay.restore();
@@ -44,7 +45,7 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
     // A transfer that restarted from the beginning would take over 8 MB.
     assert!((SIZE..7_000_000).contains(&transferred), "{transferred} bytes");
 
-    lab.apply(&hub, &value("small"));
+    lab.apply(&hub, &key_assignment("small"));
     until_converged(&hub, 2);
     let before = relay.bytes();
     run(&hub, &["rollout", "undo"]);
@@ -65,7 +66,7 @@ fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revisi
     // Measure several changes, so that at least one measurement includes no keepalive or retransmission.
     let costs = (1..=4).map(|revision| {
         let before = relay.bytes();
-        lab.apply(&hub, &format!("{others}\n{}", value(&revision.to_string().repeat(1024))));
+        lab.apply(&hub, &format!("{others}\n{}", key_assignment(&revision.to_string().repeat(1024))));
         until_converged(&hub, revision);
         relay.bytes() - before
     });
@@ -74,12 +75,12 @@ fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revisi
     assert!(costs.iter().any(|cost| *cost < 3 << 10), "{costs:?}");
 
     site.kill();
-    lab.apply(&hub, &value("skipped"));
+    lab.apply(&hub, &key_assignment("skipped"));
     lab.apply(
         &hub,
         &format!(
             r#"{} assignment "ring" {{ sites = {{ ring = "2" }} keys "ring/" {{ values = {{ a = "2" }} }} }}"#,
-            value("last")
+            key_assignment("last")
         ),
     );
     let mut site = lab.start("site", address, &[], &config);
@@ -93,20 +94,20 @@ fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revisi
 fn a_site_with_two_hubs_applies_the_revisions_of_one_hub_even_after_a_restore() {
     let lab = Lab::new();
     let (first, second) = (lab.hub("west", ""), lab.hub("east", ""));
-    lab.apply(&second, &value("east"));
+    lab.apply(&second, &key_assignment("east"));
     let config = site_config(&[&first, &second], 1);
     let mut site = lab.start("site", unique_address(), &[], &config);
     until_converged(&second, 0);
-    lab.apply(&first, &value("west 1"));
+    lab.apply(&first, &key_assignment("west 1"));
     assert!(site.wait_for_line("applied the desired state").contains("west"));
 
     let backup = lab.path("backup.snap").display().to_string();
     run(&first, &["snapshot", "save", &backup]);
-    lab.apply(&first, &value("west 2"));
+    lab.apply(&first, &key_assignment("west 2"));
     until_key(&site, "config/a", "", "west 2");
     run(&first, &["snapshot", "restore", &backup]);
     until_key(&site, "config/a", "", "west 1");
-    lab.apply(&first, &value("west 2 again"));
+    lab.apply(&first, &key_assignment("west 2 again"));
     until_key(&site, "config/a", "", "west 2 again");
 
     lab.write("site.hcl", &format!("{config} fleet {{ hub = \"east\" }}"));

@@ -20,7 +20,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// The timeout for each wait. It allows for reconnections and compilations on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The management token of a site with ACLs.
 const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
@@ -58,7 +58,7 @@ impl Lab {
             &[],
             &format!("server = true bootstrap = true datacenter = {name:?} {config}"),
         );
-        until(PATIENCE, "hub leader", || hub.command(&["kv", "put", "ready"]).0.then_some(()));
+        until(WAIT_TIMEOUT, "hub leader", || hub.command(&["kv", "put", "ready"]).0.then_some(()));
         hub
     }
 
@@ -69,7 +69,7 @@ impl Lab {
     }
 
     fn until_file(&self, name: &str, expected: &str) {
-        until(PATIENCE, expected, || fs::read_to_string(self.path(name)).ok().filter(|text| text == expected));
+        until(WAIT_TIMEOUT, expected, || fs::read_to_string(self.path(name)).ok().filter(|text| text == expected));
     }
 }
 
@@ -95,7 +95,7 @@ fn json(agent: &Agent, path: &str) -> Value {
 
 fn until_json(agent: &Agent, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
-    until(PATIENCE, &format!("expected response of {path}"), || {
+    until(WAIT_TIMEOUT, &format!("expected response of {path}"), || {
         let response = json(agent, path);
         if std::mem::replace(&mut last, response.clone()) != response {
             eprintln!("{path}: {response}");
@@ -118,5 +118,5 @@ fn key(agent: &Agent, name: &str, token: &str) -> String {
 }
 
 fn until_key(agent: &Agent, name: &str, token: &str, expected: &str) {
-    until(PATIENCE, &format!("{name} = {expected:.20}"), || (key(agent, name, token) == expected).then_some(()));
+    until(WAIT_TIMEOUT, &format!("{name} = {expected:.20}"), || (key(agent, name, token) == expected).then_some(()));
 }

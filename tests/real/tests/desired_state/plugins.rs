@@ -5,7 +5,7 @@ use real::guests::{another_version, digest, guest, plugin, write};
 use super::*;
 
 /// Returns a plugin version that loads, but whose schema rejects the check's config.
-fn broken() -> Vec<u8> {
+fn broken_component() -> Vec<u8> {
     let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
     let mut component = guest("trivial");
     let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
@@ -36,7 +36,7 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
         digest(&file)
     };
     let active = || plugin(site.address)["Serving"]["Digest"].take();
-    let first = apply(&broken());
+    let first = apply(&broken_component());
     assert_eq!(until_converged(&hub, 1)["ChecksCritical"], 1);
     let good = apply(&guest("trivial"));
     assert_eq!((until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
@@ -48,7 +48,7 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
 
     apply(&guest("trivial"));
     until_converged(&hub, 3);
-    apply(&another_version(&broken(), 1));
+    apply(&another_version(&broken_component(), 1));
     let problems = until_converged(&hub, 4)["Problems"].to_string();
     assert!(problems.contains("a trial run of check"), "{problems}");
     assert_eq!(active(), good);

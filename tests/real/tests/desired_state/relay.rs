@@ -37,7 +37,7 @@ impl Relay {
             let (mut packet, mut upstreams) = ([0; 2048], BTreeMap::new());
             while let Ok((size, site)) = relay.socket.recv_from(&mut packet) {
                 let upstream = upstreams.entry(site).or_insert_with(|| relay.upstream(site));
-                if relay.passes(size) {
+                if relay.admit_and_count_packet(size) {
                     // A failed send counts as a lost UDP packet.
                     let _ = upstream.send_to(&packet[..size], relay.hub.wait());
                 }
@@ -52,7 +52,7 @@ impl Relay {
         thread::spawn(move || {
             let mut packet = [0; 2048];
             while let Ok((size, _)) = from_hub.recv_from(&mut packet) {
-                if relay.passes(size) {
+                if relay.admit_and_count_packet(size) {
                     let _ = relay.socket.send_to(&packet[..size], site);
                 }
             }
@@ -60,7 +60,7 @@ impl Relay {
         upstream
     }
 
-    fn passes(&self, size: usize) -> bool {
+    fn admit_and_count_packet(&self, size: usize) -> bool {
         let passes = !self.is_cut();
         self.bytes.fetch_add(if passes { size as u64 + HEADER_BYTES } else { 0 }, Ordering::Relaxed);
         passes

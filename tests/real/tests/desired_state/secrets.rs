@@ -14,10 +14,10 @@ use real::servers::mock_server;
 use super::*;
 
 /// The prefix of every marker. A lowercase name follows the prefix.
-const MARK: &str = "MARK7";
+const MARKER_PREFIX: &str = "MARK7";
 
 /// The names of the markers that the target server must receive, which shows that their definitions have run.
-const SENT: &str = "query header body fileurl fileheader filebody pluginquery pluginheader pluginfile apiquery hubquery \
+const MARKERS_SENT_TO_TARGET: &str = "query header body fileurl fileheader filebody pluginquery pluginheader pluginfile apiquery hubquery \
     hubfile watch hook hookenv";
 
 /// The site's configuration. `$TARGET` is a server that fails every request and quotes the request in its response.
@@ -95,10 +95,10 @@ fn server(status: u16) -> (SocketAddr, Requests) {
 }
 
 fn markers(text: &str) -> BTreeSet<String> {
-    text.split(MARK).skip(1).map(|rest| rest.chars().take_while(char::is_ascii_lowercase).collect()).collect()
+    text.split(MARKER_PREFIX).skip(1).map(|rest| rest.chars().take_while(char::is_ascii_lowercase).collect()).collect()
 }
 
-fn unpacked(archive: &PathBuf) -> String {
+fn unpack_archive(archive: &PathBuf) -> String {
     let output = Command::new("tar").arg("-xzOf").arg(archive).output().expect("tar is installed");
     assert!(output.status.success() && !output.stdout.is_empty());
     String::from_utf8_lossy(&output.stdout).into_owned()
@@ -116,7 +116,7 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
         text.replace("$TARGET", &target.to_string()).replace("$ALERTS", &alerts.to_string()).replace("$CLOSED", &closed)
     };
     for name in ["fileurl", "fileheader", "filebody", "pluginfile", "hubfile"] {
-        lab.write(name, &format!("{MARK}{name}\n"));
+        lab.write(name, &format!("{MARKER_PREFIX}{name}\n"));
     }
     let mut hub = lab.hub("hub", "log_level = \"trace\"");
     let invitation = run(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
@@ -127,17 +127,17 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
     let (data, join) =
         (format!("-data-dir={}", lab.path("site").display()), format!("-retry-join-wan=\"{invitation}\""));
     let flags = ["-server", "-bootstrap", "-node=site", "-datacenter=shop", &data, &join, "-config-file", &config];
-    let mut site = Agent::start_with(Binary::Lictor, &[("HOOK", format!("{MARK}hookenv"))], &flags);
+    let mut site = Agent::start_with_env(Binary::Lictor, &[("HOOK", format!("{MARKER_PREFIX}hookenv"))], &flags);
     site.wait_for_leadership();
     lab.apply(&hub, &fill(FLEET));
     let check = fill(r#"{"Name": "api", "HTTP": "http://$TARGET/?key=MARK7apiquery", "Interval": "1s"}"#);
     let register = || request(site.address, "PUT", "/v1/agent/check/register?token=MARK7root", check.as_bytes());
-    until(PATIENCE, "a registration", || (register().status == 200).then_some(()));
+    until(WAIT_TIMEOUT, "a registration", || (register().status == 200).then_some(()));
     assert_eq!(request(site.address, "GET", "/v1/kv/x?token=MARK7unknown", b"").status, 403);
 
-    let sent: BTreeSet<String> = SENT.split_whitespace().map(str::to_owned).collect();
-    until(PATIENCE, "every request", || sent.is_subset(&markers(&received.lock().unwrap())).then_some(()));
-    until(PATIENCE, "an alert", || alerted.lock().unwrap().contains("<hidden>").then_some(()));
+    let sent: BTreeSet<String> = MARKERS_SENT_TO_TARGET.split_whitespace().map(str::to_owned).collect();
+    until(WAIT_TIMEOUT, "every request", || sent.is_subset(&markers(&received.lock().unwrap())).then_some(()));
+    until(WAIT_TIMEOUT, "an alert", || alerted.lock().unwrap().contains("<hidden>").then_some(()));
     until_json(&site, "/v1/agent/checks", |checks| CHECKS.iter().all(|id| checks[id]["Output"].as_str() > Some("")));
     until_json(&site, "/v1/notify/status", |status| status.to_string().contains("500"));
     until_json(&hub, "/v1/site/shop", |site| site.to_string().matches("error calling parseInt").count() == 2);
@@ -154,19 +154,19 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
     }
     let (debug, snapshot) = (lab.path("debug"), lab.path("site.snap"));
     run(&site, &["debug", "-duration=2s", "-interval=1s", "-output", debug.to_str().unwrap()]);
-    places.insert("debug archive".to_owned(), unpacked(&debug.with_extension("tar.gz")));
+    places.insert("debug archive".to_owned(), unpack_archive(&debug.with_extension("tar.gz")));
     places.insert("doctor".to_owned(), site.command(&["doctor"]).1);
     places.insert("site read".to_owned(), run(&hub, &["site", "read", "shop"]));
     places.insert("logs".to_owned(), site.output_lines().join("\n") + &hub.output_lines().join("\n"));
     for (place, text) in &places {
-        let lines: Vec<&str> = text.lines().filter(|line| line.contains(MARK)).take(3).collect();
+        let lines: Vec<&str> = text.lines().filter(|line| line.contains(MARKER_PREFIX)).take(3).collect();
         assert!(lines.is_empty(), "{place} has {:?}: {lines:#?}", markers(text));
         assert!(!text.contains(&invitation[invitation.len() - 30..]), "{place} has the invitation");
     }
 
     // A snapshot needs `acl = "write"`. It has the tokens and the desired state, but nothing from the node's files.
     run(&site, &["snapshot", "save", snapshot.to_str().unwrap()]);
-    let found = markers(&unpacked(&snapshot));
+    let found = markers(&unpack_archive(&snapshot));
     // In binary data, the byte after a marker may be a letter.
     let is_one_of = |marker: &String, names: &[&str]| names.iter().any(|name| marker.starts_with(name));
     assert!(found.iter().any(|marker| is_one_of(marker, &["root"])), "{found:?}");

@@ -67,7 +67,7 @@ fn devices_that_announce_themselves_become_services_until_they_leave() {
         component("mdns")
     );
     let config = format!("-config-file={}", config_file(folder.path(), "agent.hcl", &config));
-    let mut agent = Agent::start_on(host, &[], &["-dev".to_owned(), config]);
+    let mut agent = Agent::start_on_host(host, &[], &["-dev".to_owned(), config]);
     agent.wait_for_leadership();
     host.enter();
     let wait = |path: &str, instances: usize| -> Value {

@@ -55,7 +55,7 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
         ("chat", ports[1], json!({}), "websocket", 9195),
     ];
     cases.iter().for_each(|(name, port, proxy, ..)| mesh.register(name, name, *port, proxy.clone()));
-    mesh.caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream(name, *port)));
+    mesh.register_caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream(name, *port)));
     for (name, .., client, port) in cases {
         // A service that does not understand this HTTP/1.1 probe causes a 502, which still shows that the service was
         // reached.
@@ -69,9 +69,9 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
 #[test]
 fn curl_works_in_every_http_version() {
     let mesh = Mesh::start();
-    let _backend = mesh.add("api", "api");
+    let _backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
-    let url = format!("http://{}:{UPSTREAM}/form?a=1", mesh.agent.address);
+    let url = format!("http://{}:{UPSTREAM_PORT}/form?a=1", mesh.agent.address);
     for version in ["--http1.0", "--http1.1", "--http2", "--http2-prior-knowledge"] {
         let mut curl = Command::new("curl");
         curl.args([
@@ -92,7 +92,7 @@ fn curl_works_in_every_http_version() {
             echo.starts_with("POST /form?a=1 HTTP/1.1\r\n") && echo.ends_with("\r\n\r\nname=ann"),
             "{version}: {echo}"
         );
-        assert!(echo.contains(&format!(": {}:{UPSTREAM}\r\n", mesh.agent.address)), "{version}: {echo}");
+        assert!(echo.contains(&format!(": {}:{UPSTREAM_PORT}\r\n", mesh.agent.address)), "{version}: {echo}");
     }
 }
 
@@ -106,12 +106,12 @@ fn anonymous_mib(agent: &Agent) -> usize {
 fn a_large_body_and_a_slow_reader_do_not_grow_the_agents_memory() {
     const MIB: usize = 128;
     let mesh = Mesh::start();
-    let backend = mesh.add("api", "api");
+    let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
     let before = anonymous_mib(&mesh.agent);
     let assert_flat = || assert!(anonymous_mib(&mesh.agent) < before + 24, "{before} MiB before");
     let open = |head: String| {
-        let mut stream = TcpStream::connect((mesh.agent.address, UPSTREAM)).unwrap();
+        let mut stream = TcpStream::connect((mesh.agent.address, UPSTREAM_PORT)).unwrap();
         stream.set_read_timeout(Some(AGENT_TIMEOUT)).unwrap();
         stream.write_all(head.as_bytes()).unwrap();
         stream
@@ -130,5 +130,5 @@ fn a_large_body_and_a_slow_reader_do_not_grow_the_agents_memory() {
         upload.write_all(&block).unwrap();
         assert_flat();
     }
-    assert_eq!(Connection::over(upload).unwrap().response().unwrap().text(), (MIB << 20).to_string());
+    assert_eq!(Connection::from_stream(upload).unwrap().response().unwrap().text(), (MIB << 20).to_string());
 }

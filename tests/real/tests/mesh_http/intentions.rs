@@ -14,15 +14,15 @@ use super::*;
 
 /// The port of an upstream whose proxy forwards plain TCP, like the proxy of version 0.6. The inbound proxy therefore
 /// receives the client's bytes unchanged.
-const RAW: u16 = 9192;
+const TCP_UPSTREAM_PORT: u16 = 9192;
 
 fn with_raw_upstream() -> (Mesh, Backend) {
     let mesh = Mesh::start();
-    let backend = mesh.add("api", "api");
-    let mut raw = mesh.upstream("api", RAW);
+    let backend = mesh.add_instance("api", "api");
+    let mut raw = mesh.upstream("api", TCP_UPSTREAM_PORT);
     raw["Config"] = json!({"protocol": "tcp"});
-    mesh.caller(&[mesh.upstream("api", UPSTREAM), raw]);
-    for port in [UPSTREAM, RAW] {
+    mesh.register_caller(&[mesh.upstream("api", UPSTREAM_PORT), raw]);
+    for port in [UPSTREAM_PORT, TCP_UPSTREAM_PORT] {
         until(AGENT_TIMEOUT, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200));
     }
     (mesh, backend)
@@ -42,7 +42,7 @@ fn no_spelling_of_a_denied_path_reaches_the_service() {
         {"Action": "deny", "HTTP": {"PathPrefix": "/"}},
     ]})));
     mesh.wait_for("POST /", "", |response| response.status == 403);
-    for port in [UPSTREAM, RAW] {
+    for port in [UPSTREAM_PORT, TCP_UPSTREAM_PORT] {
         for (target, headers, status) in [
             ("GET /public", "", 200),
             ("POST /public", "X-Writer: yes\r\n", 200),
@@ -71,7 +71,7 @@ fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
         connection.send(format!("POST /framed HTTP/1.1\r\nHost: api\r\n{headers}\r\n{body}").as_bytes()).unwrap();
         connection.response().unwrap()
     };
-    for port in [UPSTREAM, RAW] {
+    for port in [UPSTREAM_PORT, TCP_UPSTREAM_PORT] {
         for headers in [
             "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n",
             "Transfer-Encoding: chunked\r\nContent-Length: 5\r\n",
@@ -86,16 +86,16 @@ fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
     }
     assert_eq!(backend.count("POST"), 0);
     let echo =
-        send(UPSTREAM, "Transfer-Encoding: chunked\r\nTrailer: sum\r\n", "3\r\nabc\r\n0\r\nsum: 7\r\n\r\n").text();
+        send(UPSTREAM_PORT, "Transfer-Encoding: chunked\r\nTrailer: sum\r\n", "3\r\nabc\r\n0\r\nsum: 7\r\n\r\n").text();
     assert!(echo.ends_with("abc\r\n0\r\nsum: 7\r\n\r\n"), "{echo}");
 }
 
 #[test]
 fn a_deny_intention_aborts_a_request_in_flight_and_an_allow_applies_to_the_next() {
     let mesh = Mesh::start();
-    let backend = mesh.add("api", "api");
+    let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
-    let mut hanging = mesh.open(UPSTREAM).unwrap();
+    let mut hanging = mesh.open(UPSTREAM_PORT).unwrap();
     hanging.send(b"POST /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
     until(AGENT_TIMEOUT, "the hanging request", || (backend.count("POST /hang") == 1).then_some(()));
 
@@ -142,7 +142,7 @@ fn key_set_and_token() -> (Value, String) {
 #[test]
 fn a_jwt_is_verified_with_the_current_remote_keys() {
     let mesh = Mesh::start();
-    let (_backend, provider) = (mesh.add("api", "api"), Backend::start(mesh.agent.address, "idp"));
+    let (_backend, provider) = (mesh.add_instance("api", "api"), Backend::start(mesh.agent.address, "idp"));
     mesh.wait_for_instance("GET /", "api");
     let [(old_keys, old), (new_keys, new)] = [(); 2].map(|()| key_set_and_token());
     let [old, new] = [old, new].map(|token| format!("Authorization: Bearer {token}\r\n"));
@@ -197,7 +197,7 @@ fn jwt_keys_are_fetched_over_https_only_from_a_trusted_server() {
     let (mut mesh, (keys, token)) = (Mesh::start(), key_set_and_token());
     let [(provider, ca), (_, other_ca)] = [(); 2].map(|()| https_provider(&keys));
     require_jwt(&mesh, provider, &other_ca);
-    let (_backend, bearer) = (mesh.add("api", "api"), format!("Authorization: Bearer {token}\r\n"));
+    let (_backend, bearer) = (mesh.add_instance("api", "api"), format!("Authorization: Bearer {token}\r\n"));
     mesh.wait_for("GET /", &bearer, |response| response.status == 401);
     let logged = mesh.agent.wait_for_line("could not fetch the keys of a JWT provider");
     assert!(logged.contains("certificate"), "{logged}");
@@ -215,7 +215,7 @@ fn a_caller_cannot_forge_an_identity_with_underscores_or_trailers() {
     mesh.wait_for("GET /", &headers, |response| response.text().contains("x-user: ey"));
     let framing = "Transfer-Encoding: chunked\r\nTrailer: x-user, x_user, x-forwarded-client-cert, sum\r\n";
     let forged = "x-user: forged\r\nx_user: forged\r\nx-forwarded-client-cert: forged\r\n";
-    for (port, kept) in [(UPSTREAM, "sum: 7\r\n"), (RAW, "sum: 7\r\n"), (RAW, "")] {
+    for (port, kept) in [(UPSTREAM_PORT, "sum: 7\r\n"), (TCP_UPSTREAM_PORT, "sum: 7\r\n"), (TCP_UPSTREAM_PORT, "")] {
         let mut connection = mesh.open(port).unwrap();
         let sent = format!("POST / HTTP/1.1\r\nHost: api\r\n{headers}{framing}\r\n1\r\na\r\n0\r\n{forged}{kept}\r\n");
         connection.send(sent.as_bytes()).unwrap();
@@ -239,7 +239,7 @@ fn a_repeated_header_or_another_spelling_of_the_host_does_not_evade_a_deny() {
         ("GET http://internal.:80/", "", 403),
         ("GET http://internal.test/", "", 200),
     ] {
-        assert_eq!(mesh.send_to(RAW, target, headers, "").unwrap().status, status, "{target} {headers}");
+        assert_eq!(mesh.send_to(TCP_UPSTREAM_PORT, target, headers, "").unwrap().status, status, "{target} {headers}");
     }
 }
 
@@ -249,7 +249,13 @@ fn an_http2_request_with_two_content_lengths_does_not_reach_an_http1_service() {
     for (path, more, expected) in [("one", "X-Other: 1", 1), ("two", "Content-Length: 1", 0)] {
         let mut curl = Command::new("curl");
         curl.args(["-sf", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge", "-d", "abc"]);
-        curl.args(["-H", "Content-Length: 3", "-H", more, &format!("http://{}:{RAW}/{path}", mesh.agent.address)]);
+        curl.args([
+            "-H",
+            "Content-Length: 3",
+            "-H",
+            more,
+            &format!("http://{}:{TCP_UPSTREAM_PORT}/{path}", mesh.agent.address),
+        ]);
         assert_eq!(curl.output().unwrap().status.success(), expected == 1, "{path}");
         assert_eq!(backend.count(&format!("POST /{path}")), expected);
     }

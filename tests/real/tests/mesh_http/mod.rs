@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use self::backend::Backend;
 
 /// The upstream port through which `web` reaches `api`, on the test's own address.
-const UPSTREAM: u16 = 9191;
+const UPSTREAM_PORT: u16 = 9191;
 
 /// An agent whose services speak HTTP, with the caller `web`.
 struct Mesh {
@@ -39,7 +39,7 @@ impl Mesh {
         agent.wait_for_leadership();
         let mesh = Mesh { agent };
         mesh.config(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
-        mesh.caller(&[mesh.upstream("api", UPSTREAM)]);
+        mesh.register_caller(&[mesh.upstream("api", UPSTREAM_PORT)]);
         mesh
     }
 
@@ -56,7 +56,7 @@ impl Mesh {
         json!({"DestinationName": service, "LocalBindAddress": self.agent.address.to_string(), "LocalBindPort": port})
     }
 
-    fn caller(&self, upstreams: &[Value]) {
+    fn register_caller(&self, upstreams: &[Value]) {
         self.register("web", "web", 9001, json!({"Upstreams": upstreams}));
     }
 
@@ -65,14 +65,14 @@ impl Mesh {
     }
 
     /// Starts and registers an instance.
-    fn add(&self, service: &str, id: &str) -> Backend {
+    fn add_instance(&self, service: &str, id: &str) -> Backend {
         let backend = Backend::start(self.agent.address, id);
         self.register(service, id, backend.port, json!({}));
         backend
     }
 
     fn open(&self, port: u16) -> io::Result<Connection> {
-        Connection::over(TcpStream::connect((self.agent.address, port))?)
+        Connection::from_stream(TcpStream::connect((self.agent.address, port))?)
     }
 
     /// Sends a request on a new connection. Each line of `headers` ends with CRLF.
@@ -84,12 +84,12 @@ impl Mesh {
     }
 
     fn send(&self, target: &str, headers: &str) -> Response {
-        self.send_to(UPSTREAM, target, headers, "").expect("the proxy responds")
+        self.send_to(UPSTREAM_PORT, target, headers, "").expect("the proxy responds")
     }
 
     /// Repeats a request until the response satisfies a condition.
     fn wait_for(&self, target: &str, headers: &str, is_expected: impl Fn(&Response) -> bool) -> Response {
-        let send = || self.send_to(UPSTREAM, target, headers, "").ok().filter(&is_expected);
+        let send = || self.send_to(UPSTREAM_PORT, target, headers, "").ok().filter(&is_expected);
         until(AGENT_TIMEOUT, &format!("the expected response to {target}"), send)
     }
 

@@ -24,13 +24,13 @@ fn an_open_connection_outlives_new_upstreams_and_a_misspelled_sidecar() {
     };
     let upstreams =
         |ports: &[u16]| json!({"Upstreams": ports.iter().map(|port| mesh.upstream("api", *port)).collect::<Vec<_>>()});
-    assert!(reload(json!({}), upstreams(&[UPSTREAM])).0);
+    assert!(reload(json!({}), upstreams(&[UPSTREAM_PORT])).0);
     mesh.wait_for_instance("GET /", "api");
     // The protocol is `tcp`, so the client has a single end-to-end connection to the service.
-    let mut open = mesh.open(UPSTREAM).unwrap();
+    let mut open = mesh.open(UPSTREAM_PORT).unwrap();
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 
-    assert!(reload(upstreams(&[9193]), upstreams(&[UPSTREAM, 9192])).0);
+    assert!(reload(upstreams(&[9193]), upstreams(&[UPSTREAM_PORT, 9192])).0);
     for port in [9192, 9193] {
         until(AGENT_TIMEOUT, "the new upstream", || mesh.send_to(port, "GET /", "", "").ok());
     }
@@ -60,8 +60,8 @@ fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
     // A request to `ping` shows that a caller has loaded its routes and its certificate, without contacting `api`.
     let route = json!({"Match": {"HTTP": {"PathExact": "/ping"}}, "Destination": {"Service": "ping"}});
     mesh.config(&json!({"Kind": "service-router", "Name": "api", "Routes": [route]}));
-    let _backends = [mesh.add("api", "api"), mesh.add("ping", "ping")];
-    for (caller, port) in [("other", UPSTREAM), ("web", 9192), ("stranger", 9193)] {
+    let _backends = [mesh.add_instance("api", "api"), mesh.add_instance("ping", "ping")];
+    for (caller, port) in [("other", UPSTREAM_PORT), ("web", 9192), ("stranger", 9193)] {
         mesh.register(caller, caller, 9001, json!({"Upstreams": [mesh.upstream("api", port)]}));
         until(AGENT_TIMEOUT, "a ping", || mesh.send_to(port, "GET /ping", "", "").ok().filter(|one| one.status == 200));
         mesh.wait_for_instance("GET /", "api");

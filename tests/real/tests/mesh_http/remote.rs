@@ -24,12 +24,12 @@ fn requests_fail_over_to_another_datacenter_and_obey_its_intentions() {
         (real::http::get(east.agent.address, "/v1/catalog/datacenters")[1] == "west").then_some(())
     });
     allow_reads(&west, "");
-    let _remote = west.add("api", "west");
+    let _remote = west.add_instance("api", "west");
     east.config(&json!({"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Datacenters": ["west"]}}}));
 
     assert!(east.wait_for_instance("GET /", "west").text().contains("/dc/east/svc/web"));
     assert_eq!(east.send("POST /", "").status, 403);
-    let _local = east.add("api", "east");
+    let _local = east.add_instance("api", "east");
     east.wait_for_instance("GET /", "east");
 }
 
@@ -40,10 +40,10 @@ fn a_peer_is_authorized_per_request_until_its_peering_is_deleted() {
     run(&east, &["peering", "establish", "-name=west", "-peering-token", &token]);
     west.config(&json!({"Kind": "exported-services", "Services": [{"Name": "api", "Consumers": [{"Peer": "east"}]}]}));
     allow_reads(&west, "east");
-    let backend = west.add("api", "api");
+    let backend = west.add_instance("api", "api");
     let mut upstream = east.upstream("api", 9192);
     (upstream["DestinationPeer"], upstream["Config"]) = ("west".into(), json!({"protocol": "http"}));
-    east.caller(&[upstream]);
+    east.register_caller(&[upstream]);
     let status = |target: &str| east.send_to(9192, target, "", "").map_or(0, |response| response.status);
     until(AGENT_TIMEOUT, "a response from the peer", || (status("GET /") == 200).then_some(()));
     assert_eq!(status("POST /"), 403);

@@ -21,7 +21,7 @@ fn upstream_defaults(defaults: &Value) -> Value {
 /// Starts a mesh with two instances of `api` that both receive requests.
 fn two_instances() -> (Mesh, [Backend; 2]) {
     let mesh = Mesh::start();
-    let backends = ["a", "b"].map(|id| mesh.add("api", id));
+    let backends = ["a", "b"].map(|id| mesh.add_instance("api", id));
     mesh.wait_for_instance("GET /", "a");
     mesh.wait_for_instance("GET /", "b");
     (mesh, backends)
@@ -30,7 +30,7 @@ fn two_instances() -> (Mesh, [Backend; 2]) {
 #[test]
 fn a_router_matches_rewrites_and_times_out_requests() {
     let mut mesh = Mesh::start();
-    let _backends = [mesh.add("api", "api"), mesh.add("admin", "admin")];
+    let _backends = [mesh.add_instance("api", "api"), mesh.add_instance("admin", "admin")];
     let admin = json!({
         "Service": "admin", "PrefixRewrite": "/v2/", "ResponseHeaders": {"Add": {"X-Route": "admin"}},
         "RequestHeaders": {"Set": {"X-Team": "ops"}, "Remove": ["X-Secret"]},
@@ -76,7 +76,7 @@ fn a_router_matches_rewrites_and_times_out_requests() {
 fn a_post_is_retried_only_if_the_route_enables_retries() {
     let (mesh, backends) = two_instances();
     let received = |prefix: &str| backends.iter().map(|backend| backend.count(prefix)).sum::<usize>();
-    assert_eq!(mesh.send_to(UPSTREAM, "POST /drop", "", "order").unwrap().status, 502);
+    assert_eq!(mesh.send_to(UPSTREAM_PORT, "POST /drop", "", "order").unwrap().status, 502);
     assert_eq!(received("POST /drop"), 1);
 
     backends[0].state.is_failing.store(true, Ordering::Relaxed);
@@ -87,7 +87,7 @@ fn a_post_is_retried_only_if_the_route_enables_retries() {
     mesh.config(&router(&[(json!({"PathPrefix": "/"}), retry)]));
     mesh.wait_for("GET /", "", |response| response.header("x-route").is_some());
     for _ in 0..4 {
-        let response = mesh.send_to(UPSTREAM, "POST /retried", "", "order").unwrap();
+        let response = mesh.send_to(UPSTREAM_PORT, "POST /retried", "", "order").unwrap();
         assert!(instance(&response) == "b" && response.text().ends_with("\r\n\r\norder"), "{}", response.text());
     }
     assert_eq!(backends.each_ref().map(|backend| backend.count("POST /retried")), [2, 4]);
@@ -100,7 +100,7 @@ fn a_request_that_an_instance_did_not_receive_is_sent_to_another_instance() {
     mesh.register("api", "a", 9, json!({}));
     until(AGENT_TIMEOUT, "the new port", || (0..2).all(|_| instance(&mesh.send("GET /", "")) == "b").then_some(()));
     for _ in 0..4 {
-        assert!(mesh.send_to(UPSTREAM, "POST /order", "", "body").unwrap().text().ends_with("\r\n\r\nbody"));
+        assert!(mesh.send_to(UPSTREAM_PORT, "POST /order", "", "body").unwrap().text().ends_with("\r\n\r\nbody"));
     }
     assert_eq!(backends[1].count("POST /order"), 4);
 }
@@ -138,12 +138,12 @@ fn a_passive_health_check_ejects_a_failing_instance_but_not_the_last_one() {
 #[test]
 fn requests_share_connections_and_wait_or_fail_at_the_limits() {
     let mesh = Mesh::start();
-    let backend = mesh.add("api", "api");
+    let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
     (0..50).for_each(|_| assert_eq!(mesh.send("GET /", "").status, 200));
     assert!(backend.state.connections.load(Ordering::Relaxed) < 25);
 
-    let mut hanging = mesh.open(UPSTREAM).unwrap();
+    let mut hanging = mesh.open(UPSTREAM_PORT).unwrap();
     hanging.send(b"GET /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
     until(AGENT_TIMEOUT, "the hanging request", || (backend.count("GET /hang") == 1).then_some(()));
     mesh.config(&upstream_defaults(&json!({"Limits": {"MaxConcurrentRequests": 1}})));
@@ -156,7 +156,8 @@ fn requests_share_connections_and_wait_or_fail_at_the_limits() {
         for _ in 0..2 {
             // Each client repeats its request until the new limits apply.
             scope.spawn(move || {
-                let send = || Connection::over(TcpStream::connect((address, UPSTREAM))?)?.request("GET", "/", b"");
+                let send =
+                    || Connection::from_stream(TcpStream::connect((address, UPSTREAM_PORT))?)?.request("GET", "/", b"");
                 let is_new = |response: &Response| !response.text().contains("MaxConcurrentRequests");
                 tx.send(until(AGENT_TIMEOUT, "the new limits", || send().ok().filter(is_new))).unwrap();
             });
@@ -177,7 +178,7 @@ fn a_service_is_reachable_through_a_prepared_query_upstream_and_an_exposed_path(
     mesh.write("POST", "/v1/query", &json!({"Name": "nearest", "Service": {"Service": "api"}}));
     let mut upstream = mesh.upstream("nearest", 9192);
     upstream["DestinationType"] = "prepared_query".into();
-    mesh.caller(&[upstream]);
+    mesh.register_caller(&[upstream]);
 
     let through_query = until(AGENT_TIMEOUT, "the query's instance", || {
         mesh.send_to(9192, "GET /", "", "").ok().filter(|one| one.status == 200)
@@ -233,14 +234,15 @@ fn a_canary_takes_over_under_load_while_the_root_rotates_and_instances_are_drain
         mesh.config(&json!({"Kind": "service-splitter", "Name": "api", "Splits": splits}));
         mesh.wait_for("GET /", "", |response| response.header("x-canary") == Some(&percent.to_string()));
     };
-    let mut backends = Vec::from(["v1-a", "v1-b", "v2-a"].map(|id| mesh.add("api", id)));
+    let mut backends = Vec::from(["v1-a", "v1-b", "v2-a"].map(|id| mesh.add_instance("api", id)));
     ["v1-a", "v1-b", "v2-a"].into_iter().for_each(|id| _ = mesh.wait_for_instance("GET /", id));
     split(0);
 
     let load = Load::default();
     thread::scope(|scope| {
         let (load, _stop) = (&load, StopOnDrop(&load));
-        let clients = [(); 4].map(|()| mesh.open(UPSTREAM).unwrap()).map(|open| scope.spawn(move || load.run(open)));
+        let clients =
+            [(); 4].map(|()| mesh.open(UPSTREAM_PORT).unwrap()).map(|open| scope.spawn(move || load.run(open)));
         let continue_load = || {
             let target = load.posts.load(Ordering::Relaxed) + 60;
             let is_done =
@@ -250,11 +252,11 @@ fn a_canary_takes_over_under_load_while_the_root_rotates_and_instances_are_drain
         continue_load();
         assert_eq!(backends[2].count("POST"), 0);
         split(25);
-        let root = json!({"Provider": "consul", "Config": crate::mesh::another_root()});
+        let root = json!({"Provider": "consul", "Config": crate::mesh::generate_custom_root()});
         mesh.write("PUT", "/v1/connect/ca/configuration", &root);
         continue_load();
         // The handshakes with a new instance use certificates from the new root.
-        backends.push(mesh.add("api", "v2-b"));
+        backends.push(mesh.add_instance("api", "v2-b"));
         mesh.wait_for_instance("GET /", "v2-b");
         mesh.write("PUT", "/v1/agent/service/deregister/v1-a", &Value::Null);
         continue_load();
@@ -270,9 +272,9 @@ fn a_canary_takes_over_under_load_while_the_root_rotates_and_instances_are_drain
 #[test]
 fn an_occupied_port_affects_no_other_upstream_and_is_retried() {
     let mesh = Mesh::start();
-    let _backend = mesh.add("api", "api");
+    let _backend = mesh.add_instance("api", "api");
     let occupied = TcpListener::bind((mesh.agent.address, 9192)).unwrap();
-    mesh.caller(&[mesh.upstream("api", 9192), mesh.upstream("api", 9193)]);
+    mesh.register_caller(&[mesh.upstream("api", 9192), mesh.upstream("api", 9193)]);
     let reach = |port| {
         until(AGENT_TIMEOUT, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200))
     };

@@ -31,7 +31,7 @@ fn the_local_connect_timeout_ends_a_connection_attempt() {
     mesh.register("api", "api", address.port(), json!({}));
     let mut raw = mesh.upstream("api", 9192);
     raw["Config"] = json!({"protocol": "tcp"});
-    mesh.caller(&[raw]);
+    mesh.register_caller(&[raw]);
     let response = until(AGENT_TIMEOUT, "the inbound proxy", || mesh.send_to(9192, "GET /", "", "").ok());
     assert_eq!((response.status, response.text().trim()), (503, "no instance of the service is reachable"));
 }

@@ -8,7 +8,7 @@ use super::*;
 
 /// Starts a service that remembers a login for each connection, and responds with the service's name and the logged-in
 /// user.
-fn with_connection_login(name: &'static str) -> u16 {
+fn start_connection_login_service(name: &'static str) -> u16 {
     let serve = move |mut stream: TcpStream| {
         let mut user = "nobody".to_owned();
         for line in BufReader::new(stream.try_clone().expect("an open socket")).lines().map_while(Result::ok) {
@@ -30,13 +30,13 @@ fn with_connection_login(name: &'static str) -> u16 {
 fn a_connection_that_a_client_has_authenticated_stays_with_that_client() {
     let mesh = Mesh::start();
     for id in ["a", "b"] {
-        let mut service = definition(&mesh.agent, "api", id, with_connection_login(id), json!({}));
+        let mut service = definition(&mesh.agent, "api", id, start_connection_login_service(id), json!({}));
         service["Connect"]["SidecarService"]["Proxy"]["LocalServiceAddress"] = "127.0.0.1".into();
         mesh.write("PUT", "/v1/agent/service/register", &service);
         mesh.wait_for_instance("GET /", id);
     }
     for credentials in ["NTLM alice", "negotiate bob"] {
-        let mut client = mesh.open(UPSTREAM).unwrap();
+        let mut client = mesh.open(UPSTREAM_PORT).unwrap();
         client.send(format!("GET / HTTP/1.1\r\nHost: api\r\nAuthorization: {credentials}\r\n\r\n").as_bytes()).unwrap();
         assert_eq!(client.response().unwrap().text(), credentials);
         for _ in 0..5 {
@@ -52,10 +52,10 @@ fn a_removed_site_is_not_reached_over_a_direct_route() {
     let hub = Mesh::start_with(&["-datacenter=hub"]);
     let invitation = hub.agent.command(&["invite", "-site"]).1.lines().next().unwrap().to_owned();
     let site = Mesh::start_with(&["-datacenter=shop", "-retry-join-wan", &invitation]);
-    let camera = site.add("api", "camera");
-    let mut upstream = hub.upstream("api", UPSTREAM);
+    let camera = site.add_instance("api", "camera");
+    let mut upstream = hub.upstream("api", UPSTREAM_PORT);
     upstream["Datacenter"] = "shop".into();
-    hub.caller(&[upstream]);
+    hub.register_caller(&[upstream]);
     hub.wait_for_instance("GET /", "camera");
 
     assert!(hub.agent.command(&["site", "remove", "shop"]).0);

@@ -6,10 +6,10 @@ use real::http::request;
 use real::pool::until;
 
 use super::receiver::Receiver;
-use super::{TIMEOUT, plugin_block, status, try_set};
+use super::{TIMEOUT, plugin_block, status, try_set_check_status};
 
-fn set(agent: &Agent, status: &str) {
-    until(TIMEOUT, "accepted registration", || try_set(agent, "pressure", status, "").then_some(()));
+fn set_check_status(agent: &Agent, status: &str) {
+    until(TIMEOUT, "accepted registration", || try_set_check_status(agent, "pressure", status, "").then_some(()));
 }
 
 fn leader(servers: &[Agent]) -> usize {
@@ -45,12 +45,12 @@ fn messages_survive_an_outage_and_a_killed_leader_and_200_flaps_send_at_most_3()
     }
 
     receiver.set_offline(true);
-    set(&servers[0], "critical");
+    set_check_status(&servers[0], "critical");
     until(TIMEOUT, "failed delivery", || (status(&servers[0], "ops")["FailedAttempts"].as_u64()? > 0).then_some(()));
     let killed = servers.remove(leader(&servers));
     let killed_name = format!("s{}", addresses.iter().position(|address| *address == killed.address).unwrap());
     killed.kill();
-    set(&servers[0], "passing");
+    set_check_status(&servers[0], "passing");
     until(TIMEOUT, "queued recovery", || (status(&servers[0], "ops")["Queued"] == 2).then_some(()));
     assert!(receiver.requests("/hook/ops").is_empty());
     receiver.set_offline(false);
@@ -59,8 +59,8 @@ fn messages_survive_an_outage_and_a_killed_leader_and_200_flaps_send_at_most_3()
     assert_eq!(delivered[0]["alert_id"], delivered[1]["alert_id"]);
 
     for _ in 0..200 {
-        set(&servers[0], "critical");
-        set(&servers[0], "passing");
+        set_check_status(&servers[0], "critical");
+        set_check_status(&servers[0], "passing");
     }
     receiver.wait_for("/hook/ops", 4);
     until(TIMEOUT, "closed alert", || {

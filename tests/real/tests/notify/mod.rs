@@ -34,14 +34,14 @@ fn notify_block(name: &str, plugin: &str, config: impl Display) -> String {
 }
 
 /// Registers a check of the service `pump` on the node `device`, which has no agent. Returns whether that succeeded.
-fn try_set(agent: &Agent, name: &str, status: &str, output: &str) -> bool {
+fn try_set_check_status(agent: &Agent, name: &str, status: &str, output: &str) -> bool {
     let check = json!({"CheckID": "pressure", "Name": name, "ServiceID": "pump", "Status": status, "Output": output});
     let body = json!({"Node": "device", "Address": "192.0.2.1", "Service": {"Service": "pump"}, "Check": check});
     request(agent.address, "PUT", "/v1/catalog/register", body.to_string().as_bytes()).status == 200
 }
 
-fn set(agent: &Agent, status: &str, output: &str) {
-    assert!(try_set(agent, "pressure", status, output));
+fn set_check_status(agent: &Agent, status: &str, output: &str) {
+    assert!(try_set_check_status(agent, "pressure", status, output));
 }
 
 /// Returns the status of one notifier, or null while there is no leader.
@@ -61,7 +61,7 @@ impl Server {
     fn start(config: &str, environment: &[(&str, String)]) -> Server {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let file = config_file(directory.path(), "notify.hcl", config);
-        let mut agent = Agent::start_with(Binary::Lictor, environment, &["-dev", &format!("-config-file={file}")]);
+        let mut agent = Agent::start_with_env(Binary::Lictor, environment, &["-dev", &format!("-config-file={file}")]);
         real::pool::until(TIMEOUT, "loaded plugin", || {
             agent.output_lines().iter().any(|line| line.contains("activated a plugin version")).then_some(())
         });

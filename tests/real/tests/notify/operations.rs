@@ -7,7 +7,7 @@ use real::pool::until;
 use serde_json::{Value, json};
 
 use super::receiver::Receiver;
-use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set, status, try_set};
+use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set_check_status, status, try_set_check_status};
 
 #[test]
 fn markup_in_check_output_is_escaped_in_every_webhook_format() {
@@ -29,7 +29,7 @@ fn markup_in_check_output_is_escaped_in_every_webhook_format() {
     ];
     let environment = [("TOKEN", "t0ken".to_owned()), ("PASSWORD", "b".to_owned()), ("URL", format!("{base}/slack"))];
     let server = Server::start(&config.concat(), &environment);
-    assert!(try_set(&server.agent, MARKUP, "critical", MARKUP));
+    assert!(try_set_check_status(&server.agent, MARKUP, "critical", MARKUP));
 
     let generic = receiver.wait_for("/generic", 1).remove(0);
     let body = generic.json();
@@ -61,7 +61,7 @@ fn failing_notifiers_are_reported_without_secrets_and_block_no_other_notifier() 
     let (rejected, denied) = (block("rejected", &format!("/missing/{SECRET}")), block("denied", &format!("/{SECRET}")));
     let mut server = Server::start(&[plugin.clone(), block("ok", "/ok"), rejected, denied].concat(), &[]);
     let agent = &server.agent;
-    set(agent, "critical", "");
+    set_check_status(agent, "critical", "");
     receiver.wait_for("/ok", 1);
     let error = |name| {
         until(TIMEOUT, "error", || {

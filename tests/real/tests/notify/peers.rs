@@ -7,10 +7,10 @@ use std::process::Output;
 use real::http::Connection;
 use real::pool::until;
 use real::servers::{self, Server as Peer};
-use real::tools::{expect_success, faketime_library, installed};
+use real::tools::{expect_success, faketime_library, installed_command};
 use serde_json::{Value, json};
 
-use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set, status};
+use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set_check_status, status};
 
 /// Starts an Alertmanager without clustering, in which an alert without an end time expires after 2 seconds.
 fn alertmanager() -> Peer {
@@ -18,7 +18,7 @@ fn alertmanager() -> Peer {
         let config = directory.join("alertmanager.yml");
         fs::write(&config, "global: {resolve_timeout: 2s}\nroute: {receiver: none}\nreceivers: [{name: none}]\n")
             .expect("the directory is writable");
-        let mut command = installed("prometheus-alertmanager");
+        let mut command = installed_command("prometheus-alertmanager");
         command.arg("--config.file").arg(config).arg("--storage.path").arg(directory);
         command.args([&format!("--web.listen-address={address}"), "--cluster.listen-address="]);
         command
@@ -28,7 +28,7 @@ fn alertmanager() -> Peer {
 /// Waits until exactly the alerts with these values of `alertname` and `severity` are firing.
 fn wait_for_firing(address: SocketAddr, expected: &[[&str; 2]]) -> Vec<Value> {
     until(TIMEOUT, &format!("firing alerts {expected:?}"), || {
-        let mut connection = Connection::over(TcpStream::connect(address).ok()?).ok()?;
+        let mut connection = Connection::from_stream(TcpStream::connect(address).ok()?).ok()?;
         let alerts: Vec<Value> =
             serde_json::from_str(&connection.request("GET", "/api/v2/alerts", b"").ok()?.text()).ok()?;
         let found: Vec<_> =
@@ -47,9 +47,9 @@ fn alertmanager_config(peer: &Peer) -> String {
 fn an_alertmanager_alert_fires_until_its_recovery() {
     let peer = alertmanager();
     let server = Server::start(&alertmanager_config(&peer), &[]);
-    set(&server.agent, "warning", "low");
+    set_check_status(&server.agent, "warning", "low");
     wait_for_firing(peer.address, &[["LictorAlert", "warning"]]);
-    set(&server.agent, "critical", MARKUP);
+    set_check_status(&server.agent, "critical", MARKUP);
     let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert_eq!((&alert["annotations"]["description"], &alert["labels"]["service"]), (&json!(MARKUP), &json!("pump")));
 
@@ -61,7 +61,7 @@ fn an_alertmanager_alert_fires_until_its_recovery() {
     let later = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert!(later["endsAt"].as_str().unwrap().starts_with("2200-"), "{later}");
 
-    set(&server.agent, "passing", "");
+    set_check_status(&server.agent, "passing", "");
     wait_for_firing(peer.address, &[]);
 }
 
@@ -74,16 +74,16 @@ fn an_alertmanager_alert_is_resolved_although_the_agents_clock_is_ahead() {
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
     ];
     let server = Server::start(&alertmanager_config(&peer), &environment);
-    set(&server.agent, "critical", "");
+    set_check_status(&server.agent, "critical", "");
     let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert!(alert["startsAt"].as_str() > alert["updatedAt"].as_str(), "the clock is not ahead: {alert}");
-    set(&server.agent, "passing", "");
+    set_check_status(&server.agent, "passing", "");
     wait_for_firing(peer.address, &[]);
 }
 
 /// Runs a subscriber with a persistent session, for which the broker keeps only messages of QoS 1 or higher.
 fn subscribe(broker: &Peer, arguments: &[&str]) -> Output {
-    let mut command = installed("mosquitto_sub");
+    let mut command = installed_command("mosquitto_sub");
     command.args(["-h", &broker.address.ip().to_string(), "-p", &broker.address.port().to_string()]);
     command.args(["-u", "edge", "-P", "secret", "-c", "-i", "test", "-q", "1", "-t", "alerts/dc1", "-W", "60"]);
     command.args(arguments).output().expect("mosquitto_sub is installed")
@@ -102,7 +102,7 @@ fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
     ];
     let server = Server::start(&config.concat(), &[("MQTT_PASSWORD", "secret".to_owned())]);
     for (status_now, open_alerts) in [("critical", 1), ("passing", 0)] {
-        set(&server.agent, status_now, MARKUP);
+        set_check_status(&server.agent, status_now, MARKUP);
         until(TIMEOUT, "delivery", || {
             let status = status(&server.agent, "bus");
             (status["OpenAlerts"] == open_alerts && status["Queued"] == 0).then_some(())

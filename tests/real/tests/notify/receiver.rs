@@ -13,13 +13,13 @@ use serde_json::Value;
 use super::TIMEOUT;
 
 #[derive(Clone, Debug)]
-pub struct Posted {
+pub struct ReceivedRequest {
     pub path: String,
     pub headers: BTreeMap<String, String>,
     pub body: String,
 }
 
-impl Posted {
+impl ReceivedRequest {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).expect("the body is JSON")
     }
@@ -28,14 +28,14 @@ impl Posted {
 pub struct Receiver {
     pub address: SocketAddr,
     is_offline: Arc<AtomicBool>,
-    accepted: Arc<Mutex<Vec<Posted>>>,
+    accepted: Arc<Mutex<Vec<ReceivedRequest>>>,
 }
 
 impl Receiver {
     /// Starts the server. It accepts every path except those below `/missing`, for which it quotes the path in a 404
     /// response.
     pub fn start() -> Receiver {
-        let (is_offline, accepted) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<Posted>>>::default());
+        let (is_offline, accepted) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<ReceivedRequest>>>::default());
         let shared = (Arc::clone(&is_offline), Arc::clone(&accepted));
         let address = servers::mock_server(move |mut stream| {
             let Some(posted) = read(&stream).filter(|_| !shared.0.load(Ordering::SeqCst)) else { return };
@@ -53,7 +53,7 @@ impl Receiver {
     }
 
     /// The requests for `path`, without immediate repetitions of a message.
-    pub fn requests(&self, path: &str) -> Vec<Posted> {
+    pub fn requests(&self, path: &str) -> Vec<ReceivedRequest> {
         let mut found: Vec<_> = self
             .accepted
             .lock()
@@ -66,19 +66,23 @@ impl Receiver {
         found
     }
 
-    pub fn wait_for(&self, path: &str, count: usize) -> Vec<Posted> {
+    pub fn wait_for(&self, path: &str, count: usize) -> Vec<ReceivedRequest> {
         until(TIMEOUT, &format!("{count} requests for {path}"), || {
             Some(self.requests(path)).filter(|all| all.len() >= count)
         })
     }
 }
 
-fn read(stream: &TcpStream) -> Option<Posted> {
+fn read(stream: &TcpStream) -> Option<ReceivedRequest> {
     let mut reader = BufReader::new(stream);
     let head: Vec<String> = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
     let fields = head.iter().skip(1).filter_map(|line| line.split_once(": "));
     let headers: BTreeMap<_, _> = fields.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned())).collect();
     let mut body = vec![0; headers.get("content-length")?.parse().ok()?];
     reader.read_exact(&mut body).ok()?;
-    Some(Posted { path: head.first()?.split(' ').nth(1)?.to_owned(), headers, body: String::from_utf8(body).ok()? })
+    Some(ReceivedRequest {
+        path: head.first()?.split(' ').nth(1)?.to_owned(),
+        headers,
+        body: String::from_utf8(body).ok()?,
+    })
 }

@@ -4,7 +4,7 @@ use real::agent::{Agent, Binary};
 use rustix::process::Signal;
 
 use super::receiver::Receiver;
-use super::{Server, plugin_block, set};
+use super::{Server, plugin_block, set_check_status};
 
 #[test]
 fn a_hub_reports_an_unhealthy_and_an_offline_site() {
@@ -23,8 +23,8 @@ fn a_hub_reports_an_unhealthy_and_an_offline_site() {
     let mut shop = Agent::start(Binary::Lictor, &arguments);
     shop.wait_for_line("site connection established");
 
-    set(&hub.agent, "critical", "not selected");
-    set(&shop, "critical", "too high");
+    set_check_status(&hub.agent, "critical", "not selected");
+    set_check_status(&shop, "critical", "too high");
     let unhealthy = receiver.wait_for("/fleet", 1)[0].json();
     assert_eq!(unhealthy["title"], "CRITICAL: site shop is unhealthy");
     assert_eq!((&unhealthy["labels"]["site"], &unhealthy["checks"][0]["output"]), (&"shop".into(), &"too high".into()));

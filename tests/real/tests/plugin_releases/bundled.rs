@@ -8,7 +8,7 @@ use super::*;
 fn install(site: &Site) -> String {
     std::fs::create_dir(site.path("bundled")).expect("the directory is writable");
     let component = site.path("bundled/trivial.wasm").display().to_string();
-    std::fs::copy(site.good(1), &component).expect("the directory is writable");
+    std::fs::copy(site.write_working_version(1), &component).expect("the directory is writable");
     site.run(&["plugin", "compile", &component, "-target", ARCH]);
     component.replace(".wasm", &format!(".{ARCH}.cwasm"))
 }
@@ -16,8 +16,8 @@ fn install(site: &Site) -> String {
 #[test]
 fn a_bundled_plugin_runs_until_a_published_version_passes_its_trials() {
     let site = Site::new();
-    let (bundled, broken, published) = (install(&site), site.broken(), site.good(2));
-    let config = [PUBLISHED, CHECK];
+    let (bundled, broken, published) = (install(&site), site.write_broken_version(), site.write_working_version(2));
+    let config = [PUBLISHED_PLUGIN_BLOCK, CHECK];
     let mut server = site.start_server(&config);
     let status = wait_until_running(&server, &bundled);
     assert_eq!((&status["Serving"]["Source"], &status["SourceError"]), (&"bundled".into(), &Value::Null));
@@ -46,12 +46,12 @@ fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respo
     let site = Site::new();
     // The plugin was published before the agent started, so it replaces the bundled plugin although it would fail a
     // trial.
-    let (bundled, published) = (install(&site), site.broken());
+    let (bundled, published) = (install(&site), site.write_broken_version());
     let server = site.start_server(&[]);
     site.push(&published);
     server.kill();
 
-    let edge = site.start_edge(&[&site.trust, PUBLISHED, CHECK]);
+    let edge = site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]);
     wait_until_running(&edge, &bundled);
     wait_for(&edge, "/SourceError", "set `bundled = true`");
 
@@ -63,8 +63,8 @@ fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respo
 fn a_plugin_block_can_require_the_bundled_plugin() {
     let site = Site::new();
     let (bundled, block) = (install(&site), r#"plugin "trivial" { bundled = true }"#);
-    let server = site.start_server(&[PUBLISHED]);
-    site.run(&["plugin", "push", &site.good(2)]);
+    let server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK]);
+    site.run(&["plugin", "push", &site.write_working_version(2)]);
     wait_for(&server, "/Serving/Source", "published");
     server.kill();
 
@@ -75,7 +75,7 @@ fn a_plugin_block_can_require_the_bundled_plugin() {
     let mut code = std::fs::read(&bundled).unwrap();
     code[20_000..24_000].fill(0);
     std::fs::write(&bundled, code).unwrap();
-    wait_until_running(&site.start_server(&[block, CHECK]), &site.good(1));
+    wait_until_running(&site.start_server(&[block, CHECK]), &site.write_working_version(1));
     let warnings = site.run(&["validate", &site.config("edge", &[block, r#"plugin "absent" { bundled = true }"#])]);
     assert!(warnings.contains("could not use the bundled plugin"), "{warnings}");
     assert!(warnings.contains("there is no bundled plugin \"absent\""), "{warnings}");

@@ -8,8 +8,8 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use super::*;
 
 /// Precompiles a plugin as 0.7 did, without a checksum, and overwrites its machine code.
-fn crashing(site: &Site) -> String {
-    let component = site.good(1);
+fn write_crashing_plugin(site: &Site) -> String {
+    let component = site.write_working_version(1);
     site.run(&["plugin", "compile", &component, "-target", ARCH]);
     let mut file = fs::read(component.replace(".wasm", &format!(".{ARCH}.cwasm"))).expect("the compiler's output");
     file.truncate(file.len() - 32);
@@ -20,34 +20,34 @@ fn crashing(site: &Site) -> String {
     write(site.directory.path(), "crashing.cwasm", &file)
 }
 
-fn block(file: &str) -> String {
+fn plugin_block(file: &str) -> String {
     format!("plugin \"trivial\" {{ path = {file:?} }}")
 }
 
 #[test]
 fn the_agent_starts_without_a_plugin_that_crashes_it() {
     let site = Site::new();
-    let crashing = block(&crashing(&site));
+    let crashing = plugin_block(&write_crashing_plugin(&site));
     let config = site.config("server", &[&crashing, CHECK]);
     fs::create_dir(site.path("server")).expect("the directory is writable");
     for _ in 0..3 {
         let mut agent = Agent::start_at(site.server, Binary::Peer, &["-server", "-bootstrap", "-config-file", &config]);
-        until(PATIENCE, "a crash", || agent.has_exited().then_some(()));
+        until(WAIT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
     }
 
     let server = site.start_server(&[&crashing, CHECK]);
 
     wait_for(&server, "/Refused/Reason", "disabled for 10 minutes because it was running during 2 crashes");
-    let corrected = site.good(2);
+    let corrected = site.write_working_version(2);
     server.kill();
-    wait_until_running(&site.start_server(&[&block(&corrected), CHECK]), &corrected);
+    wait_until_running(&site.start_server(&[&plugin_block(&corrected), CHECK]), &corrected);
 }
 
 #[test]
 fn a_plugin_check_keeps_its_status_while_memory_allocation_fails() {
     let site = Site::new();
-    let plugin = site.good(1);
-    let mut server = site.start_server(&[&block(&plugin), CHECK]);
+    let plugin = site.write_working_version(1);
+    let mut server = site.start_server(&[&plugin_block(&plugin), CHECK]);
     wait_until_running(&server, &plugin);
     let process = Pid::from_raw(server.id().cast_signed());
     let limit = |current| prlimit(process, Resource::As, Rlimit { current, maximum: None }).expect("our own child");
@@ -60,7 +60,7 @@ fn a_plugin_check_keeps_its_status_while_memory_allocation_fails() {
     limit(None);
     let late = br#"{"Name": "late", "Plugin": "trivial", "Interval": "1s"}"#;
     assert_eq!(real::http::request(server.address, "PUT", "/v1/agent/check/register", late).status, 200);
-    until(PATIENCE, "a result", || {
+    until(WAIT_TIMEOUT, "a result", || {
         (get(server.address, "/v1/agent/checks")["late"]["Status"] == "passing").then_some(())
     });
 }
@@ -68,8 +68,8 @@ fn a_plugin_check_keeps_its_status_while_memory_allocation_fails() {
 #[test]
 fn plugin_checks_pass_in_a_small_address_space() {
     let site = Site::new();
-    let plugin = site.good(1);
-    let config = site.config("server", &[&block(&plugin), CHECK]);
+    let plugin = site.write_working_version(1);
+    let config = site.config("server", &[&plugin_block(&plugin), CHECK]);
     // For a release binary, the address space limit below is about `ulimit -v 262144`.
     let binary_kib = fs::metadata(Binary::Peer.path()).expect("the binary exists").len() >> 10;
     let mut command = Command::new("bash");
@@ -89,7 +89,7 @@ fn native_code_is_loaded_only_from_a_cwasm_file() {
     let site = Site::new();
     let (native, misnamed) =
         (site.path("trivial.cwasm").display().to_string(), site.path("x.wasm").display().to_string());
-    site.run(&["plugin", "compile", &site.good(1), "-target=portable", "-out", &native]);
+    site.run(&["plugin", "compile", &site.write_working_version(1), "-target=portable", "-out", &native]);
     fs::copy(&native, &misnamed).expect("a writable directory");
     site.run(&["plugin", "run", &native]);
 

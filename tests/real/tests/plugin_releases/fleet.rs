@@ -12,9 +12,9 @@ use super::*;
 #[test]
 fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED, CHECK];
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
     let (mut server, mut edge) = (site.start_server(&config), site.start_edge(&config));
-    let (good, broken) = (site.good(1), site.broken());
+    let (good, broken) = (site.write_working_version(1), site.write_broken_version());
 
     site.run(&["plugin", "push", &good, "-key", &site.key]);
 
@@ -51,8 +51,8 @@ fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
 #[test]
 fn an_edge_agent_reports_a_missing_or_untrusted_variant_and_loads_one_added_later() {
     let site = Site::new();
-    let (_server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED, CHECK]));
-    let (good, (foreign_key, _)) = (site.good(1), site.keygen("foreign.key"));
+    let (_server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]));
+    let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));
 
     assert!(site.run(&["plugin", "push", &good]).contains("If the cluster has edge agents, push again with -key"));
     wait_for(&edge, "/SourceError", &format!("has no precompiled variant for {ARCH}"));
@@ -63,28 +63,36 @@ fn an_edge_agent_reports_a_missing_or_untrusted_variant_and_loads_one_added_late
     site.run(&["plugin", "push", &good, "-variants-only", "-target=portable", "-key", &site.key]);
     wait_until_running(&edge, &good);
     wait_for(&edge, "/Serving/Code", "portable/");
-    let unknown =
-        site.try_run(&["plugin", "push", &site.good(2), "-variants-only", "-target", ARCH, "-key", &site.key]);
+    let unknown = site.try_run(&[
+        "plugin",
+        "push",
+        &site.write_working_version(2),
+        "-variants-only",
+        "-target",
+        ARCH,
+        "-key",
+        &site.key,
+    ]);
     assert!(unknown.unwrap_err().contains("the servers store no version with the digest"));
 }
 
 #[test]
 fn a_saved_variant_does_not_run_after_its_key_is_revoked() {
     let site = Site::new();
-    let (server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED, CHECK]));
-    let (good, (new_key, new_trust)) = (site.good(1), site.keygen("new.key"));
+    let (server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]));
+    let (good, (new_key, new_trust)) = (site.write_working_version(1), site.keygen("new.key"));
     site.push(&good);
     wait_until_running(&edge, &good);
     edge.kill();
     server.kill();
 
     for trust in ["", &new_trust] {
-        let warnings = site.run(&["validate", &site.config("edge", &[trust, PUBLISHED])]);
+        let warnings = site.run(&["validate", &site.config("edge", &[trust, PUBLISHED_PLUGIN_BLOCK])]);
         assert!(warnings.contains("is not trusted"), "{warnings}");
     }
-    let mut edge = site.start_edge(&[&new_trust, PUBLISHED, CHECK]);
+    let mut edge = site.start_edge(&[&new_trust, PUBLISHED_PLUGIN_BLOCK, CHECK]);
     let is_distrust = |line: &String| line.contains("which is not one of the keys of plugin_trust");
-    until(PATIENCE, "warning about the key", || edge.output_lines().iter().any(is_distrust).then_some(()));
+    until(WAIT_TIMEOUT, "warning about the key", || edge.output_lines().iter().any(is_distrust).then_some(()));
     let _server = site.start_server(&[]);
     assert!(wait_for(&edge, "/SourceError", "must be signed by a key in plugin_trust")["Serving"].is_null());
 
@@ -96,14 +104,14 @@ fn a_saved_variant_does_not_run_after_its_key_is_revoked() {
 fn a_rollback_keeps_its_variants_through_later_pushes() {
     let site = Site::new();
     let _server = site.start_server(&[]);
-    let versions = [1, 2, 3, 4].map(|number| site.good(number));
+    let versions = [1, 2, 3, 4].map(|number| site.write_working_version(number));
     versions[..3].iter().for_each(|file| site.push(file));
     let roll_back = || site.run(&["kv", "put", "lictor/plugins/trivial", &digest(&versions[0])]);
     roll_back();
     site.push(&versions[3]);
     roll_back();
 
-    wait_until_running(&site.start_edge(&[&site.trust, PUBLISHED, CHECK]), &versions[0]);
+    wait_until_running(&site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]), &versions[0]);
     let shown = site.run(&["plugin", "show", "trivial"]);
     assert_eq!(shown.lines().filter(|line| line.contains("sha256:") && line.contains(ARCH)).count(), 3, "{shown}");
     assert_eq!(site.run(&["plugin", "list"]).lines().count(), 2, "the release is not listed as a plugin");
@@ -114,10 +122,10 @@ fn a_rollback_keeps_its_variants_through_later_pushes() {
 #[test]
 fn a_signed_precompiled_file_can_be_pushed_and_runs_on_server_and_edge_agent() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED, CHECK];
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
     let (server, edge) = (site.start_server(&config), site.start_edge(&config));
     let file = site.path("trivial.cwasm").display().to_string();
-    site.run(&["plugin", "compile", &site.good(1), "-target=portable", "-out", &file]);
+    site.run(&["plugin", "compile", &site.write_working_version(1), "-target=portable", "-out", &file]);
     site.run(&["plugin", "sign", &file, "-key", &site.key]);
     site.run(&["plugin", "push", "-name=trivial", &file]);
     for agent in [&server, &edge] {
@@ -144,8 +152,9 @@ fn write_release_of_another_engine(site: &Site, file: &str, offset: i32) -> Engi
 #[test]
 fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED, CHECK];
-    let (_server, mut edge, good) = (site.start_server(&config), site.start_edge(&config), site.good(1));
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let (_server, mut edge, good) =
+        (site.start_server(&config), site.start_edge(&config), site.write_working_version(1));
     site.push(&good);
     let before = wait_until_running(&edge, &good);
 
@@ -160,7 +169,7 @@ fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
 
     let saved = site.path("edge/plugins/active/trivial");
     let is_next = |path: &PathBuf| std::fs::read(path).is_ok_and(|code| code == b"code for another engine");
-    until(PATIENCE, "saved variant", || files_in(&saved).iter().any(is_next).then_some(()));
+    until(WAIT_TIMEOUT, "saved variant", || files_in(&saved).iter().any(is_next).then_some(()));
     assert_eq!(wait_until_running(&edge, &good), before);
     assert_eq!(edge.output_lines().iter().filter(|line| line.contains("activated a plugin version")).count(), 1);
     site.push(&good);
@@ -173,8 +182,8 @@ fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
 #[test]
 fn validate_reports_code_that_this_binary_cannot_load() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED, CHECK];
-    let (_server, edge, good) = (site.start_server(&config), site.start_edge(&config), site.good(1));
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let (_server, edge, good) = (site.start_server(&config), site.start_edge(&config), site.write_working_version(1));
     let validate = |lines: &[&str]| edge.command(&["validate", &site.config("edge", lines)]).1;
     write_release_of_another_engine(&site, &good, -1);
     site.run(&["plugin", "push", &good]);

@@ -23,10 +23,10 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// The timeout for each wait. It allows for several compilations on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The configuration of a published plugin. `CHECK` configures a check that uses the plugin.
-const PUBLISHED: &str = r#"plugin "trivial" {}"#;
+const PUBLISHED_PLUGIN_BLOCK: &str = r#"plugin "trivial" {}"#;
 const CHECK: &str = r#"service { name = "web" check { plugin = "trivial" interval = "1s" } }"#;
 
 /// A directory with a signing key, and the addresses of a server and a client agent.
@@ -60,12 +60,12 @@ impl Site {
     }
 
     /// Writes a working version of the plugin `trivial`.
-    fn good(&self, number: u8) -> String {
+    fn write_working_version(&self, number: u8) -> String {
         write(self.directory.path(), &format!("good-{number}.wasm"), &another_version(&guest("trivial"), number))
     }
 
     /// Writes a version of the plugin `trivial` that loads, but whose schema rejects the check's config.
-    fn broken(&self) -> String {
+    fn write_broken_version(&self) -> String {
         let (from, to) = (br#""additionalProperties": false"#, br#""required":       ["missing"]"#);
         let mut component = guest("trivial");
         let start = component.windows(from.len()).position(|window| window == from).expect("the schema");
@@ -125,7 +125,7 @@ impl Site {
     /// Waits until `plugin show` has a line for the node with all of these parts.
     fn wait_for_row(&self, node: &str, parts: &[&str]) {
         let is_row = |line: &str| line.starts_with(&format!("{node} ")) && parts.iter().all(|part| line.contains(part));
-        until(PATIENCE, &format!("row of {node} with {parts:?}"), || {
+        until(WAIT_TIMEOUT, &format!("row of {node} with {parts:?}"), || {
             self.try_run(&["plugin", "show", "trivial"]).ok()?.lines().any(is_row).then_some(())
         });
     }
@@ -133,7 +133,7 @@ impl Site {
 
 /// Waits until the field at `pointer` in the status of the agent's only plugin contains `part`. Returns the status.
 fn wait_for(agent: &Agent, pointer: &str, part: &str) -> Value {
-    until(PATIENCE, &format!("plugin status with {part:?} in {pointer}"), || {
+    until(WAIT_TIMEOUT, &format!("plugin status with {part:?} in {pointer}"), || {
         let response = Connection::open(agent.address).ok()?.request("GET", "/v1/agent/plugins", b"").ok()?;
         let status = serde_json::from_slice::<Value>(&response.body).ok()?[0].take();
         status.pointer(pointer)?.as_str()?.contains(part).then_some(status)
@@ -143,7 +143,7 @@ fn wait_for(agent: &Agent, pointer: &str, part: &str) -> Value {
 /// Waits until the agent runs the plugin in `file` and the plugin's check passes.
 fn wait_until_running(agent: &Agent, file: &str) -> Value {
     let status = wait_for(agent, "/Serving/Digest", &digest(file));
-    until(PATIENCE, "passing check", || {
+    until(WAIT_TIMEOUT, "passing check", || {
         (get(agent.address, "/v1/agent/checks")["service:web"]["Status"] == "passing").then_some(())
     });
     status

@@ -8,22 +8,22 @@ use super::*;
 fn reports_use_the_agent_token_and_are_filtered_by_the_reader_token() {
     let site = Site::new();
     let acl = |tokens: &str| format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#);
-    let _server = site.start_server(&[&acl(r#"initial_management = "root" agent = "root""#), PUBLISHED]);
+    let _server = site.start_server(&[&acl(r#"initial_management = "root" agent = "root""#), PUBLISHED_PLUGIN_BLOCK]);
     let token = |name: &str, rules: &str| {
         let rules = format!(r#"key_prefix "lictor/plugins/" {{ policy = "read" }} {rules}"#);
         let create = ["acl", "policy", "create", "-token=root", "-name", name, "-rules", &rules];
-        until(PATIENCE, "the initial management token", || site.try_run(&create).ok());
+        until(WAIT_TIMEOUT, "the initial management token", || site.try_run(&create).ok());
         let created = site.run(&["acl", "token", "create", "-token=root", "-format=json", "-policy-name", name]);
         serde_json::from_str::<Value>(&created).unwrap()["SecretID"].as_str().unwrap().to_owned()
     };
     let agent_token = token("edge", r#"node "edge" { policy = "write" }"#);
-    let _edge = site.start_edge(&[&acl(&format!("agent = {agent_token:?}")), PUBLISHED]);
-    site.run(&["plugin", "push", "-token=root", &site.good(1)]);
+    let _edge = site.start_edge(&[&acl(&format!("agent = {agent_token:?}")), PUBLISHED_PLUGIN_BLOCK]);
+    site.run(&["plugin", "push", "-token=root", &site.write_working_version(1)]);
     let show = |token: &str| site.try_run(&["plugin", "show", "trivial", "-token", token]);
 
     let complete =
         |shown: &String| shown.contains("Nodes: 1 failed, 1 active") && shown.contains("no precompiled variant");
-    until(PATIENCE, "both reports", || show("root").ok().filter(complete));
+    until(WAIT_TIMEOUT, "both reports", || show("root").ok().filter(complete));
 
     let limited = show(&agent_token).unwrap();
     assert!(limited.contains("lacks agent:read") && limited.contains("Nodes: 1 failed\n"), "{limited}");
@@ -39,7 +39,7 @@ fn reports_use_the_agent_token_and_are_filtered_by_the_reader_token() {
 #[test]
 fn a_new_leader_receives_all_reports_and_shows_the_failed_node() {
     let site = Site::new();
-    let config = format!("-config-file={}", config_file(site.directory.path(), "plugin.hcl", PUBLISHED));
+    let config = format!("-config-file={}", config_file(site.directory.path(), "plugin.hcl", PUBLISHED_PLUGIN_BLOCK));
     let (names, addresses) = (["s1", "s2", "s3"], [unique_address(), unique_address(), unique_address()]);
     let start = |place: usize| {
         let arguments = ["-server", "-bootstrap-expect=3", &config];
@@ -49,15 +49,15 @@ fn a_new_leader_receives_all_reports_and_shows_the_failed_node() {
     // Commands go through a client agent without plugins.
     let mut client = Agent::start_member(site.directory.path(), "client", site.server, &addresses, &[]);
     client.wait_for_line("Adding server");
-    site.run(&["plugin", "push", &site.good(1)]);
+    site.run(&["plugin", "push", &site.write_working_version(1)]);
     let counts = |expected: &str| {
-        until(PATIENCE, expected, || {
+        until(WAIT_TIMEOUT, expected, || {
             site.try_run(&["plugin", "show", "trivial"]).ok()?.contains(expected).then_some(())
         });
     };
     counts("Nodes: 3 active, 1 not-reported");
 
-    let leader = until(PATIENCE, "leader", || {
+    let leader = until(WAIT_TIMEOUT, "leader", || {
         let leader = get(client.address, "/v1/status/leader");
         addresses.iter().position(|address| leader == format!("{address}:8300"))
     });

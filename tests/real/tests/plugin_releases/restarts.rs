@@ -18,8 +18,8 @@ fn install(site: &Site, file: impl AsRef<Path>) {
 }
 
 /// Starts a server that runs `good` from a path and has rejected `broken`. Returns the server, `good` and `broken`.
-fn after_a_rejection(site: &Site) -> (Agent, String, String) {
-    let (good, broken) = (site.good(1), site.broken());
+fn start_with_rejected_version(site: &Site) -> (Agent, String, String) {
+    let (good, broken) = (site.write_working_version(1), site.write_broken_version());
     install(site, &good);
     let mut server = site.start_server(&[&local_block(site, ""), CHECK]);
     wait_until_running(&server, &good);
@@ -31,7 +31,7 @@ fn after_a_rejection(site: &Site) -> (Agent, String, String) {
 #[test]
 fn a_rejected_file_stays_rejected_until_the_operator_retries() {
     let site = Site::new();
-    let (server, good, broken) = after_a_rejection(&site);
+    let (server, good, broken) = start_with_rejected_version(&site);
     server.kill();
     let modified = || fs::metadata(site.path("server/plugins/state/trivial.json")).unwrap().modified().unwrap();
     let before = modified();
@@ -51,7 +51,7 @@ fn a_rejected_file_stays_rejected_until_the_operator_retries() {
 #[test]
 fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
     let site = Site::new();
-    let (good, broken, block) = (site.good(1), site.broken(), local_block(&site, ""));
+    let (good, broken, block) = (site.write_working_version(1), site.write_broken_version(), local_block(&site, ""));
     install(&site, &good);
     let server = site.start_server(&[&block, CHECK]);
     wait_until_running(&server, &good);
@@ -68,7 +68,7 @@ fn a_version_whose_trials_did_not_finish_is_tested_after_the_restart() {
 #[test]
 fn changed_settings_retest_a_rejected_version_and_a_new_path_resets_the_state() {
     let site = Site::new();
-    let (server, good, broken) = after_a_rejection(&site);
+    let (server, good, broken) = start_with_rejected_version(&site);
     server.kill();
 
     let mut server = site.start_server(&[&local_block(&site, "trials = 2"), CHECK]);
@@ -82,13 +82,13 @@ fn changed_settings_retest_a_rejected_version_and_a_new_path_resets_the_state() 
     server.signal(Signal::HUP);
     let saved =
         || [files_in(&site.path("server/plugins/state")), files_in(&site.path("server/plugins/active"))].concat();
-    until(PATIENCE, "deletion of the saved files", || saved().is_empty().then_some(()));
+    until(WAIT_TIMEOUT, "deletion of the saved files", || saved().is_empty().then_some(()));
 }
 
 #[test]
 fn a_damaged_copy_of_a_local_file_does_not_let_the_rejected_version_run() {
     let site = Site::new();
-    let (server, good, _) = after_a_rejection(&site);
+    let (server, good, _) = start_with_rejected_version(&site);
     server.kill();
     fs::write(&files_in(&site.path("server/plugins/active/trivial"))[0], b"damaged").unwrap();
 
@@ -102,8 +102,8 @@ fn a_damaged_copy_of_a_local_file_does_not_let_the_rejected_version_run() {
 #[test]
 fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
     let site = Site::new();
-    let (good, broken) = (site.good(1), site.broken());
-    let mut server = site.start_server(&[PUBLISHED, CHECK]);
+    let (good, broken) = (site.write_working_version(1), site.write_broken_version());
+    let mut server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK, CHECK]);
     site.run(&["plugin", "push", &good]);
     wait_until_running(&server, &good);
     site.run(&["plugin", "push", &broken]);
@@ -113,7 +113,7 @@ fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
     fs::write(&saved, b"damaged").unwrap();
     fs::remove_dir_all(site.path("server/plugins/files")).unwrap();
 
-    let mut server = site.start_server(&[PUBLISHED, CHECK]);
+    let mut server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK, CHECK]);
 
     wait_until_rejected(&mut server, &broken, &good);
     assert_eq!(fs::read(saved).unwrap(), fs::read(good).unwrap());
@@ -122,8 +122,8 @@ fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
 #[test]
 fn a_plugin_that_was_removed_while_the_agent_was_stopped_stops_running() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED, CHECK];
-    let (_server, edge, good) = (site.start_server(&[]), site.start_edge(&config), site.good(1));
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let (_server, edge, good) = (site.start_server(&[]), site.start_edge(&config), site.write_working_version(1));
     site.push(&good);
     wait_until_running(&edge, &good);
     edge.kill();
@@ -137,7 +137,7 @@ fn a_plugin_that_was_removed_while_the_agent_was_stopped_stops_running() {
 #[test]
 fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials() {
     let site = Site::new();
-    let good = site.good(1);
+    let good = site.write_working_version(1);
     install(&site, &good);
     let server = site.start_server(&[&local_block(&site, "trials = 0")]);
     wait_for(&server, "/Serving/Digest", &digest(&good));
@@ -150,7 +150,7 @@ fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials(
 }
 
 /// Writes a copy of `component` whose schema requires a field that no config has.
-fn requiring_another_field(site: &Site, component: &[u8], field: &str) -> String {
+fn write_with_extra_required_field(site: &Site, component: &[u8], field: &str) -> String {
     let required = format!("\"required\": [\"{field}\"");
     let start = component.windows(required.len()).position(|window| window == required.as_bytes());
     let mut changed = component.to_vec();
@@ -169,7 +169,7 @@ fn a_broken_discoverer_is_rejected() {
     let server = site.start_server(&[&plugin, &block]);
     wait_for(&server, "/Serving/Digest", &digest(&good));
 
-    install(&site, requiring_another_field(&site, &guest("inventory"), "file"));
+    install(&site, write_with_extra_required_field(&site, &guest("inventory"), "file"));
 
     let status = wait_for(&server, "/Refused/Reason", "a trial run of the discover block \"lan\" failed");
     assert_eq!(status["Serving"]["Digest"], digest(&good));
@@ -190,7 +190,7 @@ fn notifier_trials_send_nothing_and_reject_a_broken_version() {
     let good = write(site.directory.path(), "good.wasm", &another_version(&mqtt, 1));
     install(&site, &good);
     wait_for(&server, "/Serving/Digest", &digest(&good));
-    install(&site, requiring_another_field(&site, &mqtt, "address"));
+    install(&site, write_with_extra_required_field(&site, &mqtt, "address"));
 
     let status = wait_for(&server, "/Refused/Reason", "a trial run of the notify block \"ops\" failed");
     assert_eq!(status["Serving"]["Digest"], digest(&good));
@@ -203,5 +203,5 @@ fn validate_names_a_check_whose_plugin_is_not_declared() {
     let site = Site::new();
     let warning = "uses the plugin \"trivial\", which has no plugin block";
     assert!(site.run(&["validate", &site.config("server", &[CHECK])]).contains(warning));
-    assert!(!site.run(&["validate", &site.config("server", &[PUBLISHED, CHECK])]).contains(warning));
+    assert!(!site.run(&["validate", &site.config("server", &[PUBLISHED_PLUGIN_BLOCK, CHECK])]).contains(warning));
 }

@@ -6,7 +6,7 @@ use super::*;
 
 /// Renders a template that reads `count` keys and a prefix, changes some keys, and waits for each change to be
 /// rendered.
-fn follow_keys(agent: &Agent, folder: &Path, count: usize) -> RunningCommand {
+fn render_and_change_keys(agent: &Agent, folder: &Path, count: usize) -> RunningCommand {
     let mut text = r#"{{ range ls "tree" }}{{ .Value }}{{ end }}"#.to_owned();
     text.extend((0..count).map(|number| format!(r#"{{{{ keyOrDefault "a b/{number}" "" }}}}"#)));
     config_file(folder, "t", &text);
@@ -35,7 +35,7 @@ fn a_template_with_many_keys_stays_below_the_connection_limit_across_a_restart()
         agent
     };
     let agent = start();
-    let _running = follow_keys(&agent, folder, 100);
+    let _running = render_and_change_keys(&agent, folder, 100);
     assert!(get(address, "/v1/status/leader").is_string());
     agent.kill();
     let _agent = start();
@@ -46,5 +46,5 @@ fn a_template_with_many_keys_stays_below_the_connection_limit_across_a_restart()
 #[test]
 fn a_template_receives_changes_from_consul_which_has_no_streams() {
     let directory = tempfile::tempdir().unwrap();
-    drop(follow_keys(&start_agent(Binary::Consul), directory.path(), 5));
+    drop(render_and_change_keys(&start_agent(Binary::Consul), directory.path(), 5));
 }

@@ -38,7 +38,7 @@ fn wait_for_message(folder: &Path, text: &str) -> String {
     until(AGENT_TIMEOUT, text, || fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.contains(text)))
 }
 
-fn program_id(folder: &Path) -> String {
+fn program_pid(folder: &Path) -> String {
     fs::read_to_string(folder.join("pid")).expect("the program has started").trim().to_owned()
 }
 
@@ -47,7 +47,7 @@ fn wait_for_exit(id: &str) {
     until(AGENT_TIMEOUT, "exit of the program", || (!is_running()).then_some(()));
 }
 
-fn change(folder: &Path, text: &str) {
+fn change_input(folder: &Path, text: &str) {
     fs::rename(config_file(folder, "next", text), folder.join("input")).expect("our own file");
 }
 
@@ -57,12 +57,12 @@ fn a_program_survives_its_reload_signal_and_receives_other_signals() {
         let directory = tempfile::tempdir().unwrap();
         let (folder, log) = (directory.path(), directory.path().join("log"));
         let mut running = supervise(folder, &["-exec", command, "-exec-reload-signal=SIGHUP"]);
-        change(folder, "2");
+        change_input(folder, "2");
         wait_for(&log, "started\nHUP\n");
         running.signal(Signal::ALARM);
         wait_for(&log, "started\nHUP\nALRM\n");
         running.signal(Signal::INT);
-        assert_eq!(running.code(), Some(12));
+        assert_eq!(running.wait_for_exit_code(), Some(12));
         assert_eq!(fs::read_to_string(log).unwrap(), "started\nHUP\nALRM\nINT\n");
     }
 }
@@ -72,9 +72,9 @@ fn a_shell_that_dies_of_the_reload_signal_leaves_no_orphan() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     let mut running = supervise(folder, &["-exec", "./program; true", "-exec-reload-signal=SIGHUP"]);
-    change(folder, "2");
-    assert_eq!(running.code(), Some(129));
-    wait_for_exit(&program_id(folder));
+    change_input(folder, "2");
+    assert_eq!(running.wait_for_exit_code(), Some(129));
+    wait_for_exit(&program_pid(folder));
 }
 
 #[test]
@@ -84,11 +84,11 @@ fn signals_are_forwarded_in_once_mode_and_during_the_splay() {
         let folder = directory.path();
         let mut running = supervise(folder, &["-exec=./program", flag]);
         if flag != "-once" {
-            change(folder, "2");
+            change_input(folder, "2");
             wait_for(&folder.join("out"), "2");
         }
         running.signal(Signal::TERM);
-        assert_eq!(running.code(), Some(7), "{flag}");
+        assert_eq!(running.wait_for_exit_code(), Some(7), "{flag}");
     }
 }
 
@@ -101,10 +101,10 @@ fn without_exec_only_stop_signals_terminate_lictor_template() {
     let mut running = RunningCommand::start(template(folder, unique_address(), &["-template=t:out"]));
     wait_for(&folder.join("out"), "1");
     running.signal(Signal::WINCH);
-    change(folder, "2");
+    change_input(folder, "2");
     wait_for(&folder.join("out"), "2");
     running.signal(Signal::TERM);
-    assert_eq!(running.code(), Some(12));
+    assert_eq!(running.wait_for_exit_code(), Some(12));
 }
 
 #[test]
@@ -130,9 +130,9 @@ fn a_stop_signal_during_a_reload_is_not_lost() {
         running.signal(signal);
         if signal == Signal::INT {
             // SIGINT is the kill signal of `lictor template`. Unlike SIGTERM, it is not forwarded to the child.
-            kill_process(Pid::from_raw(program_id(folder).parse().unwrap()).unwrap(), Signal::TERM).unwrap();
+            kill_process(Pid::from_raw(program_pid(folder).parse().unwrap()).unwrap(), Signal::TERM).unwrap();
         }
-        assert_eq!(running.code(), Some(12));
+        assert_eq!(running.wait_for_exit_code(), Some(12));
     }
 }
 
@@ -143,15 +143,15 @@ fn signals_reach_only_a_wrapper_script_but_stopping_it_also_ends_its_children() 
     let wrapper = "#!/bin/sh\ntrap 'echo wrapper >>log' ALRM\n./program &\nwhile :; do sleep 0.05; done\n";
     script(folder, "wrapper", wrapper);
     let mut running = supervise(folder, &["-exec=./wrapper", "-exec-kill-timeout=5s"]);
-    let first = program_id(folder);
+    let first = program_pid(folder);
     running.signal(Signal::ALARM);
     wait_for(&log, "started\nwrapper\n");
-    change(folder, "2");
+    change_input(folder, "2");
     wait_for(&log, "started\nwrapper\nstarted\n");
     wait_for_exit(&first);
     running.signal(Signal::INT);
-    assert_eq!(running.code(), Some(12));
-    wait_for_exit(&program_id(folder));
+    assert_eq!(running.wait_for_exit_code(), Some(12));
+    wait_for_exit(&program_pid(folder));
 }
 
 #[test]
@@ -161,8 +161,8 @@ fn a_child_that_exits_leaves_no_background_process() {
         let folder = directory.path();
         script(folder, "wrapper", "#!/bin/sh\nsleep 600 &\necho $! >pid\nexit 3\n");
         config_file(folder, "t", "x");
-        assert_eq!(start_logged(folder, &[command, "-exec-kill-timeout=5s"]).code(), Some(3));
-        wait_for_exit(&program_id(folder));
+        assert_eq!(start_logged(folder, &[command, "-exec-kill-timeout=5s"]).wait_for_exit_code(), Some(3));
+        wait_for_exit(&program_pid(folder));
     }
 }
 
@@ -188,7 +188,7 @@ fn a_failed_reload_keeps_the_child_running_and_missing_data_is_logged() {
     config_file(folder, "late", "x");
     wait_for(&log, "started\nALRM\nINT\nstarted\n");
     running.signal(Signal::INT);
-    assert_eq!(running.code(), Some(12));
+    assert_eq!(running.wait_for_exit_code(), Some(12));
 }
 
 #[test]
@@ -196,10 +196,10 @@ fn a_stop_signal_during_a_restart_reaches_the_old_child_and_no_new_child_starts(
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     let mut running = supervise(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"]);
-    change(folder, "2");
+    change_input(folder, "2");
     wait_for(&log, "started\nALRM\n");
     running.signal(Signal::TERM);
-    assert_eq!(running.code(), Some(7));
+    assert_eq!(running.wait_for_exit_code(), Some(7));
     assert_eq!(fs::read_to_string(log).unwrap(), "started\nALRM\n");
 }
 
@@ -209,9 +209,9 @@ fn killing_a_child_after_the_timeout_is_logged() {
     let folder = directory.path();
     let mut running = supervise(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=50ms"]);
     running.signal(Signal::INT);
-    assert_eq!(running.code(), Some(12));
+    assert_eq!(running.wait_for_exit_code(), Some(12));
     wait_for_message(folder, "the child process did not exit within exec.kill_timeout (50ms)");
-    wait_for_exit(&program_id(folder));
+    wait_for_exit(&program_pid(folder));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::world::Report;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to verify that no second management token appears.
-const QUIET: Duration = Duration::from_secs(2);
+const SECOND_TOKEN_WATCH_TIME: Duration = Duration::from_secs(2);
 
 fn world(seed: u64) -> World {
     agent_raft::runtime::seed(seed);
@@ -68,14 +68,14 @@ impl World {
         path: &'static str,
         statuses: &'static [u16],
     ) -> Result<String, String> {
-        let asked = self.begin(method, path, statuses);
+        let asked = self.spawn_request_until_status(method, path, statuses);
         match self.run_until(TIMEOUT, |_| asked.is_finished()) {
             true => Ok(self.people.block_on(asked).expect("clients do not panic")),
             false => Err(format!("access: nobody answers {method} {path}")),
         }
     }
 
-    fn begin(
+    fn spawn_request_until_status(
         &self,
         method: &'static str,
         path: &'static str,
@@ -84,7 +84,7 @@ impl World {
         let scene = self.scene.clone();
         self.people.spawn(async move {
             loop {
-                let (_, mut client) = scene.any("operator");
+                let (_, mut client) = scene.random_client("operator");
                 let answer =
                     request_with_timeout(&mut client, method, path, String::new(), clients::REQUEST_TIMEOUT).await;
                 if let Some(answer) = answer.filter(|answer| statuses.contains(&answer.status)) {
@@ -96,7 +96,7 @@ impl World {
     }
 
     fn bootstrap_while_the_leader_dies(&mut self) -> Result<(), String> {
-        let asked = self.begin("PUT", "/v1/acl/bootstrap", &[200, 403]);
+        let asked = self.spawn_request_until_status("PUT", "/v1/acl/bootstrap", &[200, 403]);
         let moment = Duration::from_millis(self.random.below(40));
         self.run_for(moment);
         let leads = |place: &usize| self.scene.believes_is_leader(*place);
@@ -113,7 +113,7 @@ impl World {
         if !self.run_until(TIMEOUT, is_one) {
             return Err("access: there is no token on some server".to_owned());
         }
-        self.run_for(QUIET);
+        self.run_for(SECOND_TOKEN_WATCH_TIME);
         if is_one(self) { Ok(()) } else { Err("access: there is a second token".to_owned()) }
     }
 

@@ -24,10 +24,10 @@ use crate::world::Report;
 const SERVERS: usize = 3;
 
 /// The notifier under test.
-const OPS: &str = "ops";
+const OPS_NOTIFIER: &str = "ops";
 
 /// A notifier whose receiver never responds. It must not delay the notifier under test.
-const HANGING: &str = "hanging";
+const HANGING_NOTIFIER: &str = "hanging";
 
 /// The notifiers' flap window. It is longer than an election, so that a failover does not look like a pause in the
 /// flapping.
@@ -70,7 +70,7 @@ impl NotificationSender for Receiver {
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            if name == HANGING {
+            if name == HANGING_NOTIFIER {
                 tokio::time::sleep(TIMEOUT * 10).await;
                 return Err("timed out".to_owned());
             }
@@ -96,7 +96,7 @@ fn declarations() -> NotifierDeclarations {
         sources: Default::default(),
         policy: Policy { delay: Duration::ZERO, flap_window: FLAP_WINDOW, ..Policy::default() },
     };
-    [OPS, HANGING].map(|name| (name.to_owned(), settings.clone())).into()
+    [OPS_NOTIFIER, HANGING_NOTIFIER].map(|name| (name.to_owned(), settings.clone())).into()
 }
 
 /// Runs all scenarios in one cluster. Call outside a runtime.
@@ -136,13 +136,13 @@ impl Scenarios<'_> {
 
     fn outage_and_leader_loss(&mut self) -> Result<(), String> {
         self.receiver.inbox().is_offline = true;
-        self.set("pump", "critical")?;
-        self.until("the failure is queued", |this| this.queued() == Some(1))?;
+        self.set_check_status("pump", "critical")?;
+        self.until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
         let leader = self.leader().ok_or("alerts: there is no leader")?;
         let power_failed = self.world.random.below(2) == 0;
         self.world.crash(leader, power_failed);
-        self.set("pump", "passing")?;
-        self.until("the recovery is queued", |this| this.queued() == Some(2))?;
+        self.set_check_status("pump", "passing")?;
+        self.until("the recovery is queued", |this| this.queued_message_count() == Some(2))?;
         self.world.boot(leader);
         self.receiver.inbox().is_offline = false;
         self.until("a message arrives", |this| !this.receiver.events("pump").is_empty())?;
@@ -151,12 +151,12 @@ impl Scenarios<'_> {
     }
 
     fn flapping(&mut self) -> Result<(), String> {
-        self.set("link", "critical")?;
+        self.set_check_status("link", "critical")?;
         self.until("the first failure arrives", |this| !this.receiver.events("link").is_empty())?;
         let fault_at = self.world.random.below(200);
         for flap in 0..200 {
             for status in ["passing", "critical"] {
-                self.set("link", status)?;
+                self.set_check_status("link", status)?;
             }
             if flap == fault_at {
                 self.disturb_leader();
@@ -171,7 +171,7 @@ impl Scenarios<'_> {
         if index(self) != before {
             return Err("alerts: a steady failure changed the replicated state".to_owned());
         }
-        self.set("link", "passing")?;
+        self.set_check_status("link", "passing")?;
         self.expect("link", &[Event::Failure, Event::Recovery])
     }
 
@@ -179,7 +179,7 @@ impl Scenarios<'_> {
     /// the recovery.
     fn restore(&mut self) -> Result<(), String> {
         let backup = self.world.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
-        self.set("fan", "critical")?;
+        self.set_check_status("fan", "critical")?;
         self.expect("fan", &[Event::Failure])?;
         self.world.request_until_ok("PUT", "/v1/snapshot".to_owned(), backup)?;
         self.expect("fan", &[Event::Failure, Event::Recovery])
@@ -187,8 +187,8 @@ impl Scenarios<'_> {
 
     fn rolling_removal(&mut self) -> Result<(), String> {
         self.receiver.inbox().is_offline = true;
-        self.set("door", "critical")?;
-        self.until("the failure is queued", |this| this.queued() == Some(1))?;
+        self.set_check_status("door", "critical")?;
+        self.until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
         let leader = self.leader().ok_or("alerts: there is no leader")?;
         self.world.hosts[leader].set_notifiers(NotifierDeclarations::new(), self.receiver.clone());
         self.world.run_for(Duration::from_secs(3));
@@ -217,7 +217,7 @@ impl Scenarios<'_> {
         self.world.heal();
     }
 
-    fn set(&mut self, check: &str, status: &str) -> Result<(), String> {
+    fn set_check_status(&mut self, check: &str, status: &str) -> Result<(), String> {
         let body = json!({"Node": "device", "Address": "10.8.0.1", "Check": {"Name": check, "Status": status}});
         self.world.request_until_ok("PUT", "/v1/catalog/register".to_owned(), body.to_string().into()).map(drop)
     }
@@ -234,8 +234,8 @@ impl Scenarios<'_> {
         Some(self.world.hosts[self.leader()?].life.as_ref().and_then(AgentProcess::store)?.read(query))
     }
 
-    fn queued(&self) -> Option<u64> {
-        self.read(|state| Queue::new(state, OPS).length())
+    fn queued_message_count(&self) -> Option<u64> {
+        self.read(|state| Queue::new(state, OPS_NOTIFIER).length())
     }
 
     fn until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), String> {
@@ -252,7 +252,7 @@ impl Scenarios<'_> {
     /// Waits until the queue is empty and the receiver has exactly these events of `check`.
     fn expect(&mut self, check: &str, expected: &[Event]) -> Result<(), String> {
         let waited = self.until(&format!("{check} has the events {expected:?}"), |this| {
-            this.queued() == Some(0) && this.receiver.events(check) == expected
+            this.queued_message_count() == Some(0) && this.receiver.events(check) == expected
         });
         waited.map_err(|error| format!("{error}; it has {:?}", self.receiver.events(check)))
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Worker {
+enum WorkerState {
     #[default]
     Absent,
     Waiting,
@@ -20,29 +20,29 @@ enum Worker {
 }
 
 #[derive(Default)]
-struct Shared {
-    worker: Mutex<Worker>,
+struct GateState {
+    worker: Mutex<WorkerState>,
     changed: Condvar,
 }
 
 /// A gate that makes a runtime and its blocking thread take turns. The gate must be dropped before the runtime, which
 /// joins the thread.
-pub(super) struct BlockingGate(Arc<Shared>);
+pub(super) struct BlockingGate(Arc<GateState>);
 
 impl BlockingGate {
     pub(super) fn install(builder: &mut Builder) -> BlockingGate {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<GateState>::default();
         let [spawn, start, stop, park] = std::array::from_fn(|_| Arc::clone(&shared));
         builder
             .max_blocking_threads(1)
             .thread_keep_alive(Duration::ZERO)
             // `thread_name_fn` is the only hook that runs on the spawning thread.
             .thread_name_fn(move || {
-                spawn.change(Worker::Absent, Worker::Waiting);
+                spawn.change(WorkerState::Absent, WorkerState::Waiting);
                 "blocking".to_owned()
             })
-            .on_thread_start(move || start.wait_while(Worker::Waiting))
-            .on_thread_stop(move || stop.change(Worker::Running, Worker::Absent))
+            .on_thread_start(move || start.wait_while(WorkerState::Waiting))
+            .on_thread_stop(move || stop.change(WorkerState::Running, WorkerState::Absent))
             .on_thread_park(move || park.run_worker());
         BlockingGate(shared)
     }
@@ -51,16 +51,16 @@ impl BlockingGate {
 impl Drop for BlockingGate {
     fn drop(&mut self) {
         self.0.run_worker();
-        self.0.change(Worker::Absent, Worker::Released);
+        self.0.change(WorkerState::Absent, WorkerState::Released);
     }
 }
 
-impl Shared {
-    fn worker(&self) -> MutexGuard<'_, Worker> {
+impl GateState {
+    fn worker(&self) -> MutexGuard<'_, WorkerState> {
         self.worker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, from: Worker, to: Worker) {
+    fn change(&self, from: WorkerState, to: WorkerState) {
         let mut worker = self.worker();
         if *worker == from {
             *worker = to;
@@ -68,12 +68,12 @@ impl Shared {
         }
     }
 
-    fn wait_while(&self, state: Worker) {
+    fn wait_while(&self, state: WorkerState) {
         drop(self.changed.wait_while(self.worker(), |worker| *worker == state));
     }
 
     fn run_worker(&self) {
-        self.change(Worker::Waiting, Worker::Running);
-        self.wait_while(Worker::Running);
+        self.change(WorkerState::Waiting, WorkerState::Running);
+        self.wait_while(WorkerState::Running);
     }
 }

@@ -12,7 +12,7 @@ const CLOCK_OFFSET_MAX_MS: u64 = 120_000;
 
 impl World {
     /// Injects faults for the duration in the plan.
-    pub(super) fn chaos(&mut self) {
+    pub(super) fn inject_faults(&mut self) {
         let ends = self.ground.clock.after(self.plan.chaos);
         while self.ground.clock.us() < ends {
             let pause = Duration::from_millis(150 + self.random.below(1_200));
@@ -30,19 +30,19 @@ impl World {
         }
     }
 
-    fn below(&self, end: usize) -> usize {
+    fn random_below(&self, end: usize) -> usize {
         usize::try_from(self.random.below(end as u64)).expect("a small number")
     }
 
     /// Picks the leader 50% of the time, and otherwise a random host.
-    pub(super) fn victim(&self) -> usize {
-        let other = self.below(self.hosts.len());
+    pub(super) fn pick_fault_target(&self) -> usize {
+        let other = self.random_below(self.hosts.len());
         let leader = (0..self.hosts.len()).find(|place| self.scene.believes_is_leader(*place));
         leader.filter(|_| self.random.happens(500)).unwrap_or(other)
     }
 
     fn inject_fault(&mut self) {
-        let (place, what) = (self.victim(), self.random.below(24));
+        let (place, what) = (self.pick_fault_target(), self.random.below(24));
         let (ip, ips) = (self.hosts[place].ip, self.ips());
         self.ground.trace.note(format_args!("chaos {what} {}", self.hosts[place].name));
         let power_fails = self.random.happens(400);
@@ -67,7 +67,7 @@ impl World {
                 let clock_goes_on = !self.plan.freezes_clocks;
                 self.hosts[place].stop(&self.ground, time, clock_goes_on);
             }
-            15..18 => self.ground.net.set_conditions(NetworkConditions::ROUGH),
+            15..18 => self.ground.net.set_conditions(NetworkConditions::LOSSY),
             18 => self.hosts[place].disks.set_speed(Speed::SLOW),
             19 => self.hosts[place].disks.set_speed(Speed::FAST),
             20 => {

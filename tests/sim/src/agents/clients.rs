@@ -24,10 +24,10 @@ const KEYS: [&str; 3] = ["x", "y", "z"];
 const SESSIONS: u8 = 3;
 
 /// The key that watchers watch.
-pub const WATCHED: &str = "watched";
+pub const WATCHED_KEY: &str = "watched";
 
 /// The name of the durability record for the service's health.
-pub const STATUS: &str = "status of web";
+pub const SERVICE_STATUS_RECORD: &str = "status of web";
 
 /// The request timeout of a client.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -99,16 +99,16 @@ pub async fn keys(scene: ClientContext, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while scene.is_writing() {
         scene.pause(2, 80).await;
-        let (door, mut client) = scene.any(&format!("client{number}"));
-        for _ in 0..scene.below(6) {
-            let place = scene.below(KEYS.len());
+        let (door, mut client) = scene.random_client(&format!("client{number}"));
+        for _ in 0..scene.random_below(6) {
+            let place = scene.random_below(KEYS.len());
             let key = KEYS[place];
             let value = scene.next_value();
-            let session = scene.below(usize::from(SESSIONS));
+            let session = scene.random_below(usize::from(SESSIONS));
             let of = &scene.sessions()[session];
             let locker = u8::try_from(session).expect("few sessions");
             let (expected, index) = seen[place];
-            let (asked, how) = match scene.below(100) {
+            let (asked, how) = match scene.random_below(100) {
                 0..50 => (KeyOperation::Get, None),
                 50..70 => (KeyOperation::Put(value), Some(String::new())),
                 70..84 => (KeyOperation::Cas(expected, value), Some(format!("?cas={index}"))),
@@ -116,30 +116,40 @@ pub async fn keys(scene: ClientContext, number: u64) {
                 91..97 => (KeyOperation::Unlock(locker, value), Some(format!("?release={of}"))),
                 _ => (KeyOperation::Delete, Some(String::new())),
             };
-            let call = scene.checks().histories.called(key, asked);
+            let call = scene.checks().histories.record_call(key, asked);
             match how {
                 None => {
                     if let Some((found, index)) = get(&scene, door, &mut client, key).await {
                         seen[place] = (found.value, index);
-                        scene.checks().histories.answered(&call, KeyResponse::Read(found));
+                        scene.checks().histories.record_response(&call, KeyResponse::Read(found));
                     }
                 }
-                Some(how) => change(&scene, &mut client, &call, asked, &format!("/v1/kv/{key}{how}"), value).await,
+                Some(how) => {
+                    write_and_record_outcome(&scene, &mut client, &call, asked, &format!("/v1/kv/{key}{how}"), value)
+                        .await
+                }
             }
             scene.pause(1, 30).await;
         }
     }
 }
 
-async fn change(scene: &ClientContext, client: &mut Client, call: &Call, asked: KeyOperation, path: &str, value: u64) {
+async fn write_and_record_outcome(
+    scene: &ClientContext,
+    client: &mut Client,
+    call: &Call,
+    asked: KeyOperation,
+    path: &str,
+    value: u64,
+) {
     let outcome = match asked {
         KeyOperation::Delete => write(client, "DELETE", path, String::new()).await,
         _ => write(client, "PUT", path, value.to_string()).await,
     };
     let mut checks = scene.checks();
     match outcome {
-        Outcome::Done(done) => checks.histories.answered(call, KeyResponse::Done(done)),
-        Outcome::Refused => checks.histories.refused(call),
+        Outcome::Done(done) => checks.histories.record_response(call, KeyResponse::Done(done)),
+        Outcome::Refused => checks.histories.record_no_effect(call),
         Outcome::Unknown => {}
     }
 }
@@ -147,7 +157,7 @@ async fn change(scene: &ClientContext, client: &mut Client, call: &Call, asked: 
 /// Performs a read that must be linearizable. Returns the key's state and its modify index.
 async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str) -> Option<(Key, u64)> {
     let believes_itself = scene.plan.bugs.stale_leader_reads && scene.believes_is_leader(door);
-    let mode = match (believes_itself, scene.plan.freezes_clocks, scene.below(10)) {
+    let mode = match (believes_itself, scene.plan.freezes_clocks, scene.random_below(10)) {
         // A stale read here is the injected bug `stale_leader_reads`.
         (true, _, _) => "?stale",
         (false, true, _) | (false, false, 0..3) => "?consistent",
@@ -160,7 +170,7 @@ async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str)
     if !matches!(response.status, 200 | 404) {
         return None;
     }
-    let verdict = scene.checks().index.answered(&query, floor, response.index);
+    let verdict = scene.checks().index.check_response_index(&query, floor, response.index);
     scene.record_violation(verdict);
     if response.status == 404 {
         return Some((Key::default(), 0));
@@ -181,12 +191,12 @@ pub async fn ledger(scene: ClientContext, number: u64) {
         if !scene.is_writing() {
             return;
         }
-        let (_, mut client) = scene.any(&format!("ledger{number}"));
+        let (_, mut client) = scene.random_client(&format!("ledger{number}"));
         let key = format!("ledger/{number}/{page}");
-        scene.checks().durability.began(&key, Some("1"));
+        scene.checks().durability.record_write_started(&key, Some("1"));
         match write(&mut client, "PUT", &format!("/v1/kv/{key}"), "1".to_owned()).await {
-            Outcome::Done(_) => scene.checks().durability.acknowledged(&key, Some("1")),
-            Outcome::Refused => scene.checks().durability.refused(&key),
+            Outcome::Done(_) => scene.checks().durability.record_acknowledged(&key, Some("1")),
+            Outcome::Refused => scene.checks().durability.record_rejected(&key),
             Outcome::Unknown => {}
         }
     }
@@ -196,16 +206,16 @@ pub async fn ledger(scene: ClientContext, number: u64) {
 pub async fn registrar(scene: ClientContext) {
     while scene.is_writing() {
         scene.pause(50, 600).await;
-        let status = ["passing", "warning", "critical"][scene.below(3)];
+        let status = ["passing", "warning", "critical"][scene.random_below(3)];
         let body = json!({
             "Node": "n", "Address": "10.1.0.1", "Service": { "ID": "web1", "Service": "web", "Port": 80 },
             "Check": { "CheckID": "web1", "Name": "web", "ServiceID": "web1", "Status": status }
         });
-        let (_, mut client) = scene.any("registrar");
-        scene.checks().durability.began(STATUS, Some(status));
+        let (_, mut client) = scene.random_client("registrar");
+        scene.checks().durability.record_write_started(SERVICE_STATUS_RECORD, Some(status));
         match write(&mut client, "PUT", "/v1/catalog/register", body.to_string()).await {
-            Outcome::Done(_) => scene.checks().durability.acknowledged(STATUS, Some(status)),
-            Outcome::Refused => scene.checks().durability.refused(STATUS),
+            Outcome::Done(_) => scene.checks().durability.record_acknowledged(SERVICE_STATUS_RECORD, Some(status)),
+            Outcome::Refused => scene.checks().durability.record_rejected(SERVICE_STATUS_RECORD),
             Outcome::Unknown => {}
         }
     }
@@ -215,18 +225,18 @@ pub async fn registrar(scene: ClientContext) {
 pub async fn changer(scene: ClientContext) {
     while scene.is_writing() {
         scene.pause(20, 700).await;
-        let (_, mut client) = scene.any("changer");
+        let (_, mut client) = scene.random_client("changer");
         let value = scene.next_value().to_string();
-        write(&mut client, "PUT", &format!("/v1/kv/{WATCHED}"), value).await;
+        write(&mut client, "PUT", &format!("/v1/kv/{WATCHED_KEY}"), value).await;
     }
 }
 
 /// Changes the watched key in consecutive log entries, and then leaves the key alone, so that no later change hides a
 /// lost wake-up. Runs after the other writers have stopped.
 pub async fn last_changes(scene: ClientContext) {
-    let (_, mut client) = scene.any("changer");
+    let (_, mut client) = scene.random_client("changer");
     // The first pause lets the other writers finish. The last write moves the log index past the watched key's index.
-    for (key, pause_ms) in [("unwatched", 800), (WATCHED, 50), (WATCHED, 0), ("unwatched", 0)] {
+    for (key, pause_ms) in [("unwatched", 800), (WATCHED_KEY, 50), (WATCHED_KEY, 0), ("unwatched", 0)] {
         while put(&mut client, &format!("/v1/kv/{key}"), &scene.next_value().to_string()).await.is_none() {}
         scene.pause(pause_ms, pause_ms).await;
     }
@@ -237,13 +247,13 @@ pub async fn last_changes(scene: ClientContext) {
 pub async fn watcher(scene: ClientContext, number: u64) {
     while scene.running.load(Ordering::Relaxed) {
         // Query only servers: a client agent would forward the query to an arbitrary server.
-        let door = scene.below(scene.plan.servers);
+        let door = scene.random_below(scene.plan.servers);
         let mut client = scene.client(&format!("watcher{number}"), door);
         let mut seen = 0;
-        for _ in 0..1 + scene.below(20) {
+        for _ in 0..1 + scene.random_below(20) {
             // A stale query tests this agent's own state, whether or not that state is the newest.
             let past = if scene.plan.bugs.late_subscriptions { seen + 2 } else { seen };
-            let path = format!("/v1/kv/{WATCHED}?stale&wait=60s&index={past}");
+            let path = format!("/v1/kv/{WATCHED_KEY}?stale&wait=60s&index={past}");
             let asleep = scene.register_query(door, seen);
             let answer = request_with_timeout(&mut client, "GET", &path, String::new(), WATCHER_TIMEOUT).await;
             scene.unregister_query(asleep);

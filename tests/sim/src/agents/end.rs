@@ -9,7 +9,7 @@ use agent_core::state::tables::Status;
 use agent_gossip as gossip;
 
 use super::World;
-use super::clients::STATUS;
+use super::clients::SERVICE_STATUS_RECORD;
 use super::hosts::Host;
 use super::life::AgentProcess;
 
@@ -39,19 +39,19 @@ impl World {
             let Some(store) = host.life.as_ref().and_then(AgentProcess::store) else { continue };
             let state = store.snapshot();
             self.scene.record_violation(agent_core::state::invariants::check(&state));
-            let missing = self.missing(&state);
+            let missing = self.describe_missing_record(&state);
             self.scene.record_violation(missing.map_or(Ok(()), |what| Err(format!("{what}, on {}", host.name))));
         }
     }
 
     /// Describes an acknowledged record that is missing from `state`, if any.
-    fn missing(&self, state: &State) -> Option<String> {
+    fn describe_missing_record(&self, state: &State) -> Option<String> {
         let checks = self.scene.checks();
-        let pages = checks.durability.below("ledger/");
+        let pages = checks.durability.records_with_prefix("ledger/");
         let has = |page: &str| state.kv.contains_key(page).then_some("1");
-        let page = pages.iter().find_map(|page| checks.durability.read(page, has(page)).err());
+        let page = pages.iter().find_map(|page| checks.durability.check_read(page, has(page)).err());
         let status = statuses(state, "web1").remove("n").map(|status| status.as_str().to_owned());
-        page.or_else(|| checks.durability.read(STATUS, status.as_deref()).err())
+        page.or_else(|| checks.durability.check_read(SERVICE_STATUS_RECORD, status.as_deref()).err())
     }
 
     /// Returns the reason that the cluster has not converged, if any.
@@ -94,7 +94,7 @@ impl World {
     }
 
     /// Permanently crashes one agent, and checks that the catalog marks only that agent as failed.
-    pub(super) fn lose_one(&mut self) {
+    pub(super) fn crash_one_agent_permanently(&mut self) {
         let place = usize::try_from(self.random.below(self.hosts.len() as u64)).expect("a small number");
         let power_failed = self.random.happens(500);
         self.crash(place, power_failed);

@@ -48,14 +48,14 @@ pub struct Host {
     notification_sender: Option<Arc<dyn NotificationSender>>,
     random: SimRandom,
     peers: Vec<String>,
-    stopped: Option<Stopped>,
+    stopped: Option<ProcessPause>,
     stopped_until: u64,
     /// Microseconds of local time that the process has yet to run.
     owed_us: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Stopped {
+struct ProcessPause {
     since: u64,
     clock_goes_on: bool,
 }
@@ -121,7 +121,7 @@ impl Host {
     /// Replaces the `notify` blocks, and reloads the running agent. `sender` applies from the next start.
     pub fn set_notifiers(&mut self, declared: NotifierDeclarations, sender: Arc<dyn NotificationSender>) {
         if let Some(server) = self.life.as_ref().and_then(|life| life.with_agent(|agent| agent.server().cloned())?) {
-            server.notifiers.declare(declared.clone());
+            server.notifiers.reload_declarations(declared.clone());
         }
         (self.settings.notifiers, self.notification_sender) = (declared, Some(sender));
     }
@@ -158,7 +158,7 @@ impl Host {
             return;
         }
         ground.trace.note(format_args!("{} stands still for {time:?}, its clock goes on: {clock_goes_on}", self.name));
-        self.stopped.get_or_insert(Stopped { since: ground.clock.us(), clock_goes_on });
+        self.stopped.get_or_insert(ProcessPause { since: ground.clock.us(), clock_goes_on });
         self.stopped_until = ground.clock.after(time);
     }
 
@@ -174,7 +174,7 @@ impl Host {
         if now < self.stopped_until {
             return;
         }
-        if let Some(Stopped { since, clock_goes_on: true }) = self.stopped.take() {
+        if let Some(ProcessPause { since, clock_goes_on: true }) = self.stopped.take() {
             life.advance_clock(Duration::from_micros(now - since));
         }
         self.owed_us += rate;

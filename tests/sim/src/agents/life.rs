@@ -119,13 +119,13 @@ impl AgentProcess {
         self.runtime.block_on(async { tokio::time::advance(time).await });
     }
 
-    fn seat(&self) -> MutexGuard<'_, ProcessState> {
+    fn lock_state(&self) -> MutexGuard<'_, ProcessState> {
         self.seat.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls `look` with the agent, if it is running.
     pub fn with_agent<T>(&self, look: impl FnOnce(&Agent) -> T) -> Option<T> {
-        match &*self.seat() {
+        match &*self.lock_state() {
             ProcessState::Runs(running) => Some(look(&running.0)),
             ProcessState::NotYet | ProcessState::Failed(_) | ProcessState::Stopping => None,
         }
@@ -143,7 +143,7 @@ impl AgentProcess {
 
     /// Answers a UDP DNS query forwarded by a client agent, if the agent is a server whose state is ready.
     pub fn ask_dns(&self, packet: &[u8]) -> Option<Vec<u8>> {
-        let ProcessState::Runs(running) = &*self.seat() else { return None };
+        let ProcessState::Runs(running) = &*self.lock_state() else { return None };
         let head = DnsHead { tcp: false, policy: policy::encode(&DnsConfig::default()), resolved: None };
         let reply = running.1.as_ref()?.answer("", &head, packet, false);
         assert_eq!(reply.is_ok(), running.0.server()?.store.is_ready(), "{:?}", reply.as_ref().err());
@@ -158,7 +158,7 @@ impl AgentProcess {
 
     /// Returns the reason that the agent exited or failed to start.
     pub fn failure(&self) -> Option<String> {
-        match &*self.seat() {
+        match &*self.lock_state() {
             ProcessState::Failed(why) => Some(why.clone()),
             ProcessState::NotYet | ProcessState::Runs(_) | ProcessState::Stopping => None,
         }
@@ -166,7 +166,7 @@ impl AgentProcess {
 
     /// Starts a graceful shutdown. [`AgentProcess::failure`] returns a value once the shutdown is complete.
     pub fn stop(&self) {
-        let running = std::mem::replace(&mut *self.seat(), ProcessState::Stopping);
+        let running = std::mem::replace(&mut *self.lock_state(), ProcessState::Stopping);
         let seat = self.seat.clone();
         self.spawn(async move {
             if let ProcessState::Runs(running) = running {

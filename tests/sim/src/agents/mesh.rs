@@ -30,12 +30,12 @@ use crate::world::Report;
 const SERVERS: usize = 3;
 
 /// The host of the callers and the gateway.
-const FRONT: usize = SERVERS;
+const CALLER_HOST: usize = SERVERS;
 
 /// The host of `api`.
-const BACK: usize = SERVERS + 1;
+const SERVICE_HOST: usize = SERVERS + 1;
 
-/// The ports on [`FRONT`] through which each caller reaches `api`.
+/// The ports on [`CALLER_HOST`] through which each caller reaches `api`.
 const EDGE: u16 = 8080;
 const SHOP: u16 = 9191;
 const BATCH: u16 = 9192;
@@ -47,7 +47,7 @@ const VERSIONS: [(&str, u16); 2] = [("v1", 9001), ("v2", 9002)];
 const REGISTER: &str = "/v1/agent/service/register";
 
 /// The time limit for each step.
-const LIMIT: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The time limit for each request.
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
@@ -75,7 +75,7 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 2, ..Plan::of(seed) });
     world.hosts.iter_mut().for_each(Host::enable_mesh);
-    let old = world.scene.below(SERVERS);
+    let old = world.scene.random_below(SERVERS);
     world.hosts[old].set_level(GATEWAYS - 1);
     if world.boot_cluster() {
         let verdict = world.mesh_scenario(old, bug);
@@ -94,18 +94,18 @@ impl World {
 
         let is_running = Arc::new(AtomicBool::new(true));
         let load = [SHOP, EDGE].map(|port| {
-            let address = SocketAddr::new(self.hosts[FRONT].ip, port);
+            let address = SocketAddr::new(self.hosts[CALLER_HOST].ip, port);
             self.people.spawn(send_load(self.scene.clone(), address, Arc::clone(&is_running)))
         });
         self.canary_without_a_leader()?;
         self.lose_all_servers()?;
         is_running.store(false, Ordering::Relaxed);
-        self.run_until(LIMIT, |_| load.iter().all(|task| task.is_finished()));
+        self.run_until(STEP_TIMEOUT, |_| load.iter().all(|task| task.is_finished()));
         for task in load {
             self.people.block_on(task).expect("clients do not panic")?;
         }
 
-        self.put(FRONT, "/v1/config", &intentions("deny"))?;
+        self.put(CALLER_HOST, "/v1/config", &intentions("deny"))?;
         self.until_response(SHOP, "/", "RBAC: access denied\n")?;
         self.restart_without_servers(bug)
     }
@@ -114,18 +114,18 @@ impl World {
     /// server.
     fn upgrade_for_gateways(&mut self, old: usize) -> Result<(), String> {
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
-        self.put(FRONT, "/v1/config", &defaults)?;
+        self.put(CALLER_HOST, "/v1/config", &defaults)?;
         let listener = json!({"Name": "http", "Port": EDGE, "Protocol": "http"});
         let gateway = json!({"Kind": "api-gateway", "Name": "edge", "Listeners": [listener]});
         let names_old_server = format!("s{old}");
-        self.repeat(self.hosts[FRONT].http(), "PUT", "/v1/config", &gateway, |response| {
+        self.request_until(self.hosts[CALLER_HOST].http(), "PUT", "/v1/config", &gateway, |response| {
             let text = String::from_utf8_lossy(&response.body);
             text.contains("requires lictor 0.7") && text.contains(&names_old_server)
         })?;
         self.crash(old, false);
         self.hosts[old].set_level(LEVEL);
         self.boot(old);
-        self.put(FRONT, "/v1/config", &gateway)
+        self.put(CALLER_HOST, "/v1/config", &gateway)
     }
 
     fn deploy(&mut self) -> Result<(), String> {
@@ -138,23 +138,23 @@ impl World {
             splitter(0),
             intentions("allow"),
         ] {
-            self.put(FRONT, "/v1/config", &entry)?;
+            self.put(CALLER_HOST, "/v1/config", &entry)?;
         }
         self.start_services()?;
-        let front = self.hosts[FRONT].ip;
+        let front = self.hosts[CALLER_HOST].ip;
         for (name, port) in [("shop", SHOP), ("batch", BATCH), ("stranger", STRANGER)] {
             let upstream = json!({"DestinationName": "api", "LocalBindAddress": front, "LocalBindPort": port});
             let connect = sidecar(&json!({"Upstreams": [upstream]}));
-            self.put(FRONT, REGISTER, &json!({"Name": name, "Port": 1, "Connect": connect}))?;
+            self.put(CALLER_HOST, REGISTER, &json!({"Name": name, "Port": 1, "Connect": connect}))?;
         }
-        self.put(FRONT, REGISTER, &json!({"Name": "edge", "Kind": "api-gateway"}))
+        self.put(CALLER_HOST, REGISTER, &json!({"Name": "edge", "Kind": "api-gateway"}))
     }
 
     /// Moves all traffic to `v2` in steps. The leader loses power at one of the steps.
     fn canary_without_a_leader(&mut self) -> Result<(), String> {
-        let crash_at = self.scene.below(4);
+        let crash_at = self.scene.random_below(4);
         for (step, percent) in [10, 50, 90, 100].into_iter().enumerate() {
-            self.put(FRONT, "/v1/config", &splitter(percent))?;
+            self.put(CALLER_HOST, "/v1/config", &splitter(percent))?;
             if step == crash_at {
                 let leader = (0..SERVERS).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
                 self.crash(leader, true);
@@ -176,7 +176,7 @@ impl World {
         let outage = Duration::from_millis(self.random.below(20_000));
         self.run_for(outage);
         for (port, path, status) in [(BATCH, "/", 200), (STRANGER, DENIED_PATH, 403), (EDGE, "/a/../admin", 403)] {
-            let address = SocketAddr::new(self.hosts[FRONT].ip, port);
+            let address = SocketAddr::new(self.hosts[CALLER_HOST].ip, port);
             let response = self.request(address, "GET", path, &Value::Null);
             if response.as_ref().is_none_or(|response| response.status != status) {
                 return Err(format!("without servers, {path} at port {port} gets {response:?} instead of {status}"));
@@ -190,14 +190,14 @@ impl World {
     /// request until a server is back. Its callers get an error instead of waiting forever.
     fn restart_without_servers(&mut self, bug: Option<Bug>) -> Result<(), String> {
         (0..SERVERS).for_each(|place| self.crash(place, false));
-        self.crash(BACK, false);
-        self.boot(BACK);
+        self.crash(SERVICE_HOST, false);
+        self.boot(SERVICE_HOST);
         self.start_services()?;
         self.run_for(Duration::from_secs(2));
-        let mut address = SocketAddr::new(self.hosts[FRONT].ip, STRANGER);
+        let mut address = SocketAddr::new(self.hosts[CALLER_HOST].ip, STRANGER);
         match bug {
-            Some(Bug::FrozenProxy) => self.hosts[FRONT].stop(&self.ground, LIMIT, true),
-            Some(Bug::ProxyBypass) => address = SocketAddr::new(self.hosts[BACK].ip, VERSIONS[0].1),
+            Some(Bug::FrozenProxy) => self.hosts[CALLER_HOST].stop(&self.ground, STEP_TIMEOUT, true),
+            Some(Bug::ProxyBypass) => address = SocketAddr::new(self.hosts[SERVICE_HOST].ip, VERSIONS[0].1),
             None => {}
         }
         let response = self.request_within(REJECTION_LIMIT, address, "GET", DENIED_PATH, &Value::Null);
@@ -211,14 +211,14 @@ impl World {
 
     /// Starts and registers the instances of `api`. A simulated agent does not store its registrations.
     fn start_services(&mut self) -> Result<(), String> {
-        let ip = self.hosts[BACK].ip;
+        let ip = self.hosts[SERVICE_HOST].ip;
         for (version, port) in VERSIONS {
             let network = HostNetwork { net: self.ground.net.clone(), host: ip.into() };
             let service = respond_with(version, self.scene.clone(), network, port);
-            self.hosts[BACK].life.as_ref().ok_or("the agent is down")?.spawn(service);
+            self.hosts[SERVICE_HOST].life.as_ref().ok_or("the agent is down")?.spawn(service);
             let (connect, meta) = (sidecar(&json!({"LocalServiceAddress": ip})), json!({"version": version}));
             let service = json!({"Name": "api", "ID": version, "Port": port, "Meta": meta, "Connect": connect});
-            self.put(BACK, REGISTER, &service)?;
+            self.put(SERVICE_HOST, REGISTER, &service)?;
         }
         Ok(())
     }
@@ -235,16 +235,16 @@ impl World {
         path: &str,
         body: &Value,
     ) -> Option<Response> {
-        let (mut client, path) = (self.scene.client_of("operator", address), path.to_owned());
+        let (mut client, path) = (self.scene.client_for_address("operator", address), path.to_owned());
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let sent =
             self.people.spawn(async move { request_with_timeout(&mut client, method, &path, body, limit).await });
-        self.run_until(LIMIT, |_| sent.is_finished());
+        self.run_until(STEP_TIMEOUT, |_| sent.is_finished());
         self.people.block_on(sent).expect("clients do not panic")
     }
 
     /// Repeats a request until the response satisfies a condition.
-    fn repeat(
+    fn request_until(
         &mut self,
         address: SocketAddr,
         method: &'static str,
@@ -252,7 +252,7 @@ impl World {
         body: &Value,
         is_expected: impl Fn(&Response) -> bool,
     ) -> Result<(), String> {
-        let deadline = self.ground.clock.after(LIMIT);
+        let deadline = self.ground.clock.after(STEP_TIMEOUT);
         loop {
             match self.request(address, method, path, body) {
                 Some(response) if is_expected(&response) => return Ok(()),
@@ -265,12 +265,12 @@ impl World {
     }
 
     fn put(&mut self, host: usize, path: &str, body: &Value) -> Result<(), String> {
-        self.repeat(self.hosts[host].http(), "PUT", path, body, |response| response.status == 200)
+        self.request_until(self.hosts[host].http(), "PUT", path, body, |response| response.status == 200)
     }
 
     fn until_response(&mut self, port: u16, path: &str, body: &str) -> Result<(), String> {
-        let address = SocketAddr::new(self.hosts[FRONT].ip, port);
-        self.repeat(address, "GET", path, &Value::Null, |response| response.body == body)
+        let address = SocketAddr::new(self.hosts[CALLER_HOST].ip, port);
+        self.request_until(address, "GET", path, &Value::Null, |response| response.body == body)
     }
 }
 
@@ -299,7 +299,7 @@ fn intentions(action_for_shop: &str) -> Value {
 
 /// Sends POST requests, which no proxy may repeat. Every request must succeed.
 async fn send_load(scene: ClientContext, address: SocketAddr, is_running: Arc<AtomicBool>) -> Result<(), String> {
-    let mut client = scene.client_of("load", address);
+    let mut client = scene.client_for_address("load", address);
     while is_running.load(Ordering::Relaxed) {
         let response = request_with_timeout(&mut client, "POST", "/orders", "", REQUEST_LIMIT).await;
         if response.as_ref().is_none_or(|response| response.status != 200) {

@@ -113,14 +113,14 @@ pub struct World {
 pub fn run(seed: u64, plan: Plan) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, plan);
-    if world.form() {
+    if world.form_cluster() {
         let mut clients = world.clients();
-        world.chaos();
+        world.inject_faults();
         world.heal();
         world.finish(&mut clients);
         world.converge();
         if plan.loses_one {
-            world.lose_one();
+            world.crash_one_agent_permanently();
         }
     }
     world.report()
@@ -129,7 +129,7 @@ pub fn run(seed: u64, plan: Plan) -> Report {
 impl World {
     fn new(seed: u64, plan: Plan) -> Self {
         let (clock, random) = (Clock::default(), SimRandom::new(seed));
-        let trace = Trace::of_world(&clock);
+        let trace = Trace::with_clock(&clock);
         let net = Net::new(&clock, &random, &trace);
         net.boot(CLIENT_IP);
         let ground = SharedEnvironment { clock, net, trace };
@@ -217,7 +217,7 @@ impl World {
     }
 
     /// Forms a cluster and creates the node and sessions that the clients need.
-    fn form(&mut self) -> bool {
+    fn form_cluster(&mut self) -> bool {
         if !self.boot_cluster() {
             return false;
         }

@@ -38,7 +38,7 @@ fn is_remote(host: IpAddr, other: IpAddr) -> bool {
 
 impl Nats {
     /// Whether `host` is behind a NAT, as seen from `other`.
-    pub fn separates(&self, host: IpAddr, other: IpAddr) -> bool {
+    pub fn is_behind_nat(&self, host: IpAddr, other: IpAddr) -> bool {
         self.by_host.contains_key(&host) && is_remote(host, other)
     }
 
@@ -47,7 +47,7 @@ impl Nats {
         self.by_host.iter().find(|(_, nat)| nat.public == address).map_or(address, |(host, _)| *host)
     }
 
-    fn between(&mut self, host: IpAddr, other: IpAddr) -> Option<&mut Nat> {
+    fn nat_toward(&mut self, host: IpAddr, other: IpAddr) -> Option<&mut Nat> {
         self.by_host.get_mut(&host).filter(|_| is_remote(host, other))
     }
 
@@ -59,7 +59,7 @@ impl Nats {
         length: usize,
         now_us: u64,
     ) -> Option<(SocketAddr, SocketAddr)> {
-        if let Some(nat) = self.between(from.ip(), to.ip()) {
+        if let Some(nat) = self.nat_toward(from.ip(), to.ip()) {
             nat.bytes += length + UDP_HEADER_BYTES;
             if nat.blocks_udp {
                 return None;
@@ -68,7 +68,7 @@ impl Nats {
             from.set_ip(nat.public);
         }
         let host = self.host_at(to.ip());
-        if let Some(nat) = self.between(host, from.ip()) {
+        if let Some(nat) = self.nat_toward(host, from.ip()) {
             nat.bytes += length + UDP_HEADER_BYTES;
             if nat.blocks_udp || nat.public != to.ip() || *nat.mappings.get(&(to.port(), from))? < now_us {
                 return None;
@@ -79,7 +79,7 @@ impl Nats {
 
     /// Counts a TCP segment in either direction, and its acknowledgment.
     pub fn count_segment(&mut self, [client, server]: [IpAddr; 2], length: usize) {
-        if let Some(nat) = self.between(client, server) {
+        if let Some(nat) = self.nat_toward(client, server) {
             nat.bytes += length + 2 * TCP_HEADER_BYTES;
         }
     }

@@ -50,10 +50,10 @@ pub struct NetworkConditions {
 
 impl NetworkConditions {
     /// A reliable network within one rack.
-    pub const CALM: NetworkConditions =
+    pub const RELIABLE: NetworkConditions =
         NetworkConditions { delay_us_min: 100, delay_us_max: 1_000, spikes: 0, lost: 0, twice: 0 };
     /// A slow and lossy network.
-    pub const ROUGH: NetworkConditions =
+    pub const LOSSY: NetworkConditions =
         NetworkConditions { delay_us_min: 300, delay_us_max: 8_000, spikes: 20, lost: 20, twice: 20 };
 }
 
@@ -150,13 +150,13 @@ pub(super) struct Inner {
 }
 
 impl Inner {
-    fn number(&mut self) -> u64 {
+    fn next_sequence_number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
     }
 
-    fn at(&mut self, us: u64, event: Event) {
-        let number = self.number();
+    fn schedule_event(&mut self, us: u64, event: Event) {
+        let number = self.next_sequence_number();
         self.events.insert((us, number), event);
     }
 
@@ -164,7 +164,7 @@ impl Inner {
         self.cut.contains(&(from, to))
     }
 
-    fn life(&self, host: IpAddr) -> Option<u64> {
+    fn boot_number(&self, host: IpAddr) -> Option<u64> {
         self.up.get(&host).copied()
     }
 }
@@ -173,7 +173,7 @@ impl Net {
     /// Creates a reliable network with no hosts.
     pub fn new(clock: &Clock, random: &SimRandom, trace: &Trace) -> Self {
         let inner = Inner {
-            weather: NetworkConditions::CALM,
+            weather: NetworkConditions::RELIABLE,
             patience_us: STALL_TIMEOUT_US,
             forbids_reconnects: false,
             cut: BTreeSet::new(),
@@ -209,13 +209,13 @@ impl Net {
     pub fn heal(&self) {
         let mut inner = self.inner();
         inner.cut.clear();
-        inner.weather = NetworkConditions::CALM;
+        inner.weather = NetworkConditions::RELIABLE;
     }
 
     /// Marks a host as up.
     pub fn boot(&self, host: IpAddr) {
         let mut inner = self.inner();
-        let life = inner.number();
+        let life = inner.next_sequence_number();
         inner.up.insert(host, life);
     }
 
@@ -238,7 +238,7 @@ impl Net {
         }
         if !power_failed {
             let at = self.clock.us() + late;
-            resets.into_iter().for_each(|reset| inner.at(at, reset));
+            resets.into_iter().for_each(|reset| inner.schedule_event(at, reset));
         }
     }
 
@@ -261,7 +261,7 @@ impl Net {
                 let number = first.key().1;
                 (first.remove(), number)
             };
-            self.trace.count(self.clock.us() ^ (number << 40));
+            self.trace.hash_value(self.clock.us() ^ (number << 40));
             match event {
                 Event::Letter { from, to, bytes } => self.deliver_datagram(from, to, bytes),
                 Event::Dial(dial) => self.deliver_dial(dial),
@@ -272,7 +272,7 @@ impl Net {
                         let way =
                             inner.connections.get(&connection).map(|open| (open.ends[1 - to].host, open.ends[to].host));
                         match way.filter(|(from, to)| !inner.is_cut(*from, *to)) {
-                            Some(_) => end(&mut inner, connection),
+                            Some(_) => break_connection(&mut inner, connection),
                             None => Effects::default(),
                         }
                     };
@@ -284,7 +284,7 @@ impl Net {
 
     /// Sends a datagram.
     pub(super) fn send_datagram(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
-        self.trace.count(bytes.len() as u64);
+        self.trace.hash_value(bytes.len() as u64);
         self.send_datagram_untraced(from, to, bytes);
     }
 
@@ -298,7 +298,7 @@ impl Net {
         };
         for _ in 0..copies {
             let at = self.clock.us() + self.delay();
-            self.inner().at(at, Event::Letter { from, to, bytes: bytes.to_vec() });
+            self.inner().schedule_event(at, Event::Letter { from, to, bytes: bytes.to_vec() });
         }
     }
 
@@ -318,9 +318,9 @@ impl Net {
         let (answer, answered) = oneshot::channel();
         let there_and_back = self.delay() + self.delay();
         let mut inner = self.inner();
-        let port = FIRST_EPHEMERAL_PORT + u16::try_from(inner.number() % 40_000).expect("below 40,000");
+        let port = FIRST_EPHEMERAL_PORT + u16::try_from(inner.next_sequence_number() % 40_000).expect("below 40,000");
         let (since, from) = (self.clock.us(), SocketAddr::new(from, port));
-        inner.at(since + there_and_back, Event::Dial(Dial { from, to, since, answer }));
+        inner.schedule_event(since + there_and_back, Event::Dial(Dial { from, to, since, answer }));
         answered
     }
 
@@ -331,10 +331,10 @@ impl Net {
         let now = self.clock.us();
         let mut inner = self.inner();
         let (from, to) = (dial.from.ip(), dial.to.ip());
-        let lives = inner.life(from).zip(inner.life(to)).filter(|_| !inner.nats.separates(to, from));
+        let lives = inner.boot_number(from).zip(inner.boot_number(to)).filter(|_| !inner.nats.is_behind_nat(to, from));
         let Some((of_caller, of_called)) = lives.filter(|_| !inner.is_cut(from, to) && !inner.is_cut(to, from)) else {
             if now - dial.since < DIAL_US_MAX {
-                inner.at(now + RETRY_US, Event::Dial(dial));
+                inner.schedule_event(now + RETRY_US, Event::Dial(dial));
                 return;
             }
             drop(inner);
@@ -346,7 +346,7 @@ impl Net {
             let answer = Some((dial.answer, Err(io::ErrorKind::ConnectionRefused.into())));
             return Effects { answer, ..Effects::default() }.perform();
         };
-        let number = inner.number();
+        let number = inner.next_sequence_number();
         let (least, most) = inner.patience_us;
         let breaks_after = least + self.random.below(most - least);
         inner.connections.insert(number, Connection::new([(from, of_caller), (to, of_called)], breaks_after));
@@ -364,7 +364,7 @@ impl Net {
     }
 
     pub(super) fn schedule_segment(inner: &mut Inner, connection: u64, to: usize, at: u64) {
-        inner.at(at, Event::Piece { connection, to });
+        inner.schedule_event(at, Event::Piece { connection, to });
     }
 
     fn deliver_segment(&self, connection: u64, to: usize) {
@@ -373,24 +373,24 @@ impl Net {
             let mut inner = self.inner();
             let Some(open) = inner.connections.get(&connection) else { return };
             let (sender, receiver) = (&open.ends[1 - to], &open.ends[to]);
-            let is_up = inner.life(receiver.host);
+            let is_up = inner.boot_number(receiver.host);
             // A host that has changed its address sends nothing from the old address.
-            let has_moved = !sender.is_gone && inner.life(sender.host) != Some(sender.life);
+            let has_moved = !sender.is_gone && inner.boot_number(sender.host) != Some(sender.life);
             if inner.is_cut(sender.host, receiver.host) || has_moved || open.is_unmapped || is_up.is_none() {
                 let open = inner.connections.get_mut(&connection).expect("it was there");
                 if open.is_stuck(to, now) {
-                    end(&mut inner, connection)
+                    break_connection(&mut inner, connection)
                 } else {
-                    inner.at(now + RETRY_US, Event::Piece { connection, to });
+                    inner.schedule_event(now + RETRY_US, Event::Piece { connection, to });
                     Effects::default()
                 }
             } else if is_up != Some(receiver.life) || receiver.is_gone && (sender.is_gone || !open.is_closing(to)) {
-                end(&mut inner, connection)
+                break_connection(&mut inner, connection)
             } else {
                 let open = inner.connections.get_mut(&connection).expect("it was there");
-                let (wake, next) = open.arrive(to, now);
+                let (wake, next) = open.deliver_due_segments(to, now);
                 if let Some(at) = next {
-                    inner.at(at.max(now), Event::Piece { connection, to });
+                    inner.schedule_event(at.max(now), Event::Piece { connection, to });
                 }
                 Effects { wake: wake.into_iter().collect(), ..Effects::default() }
             }
@@ -400,7 +400,7 @@ impl Net {
 }
 
 /// Breaks a connection and wakes both ends. The connection is removed once both ends are gone.
-pub(super) fn end(inner: &mut Inner, connection: u64) -> Effects {
+pub(super) fn break_connection(inner: &mut Inner, connection: u64) -> Effects {
     let Some(open) = inner.connections.get_mut(&connection) else { return Effects::default() };
     let wake = open.abort();
     let is_over = open.ends.iter().all(|end| end.is_gone);

@@ -4,7 +4,7 @@ use agent_core::state::State;
 use agent_core::state::tables::Status;
 
 use super::World;
-use super::clients::WATCHED;
+use super::clients::WATCHED_KEY;
 use super::hosts::Host;
 use super::life::AgentProcess;
 use crate::invariants::prefix::digest;
@@ -24,7 +24,7 @@ impl World {
             let leads = leadership.filter(|leadership| leadership.is_self);
             leading.push(leads.is_some());
             if let Some(leadership) = leads {
-                let verdict = self.scene.checks().leaders.saw(leadership.term, &host.name);
+                let verdict = self.scene.checks().leaders.record_leader(leadership.term, &host.name);
                 self.scene.record_violation(verdict);
             }
             if self.random.happens(20) {
@@ -59,9 +59,9 @@ impl World {
         if state.index == 0 {
             return;
         }
-        let verdict = self.scene.checks().prefixes.saw(&host.name, state.index, digest(&state));
+        let verdict = self.scene.checks().prefixes.record_digest(&host.name, state.index, digest(&state));
         self.scene.record_violation(verdict);
-        self.scene.record_violation(lists_no_critical_instance(host, &state));
+        self.scene.record_violation(check_dns_matches_health(host, &state));
     }
 
     /// Checks that blocking queries return soon after their agent applies a change.
@@ -71,7 +71,7 @@ impl World {
         for (number, asleep) in &mut checks.asleep {
             let host = &self.hosts[asleep.door];
             let Some((life, store)) = host.life.as_ref().and_then(|life| Some((life, life.store()?))) else { continue };
-            let index = store.snapshot().kv.get(WATCHED).map_or(0, |entry| entry.modify_index);
+            let index = store.snapshot().kv.get(WATCHED_KEY).map_or(0, |entry| entry.modify_index);
             // A host that lost power does not notify clients that their queries are gone.
             // A restarted server must not respond before it has caught up, because it may have returned newer data.
             if index <= asleep.seen || life.number != asleep.life || store.is_behind() {
@@ -96,7 +96,7 @@ const QUESTION: &[u8] =
 
 /// Checks that DNS lists the instance of `web` exactly when its check is not critical. `web` has one instance, with one
 /// check.
-fn lists_no_critical_instance(host: &Host, state: &State) -> Result<(), String> {
+fn check_dns_matches_health(host: &Host, state: &State) -> Result<(), String> {
     let Some(answer) = host.life.as_ref().and_then(|life| life.ask_dns(QUESTION)) else { return Ok(()) };
     let check = state.checks.iter().find(|check| check.id == "web1").map(|check| check.status);
     let listed = answer.get(6..8).map_or(0, |count| u16::from_be_bytes([count[0], count[1]]));

@@ -10,7 +10,7 @@ use crate::disk::Outage;
 use crate::world::Report;
 
 /// The maximum time until writes work again after the last outage has ended.
-const RESUME: Duration = Duration::from_secs(15);
+const WRITE_RESUME_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs a seed with this number of servers.
 pub fn run(seed: u64, servers: usize) -> Report {
@@ -18,7 +18,7 @@ pub fn run(seed: u64, servers: usize) -> Report {
     let plan = Plan { servers, clients: 1, freezes_clocks: false, loses_one: false, ..Plan::of(seed) };
     let mut world = World::new(seed, plan);
     world.may_exit = false;
-    if world.form() {
+    if world.form_cluster() {
         let mut clients = world.clients();
         (0..6).for_each(|_| world.next_outage());
         world.heal();
@@ -33,7 +33,7 @@ impl World {
     fn next_outage(&mut self) {
         let pause = Duration::from_millis(self.random.below(1_500));
         self.run_for(pause);
-        let (place, what) = (self.victim(), self.random.below(8));
+        let (place, what) = (self.pick_fault_target(), self.random.below(8));
         self.note(&format!("outage {what} {}", self.hosts[place].name));
         let disks = self.hosts[place].disks.clone();
         match what {
@@ -62,7 +62,7 @@ impl World {
                 }
             }
         });
-        if !self.run_until(RESUME, |_| written.is_finished()) {
+        if !self.run_until(WRITE_RESUME_TIMEOUT, |_| written.is_finished()) {
             self.scene.record_violation(Err("outage: writes do not resume".to_owned()));
         }
         written.abort();

@@ -33,7 +33,7 @@ struct Fleet {
 pub fn run(seed: u64) -> Outcome {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::of(seed) });
-    if world.form() {
+    if world.form_cluster() {
         let result = world.report_through_failures();
         world.scene.record_violation(result);
     }

@@ -110,7 +110,7 @@ impl ClientContext {
     }
 
     /// Returns a random number below `end`.
-    pub fn below(&self, end: usize) -> usize {
+    pub fn random_below(&self, end: usize) -> usize {
         usize::try_from(self.random.below(end as u64)).expect("a small number")
     }
 
@@ -121,17 +121,17 @@ impl ClientContext {
 
     /// Returns a client for the agent at index `door`.
     pub fn client(&self, name: &str, door: usize) -> Client {
-        self.client_of(&format!("{name}@{door}"), self.doors[door])
+        self.client_for_address(&format!("{name}@{door}"), self.doors[door])
     }
 
     /// Returns an HTTP client for an arbitrary address.
-    pub fn client_of(&self, name: &str, address: SocketAddr) -> Client {
+    pub fn client_for_address(&self, name: &str, address: SocketAddr) -> Client {
         Client::new(name, address, self.network.clone(), &self.trace)
     }
 
     /// Returns the index of a random agent, which may be down, and a client for that agent.
-    pub fn any(&self, name: &str) -> (usize, Client) {
-        let door = self.below(self.doors.len());
+    pub fn random_client(&self, name: &str) -> (usize, Client) {
+        let door = self.random_below(self.doors.len());
         (door, self.client(name, door))
     }
 

@@ -33,7 +33,7 @@ pub fn restore(seed: u64) -> Report {
 }
 
 /// Returns the first letters of a server's KV values, with consecutive duplicates removed.
-fn values(host: &Host) -> Option<String> {
+fn value_initials(host: &Host) -> Option<String> {
     let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
     let value = |number| state.kv.get(&key(number)).and_then(|entry| entry.value.first().copied().map(char::from));
     let mut found: Vec<char> = (0..KEYS).map(|number| value(number).unwrap_or('-')).collect();
@@ -56,7 +56,7 @@ impl World {
         let (scene, what) = (self.scene.clone(), path.clone());
         let asked = self.people.spawn(async move {
             loop {
-                let (_, mut client) = scene.any("operator");
+                let (_, mut client) = scene.random_client("operator");
                 let answer =
                     request_with_timeout(&mut client, method, &path, body.clone(), clients::REQUEST_TIMEOUT).await;
                 if let Some(answer) = answer.filter(|answer| answer.status == 200) {
@@ -96,7 +96,7 @@ impl World {
 
         let scene = self.scene.clone();
         let asked = self.people.spawn(async move {
-            let (_, mut client) = scene.any("operator");
+            let (_, mut client) = scene.random_client("operator");
             request_with_timeout(&mut client, "PUT", "/v1/snapshot", saved, TIMEOUT).await.map(|answer| answer.status)
         });
         let moment = Duration::from_millis(self.random.below(60));
@@ -123,7 +123,7 @@ impl World {
         if !self.run_until(TIMEOUT, |world| world.servers().all(has_last)) {
             return Err("snapshot: a server does not follow any more".to_owned());
         }
-        let found: Vec<Option<String>> = self.servers().map(values).collect();
+        let found: Vec<Option<String>> = self.servers().map(value_initials).collect();
         let is = |letter: &str| found.iter().all(|values| values.as_deref() == Some(letter));
         let went_back = indexes(self).iter().zip(&before).any(|(now, before)| now < before);
         match status {

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::net::{Effects, Net, end};
+use super::net::{Effects, Net, break_connection};
 
 /// The number of in-flight or unread bytes at which the writer blocks.
 const WINDOW_BYTES: usize = 64 << 10;
@@ -71,7 +71,7 @@ impl Connection {
     }
 
     /// Delivers all segments that are due. Returns the reader's waker and the due time of the next segment.
-    pub fn arrive(&mut self, to: usize, now: u64) -> (Option<Waker>, Option<u64>) {
+    pub fn deliver_due_segments(&mut self, to: usize, now: u64) -> (Option<Waker>, Option<u64>) {
         let way = &mut self.ways[to];
         way.stuck_since = None;
         while let Some((_, piece)) = way.coming.pop_front_if(|(due, _)| *due <= now) {
@@ -198,7 +198,7 @@ impl Drop for SimStream {
             let was_gone = std::mem::replace(&mut open.ends[self.side].is_gone, true);
             let is_open = !was_gone && !open.is_broken && !open.ways[1 - self.side].is_closed;
             let is_over = open.is_broken || open.ways.iter().all(|way| way.has_ended);
-            let effects = if is_over { end(&mut inner, self.connection) } else { Effects::default() };
+            let effects = if is_over { break_connection(&mut inner, self.connection) } else { Effects::default() };
             (is_open && !is_over, effects)
         };
         effects.perform();

@@ -16,7 +16,7 @@ use crate::world::Report;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to verify that an outdated server is not added.
-const WAIT: Duration = Duration::from_secs(20);
+const OUTDATED_SERVER_WATCH_TIME: Duration = Duration::from_secs(20);
 
 /// Runs the upgrade for `seed`. Call outside a runtime.
 ///
@@ -26,7 +26,7 @@ pub fn run(seed: u64) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: 3, clients: 1, ..Plan::of(seed) });
     world.hosts[1].set_level(0);
-    if world.form() {
+    if world.form_cluster() {
         let verdict = world.upgrade(seed);
         world.scene.record_violation(verdict);
     }
@@ -68,7 +68,7 @@ impl World {
             let consensus = world.hosts[0].life.as_ref().and_then(AgentProcess::consensus);
             consensus.is_some_and(|consensus| consensus.servers().iter().any(|server| server.node == "s4"))
         };
-        if self.run_until(WAIT, is_in) {
+        if self.run_until(OUTDATED_SERVER_WATCH_TIME, is_in) {
             return Err("level: a server is added that cannot read the log".to_owned());
         }
         self.crash(4, false);

@@ -76,7 +76,7 @@ impl World {
     fn watch_through_faults(&mut self) -> Result<(), String> {
         let workload = Workload { scene: self.scene.clone(), observations: Arc::default() };
         let operator = self.people.spawn(workload.clone().operate());
-        let fault_after = 2 + self.scene.below(CHANGES - 4);
+        let fault_after = 2 + self.scene.random_below(CHANGES - 4);
         self.run_until(LIMIT, |_| workload.observations().changes >= fault_after);
         self.replace_leader();
         if !self.run_until(LIMIT, |_| operator.is_finished()) {
@@ -84,7 +84,7 @@ impl World {
             return Err(format!(
                 "views: after {} changes, a watcher lags: {:?}",
                 observations.changes,
-                observations.lagging()
+                observations.find_lagging_watcher()
             ));
         }
         self.people.block_on(operator).expect("the operator does not panic");
@@ -104,7 +104,7 @@ impl World {
     fn replace_leader(&mut self) {
         let leader = (0..SERVERS).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
         if self.random.below(2) == 0 {
-            let follower = (leader + 1 + self.scene.below(SERVERS - 1)) % SERVERS;
+            let follower = (leader + 1 + self.scene.random_below(SERVERS - 1)) % SERVERS;
             self.crash(follower, false);
             self.run_for(Duration::from_millis(50));
             self.boot(follower);
@@ -123,7 +123,7 @@ impl World {
 impl Observations {
     /// Finds a watcher whose last response differs from the last direct read. Unrelated writes advance the index of a
     /// mesh query without waking the query, so indexes are not compared.
-    fn lagging(&self) -> Option<(usize, Option<&Response>, &Response)> {
+    fn find_lagging_watcher(&self) -> Option<(usize, Option<&Response>, &Response)> {
         let mut pairs = WATCHERS
             .iter()
             .enumerate()
@@ -167,7 +167,7 @@ impl Workload {
             let leaders: Vec<usize> = (0..SERVERS).filter(|place| self.scene.believes_is_leader(*place)).collect();
             if !leaders.is_empty() {
                 let mut client =
-                    self.scene.client("operator", leaders[self.scene.below(leaders.len())]).with_token(token);
+                    self.scene.client("operator", leaders[self.scene.random_below(leaders.len())]).with_token(token);
                 match request_with_timeout(&mut client, method, path, body.clone(), Duration::from_millis(500)).await {
                     Some(response) if response.status < 500 || is_duplicate(&response) => return response,
                     _ => {}
@@ -199,11 +199,11 @@ impl Workload {
         self.read_directly().await;
         (0..WATCHERS.len()).for_each(|watcher| drop(tokio::spawn(self.clone().watch(watcher))));
         // Every seed has a restore and a change of permissions.
-        let restore_at = self.scene.below(CHANGES);
-        let restrict_at = (restore_at + 1 + self.scene.below(CHANGES - 1)) % CHANGES;
+        let restore_at = self.scene.random_below(CHANGES);
+        let restrict_at = (restore_at + 1 + self.scene.random_below(CHANGES - 1)) % CHANGES;
         for change in 0..CHANGES {
             self.scene.pause(0, 30).await;
-            match self.scene.below(12) {
+            match self.scene.random_below(12) {
                 _ if change == restore_at => drop(self.send(ROOT, "PUT", "/v1/snapshot", snapshot.clone()).await),
                 kind if kind == 0 || change == restrict_at => self.restrict(&policy_path).await,
                 1 if self.observations().expected[&1].status == 200 => {
@@ -217,14 +217,14 @@ impl Workload {
             self.observations().changes += 1;
         }
         // A write whose request timed out may still arrive, so the final state is read again.
-        while self.observations().lagging().is_some() {
+        while self.observations().find_lagging_watcher().is_some() {
             self.scene.pause(100, 200).await;
             self.read_directly().await;
         }
     }
 
     fn pick(&self, choices: &[&'static str]) -> &'static str {
-        choices[self.scene.below(choices.len())]
+        choices[self.scene.random_below(choices.len())]
     }
 
     async fn restrict(&self, policy_path: &str) {
@@ -234,7 +234,7 @@ impl Workload {
 
     async fn register(&self) {
         let (node, id) = (self.pick(&["n0", "n1", "n2"]), self.pick(&["a", "b"]));
-        let service = match self.scene.below(3) {
+        let service = match self.scene.random_below(3) {
             0 => {
                 json!({"ID": id, "Service": "proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "api"}})
             }
@@ -248,7 +248,7 @@ impl Workload {
     }
 
     async fn deregister(&self) {
-        let (field, id) = [("ServiceID", "a"), ("CheckID", "c0"), ("CheckID", "")][self.scene.below(3)];
+        let (field, id) = [("ServiceID", "a"), ("CheckID", "c0"), ("CheckID", "")][self.scene.random_below(3)];
         self.put("/v1/catalog/deregister", json!({"Node": self.pick(&["n0", "n1", "n2"]), field: id})).await;
     }
 

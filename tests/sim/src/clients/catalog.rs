@@ -14,7 +14,7 @@ const RECORD: &str = "catalog web";
 pub async fn run(scene: ClientContext) {
     let mut client = scene.client("catalog");
     while Instant::now() < scene.writes_end {
-        let known = scene.oracle.checks().durability.known(RECORD).map(|status| status.map(str::to_owned));
+        let known = scene.oracle.checks().durability.certain_value(RECORD).map(|status| status.map(str::to_owned));
         let before = known.clone().flatten();
         let next = match (scene.random.below(4), before.as_deref()) {
             (0, Some(_)) => None,
@@ -31,14 +31,14 @@ pub async fn run(scene: ClientContext) {
             ),
             None => ("/v1/catalog/deregister", json!({ "Node": "host", "ServiceID": "web1" })),
         };
-        scene.oracle.checks().durability.began(RECORD, next);
+        scene.oracle.checks().durability.record_write_started(RECORD, next);
         let sent_at = Instant::now();
         if scene.write(&mut client, path, &body.to_string()).await.is_some() {
             let mut checks = scene.oracle.checks();
-            checks.durability.acknowledged(RECORD, next);
+            checks.durability.record_acknowledged(RECORD, next);
             // Rewriting the same status is not a change.
             if known.is_some_and(|before| before.as_deref() != next) {
-                checks.wake.changed("service", sent_at, Instant::now());
+                checks.wake.record_change("service", sent_at, Instant::now());
             }
         }
         read(&scene, &mut client).await;
@@ -53,6 +53,6 @@ pub async fn read(scene: &ClientContext, client: &mut crate::client::Client) {
     let json = response.json();
     let status = json[0]["Checks"].as_array().and_then(|checks| checks.iter().find(|check| check["CheckID"] == "web1"));
     let status = status.and_then(|check| check["Status"].as_str());
-    let verdict = scene.oracle.checks().durability.read(RECORD, status);
+    let verdict = scene.oracle.checks().durability.check_read(RECORD, status);
     scene.oracle.record_violation(verdict);
 }

@@ -56,13 +56,13 @@ impl User {
 
     /// Writes a key. Returns `None` if the outcome is unknown.
     async fn write(&mut self, key: &str, parameters: &str, value: &str) -> Option<bool> {
-        self.scene.oracle.checks().durability.began(key, Some(value));
+        self.scene.oracle.checks().durability.record_write_started(key, Some(value));
         let answer = self.scene.write(&mut self.client, &format!("/v1/kv/{key}{parameters}"), value).await?;
         let written = answer.trim() == "true";
         let mut checks = self.scene.oracle.checks();
         match written {
-            true => checks.durability.acknowledged(key, Some(value)),
-            false => checks.durability.refused(key),
+            true => checks.durability.record_acknowledged(key, Some(value)),
+            false => checks.durability.record_rejected(key),
         }
         Some(written)
     }
@@ -94,24 +94,24 @@ impl User {
 
     async fn delete(&mut self) -> Option<()> {
         let key = self.key();
-        self.scene.oracle.checks().durability.began(&key, None);
+        self.scene.oracle.checks().durability.record_write_started(&key, None);
         let response = self.client.request("DELETE", &format!("/v1/kv/{key}"), "").await.ok()?;
         if response.status != 200 {
             return None;
         }
-        self.scene.oracle.checks().durability.acknowledged(&key, None);
+        self.scene.oracle.checks().durability.record_acknowledged(&key, None);
         Some(())
     }
 
     async fn delete_all(&mut self) -> Option<()> {
         let prefix = self.prefix();
-        let keys = self.scene.oracle.checks().durability.below(&prefix);
-        keys.iter().for_each(|key| self.scene.oracle.checks().durability.began(key, None));
+        let keys = self.scene.oracle.checks().durability.records_with_prefix(&prefix);
+        keys.iter().for_each(|key| self.scene.oracle.checks().durability.record_write_started(key, None));
         let response = self.client.request("DELETE", &format!("/v1/kv/{prefix}?recurse"), "").await.ok()?;
         if response.status != 200 {
             return None;
         }
-        keys.iter().for_each(|key| self.scene.oracle.checks().durability.acknowledged(key, None));
+        keys.iter().for_each(|key| self.scene.oracle.checks().durability.record_acknowledged(key, None));
         Some(())
     }
 
@@ -120,7 +120,7 @@ impl User {
         let mode = ["", "?consistent", "?stale"][usize::try_from(self.scene.random.below(3)).expect("below three")];
         if let Some(response) = self.read(&format!("/v1/kv/{key}"), mode).await {
             let found = value(&response.json()[0]);
-            let verdict = self.scene.oracle.checks().durability.read(&key, found.as_deref());
+            let verdict = self.scene.oracle.checks().durability.check_read(&key, found.as_deref());
             self.scene.oracle.record_violation(verdict);
         }
         Some(())
@@ -132,10 +132,10 @@ impl User {
         if let Some(response) = self.read(&format!("/v1/kv/{prefix}"), "?recurse").await {
             let json = response.json();
             let listed = json.as_array().cloned().unwrap_or_default();
-            let keys = self.scene.oracle.checks().durability.below(&prefix);
+            let keys = self.scene.oracle.checks().durability.records_with_prefix(&prefix);
             for key in keys {
                 let entry = listed.iter().find(|entry| entry["Key"] == *key);
-                let verdict = self.scene.oracle.checks().durability.read(&key, entry.and_then(value).as_deref());
+                let verdict = self.scene.oracle.checks().durability.check_read(&key, entry.and_then(value).as_deref());
                 self.scene.oracle.record_violation(verdict);
             }
         }

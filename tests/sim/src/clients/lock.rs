@@ -32,8 +32,13 @@ async fn compete(scene: &ClientContext, client: &mut Client, left: &mut TrackedS
         match scene.write(client, &acquire, &left.session).await.as_deref().map(str::trim) {
             Some("true") => {
                 let alive_until = left.renewed_from + TTL;
-                let verdict =
-                    scene.oracle.checks().lock.granted(LOCK, &left.session, sent_at, Instant::now(), alive_until);
+                let verdict = scene.oracle.checks().lock.record_acquired(
+                    LOCK,
+                    &left.session,
+                    sent_at,
+                    Instant::now(),
+                    alive_until,
+                );
                 scene.oracle.record_violation(verdict);
                 if !hold(scene, client, left).await {
                     return;
@@ -46,7 +51,7 @@ async fn compete(scene: &ClientContext, client: &mut Client, left: &mut TrackedS
         }
         scene.pause(100, 800).await;
     }
-    end(scene, client, left).await;
+    destroy_session(scene, client, left).await;
 }
 
 /// Holds the lock for a while. Returns whether the session is still usable.
@@ -59,11 +64,11 @@ async fn hold(scene: &ClientContext, client: &mut Client, left: &mut TrackedSess
         // Simulate a client crash: the lock stays held until the session expires.
         0 => false,
         1 => {
-            end(scene, client, left).await;
+            destroy_session(scene, client, left).await;
             false
         }
         _ => {
-            scene.oracle.checks().lock.ends(&left.session);
+            scene.oracle.checks().lock.record_release_started(&left.session);
             let release = format!("/v1/kv/{LOCK}?release={}", left.session);
             scene.write(client, &release, "").await.is_some()
         }
@@ -72,12 +77,12 @@ async fn hold(scene: &ClientContext, client: &mut Client, left: &mut TrackedSess
 
 async fn renew_and_record(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) {
     if renew(scene, client, left).await {
-        scene.oracle.checks().lock.renewed(&left.session, left.renewed_from + TTL);
+        scene.oracle.checks().lock.record_renewal(&left.session, left.renewed_from + TTL);
     }
 }
 
-async fn end(scene: &ClientContext, client: &mut Client, left: &TrackedSession) {
-    scene.oracle.checks().lock.ends(&left.session);
+async fn destroy_session(scene: &ClientContext, client: &mut Client, left: &TrackedSession) {
+    scene.oracle.checks().lock.record_release_started(&left.session);
     // If the request fails, the session expires on its own.
     let _ = scene.write(client, &format!("/v1/session/destroy/{}", left.session), "").await;
 }

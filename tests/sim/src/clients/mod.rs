@@ -57,7 +57,7 @@ impl ClientContext {
         let floor = self.oracle.checks().index.floor(query);
         let response = client.request("GET", &format!("{query}{parameters}"), "").await?;
         if matches!(response.status, 200 | 404) {
-            let verdict = self.oracle.checks().index.answered(query, floor, response.index);
+            let verdict = self.oracle.checks().index.check_response_index(query, floor, response.index);
             self.oracle.record_violation(verdict);
         }
         Ok(response)

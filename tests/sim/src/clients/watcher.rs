@@ -9,7 +9,7 @@ use crate::invariants::wake::BlockingQuery;
 
 /// The target of a watcher's queries.
 #[derive(Clone, Copy, Debug)]
-pub struct Subject {
+pub struct WatchTarget {
     /// The name used by the invariant checker.
     pub name: &'static str,
     /// The query.
@@ -19,16 +19,16 @@ pub struct Subject {
 }
 
 /// One key, changed by [`write()`].
-pub const KEY: Subject = Subject { name: "key", query: "/v1/kv/watch/key", parameters: "" };
+pub const KEY: WatchTarget = WatchTarget { name: "key", query: "/v1/kv/watch/key", parameters: "" };
 /// All keys under a prefix, changed by [`write()`].
-pub const PREFIX: Subject = Subject { name: "key", query: "/v1/kv/watch/", parameters: "&recurse" };
+pub const PREFIX: WatchTarget = WatchTarget { name: "key", query: "/v1/kv/watch/", parameters: "&recurse" };
 /// A service, changed by [`super::catalog::run`].
-pub const SERVICE: Subject = Subject { name: "service", query: "/v1/health/service/web", parameters: "" };
+pub const SERVICE: WatchTarget = WatchTarget { name: "service", query: "/v1/health/service/web", parameters: "" };
 /// Targets that never change.
-pub const QUIET: [Subject; 3] = [
-    Subject { name: "quiet key", query: "/v1/kv/quiet/key", parameters: "" },
-    Subject { name: "absent key", query: "/v1/kv/quiet/absent", parameters: "" },
-    Subject { name: "quiet service", query: "/v1/health/service/quiet", parameters: "" },
+pub const UNCHANGING_TARGETS: [WatchTarget; 3] = [
+    WatchTarget { name: "quiet key", query: "/v1/kv/quiet/key", parameters: "" },
+    WatchTarget { name: "absent key", query: "/v1/kv/quiet/absent", parameters: "" },
+    WatchTarget { name: "quiet service", query: "/v1/health/service/quiet", parameters: "" },
 ];
 
 /// Changes the watched key at random intervals.
@@ -39,14 +39,14 @@ pub async fn write(scene: ClientContext) {
         number += 1;
         let sent_at = Instant::now();
         if scene.write(&mut client, "/v1/kv/watch/key", &number.to_string()).await.is_some() {
-            scene.oracle.checks().wake.changed("key", sent_at, Instant::now());
+            scene.oracle.checks().wake.record_change("key", sent_at, Instant::now());
         }
         scene.pause(50, 2_500).await;
     }
 }
 
 /// Repeats blocking queries on `subject`. `quiet` means that the subject never changes.
-pub async fn watch(scene: ClientContext, number: u64, subject: Subject, quiet: bool) {
+pub async fn watch(scene: ClientContext, number: u64, subject: WatchTarget, quiet: bool) {
     let mut client = scene.client(&format!("watch{number}"));
     let mut known: Option<(u64, Instant)> = None;
     while Instant::now() < scene.ends {
@@ -75,7 +75,11 @@ pub async fn watch(scene: ClientContext, number: u64, subject: Subject, quiet: b
 
 fn check_wakeup(scene: &ClientContext, query: &BlockingQuery<'_>, now: Instant, quiet: bool) {
     let checks = scene.oracle.checks();
-    let verdict = if quiet { checks.wake.returned_untouched(query, now) } else { checks.wake.returned(query, now) };
+    let verdict = if quiet {
+        checks.wake.check_no_spurious_wakeup(query, now)
+    } else {
+        checks.wake.check_timely_wakeup(query, now)
+    };
     drop(checks);
     scene.oracle.record_violation(verdict);
 }

@@ -45,7 +45,7 @@ fn key_state(state: &State, key: &str) -> (Key, u64) {
     }
 }
 
-fn write_of(key: &str, value: u64) -> KvWrite {
+fn kv_write(key: &str, value: u64) -> KvWrite {
     KvWrite { key: key.to_owned(), value: value.to_string().into_bytes().into(), flags: 0 }
 }
 
@@ -54,12 +54,12 @@ pub async fn keys(scene: ClientContext, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while Instant::now() < scene.writes_end {
         scene.pause(2, 60).await;
-        let Some((id, life)) = scene.servers.any() else { continue };
+        let Some((id, life)) = scene.servers.random_running_server() else { continue };
         let place = usize::try_from(scene.random.below(KEYS.len() as u64)).expect("a small number");
         let key = KEYS[place];
         let value = scene.next_value();
         let session_of = u8::try_from(scene.random.below(u64::from(SESSIONS))).expect("a small number");
-        let write = write_of(key, value);
+        let write = kv_write(key, value);
         let (asked, op) = match scene.random.below(100) {
             0..50 => (KeyOperation::Get, None),
             50..70 => (KeyOperation::Put(value), Some(KvOp::Set(write))),
@@ -73,13 +73,13 @@ pub async fn keys(scene: ClientContext, number: u64) {
             }
             _ => (KeyOperation::Delete, Some(KvOp::Delete { key: key.to_owned() })),
         };
-        let call = scene.checks().histories.called(key, asked);
+        let call = scene.checks().histories.record_call(key, asked);
         match op {
             None => {
                 if let Some(read) = get(&scene, &id, &life, key).await {
                     scene.trace.note(format_args!("client {number} at {id} read {key} {read:?}"));
                     seen[place] = (read.0.value, read.1);
-                    scene.checks().histories.answered(&call, KeyResponse::Read(read.0));
+                    scene.checks().histories.record_response(&call, KeyResponse::Read(read.0));
                 }
             }
             Some(op) => put(&scene, &life, op, &call, number).await,
@@ -96,7 +96,7 @@ async fn get(scene: &ClientContext, id: &str, life: &ServerProcess, key: &str) -
         timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.barrier(mode))).await.ok()??.ok()?;
     }
     let state = life.store.snapshot();
-    let verdict = scene.checks().index.answered(id, floor, Some(state.index));
+    let verdict = scene.checks().index.check_response_index(id, floor, Some(state.index));
     scene.record_violation(verdict);
     Some(key_state(&state, key))
 }
@@ -107,11 +107,11 @@ async fn put(scene: &ClientContext, life: &ServerProcess, op: KvOp, call: &Call,
     let mut checks = scene.checks();
     match answer {
         Ok(Some(Ok(applied))) => match applied.reply {
-            Reply::Done => checks.histories.answered(call, KeyResponse::Done(true)),
-            Reply::Bool(done) => checks.histories.answered(call, KeyResponse::Done(done)),
+            Reply::Done => checks.histories.record_response(call, KeyResponse::Done(true)),
+            Reply::Bool(done) => checks.histories.record_response(call, KeyResponse::Done(done)),
             other => checks.broken.push(format!("a write answered {other:?}")),
         },
-        Ok(Some(Err(WriteError::NoLeader | WriteError::Rejected(_)))) => checks.histories.refused(call),
+        Ok(Some(Err(WriteError::NoLeader | WriteError::Rejected(_)))) => checks.histories.record_no_effect(call),
         Ok(Some(Err(WriteError::Unknown | WriteError::Stopped(_) | WriteError::Suspended(_))) | None) | Err(_) => {}
     }
 }
@@ -123,15 +123,15 @@ pub async fn ledger(scene: ClientContext, number: u64) {
         if Instant::now() > scene.writes_end {
             return;
         }
-        let Some((_, life)) = scene.servers.any() else { continue };
+        let Some((_, life)) = scene.servers.random_running_server() else { continue };
         let key = format!("ledger/{number}/{page}");
-        scene.checks().durability.began(&key, Some("1"));
-        let write = Command::Kv(KvOp::Set(write_of(&key, 1)));
+        scene.checks().durability.record_write_started(&key, Some("1"));
+        let write = Command::Kv(KvOp::Set(kv_write(&key, 1)));
         let answer = timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.write(write))).await;
         scene.trace.note(format_args!("ledger {number} {answer:?}"));
         match answer {
-            Ok(Some(Ok(_))) => scene.checks().durability.acknowledged(&key, Some("1")),
-            Ok(Some(Err(WriteError::NoLeader))) => scene.checks().durability.refused(&key),
+            Ok(Some(Ok(_))) => scene.checks().durability.record_acknowledged(&key, Some("1")),
+            Ok(Some(Err(WriteError::NoLeader))) => scene.checks().durability.record_rejected(&key),
             _ => {}
         }
     }
@@ -140,7 +140,7 @@ pub async fn ledger(scene: ClientContext, number: u64) {
 /// Watches a key on a random server, as a blocking query does, and switches servers on a crash or timeout.
 pub async fn watcher(scene: ClientContext, key: &'static str) {
     while Instant::now() < scene.ends {
-        let Some((id, life)) = scene.servers.any() else {
+        let Some((id, life)) = scene.servers.random_running_server() else {
             scene.pause(50, 50).await;
             continue;
         };
@@ -206,7 +206,7 @@ pub async fn operator(scene: ClientContext) {
     let ids = scene.servers.ids();
     while Instant::now() < scene.writes_end {
         scene.pause(300, 2_000).await;
-        let Some((at, life)) = scene.servers.any() else { continue };
+        let Some((at, life)) = scene.servers.random_running_server() else { continue };
         let id = ids[usize::try_from(scene.random.below(ids.len() as u64)).expect("a small number")].clone();
         let change = match scene.random.below(20) {
             0..7 => Change::Transfer(scene.random.happens(500).then_some(id)),

@@ -163,7 +163,7 @@ impl ClientContext {
 pub async fn run(seed: u64, plan: Plan) -> Report {
     agent_raft::runtime::seed(seed);
     let mut scene = ClientContext::new(seed, plan);
-    form(&scene).await;
+    form_cluster(&scene).await;
     scene.writes_end = Instant::now() + plan.chaos;
     scene.ends = scene.writes_end + Duration::from_secs(1);
     let mut clients = JoinSet::new();
@@ -172,7 +172,7 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     KEYS.iter().for_each(|key| drop(clients.spawn(clients::watcher(scene.clone(), key))));
     clients.spawn(clients::operator(scene.clone()));
     clients.spawn(observe(scene.clone()));
-    chaos(&scene).await;
+    inject_faults(&scene).await;
     heal(&scene).await;
     while let Some(ended) = clients.join_next().await {
         ended.expect("clients do not panic");
@@ -192,16 +192,16 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
 }
 
 /// Starts all servers, forms the cluster, and creates the node and sessions that the clients need.
-async fn form(scene: &ClientContext) {
+async fn form_cluster(scene: &ClientContext) {
     let ids = scene.servers.ids();
     for id in &ids {
         scene.servers.boot(id).await;
     }
     let servers: Vec<_> = ids.iter().map(|id| Servers::server(id)).collect();
-    for (_, life) in scene.servers.up() {
+    for (_, life) in scene.servers.running_servers() {
         life.consensus.bootstrap(&servers).await.expect("everybody is among them");
     }
-    let (_, life) = scene.servers.any().expect("all are up");
+    let (_, life) = scene.servers.random_running_server().expect("all are up");
     let node = Node { name: "n".to_owned(), address: "10.1.0.1".to_owned(), ..Node::default() };
     let register = Register { node, ..Register::default() };
     let mut commands = vec![Command::Register(Box::new(register))];
@@ -219,7 +219,7 @@ async fn form(scene: &ClientContext) {
 }
 
 /// Injects faults for the duration in the plan.
-async fn chaos(scene: &ClientContext) {
+async fn inject_faults(scene: &ClientContext) {
     let ClientContext { random, wires, servers, .. } = scene;
     let ids = servers.ids();
     let any = || ids[usize::try_from(random.below(ids.len() as u64)).expect("a small number")].clone();
@@ -244,16 +244,16 @@ async fn chaos(scene: &ClientContext) {
                 wires.cut(&ids, |from, to| side_of(from) != side_of(to));
             }
             10..14 => wires.pause(&id, Duration::from_millis(random.below(3_000))),
-            14 => wires.set_conditions(NetworkConditions::ROUGH),
+            14 => wires.set_conditions(NetworkConditions::LOSSY),
             15 => servers.set_speed(&id, Speed::SLOW),
             16 => servers.set_speed(&id, Speed::FAST),
             _ => {
-                for (_, life) in servers.up() {
+                for (_, life) in servers.running_servers() {
                     life.consensus.compact().await;
                 }
             }
         }
-        for id in servers.down() {
+        for id in servers.stopped_server_ids() {
             if random.happens(750) {
                 let servers = servers.clone();
                 tokio::spawn(async move { servers.boot(&id).await });
@@ -264,7 +264,7 @@ async fn chaos(scene: &ClientContext) {
 
 /// Returns the leader 50% of the time, and otherwise `other`.
 fn leader_or(scene: &ClientContext, other: String) -> String {
-    let up = scene.servers.up();
+    let up = scene.servers.running_servers();
     let leader = up.into_iter().find(|(_, life)| life.consensus.leadership().is_self);
     leader.filter(|_| scene.random.happens(500)).map_or(other, |(id, _)| id)
 }
@@ -283,10 +283,10 @@ async fn heal(scene: &ClientContext) {
 async fn observe(scene: ClientContext) {
     while Instant::now() < scene.ends {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        for (id, life) in scene.servers.up() {
+        for (id, life) in scene.servers.running_servers() {
             let leadership = life.consensus.leadership();
             if leadership.is_self {
-                let verdict = scene.checks().leaders.saw(leadership.term, &id);
+                let verdict = scene.checks().leaders.record_leader(leadership.term, &id);
                 scene.record_violation(verdict);
             }
             if scene.random.happens(100) {
@@ -306,7 +306,7 @@ async fn observe(scene: ClientContext) {
 }
 
 fn check_state_digest(scene: &ClientContext, id: &str, state: &State) {
-    let verdict = scene.checks().prefixes.saw(id, state.index, digest(state));
+    let verdict = scene.checks().prefixes.record_digest(id, state.index, digest(state));
     scene.record_violation(verdict);
 }
 
@@ -316,7 +316,7 @@ async fn converge(scene: &ClientContext) {
         for change in [Change::Add(Servers::server(&id)), Change::Promote(id.clone())] {
             let ends = Instant::now() + CONVERGENCE_TIMEOUT;
             loop {
-                let Some((_, life)) = scene.servers.any() else { return };
+                let Some((_, life)) = scene.servers.random_running_server() else { return };
                 let answer = timeout(CONVERGENCE_TIMEOUT, life.consensus.change(&change)).await;
                 scene.trace.note(format_args!("converge {change:?} {answer:?}"));
                 if matches!(answer, Ok(Ok(()))) {
@@ -328,7 +328,7 @@ async fn converge(scene: &ClientContext) {
             }
         }
     }
-    for (id, life) in scene.servers.up() {
+    for (id, life) in scene.servers.running_servers() {
         match timeout(CONVERGENCE_TIMEOUT, life.consensus.barrier(ReadMode::Quorum)).await {
             Ok(Ok(())) => {}
             other => return scene.record_violation(Err(format!("convergence: {id} cannot read: {other:?}"))),
@@ -338,9 +338,9 @@ async fn converge(scene: &ClientContext) {
         scene.record_violation(agent_core::state::invariants::check(&state));
         let missing = {
             let checks = scene.checks();
-            let records = checks.durability.below("ledger/");
+            let records = checks.durability.records_with_prefix("ledger/");
             let found = |record: &str| state.kv.contains_key(record).then_some("1");
-            records.iter().find_map(|record| checks.durability.read(record, found(record)).err())
+            records.iter().find_map(|record| checks.durability.check_read(record, found(record)).err())
         };
         scene.record_violation(missing.map_or(Ok(()), Err));
     }

@@ -99,7 +99,7 @@ impl Servers {
     }
 
     /// Returns the running servers, sorted by ID.
-    pub fn up(&self) -> Vec<(String, ServerProcess)> {
+    pub fn running_servers(&self) -> Vec<(String, ServerProcess)> {
         let hosts = self.hosts();
         let lives = hosts.iter().filter_map(|(id, host)| match &host.standing {
             ServerStatus::Up(life) => Some((id.clone(), life.clone())),
@@ -109,14 +109,14 @@ impl Servers {
     }
 
     /// Returns the IDs of the stopped servers, sorted.
-    pub fn down(&self) -> Vec<String> {
+    pub fn stopped_server_ids(&self) -> Vec<String> {
         let hosts = self.hosts();
         hosts.iter().filter(|(_, host)| matches!(host.standing, ServerStatus::Down)).map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns a random running server.
-    pub fn any(&self) -> Option<(String, ServerProcess)> {
-        let up = self.up();
+    pub fn random_running_server(&self) -> Option<(String, ServerProcess)> {
+        let up = self.running_servers();
         if up.is_empty() {
             return None;
         }

@@ -31,10 +31,10 @@ pub struct NetworkConditions {
 
 impl NetworkConditions {
     /// A reliable network within one rack.
-    pub const CALM: NetworkConditions =
+    pub const RELIABLE: NetworkConditions =
         NetworkConditions { delay_us_min: 100, delay_us_max: 1_000, spikes: 0, lost: 0, twice: 0 };
     /// A slow and lossy network.
-    pub const ROUGH: NetworkConditions =
+    pub const LOSSY: NetworkConditions =
         NetworkConditions { delay_us_min: 300, delay_us_max: 8_000, spikes: 20, lost: 20, twice: 10 };
 }
 
@@ -61,7 +61,7 @@ impl RaftNetwork {
     /// Creates a reliable network with no servers.
     pub fn new(random: SimRandom, trace: Trace) -> Self {
         let inner = Inner {
-            weather: NetworkConditions::CALM,
+            weather: NetworkConditions::RELIABLE,
             cut: BTreeSet::new(),
             refuses: false,
             paused: BTreeMap::new(),
@@ -97,7 +97,7 @@ impl RaftNetwork {
     /// Removes all partitions and pauses, and restores reliable conditions.
     pub fn heal(&self) {
         let mut inner = self.inner();
-        inner.weather = NetworkConditions::CALM;
+        inner.weather = NetworkConditions::RELIABLE;
         inner.cut.clear();
         inner.paused.clear();
     }
@@ -144,7 +144,7 @@ impl RaftNetwork {
         let size = body.len();
         let there = self.transit_delay(from, to);
         self.trace.note(format_args!("{from} > {to} {rpc:?} {size} {there:?}"));
-        let Some(after) = there else { return self.lost(from, to).await };
+        let Some(after) = there else { return self.simulate_lost_message(from, to).await };
         let is_raft = !matches!(rpc, Rpc::Forward | Rpc::Change);
         let weather = self.inner().weather;
         // Forwarded writes and membership changes use TCP, which delivers once. Raft's own messages may be duplicated.
@@ -159,12 +159,12 @@ impl RaftNetwork {
         self.trace.note(format_args!("{from} < {to} {rpc:?} {shown:?} {back:?}"));
         match back {
             Some(after) => tokio::time::sleep(after).await,
-            None => return self.broken().await,
+            None => return self.simulate_broken_connection().await,
         }
         answer
     }
 
-    async fn lost(&self, from: &str, to: &str) -> Result<Vec<u8>, TransportError> {
+    async fn simulate_lost_message(&self, from: &str, to: &str) -> Result<Vec<u8>, TransportError> {
         let is_refused = {
             let inner = self.inner();
             inner.refuses && inner.cut.contains(&(from.to_owned(), to.to_owned()))
@@ -173,11 +173,11 @@ impl RaftNetwork {
             tokio::time::sleep(Duration::from_millis(1)).await;
             return Err(TransportError::Unreachable(to.to_owned()));
         }
-        self.broken().await
+        self.simulate_broken_connection().await
     }
 
     /// Simulates a connection that goes silent and breaks after a while.
-    async fn broken(&self) -> Result<Vec<u8>, TransportError> {
+    async fn simulate_broken_connection(&self) -> Result<Vec<u8>, TransportError> {
         tokio::time::sleep(Duration::from_millis(self.random.below(1_500))).await;
         Err(TransportError::Broken("the connection fell silent".to_owned()))
     }

@@ -27,7 +27,7 @@ pub(crate) const REPLICATION_TOKEN: &str = "00000000-0000-4000-8000-100000000004
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Formats a number of up to 48 bits as a UUID.
 pub(crate) fn uuid(number: u64) -> String {
@@ -47,7 +47,7 @@ pub(crate) struct Api {
 impl Api {
     pub fn new(ground: &SharedEnvironment) -> Api {
         let network = Arc::new(HostNetwork { net: ground.net.clone(), host: CLIENT_IP.into() });
-        Api { network, trace: Trace::of_world(&ground.clock), token: ROOT_TOKEN.to_owned() }
+        Api { network, trace: Trace::with_clock(&ground.clock), token: ROOT_TOKEN.to_owned() }
     }
 
     pub fn with_token(&self, token: &str) -> Api {
@@ -70,7 +70,7 @@ impl Api {
     }
 
     /// Sends a request like [`Api::send`], but also fails unless the status is 200.
-    pub async fn ok(&self, node: impl Address, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+    pub async fn send_ok(&self, node: impl Address, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let response = self.send(node, request, body).await?;
         match response.status {
             200 => Ok(response),
@@ -80,7 +80,7 @@ impl Api {
 
     /// Reads a JSON array. `pointer` locates the array in the response.
     pub async fn list(&self, node: impl Address, path: &str, pointer: &str) -> Result<Vec<Value>, String> {
-        let body = self.ok(node, &format!("GET {path}"), "").await?.json();
+        let body = self.send_ok(node, &format!("GET {path}"), "").await?.json();
         let list = body.pointer(pointer).and_then(Value::as_array).cloned();
         list.ok_or_else(|| format!("{}: GET {path}: unexpected response {body}", node.name()))
     }
@@ -95,7 +95,7 @@ where
         match attempt().await {
             Ok(value) => return Ok(value),
             Err(error) if Instant::now() >= deadline => return Err(format!("{name}: {error}")),
-            Err(_) => sleep(RETRY).await,
+            Err(_) => sleep(RETRY_INTERVAL).await,
         }
     }
 }

@@ -13,7 +13,7 @@ use super::plan::{Node, Plan};
 use super::workload::{READERS, Workload};
 
 /// The number of seconds before its issuance from which a certificate is valid.
-const BACKDATING: f64 = 3600.0;
+const CERTIFICATE_BACKDATING_SECONDS: f64 = 3600.0;
 
 pub(super) struct Checks {
     pub api: Api,
@@ -52,7 +52,7 @@ impl Checks {
 
     /// Checks that every agent presents a certificate that is valid now.
     async fn certificates(&self, datacenters: &[Datacenter]) -> Result<(), String> {
-        let valid = 1.0..=self.plan.certificate_lifetime.as_secs_f64() + BACKDATING;
+        let valid = 1.0..=self.plan.certificate_lifetime.as_secs_f64() + CERTIFICATE_BACKDATING_SECONDS;
         for node in self.nodes(datacenters) {
             let gauges = self.api.list(node, "agent/metrics", "/Gauges").await?;
             let gauge = gauges.iter().find(|gauge| text(&gauge["Name"]).ends_with("agent.tls.cert.expiry"));
@@ -72,8 +72,8 @@ impl Checks {
         for node in servers {
             let members = self.api.list(node, "agent/members?wan=1", "").await?;
             let alive = members.iter().filter(|member| member["Status"] == 1).map(|member| text(&member["Name"]));
-            equal(node, "WAN members", &alive.collect(), &expected)?;
-            equal(node, "number of WAN members", &members.len(), &expected.len())?;
+            check_equal(node, "WAN members", &alive.collect(), &expected)?;
+            check_equal(node, "number of WAN members", &members.len(), &expected.len())?;
         }
         Ok(())
     }
@@ -82,7 +82,7 @@ impl Checks {
     async fn routes(&self) -> Result<(), String> {
         for node in self.nodes(&Datacenter::FEDERATED) {
             for dc in Datacenter::FEDERATED.map(Datacenter::name) {
-                self.api.ok(node, &format!("GET kv/ledger/{dc}/first?consistent&dc={dc}"), "").await?;
+                self.api.send_ok(node, &format!("GET kv/ledger/{dc}/first?consistent&dc={dc}"), "").await?;
             }
         }
         Ok(())
@@ -94,7 +94,7 @@ impl Checks {
             let node = datacenter.first_server();
             let servers = self.api.list(node, "operator/raft/configuration", "/Servers").await?;
             let voters = servers.iter().filter(|server| server["Voter"] == true).count();
-            equal(node, "voters", &voters, &self.servers(&[datacenter]).len())?;
+            check_equal(node, "voters", &voters, &self.servers(&[datacenter]).len())?;
         }
         Ok(())
     }
@@ -111,7 +111,7 @@ impl Checks {
             };
             let expected = contents(self.api.list(Hub.first_server(), path, "").await?);
             let node = replica.first_server();
-            equal(node, path, &contents(self.api.list(node, path, "").await?), &expected)?;
+            check_equal(node, path, &contents(self.api.list(node, path, "").await?), &expected)?;
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ impl Checks {
             let exists = tokens.iter().any(|token| token["AccessorID"] == uuid(reader << 8));
             for node in self.nodes(&Datacenter::FEDERATED) {
                 let response = self.api.with_token(&uuid(reader)).send(node, "GET kv/app/first", "").await?;
-                equal(node, "status for a token", &response.status, &if exists { 200 } else { 403 })?;
+                check_equal(node, "status for a token", &response.status, &if exists { 200 } else { 403 })?;
             }
         }
         Ok(())
@@ -144,7 +144,7 @@ impl Checks {
     async fn exported_service(&self) -> Result<(), String> {
         let node = Peer.first_server();
         let instances = self.api.list(node, "health/service/web?peer=hub&passing&consistent", "").await?;
-        equal(node, "imported instances", &instances.len(), &1)
+        check_equal(node, "imported instances", &instances.len(), &1)
     }
 
     /// Checks that each datacenter has all writes that it acknowledged, and no write that was addressed to another
@@ -153,10 +153,10 @@ impl Checks {
         for datacenter in Datacenter::FEDERATED {
             let (node, prefix) = (datacenter.first_server(), format!("ledger/{}/", datacenter.name()));
             let keys: BTreeSet<_> = self.api.list(node, "kv/ledger/?keys", "").await?.iter().map(text).collect();
-            equal(node, "misrouted write", &keys.iter().find(|key| !key.starts_with(&prefix)), &None)?;
+            check_equal(node, "misrouted write", &keys.iter().find(|key| !key.starts_with(&prefix)), &None)?;
             let ledger = self.workload.ledger();
             let lost = ledger.acknowledged.iter().find(|(target, key)| *target == datacenter && !keys.contains(key));
-            equal(node, "lost write", &lost, &None)?;
+            check_equal(node, "lost write", &lost, &None)?;
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ pub(crate) fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-pub(crate) fn equal<T: PartialEq + Debug>(
+pub(crate) fn check_equal<T: PartialEq + Debug>(
     node: impl Address,
     what: &str,
     found: &T,

@@ -25,7 +25,7 @@ pub(crate) const STEP_MS: u64 = 10;
 pub(crate) fn environment(seed: u64) -> (SharedEnvironment, SimRandom, Runtime) {
     agent_raft::runtime::seed(seed);
     let (clock, random) = (Clock::default(), SimRandom::new(seed));
-    let trace = Trace::of_world(&clock);
+    let trace = Trace::with_clock(&clock);
     let net = Net::new(&clock, &SimRandom::new(random.u64()), &trace);
     net.boot(CLIENT_IP);
     // Linux retransmits for about 15 minutes before it closes a connection.
@@ -95,7 +95,7 @@ pub(crate) trait Driver {
         let (api, request, body): (_, _, Bytes) =
             (Api::new(self.ground()).with_token(token), request.to_owned(), body.into());
         self.complete(async move {
-            retry("operator", Instant::now() + RECOVERY_TIMEOUT, || api.ok(node, &request, body.clone())).await
+            retry("operator", Instant::now() + RECOVERY_TIMEOUT, || api.send_ok(node, &request, body.clone())).await
         })
     }
 }

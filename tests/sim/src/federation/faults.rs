@@ -51,8 +51,8 @@ impl Federation {
                 self.run_for(time).map(|()| self.partition(None))
             }
             Fault::PacketLoss(time) => {
-                self.ground.net.set_conditions(NetworkConditions { lost: 100, ..NetworkConditions::ROUGH });
-                self.run_for(time).map(|()| self.ground.net.set_conditions(NetworkConditions::CALM))
+                self.ground.net.set_conditions(NetworkConditions { lost: 100, ..NetworkConditions::LOSSY });
+                self.run_for(time).map(|()| self.ground.net.set_conditions(NetworkConditions::RELIABLE))
             }
             Fault::Restore(datacenter) => self.restore(datacenter, |_| Ok(ROOT_TOKEN)),
             Fault::Rebuild(datacenter) => self.restore(datacenter, |world| world.replace_servers(datacenter)),

@@ -29,7 +29,7 @@ impl Federation {
             self.invite_members(datacenter, ROOT_TOKEN)?;
         }
         for datacenter in [Replica, Edge] {
-            let invitation = self.manage(Hub, "PUT operator/invitation", json!({ "Wan": true }))?;
+            let invitation = self.send_management_request(Hub, "PUT operator/invitation", json!({ "Wan": true }))?;
             for node in self.servers(datacenter) {
                 self.host(node).config["retry_join_wan"] = json!([invitation["Invitation"]]);
             }
@@ -37,10 +37,14 @@ impl Federation {
             self.invite_members(datacenter, ROOT_TOKEN)?;
         }
         for datacenter in Datacenter::FEDERATED {
-            self.manage(datacenter, &format!("PUT kv/ledger/{}/first", datacenter.name()), json!(1))?;
+            self.send_management_request(datacenter, &format!("PUT kv/ledger/{}/first", datacenter.name()), json!(1))?;
         }
-        self.manage(Hub, "PUT kv/app/first", json!(1))?;
-        self.manage(Hub, "PUT config", json!({ "Kind": "service-defaults", "Name": "first", "Meta": { "v": "1" } }))?;
+        self.send_management_request(Hub, "PUT kv/app/first", json!(1))?;
+        self.send_management_request(
+            Hub,
+            "PUT config",
+            json!({ "Kind": "service-defaults", "Name": "first", "Meta": { "v": "1" } }),
+        )?;
         self.establish_peering()
     }
 
@@ -65,9 +69,9 @@ impl Federation {
 
     fn create_tokens(&mut self, datacenter: Datacenter) -> Result<(), String> {
         for (name, rules, secret) in POLICIES {
-            self.manage(datacenter, "PUT acl/policy", json!({ "Name": name, "Rules": rules }))?;
+            self.send_management_request(datacenter, "PUT acl/policy", json!({ "Name": name, "Rules": rules }))?;
             if let Some(secret) = secret {
-                self.manage(
+                self.send_management_request(
                     datacenter,
                     "PUT acl/token",
                     json!({ "SecretID": secret, "Policies": [{ "Name": name }] }),
@@ -78,17 +82,18 @@ impl Federation {
     }
 
     fn establish_peering(&mut self) -> Result<(), String> {
-        let token = self.manage(Hub, "POST peering/token", json!({ "PeerName": "peer" }))?;
-        self.manage(
+        let token = self.send_management_request(Hub, "POST peering/token", json!({ "PeerName": "peer" }))?;
+        self.send_management_request(
             Peer,
             "POST peering/establish",
             json!({ "PeerName": "hub", "PeeringToken": token["PeeringToken"] }),
         )?;
         let services = json!([{ "Name": "web", "Consumers": [{ "Peer": "peer" }] }]);
-        self.manage(Hub, "PUT config", json!({ "Kind": "exported-services", "Services": services })).map(drop)
+        self.send_management_request(Hub, "PUT config", json!({ "Kind": "exported-services", "Services": services }))
+            .map(drop)
     }
 
-    fn manage(&mut self, datacenter: Datacenter, request: &str, body: Value) -> Result<Value, String> {
+    fn send_management_request(&mut self, datacenter: Datacenter, request: &str, body: Value) -> Result<Value, String> {
         Ok(self.request(datacenter.first_server(), ROOT_TOKEN, request, body.to_string())?.json())
     }
 }

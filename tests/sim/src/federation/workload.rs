@@ -64,14 +64,14 @@ impl Workload {
         let (request, body) = match random.below(12) {
             0..2 => {
                 let key = format!("ledger/{dc}/{value}");
-                if api.ok(node, &format!("PUT kv/{key}?dc={dc}"), "").await.is_ok() {
+                if api.send_ok(node, &format!("PUT kv/{key}?dc={dc}"), "").await.is_ok() {
                     self.ledger().acknowledged.insert((target, key));
                 }
                 return;
             }
             2 => {
                 let api = api.with_token(random.pick(&["", secret.as_str()]));
-                if api.ok(node, &format!("PUT kv/forbidden?dc={dc}"), "").await.is_ok() {
+                if api.send_ok(node, &format!("PUT kv/forbidden?dc={dc}"), "").await.is_ok() {
                     self.ledger().unauthorized = Some(node);
                 }
                 return;

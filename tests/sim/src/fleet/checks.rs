@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::model::{DEPOT, Device, Node, site_name};
 use super::{Episode, Fault};
 use crate::federation::api::{Api, ROOT_TOKEN, retry};
-use crate::federation::checks::{equal, text};
+use crate::federation::checks::{check_equal, text};
 
 /// The time in which a site must reconnect. It allows for the idle timeout of 80 seconds, restarted once by a
 /// keepalive, and then for a retry that may fall back to TCP.
@@ -52,7 +52,7 @@ impl Checks {
     pub async fn hub_reaches(&self, device: &Device) -> Result<(), String> {
         let request = format!("GET kv/device?raw&consistent&dc={}", site_name(device.site));
         for node in self.hub.iter().copied() {
-            equal(node, &request, &self.api.ok(node, &request, "").await?.json(), &device.id.into())?;
+            check_equal(node, &request, &self.api.send_ok(node, &request, "").await?.json(), &device.id.into())?;
         }
         Ok(())
     }
@@ -61,11 +61,11 @@ impl Checks {
     async fn reaches_hub(&self, device: &Device) -> Result<(), String> {
         let api = self.api.with_token(device.token);
         for node in device.servers.iter().copied() {
-            api.ok(node, &format!("PUT kv/sites/{}/open?dc=hub", site_name(device.site)), "").await?;
+            api.send_ok(node, &format!("PUT kv/sites/{}/open?dc=hub", site_name(device.site)), "").await?;
             if device.site == DEPOT {
-                api.ok(node, "GET kv/orders?consistent&dc=hub", "").await?;
+                api.send_ok(node, "GET kv/orders?consistent&dc=hub", "").await?;
             } else if self.devices.iter().any(|other| other.site == DEPOT) {
-                api.ok(node, &format!("GET kv/device?consistent&dc={}", site_name(DEPOT)), "").await?;
+                api.send_ok(node, &format!("GET kv/device?consistent&dc={}", site_name(DEPOT)), "").await?;
             }
         }
         Ok(())
@@ -74,13 +74,18 @@ impl Checks {
     /// Checks that every server is a voter, so that the next fault may hit any server.
     async fn voters(&self, servers: &[Node], token: &str) -> Result<(), String> {
         let members = self.api.with_token(token).list(servers[0], "operator/raft/configuration", "/Servers").await?;
-        equal(servers[0], "voters", &members.iter().filter(|member| member["Voter"] == true).count(), &servers.len())
+        check_equal(
+            servers[0],
+            "voters",
+            &members.iter().filter(|member| member["Voter"] == true).count(),
+            &servers.len(),
+        )
     }
 
     /// Returns all keys of a datacenter. Fails if a forbidden write has taken effect, even without an acknowledgment.
     async fn keys(&self, node: Node, token: &str) -> Result<BTreeSet<String>, String> {
         let keys: BTreeSet<_> = self.api.with_token(token).list(node, "kv/?keys", "").await?.iter().map(text).collect();
-        equal(node, "forbidden write", &keys.iter().find(|key| key.ends_with("forbidden")), &None)?;
+        check_equal(node, "forbidden write", &keys.iter().find(|key| key.ends_with("forbidden")), &None)?;
         Ok(keys)
     }
 
@@ -91,7 +96,7 @@ impl Checks {
             let sites = self.api.list(node, "sites", "").await?;
             let found =
                 sites.iter().map(|site| ["Name", "Status", "Pending"].map(|field| text(&site[field])).join(" "));
-            equal(node, "sites", &found.collect(), &expected)?;
+            check_equal(node, "sites", &found.collect(), &expected)?;
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ impl Fleet {
                 DAILY_SAMPLE
             }
             Fault::PacketLoss(time) => {
-                self.ground.net.set_conditions(NetworkConditions { lost: 100, ..NetworkConditions::ROUGH });
+                self.ground.net.set_conditions(NetworkConditions { lost: 100, ..NetworkConditions::LOSSY });
                 time
             }
             Fault::Rebind | Fault::ToggleUdp => {
@@ -116,13 +116,13 @@ impl Fleet {
         if self.fault.end_us.is_some_and(|end_us| end_us <= self.ground.clock.us()) {
             self.ground.trace.note(format_args!("the fault ends"));
             self.fault = ActiveFault { unplugged: self.fault.unplugged, ..ActiveFault::default() };
-            self.ground.net.set_conditions(NetworkConditions::CALM);
+            self.ground.net.set_conditions(NetworkConditions::RELIABLE);
             self.apply_partitions();
             self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
         }
     }
 
-    pub(super) fn outlast_fault(&mut self) -> Result<(), String> {
+    pub(super) fn wait_until_fault_ends(&mut self) -> Result<(), String> {
         while self.fault.end_us.is_some() {
             self.step()?;
         }

@@ -56,8 +56,8 @@ impl Fleet {
     fn flood(&mut self, site: usize, load: Load) -> Result<(), String> {
         let [flooding, bystander] = [site, 2].map(|site| self.device_at(site).expect("the sites are admitted"));
         let key = format!("kv/sites/{}/value", site_name(site));
-        self.manage(&format!("PUT {key}"), "x".repeat(load.value_bytes))?;
-        self.manage(&format!("PUT kv/sites/{}/value", site_name(2)), "x")?;
+        self.send_management_request(&format!("PUT {key}"), "x".repeat(load.value_bytes))?;
+        self.send_management_request(&format!("PUT kv/sites/{}/value", site_name(2)), "x")?;
         // Wait for the site's token bucket to refill.
         self.run_for(Duration::from_secs(u64::from(BURST / REQUESTS_PER_SECOND)))?;
         let (elapsed, slowest) = self.complete(measure(self.api.clone(), flooding, bystander, load))?;
@@ -99,5 +99,5 @@ async fn measure(api: Api, flooding: Device, bystander: Device, load: Load) -> R
 
 async fn read_at_hub(api: &Api, device: &Device) -> Result<(), String> {
     let request = format!("GET kv/sites/{}/value?raw&dc=hub", site_name(device.site));
-    api.with_token(device.token).ok(device.servers[0], &request, "").await.map(drop)
+    api.with_token(device.token).send_ok(device.servers[0], &request, "").await.map(drop)
 }

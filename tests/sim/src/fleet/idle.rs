@@ -12,7 +12,7 @@ use super::model::{Device, Node, site_name};
 use super::{Fleet, Outage};
 use crate::federation::DAY;
 use crate::federation::api::ROOT_TOKEN;
-use crate::federation::checks::{equal, text};
+use crate::federation::checks::{check_equal, text};
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
@@ -35,8 +35,8 @@ const REBIND_TIME: Duration = Duration::from_secs(27);
 pub(super) const METERED_STEP_MS: u64 = 20;
 
 impl Fleet {
-    pub(super) fn idle(&mut self) -> Result<(), String> {
-        let mut online = self.model.lock().admitted();
+    pub(super) fn run_idle_period(&mut self) -> Result<(), String> {
+        let mut online = self.model.lock().admitted_devices();
         let offline = online.swap_remove(self.random.below(online.len() as u64) as usize);
         self.start_outage(Outage::Uplink, offline.site)?;
         let cut_ms = self.host(self.hub()[0]).wall.wall_ms();
@@ -58,7 +58,7 @@ impl Fleet {
         self.hub().into_iter().try_for_each(|node| {
             let sites = self.request(node, ROOT_TOKEN, "GET sites", "")?.json();
             let view = sites.as_array().into_iter().flatten().find(|view| view["Name"] == site_name(site));
-            equal(node, &site_name(site), &view.map(|view| text(&view["Status"])).as_deref(), &Some("offline"))
+            check_equal(node, &site_name(site), &view.map(|view| text(&view["Status"])).as_deref(), &Some("offline"))
                 .map_err(|error| format!("offline: {error}"))
         })
     }

@@ -71,11 +71,11 @@ impl Fleet {
     fn run(&mut self) -> Result<(), String> {
         self.install()?;
         self.check(RECONNECT_TIME)?;
-        self.plan.episodes.clone().into_iter().try_for_each(|episode| self.play(episode))?;
-        if self.plan.ends_idle { self.idle() } else { Ok(()) }
+        self.plan.episodes.clone().into_iter().try_for_each(|episode| self.play_episode(episode))?;
+        if self.plan.ends_idle { self.run_idle_period() } else { Ok(()) }
     }
 
-    fn play(&mut self, episode: Episode) -> Result<(), String> {
+    fn play_episode(&mut self, episode: Episode) -> Result<(), String> {
         self.ground.trace.note(format_args!("{episode:?}"));
         let backup = episode.restore.map(|_| self.save_backup()).transpose()?;
         let workload = self.users.spawn(self.workload(episode.site).run());
@@ -84,11 +84,11 @@ impl Fleet {
             self.inject(fault, episode.site)?;
         }
         self.run_for(Duration::from_millis(self.random.below(4_000)))?;
-        self.change(episode)?;
+        self.apply_change(episode)?;
         if let Some(backup) = backup {
             self.restore(episode, backup)?;
         }
-        self.outlast_fault()?;
+        self.wait_until_fault_ends()?;
         workload.abort();
         // The join error only reports that the workload was canceled.
         let _ = self.users.block_on(workload);
@@ -107,7 +107,7 @@ impl Fleet {
     }
 
     fn check(&mut self, limit: Duration) -> Result<(), String> {
-        let (started_us, devices) = (self.ground.clock.us(), self.model.lock().admitted());
+        let (started_us, devices) = (self.ground.clock.us(), self.model.lock().admitted_devices());
         let writes: usize = devices.iter().map(|device| device.acknowledged.len()).sum();
         self.ground.trace.note(format_args!("checking"));
         self.complete(Checks { api: self.api.clone(), hub: self.hub(), devices }.run(limit))?;

@@ -52,7 +52,7 @@ impl Address for Node {
 
 /// Whether the hub may serve a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum AdmissionStatus {
     Unapproved,
     Admitted,
     /// No request that starts after this time may succeed.
@@ -71,7 +71,7 @@ pub(super) struct Device {
     pub servers: Vec<Node>,
     /// The token that applications at the site use.
     pub token: &'static str,
-    pub standing: Standing,
+    pub standing: AdmissionStatus,
     pub is_destroyed: bool,
     /// The keys that were written to this device through the hub.
     pub acknowledged: BTreeSet<String>,
@@ -95,25 +95,29 @@ pub(super) struct Model {
 
 impl Model {
     /// The devices that must be reachable.
-    pub fn admitted(&self) -> Vec<Device> {
+    pub fn admitted_devices(&self) -> Vec<Device> {
         let working = self.devices.iter().filter(|device| !device.is_destroyed);
-        working.filter(|device| device.standing == Standing::Admitted).cloned().collect()
+        working.filter(|device| device.standing == AdmissionStatus::Admitted).cloned().collect()
     }
 
-    pub fn violate(&mut self, violation: String) {
+    pub fn record_violation(&mut self, violation: String) {
         self.violation.get_or_insert(violation);
     }
 
     /// Records that a request between the hub and a device has succeeded.
-    pub fn served(&mut self, device: usize, started_us: u64) {
+    pub fn record_served_request(&mut self, device: usize, started_us: u64) {
         let Device { site, standing, .. } = self.devices[device];
         match standing {
-            Standing::Unapproved => self.violate(format!("admission: device {device} was served without approval")),
-            Standing::Revoked { deadline_us } if started_us > deadline_us => {
-                let late_ms = (started_us - deadline_us) / 1_000;
-                self.violate(format!("revocation: device {device} was served {late_ms} ms after the deadline"));
+            AdmissionStatus::Unapproved => {
+                self.record_violation(format!("admission: device {device} was served without approval"))
             }
-            Standing::Admitted | Standing::Revoked { .. } => {}
+            AdmissionStatus::Revoked { deadline_us } if started_us > deadline_us => {
+                let late_ms = (started_us - deadline_us) / 1_000;
+                self.record_violation(format!(
+                    "revocation: device {device} was served {late_ms} ms after the deadline"
+                ));
+            }
+            AdmissionStatus::Admitted | AdmissionStatus::Revoked { .. } => {}
         }
         let contested_since_us = match self.turns.get(&site) {
             Some(turn) if turn.device == device => return,
@@ -122,7 +126,7 @@ impl Model {
         };
         self.turns.insert(site, Turn { device, since_us: started_us, contested_since_us });
         if started_us > contested_since_us + CONTEST_US_MAX {
-            self.violate(format!("uniqueness: two devices have been served as {} for 30 s", site_name(site)));
+            self.record_violation(format!("uniqueness: two devices have been served as {} for 30 s", site_name(site)));
         }
     }
 }

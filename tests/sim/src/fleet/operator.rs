@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::checks::recovery_time;
-use super::model::{DEPOT, Device, Standing, site_name};
+use super::model::{AdmissionStatus, DEPOT, Device, site_name};
 use super::{Bug, Change, Episode, Fault, Fleet, Outage, Restore};
 use crate::client::Response;
 use crate::federation::api::{RECOVERY_TIMEOUT, retry};
@@ -33,27 +33,31 @@ fn revocation_time(episode: Episode) -> Duration {
 
 impl Fleet {
     /// Repeats a management request at random hub servers until it succeeds.
-    pub(super) fn manage(&mut self, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+    pub(super) fn send_management_request(
+        &mut self,
+        request: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Response, String> {
         let (api, hub, random) = (self.api.clone(), self.hub(), self.random.clone());
         let (request, body): (_, Bytes) = (request.to_owned(), body.into());
         self.complete(async move {
-            let attempt = || api.ok(random.pick(&hub), &request, body.clone());
+            let attempt = || api.send_ok(random.pick(&hub), &request, body.clone());
             retry("operator", Instant::now() + RECOVERY_TIMEOUT, attempt).await
         })
     }
 
     /// A site's entry in `site list`, or null.
     pub(super) fn read_site(&mut self, site: usize) -> Result<Value, String> {
-        let sites = self.manage("GET sites", "")?.json();
+        let sites = self.send_management_request("GET sites", "")?.json();
         let view = sites.as_array().into_iter().flatten().find(|view| view["Name"] == site_name(site));
         Ok(view.cloned().unwrap_or_default())
     }
 
     pub(super) fn device_at(&self, site: usize) -> Option<Device> {
-        self.model.lock().admitted().into_iter().find(|device| device.site == site)
+        self.model.lock().admitted_devices().into_iter().find(|device| device.site == site)
     }
 
-    pub(super) fn change(&mut self, episode: Episode) -> Result<(), String> {
+    pub(super) fn apply_change(&mut self, episode: Episode) -> Result<(), String> {
         let Some(change) = episode.change else { return Ok(()) };
         let current = self.device_at(episode.site).ok_or("plan: the site has no device");
         match change {
@@ -84,14 +88,14 @@ impl Fleet {
                 let action = if view["Device"].is_null() { "approve" } else { "replace" };
                 let request = format!("PUT sites/{action}/{name}?fingerprint={}", text(&pending["Fingerprint"]));
                 let (api, server) = (self.api.clone(), self.random.pick(&self.hub()));
-                self.model.lock().devices[device.id].standing = Standing::Admitted;
+                self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted;
                 // The request is not idempotent, so the operator reads the site again after a failure.
-                if self.complete(async move { Ok(api.ok(server, &request, "").await.is_ok()) })? {
+                if self.complete(async move { Ok(api.send_ok(server, &request, "").await.is_ok()) })? {
                     break;
                 }
             }
         }
-        if self.model.lock().devices[device.id].standing == Standing::Unapproved {
+        if self.model.lock().devices[device.id].standing == AdmissionStatus::Unapproved {
             return Err(format!("admission: device {} was registered without approval", device.id));
         }
         if self.expect_revoked(episode, |other| other.site == device.site && other.id != device.id) {
@@ -99,7 +103,7 @@ impl Fleet {
             return self.run_for(revocation_time(episode) + REVOCATION_WATCH);
         }
         let labels = json!({ "role": if device.site == DEPOT { "depot" } else { "shop" } });
-        self.manage(&format!("PUT sites/labels/{name}"), labels.to_string()).map(drop)
+        self.send_management_request(&format!("PUT sites/labels/{name}"), labels.to_string()).map(drop)
     }
 
     fn remove(&mut self, episode: Episode) -> Result<(), String> {
@@ -107,7 +111,7 @@ impl Fleet {
             self.expect_revoked(episode, |device| device.site == episode.site);
             self.run_for(Duration::from_secs(10))?;
         }
-        self.manage(&format!("DELETE site/{}", site_name(episode.site)), "")?;
+        self.send_management_request(&format!("DELETE site/{}", site_name(episode.site)), "")?;
         self.expect_revoked(episode, |device| device.site == episode.site);
         self.run_for(revocation_time(episode) + REVOCATION_WATCH)
     }
@@ -116,9 +120,9 @@ impl Fleet {
     fn expect_revoked(&self, episode: Episode, is_selected: impl Fn(&Device) -> bool) -> bool {
         let (deadline_us, mut found) = (self.ground.clock.after(revocation_time(episode)), false);
         for device in &mut self.model.lock().devices {
-            if device.standing == Standing::Admitted && is_selected(device) {
+            if device.standing == AdmissionStatus::Admitted && is_selected(device) {
                 self.ground.trace.note(format_args!("device {} is revoked", device.id));
-                (device.standing, found) = (Standing::Revoked { deadline_us }, true);
+                (device.standing, found) = (AdmissionStatus::Revoked { deadline_us }, true);
             }
         }
         found
@@ -126,7 +130,7 @@ impl Fleet {
 
     fn run_copy(&mut self, original: &Device, episode: Episode) -> Result<(), String> {
         // The hub cannot tell the copy from the original, so the copy may take over if a fault interrupts the original.
-        let standing = if episode.fault.is_some() { Standing::Admitted } else { Standing::Unapproved };
+        let standing = if episode.fault.is_some() { AdmissionStatus::Admitted } else { AdmissionStatus::Unapproved };
         let copy = self.install_copy(original, standing)?;
         self.run_for(COPY_LIFETIME)?;
         if episode.fault.is_none() && self.read_site(original.site)?["Duplicate"].is_null() {
@@ -137,22 +141,25 @@ impl Fleet {
     }
 
     pub(super) fn save_backup(&mut self) -> Result<Backup, String> {
-        let snapshot = self.manage("GET snapshot", "")?.body;
-        Ok(Backup { snapshot, admitted: self.model.lock().admitted() })
+        let snapshot = self.send_management_request("GET snapshot", "")?.body;
+        Ok(Backup { snapshot, admitted: self.model.lock().admitted_devices() })
     }
 
     pub(super) fn restore(&mut self, episode: Episode, backup: Backup) -> Result<(), String> {
         self.ground.trace.note(format_args!("restoring"));
         if episode.restore == Some(Restore::InPlace) {
-            self.manage("PUT snapshot", backup.snapshot)?;
+            self.send_management_request("PUT snapshot", backup.snapshot)?;
             return self.run_for(REVOCATION_WATCH);
         }
         let current = self.device_at(episode.site);
         self.fault.isolated = None;
         self.install_hub()?;
         // New servers know only the backup until the operator has repeated the change.
-        backup.admitted.iter().for_each(|device| self.model.lock().devices[device.id].standing = Standing::Admitted);
-        self.manage("PUT snapshot", backup.snapshot)?;
+        backup
+            .admitted
+            .iter()
+            .for_each(|device| self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted);
+        self.send_management_request("PUT snapshot", backup.snapshot)?;
         match (episode.change, current) {
             (Some(Change::Remove), _) => self.remove(episode),
             (Some(Change::Install | Change::ReplaceDisk), Some(device)) => self.admit(&device, episode),

@@ -53,7 +53,7 @@ impl Fleet {
     }
 
     /// Waits until every hub server shows a site with these values, given by JSON pointers.
-    fn until_shown(&mut self, site: usize, expected: &[(&str, Value)]) -> Result<(), String> {
+    fn wait_for_site_values(&mut self, site: usize, expected: &[(&str, Value)]) -> Result<(), String> {
         let end_us = self.ground.clock.after(TIMEOUT);
         for node in self.hub() {
             loop {
@@ -90,7 +90,7 @@ impl Fleet {
             self.set_service(device, &format!("service-number-{number}"), "passing")?;
         }
         self.flap(&devices[1], WARM_UP)?;
-        self.until_shown(0, &[("/Report/ServiceCount", json!(SERVICES))])?;
+        self.wait_for_site_values(0, &[("/Report/ServiceCount", json!(SERVICES))])?;
         let (net, hub) = (self.ground.net.clone(), self.hub()[0]);
         let bytes = || devices.each_ref().map(|device| net.uplink_bytes(device.servers[0].ip()));
         let saved = |state: &State| {
@@ -110,7 +110,7 @@ impl Fleet {
             return Err(format!("writes: the hub saved the reports {streaks:?} times, after {saved_before:?}"));
         }
         self.set_service(&devices[1], "service-number-7", "warning")?;
-        self.until_shown(1, &[("/Health", json!("warning"))])
+        self.wait_for_site_values(1, &[("/Health", json!("warning"))])
     }
 
     fn restart(&mut self, nodes: &[Node]) {
@@ -122,26 +122,26 @@ impl Fleet {
         self.install()?;
         let till = || ("/Report/Problems/0/Service", json!("till"));
         for site in 0..3 {
-            self.until_shown(site, &[("/Health", json!("passing")), ("/Report/Converged", json!(true))])?;
+            self.wait_for_site_values(site, &[("/Health", json!("passing")), ("/Report/Converged", json!(true))])?;
         }
         // The first reports are saved by now, so the next reports must replace them.
         self.run_for(Duration::from_secs(30))?;
         for site in 0..3 {
             self.set_service(&self.device(site)?, "till", "critical")?;
-            self.until_shown(site, &[till()])?;
+            self.wait_for_site_values(site, &[till()])?;
         }
 
         let leader = self.read_site(0)?["Device"]["Node"].clone();
         self.cut_power(&[self.nodes(|node| leader == node.name()), self.device(1)?.servers].concat());
-        self.until_shown(0, &[("/Report/Problems/0/Node", leader), ("/Report/ProblemCount", json!(2))])?;
-        self.until_shown(1, &[("/Status", json!("offline")), till()])?;
+        self.wait_for_site_values(0, &[("/Report/Problems/0/Node", leader), ("/Report/ProblemCount", json!(2))])?;
+        self.wait_for_site_values(1, &[("/Status", json!("offline")), till()])?;
 
-        self.manage(&format!("DELETE site/{}", site_name(2)), "")?;
-        self.until_shown(2, &[("/Report", Value::Null)])?;
+        self.send_management_request(&format!("DELETE site/{}", site_name(2)), "")?;
+        self.wait_for_site_values(2, &[("/Report", Value::Null)])?;
         self.run_for(Duration::from_secs(40))?;
         self.restart(&self.hub());
-        self.until_shown(1, &[("/Status", json!("offline")), till()])?;
-        self.until_shown(0, &[("/Status", json!("online")), ("/Report/ProblemCount", json!(2))])?;
+        self.wait_for_site_values(1, &[("/Status", json!("offline")), till()])?;
+        self.wait_for_site_values(0, &[("/Status", json!("online")), ("/Report/ProblemCount", json!(2))])?;
         match self.read_state(self.hub()[0], |state| state.report_document(&site_name(2))) {
             Some(_) => Err("reports: the hub still stores the report of a removed site".to_owned()),
             None => Ok(()),

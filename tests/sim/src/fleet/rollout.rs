@@ -15,7 +15,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
-use self::ledger::{Ledger, NEW, OLD};
+use self::ledger::{Ledger, NEW_REVISION, OLD_REVISION};
 use super::checks::RECONNECT_TIME;
 use super::model::{Node, site_name};
 use super::{Fleet, Plan, Site};
@@ -26,7 +26,7 @@ use crate::world::Report;
 const SITES: usize = 4;
 
 /// The wait time of each stage.
-const WAIT: Duration = Duration::from_secs(4);
+const STAGE_WAIT: Duration = Duration::from_secs(4);
 
 /// About the number of Raft writes of a rollout without faults.
 const WRITES: u64 = 16;
@@ -110,7 +110,7 @@ pub fn run(seed: u64, plan: &RolloutPlan) -> Report {
 }
 
 /// A power cut that has been triggered.
-enum Pending {
+enum PendingPowerEvent {
     Cut(PowerCut),
     Boot(Vec<Node>),
 }
@@ -121,24 +121,25 @@ impl Fleet {
         self.install()?;
         let last = self.install_device(SITES - 1)?;
         self.admit(&last, Default::default())?;
-        self.store_revision(OLD, None)?;
-        self.manage("PUT fleet/rollout", json!({ "Revision": OLD, "Base": 0 }).to_string())?;
-        self.store_revision(NEW, plan.broken_site)?;
+        self.store_revision(OLD_REVISION, None)?;
+        self.send_management_request("PUT fleet/rollout", json!({ "Revision": OLD_REVISION, "Base": 0 }).to_string())?;
+        self.store_revision(NEW_REVISION, plan.broken_site)?;
         let mut ledger = Ledger::default();
-        self.until_all_run(OLD, &mut ledger)?;
+        self.wait_until_all_sites_run(OLD_REVISION, &mut ledger)?;
         if plan.has_offline_site {
             self.cut_power(&last.servers);
             ledger.offline = Some(SITES - 1);
             self.until_listed("GET sites?status=offline", 1)?;
         }
-        let wait = if plan.waits_too_little { 1 } else { WAIT.as_secs() };
+        let wait = if plan.waits_too_little { 1 } else { STAGE_WAIT.as_secs() };
         let stages = [format!("name={}", site_name(0)), "2".to_owned()];
-        let request = json!({ "Revision": NEW, "Base": OLD, "Stages": stages, "Wait": format!("{wait}s") });
-        self.manage("PUT fleet/rollout", request.to_string())?;
-        self.until_end(plan, &mut ledger)?;
+        let request =
+            json!({ "Revision": NEW_REVISION, "Base": OLD_REVISION, "Stages": stages, "Wait": format!("{wait}s") });
+        self.send_management_request("PUT fleet/rollout", request.to_string())?;
+        self.run_until_rollout_ends(plan, &mut ledger)?;
         let stable = ledger.check_outcome(plan)?;
         self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
-        self.until_all_run(stable, &mut ledger)
+        self.wait_until_all_sites_run(stable, &mut ledger)
     }
 
     /// Stores a revision at the hub. The revision sets both of the ledger's keys to the revision number.
@@ -158,13 +159,16 @@ impl Fleet {
         }));
         let manifest = Revision::new(id, assignments).manifest();
         let blobs = [&Vec::new(), &value, &check, &manifest].map(|content| STANDARD.encode(content));
-        self.manage("PUT fleet/blobs", json!(blobs).to_string())?;
-        self.manage("PUT fleet/revision", json!({ "Manifest": BlobRef::of(&manifest), "Base": id - 1 }).to_string())
-            .map(drop)
+        self.send_management_request("PUT fleet/blobs", json!(blobs).to_string())?;
+        self.send_management_request(
+            "PUT fleet/revision",
+            json!({ "Manifest": BlobRef::of(&manifest), "Base": id - 1 }).to_string(),
+        )
+        .map(drop)
     }
 
     /// Waits until every site runs this revision, and the hub lists every site with that revision.
-    fn until_all_run(&mut self, revision: RevisionId, ledger: &mut Ledger) -> Result<(), String> {
+    fn wait_until_all_sites_run(&mut self, revision: RevisionId, ledger: &mut Ledger) -> Result<(), String> {
         let deadline_us = self.ground.clock.after(RECONNECT_TIME + RECONNECT_TIME);
         while !ledger.all_run(revision) {
             if self.ground.clock.us() > deadline_us {
@@ -180,7 +184,7 @@ impl Fleet {
     fn until_listed(&mut self, query: &str, count: usize) -> Result<(), String> {
         let deadline_us = self.ground.clock.after(RECONNECT_TIME + RECONNECT_TIME);
         loop {
-            let sites = self.manage(query, "")?.json();
+            let sites = self.send_management_request(query, "")?.json();
             if sites.as_array().is_some_and(|sites| sites.len() == count) {
                 return Ok(());
             }
@@ -191,16 +195,16 @@ impl Fleet {
         }
     }
 
-    fn until_end(&mut self, plan: &RolloutPlan, ledger: &mut Ledger) -> Result<(), String> {
+    fn run_until_rollout_ends(&mut self, plan: &RolloutPlan, ledger: &mut Ledger) -> Result<(), String> {
         let (deadline_us, mut armed, mut due) = (self.ground.clock.after(DURATION_MAX), plan.cuts.clone(), Vec::new());
         loop {
             ledger.observe(self)?;
             let now_us = self.ground.clock.us();
             for cut in armed.extract_if(.., |cut| cut.after_writes <= ledger.writes) {
-                due.push((self.ground.clock.after(cut.delay), Pending::Cut(cut)));
+                due.push((self.ground.clock.after(cut.delay), PendingPowerEvent::Cut(cut)));
             }
             for (_, event) in due.extract_if(.., |(at_us, _)| *at_us <= now_us).collect::<Vec<_>>() {
-                due.extend(self.happen(event, ledger));
+                due.extend(self.execute_power_event(event, ledger));
             }
             if ledger.phase().is_some_and(|phase| phase != Phase::Running) && due.is_empty() {
                 return Ok(());
@@ -213,10 +217,14 @@ impl Fleet {
     }
 
     /// Executes a pending power cut or boot. Returns the event that follows, with its time.
-    fn happen(&mut self, event: Pending, ledger: &mut Ledger) -> Option<(u64, Pending)> {
+    fn execute_power_event(
+        &mut self,
+        event: PendingPowerEvent,
+        ledger: &mut Ledger,
+    ) -> Option<(u64, PendingPowerEvent)> {
         let cut = match event {
-            Pending::Cut(cut) => cut,
-            Pending::Boot(nodes) => {
+            PendingPowerEvent::Cut(cut) => cut,
+            PendingPowerEvent::Boot(nodes) => {
                 let is_off = |host: &&mut super::Host<Node>| nodes.contains(&host.node) && host.life.is_none();
                 self.hosts.iter_mut().filter(is_off).for_each(|host| host.boot(&self.ground));
                 return None;
@@ -233,8 +241,11 @@ impl Fleet {
         self.ground.trace.note(format_args!("power cut after {} writes: {nodes:?}", ledger.writes));
         self.cut_power(&nodes);
         if cut.length.is_none() {
-            nodes.iter().filter_map(|node| node.site()).for_each(|site| ledger.died(site, self.ground.clock.us()));
+            nodes
+                .iter()
+                .filter_map(|node| node.site())
+                .for_each(|site| ledger.record_permanent_power_loss(site, self.ground.clock.us()));
         }
-        cut.length.map(|length| (self.ground.clock.after(length), Pending::Boot(nodes)))
+        cut.length.map(|length| (self.ground.clock.after(length), PendingPowerEvent::Boot(nodes)))
     }
 }

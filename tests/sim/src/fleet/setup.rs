@@ -3,7 +3,7 @@
 use agent_runtime::env::Random;
 use serde_json::{Value, json};
 
-use super::model::{Device, Node, Standing, site_name};
+use super::model::{AdmissionStatus, Device, Node, site_name};
 use super::{Bug, Fleet};
 use crate::federation::api::ROOT_TOKEN;
 use crate::federation::driver::Driver;
@@ -12,7 +12,7 @@ use crate::federation::host::{Address, Host};
 /// The management token of sites with ACLs.
 const SITE_TOKEN: &str = "00000000-0000-4000-8000-200000000001";
 
-fn numbers(is_cluster: bool) -> std::ops::Range<u8> {
+fn server_numbers(is_cluster: bool) -> std::ops::Range<u8> {
     0..if is_cluster { 3 } else { 1 }
 }
 
@@ -29,11 +29,12 @@ impl Fleet {
             ("orders", json!({ "From": { "role": "depot" }, "Rules": key_rule("orders", "read") })),
             ("stock", json!({ "To": { "role": "depot" }, "Rules": key_rule("device", "read") })),
         ] {
-            self.manage(&format!("PUT sites/policy/{name}"), policy.to_string())?;
+            self.send_management_request(&format!("PUT sites/policy/{name}"), policy.to_string())?;
         }
-        self.manage("PUT kv/orders", "1")?;
+        self.send_management_request("PUT kv/orders", "1")?;
         let image = json!({ "Site": true, "Uses": self.plan.sites.len(), "TTL": "8760h", "Names": "shop-*" });
-        self.invitation = self.manage("PUT operator/invitation", image.to_string())?.json()["Invitation"].take();
+        self.invitation =
+            self.send_management_request("PUT operator/invitation", image.to_string())?.json()["Invitation"].take();
         for site in 0..self.plan.sites.len() - 1 {
             let device = self.install_device(site)?;
             self.admit(&device, Default::default())?;
@@ -48,7 +49,8 @@ impl Fleet {
             _ => 0,
         };
         self.destroy(&self.hub());
-        let servers: Vec<_> = numbers(self.plan.hub_is_cluster).map(|number| Node::Hub { subnet, number }).collect();
+        let servers: Vec<_> =
+            server_numbers(self.plan.hub_is_cluster).map(|number| Node::Hub { subnet, number }).collect();
         servers.iter().for_each(|node| self.ground.net.name(&node.name(), node.ip()));
         self.model.lock().hub.clone_from(&servers);
         self.start_cluster(&servers, ROOT_TOKEN)
@@ -57,34 +59,36 @@ impl Fleet {
     /// Starts a device from the image. Every device except the first with a given site name needs approval.
     pub(super) fn install_device(&mut self, site: usize) -> Result<Device, String> {
         let is_first = self.model.lock().devices.iter().all(|device| device.site != site);
-        let device = self.new_device(site, if is_first { Standing::Admitted } else { Standing::Unapproved });
+        let device =
+            self.new_device(site, if is_first { AdmissionStatus::Admitted } else { AdmissionStatus::Unapproved });
         self.start_cluster(&device.servers, device.token)?;
-        self.mark(&device).map(|()| device)
+        self.write_device_id(&device).map(|()| device)
     }
 
     /// Starts a copy of a single-server device. The copy stays offline until its `device` key distinguishes it from the
     /// original.
-    pub(super) fn install_copy(&mut self, original: &Device, standing: Standing) -> Result<Device, String> {
+    pub(super) fn install_copy(&mut self, original: &Device, standing: AdmissionStatus) -> Result<Device, String> {
         let copy = self.new_device(original.site, standing);
         let mut host = self.new_host(copy.servers[0]);
         host.copy_disk(self.host(original.servers[0]));
         self.fault.unplugged = Some(host.node);
         self.start(host)?;
-        self.mark(&copy)?;
+        self.write_device_id(&copy)?;
         self.fault.unplugged = None;
         self.apply_partitions();
         Ok(copy)
     }
 
-    fn mark(&mut self, device: &Device) -> Result<(), String> {
+    fn write_device_id(&mut self, device: &Device) -> Result<(), String> {
         self.request(device.servers[0], device.token, "PUT kv/device", device.id.to_string()).map(drop)
     }
 
-    fn new_device(&self, site: usize, standing: Standing) -> Device {
+    fn new_device(&self, site: usize, standing: AdmissionStatus) -> Device {
         let (mut model, conditions) = (self.model.lock(), self.plan.sites[site]);
         let id = model.devices.len();
         self.ground.trace.note(format_args!("device {id}: {conditions:?}"));
-        let servers = numbers(conditions.is_cluster).map(|number| Node::Site { site, device: id, number }).collect();
+        let servers =
+            server_numbers(conditions.is_cluster).map(|number| Node::Site { site, device: id, number }).collect();
         // Without ACLs a site uses the hub's management token, which must give the site no extra permissions.
         let token = if conditions.has_acls { SITE_TOKEN } else { ROOT_TOKEN };
         let device = Device { id, site, servers, token, standing, is_destroyed: false, acknowledged: [].into() };

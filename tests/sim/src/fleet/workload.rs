@@ -56,7 +56,7 @@ impl Workload {
             tokio::time::sleep(Duration::from_millis(self.random.below(1_500))).await;
             while let Some(finished) = in_flight.try_join_next() {
                 if let Err(panic) = finished {
-                    self.model.lock().violate(format!("workload: {panic}"));
+                    self.model.lock().record_violation(format!("workload: {panic}"));
                 }
             }
         }
@@ -73,11 +73,13 @@ impl Workload {
         let ((hub, device), unique, started_us) = (self.pick(), self.random.below(1 << 40), self.clock.us());
         let (server, name) = (self.random.pick(&device.servers), site_name(device.site));
         let request = match self.random.below(12) {
-            0 if self.hub_has_acls => return self.forbid(hub, "", &format!("PUT kv/forbidden?dc={name}")).await,
+            0 if self.hub_has_acls => {
+                return self.expect_forbidden(hub, "", &format!("PUT kv/forbidden?dc={name}")).await;
+            }
             0..4 => return self.write_to_site(hub, device.site, format!("ledger/{unique}")).await,
             4..6 => {
                 let requests = forbidden_requests(device.site);
-                return self.forbid(server, device.token, &requests[unique as usize % requests.len()]).await;
+                return self.expect_forbidden(server, device.token, &requests[unique as usize % requests.len()]).await;
             }
             6 if device.site != DEPOT => format!("GET kv/device/{unique}?dc={}", site_name(DEPOT)),
             6..8 => format!("PUT kv/sites/{name}/open?dc=hub"),
@@ -85,7 +87,7 @@ impl Workload {
             _ => format!("GET kv/sites/{name}/{unique}?dc=hub&stale"),
         };
         if self.is_served(server, device.token, &request).await {
-            self.model.lock().served(device.id, started_us);
+            self.model.lock().record_served_request(device.id, started_us);
         }
     }
 
@@ -94,9 +96,9 @@ impl Workload {
         response.is_ok_and(|response| [200, 404].contains(&response.status))
     }
 
-    async fn forbid(&self, node: Node, token: &str, request: &str) {
+    async fn expect_forbidden(&self, node: Node, token: &str, request: &str) {
         if self.is_served(node, token, request).await {
-            self.model.lock().violate(format!("policy: {}: {request} was served", node.name()));
+            self.model.lock().record_violation(format!("policy: {}: {request} was served", node.name()));
         }
     }
 
@@ -104,14 +106,16 @@ impl Workload {
     async fn write_to_site(&self, hub: Node, site: usize, key: String) {
         let operations = json!([{ "KV": { "Verb": "get", "Key": "device" } }, { "KV": { "Verb": "set", "Key": key } }]);
         let (request, started_us) = (format!("PUT txn?dc={}", site_name(site)), self.clock.us());
-        let Ok(response) = self.api.ok(hub, &request, operations.to_string()).await else { return };
+        let Ok(response) = self.api.send_ok(hub, &request, operations.to_string()).await else { return };
         let mut model = self.model.lock();
         match device_id(&response.json()["Results"][0]["KV"]).filter(|id| model.devices[*id].site == site) {
             Some(id) => {
                 model.devices[id].acknowledged.insert(key);
-                model.served(id, started_us);
+                model.record_served_request(id, started_us);
             }
-            None => model.violate(format!("durability: {request} reached another datacenter: {}", response.json())),
+            None => {
+                model.record_violation(format!("durability: {request} reached another datacenter: {}", response.json()))
+            }
         }
     }
 }

@@ -39,7 +39,7 @@ pub struct NetworkConditions {
 
 impl NetworkConditions {
     /// Returns good conditions: 0.2 to 1 ms latency, no loss and no slow hosts.
-    pub fn good(seed: u64) -> NetworkConditions {
+    pub fn reliable(seed: u64) -> NetworkConditions {
         NetworkConditions {
             rng: StdRng::seed_from_u64(seed),
             loss: 0.0,
@@ -56,9 +56,9 @@ impl NetworkConditions {
     }
 
     /// Decides whether a datagram from one member to another is lost.
-    pub fn loses(&mut self, from: usize, to: usize) -> bool {
+    pub fn loses_datagram(&mut self, from: usize, to: usize) -> bool {
         let is_unlucky = self.loss > 0.0 && self.rng.random::<f64>() < self.loss;
-        is_unlucky || !self.connects(from, to) || self.blocked.contains(&from) || self.blocked.contains(&to)
+        is_unlucky || !self.are_connected(from, to) || self.blocked.contains(&from) || self.blocked.contains(&to)
     }
 
     /// Returns the retransmission delay of a stream message, including the handshake if `connects` is set.
@@ -86,7 +86,7 @@ impl NetworkConditions {
     }
 
     /// Returns whether two members are on the same side of the partition.
-    pub fn connects(&self, from: usize, to: usize) -> bool {
+    pub fn are_connected(&self, from: usize, to: usize) -> bool {
         self.split.is_none_or(|at| (from < at) == (to < at))
     }
 

@@ -82,12 +82,16 @@ impl World {
     }
 
     /// Creates a pool of `count` members that already know each other.
-    pub fn settled(count: usize, weather: NetworkConditions) -> World {
-        World::settled_as(count, weather, config)
+    pub fn new_converged(count: usize, weather: NetworkConditions) -> World {
+        World::new_converged_with_config(count, weather, config)
     }
 
     /// Creates a pool like `settled`, with a custom configuration for each member.
-    pub fn settled_as(count: usize, weather: NetworkConditions, config: impl Fn(usize) -> Config) -> World {
+    pub fn new_converged_with_config(
+        count: usize,
+        weather: NetworkConditions,
+        config: impl Fn(usize) -> Config,
+    ) -> World {
         let mut world = World::new(weather);
         (0..count).for_each(|number| world.add(config(number)));
         let profiles: Vec<Arc<Profile>> = world.members.iter().map(|member| member.me().profile).collect();
@@ -111,7 +115,7 @@ impl World {
     }
 
     /// Returns the members that were not killed.
-    pub fn up(&self) -> impl Iterator<Item = usize> {
+    pub fn running_members(&self) -> impl Iterator<Item = usize> {
         (0..self.members.len()).filter(|number| !self.down.contains(number))
     }
 
@@ -141,8 +145,8 @@ impl World {
         const POLL_INTERVAL: Duration = Duration::from_millis(20);
         let start = self.now;
         while self.now.saturating_since(start) < time_max {
-            let up = self.up().count();
-            let count = self.up().filter(|number| holds(&self.members[*number])).count();
+            let up = self.running_members().count();
+            let count = self.running_members().filter(|number| holds(&self.members[*number])).count();
             if count as f64 >= share * up as f64 {
                 return Some(self.now.saturating_since(start));
             }
@@ -227,7 +231,7 @@ impl World {
     fn step(&mut self, number: usize, input: Input) {
         self.steps += 1;
         let outputs = self.members[number].step(self.now, input);
-        self.note(number as u64, self.now.since_start().as_nanos() as u64);
+        self.add_to_digest(number as u64, self.now.since_start().as_nanos() as u64);
         outputs.into_iter().for_each(|output| self.perform(number, output));
         self.wake_later(number);
     }
@@ -235,16 +239,17 @@ impl World {
     fn perform(&mut self, number: usize, output: Output) {
         match output {
             Output::Datagram { to, bytes } => {
-                self.note(1, bytes.len() as u64);
+                self.add_to_digest(1, bytes.len() as u64);
                 let Some(to) = self.number_of(to) else { return };
-                if !self.weather.loses(number, to) {
+                if !self.weather.loses_datagram(number, to) {
                     let from = self.members[number].me().profile.address;
                     self.send(to, Arrival::Datagram { from, bytes });
                 }
             }
             Output::OpenStream { stream, to, bytes, timeout } => {
-                self.note(2, bytes.len() as u64);
-                match self.number_of(to).filter(|to| !self.down.contains(to) && self.weather.connects(number, *to)) {
+                self.add_to_digest(2, bytes.len() as u64);
+                match self.number_of(to).filter(|to| !self.down.contains(to) && self.weather.are_connected(number, *to))
+                {
                     Some(to) => {
                         self.streams.insert((number, stream), self.now + timeout);
                         let request = Arrival::Request { from: number, stream, bytes: body_of(&bytes) };
@@ -266,7 +271,7 @@ impl World {
                 }
             }
             Output::Event(event) => {
-                self.note(3, self.events.len() as u64);
+                self.add_to_digest(3, self.events.len() as u64);
                 self.events.push((self.now, number, event));
             }
             Output::Note(note) => self.notes.push((number, note)),
@@ -317,7 +322,7 @@ impl World {
     }
 
     /// Adds an event to the FNV-1a digest.
-    fn note(&mut self, kind: u64, what: u64) {
+    fn add_to_digest(&mut self, kind: u64, what: u64) {
         for word in [kind, what] {
             self.digest = (self.digest ^ word).wrapping_mul(0x0100_0000_01b3);
         }
@@ -325,7 +330,7 @@ impl World {
 }
 
 /// Returns tags that distinguish one version of a member from another.
-pub fn tagged(value: &str) -> Tags {
+pub fn build_tags(value: &str) -> Tags {
     Tags::new([("build".to_owned(), value.to_owned())].into()).expect("a short tag is within bounds")
 }
 

@@ -13,25 +13,25 @@ pub struct Durability {
 
 impl Durability {
     /// Records that a write of `value` (`None` deletes) is in flight, so reads may return that value.
-    pub fn began(&mut self, record: &str, value: Option<&str>) {
+    pub fn record_write_started(&mut self, record: &str, value: Option<&str>) {
         let possible = self.records.entry(record.to_owned()).or_insert_with(|| vec![None]);
         possible.push(value.map(str::to_owned));
     }
 
     /// Records an acknowledged write, so reads must return exactly this value.
-    pub fn acknowledged(&mut self, record: &str, value: Option<&str>) {
+    pub fn record_acknowledged(&mut self, record: &str, value: Option<&str>) {
         self.records.insert(record.to_owned(), vec![value.map(str::to_owned)]);
     }
 
     /// Records that the last write was rejected, so reads must not return its value.
-    pub fn refused(&mut self, record: &str) {
+    pub fn record_rejected(&mut self, record: &str) {
         if let Some(possible) = self.records.get_mut(record) {
             possible.pop();
         }
     }
 
     /// Returns a record's value, if only one value is possible.
-    pub fn known(&self, record: &str) -> Option<Option<&str>> {
+    pub fn certain_value(&self, record: &str) -> Option<Option<&str>> {
         match self.records.get(record).map(Vec::as_slice) {
             None => Some(None),
             Some([only]) => Some(only.as_deref()),
@@ -40,7 +40,7 @@ impl Durability {
     }
 
     /// Returns the records whose names start with `prefix`.
-    pub fn below(&self, prefix: &str) -> Vec<String> {
+    pub fn records_with_prefix(&self, prefix: &str) -> Vec<String> {
         let from_prefix = self.records.range(prefix.to_owned()..).map(|(record, _)| record);
         from_prefix.take_while(|record| record.starts_with(prefix)).cloned().collect()
     }
@@ -49,7 +49,7 @@ impl Durability {
     ///
     /// # Errors
     /// `found` is not a possible value.
-    pub fn read(&self, record: &str, found: Option<&str>) -> Result<(), String> {
+    pub fn check_read(&self, record: &str, found: Option<&str>) -> Result<(), String> {
         let never = [None];
         let possible = self.records.get(record).map_or(never.as_slice(), Vec::as_slice);
         if possible.iter().any(|value| value.as_deref() == found) {
@@ -66,23 +66,23 @@ mod tests {
     #[test]
     fn only_the_acknowledged_value_is_valid() {
         let mut durability = Durability::default();
-        durability.began("k", Some("1"));
-        assert!(durability.read("k", None).is_ok() && durability.read("k", Some("1")).is_ok());
+        durability.record_write_started("k", Some("1"));
+        assert!(durability.check_read("k", None).is_ok() && durability.check_read("k", Some("1")).is_ok());
 
-        durability.acknowledged("k", Some("1"));
+        durability.record_acknowledged("k", Some("1"));
 
-        assert!(durability.read("k", Some("1")).is_ok());
-        assert!(durability.read("k", None).is_err());
-        assert!(durability.read("other", Some("1")).is_err());
+        assert!(durability.check_read("k", Some("1")).is_ok());
+        assert!(durability.check_read("k", None).is_err());
+        assert!(durability.check_read("other", Some("1")).is_err());
     }
 
     #[test]
     fn a_refused_write_changes_nothing() {
         let mut durability = Durability::default();
-        durability.began("k", Some("1"));
+        durability.record_write_started("k", Some("1"));
 
-        durability.refused("k");
+        durability.record_rejected("k");
 
-        assert!(durability.read("k", Some("1")).is_err());
+        assert!(durability.check_read("k", Some("1")).is_err());
     }
 }

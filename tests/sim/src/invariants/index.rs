@@ -18,7 +18,7 @@ impl IndexOrder {
     ///
     /// # Errors
     /// The index is missing, zero or below `floor`.
-    pub fn answered(&mut self, query: &str, floor: u64, index: Option<u64>) -> Result<(), String> {
+    pub fn check_response_index(&mut self, query: &str, floor: u64, index: Option<u64>) -> Result<(), String> {
         let Some(index) = index else { return Err(format!("index: {query} answered without an index")) };
         let highest = self.highest.entry(query.to_owned()).or_insert(index);
         *highest = index.max(*highest);
@@ -36,9 +36,9 @@ mod tests {
         let answers = [(Some(5), true), (Some(5), true), (Some(4), false), (Some(7), true), (None, false)];
         for (index, fine) in answers {
             let floor = order.floor("q");
-            assert_eq!(order.answered("q", floor, index).is_ok(), fine, "{index:?}");
+            assert_eq!(order.check_response_index("q", floor, index).is_ok(), fine, "{index:?}");
         }
-        assert!(order.answered("new", order.floor("new"), Some(0)).is_err());
+        assert!(order.check_response_index("new", order.floor("new"), Some(0)).is_err());
     }
 
     #[test]
@@ -46,7 +46,7 @@ mod tests {
         let mut order = IndexOrder::default();
         let (first, second) = (order.floor("q"), order.floor("q"));
 
-        assert!(order.answered("q", first, Some(9)).is_ok());
-        assert!(order.answered("q", second, Some(8)).is_ok());
+        assert!(order.check_response_index("q", first, Some(9)).is_ok());
+        assert!(order.check_response_index("q", second, Some(8)).is_ok());
     }
 }

@@ -13,7 +13,7 @@ impl Leaders {
     ///
     /// # Errors
     /// Another server was the leader in that term.
-    pub fn saw(&mut self, term: u64, server: &str) -> Result<(), String> {
+    pub fn record_leader(&mut self, term: u64, server: &str) -> Result<(), String> {
         let known = self.terms.entry(term).or_insert_with(|| server.to_owned());
         if known == server { Ok(()) } else { Err(format!("leader: both {known} and {server} lead in term {term}")) }
     }
@@ -31,8 +31,12 @@ mod tests {
     #[test]
     fn a_second_leader_in_a_term_is_detected() {
         let mut leaders = Leaders::default();
-        assert!(leaders.saw(1, "a").is_ok() && leaders.saw(2, "b").is_ok() && leaders.saw(1, "a").is_ok());
+        assert!(
+            leaders.record_leader(1, "a").is_ok()
+                && leaders.record_leader(2, "b").is_ok()
+                && leaders.record_leader(1, "a").is_ok()
+        );
 
-        assert!(leaders.saw(1, "b").is_err());
+        assert!(leaders.record_leader(1, "b").is_err());
     }
 }

@@ -25,7 +25,7 @@ impl Locks {
     ///
     /// # Errors
     /// Another session definitely held the lock for that whole interval.
-    pub fn granted(
+    pub fn record_acquired(
         &mut self,
         lock: &str,
         session: &str,
@@ -46,13 +46,13 @@ impl Locks {
     }
 
     /// Records that the session was renewed and lives at least until `alive_until`.
-    pub fn renewed(&mut self, session: &str, alive_until: Instant) {
+    pub fn record_renewal(&mut self, session: &str, alive_until: Instant) {
         let held = self.holders.values_mut().filter(|holder| holder.session == session);
         held.for_each(|holder| holder.alive_until = holder.alive_until.max(alive_until));
     }
 
     /// Records that the session has started to release its locks.
-    pub fn ends(&mut self, session: &str) {
+    pub fn record_release_started(&mut self, session: &str) {
         self.holders.retain(|_, holder| holder.session != session);
     }
 }
@@ -69,17 +69,17 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let held = || {
             let mut locks = Locks::default();
-            locks.granted("l", "a", at(0), at(1), at(10)).unwrap();
+            locks.record_acquired("l", "a", at(0), at(1), at(10)).unwrap();
             locks
         };
 
-        assert!(held().granted("l", "b", at(2), at(3), at(12)).is_err());
-        assert!(held().granted("l", "b", at(9), at(10), at(19)).is_ok(), "its session may have expired");
+        assert!(held().record_acquired("l", "b", at(2), at(3), at(12)).is_err());
+        assert!(held().record_acquired("l", "b", at(9), at(10), at(19)).is_ok(), "its session may have expired");
         let mut renewed = held();
-        renewed.renewed("a", at(15));
-        assert!(renewed.granted("l", "b", at(9), at(10), at(19)).is_err());
+        renewed.record_renewal("a", at(15));
+        assert!(renewed.record_acquired("l", "b", at(9), at(10), at(19)).is_err());
         let mut ended = held();
-        ended.ends("a");
-        assert!(ended.granted("l", "b", at(2), at(3), at(12)).is_ok());
+        ended.record_release_started("a");
+        assert!(ended.record_acquired("l", "b", at(2), at(3), at(12)).is_ok());
     }
 }

@@ -22,7 +22,7 @@ impl Prefixes {
     ///
     /// # Errors
     /// A different digest was recorded for that index, on this or another server.
-    pub fn saw(&mut self, server: &str, index: u64, digest: u64) -> Result<(), String> {
+    pub fn record_digest(&mut self, server: &str, index: u64, digest: u64) -> Result<(), String> {
         let (first, known) = self.states.entry(index).or_insert_with(|| (server.to_owned(), digest));
         if *known == digest {
             return Ok(());
@@ -38,8 +38,12 @@ mod tests {
     #[test]
     fn different_states_at_one_index_are_detected() {
         let mut prefixes = Prefixes::default();
-        assert!(prefixes.saw("a", 5, 1).is_ok() && prefixes.saw("b", 5, 1).is_ok() && prefixes.saw("b", 6, 2).is_ok());
+        assert!(
+            prefixes.record_digest("a", 5, 1).is_ok()
+                && prefixes.record_digest("b", 5, 1).is_ok()
+                && prefixes.record_digest("b", 6, 2).is_ok()
+        );
 
-        assert!(prefixes.saw("c", 6, 1).is_err());
+        assert!(prefixes.record_digest("c", 6, 1).is_err());
     }
 }

@@ -28,7 +28,7 @@ pub struct BlockingQuery<'a> {
 
 impl Wake {
     /// Records an acknowledged write that changed `subject`.
-    pub fn changed(&mut self, subject: &str, sent_at: Instant, acknowledged_at: Instant) {
+    pub fn record_change(&mut self, subject: &str, sent_at: Instant, acknowledged_at: Instant) {
         self.changes.entry(subject.to_owned()).or_default().push((sent_at, acknowledged_at));
     }
 
@@ -36,7 +36,7 @@ impl Wake {
     ///
     /// # Errors
     /// The query returned too long after a change that should have woken the query.
-    pub fn returned(&self, query: &BlockingQuery<'_>, now: Instant) -> Result<(), String> {
+    pub fn check_timely_wakeup(&self, query: &BlockingQuery<'_>, now: Instant) -> Result<(), String> {
         let changes = self.changes.get(query.subject).map_or(&[][..], Vec::as_slice);
         for (sent_at, acknowledged_at) in changes {
             let must_wake = *sent_at > query.known_at;
@@ -53,7 +53,7 @@ impl Wake {
     ///
     /// # Errors
     /// The query returned before its wait time elapsed.
-    pub fn returned_untouched(&self, query: &BlockingQuery<'_>, now: Instant) -> Result<(), String> {
+    pub fn check_no_spurious_wakeup(&self, query: &BlockingQuery<'_>, now: Instant) -> Result<(), String> {
         let slept = now - query.sent_at;
         if slept >= query.wait {
             return Ok(());
@@ -76,12 +76,12 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut wake = Wake::default();
-        wake.changed("k", at(5), at(6));
+        wake.record_change("k", at(5), at(6));
 
-        assert!(wake.returned(&query(start, 1, 2), at(7)).is_ok(), "woken in time");
-        assert!(wake.returned(&query(start, 1, 2), at(12)).is_err(), "slept past it");
-        assert!(wake.returned(&query(start, 1, 11), at(12)).is_ok(), "it was asked only then");
-        assert!(wake.returned(&query(start, 5, 6), at(16)).is_ok(), "it may have known of the change");
+        assert!(wake.check_timely_wakeup(&query(start, 1, 2), at(7)).is_ok(), "woken in time");
+        assert!(wake.check_timely_wakeup(&query(start, 1, 2), at(12)).is_err(), "slept past it");
+        assert!(wake.check_timely_wakeup(&query(start, 1, 11), at(12)).is_ok(), "it was asked only then");
+        assert!(wake.check_timely_wakeup(&query(start, 5, 6), at(16)).is_ok(), "it may have known of the change");
     }
 
     #[test]
@@ -89,7 +89,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
 
-        assert!(Wake::default().returned_untouched(&query(start, 0, 0), at(9)).is_err());
-        assert!(Wake::default().returned_untouched(&query(start, 0, 0), at(10)).is_ok());
+        assert!(Wake::default().check_no_spurious_wakeup(&query(start, 0, 0), at(9)).is_err());
+        assert!(Wake::default().check_no_spurious_wakeup(&query(start, 0, 0), at(10)).is_ok());
     }
 }

@@ -76,7 +76,7 @@ async fn verify_over_http(
             }
         }
     }
-    let (agent, at) = users.one_of(&agents);
+    let (agent, at) = users.pick_random(&agents);
     let written = request_ok(&mut users.client("looker", *at), "PUT", "/v1/kv/looked", String::new()).await;
     written.map(drop).ok_or_else(|| format!("HTTP: {agent} takes no write"))
 }

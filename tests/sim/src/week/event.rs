@@ -87,27 +87,27 @@ impl EventGenerator {
     }
 
     /// Returns a random number below `end`.
-    pub fn below(&self, end: usize) -> usize {
+    pub fn random_below(&self, end: usize) -> usize {
         usize::try_from(self.random.below(end as u64)).expect("a small number")
     }
 
     /// Returns a random duration in this range, biased toward short durations.
-    pub fn time(&self, shortest_s: u64, longest_s: u64) -> Duration {
+    pub fn random_duration(&self, shortest_s: u64, longest_s: u64) -> Duration {
         let doublings = (longest_s / shortest_s).ilog2();
         let floor_ms = (shortest_s * 1_000) << self.random.below(self.random.below(u64::from(doublings) + 1) + 1);
         Duration::from_millis((floor_ms + self.random.below(floor_ms)).min(longest_s * 1_000))
     }
 
     fn host(&self) -> usize {
-        self.below(self.hosts)
+        self.random_below(self.hosts)
     }
 
     /// Picks one host, a majority of the servers, or all hosts.
-    fn some(&self) -> Vec<usize> {
-        match self.below(4) {
+    fn pick_hosts(&self) -> Vec<usize> {
+        match self.random_below(4) {
             0 | 1 => vec![self.host()],
             2 => {
-                let spared = self.below(SERVERS);
+                let spared = self.random_below(SERVERS);
                 (0..self.hosts)
                     .filter(|host| *host != spared && (*host < SERVERS || self.random.happens(500)))
                     .collect()
@@ -118,29 +118,29 @@ impl EventGenerator {
 
     /// Returns the next event. A majority of the servers never lose their disks at once.
     pub fn next(&self) -> Event {
-        match self.below(20) {
+        match self.random_below(20) {
             0 | 1 => Event::Moves(vec![self.host()]),
             2 => Event::Moves((0..self.hosts).collect()),
             3 | 4 => Event::MovesRunning(vec![self.host()]),
             5 => Event::MovesRunning((0..self.hosts).collect()),
-            6 | 7 => Event::DisksLost { hosts: vec![self.host()], off: self.time(1, 300) },
-            8 | 9 => Event::Replaced { host: self.host(), off: self.time(1, 300) },
-            10..=12 => Event::CablesPulled { hosts: self.some(), out: self.time(2, 400) },
+            6 | 7 => Event::DisksLost { hosts: vec![self.host()], off: self.random_duration(1, 300) },
+            8 | 9 => Event::Replaced { host: self.host(), off: self.random_duration(1, 300) },
+            10..=12 => Event::CablesPulled { hosts: self.pick_hosts(), out: self.random_duration(2, 400) },
             13..=15 => {
-                let hosts = self.some();
-                let disk_lost = hosts[self.below(hosts.len())];
+                let hosts = self.pick_hosts();
+                let disk_lost = hosts[self.random_below(hosts.len())];
                 Event::PowerCut(PowerCut {
                     hosts,
-                    off: self.time(1, 300),
+                    off: self.random_duration(1, 300),
                     clocks_forget: self.random.happens(400),
                     addresses_change: self.random.happens(300),
                     disk_lost: self.random.happens(200).then_some(disk_lost),
                 })
             }
             16 | 17 => {
-                let hours = i64::try_from(self.below(48)).expect("a small number") - 24;
+                let hours = i64::try_from(self.random_below(48)).expect("a small number") - 24;
                 let shows = if self.random.happens(300) { ClockError::Epoch } else { ClockError::ByHours(hours) };
-                Event::ClockJumps { host: self.host(), shows, wrong: self.time(5, 120) }
+                Event::ClockJumps { host: self.host(), shows, wrong: self.random_duration(5, 120) }
             }
             18 => Event::Renamed(self.host()),
             _ => Event::ServiceTurns(self.host()),

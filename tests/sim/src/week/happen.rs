@@ -15,7 +15,7 @@ use crate::agents::scene::CLIENT_IP;
 const BOOTS_WITHIN_S: u64 = 30;
 
 /// The delay of a process restart.
-const RESTART: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum time for an agent to detect an address change, in milliseconds.
 const ADDRESS_DETECTION_MS: u64 = 10_000;
@@ -28,9 +28,9 @@ impl Week {
     pub(super) fn execute_event(&mut self, event: &Event) {
         match event {
             Event::Moves(hosts) => {
-                hosts.iter().for_each(|host| self.hosts[*host].end(&self.ground, true));
+                hosts.iter().for_each(|host| self.hosts[*host].crash(&self.ground, true));
                 self.assign_new_addresses(hosts);
-                self.boot_soon(hosts, RESTART);
+                self.boot_soon(hosts, RESTART_DELAY);
             }
             Event::MovesRunning(hosts) => {
                 self.assign_new_addresses(hosts);
@@ -46,23 +46,23 @@ impl Week {
             }
             Event::DisksLost { hosts, off } => {
                 for host in hosts {
-                    self.hosts[*host].end(&self.ground, true);
+                    self.hosts[*host].crash(&self.ground, true);
                     self.hosts[*host].lose_disk();
                 }
                 self.run_during_outage(*off);
                 self.boot_soon(hosts, Duration::ZERO);
             }
             Event::Replaced { host, off } => {
-                self.hosts[*host].end(&self.ground, false);
+                self.hosts[*host].crash(&self.ground, false);
                 self.hosts[*host].lose_disk();
                 self.run_during_outage(*off);
                 self.assign_new_addresses(&[*host]);
                 self.boot_soon(&[*host], Duration::ZERO);
             }
             Event::CablesPulled { hosts, out } => {
-                self.plug(hosts, false);
+                self.set_plugged(hosts, false);
                 self.run_during_outage(*out);
-                self.plug(hosts, true);
+                self.set_plugged(hosts, true);
             }
             Event::PowerCut(cut) => self.cut_power(cut),
             Event::ClockJumps { host, shows, wrong } => {
@@ -88,7 +88,7 @@ impl Week {
     }
 
     fn cut_power(&mut self, cut: &PowerCut) {
-        cut.hosts.iter().for_each(|host| self.hosts[*host].end(&self.ground, true));
+        cut.hosts.iter().for_each(|host| self.hosts[*host].crash(&self.ground, true));
         if let Some(host) = cut.disk_lost {
             self.hosts[host].lose_disk();
         }
@@ -162,7 +162,7 @@ impl Week {
         self.update_partitions();
     }
 
-    fn plug(&mut self, hosts: &[usize], is_plugged: bool) {
+    fn set_plugged(&mut self, hosts: &[usize], is_plugged: bool) {
         hosts.iter().for_each(|host| self.hosts[*host].is_plugged = is_plugged);
         self.update_partitions();
     }

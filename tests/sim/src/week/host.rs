@@ -123,7 +123,7 @@ impl Host {
     }
 
     /// Kills the agent's process, or simulates a power failure.
-    pub fn end(&mut self, ground: &SharedEnvironment, power_failed: bool) {
+    pub fn crash(&mut self, ground: &SharedEnvironment, power_failed: bool) {
         self.is_stopping = false;
         let Some(life) = self.life.take() else { return };
         let how = if power_failed { "loses its power" } else { "ends its agent" };

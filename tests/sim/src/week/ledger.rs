@@ -75,12 +75,12 @@ impl Users {
     }
 
     /// Returns a random element of `them`.
-    pub fn one_of<'a, T>(&self, them: &'a [T]) -> &'a T {
+    pub fn pick_random<'a, T>(&self, them: &'a [T]) -> &'a T {
         &them[usize::try_from(self.random.below(them.len() as u64)).expect("few of them")]
     }
 
     fn any_agent(&self) -> SocketAddr {
-        *self.one_of(&lock(&self.doors))
+        *self.pick_random(&lock(&self.doors))
     }
 
     /// Writes new keys until the week ends, and deletes some of them. An acknowledged write or deletion must persist.
@@ -92,9 +92,9 @@ impl Users {
             }
             let key = format!("ledger/{page}");
             // Delete only after an acknowledgment, because a write still in flight could apply after the deletion.
-            let is_written = self.change(&key, Some("written")).await;
+            let is_written = self.write_or_delete(&key, Some("written")).await;
             if is_written && self.random.happens(DELETE_PER_MILLE) {
-                self.change(&key, None).await;
+                self.write_or_delete(&key, None).await;
             }
         }
     }
@@ -116,15 +116,15 @@ impl Users {
     }
 
     /// Writes or deletes a key. Returns whether the request was acknowledged.
-    async fn change(&self, key: &str, value: Option<&str>) -> bool {
-        lock(&self.written).began(key, value);
+    async fn write_or_delete(&self, key: &str, value: Option<&str>) -> bool {
+        lock(&self.written).record_write_started(key, value);
         let method = if value.is_some() { "PUT" } else { "DELETE" };
         let path = format!("/v1/kv/{key}");
         let mut client = self.client("user", self.any_agent());
         let answer = request_ok(&mut client, method, &path, value.unwrap_or_default().to_owned()).await;
         let is_done = answer.is_some_and(|body| body.trim_ascii() == b"true");
         if is_done {
-            lock(&self.written).acknowledged(key, value);
+            lock(&self.written).record_acknowledged(key, value);
         }
         is_done
     }
@@ -157,6 +157,6 @@ impl Users {
     pub fn verify_writes(&self, state: &State) -> Result<(), String> {
         let written = lock(&self.written);
         let found = |key: &str| state.kv.contains_key(key).then_some("written");
-        written.below("ledger/").iter().try_for_each(|key| written.read(key, found(key)))
+        written.records_with_prefix("ledger/").iter().try_for_each(|key| written.check_read(key, found(key)))
     }
 }

@@ -101,7 +101,7 @@ impl Week {
     fn new(seed: u64) -> Week {
         agent_raft::runtime::seed(seed);
         let (clock, random) = (Clock::default(), SimRandom::new(seed));
-        let trace = Trace::of_world(&clock);
+        let trace = Trace::with_clock(&clock);
         let net = Net::new(&clock, &random, &trace);
         net.boot(CLIENT_IP);
         // A stream survives a partition for about as long as a kernel retransmits unacknowledged data.
@@ -151,13 +151,13 @@ impl Week {
         self.ground.trace.note(format_args!("{event:?}"));
         self.execute_event(event);
         if self.wait_for_convergence() {
-            self.verify_stable(self.fate.time(2, 60));
+            self.verify_stable(self.fate.random_duration(2, 60));
         }
     }
 
     /// Wipes the disks of all servers, so that only the client hosts retain state.
     fn lose_all_servers(&mut self) {
-        let event = Event::DisksLost { hosts: (0..SERVERS).collect(), off: self.fate.time(1, 60) };
+        let event = Event::DisksLost { hosts: (0..SERVERS).collect(), off: self.fate.random_duration(1, 60) };
         self.ground.trace.note(format_args!("event: {event:?}"));
         // The new servers' terms and states are not comparable with those of the old servers.
         (self.leaders, self.prefixes) = Default::default();
@@ -199,7 +199,7 @@ impl Week {
         for host in &mut self.hosts {
             if let Some(why) = host.life.as_ref().and_then(|life| life.failure()) {
                 self.ground.trace.note(format_args!("{} {why}", host.name));
-                host.end(&self.ground, false);
+                host.crash(&self.ground, false);
                 host.boots_at = Some(self.ground.clock.after(Duration::from_secs(1)));
             }
         }
@@ -210,7 +210,7 @@ impl Week {
             let leadership =
                 host.life.as_ref().and_then(|life| life.consensus()).map(|consensus| consensus.leadership());
             if let Some(leadership) = leadership.filter(|leadership| leadership.is_self) {
-                verdicts.push(self.leaders.saw(leadership.term, &host.id));
+                verdicts.push(self.leaders.record_leader(leadership.term, &host.id));
             }
         }
         verdicts.into_iter().for_each(|verdict| self.record_violation(verdict));
@@ -271,7 +271,7 @@ impl Week {
 
     fn report(mut self) -> Report {
         for host in &mut self.hosts {
-            host.end(&self.ground, false);
+            host.crash(&self.ground, false);
         }
         let (slowest, why) = &self.slowest;
         let why = why.lines().next().unwrap_or_default();

@@ -85,7 +85,7 @@ impl Week {
         for host in &self.hosts {
             let Some(store) = host.life.as_ref().and_then(|life| life.store()) else { continue };
             let state = store.snapshot();
-            verdicts.push(self.prefixes.saw(&host.name, state.index, digest(&state)));
+            verdicts.push(self.prefixes.record_digest(&host.name, state.index, digest(&state)));
             verdicts.push(agent_core::state::invariants::check(&state));
         }
         verdicts.into_iter().for_each(|verdict| self.record_violation(verdict));

@@ -83,8 +83,8 @@ fn catalog_entry(state: &State, node: &Node) -> NodeEntry {
     (
         node.id.clone(),
         node.address.clone(),
-        state.services.on(&node.name).map(|service| (service.id.clone(), service.port)).collect(),
-        state.checks.on(&node.name).map(|check| (check.id.clone(), check.status)).collect(),
+        state.services.records_on_node(&node.name).map(|service| (service.id.clone(), service.port)).collect(),
+        state.checks.records_on_node(&node.name).map(|check| (check.id.clone(), check.status)).collect(),
     )
 }
 

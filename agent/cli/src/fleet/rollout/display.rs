@@ -5,7 +5,7 @@ use agent_api::rollout::{Activity, Phase, RolloutStatus, RolloutView, StageView}
 use crate::table::{columns, pairs};
 
 /// The maximum number of failed sites that are listed. `-format=json` lists more.
-const FAILED_SHOWN: usize = 10;
+const FAILED_SITES_SHOWN_MAX: usize = 10;
 
 /// Summarizes the rollout in one sentence.
 pub(super) fn headline(status: &RolloutStatus) -> String {
@@ -54,9 +54,13 @@ pub(super) fn stages(rollout: &RolloutView) -> String {
 
 /// Returns lines with the reason why the rollout stopped, and with the failed sites. Empty if nothing has failed.
 pub(super) fn failures(rollout: &RolloutView) -> Vec<String> {
-    let sites = rollout.failed_sites.iter().take(FAILED_SHOWN).map(|site| format!("  {}: {}", site.site, site.reason));
+    let sites = rollout
+        .failed_sites
+        .iter()
+        .take(FAILED_SITES_SHOWN_MAX)
+        .map(|site| format!("  {}: {}", site.site, site.reason));
     let failed: u32 = rollout.stages.iter().map(|stage| stage.counts.failed).sum();
-    let more = (failed as usize).checked_sub(FAILED_SHOWN).filter(|more| *more > 0);
+    let more = (failed as usize).checked_sub(FAILED_SITES_SHOWN_MAX).filter(|more| *more > 0);
     let mut lines: Vec<String> = rollout.failure.iter().map(|failure| format!("Reason: {failure}")).collect();
     lines.extend((!rollout.failed_sites.is_empty()).then(|| "Failed sites:".to_owned()));
     lines.extend(sites.chain(more.map(|more| format!("  and {more} more"))));

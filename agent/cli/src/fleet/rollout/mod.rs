@@ -83,7 +83,7 @@ pub const COMMANDS: &[Command] = &[
             DETACH,
             FlagSpec::uint("base", "Start only if this revision is the stable one."),
         ],
-        run: Some(start_stored),
+        run: Some(start_stored_revision),
         ..BASE
     },
     Command {
@@ -106,7 +106,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Pause the running rollout",
         about: "Stops the rollout from updating more sites. The updated sites keep the new revision.",
         examples: &["rollout pause"],
-        run: Some(|run| change(run, "pause", "pausing the rollout")),
+        run: Some(|run| send_rollout_action(run, "pause", "pausing the rollout")),
         ..BASE
     },
     Command {
@@ -115,7 +115,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Continues the rollout, and starts the wait time of the current stage again. The sites that halted the\n\
             rollout no longer count against -failures.",
         examples: &["rollout resume"],
-        run: Some(|run| change(run, "resume", "resuming the rollout")),
+        run: Some(|run| send_rollout_action(run, "resume", "resuming the rollout")),
         ..BASE
     },
     Command {
@@ -124,7 +124,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Returns all sites at once to the revision that was stable before the latest rollout, even if that\n\
             rollout is complete. After an automatic undo, this command only resolves the rollout's alert.",
         examples: &["rollout undo"],
-        run: Some(|run| change(run, "undo", "undoing the rollout")),
+        run: Some(|run| send_rollout_action(run, "undo", "undoing the rollout")),
         ..BASE
     },
 ];
@@ -159,7 +159,7 @@ pub fn options(run: &Invocation) -> Result<RolloutRequest, Failure> {
 ///
 /// # Errors
 /// The request failed.
-pub fn current(run: &Invocation) -> Result<RolloutStatus, Failure> {
+pub fn fetch_rollout_status(run: &Invocation) -> Result<RolloutStatus, Failure> {
     request(run, "reading the rollout", Call::get(PATH))
 }
 
@@ -176,10 +176,10 @@ pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failu
         ));
         return Ok(());
     }
-    watch::until_end(run, status)
+    watch::watch_until_end(run, status)
 }
 
-fn start_stored(run: &mut Invocation) -> Result<(), Failure> {
+fn start_stored_revision(run: &mut Invocation) -> Result<(), Failure> {
     let text = argument(run, "revision")?;
     let revision: RevisionId = text.parse().map_err(|_| {
         Failure::new(format!(
@@ -188,21 +188,21 @@ fn start_stored(run: &mut Invocation) -> Result<(), Failure> {
         ))
     })?;
     let options = options(run)?;
-    let base = if run.flags.is_set("base") { run.flags.uint("base") } else { current(run)?.stable };
+    let base = if run.flags.is_set("base") { run.flags.uint("base") } else { fetch_rollout_status(run)?.stable };
     start(run, &RolloutRequest { revision, base, ..options })
 }
 
 fn status(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let status = current(run)?;
+    let status = fetch_rollout_status(run)?;
     match (run.flags.bool("watch"), run.flags.last("format")) {
-        (true, None | Some("pretty")) => watch::until_end(run, status),
+        (true, None | Some("pretty")) => watch::watch_until_end(run, status),
         (true, Some(_)) => Err(Failure::new("-watch cannot be combined with -format")),
         (false, _) => print(run, &status, display::details),
     }
 }
 
-fn change(run: &mut Invocation, action: &str, description: &str) -> Result<(), Failure> {
+fn send_rollout_action(run: &mut Invocation, action: &str, description: &str) -> Result<(), Failure> {
     run.no_args()?;
     let status: RolloutStatus = request(run, description, Call::new("PUT", format!("{PATH}/{action}")))?;
     run.line(&display::headline(&status));

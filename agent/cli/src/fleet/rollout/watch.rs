@@ -12,7 +12,7 @@ use crate::client::{Call, Client};
 use crate::command::{Failure, Invocation};
 
 /// The exit code of a rollout that halted or was undone.
-const FAILED: u8 = 2;
+const EXIT_ROLLOUT_FAILED: u8 = 2;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -39,7 +39,7 @@ impl Screen {
             // Moves the cursor up to the previous text and erases that text. Line wrapping is off, so that the line
             // count is right.
             let up = "\x1b[A".repeat(self.shown.lines().count());
-            run.data(format!("{up}\r\x1b[J\x1b[?7l{}\x1b[?7h\n", crate::terminal::text(&text)).as_bytes());
+            run.data(format!("{up}\r\x1b[J\x1b[?7l{}\x1b[?7h\n", crate::terminal::escape_text(&text)).as_bytes());
         } else {
             run.line(&text);
         }
@@ -47,7 +47,7 @@ impl Screen {
     }
 }
 
-pub(super) fn until_end(run: &mut Invocation, mut status: RolloutStatus) -> Result<(), Failure> {
+pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -> Result<(), Failure> {
     let (client, id) = (run.client()?, status.rollout.as_ref().map(|rollout| rollout.id));
     let (mut screen, mut index) = (Screen { is_terminal: io::stdout().is_terminal(), shown: String::new() }, 0);
     loop {
@@ -71,14 +71,18 @@ pub(super) fn until_end(run: &mut Invocation, mut status: RolloutStatus) -> Resu
         if has_ended {
             display::failures(rollout).iter().for_each(|line| run.line(line));
             let is_complete = rollout.phase == Phase::Complete;
-            return if is_complete { Ok(()) } else { Err(Failure { message: String::new(), code: FAILED }) };
+            return if is_complete {
+                Ok(())
+            } else {
+                Err(Failure { message: String::new(), code: EXIT_ROLLOUT_FAILED })
+            };
         }
-        (status, index) = next(&client, index)?;
+        (status, index) = wait_for_status_change(&client, index)?;
     }
 }
 
 /// Waits for a change after `index`.
-fn next(client: &Client, index: u64) -> Result<(RolloutStatus, u64), Failure> {
+fn wait_for_status_change(client: &Client, index: u64) -> Result<(RolloutStatus, u64), Failure> {
     let mut error = String::new();
     for _ in 0..RETRIES_MAX {
         let call = Call::get(PATH).with("index", index.to_string()).with("wait", QUERY_WAIT);
@@ -87,7 +91,7 @@ fn next(client: &Client, index: u64) -> Result<(RolloutStatus, u64), Failure> {
                 let (index, is_final) = (response.index(), response.status == 403);
                 match response.json() {
                     Ok(status) => return Ok((status, index)),
-                    Err(cause) if is_final => return Err(lost(&cause.to_string())),
+                    Err(cause) if is_final => return Err(rollout_watch_error(&cause.to_string())),
                     Err(cause) => error = cause.to_string(),
                 }
             }
@@ -96,9 +100,9 @@ fn next(client: &Client, index: u64) -> Result<(RolloutStatus, u64), Failure> {
         }
         client.wait_for(async { tokio::time::sleep(RETRY_DELAY).await });
     }
-    Err(lost(&error))
+    Err(rollout_watch_error(&error))
 }
 
-fn lost(error: &str) -> Failure {
+fn rollout_watch_error(error: &str) -> Failure {
     Failure::new(format!("Error watching the rollout, which continues at the hub: {error}"))
 }

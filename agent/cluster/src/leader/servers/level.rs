@@ -16,7 +16,7 @@ pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bo
     if wish == 0 && !roster::wants_level(roster) {
         return;
     }
-    let now = deps.levels.now();
+    let now = deps.levels.current_level();
     let servers = deps.consensus.servers().into_iter().map(|server| (server.id, server.node)).collect();
     let view = View { agents: roster::levels(roster, &deps.identity.datacenter), servers };
     if let Some(level) = view.next_level(now).filter(|_| leads) {
@@ -26,7 +26,7 @@ pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bo
              datacenter",
             release(level)
         );
-        if let Err(error) = propose::raise(&deps.consensus, &deps.store, &deps.metrics, level).await {
+        if let Err(error) = propose::raise_feature_level(&deps.consensus, &deps.store, &deps.metrics, level).await {
             tracing::warn!(
                 %error,
                 "could not enable the features of the new lictor version in this datacenter; retrying"
@@ -38,7 +38,7 @@ pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bo
 
 /// Warns once for each server that is too old to be added.
 pub(super) fn warn_about_outdated_servers(deps: &Deps, candidates: &[Candidate], warned: &mut BTreeSet<String>) {
-    let level = deps.levels.now();
+    let level = deps.levels.current_level();
     for server in outdated_servers(deps.consensus.cluster(), level, candidates) {
         if warned.insert(server.id.clone()) {
             tracing::warn!(

@@ -36,7 +36,7 @@ async fn agents_without_a_certificate_are_served_until_verify_incoming_is_set() 
     let files = Files::new();
     let with = settings(&files, "leaf");
     let server = tls(&with).await;
-    let (address, _) = start_as(agent(&server)).await;
+    let (address, _) = start_with_identity(agent(&server)).await;
     let plain = pool();
     let with_client_certificate = Pool::new(Env::real(), agent(&tls(&with).await));
     for pool in [&plain, &with_client_certificate] {
@@ -63,7 +63,7 @@ async fn clients_verify_server_certificates() {
         (AgentTlsSettings::default(), settings(&files, "leaf"), Some("the server does not have TLS enabled")),
     ];
     for (server, client, reason) in cases {
-        let (address, _) = start_as(agent(&tls(&server).await)).await;
+        let (address, _) = start_with_identity(agent(&tls(&server).await)).await;
         let answer = ask(&Pool::new(Env::real(), agent(&tls(&client).await)), address).await;
         match reason {
             None => assert!(answer.is_ok(), "{answer:?}"),
@@ -79,7 +79,7 @@ async fn the_ca_is_rotated_without_interrupting_requests() {
     let (old, new) = (Files::new(), Files::new());
     let mutual = |files: &Files| AgentTlsSettings { verify_incoming: true, ..settings(files, "leaf") };
     let (server, client) = (tls(&mutual(&old)).await, tls(&mutual(&old)).await);
-    let (address, counts) = start_as(agent(&server)).await;
+    let (address, counts) = start_with_identity(agent(&server)).await;
     let pool = Pool::new(Env::real(), agent(&client));
     let waits = tokio::spawn({
         let pool = pool.clone();
@@ -111,7 +111,8 @@ async fn a_server_that_waits_for_the_built_in_ca_uses_no_plain_connections() {
     let waiting =
         AgentTlsSettings { is_server: true, verify_incoming: true, verify_outgoing: true, ..Default::default() };
     let waiting = agent(&tls(&waiting).await);
-    let ((strict, _), (plain, _)) = (start_as(waiting.clone()).await, start_as(identity("dc1", Some(7))).await);
+    let ((strict, _), (plain, _)) =
+        (start_with_identity(waiting.clone()).await, start_with_identity(identity("dc1", Some(7))).await);
     assert!(ask(&pool(), strict).await.unwrap_err().to_string().contains("presented no certificate"));
     assert!(ask(&Pool::new(Env::real(), waiting), plain).await.unwrap_err().to_string().contains("verify_outgoing"));
 }
@@ -125,7 +126,7 @@ async fn a_client_certificate_cannot_act_as_a_server_without_verify_server_hostn
     for (from, to, reason) in
         [(&client, &server, "does not permit this request"), (&server, &client, "issued to a client")]
     {
-        let (address, _) = start_as(to.clone()).await;
+        let (address, _) = start_with_identity(to.clone()).await;
         let refused = ask(&Pool::new(Env::real(), from.clone()), address).await.unwrap_err().to_string();
         assert!(refused.contains(reason), "{refused}");
     }
@@ -137,7 +138,7 @@ async fn reloading_invalid_files_keeps_the_current_certificates() {
     files.write_certificate("old", &files.issue_until("localhost", 1000));
     let good = settings(&files, "leaf");
     let server = tls(&good).await;
-    let (address, _) = start_as(agent(&server)).await;
+    let (address, _) = start_with_identity(agent(&server)).await;
     let pool = Pool::new(Env::real(), agent(&tls(&good).await));
     let cases = [
         (AgentTlsSettings { cert_file: String::new(), ..good.clone() }, "key_file is set, but cert_file is not"),

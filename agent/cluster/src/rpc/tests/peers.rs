@@ -37,7 +37,7 @@ async fn malformed_requests_are_rejected_without_closing_the_connection() {
             "RPC message cannot be decoded: ",
         ),
     ];
-    let mut raw = RawConnection::identified(address).await;
+    let mut raw = RawConnection::open_with_handshake(address).await;
 
     for (body, why) in &cases {
         raw.send(Kind::Whole, 2, body).await;
@@ -67,7 +67,7 @@ async fn invalid_frames_close_the_connection() {
     ];
 
     for (case, frames) in cases.into_iter().enumerate() {
-        let mut raw = RawConnection::identified(address).await;
+        let mut raw = RawConnection::open_with_handshake(address).await;
         for (kind, body) in frames {
             raw.send(*kind, 2, body).await;
         }
@@ -208,7 +208,7 @@ async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
     for (kind, body) in cases {
         let mut raw = RawConnection::open(address).await;
         raw.send(kind, 1, &body).await;
-        assert_eq!(raw.answer().await, Err(ANONYMOUS.to_owned()));
+        assert_eq!(raw.answer().await, Err(MISSING_HANDSHAKE_MESSAGE.to_owned()));
         assert_eq!(raw.next().await, None);
     }
     let mut raw = RawConnection::open(address).await;

@@ -39,7 +39,7 @@ impl Wan {
         };
         let key = CacheKey::new(Protocol::Dns, cache_key, &query.token, &query.datacenter);
         let (datacenter, stale_after) = (query.datacenter.clone(), query.stale_after);
-        let stale = || self.stale_answer(&key).filter(|_| self.knows(&datacenter));
+        let stale = || self.stale_answer(&key).filter(|_| self.datacenter_may_exist(&datacenter));
         let mut refresh = Box::pin(Arc::clone(self).refresh_answer(query, key.clone()));
         let early = match stale_after {
             Some(limit) => timeout(limit, &mut refresh).await.ok(),

@@ -47,16 +47,18 @@ impl Wan {
             }
             // A server that is behind after a power cut rejects even stale reads.
             Ok(response) if lacks_leader(response) => return stale().map_or(result, Ok),
-            Ok(response) => self.remember_http(datacenter, request, query, response),
+            Ok(response) => self.cache_http_response(datacenter, request, query, response),
             Err(RemoteError::NoPath) => self.evict_unknown(datacenter),
             // The datacenter may have been removed while the request was in flight.
-            Err(RemoteError::NoResponse(_)) => return stale().filter(|_| self.knows(datacenter)).map_or(result, Ok),
+            Err(RemoteError::NoResponse(_)) => {
+                return stale().filter(|_| self.datacenter_may_exist(datacenter)).map_or(result, Ok);
+            }
         }
         result
     }
 
     /// Caches a response under `query`, if it is cacheable.
-    pub fn remember_http(&self, datacenter: &str, request: &Request, query: &str, response: &Response) {
+    pub fn cache_http_response(&self, datacenter: &str, request: &Request, query: &str, response: &Response) {
         if let Some(cached) = CachedResponse::of(response) {
             let key = CacheKey::new(Protocol::Http, query.as_bytes(), request.authorizer.token(), datacenter);
             let value = CacheValue { bytes: cached.encode(), fingerprint: fingerprint(request, response) };

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::Fleet;
 use super::connections::presence;
-use super::inbound::{self, Remote};
+use super::inbound::{self, RemoteEnd};
 use super::siblings::Challenge;
 use crate::ServerError;
 use crate::wan::exchange::{read_up_to, split_message, write};
@@ -32,7 +32,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a rejected site has to read the reason.
-const LINGER: Duration = Duration::from_secs(3);
+const REJECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A device that has been accepted, or that waits for approval.
 pub(in crate::wan) struct AcceptedSite {
@@ -56,7 +56,7 @@ enum AdmitError {
 /// Why the connection must be closed.
 pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanTls) -> Result<AcceptedSite, String> {
     let receiving = async {
-        let mut stream = uplink.next().await?;
+        let mut stream = uplink.accept_stream().await?;
         let message = read_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
         Ok::<_, String>((split_message::<Hello>(&message)?.0, stream))
     };
@@ -78,7 +78,7 @@ pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanT
         }
     };
     // A site that has not received the decision closes the connection.
-    let _ = timeout(LINGER, sending).await;
+    let _ = timeout(REJECTION_READ_TIMEOUT, sending).await;
     admitted.map_err(|error| format!("site {:.63}: {error}", hello.site.escape_debug().to_string()))
 }
 
@@ -91,7 +91,7 @@ async fn admit(links: &Links, uplink: &Uplink, hello: &Hello) -> Result<Accepted
     fleet.server().barrier().await?;
     let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
     let reserved = [&fleet.identity.datacenter, &fleet.deps.access.settings.primary];
-    let is_name_reserved = reserved.contains(&name) || links.knows(name);
+    let is_name_reserved = reserved.contains(&name) || links.is_pool_datacenter(name);
     if !fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await? {
         return Ok(AcceptedSite { name: name.clone(), ca, presence: None });
     }
@@ -153,7 +153,7 @@ impl Fleet {
 
 impl AcceptedSite {
     /// Serves the connection until it ends or the device's record changes.
-    pub async fn hold(self, links: Arc<Links>, uplink: Uplink) {
+    pub async fn serve_connection(self, links: Arc<Links>, uplink: Uplink) {
         let (AcceptedSite { name, ca, presence }, fleet) = (self, &links.deps.fleet);
         let Some(presence) = presence else { return Box::pin(hold_pending(fleet, &name, &ca, &uplink)).await };
         tracing::info!(site = name, address = %uplink.address(), "site connected");
@@ -165,8 +165,8 @@ impl AcceptedSite {
         };
         let reason = tokio::select! {
             biased;
-            () = fleet.while_record(&name, |site| site.admits(&ca)) => Rejection::Revoked.to_string(),
-            reason = inbound::serve(&links, &uplink, Remote::Site(name.clone())) => reason,
+            () = fleet.wait_while_record_matches(&name, |site| site.admits(&ca)) => Rejection::Revoked.to_string(),
+            reason = inbound::serve(&links, &uplink, RemoteEnd::Site(name.clone())) => reason,
             never = check_duplicate => never,
         };
         uplink.close(&reason);
@@ -185,7 +185,7 @@ async fn hold_pending(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink)
     fleet.connections.add_waiting(device.clone(), uplink);
     tokio::select! {
         biased;
-        () = fleet.while_record(name, |site| site.is_pending(ca)) => uplink.close("the hub closed the connection because the device is no longer pending approval"),
+        () = fleet.wait_while_record_matches(name, |site| site.is_pending(ca)) => uplink.close("the hub closed the connection because the device is no longer pending approval"),
         _ = uplink.closed() => {}
     }
     fleet.connections.remove_waiting(&device);

@@ -85,7 +85,7 @@ struct Table {
 }
 
 impl Table {
-    fn announce(&mut self, name: &Name) {
+    fn notify_subscribers(&mut self, name: &Name) {
         self.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(name)).is_some());
     }
 }
@@ -159,12 +159,12 @@ impl Connections {
     }
 
     /// This server's own connection to the named site or hub.
-    pub fn local(&self, name: &str) -> Option<Route> {
+    pub fn local_route(&self, name: &str) -> Option<Route> {
         self.table.lock().routes.get(name)?.iter().find(|route| route.is_local).cloned()
     }
 
     /// All connections of this server.
-    pub fn all_local(&self) -> Vec<(Name, Route)> {
+    pub fn all_local_routes(&self) -> Vec<(Name, Route)> {
         let table = self.table.lock();
         let routes = table.routes.iter().flat_map(|(name, routes)| routes.iter().map(move |route| (name, route)));
         routes.filter(|(_, route)| route.is_local).map(|(name, route)| (Arc::clone(name), route.clone())).collect()
@@ -189,7 +189,7 @@ impl Connections {
         for route in table.routes.get_mut(name).into_iter().flatten().filter(|route| route.is_local) {
             Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
         }
-        table.announce(&name.into());
+        table.notify_subscribers(&name.into());
         self.note_change();
     }
 
@@ -232,7 +232,7 @@ impl Registration<'_> {
             self.names.insert(Arc::clone(&name));
         }
         if is_local {
-            table.announce(&name);
+            table.notify_subscribers(&name);
         }
         if routes.is_empty() {
             table.lost_ms.insert(name, self.connections.env.clock.wall_ms());

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Fleet;
 use super::accept::DECISION_TIMEOUT;
 use super::connections::presence;
-use super::inbound::{self, Remote};
+use super::inbound::{self, RemoteEnd};
 use crate::ServerError;
 use crate::wan::FailureView;
 use crate::wan::exchange::{read_up_to, split_message, write};
@@ -56,7 +56,7 @@ enum AttemptError {
     Rejected(Rejection),
 }
 
-fn failed(cause: impl ToString) -> AttemptError {
+fn attempt_error(cause: impl ToString) -> AttemptError {
     AttemptError::Failed(cause.to_string())
 }
 
@@ -102,19 +102,19 @@ impl HubConnection {
             let outcome = match self.attempt(&hub, &address).await {
                 Ok(lasted) => Outcome::Closed(lasted),
                 Err(error) => {
-                    self.report(&address, error.to_string());
+                    self.record_connection_failure(&address, error.to_string());
                     if matches!(error, AttemptError::Rejected(_)) { Outcome::Rejected } else { Outcome::Unreachable }
                 }
             };
-            let delay = schedule.ended(fleet.env.now(), outcome, fleet.env.random.u64());
-            if timeout(delay, self.operator_acted(&hub)).await.is_ok() {
+            let delay = schedule.record_outcome(fleet.env.now(), outcome, fleet.env.random.u64());
+            if timeout(delay, self.wait_for_operator_action(&hub)).await.is_ok() {
                 schedule = HubSchedule::new(fleet.env.random.u64());
             }
         }
     }
 
     /// Resolves after `join -wan`, or when a new invitation has been stored.
-    async fn operator_acted(&self, before: &Hub) {
+    async fn wait_for_operator_action(&self, before: &Hub) {
         let fleet = &self.links.deps.fleet;
         let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
         let stored = || fleet.deps.store.read(|state| state.hub(&self.name)?.content.known.invitation());
@@ -130,11 +130,14 @@ impl HubConnection {
     /// Connects, and returns how long the connection lasted.
     async fn attempt(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
         let fleet = &self.links.deps.fleet;
-        let (dialer, tls) =
-            fleet.endpoint.borrow().clone().ok_or_else(|| failed("this server is not listening on its WAN port"))?;
+        let (dialer, tls) = fleet
+            .endpoint
+            .borrow()
+            .clone()
+            .ok_or_else(|| attempt_error("this server is not listening on its WAN port"))?;
         let (keep_alive, proxy) = (fleet.settings.keep_alive, fleet.settings.proxy.clone());
         let options = HubDialOptions { keep_alive, prefer: self.prefer, proxy };
-        let mut uplink = dialer.dial_hub(address, &options).await.map_err(failed)?;
+        let mut uplink = dialer.dial_hub(address, &options).await.map_err(attempt_error)?;
         // The hub's `wan.extra_tcp_port` does not accept QUIC, but another port of the same host may accept it.
         if (self.prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
             && let Some(other) = other_port(address, &fleet.hub_addresses(&self.name, hub))
@@ -145,7 +148,7 @@ impl HubConnection {
                 .close("the site closed this connection after reconnecting to the hub on another port");
         }
         self.prefer = uplink.transport();
-        let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(failed)?;
+        let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(attempt_error)?;
         fleet.attempts.send_modify(|attempts| _ = attempts.hub_addresses.insert(address.to_owned()));
         let hello = Hello {
             site: fleet.identity.datacenter.clone(),
@@ -159,17 +162,17 @@ impl HubConnection {
         };
         let verdict = timeout(DECISION_TIMEOUT, exchange(&uplink, &hello)).await;
         let connected = Instant::now();
-        match verdict.map_err(|_| failed("the hub did not complete the handshake in time"))?? {
-            Verdict::Accepted(welcome) => self.hold(&uplink, *welcome, ca).await?,
+        match verdict.map_err(|_| attempt_error("the hub did not complete the handshake in time"))?? {
+            Verdict::Accepted(welcome) => self.serve_hub_connection(&uplink, *welcome, ca).await?,
             Verdict::Pending => {
                 let fingerprint = PinnedCa::new(&tls.authority).fingerprint();
-                self.report(
+                self.record_connection_failure(
                     address,
                     format!("waiting for approval at the hub; this device's fingerprint is {fingerprint}"),
                 );
                 uplink.closed().await;
             }
-            Verdict::Unavailable => return Err(failed("the hub has no leader")),
+            Verdict::Unavailable => return Err(attempt_error("the hub has no leader")),
             Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
         }
         if connected.elapsed() >= TCP_PREFERENCE {
@@ -178,10 +181,15 @@ impl HubConnection {
         Ok(connected.elapsed())
     }
 
-    async fn hold(&self, uplink: &Uplink, welcome: Welcome, verified_by: PinnedCa) -> Result<(), AttemptError> {
+    async fn serve_hub_connection(
+        &self,
+        uplink: &Uplink,
+        welcome: Welcome,
+        verified_by: PinnedCa,
+    ) -> Result<(), AttemptError> {
         let (fleet, name) = (&self.links.deps.fleet, &self.name);
         if !welcome.server.is_valid() {
-            return Err(failed("the hub sent an invalid node name or version"));
+            return Err(attempt_error("the hub sent an invalid node name or version"));
         }
         // A restored hub is verified through a cross-signed certificate, and names its current CA.
         let is_usable = |ca: &[u8]| verify_pinned(ca, &uplink.chain, name, &fleet.identity).is_ok();
@@ -194,7 +202,7 @@ impl HubConnection {
         };
         if let Some(op) = fleet.deps.store.read(|state| hub::update(state, name, learn)) {
             let written = fleet.server().update_documents(vec![op]).await;
-            written.map_err(|error| failed(format!("could not store the hub's CA and addresses: {error}")))?;
+            written.map_err(|error| attempt_error(format!("could not store the hub's CA and addresses: {error}")))?;
         }
         let presence = presence(fleet, uplink, welcome.server, welcome.wall_ms);
         let _registration = fleet.connections.add_local(name, uplink, presence);
@@ -205,17 +213,17 @@ impl HubConnection {
         let has_alternative = welcome.server_addresses.len() > 1 || uplink.transport() == Transport::Tcp;
         let reason = tokio::select! {
             biased;
-            reason = inbound::serve(&self.links, uplink, Remote::Hub) => reason,
+            reason = inbound::serve(&self.links, uplink, RemoteEnd::Hub) => reason,
             never = super::reporting::run(&self.links, name, uplink) => match never {},
             reason = uplink.close_when_silent(fleet.settings.keep_alive), if has_alternative => reason,
-            never = fleet.follow_hub(name, uplink) => match never {},
+            never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
         };
-        self.report(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
+        self.record_connection_failure(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
         Ok(())
     }
 
     /// Records why there is no connection, and logs the error if it differs from the previous error.
-    fn report(&self, address: &str, last_error: String) {
+    fn record_connection_failure(&self, address: &str, last_error: String) {
         self.links.deps.fleet.attempts.send_modify(|attempts| {
             if attempts.failures.get(&self.name).is_none_or(|before| before.last_error != last_error) {
                 tracing::warn!(hub = self.name, address, "not connected to the hub: {last_error}");
@@ -226,10 +234,10 @@ impl HubConnection {
 }
 
 async fn exchange(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptError> {
-    let mut stream = uplink.open().await.map_err(failed)?;
-    write(&mut stream, hello, &[]).await.map_err(failed)?;
-    let message = read_up_to(&mut stream, VERDICT_BYTES_MAX).await.map_err(failed)?;
-    Ok(split_message(&message).map_err(failed)?.0)
+    let mut stream = uplink.open().await.map_err(attempt_error)?;
+    write(&mut stream, hello, &[]).await.map_err(attempt_error)?;
+    let message = read_up_to(&mut stream, VERDICT_BYTES_MAX).await.map_err(attempt_error)?;
+    Ok(split_message(&message).map_err(attempt_error)?.0)
 }
 
 impl Fleet {
@@ -303,7 +311,7 @@ impl Fleet {
         }
         self.store_invitation(invitation, true).await.map_err(|error| error.to_string())?;
         self.redial.notify_waiters();
-        if !self.routes_within(name, JOIN_TIMEOUT).await.is_empty() {
+        if !self.wait_for_routes(name, JOIN_TIMEOUT).await.is_empty() {
             return Ok(());
         }
         let failure = self.attempts.borrow().failures.get(name).map(|failure| failure.last_error.clone());

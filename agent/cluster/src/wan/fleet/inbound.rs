@@ -12,7 +12,7 @@ use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
 use agent_core::token_bucket::TokenBucket;
 use agent_http::message::{ApiError, Response};
 use agent_runtime::env::Stream;
-use agent_uplink::{STREAMS_FIRST, Uplink};
+use agent_uplink::{INITIAL_STREAM_LIMIT, Uplink};
 use bytes::Bytes;
 use hyper::StatusCode;
 use parking_lot::Mutex;
@@ -20,8 +20,8 @@ use tokio::io::{AsyncReadExt, copy_bidirectional};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::task::JoinSet;
 
-use super::quota::{self, Allowance, transfer};
-use super::reply::{BODY_BYTES_MAX, NO_PATH, Reply, ReplyStart, write_response};
+use super::quota::{self, Allowance, with_transfer_timeout};
+use super::reply::{BODY_BYTES_MAX, Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS, write_response};
 use super::reports::StreamEnd;
 use crate::rpc::HttpHead;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
@@ -41,7 +41,7 @@ const SPARE_STREAMS: u32 = 64;
 const FOLLOW_COST_BYTES: usize = 512 << 10;
 
 /// The other end of a connection.
-pub(super) enum Remote {
+pub(super) enum RemoteEnd {
     /// A site of this hub.
     Site(String),
     /// A hub of this site.
@@ -60,7 +60,7 @@ enum ServeError {
 
 struct Connection {
     links: Arc<Links>,
-    remote: Remote,
+    remote: RemoteEnd,
     buffers: Allowance,
     /// The bytes that have yet to be counted against the request rate.
     transferred: AtomicUsize,
@@ -72,13 +72,14 @@ struct Connection {
 }
 
 /// Serves a connection until it must end, and returns the reason.
-pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -> String {
-    let is_site = matches!(remote, Remote::Site(_));
-    let (mut allowed, allowed_max) = if is_site { (STREAMS_FIRST, quota::STREAMS_MAX) } else { (64, HUB_STREAMS_MAX) };
-    uplink.allow(allowed);
+pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: RemoteEnd) -> String {
+    let is_site = matches!(remote, RemoteEnd::Site(_));
+    let (mut allowed, allowed_max) =
+        if is_site { (INITIAL_STREAM_LIMIT, quota::STREAMS_MAX) } else { (64, HUB_STREAMS_MAX) };
+    uplink.set_stream_limit(allowed);
     // Widen the connection's flow control window. Otherwise one tunnel with a slow reader would block the whole
     // connection.
-    uplink.widen();
+    uplink.raise_receive_window();
     let connection = Arc::new(Connection {
         links: Arc::clone(links),
         remote,
@@ -96,7 +97,7 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -
                 Ok(Err(error @ ServeError::Malformed(_))) if is_site => return error.to_string(),
                 _ => continue,
             },
-            stream = uplink.next() => match stream {
+            stream = uplink.accept_stream() => match stream {
                 Ok(stream) => stream,
                 Err(reason) => return reason,
             },
@@ -109,7 +110,7 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: Remote) -
         }
         if requests.len() * 2 >= allowed as usize && allowed <= allowed_max {
             allowed = (allowed * 4).min(allowed_max + SPARE_STREAMS);
-            uplink.allow(allowed);
+            uplink.set_stream_limit(allowed);
         }
         if is_site {
             quota::throttle(&mut bucket, connection.transferred.swap(0, Ordering::Relaxed), &links.env).await;
@@ -127,7 +128,7 @@ fn error_reply(status: StatusCode, message: impl Into<String>) -> Reply {
     Reply::Http(ApiError::new(status, message.into()).response())
 }
 
-fn too_busy() -> Response {
+fn overloaded_response() -> Response {
     ApiError::new(
         StatusCode::TOO_MANY_REQUESTS,
         "the connections between the hub and its sites are overloaded: retry later",
@@ -137,20 +138,22 @@ fn too_busy() -> Response {
 
 impl Connection {
     fn reserve(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
-        let bytes = if matches!(self.remote, Remote::Site(_)) { bytes } else { 0 };
+        let bytes = if matches!(self.remote, RemoteEnd::Site(_)) { bytes } else { 0 };
         self.transferred.fetch_add(bytes, Ordering::Relaxed);
         Some([self.buffers.reserve(bytes)?, self.links.deps.fleet.buffers.reserve(bytes)?])
     }
 
     async fn serve_stream(self: Arc<Self>, mut stream: Box<dyn Stream>) -> Result<(), ServeError> {
         let bytes_max =
-            if matches!(self.remote, Remote::Site(_)) { quota::REQUEST_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
-        let length = transfer(0, stream.read_u32()).await? as usize;
+            if matches!(self.remote, RemoteEnd::Site(_)) { quota::REQUEST_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
+        let length = with_transfer_timeout(0, stream.read_u32()).await? as usize;
         if length > HEAD_BYTES_MAX + bytes_max {
             return Err(ServeError::Malformed(format!("the request is too large ({length} bytes)")));
         }
-        let Some(_reserved) = self.reserve(length) else { return Ok(self.respond(stream, too_busy()).await?) };
-        let message = transfer(length, read_exactly(&mut stream, length)).await?;
+        let Some(_reserved) = self.reserve(length) else {
+            return Ok(self.respond(stream, overloaded_response()).await?);
+        };
+        let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
         match split_message(&message).map_err(ServeError::Malformed)? {
             (SiteRequest::Ping, _) => write(&mut stream, &(), &[]).await?,
             (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
@@ -159,7 +162,7 @@ impl Connection {
             (SiteRequest::Follow(from), _) => {
                 drop((message, _reserved));
                 self.transferred.fetch_add(FOLLOW_COST_BYTES, Ordering::Relaxed);
-                let (Remote::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
+                let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
                     return Ok(());
                 };
                 self.links.deps.fleet.send_updates(name, from, stream).await?;
@@ -170,7 +173,7 @@ impl Connection {
     }
 
     async fn serve_reports(&self, stream: Box<dyn Stream>) -> Result<(), ServeError> {
-        let Remote::Site(name) = &self.remote else { return Ok(()) };
+        let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
         Err(match self.links.deps.fleet.receive_reports(name, &self.reports, stream).await {
             StreamEnd::Malformed(cause) => ServeError::Malformed(cause),
             StreamEnd::Lost(error) => error.into(),
@@ -178,14 +181,14 @@ impl Connection {
     }
 
     async fn serve_chunks(&self, chunks: &[ChunkId], mut stream: Box<dyn Stream>) -> io::Result<()> {
-        let Remote::Site(name) = &self.remote else { return Ok(()) };
+        let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
         let data = self.links.deps.fleet.chunks_for(name, chunks).await;
         let (reply, data, _reserved) = match data.map(|data| (self.reserve(data.len()), data)) {
             Some((Some(reserved), data)) => (FetchReply::Chunks, data, Some(reserved)),
             Some((None, _)) => (FetchReply::Busy, Vec::new(), None),
             None => (FetchReply::Denied, Vec::new(), None),
         };
-        transfer(data.len(), write(&mut stream, &reply, &data)).await
+        with_transfer_timeout(data.len(), write(&mut stream, &reply, &data)).await
     }
 
     /// Serves a call. A read starts again if the site's permissions change while the read blocks. A tunnel is closed if
@@ -194,10 +197,12 @@ impl Connection {
         let is_read = matches!(&call.operation, Operation::Http { method, .. } if method == "GET");
         let _slots = match self.forwarding_slots(&call.to) {
             Ok(slots) => slots,
-            Err(_) => return Box::pin(self.respond(stream, too_busy())).await,
+            Err(_) => return Box::pin(self.respond(stream, overloaded_response())).await,
         };
         let reply = loop {
-            let Some(limited) = Box::pin(self.limit(call.clone())).await else { break error_reply(NO_PATH, "") };
+            let Some(limited) = Box::pin(self.restrict_permissions(call.clone())).await else {
+                break error_reply(UNKNOWN_DATACENTER_STATUS, "");
+            };
             let grant = limited.caller.limits.last().cloned();
             tokio::select! {
                 biased;
@@ -221,33 +226,33 @@ impl Connection {
 
     /// Reserves capacity at both ends, if a call will be forwarded to another site.
     fn forwarding_slots(&self, to: &str) -> Result<Option<impl Sized + use<'_>>, TryAcquireError> {
-        let (fleet, Remote::Site(from)) = (&self.links.deps.fleet, &self.remote) else { return Ok(None) };
+        let (fleet, RemoteEnd::Site(from)) = (&self.links.deps.fleet, &self.remote) else { return Ok(None) };
         let route = fleet.connections.routes(to).into_iter().next().filter(|_| fleet.grant(from, to).is_some());
         route.map(|route| Ok((self.forwarding.try_acquire()?, route.forwarding.try_acquire_owned()?))).transpose()
     }
 
     /// Adds this connection's permission limit to a call. Returns `None` if the connection does not lead to the call's
     /// datacenter.
-    async fn limit(&self, mut call: Call) -> Option<Call> {
+    async fn restrict_permissions(&self, mut call: Call) -> Option<Call> {
         let fleet = &self.links.deps.fleet;
         let limit = match (&self.remote, &fleet.settings.hub_policy) {
-            (Remote::Site(name), _) => {
+            (RemoteEnd::Site(name), _) => {
                 call.caller.site = Some(name.clone());
                 // A site sends one set of rules. Further sets could only narrow the site's own request, and would cost
                 // the hub work.
                 call.caller.limits.truncate(1);
                 Some(fleet.grant(name, &call.to)?)
             }
-            (Remote::Hub, _) if call.to != fleet.identity.datacenter => return None,
-            (Remote::Hub, Some(rules)) => Some(RuleSet::only(rules.clone())),
+            (RemoteEnd::Hub, _) if call.to != fleet.identity.datacenter => return None,
+            (RemoteEnd::Hub, Some(rules)) => Some(RuleSet::deny_by_default(rules.clone())),
             // A hub without ACLs has not authenticated its client, so this site's ACLs treat the client as anonymous.
-            (Remote::Hub, None) if call.caller.limits.is_empty() => {
+            (RemoteEnd::Hub, None) if call.caller.limits.is_empty() => {
                 match fleet.deps.access.resolve(&fleet.deps.store, "").await {
                     Ok(anonymous) => anonymous.map(|token| RuleSet::from(&token.rights)),
-                    Err(_) => Some(RuleSet::only(Vec::new())),
+                    Err(_) => Some(RuleSet::deny_by_default(Vec::new())),
                 }
             }
-            (Remote::Hub, None) => None,
+            (RemoteEnd::Hub, None) => None,
         };
         call.caller.limits.extend(limit);
         Some(call)
@@ -255,13 +260,13 @@ impl Connection {
 
     async fn grant_changed(&self, to: &str, before: Option<&RuleSet>) {
         match (&self.remote, before) {
-            (Remote::Site(name), Some(before)) => self.links.deps.fleet.grant_changed(name, to, before).await,
+            (RemoteEnd::Site(name), Some(before)) => self.links.deps.fleet.grant_changed(name, to, before).await,
             _ => std::future::pending().await,
         }
     }
 
     async fn tunnel_revoked(&self, call: &Call) {
-        let (Remote::Site(name), Operation::Tunnel { service, .. }) = (&self.remote, &call.operation) else {
+        let (RemoteEnd::Site(name), Operation::Tunnel { service, .. }) = (&self.remote, &call.operation) else {
             return std::future::pending().await;
         };
         let fleet = &self.links.deps.fleet;
@@ -277,7 +282,7 @@ impl Connection {
             let forwarded = Box::pin(fleet.send(&call.to, &call, body, None)).await;
             return forwarded.unwrap_or_else(|error| error_reply(StatusCode::BAD_GATEWAY, error.to_string()));
         }
-        let index = if let Remote::Site(name) = &self.remote { fleet.grant_index(name) } else { 0 };
+        let index = if let RemoteEnd::Site(name) = &self.remote { fleet.grant_index(name) } else { 0 };
         let delegation = fleet.deps.access.delegate(call.caller, index);
         let token = delegation.secret();
         match call.operation {
@@ -300,7 +305,7 @@ impl Connection {
                 ApiError::internal("the response exceeds 16 MiB: request a narrower prefix or add a filter").response();
             reserved.take();
         } else if reserved.is_none() {
-            response = too_busy();
+            response = overloaded_response();
         }
         write_response(&mut stream, response).await
     }

@@ -170,7 +170,7 @@ impl Fleet {
     }
 
     /// Sets the endpoint and the certificate for new connections.
-    pub(super) fn dial_with(&self, dialer: Dialer, tls: Arc<WanTls>) {
+    pub(super) fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
         self.endpoint.send_replace(Some((dialer, tls)));
     }
 

@@ -17,7 +17,7 @@ use hyper::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::Route;
-use super::reply::{NO_PATH, Reply, START_BYTES_MAX};
+use super::reply::{Reply, START_BYTES_MAX, UNKNOWN_DATACENTER_STATUS};
 use super::{Fleet, quota};
 use crate::acl::UnknownToken;
 use crate::client::ForwardError;
@@ -36,7 +36,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn unreachable(cause: impl ToString) -> RemoteError {
+fn unreachable_error(cause: impl ToString) -> RemoteError {
     RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
 }
 
@@ -78,10 +78,10 @@ impl Destination<'_> {
                 return Ok(ApiError::new(StatusCode::FORBIDDEN, UnknownToken.to_string()).response());
             };
             let uri = format!("{}?{}", escape_path(&request.path), encode_query(&query));
-            let uri = HttpHead { uri: uri.into(), ..HttpHead::default() }.traced().uri.into_owned();
+            let uri = HttpHead { uri: uri.into(), ..HttpHead::default() }.with_request_id().uri.into_owned();
             let operation = Operation::Http { method: request.method.to_string(), uri };
             let Reply::Http(mut response) = self.call(sent, operation, &request.body, limit).await? else {
-                return Err(unreachable(
+                return Err(unreachable_error(
                     "the remote datacenter sent an unexpected type of response to a forwarded HTTP request",
                 ));
             };
@@ -109,11 +109,11 @@ impl Destination<'_> {
 
     /// Opens a tunnel to a mesh proxy.
     pub async fn tunnel(&self, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
-        let (caller, _) = self.caller(&to.token).await.map_err(unreachable)?;
+        let (caller, _) = self.caller(&to.token).await.map_err(unreachable_error)?;
         let operation = Operation::Tunnel { service: to.service.to_string(), host: to.host.to_string(), port: to.port };
         match self.call(caller, operation, &Bytes::new(), Some(TUNNEL_TIMEOUT)).await? {
             Reply::Tunnel(stream) => Ok(stream),
-            Reply::Http(response) => Err(unreachable(excerpt(&response))),
+            Reply::Http(response) => Err(unreachable_error(excerpt(&response))),
         }
     }
 
@@ -139,12 +139,12 @@ impl Destination<'_> {
         for hop in &self.next_hops {
             let is_relayed = hop != self.datacenter;
             match self.fleet.send(hop, &call, body, limit).await {
-                Ok(Reply::Http(response)) if response.status == NO_PATH => {}
+                Ok(Reply::Http(response)) if response.status == UNKNOWN_DATACENTER_STATUS => {}
                 // The hub could not reach the other site, so a cached response may apply.
                 Ok(Reply::Http(response))
                     if response.status == StatusCode::BAD_GATEWAY && is_relayed && is_read(&call) =>
                 {
-                    failure = unreachable(format!("{hop} could not forward the request: {}", excerpt(&response)));
+                    failure = unreachable_error(format!("{hop} could not forward the request: {}", excerpt(&response)));
                 }
                 Err(error @ RemoteError::NoResponse(ForwardError::Unreachable(_))) => failure = error,
                 result => return result,
@@ -156,7 +156,7 @@ impl Destination<'_> {
 
 impl Fleet {
     /// Returns the routes to a site or a hub as soon as a route exists, or an empty list after `wait`.
-    pub(super) async fn routes_within(&self, name: &str, wait: Duration) -> Vec<Route> {
+    pub(super) async fn wait_for_routes(&self, name: &str, wait: Duration) -> Vec<Route> {
         let deadline = Instant::now() + wait;
         while self.connections.presence(name).is_none() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
@@ -175,13 +175,13 @@ impl Fleet {
         let request = SiteRequest::Call(call.clone());
         // The other end would treat a head larger than `HEAD_BYTES_MAX` as malformed.
         if postcard::to_allocvec(&request).is_ok_and(|head| head.len() > HEAD_BYTES_MAX) {
-            return Err(unreachable(
+            return Err(unreachable_error(
                 "the request is too large to forward (the URL and the ACL token's rules together exceed 64 \
                  KiB): use a token with fewer rules",
             ));
         }
         let mut failure = ForwardError::Unreachable(format!("datacenter {hop} is offline"));
-        for route in self.routes_within(hop, RECONNECT_GRACE).await {
+        for route in self.wait_for_routes(hop, RECONNECT_GRACE).await {
             tracing::debug!(server = route.presence.server.node, "forwarding to datacenter {hop}");
             let lost = |error: std::io::Error| CallError::Lost(format!("request to datacenter {hop} failed: {error}"));
             let start = async {

@@ -33,7 +33,7 @@ const SHARED_BYTES: usize = 128 << 20;
 
 /// The size up to which a message is not counted, so that small messages pass even if other sites have used up the
 /// shared allowance.
-const SMALL_BYTES: usize = 8 << 10;
+const UNCOUNTED_MESSAGE_BYTES_MAX: usize = 8 << 10;
 
 /// The minimum rate of a transfer in bytes per second, which applies after [`TRANSFER_GRACE`].
 const TRANSFER_RATE_MIN: u64 = 2 << 10;
@@ -54,7 +54,7 @@ impl Allowance {
     /// Reserves capacity for a message until the result is dropped. A message that exceeds the whole allowance passes
     /// only if no other message holds a reservation.
     pub fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let counted = if bytes <= SMALL_BYTES { 0 } else { bytes.min(self.1) };
+        let counted = if bytes <= UNCOUNTED_MESSAGE_BYTES_MAX { 0 } else { bytes.min(self.1) };
         Arc::clone(&self.0).try_acquire_many_owned(u32::try_from(counted).ok()?).ok()
     }
 }
@@ -70,7 +70,7 @@ pub(super) async fn throttle(bucket: &mut TokenBucket, bytes: usize, env: &Env) 
 }
 
 /// Runs `work`, a transfer of `bytes` bytes, with a timeout that depends on that size.
-pub(super) async fn transfer<T>(bytes: usize, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+pub(super) async fn with_transfer_timeout<T>(bytes: usize, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(TRANSFER_GRACE + Duration::from_secs(bytes as u64 / TRANSFER_RATE_MIN), work).await?
 }
 
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     /// Returns how long throttling delays a sequence of requests, each given by its size in bytes.
-    async fn throttled(requests: impl IntoIterator<Item = usize>) -> Duration {
+    async fn total_throttle_delay(requests: impl IntoIterator<Item = usize>) -> Duration {
         let (env, started, mut bucket) = (Env::real(), Instant::now(), TokenBucket::default());
         for bytes in requests {
             throttle(&mut bucket, bytes, &env).await;
@@ -95,16 +95,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_burst_of_250_requests_is_followed_by_50_per_second() {
-        assert_eq!(throttled([0; 250]).await, Duration::ZERO);
-        assert_eq!(throttled([0; 251]).await, Duration::from_millis(20));
-        assert_about(throttled([0; 750]).await, 10);
+        assert_eq!(total_throttle_delay([0; 250]).await, Duration::ZERO);
+        assert_eq!(total_throttle_delay([0; 251]).await, Duration::from_millis(20));
+        assert_about(total_throttle_delay([0; 750]).await, 10);
     }
 
     #[tokio::test(start_paused = true)]
     async fn each_32_kib_count_as_another_request() {
-        assert_eq!(throttled([(32 << 10) - 1; 250]).await, Duration::ZERO);
-        assert_about(throttled([32 << 10; 250]).await, 5);
-        assert_about(throttled([349 * (32 << 10)]).await, 2);
+        assert_eq!(total_throttle_delay([(32 << 10) - 1; 250]).await, Duration::ZERO);
+        assert_about(total_throttle_delay([32 << 10; 250]).await, 5);
+        assert_about(total_throttle_delay([349 * (32 << 10)]).await, 2);
     }
 
     #[test]
@@ -137,8 +137,11 @@ mod tests {
             Ok(())
         };
         for (bytes, limit_ms) in [(0, 30_000), (1 << 20, 542_000)] {
-            assert!(transfer(bytes, taking(limit_ms - 1)).await.is_ok());
-            assert_eq!(transfer(bytes, taking(limit_ms + 1)).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+            assert!(with_transfer_timeout(bytes, taking(limit_ms - 1)).await.is_ok());
+            assert_eq!(
+                with_transfer_timeout(bytes, taking(limit_ms + 1)).await.unwrap_err().kind(),
+                io::ErrorKind::TimedOut
+            );
         }
     }
 }

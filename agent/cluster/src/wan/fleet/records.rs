@@ -62,8 +62,8 @@ impl Fleet {
     pub(super) fn grant(&self, from: &str, to: &str) -> Option<RuleSet> {
         let (policies, site) = (self.records.policies(&self.deps.store.snapshot()), self.site(from)?);
         match to == self.identity.datacenter {
-            true => Some(policies.at_hub((from, &site.labels))),
-            false => policies.at_site((from, &site.labels), (to, &self.site(to)?.labels)),
+            true => Some(policies.permissions_at_hub((from, &site.labels))),
+            false => policies.permissions_at_site((from, &site.labels), (to, &self.site(to)?.labels)),
         }
     }
 
@@ -82,7 +82,7 @@ impl Fleet {
     }
 
     /// Resolves when the named site has no record, or its record no longer satisfies `condition`.
-    pub(super) async fn while_record(&self, name: &str, condition: impl Fn(&Site) -> bool) {
+    pub(super) async fn wait_while_record_matches(&self, name: &str, condition: impl Fn(&Site) -> bool) {
         let mut changed = self.deps.store.watch(&[registry::topic(name)]);
         while self.record(name).is_some_and(|site| condition(&site)) {
             (&mut changed).await;

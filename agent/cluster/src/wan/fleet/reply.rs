@@ -15,14 +15,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::quota::transfer;
+use super::quota::with_transfer_timeout;
 use crate::rpc::forward::header_map;
 use crate::wan::exchange::{read_exactly, split_message, write, write_stream_head};
-use crate::wan::remote::body_of;
+use crate::wan::remote::read_body;
 use crate::wan::serving::until_closed;
 
 /// The status for a datacenter that does not exist, or that the site may not know about.
-pub(super) const NO_PATH: StatusCode = StatusCode::MISDIRECTED_REQUEST;
+pub(super) const UNKNOWN_DATACENTER_STATUS: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 
 /// The maximum size of a response body, in bytes.
 pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
@@ -79,14 +79,14 @@ pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Respo
     let head = |length| ReplyStart::Http { status: status.as_u16(), headers, length };
     match body {
         Content::Whole(bytes) => {
-            transfer(bytes.len(), write_stream_head(stream, &head(Some(bytes.len())), &bytes)).await?
+            with_transfer_timeout(bytes.len(), write_stream_head(stream, &head(Some(bytes.len())), &bytes)).await?
         }
         Content::Stream(mut chunks) => {
-            transfer(0, write(stream, &head(None), &[])).await?;
+            with_transfer_timeout(0, write(stream, &head(None), &[])).await?;
             while let Some(chunk) =
                 tokio::select! { biased; () = until_closed(stream) => None, chunk = chunks.recv() => chunk }
             {
-                transfer(chunk.len(), stream.write_all(&chunk)).await?;
+                with_transfer_timeout(chunk.len(), stream.write_all(&chunk)).await?;
             }
         }
     }
@@ -112,9 +112,11 @@ impl Reply {
         let bytes_max = if is_from_site && !is_own_kv { SITE_BYTES_MAX } else { BODY_BYTES_MAX };
         let body = match length {
             Some(length) if length <= bytes_max => {
-                Content::Whole(transfer(length, read_exactly(&mut stream, length)).await?)
+                Content::Whole(with_transfer_timeout(length, read_exactly(&mut stream, length)).await?)
             }
-            None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/snapshot?")) => body_of(stream).await?,
+            None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/snapshot?")) => {
+                read_body(stream).await?
+            }
             None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/agent/monitor?")) => log_body(stream),
             _ => return Err(io::Error::other(format!("the response exceeds {} MiB", bytes_max >> 20))),
         };

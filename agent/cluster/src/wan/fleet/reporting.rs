@@ -30,7 +30,7 @@ use crate::wan::exchange::{read_up_to, split_message, write};
 use crate::wan::links::Links;
 
 /// How long the leader holds a node's request. The node then sends its status again.
-const HOLD: Duration = Duration::from_secs(600);
+const STATUS_HOLD_TIME: Duration = Duration::from_secs(600);
 
 /// The time during which changes are collected into one report. The delay also bounds the CPU time that a busy catalog
 /// costs.
@@ -51,7 +51,7 @@ pub(super) struct ReceivedStatuses {
 
 impl ReceivedStatuses {
     /// Runs `work` on the node statuses of the Raft term `term`. Returns `None` if a later term has begun.
-    fn in_term<T>(&self, term: u64, work: impl FnOnce(&mut NodeStatuses) -> T) -> Option<T> {
+    fn with_statuses_of_term<T>(&self, term: u64, work: impl FnOnce(&mut NodeStatuses) -> T) -> Option<T> {
         let mut table = self.table.lock();
         if table.0 < term {
             *table = (term, NodeStatuses::default());
@@ -70,7 +70,7 @@ struct OpenRequest<'a> {
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
         let statuses = &self.fleet.statuses;
-        statuses.in_term(self.term, |table| table.request_ended(self.node, self.fleet.env.now()));
+        statuses.with_statuses_of_term(self.term, |table| table.request_ended(self.node, self.fleet.env.now()));
         statuses.changed.send_replace(());
     }
 }
@@ -81,7 +81,7 @@ pub fn handles_statuses(member: &Member) -> bool {
 }
 
 /// The agents that are alive according to the catalog, but that gossip does not know, as after a restart of this server.
-fn unheard_agents(state: &State, roster: &Roster) -> Vec<String> {
+fn agents_unknown_to_gossip(state: &State, roster: &Roster) -> Vec<String> {
     let members: BTreeSet<String> = roster.members.iter().map(|member| fold(&member.profile.name)).collect();
     let is_alive =
         |node: &str| state.checks.find(node, SERF_HEALTH).is_some_and(|check| check.status == CheckStatus::Passing);
@@ -106,19 +106,20 @@ impl Fleet {
         if !leadership.is_self {
             return false;
         }
-        self.statuses.in_term(leadership.term, |table| table.request_started(node, message, self.env.now()));
+        self.statuses
+            .with_statuses_of_term(leadership.term, |table| table.request_started(node, message, self.env.now()));
         let _request = OpenRequest { fleet: self, node, term: leadership.term };
         self.statuses.changed.send_replace(());
         // A timeout is the normal outcome.
-        let _ = timeout(HOLD, self.deps.consensus.leadership_changed(&leadership)).await;
+        let _ = timeout(STATUS_HOLD_TIME, self.deps.consensus.leadership_changed(&leadership)).await;
         true
     }
 
     /// Returns the state of each member that has not left, and whether the mere passage of time may change those
     /// states.
     fn node_states(&self, roster: &Roster) -> Option<(BTreeMap<String, NodeState>, bool)> {
-        let (now, unheard) = (self.env.now(), self.deps.store.read(|state| unheard_agents(state, roster)));
-        self.statuses.in_term(self.deps.consensus.leadership().term, |table| {
+        let (now, unheard) = (self.env.now(), self.deps.store.read(|state| agents_unknown_to_gossip(state, roster)));
+        self.statuses.with_statuses_of_term(self.deps.consensus.leadership().term, |table| {
             let state = |member: &Member| {
                 let state = match member.status {
                     Status::Leaving | Status::Left => return None,

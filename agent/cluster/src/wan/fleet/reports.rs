@@ -21,13 +21,13 @@ use tokio::time::{sleep, timeout};
 
 use super::Fleet;
 use super::connections::Subscription;
-use super::siblings::{SiblingRequest, request};
+use super::siblings::{SiblingRequest, send_sibling_request};
 use crate::wan::exchange::{read_exactly, read_up_to, split_message, write};
 use crate::wan::links::Name;
 
 /// The rate limit on the reports of one site, except for reports that the hub requests. A well-behaved site stays below
 /// this limit.
-const RATE: Rate = Rate { per_second: 0.2, burst: 30.0 };
+const REPORT_RATE_LIMIT: Rate = Rate { per_second: 0.2, burst: 30.0 };
 
 /// The size limit of a report update. It exceeds that of a report, because a delta adds a few bytes to each entry.
 const UPDATE_BYTES_MAX: usize = 2 * REPORT_BYTES_MAX;
@@ -42,7 +42,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
 /// The maximum number of reports in one Raft entry. This many reports stay below the size limit of a command.
-const BATCH: usize = 8;
+const REPORTS_PER_ENTRY_MAX: usize = 8;
 
 /// Why a site did not send its report on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,23 +58,23 @@ pub enum RefreshError {
 /// The sequence numbers of the report requests on one stream: the last request sent, and the last request that the site
 /// has answered.
 #[derive(Default)]
-struct Requests {
+struct ReportRequestCounters {
     sent: watch::Sender<u64>,
     answered: watch::Sender<u64>,
 }
 
 #[derive(Default)]
-struct Table {
+struct ReportTable {
     /// The reports that a hub server has received since it started.
     received: BTreeMap<Name, StoredReport>,
     /// The reports saved in Raft, decoded, each with the modify index of its document.
     saved: BTreeMap<Name, (Index, SavedReport)>,
     /// The report streams that this server holds.
-    streams: BTreeMap<Name, Weak<Requests>>,
+    streams: BTreeMap<Name, Weak<ReportRequestCounters>>,
     subscriptions: Vec<Weak<Subscription>>,
 }
 
-impl Table {
+impl ReportTable {
     fn saved(&mut self, state: &State, name: &str) -> Option<&SavedReport> {
         let document = state.report_document(name)?;
         if self.saved.get(name).is_none_or(|(index, _)| *index != document.modify_index) {
@@ -97,7 +97,7 @@ impl Table {
 
 /// The reports of all sites, as this server knows them.
 #[derive(Default)]
-pub(super) struct Reports(Mutex<Table>);
+pub(super) struct Reports(Mutex<ReportTable>);
 
 impl Reports {
     /// The last report of a site's current device.
@@ -136,7 +136,8 @@ impl Fleet {
             if route.is_local {
                 return self.request_report(site).await;
             }
-            let mut stream = request(&route.uplink, SiblingRequest::RefreshReport(site.to_owned())).await.ok()?;
+            let mut stream =
+                send_sibling_request(&route.uplink, SiblingRequest::RefreshReport(site.to_owned())).await.ok()?;
             let message = read_up_to(&mut stream, SHARED_BYTES_MAX).await.ok()?;
             let stored = split_message::<Option<StoredReport>>(&message).ok()?.0?;
             self.store_shared(site.into(), stored.clone());
@@ -156,7 +157,7 @@ impl Fleet {
                     break (requests.answered.subscribe(), *requests.sent.borrow());
                 }
                 // The site opens its stream right after the handshake.
-                self.connections.local(site)?;
+                self.connections.local_route(site)?;
                 sleep(Duration::from_millis(100)).await;
             };
             answered.wait_for(|answered| *answered >= number).await.ok()?;
@@ -172,7 +173,7 @@ impl Fleet {
         bucket: &Mutex<TokenBucket>,
         stream: Box<dyn Stream>,
     ) -> StreamEnd {
-        let requests = Arc::<Requests>::default();
+        let requests = Arc::<ReportRequestCounters>::default();
         self.reports.0.lock().streams.insert(site.into(), Arc::downgrade(&requests));
         let (mut from_site, mut to_site) = tokio::io::split(stream);
         let Err(end) = tokio::select! {
@@ -188,7 +189,7 @@ impl Fleet {
         site: &str,
         bucket: &Mutex<TokenBucket>,
         from_site: &mut (impl AsyncRead + Unpin),
-        requests: &Arc<Requests>,
+        requests: &Arc<ReportRequestCounters>,
     ) -> Result<std::convert::Infallible, StreamEnd> {
         let revoked = || io::Error::from(io::ErrorKind::PermissionDenied);
         let device_ms = self.site(site).and_then(|site| Some(site.device.as_ref()?.since_ms)).ok_or_else(revoked)?;
@@ -201,7 +202,8 @@ impl Fleet {
             let update: ReportUpdate =
                 split_message(&read_exactly(from_site, length).await?).map_err(StreamEnd::Malformed)?.0;
             let answered = update.request.min(*requests.sent.borrow());
-            while answered <= *requests.answered.borrow() && !bucket.lock().try_take(RATE, self.env.now()) {
+            while answered <= *requests.answered.borrow() && !bucket.lock().try_take(REPORT_RATE_LIMIT, self.env.now())
+            {
                 sleep(Duration::from_secs(1)).await;
             }
             let next = update.delta.apply(&report).map_err(|error| StreamEnd::Malformed(error.to_string()))?;
@@ -219,7 +221,7 @@ impl Fleet {
         name: &str,
         report: &Arc<Report>,
         device_ms: UnixMs,
-        stream: &Arc<Requests>,
+        stream: &Arc<ReportRequestCounters>,
     ) -> Option<()> {
         let (site, state) = (self.site(name)?, self.deps.store.snapshot());
         let mut table = self.reports.0.lock();
@@ -270,7 +272,7 @@ impl Fleet {
     /// Receives reports from another hub server until the connection to that server ends.
     pub(super) async fn follow_reports(&self, sibling: &Uplink) -> io::Result<()> {
         self.until_hub().await;
-        let mut stream = request(sibling, SiblingRequest::Reports).await?;
+        let mut stream = send_sibling_request(sibling, SiblingRequest::Reports).await?;
         loop {
             let (name, stored) =
                 split_message(&read_up_to(&mut stream, SHARED_BYTES_MAX).await?).map_err(io::Error::other)?.0;
@@ -288,7 +290,7 @@ impl Fleet {
             let leadership = self.deps.consensus.leadership();
             self.evict_reports();
             let (ops, mut delay) = if leadership.is_self { self.report_writes(false) } else { (Vec::new(), None) };
-            for batch in ops.chunks(BATCH) {
+            for batch in ops.chunks(REPORTS_PER_ENTRY_MAX) {
                 if let Err(error) = self.server().write_documents(batch.to_vec()).await {
                     tracing::warn!(%error, "could not store the reports of the sites; retrying");
                     delay = Some(SAVE_DELAY);
@@ -310,7 +312,7 @@ impl Fleet {
         if !self.deps.consensus.leadership().is_self {
             return;
         }
-        for batch in self.report_writes(true).0.chunks(BATCH) {
+        for batch in self.report_writes(true).0.chunks(REPORTS_PER_ENTRY_MAX) {
             if let Err(error) = self.server().write_documents(batch.to_vec()).await {
                 return tracing::warn!(%error, "could not store the reports of the sites before shutting down");
             }
@@ -339,7 +341,10 @@ impl Fleet {
             };
             let was_online = connection.is_some();
             let (due_ms, streak) = self.reports.0.lock().saved(&state, &name).map_or((Some(0), 0), |saved| {
-                let times = [saved.replace_at(&stored, was_online, now_ms), saved.correct_at(&stored, desired)];
+                let times = [
+                    saved.routine_write_due_ms(&stored, was_online, now_ms),
+                    saved.prompt_write_due_ms(&stored, desired),
+                ];
                 (times.into_iter().flatten().min(), saved.next_streak(&stored, desired, now_ms))
             });
             match due_ms {

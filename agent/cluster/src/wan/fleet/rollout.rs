@@ -37,13 +37,13 @@ pub(super) async fn run(links: &Arc<Links>) {
         tokio::select! {
             biased;
             _ = fleet.deps.consensus.leadership_changed(&leadership) => {}
-            () = lead(links), if leadership.is_self => {}
+            () = drive_rollouts(links), if leadership.is_self => {}
         }
     }
 }
 
 /// Runs the rollout controller on the leader. Canceling the future is safe, because every write is a check-and-set.
-async fn lead(links: &Arc<Links>) {
+async fn drive_rollouts(links: &Arc<Links>) {
     let fleet = &links.deps.fleet;
     let mut records =
         fleet.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
@@ -73,14 +73,14 @@ async fn lead(links: &Arc<Links>) {
         }
         tokio::select! {
             biased;
-            () = probes.answer_one(links, &mut controller) => {}
+            () = probes.process_next_result(links, &mut controller) => {}
             () = &mut records => {}
             Ok(()) = sites.changed(), if before.phase == Phase::Running => {}
             () = sleep_until(fleet.env.deadline(step.deadline.unwrap_or(now))), if step.deadline.is_some() => {}
         }
         let answer_more = async {
             loop {
-                probes.answer_one(links, &mut controller).await;
+                probes.process_next_result(links, &mut controller).await;
             }
         };
         let _elapsed = timeout(STEP_INTERVAL, answer_more).await;
@@ -96,7 +96,7 @@ struct Probes {
 impl Probes {
     /// Sends queued probes, and passes the next result to the controller. Never resolves if no probe is queued or in
     /// flight.
-    async fn answer_one(&mut self, links: &Arc<Links>, controller: &mut Controller) {
+    async fn process_next_result(&mut self, links: &Arc<Links>, controller: &mut Controller) {
         while self.in_flight.len() < PROBES_MAX
             && let Some(probe) = self.queued.pop_front()
         {
@@ -107,7 +107,7 @@ impl Probes {
             });
         }
         match self.in_flight.join_next().await {
-            Some(Ok((probe, report))) => controller.answer(links.env.now(), &probe, report.as_deref()),
+            Some(Ok((probe, report))) => controller.record_probe_result(links.env.now(), &probe, report.as_deref()),
             Some(Err(error)) => tracing::error!(%error, "the health probe of a rollout failed"),
             None => std::future::pending().await,
         }

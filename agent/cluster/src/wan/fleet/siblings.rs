@@ -60,7 +60,7 @@ impl Challenge {
     }
 }
 
-pub(super) async fn request(sibling: &Uplink, request: SiblingRequest) -> io::Result<Box<dyn Stream>> {
+pub(super) async fn send_sibling_request(sibling: &Uplink, request: SiblingRequest) -> io::Result<Box<dyn Stream>> {
     let mut stream = sibling.open().await.map_err(io::Error::other)?;
     write(&mut stream, &Envelope { through: Vec::new(), asks: WanRequest::Sibling(request) }, &[]).await?;
     Ok(stream)
@@ -75,7 +75,7 @@ impl Route {
     pub(super) async fn open(&self, name: &str) -> io::Result<Box<dyn Stream>> {
         match self.is_local {
             true => self.uplink.open().await.map_err(io::Error::other),
-            false => request(&self.uplink, SiblingRequest::Relay(name.to_owned())).await,
+            false => send_sibling_request(&self.uplink, SiblingRequest::Relay(name.to_owned())).await,
         }
     }
 }
@@ -96,10 +96,10 @@ impl Fleet {
     }
 
     async fn follow_connections(self: &Arc<Self>, sibling: &Uplink) {
-        let Ok(mut stream) = request(sibling, SiblingRequest::Subscribe).await else { return };
+        let Ok(mut stream) = send_sibling_request(sibling, SiblingRequest::Subscribe).await else { return };
         let (mut registration, mut conflicts) = (self.connections.add_sibling(sibling), JoinSet::new());
         while let Ok((name, presence)) = receive::<(Name, Option<Presence>)>(&mut stream).await {
-            let is_conflict = presence.is_some() && self.connections.local(&name).is_some();
+            let is_conflict = presence.is_some() && self.connections.local_route(&name).is_some();
             registration.set(Arc::clone(&name), presence);
             while conflicts.try_join_next().is_some() {}
             if is_conflict && self.site(&name).is_some() {
@@ -111,7 +111,7 @@ impl Fleet {
     /// Resolves the conflict that arises when two servers have accepted the same site, at the same moment or during a
     /// partition.
     async fn resolve_conflict(self: Arc<Self>, name: Name) {
-        if let Some(own) = self.connections.local(&name)
+        if let Some(own) = self.connections.local_route(&name)
             && ping(&own.uplink).await
         {
             self.close_if_duplicate(&name).await;
@@ -121,7 +121,7 @@ impl Fleet {
     /// Closes this server's connection to a site if a server whose name sorts earlier has a working connection to the
     /// same site.
     pub(super) async fn close_if_duplicate(&self, name: &str) {
-        let Some(own) = self.connections.local(name) else { return };
+        let Some(own) = self.connections.local_route(name) else { return };
         let routes = self.connections.routes(name);
         for other in routes.iter().filter(|other| other.presence.holder < own.presence.holder) {
             if self.challenge(other, Challenge::new(name, &own.presence)).await {
@@ -133,14 +133,16 @@ impl Fleet {
     /// Whether the connection behind `route` belongs to another process and still works.
     pub(super) async fn challenge(&self, route: &Route, challenge: Challenge) -> bool {
         if route.is_local {
-            return self.defend(&challenge).await;
+            return self.answer_challenge(&challenge).await;
         }
-        let asked = async { receive(&mut request(&route.uplink, SiblingRequest::Challenge(challenge)).await?).await };
+        let asked = async {
+            receive(&mut send_sibling_request(&route.uplink, SiblingRequest::Challenge(challenge)).await?).await
+        };
         matches!(timeout(CHALLENGE_TIMEOUT, asked).await, Ok(Ok(true)))
     }
 
-    async fn defend(&self, challenge: &Challenge) -> bool {
-        let Some(own) = self.connections.local(&challenge.site) else { return false };
+    async fn answer_challenge(&self, challenge: &Challenge) -> bool {
+        let Some(own) = self.connections.local_route(&challenge.site) else { return false };
         if own.presence.instance == challenge.instance {
             own.uplink.close("the hub closed this connection because the site has reconnected");
             return false;
@@ -164,15 +166,17 @@ impl Fleet {
                 let subscription = self.connections.subscribe();
                 loop {
                     let name = subscription.next().await;
-                    let presence = self.connections.local(&name).map(|route| route.presence);
+                    let presence = self.connections.local_route(&name).map(|route| route.presence);
                     write(&mut stream, &(name, presence), &[]).await?;
                 }
             }
             SiblingRequest::Relay(name) => {
-                let route = self.connections.local(&name).ok_or(io::ErrorKind::NotConnected)?;
+                let route = self.connections.local_route(&name).ok_or(io::ErrorKind::NotConnected)?;
                 copy_bidirectional(&mut stream, &mut route.open(&name).await?).await.map(drop)
             }
-            SiblingRequest::Challenge(challenge) => write(&mut stream, &self.defend(&challenge).await, &[]).await,
+            SiblingRequest::Challenge(challenge) => {
+                write(&mut stream, &self.answer_challenge(&challenge).await, &[]).await
+            }
             SiblingRequest::Reports => self.share_reports(&mut stream).await,
             SiblingRequest::RefreshReport(site) => write(&mut stream, &self.request_report(&site).await, &[]).await,
         }

@@ -171,7 +171,7 @@ impl Fleet {
             return SiteView { since: Some(timestamp(since_ms)), ..view };
         };
         let ServerInfo { node, version, .. } = presence.server.clone();
-        let address = self.connections.local(&view.name).map_or(presence.address, |route| route.uplink.address());
+        let address = self.connections.local_route(&view.name).map_or(presence.address, |route| route.uplink.address());
         (device.node, device.version, device.address) = (node, version, address);
         let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_MS);
         SiteView {
@@ -186,7 +186,7 @@ impl Fleet {
 
     /// The bytes that this server's connection to a site has carried in both directions, without UDP and IP headers.
     pub fn site_bytes(&self, name: &str) -> Option<u64> {
-        let counts = self.connections.local(name)?.uplink.counts();
+        let counts = self.connections.local_route(name)?.uplink.counts();
         Some(counts.bytes_sent + counts.bytes_received)
     }
 
@@ -226,7 +226,7 @@ impl Fleet {
     /// Returns this server's connections to hubs. If `sites` is true, its connections to sites are included.
     pub fn links(&self, sites: bool) -> Vec<LinkView> {
         let hubs = self.hubs();
-        let views = self.connections.all_local().into_iter().filter_map(|(name, route)| {
+        let views = self.connections.all_local_routes().into_iter().filter_map(|(name, route)| {
             let is_ours = hubs.iter().any(|hub| **hub == *name);
             let server = || format!("{}.{name}", route.presence.server.node).into();
             (is_ours || sites).then(|| LinkView::new(server(), Arc::clone(&name), &route.uplink, route.since, is_ours))

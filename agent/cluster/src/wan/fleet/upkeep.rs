@@ -12,7 +12,7 @@ use super::Fleet;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// The maximum number of site records in one Raft entry. This many records stay below the size limit of a command.
-const BATCH: usize = 16;
+const RECORDS_PER_ENTRY_MAX: usize = 16;
 
 /// How long a server may be without contact to a leader before it disconnects its sites. The limit bounds how long a
 /// removed site is served, so it does not scale with `raft_multiplier`.
@@ -40,7 +40,7 @@ impl Fleet {
             if !self.deps.consensus.leadership().is_self {
                 continue;
             }
-            for batch in self.all_records().chunks(BATCH) {
+            for batch in self.all_records().chunks(RECORDS_PER_ENTRY_MAX) {
                 let changes = batch.iter().filter_map(|(name, site)| {
                     let observed = match self.connections.presence(name) {
                         Some(presence) => Observation::Online(presence.server.clone(), presence.address),
@@ -65,7 +65,8 @@ impl Fleet {
         loop {
             let remaining = ISOLATION_LIMIT.saturating_sub(self.deps.consensus.silence().unwrap_or(Duration::MAX));
             if remaining.is_zero() {
-                let sites = self.connections.all_local().into_iter().filter(|(name, _)| self.site(name).is_some());
+                let sites =
+                    self.connections.all_local_routes().into_iter().filter(|(name, _)| self.site(name).is_some());
                 sites.for_each(|(_, route)| {
                     route
                         .uplink

@@ -150,7 +150,7 @@ fn a_change_at_an_agent_requires_write_access_to_the_old_and_new_owner() {
         (Input::Restricted { token, input: Box::new(Input::RemoveCheck { id: "db-check".into() }) }, "service:db"),
         (Input::ServersChanged, "agent:n1"),
     ] {
-        assert_requires(required, &input, |writer| writer.local(&view, "n1", &input));
+        assert_requires(required, &input, |writer| writer.local_change(&view, "n1", &input));
     }
 }
 

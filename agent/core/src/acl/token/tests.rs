@@ -17,15 +17,15 @@ fn request(edit: impl FnOnce(&mut TokenRequest)) -> TokenRequest {
     request
 }
 
-fn ids_from(first: char) -> impl FnMut() -> String {
+fn id_generator(first: char) -> impl FnMut() -> String {
     let mut letters = first..;
     move || id(letters.next().unwrap())
 }
 
 /// A state with one token: accessor `a`, secret `b`, valid until [`EXPIRES_MS`].
-fn state_with(fields: &[(&str, &str)]) -> State {
+fn state_with_token(fields: &[(&str, &str)]) -> State {
     let mut trial = StateHarness::new();
-    let mut token = create(&trial.state, &request(|new| new.ttl_ns = HOUR), NOW_MS, ids_from('a')).unwrap();
+    let mut token = create(&trial.state, &request(|new| new.ttl_ns = HOUR), NOW_MS, id_generator('a')).unwrap();
     fields.iter().for_each(|(name, value)| token.set(name, (*value).into()));
     trial.apply(Command::Documents(vec![token.put()]));
     trial.state
@@ -33,7 +33,7 @@ fn state_with(fields: &[(&str, &str)]) -> State {
 
 #[test]
 fn a_new_token_needs_valid_unused_ids() {
-    let state = state_with(&[]);
+    let state = state_with_token(&[]);
     let cases = [
         (request(|new| new.accessor = "short".into()), AccessorLength),
         (request(|new| new.secret = "short".into()), InvalidId("SecretID")),
@@ -44,9 +44,9 @@ fn a_new_token_needs_valid_unused_ids() {
         (request(|new| new.rules = "acl = \"write\"".into()), RulesSet),
     ];
     for (request, expected) in cases {
-        assert_eq!(create(&state, &request, NOW_MS, ids_from('c')).err(), Some(expected));
+        assert_eq!(create(&state, &request, NOW_MS, id_generator('c')).err(), Some(expected));
     }
-    let token = create(&state, &request(|new| new.secret = id('f')), NOW_MS, ids_from('c')).unwrap();
+    let token = create(&state, &request(|new| new.secret = id('f')), NOW_MS, id_generator('c')).unwrap();
     assert_eq!((token.id, token.name, token.expires_ms), (id('c'), id('f'), 0));
 }
 
@@ -71,7 +71,7 @@ fn a_token_lifetime_must_be_between_a_minute_and_a_day() {
 
 #[test]
 fn an_update_can_repeat_immutable_fields_but_not_change_them() {
-    let state = state_with(&[]);
+    let state = state_with_token(&[]);
     let cases = [
         (request(|new| new.secret = id('b')), None),
         (request(|new| new.expires_ms = Some(EXPIRES_MS.cast_signed())), None),
@@ -89,22 +89,22 @@ fn an_update_can_repeat_immutable_fields_but_not_change_them() {
 
 #[test]
 fn a_cloned_token_expires_at_the_same_time_as_the_original() {
-    let original = find(&state_with(&[("Description", "first")]), &id('a'), NOW_MS).unwrap();
-    let token = clone(original, "", NOW_MS + 1, ids_from('c')).unwrap();
+    let original = find(&state_with_token(&[("Description", "first")]), &id('a'), NOW_MS).unwrap();
+    let token = clone(original, "", NOW_MS + 1, id_generator('c')).unwrap();
     assert_eq!(token.text("Description"), "first");
     assert_eq!((token.id, token.name, token.expires_ms, token.modify_index), (id('c'), id('d'), EXPIRES_MS, 0));
 }
 
 #[test]
 fn a_legacy_token_can_be_upgraded_but_not_cloned() {
-    let state = state_with(&[("Type", "management"), ("Rules", "x"), ("Future", "preserved")]);
-    assert_eq!(clone(find(&state, &id('a'), NOW_MS).unwrap(), "", NOW_MS, ids_from('c')).err(), Some(LegacyClone));
+    let state = state_with_token(&[("Type", "management"), ("Rules", "x"), ("Future", "preserved")]);
+    assert_eq!(clone(find(&state, &id('a'), NOW_MS).unwrap(), "", NOW_MS, id_generator('c')).err(), Some(LegacyClone));
     let token = update(&state, &id('a'), &TokenRequest::default(), NOW_MS).unwrap();
     assert_eq!(["Type", "Rules", "Future"].map(|field| token.text(field)), ["", "", "preserved"]);
 }
 
 #[test]
 fn a_token_cannot_delete_itself() {
-    let results = ['b', 'c'].map(|caller| check_deletion(&state_with(&[]), &id('a'), &id(caller), NOW_MS));
+    let results = ['b', 'c'].map(|caller| check_deletion(&state_with_token(&[]), &id('a'), &id(caller), NOW_MS));
     assert_eq!(results, [Err(SelfDeletion), Ok(())]);
 }

@@ -9,13 +9,13 @@ use crate::fleet::report::{Presence, Report, StoredReport};
 const OFFLINE_S: u64 = 120 + DELAY_S;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Is {
+enum SiteCondition {
     Healthy,
     Unhealthy,
     Offline,
 }
 
-fn sites(count: usize, condition: impl Fn(usize) -> Is) -> Vec<SiteState> {
+fn sites(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<SiteState> {
     let (server, address) = (crate::fleet::wire::ServerInfo::default(), ([192, 0, 2, 1], 1).into());
     let device = Device {
         ca: PinnedCa::new(b""),
@@ -38,11 +38,12 @@ fn sites(count: usize, condition: impl Fn(usize) -> Is) -> Vec<SiteState> {
         duplicate: None,
     };
     let site = |number| {
-        let report = Report { problem_count: u32::from(condition(number) == Is::Unhealthy), ..Report::default() };
+        let report =
+            Report { problem_count: u32::from(condition(number) == SiteCondition::Unhealthy), ..Report::default() };
         SiteState {
             name: format!("s{number}"),
             record: Arc::clone(&record),
-            connection: (condition(number) != Is::Offline).then(|| Arc::new(presence.clone())),
+            connection: (condition(number) != SiteCondition::Offline).then(|| Arc::new(presence.clone())),
             desired: None,
             report: Some(StoredReport { report: Arc::new(report), ..StoredReport::default() }),
         }
@@ -52,18 +53,18 @@ fn sites(count: usize, condition: impl Fn(usize) -> Is) -> Vec<SiteState> {
 
 impl World {
     fn hub(count: usize) -> World {
-        let mut world = World::standard();
+        let mut world = World::with_default_settings();
         world.settings.sources = Sources { checks: false, offline_sites: true, unhealthy_sites: true, rollouts: true };
-        world.elect_with(count, |_| Is::Healthy);
+        world.elect_with(count, |_| SiteCondition::Healthy);
         world
     }
 
-    fn elect_with(&mut self, count: usize, condition: impl Fn(usize) -> Is) {
+    fn elect_with(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition) {
         self.notifier = Notifier::new(NAME, "hub", &self.settings, self.trial.index << 32);
         self.observe(count, condition, 0);
     }
 
-    fn observe(&mut self, count: usize, condition: impl Fn(usize) -> Is, seconds: u64) {
+    fn observe(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition, seconds: u64) {
         self.notifier.set_sites(sites(count, condition));
         self.settle();
         self.wait(seconds);
@@ -78,18 +79,18 @@ impl World {
 fn a_site_alerts_once_and_its_alerts_survive_elections() {
     let mut world = World::hub(3);
     world.set("web", Critical);
-    let broken = |number| [Is::Healthy, Is::Unhealthy, Is::Offline][number];
+    let broken = |number| [SiteCondition::Healthy, SiteCondition::Unhealthy, SiteCondition::Offline][number];
     world.observe(3, broken, OFFLINE_S - 1);
     assert_eq!(world.new_titles(), ["CRITICAL: site s1 is unhealthy"]);
     world.wait(1);
     assert_eq!(world.new_titles(), ["CRITICAL: site s2 is offline"]);
 
-    world.elect_with(3, |_| Is::Offline);
+    world.elect_with(3, |_| SiteCondition::Offline);
     world.wait(100);
     world.observe(3, broken, 3600);
     assert_eq!(world.new_titles(), [""; 0]);
 
-    world.observe(2, |_| Is::Healthy, WINDOW_S);
+    world.observe(2, |_| SiteCondition::Healthy, WINDOW_S);
     assert_eq!(
         world.new_titles(),
         ["RESOLVED: site s2 is offline (no longer monitored)", "RESOLVED: site s1 is unhealthy"]
@@ -98,7 +99,7 @@ fn a_site_alerts_once_and_its_alerts_survive_elections() {
 
 #[test]
 fn a_report_from_an_earlier_connection_does_not_alert() {
-    let (mut world, mut sites) = (World::hub(1), sites(1, |_| Is::Unhealthy));
+    let (mut world, mut sites) = (World::hub(1), sites(1, |_| SiteCondition::Unhealthy));
     Arc::make_mut(sites[0].connection.as_mut().unwrap()).since_ms = 1;
     world.notifier.set_sites(sites);
     world.settle();
@@ -110,20 +111,28 @@ fn a_report_from_an_earlier_connection_does_not_alert() {
 fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
     let mut world = World::hub(5000);
     for step in 1..=10 {
-        world.observe(5000, |number| if number < step * 400 { Is::Offline } else { Is::Healthy }, 2);
+        world.observe(
+            5000,
+            |number| if number < step * 400 { SiteCondition::Offline } else { SiteCondition::Healthy },
+            2,
+        );
     }
     world.wait(600);
     assert!(world.received[0].checks[0].output.ends_with(" and 3980 more"));
     assert_eq!(world.new_titles(), ["CRITICAL: 4000 sites are offline"]);
 
-    let outage = |number| if number < 4000 || number == 4999 { Is::Offline } else { Is::Healthy };
+    let outage = |number| if number < 4000 || number == 4999 { SiteCondition::Offline } else { SiteCondition::Healthy };
     world.observe(5000, outage, OFFLINE_S);
     assert_eq!(world.new_titles(), ["CRITICAL: site s4999 is offline"]);
     world.elect_with(5000, outage);
     world.wait(3600);
     assert_eq!(world.new_titles(), [""; 0]);
 
-    world.observe(5000, |number| if number == 7 || number == 4999 { Is::Offline } else { Is::Healthy }, 3600);
+    world.observe(
+        5000,
+        |number| if number == 7 || number == 4999 { SiteCondition::Offline } else { SiteCondition::Healthy },
+        3600,
+    );
     assert_eq!(world.new_titles(), ["CRITICAL: site s7 is offline", "RESOLVED: 4000 sites are offline"]);
     assert_eq!(world.notifier.deadline(), None);
 }
@@ -132,7 +141,7 @@ fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
 fn sites_that_fail_one_after_another_send_few_messages() {
     let mut world = World::hub(300);
     for step in 1..=300 {
-        world.observe(300, |number| if number < step { Is::Unhealthy } else { Is::Healthy }, 1);
+        world.observe(300, |number| if number < step { SiteCondition::Unhealthy } else { SiteCondition::Healthy }, 1);
     }
     world.wait(3600);
     assert!(world.received.len() <= 35, "{:?}", world.titles());
@@ -147,7 +156,7 @@ fn a_stopped_rollout_alerts_until_an_operator_acts() {
         world.write(vec![DocumentOp::Put { document, cas: None }]);
         world.settle();
         world.wait(WINDOW_S);
-        world.elect_with(0, |_| Is::Healthy);
+        world.elect_with(0, |_| SiteCondition::Healthy);
         world.new_titles().join("; ")
     };
     assert_eq!(set(1, None), "");

@@ -12,7 +12,7 @@ fn server(datacenter: &str, node: Option<&str>) -> Principal {
     Principal::Server { datacenter: datacenter.to_owned(), node: node.map(str::to_owned) }
 }
 
-fn of(names: &[Name<'_>]) -> Principal {
+fn principal_of(names: &[Name<'_>]) -> Principal {
     Principal::of(names.iter().copied(), "consul", "dc1")
 }
 
@@ -29,7 +29,7 @@ fn parses_names_in_consul_and_lictor_certificates() {
         (Name::Uri("spiffe://1234.consul/agent/server/dc/dc1/id/a%20b"), server("dc1", Some("a b"))),
     ];
     for (name, expected) in cases {
-        assert_eq!(of(&[name]), expected, "{name:?}");
+        assert_eq!(principal_of(&[name]), expected, "{name:?}");
     }
 }
 
@@ -53,9 +53,9 @@ fn certificate_names_that_identify_no_agent_are_anonymous() {
         Name::Uri("https://consul/agent/server/dc/dc1/id/n1"),
     ];
     for name in names {
-        assert_eq!(of(&[name]), Principal::Anonymous, "{name:?}");
+        assert_eq!(principal_of(&[name]), Principal::Anonymous, "{name:?}");
     }
-    assert_eq!(of(&[]), Principal::Anonymous);
+    assert_eq!(principal_of(&[]), Principal::Anonymous);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn the_highest_ranking_name_in_a_certificate_determines_its_identity() {
         (vec![any, a, b], client("dc1", Some("a"))),
     ];
     for (names, expected) in cases {
-        assert_eq!(of(&names), expected, "{names:?}");
+        assert_eq!(principal_of(&names), expected, "{names:?}");
     }
 }
 
@@ -130,6 +130,6 @@ proptest! {
     fn a_uri_round_trips(node in r"\PC{1,20}", is_server in any::<bool>()) {
         let who = if is_server { server("dc1", Some(&node)) } else { client("dc1", Some(&node)) };
         let uri = who.uri("consul").expect("it has a node");
-        prop_assert_eq!(of(&[Name::Uri(&uri)]), who, "{}", uri);
+        prop_assert_eq!(principal_of(&[Name::Uri(&uri)]), who, "{}", uri);
     }
 }

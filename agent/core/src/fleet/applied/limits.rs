@@ -89,7 +89,7 @@ pub struct SiteLimits {
 
 /// Whether [`SiteLimits::check`] reads the content of items of this kind. The content of other items can be transferred
 /// after the validation.
-pub fn is_validated(kind: ItemKind) -> bool {
+pub fn is_content_validated(kind: ItemKind) -> bool {
     KINDS.contains(&kind) || matches!(kind, ItemKind::Policy | ItemKind::PluginSignature)
 }
 
@@ -128,7 +128,8 @@ impl SiteLimits {
             ItemKind::Policy => check_policy(state, name, &decode(state, content)?),
             ItemKind::PluginFile => {
                 let signature = signature_of(state, items, name)?;
-                signature::check(&content.digest, signature.as_ref(), &self.plugin_trust).map_err(distrust_text)
+                signature::check(&content.digest, signature.as_ref(), &self.plugin_trust)
+                    .map_err(signature_error_message)
             }
             ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => {
                 let named = NamedDefinition { kind, name: name.to_owned(), definition: decode(state, content)? };
@@ -145,7 +146,7 @@ fn check_policy(state: &State, name: &str, policy: &PolicyItem) -> Result<(), St
     validate(&policy.rules, Notation::Current)
 }
 
-fn distrust_text(error: SignatureError) -> String {
+fn signature_error_message(error: SignatureError) -> String {
     let cause = match error {
         SignatureError::Unsigned => "the file is not signed, and the site sets plugin_trust",
         SignatureError::Forged => "the signature does not match the file",

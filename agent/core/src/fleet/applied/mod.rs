@@ -3,7 +3,7 @@
 //! The site's leader stores the blobs of a bundle ([`transfer`]), validates the bundle ([`limits`]), and proposes one
 //! command that applies all of it ([`plan`]). Each node then runs the definitions that select it ([`NodeDefinitions`]).
 //!
-//! [`Collection::Applied`] has a `head`, one document for each item, and the list of blobs that an undo would need.
+//! [`Collection::AppliedBundleRecord`] has a `head`, one document for each item, and the list of blobs that an undo would need.
 
 mod definitions;
 pub mod limits;
@@ -32,7 +32,7 @@ const ITEM_PREFIX: &str = "item/";
 /// The bundle that a site has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Applied {
+pub struct AppliedBundleRecord {
     /// The hub that provided the bundle.
     pub hub: String,
     /// The revision.
@@ -61,7 +61,7 @@ pub(crate) fn item_id(kind: ItemKind, name: &str) -> String {
 
 impl State {
     /// Returns the record of the applied bundle, or `None` if no hub has provided a desired state. Topic: [`topic`].
-    pub fn applied(&self) -> Option<Applied> {
+    pub fn applied(&self) -> Option<AppliedBundleRecord> {
         serde_json::from_str(&self.document(Collection::Applied, HEAD_ID).value?.text).ok()
     }
 

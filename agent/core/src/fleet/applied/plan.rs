@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::limits::{HubPermissions, decode, signature_of};
-use super::{Applied, HEAD_ID, ITEM_PREFIX, PREVIOUS_ID, PreviousBlobs, item_id, plugin_store_name};
+use super::{AppliedBundleRecord, HEAD_ID, ITEM_PREFIX, PREVIOUS_ID, PreviousBlobs, item_id, plugin_store_name};
 use crate::acl::record::Record;
 use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
-use crate::fleet::delivery::Position;
+use crate::fleet::delivery::BundlePosition;
 use crate::fleet::desired::{Bundle, Item, ItemKind, Items, PolicyItem};
 use crate::plugin::release;
 use crate::state::bundle::BundleOp;
@@ -127,7 +127,8 @@ fn put_policy(state: &State, name: &str, PolicyItem { description, rules }: Poli
 fn prune_prefixes<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item = BundleOp> + 'a {
     let is_extra = |key: &str| !items.contains_key(&(ItemKind::Key, key.to_owned()));
     let prefixes = names(items, ItemKind::Prefix).map(|(prefix, _)| prefix);
-    let with_extra_keys = prefixes.filter(move |prefix| state.kv.under(prefix).any(|entry| is_extra(&entry.key)));
+    let with_extra_keys =
+        prefixes.filter(move |prefix| state.kv.entries_with_prefix(prefix).any(|entry| is_extra(&entry.key)));
     with_extra_keys.map(|prefix| BundleOp::PrunePrefix(prefix.clone()))
 }
 
@@ -165,8 +166,8 @@ fn move_head(state: &State, hub: &str, before: &Bundle, bundle: &Bundle) -> Vec<
     let of_this_hub = applied.as_ref().filter(|applied| applied.hub == hub);
     let is_same_revision = of_this_hub.is_some_and(|applied| applied.revision == bundle.revision);
     let is_undo = of_this_hub.is_some_and(|last| last.revision > bundle.revision || is_same_revision && last.is_undo);
-    let items = Position::of(bundle).items.hex();
-    let head = Applied { hub: hub.to_owned(), revision: bundle.revision, is_undo, items };
+    let items = BundlePosition::of(bundle).items.hex();
+    let head = AppliedBundleRecord { hub: hub.to_owned(), revision: bundle.revision, is_undo, items };
     let mut ops = Vec::new();
     if !is_same_revision {
         let kept: BTreeSet<Digest> = bundle.items.values().map(|content| content.digest).collect();

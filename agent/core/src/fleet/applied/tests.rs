@@ -54,7 +54,7 @@ fn join(site: &mut StateHarness, name: &str) {
 
 fn store(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
     for (_, _, content) in contents {
-        site.apply(Command::Documents(blob::put_small(content, 1)));
+        site.apply(Command::Documents(blob::put_single_chunk_blob(content, 1)));
     }
     bundle(revision, contents)
 }
@@ -68,7 +68,7 @@ fn apply(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bun
     limits(None).check(&site.state, &bundle).unwrap();
     assert_eq!(site.apply(command(site, &bundle).unwrap()), Reply::Bool(true));
     assert_eq!((site.state.applied_bundle(), command(site, &bundle)), (bundle.clone(), None));
-    for ops in transfer::sweep(&site.state, &bundle) {
+    for ops in transfer::delete_unused_blobs(&site.state, &bundle) {
         assert_eq!(site.apply(Command::Documents(ops)), Reply::Bool(true));
     }
     bundle

@@ -60,7 +60,7 @@ impl Batch {
             let chunk = data.split_off(..chunk_size(blob, *number))?;
             match blob.chunks() {
                 0 | 1 if BlobRef::of(chunk) != *blob => return None,
-                0 | 1 => ops.extend(blob::put_small(chunk, now_ms)),
+                0 | 1 => ops.extend(blob::put_single_chunk_blob(chunk, now_ms)),
                 _ => ops.extend(blob::put_chunk(&blob.digest, *number, chunk)),
             }
         }
@@ -76,7 +76,7 @@ pub fn has_leftovers(state: &State) -> bool {
 
 /// Returns the commands that delete the blobs that neither `target` nor the last two revisions need. A former hub also
 /// keeps the blobs of its own revisions.
-pub fn sweep(state: &State, target: &Bundle) -> Vec<Vec<DocumentOp>> {
+pub fn delete_unused_blobs(state: &State, target: &Bundle) -> Vec<Vec<DocumentOp>> {
     let mut kept: BTreeSet<_> = state.applied_blobs();
     kept.extend(state.revision_blobs());
     kept.extend(target.items.values().map(|content| content.digest));

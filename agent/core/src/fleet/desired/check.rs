@@ -75,7 +75,7 @@ fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
 ///
 /// # Errors
 /// The name or the selector is invalid.
-pub fn check_heading(assignment: &Assignment) -> Result<(), String> {
+pub fn check_name_and_selector(assignment: &Assignment) -> Result<(), String> {
     if !is_name(&assignment.name) {
         return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
     }
@@ -98,7 +98,7 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
     let violation = |reason: String| Violation::new(Some(position), format!("{}: {reason}", assignment.title()));
     let named = |kind| assignment.items.iter().filter(move |item| item.kind == kind).map(|item| item.name.as_str());
     let prefixes: BTreeSet<&str> = named(ItemKind::Prefix).collect();
-    let mut violations: Vec<_> = check_heading(assignment).err().into_iter().map(violation).collect();
+    let mut violations: Vec<_> = check_name_and_selector(assignment).err().into_iter().map(violation).collect();
     if named(ItemKind::Plugin).count() > PLUGINS_MAX || named(ItemKind::PluginFile).count() > 2 * PLUGINS_MAX {
         violations.push(violation(format!("at most {PLUGINS_MAX} plugins are allowed")));
     }

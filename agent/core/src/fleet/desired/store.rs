@@ -35,7 +35,7 @@ fn index_of(state: &State, collection: Collection, id: &str) -> Index {
     state.document(collection, id).value.map_or(0, |document| document.modify_index)
 }
 
-fn unchanged(state: &State, collection: Collection, id: &str) -> DocumentOp {
+fn expect_document_unchanged(state: &State, collection: Collection, id: &str) -> DocumentOp {
     DocumentOp::Expect { collection, id: id.to_owned(), index: index_of(state, collection, id) }
 }
 
@@ -46,7 +46,7 @@ fn advance_guard(state: &State) -> DocumentOp {
 }
 
 /// The number of the newest revision. That revision is never deleted, so numbers are not reused.
-pub fn newest(state: &State) -> RevisionId {
+pub fn newest_revision_id(state: &State) -> RevisionId {
     state.revision_headers().last().map_or(0, |header| header.id)
 }
 
@@ -73,10 +73,10 @@ pub fn put_chunks(state: &State, digest: &Digest, first: u32, data: &[u8]) -> Ve
 }
 
 /// Stores blobs of at most one chunk each, in as few commands as possible.
-pub fn put_small(state: &State, contents: &[Vec<u8>], now_ms: UnixMs) -> Vec<Vec<DocumentOp>> {
+pub fn put_single_chunk_blobs(state: &State, contents: &[Vec<u8>], now_ms: UnixMs) -> Vec<Vec<DocumentOp>> {
     let (mut commands, mut bytes): (Vec<Vec<DocumentOp>>, usize) = (Vec::new(), 0);
     for content in contents.iter().filter(|content| !state.has_blob(&BlobRef::of(content))) {
-        let (ops, text_bytes) = (blob::put_small(content, now_ms), content.len().div_ceil(3) * 4 + 128);
+        let (ops, text_bytes) = (blob::put_single_chunk_blob(content, now_ms), content.len().div_ceil(3) * 4 + 128);
         match commands.last_mut() {
             Some(last) if last.len() + ops.len() <= OPS_MAX && bytes + text_bytes <= TEXT_BYTES_MAX => last.extend(ops),
             _ => {
@@ -94,7 +94,7 @@ pub fn put_small(state: &State, contents: &[Vec<u8>], now_ms: UnixMs) -> Vec<Vec
 /// # Errors
 /// As [`blob::seal`].
 pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<Vec<DocumentOp>, SealError> {
-    Ok(vec![unchanged(state, Collection::Revision, GUARD_ID), blob::seal(state, blob, now_ms)?])
+    Ok(vec![expect_document_unchanged(state, Collection::Revision, GUARD_ID), blob::seal(state, blob, now_ms)?])
 }
 
 /// The blobs of a stored revision, with its manifest. `None` if the manifest cannot be decoded.
@@ -125,7 +125,7 @@ pub struct Sweep {
 impl Sweep {
     /// Plans the sweep that follows the storing of a revision. The sweep keeps recent uploads. Planning decodes every
     /// revision.
-    pub fn routine(state: &State) -> Sweep {
+    pub fn after_new_revision(state: &State) -> Sweep {
         let headers = state.revision_headers();
         let oldest_recent = headers.iter().rev().nth(GRACE_REVISIONS - 1);
         let index = |header: &RevisionHeader| index_of(state, Collection::Revision, &Revision::document_id(header.id));
@@ -135,19 +135,19 @@ impl Sweep {
 
     /// Plans the sweep of a full store. Among the unused blobs, the sweep keeps only the blobs of `upload`. Planning
     /// decodes every revision.
-    pub fn urgent(state: &State, upload: &BTreeSet<Digest>) -> Sweep {
+    pub fn for_full_store(state: &State, upload: &BTreeSet<Digest>) -> Sweep {
         Sweep::plan(state, |digest, _| upload.contains(digest))
     }
 
     /// Plans a sweep that discards the chunks of an upload that did not match its digest.
-    pub fn damaged(state: &State, digest: Digest) -> Sweep {
+    pub fn for_corrupt_upload(state: &State, digest: Digest) -> Sweep {
         let blobs = state.blob_seal(&digest).is_none().then_some(digest).into_iter().collect();
-        Sweep { newest: newest(state), revisions: Vec::new(), blobs }
+        Sweep { newest: newest_revision_id(state), revisions: Vec::new(), blobs }
     }
 
     fn plan(state: &State, is_spared: impl Fn(&Digest, Index) -> bool) -> Sweep {
-        let mut sweep = Sweep { newest: newest(state), revisions: Vec::new(), blobs: Vec::new() };
-        let pinned = state.rollout_head().unwrap_or_default().pinned();
+        let mut sweep = Sweep { newest: newest_revision_id(state), revisions: Vec::new(), blobs: Vec::new() };
+        let pinned = state.rollout_head().unwrap_or_default().pinned_revisions();
         let is_pinned = |id: RevisionId| id == sweep.newest || pinned.contains(&id);
         let mut headers: Vec<_> = state.revision_headers().into_iter().rev().enumerate().collect();
         headers.sort_by_key(|(_, header)| !is_pinned(header.id));
@@ -174,7 +174,9 @@ impl Sweep {
     /// attempt to write a command.
     pub fn next(&mut self, state: &State) -> Vec<DocumentOp> {
         let head = state.rollout_head().unwrap_or_default();
-        if newest(state) != self.newest || self.revisions.iter().any(|id| head.pinned().contains(id)) {
+        if newest_revision_id(state) != self.newest
+            || self.revisions.iter().any(|id| head.pinned_revisions().contains(id))
+        {
             return Vec::new();
         }
         self.revisions.retain(|id| state.revision_header(*id).is_some());
@@ -191,7 +193,9 @@ impl Sweep {
             // Another upload may seal a blob again between two commands. The sealed blob must not lose chunks
             // afterward.
             let delete = |digest: &Digest| {
-                [unchanged(state, Collection::Blob, &digest.hex())].into_iter().chain(blob::delete(state, digest))
+                [expect_document_unchanged(state, Collection::Blob, &digest.hex())]
+                    .into_iter()
+                    .chain(blob::delete(state, digest))
             };
             ops.extend(self.blobs.iter().rev().flat_map(delete).take(OPS_MAX));
         }

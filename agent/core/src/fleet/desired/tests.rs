@@ -160,10 +160,10 @@ fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
 /// Uploads the blobs of a revision with one value, and returns the command that stores the revision.
 fn upload(state: &mut State, value: &str) -> Vec<DocumentOp> {
     let manifest = Revision::new(0, vec![keys(Tier::Ordinary, "all", "", &format!("a={value}"))]).manifest();
-    for ops in store::put_small(state, &[manifest.clone(), value.into(), Vec::new()], 1) {
+    for ops in store::put_single_chunk_blobs(state, &[manifest.clone(), value.into(), Vec::new()], 1) {
         assert!(write(state, ops));
     }
-    let (id, manifest) = (store::newest(state) + 1, BlobRef::of(&manifest));
+    let (id, manifest) = (store::newest_revision_id(state) + 1, BlobRef::of(&manifest));
     let (author, accessor, message) = Default::default();
     store::put_revision(state, &RevisionHeader { id, created_ms: 1, base: 0, author, accessor, message, manifest })
 }
@@ -184,7 +184,7 @@ fn make_stable(state: &mut State, stable: RevisionId) {
     assert!(write(state, vec![DocumentOp::Put { document, cas: None }]));
 }
 
-fn finish(state: &mut State, mut sweep: Sweep) {
+fn run_sweep_to_completion(state: &mut State, mut sweep: Sweep) {
     loop {
         match sweep.next(state) {
             ops if ops.is_empty() => return,
@@ -193,7 +193,7 @@ fn finish(state: &mut State, mut sweep: Sweep) {
     }
 }
 
-fn has(state: &State, value: &str) -> bool {
+fn has_blob_with_content(state: &State, value: &str) -> bool {
     state.blob(&BlobRef::of(value.as_bytes())).is_some()
 }
 
@@ -202,33 +202,36 @@ fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
     let mut state = hub(REVISIONS_MAX + 40);
     make_stable(&mut state, 2);
     upload(&mut state, "in progress");
-    let sweep = Sweep::routine(&state);
-    finish(&mut state, sweep);
+    let sweep = Sweep::after_new_revision(&state);
+    run_sweep_to_completion(&mut state, sweep);
     let ids: Vec<_> = state.revision_headers().iter().map(|header| header.id).collect();
     assert_eq!(ids, [2].into_iter().chain(41..=60).collect::<Vec<_>>());
-    assert_eq!(["1", "2", "40", "41", "in progress"].map(|value| has(&state, value)), [false, true, false, true, true]);
+    assert_eq!(
+        ["1", "2", "40", "41", "in progress"].map(|value| has_blob_with_content(&state, value)),
+        [false, true, false, true, true]
+    );
 
-    let sweep = Sweep::urgent(&state, &BTreeSet::new());
-    finish(&mut state, sweep);
+    let sweep = Sweep::for_full_store(&state, &BTreeSet::new());
+    run_sweep_to_completion(&mut state, sweep);
     assert_eq!(state.blob_digests(), state.revision_blobs());
 }
 
 #[test]
 fn a_sweep_does_not_delete_a_revision_that_a_concurrent_rollout_pins() {
     let mut state = hub(REVISIONS_MAX + 1);
-    let mut sweep = Sweep::routine(&state);
+    let mut sweep = Sweep::after_new_revision(&state);
     let ops = sweep.next(&state);
     make_stable(&mut state, 1);
     assert!(!write(&mut state, ops));
     assert_eq!(sweep.next(&state), []);
-    assert!(state.revision(1).is_some() && has(&state, "1"));
+    assert!(state.revision(1).is_some() && has_blob_with_content(&state, "1"));
 }
 
 #[test]
 fn storing_a_revision_and_sweeping_its_blobs_cannot_both_succeed() {
     let mut state = hub(1);
     let revision = upload(&mut state, "new");
-    let mut sweep = Sweep::urgent(&state, &BTreeSet::new());
+    let mut sweep = Sweep::for_full_store(&state, &BTreeSet::new());
     let deletion = sweep.next(&state);
 
     let mut swept = state.clone();
@@ -236,7 +239,7 @@ fn storing_a_revision_and_sweeping_its_blobs_cannot_both_succeed() {
 
     assert!(write(&mut state, revision) && !write(&mut state, deletion));
     assert_eq!(sweep.next(&state), []);
-    assert!(has(&state, "new"));
+    assert!(has_blob_with_content(&state, "new"));
 }
 
 #[test]
@@ -248,14 +251,14 @@ fn a_damaged_upload_is_discarded_and_cannot_be_sealed_after_a_sweep() {
         assert!(write(&mut state, ops));
     }
     assert_eq!(store::seal(&state, &blob, 1), Err(SealError::Mismatch));
-    let sweep = Sweep::damaged(&state, blob.digest);
-    finish(&mut state, sweep);
+    let sweep = Sweep::for_corrupt_upload(&state, blob.digest);
+    run_sweep_to_completion(&mut state, sweep);
 
     let ops = store::put_chunks(&state, &blob.digest, 0, &content);
     assert!(write(&mut state, ops));
     assert!(store::stored_bytes(&state) <= limits::cost(&blob));
     let seal = store::seal(&state, &blob, 1).unwrap();
-    let sweep = Sweep::urgent(&state, &BTreeSet::new());
-    finish(&mut state, sweep);
+    let sweep = Sweep::for_full_store(&state, &BTreeSet::new());
+    run_sweep_to_completion(&mut state, sweep);
     assert!(!write(&mut state, seal));
 }

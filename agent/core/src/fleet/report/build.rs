@@ -60,7 +60,7 @@ impl SiteFacts<'_> {
 
     /// Returns the part of a problem that the hub may see. The hub wrote the definitions, so it always sees errors in
     /// definitions.
-    fn disclosed(&self, mut problem: Problem) -> Option<Problem> {
+    fn redact_for_hub(&self, mut problem: Problem) -> Option<Problem> {
         let is_shortage = problem.kind == ProblemKind::Check && problem.name.starts_with(crate::shortage::CHECK_PREFIX);
         let is_local = is_shortage || matches!(problem.kind, ProblemKind::Template | ProblemKind::Plugin);
         if is_local && !self.may_read(Resource::Agent(&problem.node)) {
@@ -170,7 +170,7 @@ impl Findings {
 }
 
 /// Puts one problem of each cause first, so that a cause with many problems does not hide the other causes.
-fn interleaved(mut problems: Vec<Problem>) -> Vec<Problem> {
+fn interleave_by_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems.sort_by(|one, other| one.identity().cmp(&other.identity()));
     let mut counts: BTreeMap<Cause, usize> = BTreeMap::new();
     let rank = |problem: Problem| {
@@ -208,7 +208,9 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
         converged: facts.is_converged(),
         rejected: facts.rejected.clone(),
         services,
-        problems: interleaved(found.problems.into_iter().filter_map(|problem| facts.disclosed(problem)).collect()),
+        problems: interleave_by_cause(
+            found.problems.into_iter().filter_map(|problem| facts.redact_for_hub(problem)).collect(),
+        ),
         problem_count: problem_count.saturating_add(found.omitted),
         service_count,
         checks_critical: found.checks_critical,

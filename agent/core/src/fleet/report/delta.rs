@@ -39,7 +39,7 @@ pub struct Delta {
     problems: Vec<Edit<Problem>>,
 }
 
-fn edits<T: Clone + PartialEq>(old: &[T], new: &[T]) -> Vec<Edit<T>> {
+fn compute_edits<T: Clone + PartialEq>(old: &[T], new: &[T]) -> Vec<Edit<T>> {
     let mut edits = Vec::new();
     for item in new {
         let position = (0..=u16::MAX).zip(old).find(|(_, known)| *known == item).map(|(position, _)| position);
@@ -52,7 +52,7 @@ fn edits<T: Clone + PartialEq>(old: &[T], new: &[T]) -> Vec<Edit<T>> {
     edits
 }
 
-fn edited<T: Clone>(old: &[T], edits: Vec<Edit<T>>, length_max: usize) -> Result<Vec<T>, InvalidReport> {
+fn apply_edits<T: Clone>(old: &[T], edits: Vec<Edit<T>>, length_max: usize) -> Result<Vec<T>, InvalidReport> {
     let mut new = Vec::new();
     for edit in edits {
         match edit {
@@ -79,9 +79,9 @@ impl Delta {
             problem_count: new.problem_count,
             service_count: new.service_count,
             checks_critical: new.checks_critical,
-            rejected: edits(old.rejected.as_slice(), new.rejected.as_slice()),
-            services: edits(&old.services, &new.services),
-            problems: edits(&old.problems, &new.problems),
+            rejected: compute_edits(old.rejected.as_slice(), new.rejected.as_slice()),
+            services: compute_edits(&old.services, &new.services),
+            problems: compute_edits(&old.problems, &new.problems),
         }
     }
 
@@ -92,9 +92,9 @@ impl Delta {
     pub fn apply(self, old: &Report) -> Result<Report, InvalidReport> {
         let Delta { applied, converged, problem_count, service_count, checks_critical, rejected, services, problems } =
             self;
-        let rejected = edited(old.rejected.as_slice(), rejected, 1)?.pop();
-        let services = edited(&old.services, services, SERVICES_MAX)?;
-        let problems = edited(&old.problems, problems, PROBLEMS_MAX)?;
+        let rejected = apply_edits(old.rejected.as_slice(), rejected, 1)?.pop();
+        let services = apply_edits(&old.services, services, SERVICES_MAX)?;
+        let problems = apply_edits(&old.problems, problems, PROBLEMS_MAX)?;
         Report { applied, converged, rejected, services, problems, problem_count, service_count, checks_critical }
             .sanitized()
     }

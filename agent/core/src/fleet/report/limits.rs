@@ -65,7 +65,7 @@ fn encoded_bytes(value: &impl serde::Serialize) -> usize {
 }
 
 /// Keeps the first items that are within `count_max` and `bytes_max`, and returns their total size.
-fn keep_fitting<T>(items: &mut Vec<T>, count_max: usize, bytes_max: usize, size: impl Fn(&T) -> usize) -> usize {
+fn truncate_to_limits<T>(items: &mut Vec<T>, count_max: usize, bytes_max: usize, size: impl Fn(&T) -> usize) -> usize {
     let totals = items.iter().take(count_max).scan(0, |total, item| {
         *total += size(item);
         Some(*total)
@@ -87,10 +87,13 @@ impl Report {
     pub(super) fn truncated(mut self) -> Report {
         self.problems.truncate(PROBLEMS_MAX);
         self.clean();
-        let problems = keep_fitting(&mut self.problems, PROBLEMS_MAX, PROBLEMS_BYTES_MAX, Problem::reserved_bytes);
+        let problems =
+            truncate_to_limits(&mut self.problems, PROBLEMS_MAX, PROBLEMS_BYTES_MAX, Problem::reserved_bytes);
         let rejection = self.rejected.as_ref().map_or(0, |rejected| rejected.error.len());
         let remaining = REPORT_BYTES_MAX - REPORT_OVERHEAD_BYTES - problems - rejection;
-        keep_fitting(&mut self.services, SERVICES_MAX, remaining, |service: &ServiceHealth| encoded_bytes(service));
+        truncate_to_limits(&mut self.services, SERVICES_MAX, remaining, |service: &ServiceHealth| {
+            encoded_bytes(service)
+        });
         self
     }
 

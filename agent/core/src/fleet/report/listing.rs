@@ -168,7 +168,7 @@ impl SiteQuery {
     }
 
     /// Whether `service` is the service that the query names. As in the catalog, letter case is ignored.
-    pub fn names(&self, service: &str) -> bool {
+    pub fn selects_service(&self, service: &str) -> bool {
         self.service.as_ref().is_some_and(|wanted| wanted.eq_ignore_ascii_case(service))
     }
 
@@ -177,8 +177,8 @@ impl SiteQuery {
             return !self.failing || site.health() == Health::Failing;
         }
         let mut services = site.last_report().into_iter().flat_map(|report| &report.services);
-        site.has_cause(|cause| cause.kind == super::CauseKind::Service && self.names(&cause.name))
-            || !self.failing && services.any(|service| self.names(&service.name))
+        site.has_cause(|cause| cause.kind == super::CauseKind::Service && self.selects_service(&cause.name))
+            || !self.failing && services.any(|service| self.selects_service(&service.name))
     }
 }
 

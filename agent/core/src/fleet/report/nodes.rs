@@ -15,7 +15,7 @@ use crate::Instant;
 use crate::fleet::desired::RevisionId;
 
 /// How long a status stays current after its request has ended.
-const GRACE: Duration = Duration::from_secs(20);
+const STATUS_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// The status of a node, beyond the information in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ impl NodeStatus {
             |other: &Problem| problems.iter().any(|known| (known.kind, &known.name) == (other.kind, &other.name));
         let others: Vec<Problem> = others.into_iter().filter(|other| !is_known(other)).collect();
         problems.extend(others);
-        NodeStatus { revision, settled: settled || revision == 0, problems, omitted: 0 }.bounded(node)
+        NodeStatus { revision, settled: settled || revision == 0, problems, omitted: 0 }.sanitized_for_node(node)
     }
 
     /// Whether this is the status that the leader assumes for a node that sends no status.
@@ -54,7 +54,7 @@ impl NodeStatus {
 
     /// Truncates and cleans the problems, and attributes them all to `node`, because a node may report only its own
     /// problems.
-    fn bounded(mut self, node: &str) -> NodeStatus {
+    fn sanitized_for_node(mut self, node: &str) -> NodeStatus {
         let excess = self.problems.len().saturating_sub(PROBLEMS_MAX);
         self.omitted = self.omitted.saturating_add(u32::try_from(excess).unwrap_or(u32::MAX));
         self.problems.truncate(PROBLEMS_MAX);
@@ -115,7 +115,7 @@ impl NodeStatuses {
         entry.requests += 1;
         let is_newer = |known: &NodeMessage| known.instance != message.instance || known.sequence <= message.sequence;
         if entry.message.as_ref().is_none_or(is_newer) {
-            entry.message = Some(NodeMessage { status: message.status.bounded(node), ..message });
+            entry.message = Some(NodeMessage { status: message.status.sanitized_for_node(node), ..message });
         }
     }
 
@@ -130,7 +130,7 @@ impl NodeStatuses {
     pub fn state(&mut self, node: &str, now: Instant) -> NodeState {
         let entry = self.entry(node, now);
         match &entry.message {
-            Some(message) if entry.requests > 0 || now < entry.since + GRACE => {
+            Some(message) if entry.requests > 0 || now < entry.since + STATUS_GRACE_PERIOD => {
                 NodeState::Reported(message.status.clone())
             }
             _ => NodeState::Silent(now.saturating_since(entry.since)),

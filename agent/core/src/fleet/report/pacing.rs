@@ -15,7 +15,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 /// The debt that one report adds. The interval grows only while reports are sent more often than once in this duration.
-const COST: Duration = Duration::from_secs(600);
+const DEBT_PER_REPORT: Duration = Duration::from_secs(600);
 
 /// Two thresholds of the debt, counted in reports: the debt above which the interval doubles with each report, and the
 /// maximum debt.
@@ -24,7 +24,7 @@ const DEBT_REPORTS_MAX: u32 = 8;
 
 /// The rate limit on reports that skip the backoff, except reports of a new revision. A node in a crash loop, or checks
 /// whose IDs keep changing, would otherwise defeat the backoff.
-const EXCEPTIONS: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
+const BACKOFF_EXCEPTION_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
 
 /// The maximum number of problems that are remembered as recently sent.
 const RECENT_MAX: usize = 256;
@@ -96,11 +96,11 @@ impl Pacer {
         let is_prompt = report.converged != sent.converged || has_new_problem && self.awaits_first_problem;
         let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
         let is_exception = is_prompt || has_new_problem && now >= earliest;
-        if now >= paced || is_exception && self.exceptions.try_take(EXCEPTIONS, now) {
+        if now >= paced || is_exception && self.exceptions.try_take(BACKOFF_EXCEPTION_RATE, now) {
             // A prompt report that is sent early counts only against the exception rate. All other reports add to the
             // debt.
             if !is_prompt || now >= paced {
-                self.debt = (self.debt_at(now) + COST).min(COST * DEBT_REPORTS_MAX);
+                self.debt = (self.debt_at(now) + DEBT_PER_REPORT).min(DEBT_PER_REPORT * DEBT_REPORTS_MAX);
                 self.sent_at = now;
             }
             return Step::Send(self.send(now, report));
@@ -119,7 +119,7 @@ impl Pacer {
         self.awaits_first_problem = is_progress && report.applied > 0
             || self.awaits_first_problem && !(report.converged && self.has_new_problem(&report));
         (self.debt, self.sent_at) = (self.debt_at(now), now);
-        if is_progress || self.debt <= COST || self.recent.len() > RECENT_MAX {
+        if is_progress || self.debt <= DEBT_PER_REPORT || self.recent.len() > RECENT_MAX {
             (self.recent, self.recent_count) = Default::default();
         }
         self.recent.extend(report.problems.iter().map(without_detail));
@@ -139,7 +139,7 @@ impl Pacer {
     }
 
     fn interval(&self) -> Duration {
-        let reports = (self.debt.as_secs() / COST.as_secs()) as u32;
+        let reports = (self.debt.as_secs() / DEBT_PER_REPORT.as_secs()) as u32;
         (INTERVAL_MIN * (1 << reports.saturating_sub(FREE_REPORTS))).min(INTERVAL_MAX)
     }
 }

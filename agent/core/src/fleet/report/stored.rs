@@ -110,7 +110,7 @@ impl SavedReport {
     }
 
     /// Returns when to write `current` in place of this report, or `None` if both reports have the same content.
-    pub fn replace_at(&self, current: &StoredReport, is_online: bool, now_ms: UnixMs) -> Option<UnixMs> {
+    pub fn routine_write_due_ms(&self, current: &StoredReport, is_online: bool, now_ms: UnixMs) -> Option<UnixMs> {
         if self.stored.device_ms != current.device_ms {
             return Some(0);
         }
@@ -126,10 +126,10 @@ impl SavedReport {
 
     /// Returns when to write `current` because its revision or health differs from this report, or `None` if neither
     /// differs. A flapping site backs off to one write in an hour.
-    pub fn correct_at(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
+    pub fn prompt_write_due_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
         let (saved, report) = (&self.stored.report, &current.report);
         let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES) {
-            Some(excess) if !self.gains_revision(current, desired) => BACKOFF_MS << excess.min(4),
+            Some(excess) if !self.reaches_desired_revision(current, desired) => BACKOFF_MS << excess.min(4),
             _ => 0,
         };
         (saved.applied != report.applied || saved.health() != report.health())
@@ -139,12 +139,12 @@ impl SavedReport {
     /// The streak after writing `current` in place of this report.
     pub fn next_streak(&self, current: &StoredReport, desired: Option<RevisionId>, now_ms: UnixMs) -> u32 {
         let was_quiet = now_ms.saturating_sub(self.written_ms) >= 2 * ONLINE_INTERVAL_MS;
-        if was_quiet || self.gains_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
+        if was_quiet || self.reaches_desired_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
     }
 
     /// Whether `current` newly reports the desired revision. Only the desired revision counts, so that a site cannot
     /// cause writes by reporting arbitrary revisions.
-    fn gains_revision(&self, current: &StoredReport, desired: Option<RevisionId>) -> bool {
+    fn reaches_desired_revision(&self, current: &StoredReport, desired: Option<RevisionId>) -> bool {
         desired == Some(current.report.applied) && desired != Some(self.stored.report.applied)
     }
 

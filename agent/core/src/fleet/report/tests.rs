@@ -29,15 +29,15 @@ fn add_check(trial: &mut StateHarness, on: &str, id: &str, service: &str) {
     trial.add(registration(node(on), None, vec![check(id, service, Critical)]));
 }
 
-fn reported(revision: u64, settled: bool) -> NodeState {
+fn reported_node(revision: u64, settled: bool) -> NodeState {
     NodeState::Reported(NodeStatus { revision, settled, ..NodeStatus::default() })
 }
 
-fn silent(seconds: u64) -> NodeState {
+fn silent_node(seconds: u64) -> NodeState {
     NodeState::Silent(Duration::from_secs(seconds))
 }
 
-fn built(trial: &StateHarness, applied: u64, nodes: &[NodeState], hub_policy: Option<&Permissions>) -> Report {
+fn build_report(trial: &StateHarness, applied: u64, nodes: &[NodeState], hub_policy: Option<&Permissions>) -> Report {
     let nodes = (1..).zip(nodes).map(|(number, node)| (format!("n{number}"), node.clone())).collect();
     build(
         &trial.state,
@@ -79,20 +79,20 @@ fn size(value: &impl serde::Serialize) -> usize {
 #[test]
 fn a_site_converges_only_when_every_live_node_has_settled() {
     for (applied, other, converged, problems) in [
-        (7, reported(7, true), true, 0),
-        (7, reported(7, false), false, 0),
-        (7, reported(6, true), false, 0),
-        (0, reported(7, true), false, 0),
-        (7, silent(0), false, 0),
-        (7, silent(59), false, 0),
-        (7, silent(60), false, 1),
-        (0, silent(9), false, 0),
-        (0, silent(600), true, 0),
+        (7, reported_node(7, true), true, 0),
+        (7, reported_node(7, false), false, 0),
+        (7, reported_node(6, true), false, 0),
+        (0, reported_node(7, true), false, 0),
+        (7, silent_node(0), false, 0),
+        (7, silent_node(59), false, 0),
+        (7, silent_node(60), false, 1),
+        (0, silent_node(9), false, 0),
+        (0, silent_node(600), true, 0),
         (7, NodeState::TooOld, true, 1),
         (0, NodeState::TooOld, true, 0),
         (7, NodeState::Failed, true, 1),
     ] {
-        let report = built(&StateHarness::new(), applied, &[reported(applied, true), other.clone()], None);
+        let report = build_report(&StateHarness::new(), applied, &[reported_node(applied, true), other.clone()], None);
         assert_eq!((report.converged, report.problem_count), (converged, problems), "{applied} {other:?}");
     }
 }
@@ -105,15 +105,15 @@ fn a_node_status_lasts_while_its_request_is_open_and_older_messages_are_ignored(
         status: NodeStatus { revision, settled: true, ..NodeStatus::default() },
     };
     let mut statuses = NodeStatuses::default();
-    assert_eq!(statuses.state("n1", at(5)), silent(0));
+    assert_eq!(statuses.state("n1", at(5)), silent_node(0));
     statuses.request_started("n1", message(1, 2, 8), at(6));
     statuses.request_started("n1", message(1, 1, 7), at(6));
     statuses.request_ended("n1", at(7));
-    assert_eq!(statuses.state("n1", at(500)), reported(8, true));
+    assert_eq!(statuses.state("n1", at(500)), reported_node(8, true));
     statuses.request_ended("n1", at(500));
-    assert_eq!([519, 520].map(|now| statuses.state("n1", at(now))), [reported(8, true), silent(20)]);
+    assert_eq!([519, 520].map(|now| statuses.state("n1", at(now))), [reported_node(8, true), silent_node(20)]);
     statuses.request_started("n1", message(2, 1, 3), at(530));
-    assert_eq!(statuses.state("n1", at(530)), reported(3, true));
+    assert_eq!(statuses.state("n1", at(530)), reported_node(3, true));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn maintenance_mode_is_not_a_problem_and_a_failed_node_counts_as_one_problem() {
         add_check(&mut trial, on, id, "");
     }
 
-    let report = built(&trial, 0, &[reported(0, true), NodeState::Failed, NodeState::Failed], None);
+    let report = build_report(&trial, 0, &[reported_node(0, true), NodeState::Failed, NodeState::Failed], None);
 
     let problems: Vec<_> = report.problems.iter().map(Problem::identity).collect();
     assert_eq!(problems, [(ProblemKind::Node, "n3", "", ""), (ProblemKind::Check, "n1", "till", "till")]);
@@ -146,7 +146,7 @@ fn truncation_keeps_the_counts_and_every_cause() {
     let templates = (0..40).map(|number| Problem { kind: ProblemKind::Template, ..problem("", &number.to_string()) });
     let status = NodeStatus::new("n1", NodeProgress::default(), templates.collect());
 
-    let report = built(&trial, 0, &[NodeState::Reported(status)], None);
+    let report = build_report(&trial, 0, &[NodeState::Reported(status)], None);
 
     assert!(size(&report) <= REPORT_BYTES_MAX);
     assert_eq!((report.problem_count, report.service_count), (101, 202));
@@ -164,7 +164,7 @@ fn the_hub_policy_hides_names_and_errors_but_not_counts() {
     let rules =
         parse(r#"node "n1" { policy = "read" } service "till" { policy = "read" }"#, Notation::Current).unwrap();
 
-    let report = built(&trial, 0, &nodes, Some(&Permissions::new(rules, DefaultPolicy::Deny)));
+    let report = build_report(&trial, 0, &nodes, Some(&Permissions::new(rules, DefaultPolicy::Deny)));
 
     let text = format!("{report:?}");
     assert!(text.contains("till") && !text.contains("secret") && !text.contains("password"), "{text}");
@@ -204,7 +204,11 @@ proptest! {
 }
 
 /// Offers the pacer the current report once a second, and returns the seconds at which a report was sent.
-fn sent(pacer: &mut Pacer, seconds: std::ops::Range<u64>, current: impl Fn(u64) -> Report) -> Vec<u64> {
+fn seconds_with_sent_reports(
+    pacer: &mut Pacer,
+    seconds: std::ops::Range<u64>,
+    current: impl Fn(u64) -> Report,
+) -> Vec<u64> {
     let is_sent = |second: &u64| match pacer.plan(at(*second), current(*second)) {
         Step::Wait(due) => {
             assert!(due > at(*second), "the sender would spin");
@@ -215,7 +219,7 @@ fn sent(pacer: &mut Pacer, seconds: std::ops::Range<u64>, current: impl Fn(u64) 
     seconds.filter(is_sent).collect()
 }
 
-fn flapping(second: u64, period: u64) -> Report {
+fn flapping_report(second: u64, period: u64) -> Report {
     report(1, if (second / period).is_multiple_of(2) { &[] } else { &["link"] })
 }
 
@@ -225,26 +229,33 @@ fn no_report_is_sent_if_only_check_output_changes() {
         let detail = if second < 3 { String::new() } else { second.to_string() };
         Report { problems: vec![problem("till", &detail)], ..report(1, &["till"]) }
     };
-    assert_eq!(sent(&mut Pacer::default(), 0..3600, current), [0, 10]);
+    assert_eq!(seconds_with_sent_reports(&mut Pacer::default(), 0..3600, current), [0, 10]);
 }
 
 #[test]
 fn reports_of_a_flapping_check_back_off_until_the_flapping_stops() {
     for period in [1, 7, 30, 120] {
         let mut pacer = Pacer::default();
-        let times = sent(&mut pacer, 0..7200, |second| flapping(second, period));
+        let times = seconds_with_sent_reports(&mut pacer, 0..7200, |second| flapping_report(second, period));
         assert!(times[1..].windows(2).all(|pair| pair[1] - pair[0] >= 10), "{times:?}");
         let late = times.iter().filter(|second| **second >= 3600).count();
         assert!((6..=12).contains(&late), "{period}: {times:?}");
-        assert!(sent(&mut pacer, 7200..12_000, |_| report(1, &[])).iter().all(|second| *second <= 7500));
-        assert_eq!(sent(&mut pacer, 12_000..12_030, |second| flapping(second + 15, 15)), [12_000, 12_015]);
+        assert!(
+            seconds_with_sent_reports(&mut pacer, 7200..12_000, |_| report(1, &[]))
+                .iter()
+                .all(|second| *second <= 7500)
+        );
+        assert_eq!(
+            seconds_with_sent_reports(&mut pacer, 12_000..12_030, |second| flapping_report(second + 15, 15)),
+            [12_000, 12_015]
+        );
     }
 }
 
 #[test]
 fn reports_of_a_new_revision_or_new_problems_do_not_wait_for_the_backoff() {
     let mut pacer = Pacer::default();
-    sent(&mut pacer, 0..3600, |second| flapping(second, 1));
+    seconds_with_sent_reports(&mut pacer, 0..3600, |second| flapping_report(second, 1));
     let current = |second| match second {
         ..3602 => Report { converged: false, ..report(2, &[]) },
         3602..3604 => report(2, &[]),
@@ -252,17 +263,20 @@ fn reports_of_a_new_revision_or_new_problems_do_not_wait_for_the_backoff() {
         3605..3620 => report(2, &["till", "scale"]),
         _ => Report { rejected: Some(RejectedRevision { revision: 3, error: "no".into() }), ..report(2, &[]) },
     };
-    assert_eq!(sent(&mut pacer, 3600..3700, current), [3600, 3602, 3604, 3614, 3620]);
+    assert_eq!(seconds_with_sent_reports(&mut pacer, 3600..3700, current), [3600, 3602, 3604, 3614, 3620]);
 }
 
 #[test]
 fn a_crash_loop_or_constantly_changing_check_ids_do_not_defeat_the_report_backoff() {
     let restarting = |second: u64| Report { converged: second.is_multiple_of(2), ..report(1, &[]) };
-    assert!(sent(&mut Pacer::default(), 0..3600, restarting).len() < 30);
-    assert!(sent(&mut Pacer::default(), 0..3600, |second| report(1, &[&second.to_string()])).len() < 30);
+    assert!(seconds_with_sent_reports(&mut Pacer::default(), 0..3600, restarting).len() < 30);
+    assert!(
+        seconds_with_sent_reports(&mut Pacer::default(), 0..3600, |second| report(1, &[&second.to_string()])).len()
+            < 30
+    );
 }
 
-fn stored(history: &[(u64, Report)]) -> Option<StoredReport> {
+fn stored_report(history: &[(u64, Report)]) -> Option<StoredReport> {
     history.iter().fold(None, |previous: Option<StoredReport>, (minute, report)| {
         Some(StoredReport::new(previous.as_ref(), Arc::new(report.clone()), 1, minute * 60_000))
     })
@@ -284,7 +298,7 @@ fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
     };
     let site = |is_online: bool, history: &[(u64, Report)]| SiteState {
         connection: is_online.then(|| Arc::new(presence.clone())),
-        report: stored(history),
+        report: stored_report(history),
         ..SiteState::default()
     };
     let broken = [(0, report(41, &["door"])), (5, report(42, &["door"])), (6, report(42, &["door", "till"]))];
@@ -299,13 +313,14 @@ fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
 
 #[test]
 fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
-    let at_hub = |applied, failing: &[&str]| stored(&[(0, report(applied, failing))]).unwrap();
+    let at_hub = |applied, failing: &[&str]| stored_report(&[(0, report(applied, failing))]).unwrap();
     let saved = |streak| SavedReport { stored: at_hub(1, &["till"]), written_ms: 0, was_online: true, streak };
-    assert_eq!(saved(0).correct_at(&at_hub(1, &["scale"]), Some(1)), None);
-    let minutes = [0, 2, 3, 4, 99].map(|streak| saved(streak).correct_at(&at_hub(1, &[]), Some(1)).unwrap() / 60_000);
+    assert_eq!(saved(0).prompt_write_due_ms(&at_hub(1, &["scale"]), Some(1)), None);
+    let minutes =
+        [0, 2, 3, 4, 99].map(|streak| saved(streak).prompt_write_due_ms(&at_hub(1, &[]), Some(1)).unwrap() / 60_000);
     assert_eq!(minutes, [0, 0, 4, 8, 60]);
     let next = at_hub(2, &["till"]);
-    assert_eq!([2, 1].map(|desired| saved(99).correct_at(&next, Some(desired))), [Some(0), Some(3_600_000)]);
+    assert_eq!([2, 1].map(|desired| saved(99).prompt_write_due_ms(&next, Some(desired))), [Some(0), Some(3_600_000)]);
     assert_eq!([2, 1].map(|desired| saved(99).next_streak(&next, Some(desired), 1)), [0, 100]);
 }
 
@@ -314,7 +329,7 @@ fn a_check_without_a_result_is_not_reported_until_its_node_has_settled() {
     let mut trial = StateHarness::new();
     add(&mut trial, "n1", "till", Critical);
     add_check(&mut trial, "n1", "new", "");
-    let [starting, settled] = [false, true].map(|settled| built(&trial, 7, &[reported(7, settled)], None));
+    let [starting, settled] = [false, true].map(|settled| build_report(&trial, 7, &[reported_node(7, settled)], None));
     assert_eq!((starting.problem_count, settled.problem_count), (1, 2));
     assert!(starting.problems[0].detail.ends_with("x..."));
 }
@@ -322,13 +337,13 @@ fn a_check_without_a_result_is_not_reported_until_its_node_has_settled() {
 #[test]
 fn a_report_is_saved_at_long_intervals_and_only_when_it_has_changed() {
     let (old, same) = ([(0, report(1, &[]))], [(0, report(1, &[])), (9, report(1, &[]))]);
-    let changed = stored(&[(0, report(1, &[])), (1, report(1, &["till"]))]).unwrap();
+    let changed = stored_report(&[(0, report(1, &[])), (1, report(1, &["till"]))]).unwrap();
     let expected = BTreeMap::from([((true, true), 60), ((true, false), 0), ((false, false), 10), ((false, true), 60)]);
     for ((was_online, is_online), minutes) in expected {
-        let saved = SavedReport { stored: stored(&old).unwrap(), written_ms: 0, was_online, streak: 0 };
-        assert_eq!(saved.replace_at(&stored(&same).unwrap(), is_online, 1), None);
-        assert_eq!(saved.replace_at(&changed, is_online, 1), Some(minutes * 60_000));
+        let saved = SavedReport { stored: stored_report(&old).unwrap(), written_ms: 0, was_online, streak: 0 };
+        assert_eq!(saved.routine_write_due_ms(&stored_report(&same).unwrap(), is_online, 1), None);
+        assert_eq!(saved.routine_write_due_ms(&changed, is_online, 1), Some(minutes * 60_000));
     }
-    let after_clock_step = stored(&[(9, report(1, &[])), (0, report(2, &[]))]).unwrap();
-    assert!(after_clock_step.supersedes(&stored(&same).unwrap()));
+    let after_clock_step = stored_report(&[(9, report(1, &[])), (0, report(2, &[]))]).unwrap();
+    assert!(after_clock_step.supersedes(&stored_report(&same).unwrap()));
 }

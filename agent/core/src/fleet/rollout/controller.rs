@@ -30,7 +30,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Step {
     /// The operations of one command. If the list is not empty, take another step after writing the command.
     pub ops: Vec<DocumentOp>,
-    /// The sites to ask for a new report. Pass each result to [`Controller::answer`].
+    /// The sites to ask for a new report. Pass each result to [`Controller::record_probe_result`].
     pub probes: Vec<Probe>,
     /// When to take the next step, unless the records or the sites change earlier.
     pub deadline: Option<Instant>,
@@ -94,9 +94,9 @@ impl Controller {
     }
 
     /// Records the result of a probe. `None` means that the site did not respond.
-    pub fn answer(&mut self, now: Instant, probe: &Probe, report: Option<&Report>) {
+    pub fn record_probe_result(&mut self, now: Instant, probe: &Probe, report: Option<&Report>) {
         if let Some(progress) = &mut self.progress {
-            progress.gate.answer(now, probe, report);
+            progress.gate.record_probe_result(now, probe, report);
         }
     }
 }
@@ -117,7 +117,7 @@ impl Progress {
             return if undo { head.store_targets() } else { head.store() };
         }
         if !head.rollout.is_filled {
-            return self.fill(inputs, head, &batches);
+            return self.fill_stage(inputs, head, &batches);
         }
         let is_empty = head.rollout.stages[head.rollout.stage].counts.total() == 0;
         let activity = if is_empty { None } else { self.gate.advance(inputs.now, inputs.wall_ms, probes) };
@@ -171,7 +171,7 @@ impl Progress {
     }
 
     /// Adds members to the current stage, or marks it as filled.
-    fn fill(&mut self, inputs: &Inputs<'_>, head: &mut Head, batches: &[Batch]) -> Vec<DocumentOp> {
+    fn fill_stage(&mut self, inputs: &Inputs<'_>, head: &mut Head, batches: &[Batch]) -> Vec<DocumentOp> {
         let is_late = inputs.now >= self.gate.fill_deadline();
         let Some(candidates) = self.candidates(inputs, &head.rollout) else {
             head.rollout.activity = Some(Activity::Sites);
@@ -203,7 +203,7 @@ impl Progress {
         };
         let has_capacity = match stage.scope {
             Scope::Labels(_) => true,
-            Scope::Total(amount) => members.len() < amount.at_least(candidates.len()),
+            Scope::Total(amount) => members.len() < amount.count_rounded_up(candidates.len()),
         };
         let could_grow = has_capacity && candidates.remaining(&stage.scope, &members, inputs.sites).next().is_some();
         if could_grow && (is_untested || stage.counts.total() < stage.expected && !is_late) {
@@ -235,7 +235,7 @@ fn excess_failures(rollout: &Rollout, batches: &[Batch]) -> Option<String> {
     let (total, stage) = (members().count(), &rollout.stages[rollout.stage]);
     let has_lost_stage =
         stage.counts.failed == stage.counts.total() && failed.iter().any(|(_, member)| member.stage == rollout.stage);
-    (failed.len() > rollout.policy.failures.at_most(total) || has_lost_stage).then(|| {
+    (failed.len() > rollout.policy.failures.count_rounded_down(total) || has_lost_stage).then(|| {
         let (count, reason) = (failed.len(), first.failure.as_deref().unwrap_or_default());
         format!("{count} of {total} updated sites failed in stage {}; {site}: {reason}", stage.scope)
     })

@@ -48,7 +48,7 @@ enum Confirmation {
     Confirmed,
 }
 
-struct Watch {
+struct MemberWatch {
     condition: Condition,
     /// When the member entered its condition.
     since: Instant,
@@ -70,7 +70,7 @@ pub(super) struct Gate {
     /// The end of the wait time, on the monotonic clock and on the wall clock.
     wait_until: Option<(Instant, UnixMs)>,
     /// The members that have not failed.
-    watches: BTreeMap<String, Watch>,
+    watches: BTreeMap<String, MemberWatch>,
 }
 
 impl Gate {
@@ -96,7 +96,7 @@ impl Gate {
         member: &Member,
         report: Option<&Report>,
     ) -> Result<Condition, String> {
-        let mut watch = self.watches.remove(site).unwrap_or_else(|| Watch::new(now));
+        let mut watch = self.watches.remove(site).unwrap_or_else(|| MemberWatch::new(now));
         let mut condition = member.baseline.condition(self.revision, report);
         if let Confirmation::Received(report) = &watch.confirmation {
             watch.confirmation = match member.baseline.condition(self.revision, Some(report)) {
@@ -122,7 +122,7 @@ impl Gate {
     }
 
     /// Records the result of a probe. `None` means that the site did not respond.
-    pub(super) fn answer(&mut self, now: Instant, probe: &Probe, report: Option<&Report>) {
+    pub(super) fn record_probe_result(&mut self, now: Instant, probe: &Probe, report: Option<&Report>) {
         let is_ours = (probe.opened_at, probe.stage) == (self.opened_at, self.stage);
         let Some(watch) = self.watches.get_mut(&probe.site).filter(|_| is_ours) else { return };
         watch.is_unresponsive = report.is_none();
@@ -149,7 +149,7 @@ impl Gate {
                 probes.push(Probe { site: site.clone(), opened_at: self.opened_at, stage: self.stage });
             }
         }
-        let has_passed = |watch: &Watch| {
+        let has_passed = |watch: &MemberWatch| {
             matches!((&watch.confirmation, &watch.condition), (Confirmation::Confirmed, Condition::Healthy))
         };
         (!self.watches.values().all(has_passed)).then_some(Activity::Gate)
@@ -169,7 +169,7 @@ impl Gate {
 
     /// Returns when a member fails unless its condition changes. The rollout's timeout also fails a member that keeps
     /// alternating between unhealthy conditions.
-    fn fails_at(&self, watch: &Watch) -> Option<Instant> {
+    fn fails_at(&self, watch: &MemberWatch) -> Option<Instant> {
         let timeout = watch.unhealthy_since + Duration::from_millis(self.policy.timeout_ms);
         let limit = match watch.condition {
             Condition::Healthy => return None,
@@ -181,7 +181,7 @@ impl Gate {
         Some(timeout.min(watch.since + limit))
     }
 
-    fn reason(&self, watch: Watch) -> String {
+    fn reason(&self, watch: MemberWatch) -> String {
         match watch.condition {
             Condition::Unhealthy(reason) | Condition::Rejected(reason) => reason,
             Condition::Silent if watch.has_updated => "stopped responding after it applied the revision".to_owned(),
@@ -193,9 +193,9 @@ impl Gate {
     }
 }
 
-impl Watch {
-    fn new(now: Instant) -> Watch {
-        Watch {
+impl MemberWatch {
+    fn new(now: Instant) -> MemberWatch {
+        MemberWatch {
             condition: Condition::Updating,
             since: now,
             unhealthy_since: now,

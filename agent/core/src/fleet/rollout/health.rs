@@ -8,7 +8,7 @@ use crate::fleet::report::{Problem, ProblemKind, Report};
 
 /// The maximum number of problems that a baseline identifies individually. A site with more problems is compared only
 /// by its problem count.
-const KNOWN_MAX: usize = 16;
+const BASELINE_PROBLEMS_MAX: usize = 16;
 
 /// The maximum length of a failure reason, which is stored with the member.
 const REASON_BYTES_MAX: usize = 300;
@@ -39,7 +39,7 @@ pub(super) enum Condition {
 
 impl Baseline {
     pub(super) fn of(report: &Report) -> Baseline {
-        let known = report.problems.iter().take(KNOWN_MAX).map(fingerprint).collect();
+        let known = report.problems.iter().take(BASELINE_PROBLEMS_MAX).map(fingerprint).collect();
         Baseline { count: report.problem_count, known }
     }
 
@@ -47,14 +47,14 @@ impl Baseline {
     pub(super) fn condition(&self, revision: RevisionId, report: Option<&Report>) -> Condition {
         let Some(report) = report else { return Condition::Silent };
         if let Some(rejected) = report.rejected.as_ref().filter(|rejected| rejected.revision == revision) {
-            return Condition::Rejected(shortened(format!("rejected the revision: {}", rejected.error)));
+            return Condition::Rejected(truncate_reason(format!("rejected the revision: {}", rejected.error)));
         }
         if report.applied != revision || !report.converged {
             return Condition::Updating;
         }
         let is_complete = self.known.len() >= self.count as usize;
         match report.problems.iter().find(|problem| is_complete && !self.known.contains(&fingerprint(problem))) {
-            Some(problem) => Condition::Unhealthy(shortened(describe(problem))),
+            Some(problem) => Condition::Unhealthy(truncate_reason(describe(problem))),
             None if report.problem_count > self.count => Condition::Unhealthy(format!(
                 "the number of problems rose from {} to {}",
                 self.count, report.problem_count
@@ -82,7 +82,7 @@ fn describe(Problem { kind, node, name, detail, .. }: &Problem) -> String {
     if detail.is_empty() { subject } else { format!("{subject}: {detail}") }
 }
 
-fn shortened(mut reason: String) -> String {
+fn truncate_reason(mut reason: String) -> String {
     reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
     reason
 }

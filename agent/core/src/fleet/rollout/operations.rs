@@ -65,7 +65,7 @@ pub enum RolloutError {
 
 /// A validated request to start a rollout.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct StartRequest {
     /// The revision to roll out.
     pub revision: RevisionId,
     /// The stable revision that the caller expects.
@@ -103,7 +103,12 @@ impl Action {
 ///
 /// # Errors
 /// [`RolloutError`].
-pub fn start(state: &State, request: &Start, sites: &Sites, wall_ms: UnixMs) -> Result<Vec<DocumentOp>, RolloutError> {
+pub fn start(
+    state: &State,
+    request: &StartRequest,
+    sites: &Sites,
+    wall_ms: UnixMs,
+) -> Result<Vec<DocumentOp>, RolloutError> {
     let Head { stable, rollout: latest, index } = state.rollout_head().unwrap_or_default();
     if latest.phase.is_active() {
         return Err(RolloutError::Active { to: latest.to, phase: latest.phase });

@@ -14,7 +14,7 @@ const DURATION_MIN_MS: u64 = 1000;
 const DURATION_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// 100%, in the unit of [`Amount::BasisPoints`].
-const ALL: u32 = 10_000;
+const ALL_BASIS_POINTS: u32 = 10_000;
 
 /// A number of sites, absolute or relative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,22 +36,24 @@ impl Amount {
         let Some(percent) = text.strip_suffix('%') else { return text.parse().ok().map(Amount::Count) };
         let (whole, fraction) = percent.split_once('.').unwrap_or((percent, ""));
         let points = format!("{whole}{fraction:0<2}").parse().ok();
-        points.filter(|points| !whole.is_empty() && fraction.len() <= 2 && *points <= ALL).map(Amount::BasisPoints)
+        points
+            .filter(|points| !whole.is_empty() && fraction.len() <= 2 && *points <= ALL_BASIS_POINTS)
+            .map(Amount::BasisPoints)
     }
 
     /// Converts the amount to a number of sites out of `total`, rounded up.
-    pub(super) fn at_least(self, total: usize) -> usize {
+    pub(super) fn count_rounded_up(self, total: usize) -> usize {
         match self {
             Amount::Count(count) => total.min(count as usize),
-            Amount::BasisPoints(points) => (total * points as usize).div_ceil(ALL as usize),
+            Amount::BasisPoints(points) => (total * points as usize).div_ceil(ALL_BASIS_POINTS as usize),
         }
     }
 
     /// Converts the amount to a number of sites out of `total`, rounded down.
-    pub(super) fn at_most(self, total: usize) -> usize {
+    pub(super) fn count_rounded_down(self, total: usize) -> usize {
         match self {
             Amount::Count(count) => count as usize,
-            Amount::BasisPoints(points) => total * points as usize / ALL as usize,
+            Amount::BasisPoints(points) => total * points as usize / ALL_BASIS_POINTS as usize,
         }
     }
 }
@@ -80,7 +82,7 @@ impl Scope {
             format!("invalid stage {text:?}: use a label such as ring=0, a number of sites such as 5, or a percentage")
         };
         if !text.contains('=') {
-            let amount = Amount::parse(text).filter(|amount| amount.at_least(1) > 0);
+            let amount = Amount::parse(text).filter(|amount| amount.count_rounded_up(1) > 0);
             return amount.map(Scope::Total).ok_or_else(invalid);
         }
         let mut selector = Labels::new();
@@ -189,7 +191,7 @@ fn parse_stages(texts: &[String]) -> Result<Vec<Scope>, String> {
         return Err(format!("a rollout can have at most {STAGES_MAX} stages"));
     }
     let mut stages = texts.iter().map(|text| Scope::parse(text.trim())).collect::<Result<Vec<_>, _>>()?;
-    let all = Scope::Total(Amount::BasisPoints(ALL));
+    let all = Scope::Total(Amount::BasisPoints(ALL_BASIS_POINTS));
     for (position, stage) in stages.iter().enumerate() {
         if let Some(earlier) = stages[..position].iter().find(|earlier| **earlier == all || covers(earlier, stage)) {
             return Err(format!(

@@ -194,7 +194,7 @@ pub(super) fn put_batch(rollout: u64, position: usize, batch: &Batch) -> Documen
 
 impl Head {
     /// The revisions that must not be deleted.
-    pub fn pinned(&self) -> [RevisionId; 3] {
+    pub fn pinned_revisions(&self) -> [RevisionId; 3] {
         [self.stable, self.rollout.from, self.rollout.to]
     }
 

@@ -76,7 +76,7 @@ impl Candidates {
     ) -> Vec<(&'a str, &'a Report)> {
         let capacity = match scope {
             Scope::Labels(_) => usize::MAX,
-            Scope::Total(amount) => amount.at_least(self.len()).saturating_sub(members.len()),
+            Scope::Total(amount) => amount.count_rounded_up(self.len()).saturating_sub(members.len()),
         };
         let online =
             self.remaining(scope, members, sites).filter_map(|(name, site)| Some((name, site.report.as_deref()?)));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::operations::{Action, RolloutError, Start, change, start};
+use super::operations::{Action, RolloutError, StartRequest, change, start};
 use super::*;
 use crate::Instant;
 use crate::fleet::Labels;
@@ -104,7 +104,7 @@ impl Hub {
     fn plan(&self, revision: RevisionId, stages: &str, text: PolicyText<'_>) -> Result<Vec<DocumentOp>, RolloutError> {
         let stages: Vec<String> = stages.split_terminator(',').map(String::from).collect();
         let (stages, policy) = PolicyText { stages: &stages, ..text }.parse().unwrap();
-        start(&self.state, &Start { revision, base: 0, stages, policy }, &self.sites(), 0)
+        start(&self.state, &StartRequest { revision, base: 0, stages, policy }, &self.sites(), 0)
     }
 
     fn start(&mut self, revision: RevisionId, stages: &str, text: PolicyText<'_>) {
@@ -137,7 +137,7 @@ impl Hub {
         assert!(step.deadline.is_none_or(|at| at > self.now), "a deadline that has passed makes the leader spin");
         for probe in &step.probes {
             let device = Some(&self.devices[&probe.site]).filter(|device| !device.is_offline && !device.is_frozen);
-            self.controller.answer(self.now, probe, device.map(Device::report).as_ref());
+            self.controller.record_probe_result(self.now, probe, device.map(Device::report).as_ref());
         }
         !step.ops.is_empty() && self.write(step.ops)
     }
@@ -151,28 +151,28 @@ impl Hub {
     }
 
     /// The number of sites that have ever run a revision.
-    fn reached(&self, revision: RevisionId) -> usize {
+    fn sites_that_ran(&self, revision: RevisionId) -> usize {
         self.devices.values().filter(|device| device.history.contains(&revision)).count()
     }
 }
 
 const DEFAULTS: PolicyText<'static> = PolicyText { stages: &[], wait: "", timeout: "", failures: "", on_failure: "" };
-const QUICK: PolicyText<'static> = PolicyText { wait: "10s", ..DEFAULTS };
+const SHORT_WAIT_POLICY: PolicyText<'static> = PolicyText { wait: "10s", ..DEFAULTS };
 
 #[test]
 fn stages_run_in_order_and_offline_sites_get_the_revision_only_once_it_is_stable() {
     let mut hub = Hub::new(20);
     hub.site("s19").is_offline = true;
-    hub.start(1, "ring=0,50%", QUICK);
+    hub.start(1, "ring=0,50%", SHORT_WAIT_POLICY);
     for (seconds, reached) in [(11, 2), (11, 10), (11, 19)] {
         hub.run(seconds);
-        assert_eq!((hub.rollout().phase, hub.reached(1)), (Phase::Running, reached));
+        assert_eq!((hub.rollout().phase, hub.sites_that_ran(1)), (Phase::Running, reached));
     }
     hub.run(5);
     hub.site("s19").is_offline = false;
     hub.run(1);
     assert_eq!(
-        (hub.rollout().phase, hub.state.rollout_head().unwrap().stable, hub.reached(1)),
+        (hub.rollout().phase, hub.state.rollout_head().unwrap().stable, hub.sites_that_ran(1)),
         (Phase::Complete, 1, 20)
     );
     let index = hub.state.index;
@@ -192,13 +192,13 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
     ];
     for (fault, reason) in faults {
         let mut hub = Hub::new(10);
-        hub.start(1, "ring=0", QUICK);
+        hub.start(1, "ring=0", SHORT_WAIT_POLICY);
         hub.run(3);
         fault(hub.site("s1"));
         hub.run(700);
         let failure = hub.rollout().failure.unwrap();
         assert!(failure.contains(reason), "{failure}");
-        assert_eq!((hub.position(), hub.reached(1), hub.site("s0").applied), ((Phase::Undone, 0), 2, 0));
+        assert_eq!((hub.position(), hub.sites_that_ran(1), hub.site("s0").applied), ((Phase::Undone, 0), 2, 0));
         hub.change(Action::Undo);
         assert_eq!((hub.rollout().phase, hub.rollout().failure), (Phase::Undone, None));
     }
@@ -230,7 +230,7 @@ fn a_site_fails_exactly_at_the_time_limit_of_its_condition() {
 #[test]
 fn a_site_that_goes_offline_before_it_updates_is_not_reported_as_updated() {
     let mut hub = Hub::new(3);
-    hub.start(1, "ring=0", QUICK);
+    hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(1);
     hub.site("s1").is_offline = true;
     hub.run(121);
@@ -251,7 +251,7 @@ fn a_rollout_stops_only_when_the_failures_exceed_the_limit() {
     ] {
         let mut hub = Hub::new(20);
         hub.devices.values_mut().take(broken).for_each(|device| device.breaks_on = Some(1));
-        hub.start(1, "100%", PolicyText { failures, ..QUICK });
+        hub.start(1, "100%", PolicyText { failures, ..SHORT_WAIT_POLICY });
         hub.run(20);
         assert_eq!(hub.rollout().phase, expected, "{broken} of 20 sites failed with the limit {failures:?}");
     }
@@ -261,7 +261,7 @@ fn a_rollout_stops_only_when_the_failures_exceed_the_limit() {
 fn the_wait_time_starts_when_the_last_site_has_updated() {
     let mut hub = Hub::new(3);
     hub.site("s1").never_converges = true;
-    hub.start(1, "ring=0", QUICK);
+    hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(30);
     assert_eq!(hub.rollout().activity, Some(Activity::Updates));
     hub.site("s1").never_converges = false;
@@ -274,7 +274,7 @@ fn the_wait_time_starts_when_the_last_site_has_updated() {
 #[test]
 fn the_leader_wakes_for_the_end_of_the_wait_time_and_for_the_retry_of_a_probe() {
     let mut hub = Hub::new(3);
-    hub.start(1, "ring=0", QUICK);
+    hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(2);
     hub.site("s1").is_frozen = true;
     let updated = hub.now;
@@ -306,7 +306,7 @@ fn only_a_new_problem_that_lasts_is_a_failure() {
 #[test]
 fn a_new_leader_or_a_pause_restarts_the_wait_time() {
     let mut hub = Hub::new(4);
-    hub.start(1, "1", QUICK);
+    hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run(9);
     hub.controller = Controller::default();
     hub.run(9);
@@ -314,7 +314,7 @@ fn a_new_leader_or_a_pause_restarts_the_wait_time() {
     hub.run(100);
     hub.change(Action::Resume);
     hub.run(9);
-    assert_eq!((hub.position(), hub.reached(1)), ((Phase::Running, 0), 1));
+    assert_eq!((hub.position(), hub.sites_that_ran(1)), ((Phase::Running, 0), 1));
     hub.run(5);
     assert_eq!(hub.position(), (Phase::Running, 1));
 }
@@ -322,7 +322,7 @@ fn a_new_leader_or_a_pause_restarts_the_wait_time() {
 #[test]
 fn a_failure_that_the_previous_leader_stored_does_not_block_the_gate() {
     let mut hub = Hub::new(3);
-    hub.start(1, "ring=0", PolicyText { failures: "1", ..QUICK });
+    hub.start(1, "ring=0", PolicyText { failures: "1", ..SHORT_WAIT_POLICY });
     hub.run(1);
     hub.site("s1").is_offline = true;
     hub.run(120);
@@ -338,27 +338,27 @@ fn a_failure_that_the_previous_leader_stored_does_not_block_the_gate() {
 #[test]
 fn a_stage_waits_for_sites_that_are_reconnecting() {
     let mut hub = Hub::new(6);
-    hub.start(1, "ring=0,50%", QUICK);
+    hub.start(1, "ring=0,50%", SHORT_WAIT_POLICY);
     let others = |hub: &mut Hub, is_offline| (2..6).for_each(|at| hub.site(&format!("s{at}")).is_offline = is_offline);
     others(&mut hub, true);
     hub.run(100);
     assert_eq!((hub.position(), hub.rollout().activity), ((Phase::Running, 1), Some(Activity::Sites)));
     others(&mut hub, false);
     hub.run(5);
-    assert_eq!(hub.reached(1), 3);
+    assert_eq!(hub.sites_that_ran(1), 3);
 }
 
 #[test]
 fn no_gate_passes_without_a_site_that_tested_the_revision() {
     let mut hub = Hub::new(4);
     ["s0", "s1"].into_iter().for_each(|name| hub.site(name).is_offline = true);
-    hub.start(1, "ring=0", QUICK);
+    hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(1000);
-    assert_eq!((hub.position(), hub.reached(1)), ((Phase::Running, 0), 0));
+    assert_eq!((hub.position(), hub.sites_that_ran(1)), ((Phase::Running, 0), 0));
 
     let mut hub = Hub::new(4);
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(2));
-    hub.start(2, "ring=0", PolicyText { failures: "5", ..QUICK });
+    hub.start(2, "ring=0", PolicyText { failures: "5", ..SHORT_WAIT_POLICY });
     hub.run(100);
     // The revision affects no site of ring 0, so one other site tested it.
     let updated = ["s2", "s3"].into_iter().filter(|name| hub.devices[*name].history.contains(&2)).count();
@@ -370,7 +370,7 @@ fn a_halted_rollout_can_be_resumed_and_then_undone() {
     let mut hub = Hub::new(10);
     hub.site("s0").breaks_on = Some(1);
     hub.site("s5").breaks_on = Some(1);
-    hub.start(1, "ring=0", PolicyText { failures: "10%", on_failure: "halt", ..QUICK });
+    hub.start(1, "ring=0", PolicyText { failures: "10%", on_failure: "halt", ..SHORT_WAIT_POLICY });
     hub.run(100);
     assert_eq!((hub.position(), hub.site("s0").applied), ((Phase::Halted, 0), 1));
     assert_eq!(hub.plan(2, "", DEFAULTS), Err(RolloutError::Active { to: 1, phase: Phase::Halted }));
@@ -391,9 +391,9 @@ fn concurrent_rollout_changes_cannot_overwrite_each_other() {
     assert_eq!(hub.plan(2, "", DEFAULTS), Err(RolloutError::BaseChanged { base: 0, stable: 1 }));
     hub.change(Action::Undo);
     assert_eq!(hub.plan(3, "", DEFAULTS), Err(RolloutError::UnknownRevision(3)));
-    assert!(matches!(hub.plan(1, "rnig=0", QUICK), Err(RolloutError::EmptyStage(_))));
+    assert!(matches!(hub.plan(1, "rnig=0", SHORT_WAIT_POLICY), Err(RolloutError::EmptyStage(_))));
 
-    hub.start(1, "1", QUICK);
+    hub.start(1, "1", SHORT_WAIT_POLICY);
     let sites = hub.sites();
     let admission = hub.controller.step(hub.now, 0, &hub.state, || sites).ops;
     hub.change(Action::Pause);
@@ -432,5 +432,5 @@ fn rollout_stages_and_gate_options_are_validated() {
         PolicyText { on_failure: "retry", ..DEFAULTS },
     ];
     assert!(invalid.into_iter().all(|text| parse("1", text).is_err()));
-    assert!(QUICK.parse().unwrap_err().contains("need stages"));
+    assert!(SHORT_WAIT_POLICY.parse().unwrap_err().contains("need stages"));
 }

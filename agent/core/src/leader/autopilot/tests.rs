@@ -10,7 +10,7 @@ fn id(number: u8) -> String {
     format!("id-{number}")
 }
 
-fn known(number: u8, presence: Presence) -> GossipServer {
+fn gossip_server(number: u8, presence: Presence) -> GossipServer {
     GossipServer { id: id(number), name: format!("s{number}"), address: address(number), presence }
 }
 
@@ -19,106 +19,118 @@ fn peer(number: u8, voter: bool) -> Peer {
     Peer { id, name, address, voter, silence: Some(Duration::ZERO), behind: 0 }
 }
 
-fn at(seconds: u64) -> Instant {
+fn instant_at(seconds: u64) -> Instant {
     Instant::START + Duration::from_secs(seconds)
 }
 
 /// Runs one evaluation with server 1 as the leader.
-fn look(autopilot: &mut Autopilot, now: Instant, known: &[GossipServer], peers: &[Peer]) -> Option<Step> {
+fn evaluate_as_leader(autopilot: &mut Autopilot, now: Instant, known: &[GossipServer], peers: &[Peer]) -> Option<Step> {
     autopilot.evaluate(now, &Settings::default(), View { own_id: "id-1", known, peers })
 }
 
 #[test]
 fn a_new_server_is_added_as_a_non_voter_and_promoted_once_stable() {
     let mut autopilot = Autopilot::default();
-    let pool = [known(1, Presence::Alive), known(2, Presence::Alive)];
-    let step = look(&mut autopilot, at(0), &pool, &[peer(1, true)]);
+    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive)];
+    let step = evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true)]);
     assert_eq!(step, Some(Step::Add(pool[1].clone())));
 
     let peers = [peer(1, true), peer(2, false)];
-    assert_eq!(look(&mut autopilot, at(1), &pool, &peers), None);
-    assert_eq!(look(&mut autopilot, at(10), &pool, &peers), None);
-    assert_eq!(look(&mut autopilot, at(11), &pool, &peers), Some(Step::Promote(id(2))));
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(1), &pool, &peers), None);
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(10), &pool, &peers), None);
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(11), &pool, &peers), Some(Step::Promote(id(2))));
 }
 
 #[test]
 fn lag_or_lost_contact_restarts_the_stabilization_period() {
     let mut autopilot = Autopilot::default();
-    let pool = [known(1, Presence::Alive), known(2, Presence::Alive)];
-    look(&mut autopilot, at(0), &pool, &[peer(1, true), peer(2, false)]);
+    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive)];
+    evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true), peer(2, false)]);
     let lagging = Peer { behind: 251, ..peer(2, false) };
-    look(&mut autopilot, at(5), &pool, &[peer(1, true), lagging]);
+    evaluate_as_leader(&mut autopilot, instant_at(5), &pool, &[peer(1, true), lagging]);
     let silent = Peer { silence: Some(Duration::from_millis(201)), ..peer(2, false) };
-    look(&mut autopilot, at(6), &pool, &[peer(1, true), silent]);
+    evaluate_as_leader(&mut autopilot, instant_at(6), &pool, &[peer(1, true), silent]);
 
-    look(&mut autopilot, at(7), &pool, &[peer(1, true), peer(2, false)]);
-    assert_eq!(look(&mut autopilot, at(16), &pool, &[peer(1, true), peer(2, false)]), None);
-    assert_eq!(look(&mut autopilot, at(17), &pool, &[peer(1, true), peer(2, false)]), Some(Step::Promote(id(2))));
+    evaluate_as_leader(&mut autopilot, instant_at(7), &pool, &[peer(1, true), peer(2, false)]);
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(16), &pool, &[peer(1, true), peer(2, false)]), None);
+    assert_eq!(
+        evaluate_as_leader(&mut autopilot, instant_at(17), &pool, &[peer(1, true), peer(2, false)]),
+        Some(Step::Promote(id(2)))
+    );
 }
 
 #[test]
 fn a_server_with_a_new_address_is_added_to_raft_again() {
-    let moved = GossipServer { address: address(9), ..known(2, Presence::Alive) };
-    let pool = [known(1, Presence::Alive), moved.clone()];
-    let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true)]);
+    let moved = GossipServer { address: address(9), ..gossip_server(2, Presence::Alive) };
+    let pool = [gossip_server(1, Presence::Alive), moved.clone()];
+    let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(Step::Add(moved)));
 }
 
 #[test]
 fn a_renamed_server_is_added_to_raft_again() {
-    let renamed = GossipServer { name: "other".to_owned(), ..known(2, Presence::Alive) };
-    let pool = [known(1, Presence::Alive), renamed.clone()];
-    let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true)]);
+    let renamed = GossipServer { name: "other".to_owned(), ..gossip_server(2, Presence::Alive) };
+    let pool = [gossip_server(1, Presence::Alive), renamed.clone()];
+    let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(Step::Add(renamed)));
 }
 
 #[test]
 fn a_leader_updates_its_raft_address_unless_it_is_the_only_server() {
-    let elsewhere = GossipServer { address: address(9), ..known(1, Presence::Alive) };
-    let pool = [elsewhere.clone(), known(2, Presence::Alive)];
-    assert_eq!(look(&mut Autopilot::default(), at(0), &pool[..1], &[peer(1, true)]), None);
-    let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true)]);
+    let elsewhere = GossipServer { address: address(9), ..gossip_server(1, Presence::Alive) };
+    let pool = [elsewhere.clone(), gossip_server(2, Presence::Alive)];
+    assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool[..1], &[peer(1, true)]), None);
+    let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(Step::Add(elsewhere)));
 }
 
 /// The second of 3 servers lost its disk and returns with the same name and a new ID.
 #[test]
 fn a_server_that_lost_its_disk_replaces_its_old_entry() {
-    let back = GossipServer { id: id(12), ..known(2, Presence::Alive) };
-    let pool = [known(1, Presence::Alive), back.clone(), known(3, Presence::Alive)];
+    let back = GossipServer { id: id(12), ..gossip_server(2, Presence::Alive) };
+    let pool = [gossip_server(1, Presence::Alive), back.clone(), gossip_server(3, Presence::Alive)];
     let mut autopilot = Autopilot::default();
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
-    assert_eq!(look(&mut autopilot, at(0), &pool, &peers), Some(Step::Remove(id(2))));
-    assert_eq!(look(&mut autopilot, at(0), &pool, &[peer(1, true), peer(3, true)]), Some(Step::Add(back)));
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &peers), Some(Step::Remove(id(2))));
+    assert_eq!(
+        evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true), peer(3, true)]),
+        Some(Step::Add(back))
+    );
 }
 
 #[test]
 fn two_servers_that_swap_names_are_not_removed() {
-    let named = |number: u8, name: &str| GossipServer { name: name.to_owned(), ..known(number, Presence::Alive) };
-    let pool = [known(1, Presence::Alive), named(2, "s3"), named(3, "s2")];
-    let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, true), peer(3, true)]);
+    let named =
+        |number: u8, name: &str| GossipServer { name: name.to_owned(), ..gossip_server(number, Presence::Alive) };
+    let pool = [gossip_server(1, Presence::Alive), named(2, "s3"), named(3, "s2")];
+    let step = evaluate_as_leader(
+        &mut Autopilot::default(),
+        instant_at(0),
+        &pool,
+        &[peer(1, true), peer(2, true), peer(3, true)],
+    );
     assert_eq!(step, Some(Step::Add(named(2, "s3"))));
 }
 
 #[test]
 fn a_server_long_missing_from_gossip_and_raft_counts_as_dead() {
-    let pool = [1, 2, 3].map(|number| known(number, Presence::Alive));
+    let pool = [1, 2, 3].map(|number| gossip_server(number, Presence::Alive));
     let peers = [peer(1, true), peer(2, true), peer(3, true), peer(4, true)];
     let silent = [&peers[..3], &[Peer { silence: None, ..peer(4, true) }]].concat();
     let mut autopilot = Autopilot::default();
-    assert_eq!(look(&mut autopilot, at(0), &pool, &silent), None);
-    assert_eq!(look(&mut autopilot, at(119), &pool, &silent), None);
-    assert_eq!(look(&mut autopilot, at(120), &pool, &silent), Some(Step::Remove(id(4))));
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &silent), None);
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(119), &pool, &silent), None);
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &silent), Some(Step::Remove(id(4))));
     // The server is reachable over Raft, and only its gossip is cut off.
-    assert_eq!(look(&mut autopilot, at(120), &pool, &peers), None);
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &peers), None);
 }
 
 #[test]
 fn a_server_that_left_is_removed_but_a_server_unknown_to_gossip_is_kept() {
-    let pool = [known(1, Presence::Alive), known(2, Presence::Gone)];
+    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Gone)];
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
-    assert_eq!(look(&mut Autopilot::default(), at(0), &pool, &peers), Some(Step::Remove(id(2))));
-    assert_eq!(look(&mut Autopilot::default(), at(0), &pool[..1], &peers), None);
+    assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &peers), Some(Step::Remove(id(2))));
+    assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool[..1], &peers), None);
 }
 
 #[test]
@@ -137,24 +149,24 @@ fn dead_voters_are_removed_only_if_a_majority_remains() {
     for (voters, dead, goes) in cases {
         let is_dead = |number: u8| number > voters - dead;
         let pool: Vec<GossipServer> =
-            (1..=voters).map(|number| known(number, if is_dead(number) { Failed } else { Alive })).collect();
+            (1..=voters).map(|number| gossip_server(number, if is_dead(number) { Failed } else { Alive })).collect();
         let peers: Vec<Peer> = (1..=voters).map(|number| peer(number, true)).collect();
-        let step = look(&mut Autopilot::default(), at(0), &pool, &peers);
+        let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &peers);
         assert_eq!(step.is_some(), goes, "{dead} of {voters} are dead");
     }
 }
 
 #[test]
 fn a_dead_non_voter_is_removed_regardless_of_quorum() {
-    let pool = [known(1, Presence::Alive), known(2, Presence::Failed)];
-    let step = look(&mut Autopilot::default(), at(0), &pool, &[peer(1, true), peer(2, false)]);
+    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Failed)];
+    let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, false)]);
     assert_eq!(step, Some(Step::Remove(id(2))));
 }
 
 #[test]
 fn settings_can_prevent_dead_server_cleanup() {
     let pool: Vec<GossipServer> =
-        (1..=5).map(|n| known(n, if n == 5 { Presence::Failed } else { Presence::Alive })).collect();
+        (1..=5).map(|n| gossip_server(n, if n == 5 { Presence::Failed } else { Presence::Alive })).collect();
     let peers: Vec<Peer> = (1..=5).map(|n| peer(n, true)).collect();
     let keeping = [
         Settings { cleanup_dead_servers: false, ..Settings::default() },
@@ -162,7 +174,7 @@ fn settings_can_prevent_dead_server_cleanup() {
     ];
     for settings in keeping {
         let view = View { own_id: "id-1", known: &pool, peers: &peers };
-        assert_eq!(Autopilot::default().evaluate(at(0), &settings, view), None);
+        assert_eq!(Autopilot::default().evaluate(instant_at(0), &settings, view), None);
     }
 }
 
@@ -174,7 +186,7 @@ fn failure_tolerance_is_the_number_of_healthy_voters_above_quorum() {
 }
 
 fn candidate(number: u8, expect: usize) -> Candidate {
-    Candidate { server: known(number, Presence::Alive), expect, bootstrap: false, cluster: None, level: 1 }
+    Candidate { server: gossip_server(number, Presence::Alive), expect, bootstrap: false, cluster: None, level: 1 }
 }
 
 #[test]
@@ -186,7 +198,7 @@ fn a_cluster_is_bootstrapped_once_the_expected_servers_are_alive() {
         bootstrap_servers(3, &three).map(|found| found.map(names)),
         Ok(Some(vec!["s1".into(), "s2".into(), "s3".into()]))
     );
-    let dead = Candidate { server: known(3, Presence::Failed), ..candidate(3, 3) };
+    let dead = Candidate { server: gossip_server(3, Presence::Failed), ..candidate(3, 3) };
     assert_eq!(bootstrap_servers(3, &[candidate(1, 3), candidate(2, 3), dead]), Ok(None));
 }
 
@@ -237,39 +249,41 @@ fn the_stored_config_is_converted_to_settings() {
 }
 
 /// Returns the report of the leader, server 1, after one evaluation at time zero.
-fn reported(now: Instant, known: &[GossipServer], peers: &[Peer]) -> Report {
+fn leader_report(now: Instant, known: &[GossipServer], peers: &[Peer]) -> Report {
     let mut autopilot = Autopilot::default();
-    look(&mut autopilot, at(0), known, &[peer(1, true), peer(2, true), peer(3, true)]);
+    evaluate_as_leader(&mut autopilot, instant_at(0), known, &[peer(1, true), peer(2, true), peer(3, true)]);
     report(now, &Settings::default(), View { own_id: "id-1", known, peers }, autopilot.health())
 }
 
 #[test]
 fn a_report_lists_server_health_and_when_it_last_changed() {
-    let pool = [known(1, Presence::Alive), known(2, Presence::Alive), known(3, Presence::Alive)];
+    let pool =
+        [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive), gossip_server(3, Presence::Alive)];
     let well = [peer(1, true), peer(2, true), peer(3, true)];
-    let report = reported(at(5), &pool, &well);
-    assert!(report.healthy && report.servers.iter().all(|server| server.healthy && server.since == at(0)));
+    let report = leader_report(instant_at(5), &pool, &well);
+    assert!(report.healthy && report.servers.iter().all(|server| server.healthy && server.since == instant_at(0)));
     assert_eq!(report.failure_tolerance, 1);
 }
 
 #[test]
 fn one_unhealthy_server_makes_the_cluster_unhealthy() {
-    let pool = [known(1, Presence::Alive), known(2, Presence::Alive), known(3, Presence::Alive)];
+    let pool =
+        [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive), gossip_server(3, Presence::Alive)];
     let silent = Peer { silence: None, ..peer(3, true) };
-    let report = reported(at(5), &pool, &[peer(1, true), peer(2, true), silent]);
+    let report = leader_report(instant_at(5), &pool, &[peer(1, true), peer(2, true), silent]);
     let seen: Vec<_> = report.servers.iter().map(|server| (server.healthy, server.since)).collect();
-    assert_eq!(seen, [(true, at(0)), (true, at(0)), (false, at(5))]);
+    assert_eq!(seen, [(true, instant_at(0)), (true, instant_at(0)), (false, instant_at(5))]);
     assert_eq!((report.healthy, report.failure_tolerance), (false, 0));
 }
 
 #[test]
 fn non_voters_count_for_health_but_not_for_failure_tolerance() {
-    let pool = [known(1, Presence::Alive), known(2, Presence::Failed)];
-    let report = reported(at(5), &pool, &[peer(1, true), peer(2, false)]);
+    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Failed)];
+    let report = leader_report(instant_at(5), &pool, &[peer(1, true), peer(2, false)]);
     assert_eq!((report.healthy, report.failure_tolerance), (false, 0));
 }
 
 #[test]
 fn a_cluster_without_servers_is_unhealthy() {
-    assert!(!reported(at(5), &[], &[]).healthy);
+    assert!(!leader_report(instant_at(5), &[], &[]).healthy);
 }

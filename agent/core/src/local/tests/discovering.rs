@@ -14,7 +14,7 @@ struct Discoverer {
 
 impl Discoverer {
     fn new(name: &str) -> Discoverer {
-        let checks = vec![template(tcp_to("${address}:${port}"))];
+        let checks = vec![template(tcp_check_kind("${address}:${port}"))];
         let policy =
             Policy { name: name.into(), checks, grace_period: 60 * SECOND, services_max: 3, ..Policy::default() };
         Discoverer { policy, reconciler: Reconciler::default() }
@@ -22,17 +22,17 @@ impl Discoverer {
 
     /// Applies the results of one discovery run, and returns the reason for each result that was not registered.
     fn run(&mut self, world: &mut World, results: &[DiscoveredService]) -> Vec<String> {
-        let plan = self.reconciler.found(world.now, &self.policy, "token", world.local.view(), results);
-        perform(world, plan)
+        let plan = self.reconciler.process_results(world.now, &self.policy, "token", world.local.view(), results);
+        apply_plan(world, plan)
     }
 
     fn configure(&mut self, world: &mut World) {
         let plan = self.reconciler.configure(&self.policy, "token", world.local.view());
-        assert_eq!(perform(world, plan), [""; 0]);
+        assert_eq!(apply_plan(world, plan), [""; 0]);
     }
 }
 
-fn perform(world: &mut World, plan: Plan) -> Vec<String> {
+fn apply_plan(world: &mut World, plan: Plan) -> Vec<String> {
     let mut reasons: Vec<String> = plan.rejected.iter().map(|(_, reason)| reason.to_string()).collect();
     for (_, input) in plan.changes {
         reasons.extend(world.step(input).expect("a change has a reply").err().map(|refusal| refusal.to_string()));
@@ -40,7 +40,7 @@ fn perform(world: &mut World, plan: Plan) -> Vec<String> {
     reasons
 }
 
-fn tcp_to(address: &str) -> CheckKind {
+fn tcp_check_kind(address: &str) -> CheckKind {
     CheckKind::Tcp { address: address.into(), use_tls: false, tls: Default::default() }
 }
 
@@ -58,69 +58,69 @@ fn device(id: &str) -> DiscoveredService {
     }
 }
 
-fn started() -> World {
-    let mut world = World::with(|settings| settings.plugins = [("probe".to_owned(), None)].into());
+fn started_world() -> World {
+    let mut world = World::with_settings(|settings| settings.plugins = [("probe".to_owned(), None)].into());
     world.step(Input::Load { config: Definitions::default(), persisted: PersistedState::default() });
     world
 }
 
-fn ids(world: &World) -> Vec<&str> {
+fn service_ids(world: &World) -> Vec<&str> {
     world.local.view().services.keys().map(String::as_str).collect()
 }
 
 #[test]
 fn unchanged_discovery_results_cause_no_writes() {
-    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
     let tagged = |tags: [&str; 2]| DiscoveredService { tags: tags.map(String::from).into(), ..device("a") };
     lan.run(&mut world, &[tagged(["x", "y"]), device("b")]);
-    world.pass(10 * SECOND);
+    world.advance_time(10 * SECOND);
     assert_eq!(world.catalog_services(), ["discover:lan:a", "discover:lan:b"]);
-    assert_eq!(world.local.view().checks["discover:lan:a:check:1"].spec.kind, tcp_to("10.0.0.7:631"));
+    assert_eq!(world.local.view().checks["discover:lan:a:check:1"].spec.kind, tcp_check_kind("10.0.0.7:631"));
     assert_eq!(world.local.view().services["discover:lan:a"].token, "token");
     let before = (world.persisted.len(), world.writes.len());
     lan.run(&mut world, &[device("b"), tagged(["y", "x"])]);
     lan.run(&mut world, &[device("b")]);
     lan.configure(&mut world);
-    world.pass(10 * SECOND);
+    world.advance_time(10 * SECOND);
     assert_eq!((world.persisted.len(), world.writes.len()), before);
 }
 
 #[test]
 fn a_missing_device_stays_registered_for_the_grace_period() {
-    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
     lan.run(&mut world, &[device("a"), device("b")]);
     // Failed runs do not start the grace period.
-    world.pass(600 * SECOND);
+    world.advance_time(600 * SECOND);
     lan.run(&mut world, &[]);
-    world.pass(59 * SECOND);
+    world.advance_time(59 * SECOND);
     lan.run(&mut world, &[device("b")]);
-    assert_eq!((ids(&world).len(), lan.reconciler.missing()), (2, 1));
-    world.pass(SECOND);
+    assert_eq!((service_ids(&world).len(), lan.reconciler.missing_count()), (2, 1));
+    world.advance_time(SECOND);
     lan.run(&mut world, &[]);
-    assert_eq!(ids(&world), ["discover:lan:b"]);
+    assert_eq!(service_ids(&world), ["discover:lan:b"]);
     lan.policy.grace_period = Duration::ZERO;
     lan.run(&mut world, &[]);
-    assert!(ids(&world).is_empty() && world.local.view().checks.is_empty());
+    assert!(service_ids(&world).is_empty() && world.local.view().checks.is_empty());
 }
 
 #[test]
 fn new_devices_do_not_displace_registered_services_at_the_service_limit() {
-    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
     lan.run(&mut world, &[device("y"), device("z")]);
     let reasons = lan.run(&mut world, &[device("a"), device("a"), device("b"), device("z")]);
-    assert_eq!(ids(&world), ["discover:lan:a", "discover:lan:y", "discover:lan:z"]);
+    assert_eq!(service_ids(&world), ["discover:lan:a", "discover:lan:y", "discover:lan:z"]);
     assert_eq!(reasons, [Rejection::Duplicate.to_string(), Rejection::TooMany(3).to_string()]);
 }
 
 #[test]
 fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() {
-    let (mut world, mut lan, mut lab) = (started(), Discoverer::new("lan"), Discoverer::new("lab"));
+    let (mut world, mut lan, mut lab) = (started_world(), Discoverer::new("lan"), Discoverer::new("lab"));
     lab.run(&mut world, &[device("a")]);
     world.add_service("discover:lan:A", Vec::new());
     world.add_service("web", vec![ttl("discover:lan:b:check:1", 9)]);
     let web = DiscoveredService { name: "WEB".into(), ..device("c") };
     let reasons = lan.run(&mut world, &[device("a"), device("b"), web.clone()]);
-    assert_eq!(ids(&world), ["discover:lab:a", "discover:lan:A", "web"]);
+    assert_eq!(service_ids(&world), ["discover:lab:a", "discover:lan:A", "web"]);
     assert_eq!(reasons.len(), 3, "{reasons:?}");
 
     lan.policy.services = Some(vec!["web".into()]);
@@ -130,31 +130,33 @@ fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() 
     world.add_service("discover:lan:c", Vec::new());
     let replies: Vec<_> = removals.into_iter().map(|input| world.step(input)).collect();
     assert_eq!(replies, [Some(Err(Refusal::NotOwned("discover:lan:c".into())))]);
-    assert_eq!(ids(&world).len(), 4);
+    assert_eq!(service_ids(&world).len(), 4);
 }
 
 #[test]
 fn a_new_discovery_policy_applies_at_once_and_keeps_the_operators_checks() {
-    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
     lan.run(&mut world, &[device("a"), DiscoveredService { address: "10.1.0.7".into(), ..device("b") }]);
     world.add_check(CheckSpec { service_id: "discover:lan:a".into(), ..ttl("toner", 9) });
     lan.policy.addresses = Some(vec![AddressRule::parse("10.0.0.0/24").unwrap()]);
     lan.policy.checks.clear();
     lan.configure(&mut world);
-    assert_eq!(ids(&world), ["discover:lan:a"]);
+    assert_eq!(service_ids(&world), ["discover:lan:a"]);
     assert_eq!(world.local.view().checks.keys().collect::<Vec<_>>(), ["toner"]);
 }
 
 #[test]
 fn check_templates_are_filled_with_the_address_and_port_of_the_device() {
-    let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+    let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
     let plugin = |config: &str| CheckKind::Plugin { plugin: "probe".into(), config: config.into() };
     let config = r#"{"a":"${address}","b":["http://${address}/","http://${address}:${port}"],"c":"${port}"}"#;
     lan.policy.checks = vec![template(plugin(config))];
     lan.run(&mut world, &[DiscoveredService { address: "FD00:0::7".into(), ..device("a") }]);
     let expected = r#"{"a":"fd00::7","b":["http://[fd00::7]/","http://[fd00::7]:631"],"c":631}"#;
     assert_eq!(world.local.view().checks["discover:lan:a:check:1"].spec.kind, plugin(expected));
-    for kind in [tcp_to("${host}"), tcp_to("${address"), CheckKind::Script { args: vec!["${address}".into()] }] {
+    for kind in
+        [tcp_check_kind("${host}"), tcp_check_kind("${address"), CheckKind::Script { args: vec!["${address}".into()] }]
+    {
         assert!(CheckTemplate::new(CheckSpec::new("", kind)).is_err());
     }
 }
@@ -203,19 +205,19 @@ proptest! {
             1..6,
         ),
     ) {
-        let (mut world, mut lan) = (started(), Discoverer::new("lan"));
+        let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
         world.add_service("web", vec![ttl("web", 900)]);
         let web = world.local.view().services["web"].clone();
         for (results, seconds) in runs {
             let result = |(id, name, address)| DiscoveredService { id, name, address, ..Default::default() };
             let results: Vec<_> = results.into_iter().map(result).collect();
-            world.pass(seconds * SECOND);
+            world.advance_time(seconds * SECOND);
             lan.run(&mut world, &results);
             let view = world.local.view();
             prop_assert!(view.services["web"] == web && view.services.len() <= 4);
             prop_assert_eq!(view.checks.len(), view.services.len());
             prop_assert!(discovery::services(view, "lan").all(|local| !["web", "consul"].contains(&&*local.service.name)));
-            prop_assert!(lan.reconciler.found(world.now, &lan.policy, "token", view, &results).changes.is_empty());
+            prop_assert!(lan.reconciler.process_results(world.now, &lan.policy, "token", view, &results).changes.is_empty());
         }
     }
 }

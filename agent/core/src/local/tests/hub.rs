@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use super::*;
 
-fn from_hub(checks: Vec<CheckSpec>) -> Arc<Definitions> {
+fn hub_definitions(checks: Vec<CheckSpec>) -> Arc<Definitions> {
     let till = ServiceSpec::new(service("till", &["hub"]), checks);
     Arc::new(Definitions { services: vec![till], checks: Vec::new() })
 }
 
 fn recheck(world: &mut World) {
     world.step(Input::Recheck(BTreeSet::new()));
-    world.pass(Duration::from_secs(1));
+    world.advance_time(Duration::from_secs(1));
 }
 
 fn is_settled(world: &World) -> bool {
@@ -23,55 +23,55 @@ fn is_settled(world: &World) -> bool {
 fn a_hub_revision_is_settled_only_when_the_catalog_has_a_new_check_result() {
     let mut world = World::new();
     let check = CheckSpec { failures_before_warning: 1, failures_before_critical: 2, ..tcp("port") };
-    world.step(Input::Hub(from_hub(vec![check.clone()])));
+    world.step(Input::Hub(hub_definitions(vec![check.clone()])));
     recheck(&mut world);
     assert!(!is_settled(&world));
     world.finish_run(Status::Passing, "open");
     assert!(is_settled(&world));
 
     // A check run that is already in flight used the previous plugin or files, so its result does not count.
-    world.pass(Duration::from_secs(11));
+    world.advance_time(Duration::from_secs(11));
     let (id, run) = world.runs.pop().unwrap();
-    world.step(Input::Hub(from_hub(vec![check])));
+    world.step(Input::Hub(hub_definitions(vec![check])));
     recheck(&mut world);
     world.step(Input::ProbeDone { id, run, outcome: Outcome { status: Status::Passing, output: "old".into() } });
     assert_eq!((world.check("port"), is_settled(&world)), ((Status::Passing, "open".into()), false));
     world.finish_run(Status::Critical, "closed");
     assert_eq!((world.check("port").0, is_settled(&world)), (Status::Warning, false));
-    world.pass(Duration::from_secs(11));
+    world.advance_time(Duration::from_secs(11));
     world.is_reachable = false;
     world.finish_run(Status::Critical, "closed");
     assert!(!is_settled(&world));
     world.is_reachable = true;
-    world.pass(Duration::from_secs(120));
-    assert_eq!((world.in_catalog("port").unwrap().0, is_settled(&world)), (Status::Critical, true));
+    world.advance_time(Duration::from_secs(120));
+    assert_eq!((world.catalog_check("port").unwrap().0, is_settled(&world)), (Status::Critical, true));
 }
 
 #[test]
 fn a_hub_revision_that_changes_a_ttl_check_is_settled_by_the_next_ttl_update() {
     let mut world = World::new();
     for seconds in [100, 200] {
-        world.step(Input::Hub(from_hub(vec![ttl("beat", seconds)])));
+        world.step(Input::Hub(hub_definitions(vec![ttl("beat", seconds)])));
         recheck(&mut world);
         assert!(!is_settled(&world));
         world.ttl("beat", Status::Passing, "");
         assert!(is_settled(&world));
     }
-    world.step(Input::Hub(from_hub(vec![ttl("beat", 200)])));
+    world.step(Input::Hub(hub_definitions(vec![ttl("beat", 200)])));
     recheck(&mut world);
     assert!(is_settled(&world));
 }
 
 #[test]
 fn a_local_definition_overrides_the_hub_definition_until_it_is_removed() {
-    let mut world = World::with(|settings| settings.hub = from_hub(vec![ttl("beat", 100)]));
+    let mut world = World::with_settings(|settings| settings.hub = hub_definitions(vec![ttl("beat", 100)]));
     world.step(Input::Load { config: Definitions::default(), persisted: Default::default() });
     world.step(Input::Reload(Definitions::default()));
     let source = |world: &World| world.local.view().services["till"].source;
     assert_eq!((source(&world), world.local.view().checks.len(), world.persisted.len()), (Source::Hub, 1, 0));
 
     world.add_service("till", Vec::new());
-    world.step(Input::Hub(from_hub(vec![ttl("beat", 100)])));
+    world.step(Input::Hub(hub_definitions(vec![ttl("beat", 100)])));
     assert_eq!((source(&world), world.local.view().checks.len()), (Source::Api, 0));
     assert_eq!(world.local.view().hub.refused, [("till".to_owned(), Refusal::DefinedLocally)]);
 

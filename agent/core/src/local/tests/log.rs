@@ -6,7 +6,7 @@ use super::*;
 fn each_synced_change_is_logged_once() {
     let mut world = World::new();
     world.step(Input::ServersChanged);
-    world.pass(120 * SECOND);
+    world.advance_time(120 * SECOND);
     assert_eq!(world.take_log(), ["Info Synced node info"]);
     world.add_service("web", vec![ttl("service:web", 10)]);
     assert_eq!(world.take_log(), ["Info Synced service: service=web"]);
@@ -27,7 +27,7 @@ fn a_probe_is_logged_only_when_its_status_changes() {
     world.take_log();
     let mut lines = Vec::new();
     for status in [Critical, Critical, Passing, Critical, Warning] {
-        world.pass(10 * SECOND);
+        world.advance_time(10 * SECOND);
         world.finish_run(status, "");
         lines.extend(world.take_log().into_iter().filter(|line| line.starts_with("Warn")));
     }
@@ -40,7 +40,7 @@ fn an_expired_ttl_check_is_logged() {
     let mut world = World::new();
     world.add_check(ttl("beat", 10));
     world.take_log();
-    world.pass(11 * SECOND);
+    world.advance_time(11 * SECOND);
     assert_eq!(world.take_log()[0], "Warn Check missed TTL, is now critical: check=beat");
 }
 

@@ -12,7 +12,7 @@ fn plugin_check() -> CheckSpec {
 }
 
 fn world(is_api_open: bool) -> World {
-    World::with(|settings| {
+    World::with_settings(|settings| {
         (settings.policy, settings.plugins) = (policy(is_api_open), [("db".to_owned(), None)].into())
     })
 }
@@ -23,7 +23,7 @@ fn policy(is_api_open: bool) -> Arc<Policy> {
 }
 
 fn assert_fails_without_running(world: &mut World) {
-    world.pass(Duration::from_secs(2));
+    world.advance_time(Duration::from_secs(2));
     let (status, output) = world.check("query");
     assert!(world.runs.is_empty() && status == Critical && output.contains("usable_by"), "{output}");
 }
@@ -36,7 +36,7 @@ fn a_check_stops_running_when_its_permission_is_withdrawn() {
     assert_fails_without_running(&mut world);
 
     world.step(Input::Policy(policy(true)));
-    world.pass(Duration::from_secs(1));
+    world.advance_time(Duration::from_secs(1));
     assert_eq!(world.runs.len(), 1);
 }
 
@@ -55,7 +55,7 @@ fn a_container_cannot_replace_another_service() {
     world.add_service("db", Vec::new());
     let mut register = |id: &str| {
         let mut spec = ServiceSpec { origin: Origin::Container, ..ServiceSpec::new(service(id, &[]), Vec::new()) };
-        ExternalSource::CONTAINERS.mark(&mut spec.service.meta, "0123");
+        ExternalSource::CONTAINERS.record_owner(&mut spec.service.meta, "0123");
         world.step(Input::AddService { spec: Box::new(spec), source: Source::Api, replace_existing_checks: true })
     };
     assert_eq!(register("DB"), Some(Err(Refusal::NotOfContainer("DB".into()))));

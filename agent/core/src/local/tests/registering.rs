@@ -11,13 +11,13 @@ fn registration_and_deregistration_are_synced_immediately() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("service:web", 10)]);
     assert_eq!(world.catalog_services(), ["web"]);
-    assert_eq!(world.in_catalog("service:web"), Some((Critical, String::new())));
+    assert_eq!(world.catalog_check("service:web"), Some((Critical, String::new())));
     assert_eq!(world.writes.len(), 2, "one write for the node, one for the service with its check");
 
     world.step(Input::RemoveService { id: "web".into() });
 
     assert_eq!(world.catalog_services(), [""; 0]);
-    assert_eq!(world.in_catalog("service:web"), None);
+    assert_eq!(world.catalog_check("service:web"), None);
     assert_eq!(world.writes.len(), 3);
     assert_eq!(world.persisted, ["+service web", "+check service:web", "-check service:web", "-service web"]);
 }
@@ -62,7 +62,7 @@ fn error_messages_match_consul() {
 
 #[test]
 fn enable_local_script_checks_allows_scripts_only_from_config_files() {
-    let mut world = World::with(|s| Arc::make_mut(&mut s.policy).scripts.from_config = true);
+    let mut world = World::with_settings(|s| Arc::make_mut(&mut s.policy).scripts.from_config = true);
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
     let from = |source| Input::AddCheck { spec: Box::new(script.clone()), source };
     assert_eq!(world.step(from(Source::Config)), Some(Ok(())));
@@ -75,7 +75,7 @@ fn a_check_that_is_registered_again_keeps_its_status() {
     world.add_service("web", vec![ttl("service:web", 10)]);
     world.ttl("service:web", Passing, "abc");
     let again = CheckSpec { initial_status: Some(Critical), name: "other".into(), ..ttl("service:web", 20) };
-    world.step(add("web", &["new"], vec![again]));
+    world.step(add_service_input("web", &["new"], vec![again]));
     assert_eq!(world.check("service:web"), (Passing, "abc".into()));
     let check = &world.local.view().checks["service:web"].check;
     assert_eq!((check.name.as_str(), check.service_tags.as_slice()), ("other", ["new".to_owned()].as_slice()));
@@ -92,7 +92,7 @@ fn omitted_checks_are_removed_only_with_replace_existing_checks() {
     world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: true });
     let left: Vec<_> = world.local.view().checks.keys().cloned().collect();
     assert_eq!(left, ["_service_maintenance:web", "b"]);
-    assert_eq!(world.in_catalog("a"), None);
+    assert_eq!(world.catalog_check("a"), None);
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn a_reload_replaces_only_definitions_from_config_files() {
 fn a_plugin_check_requires_a_declared_plugin_and_a_valid_config() {
     let schema = Schema::parse(r#"{"properties": {"port": {"type": "integer"}}, "required": ["port"]}"#).unwrap();
     let plugins = Plugins::from([("redis".to_owned(), Some(Arc::new(schema))), ("loading".to_owned(), None)]);
-    let mut world = World::with(|s| s.plugins = plugins);
+    let mut world = World::with_settings(|s| s.plugins = plugins);
     let mut register = |plugin: &str, config: &str| {
         let kind = CheckKind::Plugin { plugin: plugin.to_owned(), config: config.to_owned() };
         let spec = CheckSpec { interval_ms: 1_000, ..CheckSpec::new("cache", kind) };

@@ -8,19 +8,19 @@ fn a_ttl_check_keeps_its_status_until_the_ttl_expires() {
     let mut world = World::new();
     world.add_check(ttl("c", 10));
     assert_eq!(world.ttl("c", Passing, "hello"), Some(Ok(())));
-    world.pass(9 * SECOND);
-    assert_eq!(world.in_catalog("c"), Some((Passing, "hello".into())));
+    world.advance_time(9 * SECOND);
+    assert_eq!(world.catalog_check("c"), Some((Passing, "hello".into())));
     world.ttl("c", Warning, "hm");
-    world.pass(10 * SECOND);
+    world.advance_time(10 * SECOND);
     let expired = (Critical, "TTL expired (last output before timeout follows): hm".to_owned());
-    assert_eq!(world.in_catalog("c"), Some(expired));
+    assert_eq!(world.catalog_check("c"), Some(expired));
 }
 
 #[test]
 fn a_ttl_check_that_was_never_updated_expires_without_a_note() {
     let mut world = World::new();
     world.add_check(CheckSpec { initial_status: Some(Passing), ..ttl("c", 2) });
-    world.pass(2 * SECOND);
+    world.advance_time(2 * SECOND);
     assert_eq!(world.check("c"), (Critical, "TTL expired".into()));
 }
 
@@ -38,15 +38,15 @@ fn a_long_note_in_a_ttl_update_is_truncated() {
 fn a_check_first_runs_at_a_random_time_and_then_one_interval_after_each_run() {
     let mut world = World::new();
     world.add_check(tcp("c"));
-    world.pass(10 * SECOND);
+    world.advance_time(10 * SECOND);
     assert_eq!(world.runs.len(), 1, "the first run was spread over the interval");
-    world.pass(30 * SECOND);
+    world.advance_time(30 * SECOND);
     assert_eq!(world.runs.len(), 1, "one run at a time");
     world.finish_run(Passing, "fine");
-    assert_eq!(world.in_catalog("c"), Some((Passing, "fine".into())));
-    world.pass(9 * SECOND);
+    assert_eq!(world.catalog_check("c"), Some((Passing, "fine".into())));
+    world.advance_time(9 * SECOND);
     assert_eq!(world.runs.len(), 0);
-    world.pass(SECOND);
+    world.advance_time(SECOND);
     assert_eq!(world.runs.len(), 1);
 }
 
@@ -54,19 +54,19 @@ fn a_check_first_runs_at_a_random_time_and_then_one_interval_after_each_run() {
 fn the_cause_of_a_first_failure_reaches_the_catalog_at_once() {
     let mut world = World::new();
     world.add_check(tcp("c"));
-    world.pass(10 * SECOND);
+    world.advance_time(10 * SECOND);
     world.finish_run(Critical, "connection refused");
-    assert_eq!(world.in_catalog("c"), Some((Critical, "connection refused".into())));
-    world.pass(10 * SECOND);
+    assert_eq!(world.catalog_check("c"), Some((Critical, "connection refused".into())));
+    world.advance_time(10 * SECOND);
     world.finish_run(Critical, "timed out");
-    assert_eq!(world.in_catalog("c"), Some((Critical, "connection refused".into())));
+    assert_eq!(world.catalog_check("c"), Some((Critical, "connection refused".into())));
 }
 
 #[test]
 fn redefining_a_check_cancels_its_running_probe() {
     let mut world = World::new();
     world.add_check(tcp("c"));
-    world.pass(10 * SECOND);
+    world.advance_time(10 * SECOND);
     let (_, run) = world.runs[0].clone();
     world.add_check(CheckSpec { notes: "changed".into(), ..tcp("c") });
     assert_eq!(world.cancelled, [run]);
@@ -79,7 +79,7 @@ fn reregistering_an_unchanged_check_keeps_its_schedule() {
     let mut world = World::new();
     for _ in 0..20 {
         world.add_check(tcp("c"));
-        world.pass(SECOND);
+        world.advance_time(SECOND);
     }
     assert_eq!((world.runs.len(), world.cancelled.len()), (1, 0));
 }
@@ -91,23 +91,23 @@ fn output_only_changes_are_deferred_but_status_changes_are_not() {
     world.ttl("c", Passing, "one");
     let writes = world.writes.len();
     world.ttl("c", Passing, "two");
-    world.pass(149 * SECOND);
+    world.advance_time(149 * SECOND);
     assert_eq!(world.writes.len(), writes, "full comparisons leave a deferred output alone");
     assert_eq!(world.check("c"), (Passing, "two".into()));
-    world.pass(301 * SECOND);
-    assert_eq!(world.in_catalog("c"), Some((Passing, "two".into())));
+    world.advance_time(301 * SECOND);
+    assert_eq!(world.catalog_check("c"), Some((Passing, "two".into())));
     world.ttl("c", Passing, "three");
     world.ttl("c", Critical, "four");
-    assert_eq!(world.in_catalog("c"), Some((Critical, "four".into())));
+    assert_eq!(world.catalog_check("c"), Some((Critical, "four".into())));
     assert_eq!(world.writes.len(), writes + 2);
 }
 
 #[test]
 fn discard_check_output_discards_the_output_of_checks() {
-    let mut world = World::with(|s| s.discard_check_output = true);
+    let mut world = World::with_settings(|s| s.discard_check_output = true);
     world.add_check(ttl("c", 10));
     world.ttl("c", Passing, "secret");
-    assert_eq!(world.in_catalog("c"), Some((Passing, String::new())));
+    assert_eq!(world.catalog_check("c"), Some((Passing, String::new())));
 }
 
 #[test]
@@ -126,15 +126,15 @@ fn a_service_that_is_critical_for_too_long_is_removed() {
     let mut world = World::new();
     let check = CheckSpec { deregister_critical_service_after_ms: 90_000, ..ttl("c", 10_000) };
     world.add_service("web", vec![check]);
-    world.pass(200 * SECOND);
+    world.advance_time(200 * SECOND);
     assert!(world.local.view().services.contains_key("web"), "never having run is not being critical");
     world.ttl("c", Critical, "down");
-    world.pass(80 * SECOND);
+    world.advance_time(80 * SECOND);
     world.ttl("c", Passing, "up");
     world.ttl("c", Critical, "down again");
-    world.pass(89 * SECOND);
+    world.advance_time(89 * SECOND);
     assert_eq!(world.catalog_services(), ["web"]);
-    world.pass(31 * SECOND);
+    world.advance_time(31 * SECOND);
     assert_eq!(world.catalog_services(), [""; 0]);
 }
 
@@ -159,20 +159,20 @@ fn maintenance_is_a_critical_check_with_a_reason() {
 
 /// Returns an agent without ACLs. With ACLs, an alias check copies its target's output only if an administrator defined
 /// the alias.
-fn without_acls() -> World {
-    World::with(|settings| settings.policy = Policy { is_api_open: true, ..Policy::default() }.into())
+fn world_without_acls() -> World {
+    World::with_settings(|settings| settings.policy = Policy { is_api_open: true, ..Policy::default() }.into())
 }
 
 #[test]
 fn an_alias_tracks_its_target_through_another_alias() {
-    let mut world = without_acls();
+    let mut world = world_without_acls();
     world.add_service("web", vec![ttl("w", 1000)]);
     world.add_service("side", vec![alias("s", "", "web")]);
     world.add_service("car", vec![alias("a", "", "side")]);
     assert_eq!(world.check("s"), (Critical, "Aliased check \"w\" failing: ".into()));
     world.ttl("w", Passing, "");
     assert_eq!(world.check("s"), (Passing, "All checks passing.".into()));
-    assert_eq!(world.in_catalog("a"), Some((Passing, "All checks passing.".into())));
+    assert_eq!(world.catalog_check("a"), Some((Passing, "All checks passing.".into())));
     world.step(Input::RemoveService { id: "web".into() });
     assert_eq!(world.check("s"), (Critical, "Service web could not be found on node ".into()));
 }
@@ -192,7 +192,7 @@ fn an_alias_cycle_terminates_with_bounded_output() {
 
 #[test]
 fn an_alias_of_another_node_waits_for_the_catalog() {
-    let mut world = without_acls();
+    let mut world = world_without_acls();
     world.add_check(alias("a", "n2", "db"));
     assert_eq!(world.watched, ["n2"]);
     assert_eq!(world.check("a"), (Critical, String::new()));

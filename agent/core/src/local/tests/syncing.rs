@@ -22,13 +22,13 @@ fn external_catalog_changes_are_reverted_within_two_minutes() {
     let (web, n1) = (Some("web".to_owned()), "n1".to_owned());
     world.apply(Command::Deregister { node: n1, service_id: web, check_id: None });
 
-    world.pass(120 * SECOND);
+    world.advance_time(120 * SECOND);
 
     assert_eq!(world.catalog_services(), ["consul", "web"]);
     let checks: Vec<_> = world.catalog.checks.values().map(|check| check.id.as_str()).collect();
     assert_eq!(checks, ["serfHealth", "w"]);
     let writes = world.writes.len();
-    world.pass(600 * SECOND);
+    world.advance_time(600 * SECOND);
     assert_eq!(world.writes.len(), writes, "a catalog that agrees is not written to");
 }
 
@@ -38,7 +38,7 @@ fn a_deregistered_node_is_restored_with_its_services() {
     world.add_service("web", vec![ttl("w", 10_000)]);
     world.apply(Command::Deregister { node: "n1".into(), service_id: None, check_id: None });
     assert_eq!(world.catalog.nodes.len(), 0);
-    world.pass(120 * SECOND);
+    world.advance_time(120 * SECOND);
     assert_eq!(world.catalog.nodes["n1"].id, "id-1");
     assert_eq!(world.catalog_services(), ["web"]);
 }
@@ -116,7 +116,7 @@ fn catalog_tags_win_only_with_enable_tag_override() {
         let theirs = Some(Service { tags: vec!["theirs".to_owned()].into(), ..ours });
         let edit = Register { node, skip_node_update: true, service: theirs, checks: vec![] };
         world.apply(Command::Register(Box::new(edit)));
-        world.pass(120 * SECOND);
+        world.advance_time(120 * SECOND);
         let tags = [expected.to_owned()];
         assert_eq!(*world.catalog.services.find("n1", "web").unwrap().tags, tags);
         assert_eq!(*world.local.view().services["web"].service.tags, tags);
@@ -131,9 +131,9 @@ fn a_failed_sync_is_retried_after_a_backoff() {
     world.add_service("db", vec![]);
     world.step(Input::RemoveService { id: "web".into() });
     world.is_reachable = true;
-    world.pass(14 * SECOND);
+    world.advance_time(14 * SECOND);
     assert_eq!(world.catalog_services(), ["web"], "a failure is waited out");
-    world.pass(16 * SECOND);
+    world.advance_time(16 * SECOND);
     assert_eq!(world.catalog_services(), ["db"]);
 }
 
@@ -169,7 +169,7 @@ fn a_local_change_during_a_catalog_write_is_synced_afterward() {
     assert!(!world.local.step(now, update(Warning)).iter().any(|o| matches!(o, Output::Sync { .. })));
     let results = commands.into_iter().map(|command| world.write(command)).collect();
     world.step(Input::SyncDone { id, results });
-    assert_eq!(world.in_catalog("w"), Some((Warning, String::new())));
+    assert_eq!(world.catalog_check("w"), Some((Warning, String::new())));
 }
 
 impl World {
@@ -191,9 +191,9 @@ fn records_deleted_from_the_catalog_are_restored_within_three_seconds() {
     world.add_service("web", vec![ttl("w", 10_000)]);
     assert_eq!(world.introductions, 0);
     world.change_externally(deregister_node_command());
-    world.pass(3 * SECOND);
+    world.advance_time(3 * SECOND);
     assert_eq!(world.catalog_services(), ["web"]);
-    assert_eq!(world.in_catalog("w"), Some((Critical, String::new())));
+    assert_eq!(world.catalog_check("w"), Some((Critical, String::new())));
     assert_eq!(world.introductions, 1, "whoever lost the node may not know this agent");
 }
 
@@ -203,9 +203,9 @@ fn sync_is_retried_quickly_while_new_servers_have_no_leader() {
     world.add_service("web", vec![]);
     world.change_externally(deregister_node_command());
     world.is_reachable = false;
-    world.pass(4 * SECOND);
+    world.advance_time(4 * SECOND);
     world.is_reachable = true;
-    world.pass(6 * SECOND);
+    world.advance_time(6 * SECOND);
     assert_eq!(world.catalog_services(), ["web"]);
 }
 
@@ -223,21 +223,21 @@ fn a_catalog_update_that_matches_the_local_state_triggers_no_full_sync() {
 fn a_catalog_change_during_a_read_triggers_another_sync() {
     let mut world = World::new();
     world.add_service("web", vec![]);
-    world.pass(120 * SECOND);
+    world.advance_time(120 * SECOND);
     let (at, _) = world.local.deadline().expect("the next comparison");
     world.now = at;
     assert_eq!(world.local.step(at, Input::Tick), [Output::ReadRemote]);
     let read_before = world.read();
     world.change_externally(deregister_node_command());
     world.step(Input::RemoteView(read_before));
-    world.pass(3 * SECOND);
+    world.advance_time(3 * SECOND);
     assert_eq!(world.catalog_services(), ["web"]);
 }
 
 #[test]
 fn a_rejected_write_is_retried_if_the_catalog_changed_meanwhile() {
     let mut world = World::new();
-    let outputs = world.local.step(world.now, add("web", &[], vec![]));
+    let outputs = world.local.step(world.now, add_service_input("web", &[], vec![]));
     assert!(outputs.contains(&Output::ReadRemote), "{outputs:?}");
     let outputs = world.local.step(world.now, Input::RemoteView(world.read()));
     let Some(Output::Sync { id, commands, .. }) = outputs.last().cloned() else { panic!("no write: {outputs:?}") };
@@ -245,7 +245,7 @@ fn a_rejected_write_is_retried_if_the_catalog_changed_meanwhile() {
     world.step(Input::RemoteChanged(remote));
     let refused = || SyncResult::Failed("the name is taken".to_owned());
     world.step(Input::SyncDone { id, results: commands.iter().map(|_| refused()).collect() });
-    world.pass(3 * SECOND);
+    world.advance_time(3 * SECOND);
     assert_eq!(world.catalog_services(), ["web"]);
 }
 
@@ -258,7 +258,7 @@ fn syncs_back_off_when_the_catalog_records_keep_being_changed_externally() {
         if world.catalog_services() == ["web"] {
             world.change_externally(deregister_node_command());
         }
-        world.pass(SECOND);
+        world.advance_time(SECOND);
     }
     // Each repair writes a node and a service. A full sync runs every 1 to 2 minutes regardless.
     let times = (world.writes.len() - before) / 2;
@@ -277,20 +277,20 @@ fn a_restart_keeps_a_passing_check_in_the_catalog_until_its_first_probe() {
         world
     };
     let mut first = start(State::default());
-    first.pass(3 * SECOND);
+    first.advance_time(3 * SECOND);
     assert!(first.local.view().is_starting);
-    assert_eq!(first.in_catalog("c"), Some((Critical, String::new())), "a new check is critical");
+    assert_eq!(first.catalog_check("c"), Some((Critical, String::new())), "a new check is critical");
     first.finish_run(Passing, "up");
     assert!(!first.local.view().is_starting);
     let mut slow = start(State::default());
-    slow.pass(11 * SECOND);
+    slow.advance_time(11 * SECOND);
     assert!(!slow.local.view().is_starting, "a probe that hangs does not prolong the startup");
     for result in [Passing, Critical] {
         let mut restarted = start(first.catalog.clone());
-        restarted.pass(3 * SECOND);
+        restarted.advance_time(3 * SECOND);
         assert_eq!((restarted.check("c"), restarted.writes.len()), ((Passing, "up".into()), 0));
         assert!(!restarted.local.view().is_starting);
         restarted.finish_run(result, "up");
-        assert_eq!(restarted.in_catalog("c"), Some((result, "up".into())), "no threshold delays the first probe");
+        assert_eq!(restarted.catalog_check("c"), Some((result, "up".into())), "no threshold delays the first probe");
     }
 }

@@ -16,7 +16,7 @@ use super::chain::EntryLookup;
 use super::entry::{Entry, text_in};
 use super::intention::{self, Decision, Intention};
 use super::jwt_provider::{self, Provider, RemoteJwks};
-use super::namespaced::Namespaced;
+use super::namespaced::NamespacedName;
 use super::unsupported;
 
 pub use request::{Denial, RequestRules};
@@ -68,7 +68,7 @@ impl ServiceIntentions {
     /// Compiles the intentions of a destination.
     #[must_use]
     pub fn read(find: &EntryLookup<'_>, service: &str) -> ServiceIntentions {
-        let destination = Namespaced::new("", service);
+        let destination = NamespacedName::new("", service);
         let found = intention::entry_names(&destination).into_iter().filter_map(|name| find(intention::KIND, &name));
         let entries: Vec<EntryRules> = found.map(|entry| EntryRules::read(&entry)).collect();
         let mut providers = Providers::new();
@@ -96,7 +96,7 @@ impl ServiceIntentions {
         if let Some(reason) = &self.closed {
             return Access::Deny(reason.clone());
         }
-        let (source, mut required, mut matched) = (Namespaced::new("", source), Vec::new(), None);
+        let (source, mut required, mut matched) = (NamespacedName::new("", source), Vec::new(), None);
         for entry in &self.entries {
             match &entry.jwt {
                 Ok(jwt) => required.extend(jwt.clone()),
@@ -148,7 +148,7 @@ impl EntryRules {
 
     /// Returns the rule of the matching source with the highest precedence. At equal precedence, the stricter rule
     /// wins.
-    fn best_match(&self, source: &Namespaced, peer: &str) -> Option<&Rule> {
+    fn best_match(&self, source: &NamespacedName, peer: &str) -> Option<&Rule> {
         let matching = self.sources.iter().filter(|one| {
             one.intention.source.covers(source)
                 && (one.matches_any_peer || one.intention.peer.eq_ignore_ascii_case(peer))

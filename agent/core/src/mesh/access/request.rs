@@ -8,9 +8,9 @@ use serde_json::Value;
 
 use super::Providers;
 use crate::mesh::entry::{Entry, items, text_in};
-use crate::mesh::jwt_provider::{KeyLookup, VerifiedToken, includes};
+use crate::mesh::jwt_provider::{KeyLookup, VerifiedToken, claim_includes};
 use crate::mesh::kinds::{HEADER_MATCH, TEXTS};
-use crate::mesh::normalization::{decoded, lenient_reading};
+use crate::mesh::normalization::{decode_path, lenient_reading};
 use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch, TextMatch};
 use crate::mesh::shape::FieldVisibility::IfSet;
 use crate::mesh::shape::Shape::{List, Object, Text};
@@ -110,8 +110,8 @@ impl Permission {
         let http = RequestMatch::read(&fields["HTTP"]).map_err(|why| format!("HTTP: {why}"))?;
         let http = RequestMatch { splits_header_values: !allows, ..http };
         let decoded = match &http.path {
-            Some(TextMatch::Exact(path)) if path.contains('%') => Some(TextMatch::Exact(decoded(path).into())),
-            Some(TextMatch::Prefix(path)) if path.contains('%') => Some(TextMatch::Prefix(decoded(path).into())),
+            Some(TextMatch::Exact(path)) if path.contains('%') => Some(TextMatch::Exact(decode_path(path).into())),
+            Some(TextMatch::Prefix(path)) if path.contains('%') => Some(TextMatch::Prefix(decode_path(path).into())),
             _ => None,
         };
         let decoded = decoded.map(|path| RequestMatch { path: Some(path), ..http.clone() });
@@ -162,32 +162,37 @@ impl RequestRules {
         keys: &KeyLookup<'_>,
         now_ms: UnixMs,
     ) -> Result<HeaderChanges, Denial> {
-        let mut tokens = Tokens { providers: &self.providers, request, keys, now_ms, verified: BTreeMap::new() };
+        let mut tokens = RequestTokens { providers: &self.providers, request, keys, now_ms, verified: BTreeMap::new() };
         for requirement in &self.required {
             tokens.satisfy(requirement)?;
         }
-        self.permit(&|one| one.http.matches(request), &mut tokens)?;
+        self.check_permissions(&|one| one.http.matches(request), &mut tokens)?;
         // Many servers interpret `//admin` and `/public/..%2Fadmin` as `/admin`, and `/%40me` as `/@me`, so the
         // permissions must also allow the path in that interpretation.
         let lenient = lenient_reading(request.path());
         if lenient.is_some() || request.path().contains('%') || self.permissions.iter().any(|one| one.decoded.is_some())
         {
             let path = lenient.as_deref().unwrap_or(request.path());
-            let (lenient, decoded) = (WithPath { request, path }, WithPath { request, path: &decoded(path) });
+            let (lenient, decoded) =
+                (RequestWithPath { request, path }, RequestWithPath { request, path: &decode_path(path) });
             let matches = |one: &Permission| {
                 one.http.matches(&lenient) || one.decoded.as_ref().unwrap_or(&one.http).matches(&decoded)
             };
-            self.permit(&matches, &mut tokens)?;
+            self.check_permissions(&matches, &mut tokens)?;
         }
         Ok(tokens.header_changes())
     }
 
-    fn permit(&self, matches: &dyn Fn(&Permission) -> bool, tokens: &mut Tokens<'_>) -> Result<(), Denial> {
+    fn check_permissions(
+        &self,
+        matches: &dyn Fn(&Permission) -> bool,
+        tokens: &mut RequestTokens<'_>,
+    ) -> Result<(), Denial> {
         let mut unsatisfied = None;
         for (place, permission) in self.permissions.iter().enumerate().filter(|(_, one)| matches(one)) {
             match (permission.jwt.as_ref().map_or(Ok(()), |jwt| tokens.satisfy(jwt)), permission.allows) {
                 (Ok(()), true) => return Ok(()),
-                (Ok(()), false) => return Err(forbidden(format!("Permissions[{place}] denies the request"))),
+                (Ok(()), false) => return Err(forbidden_denial(format!("Permissions[{place}] denies the request"))),
                 (Err(denial), true) => unsatisfied = Some(denial),
                 (Err(_), false) => {}
             }
@@ -196,17 +201,19 @@ impl RequestRules {
         match unsatisfied {
             Some(denial) => Err(denial),
             None if self.allows_unmatched => Ok(()),
-            None => Err(forbidden("no permission matches the request, and the default policy is deny".to_owned())),
+            None => {
+                Err(forbidden_denial("no permission matches the request, and the default policy is deny".to_owned()))
+            }
         }
     }
 }
 
-fn forbidden(reason: String) -> Denial {
+fn forbidden_denial(reason: String) -> Denial {
     Denial { status: 403, reason }
 }
 
 /// The JWTs of one request, with cached verification results so that at most one signature is verified per provider.
-struct Tokens<'a> {
+struct RequestTokens<'a> {
     providers: &'a Providers,
     request: &'a dyn RequestHead,
     keys: &'a KeyLookup<'a>,
@@ -214,19 +221,19 @@ struct Tokens<'a> {
     verified: BTreeMap<&'a str, Result<VerifiedToken, String>>,
 }
 
-impl Tokens<'_> {
+impl RequestTokens<'_> {
     fn satisfy(&mut self, requirement: &JwtRequirement) -> Result<(), Denial> {
-        let Tokens { providers, request, keys, now_ms, .. } = *self;
+        let RequestTokens { providers, request, keys, now_ms, .. } = *self;
         let mut denial = Denial { status: 401, reason: "the intention's jwt-provider entry does not exist".to_owned() };
         for ProviderClaims { provider, claims } in &requirement.0 {
             let Some((name, provider)) = providers.get_key_value(provider) else { continue };
             let token = self.verified.entry(name.as_str()).or_insert_with(|| provider.verify(request, keys, now_ms));
             let has = |token: &VerifiedToken, (path, value): &(Vec<String>, String)| {
-                includes(path.iter().fold(&token.claims, |parent, key| &parent[key.as_str()]), value)
+                claim_includes(path.iter().fold(&token.claims, |parent, key| &parent[key.as_str()]), value)
             };
             match &*token {
                 Ok(token) if claims.iter().all(|claim| has(token, claim)) => return Ok(()),
-                Ok(_) => denial = forbidden("the JWT lacks a required claim".to_owned()),
+                Ok(_) => denial = forbidden_denial("the JWT lacks a required claim".to_owned()),
                 Err(reason) if denial.status == 401 => denial.reason.clone_from(reason),
                 Err(_) => {}
             }
@@ -250,12 +257,12 @@ impl Tokens<'_> {
 }
 
 /// A view of a request with its path replaced.
-struct WithPath<'a> {
+struct RequestWithPath<'a> {
     request: &'a dyn RequestHead,
     path: &'a str,
 }
 
-impl RequestHead for WithPath<'_> {
+impl RequestHead for RequestWithPath<'_> {
     fn method(&self) -> &str {
         self.request.method()
     }

@@ -36,7 +36,7 @@ impl RequestHead for Request<'_> {
 }
 
 /// Returns a state with entries that were stored without validation, as an earlier version stored them.
-fn stored(entries: &[Value]) -> State {
+fn state_with_entries(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
     let put = |entry| Entry::read(entry).expect("a well-formed entry").put(None);
     trial.apply(Command::Documents(entries.iter().map(put).collect()));
@@ -81,7 +81,7 @@ fn token(seed: u8, claims: &Value) -> String {
     format!("{message}.{}", URL_SAFE_NO_PAD.encode(key(seed).sign(message.as_bytes())))
 }
 
-fn requiring_jwt(claims: Value) -> Value {
+fn intentions_requiring_jwt(claims: Value) -> Value {
     let mut entry = intentions("db", json!([{"Name": "web", "Action": "allow"}, {"Name": "bad", "Action": "deny"}]));
     entry["JWT"] = json!({"Providers": [{"Name": "IdP", "VerifyClaims": claims}]});
     entry
@@ -94,7 +94,7 @@ fn the_first_matching_permission_decides_or_else_the_default_policy() {
         {"Action": "allow", "HTTP": {"PathRegex": "/items/[0-9]+", "Methods": ["GET"]}},
         {"Action": "allow", "HTTP": {"PathPrefix": "/public", "Header": {"Name": "X-Role", "Exact": "staff"}}},
     ]);
-    let state = stored(&[intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
+    let state = state_with_entries(&[intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
     let staff = &[("x-role", "staff")][..];
     for (line, headers, expected) in [
         ("GET /items/7", &[][..], [200, 200]),
@@ -125,7 +125,7 @@ fn a_deny_matches_every_spelling_of_its_path() {
     ] {
         let permissions =
             json!([{"Action": "deny", "HTTP": {field: rule}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
-        let state = stored(&[intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
+        let state = state_with_entries(&[intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
         for (paths, expected) in [(denied, 403), (allowed, 200)] {
             for path in paths.split(' ') {
                 assert_eq!(status(&state, false, &Request(&format!("GET {path}"), &[])), expected, "{rule}: {path}");
@@ -137,7 +137,7 @@ fn a_deny_matches_every_spelling_of_its_path() {
 #[test]
 fn a_deny_permission_with_a_query_in_its_path_denies_the_whole_connection() {
     let permission = json!({"Action": "deny", "HTTP": {"PathExact": "/admin?x=1"}});
-    let state = stored(&[intentions("db", json!({"Name": "web", "Permissions": permission}))]);
+    let state = state_with_entries(&[intentions("db", json!({"Name": "web", "Permissions": permission}))]);
     assert_eq!(status(&state, true, &Request("GET /admin?x=1", &[])), 0);
 }
 
@@ -149,7 +149,10 @@ fn percent_encoding_neither_evades_a_jwt_requirement_nor_widens_an_allow_rule() 
         {"Action": "allow", "HTTP": {"PathRegex": "/files/[a-z0-9%]+"}},
         {"Action": "allow", "HTTP": {"PathExact": "/job:run"}},
     ]);
-    let state = stored(&[provider(json!({})), intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
+    let state = state_with_entries(&[
+        provider(json!({})),
+        intentions("db", json!({"Name": "web", "Permissions": permissions})),
+    ]);
     for (line, default, expected) in
         [("GET /%40me", true, 401), ("GET /files/a%20b", false, 200), ("GET /job%3Arun", false, 403)]
     {
@@ -175,13 +178,13 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
         source
     };
     for (exact, wildcard) in rules.iter().flat_map(|one| rules.iter().map(move |other| (one, other))) {
-        let state = stored(&[
+        let state = state_with_entries(&[
             intentions("db", json!([named(exact, "web")])),
             intentions("*", json!([named(wildcard, "*"), named(exact, "api")])),
         ]);
         for (source, rule) in [("WEB", exact), ("api", exact), ("other", wildcard)] {
             let decision =
-                intention::decide(&state, &Namespaced::new("", source), "", &Namespaced::new("", "db"), true);
+                intention::decide(&state, &NamespacedName::new("", source), "", &NamespacedName::new("", "db"), true);
             let access = access(&state, source, true);
             assert_eq!(matches!(access, Access::Allow), decision.allowed, "{source}: {rule}");
             assert_eq!(matches!(access, Access::PerRequest(_)), *rule == rules[2], "{source}: {rule}");
@@ -193,16 +196,16 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
 fn a_jwt_must_be_signed_unexpired_and_have_the_required_claims() {
     let entries = [
         provider(json!({"Issuer": "us", "Audiences": ["db"]})),
-        requiring_jwt(json!([{"Path": ["perms", "roles"], "Value": "admin"}])),
+        intentions_requiring_jwt(json!([{"Path": ["perms", "roles"], "Value": "admin"}])),
     ];
-    let state = stored(&entries);
+    let state = state_with_entries(&entries);
     let valid = json!({"iss": "us", "aud": ["x", "db"], "exp": NOW_S - 20, "perms": {"roles": ["admin"]}});
     let with = |state: &State, token: String| {
         status(state, true, &Request("GET /", &[("authorization", &format!("bearer {token}"))]))
     };
     assert_eq!(with(&state, token(1, &valid)), 200);
     assert_eq!(with(&state, token(2, &valid)), 401);
-    assert_eq!(with(&stored(&entries[1..]), token(1, &valid)), 401, "the provider does not exist");
+    assert_eq!(with(&state_with_entries(&entries[1..]), token(1, &valid)), 401, "the provider does not exist");
     for (claim, value, expected) in [
         ("iss", json!("them"), 401),
         ("aud", json!("x"), 401),
@@ -227,7 +230,7 @@ fn a_jwt_must_be_signed_unexpired_and_have_the_required_claims() {
 fn the_default_policy_does_not_bypass_the_jwt_requirement_of_a_permission() {
     let permission =
         json!({"Action": "allow", "HTTP": {"PathPrefix": "/admin"}, "JWT": {"Providers": {"Name": "idp"}}});
-    let state = stored(&[
+    let state = state_with_entries(&[
         provider(json!({"Locations": {"Cookie": {"Name": "id"}}})),
         intentions("db", json!({"Name": "web", "Permissions": permission})),
     ]);
@@ -244,7 +247,7 @@ fn only_a_verified_jwt_payload_is_forwarded_to_the_service() {
         {"Name": "web", "Permissions": {"Action": "allow", "JWT": {"Providers": {"Name": "idp"}}}},
         {"Name": "api", "Action": "allow"},
     ]);
-    let state = stored(&[forwarding, intentions("db", sources)]);
+    let state = state_with_entries(&[forwarding, intentions("db", sources)]);
     let bearer = format!("Bearer {}", token(1, &json!({})));
     let request = Request("GET /", &[("authorization", &bearer), ("x-payload", "forged")]);
     let [verified, unverified] = ["web", "api"].map(|source| authorize(&state, source, false, &request).unwrap());
@@ -259,7 +262,7 @@ fn a_remote_key_set_is_not_fetched_if_its_trusted_ca_is_invalid_or_a_file() {
         let remote =
             json!({"URI": "https://idp.test/keys", "JWKSCluster": {"TLSCertificates": {"TrustedCA": trusted}}});
         let provider = json!({"Kind": jwt_provider::KIND, "Name": "idp", "JSONWebKeySet": {"Remote": remote}});
-        let state = stored(&[provider, requiring_jwt(Value::Null)]);
+        let state = state_with_entries(&[provider, intentions_requiring_jwt(Value::Null)]);
         let intentions = ServiceIntentions::read(&|kind, name| Entry::find(&state, kind, name), "db");
         intentions.remote_jwks().into_iter().map(|remote| remote.ca_pem).collect::<Vec<_>>()
     };

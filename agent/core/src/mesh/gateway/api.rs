@@ -122,7 +122,7 @@ fn tls_parameters(listener: &Value) -> Result<TlsParameters, String> {
     let fields = json!({
         "TLSMinVersion": tls["MinVersion"], "TLSMaxVersion": tls["MaxVersion"], "CipherSuites": tls["CipherSuites"],
     });
-    TlsParameters::for_any_key(&fields).map_err(|why| format!("TLS.{}", why.replace("TLSM", "M")))
+    TlsParameters::read_for_any_key_type(&fields).map_err(|why| format!("TLS.{}", why.replace("TLSM", "M")))
 }
 
 /// Returns the TLS settings of a listener. A missing certificate is an error, so that the listener stays closed instead
@@ -138,7 +138,7 @@ fn tls(listener: &Value, find: &dyn Fn(&str, &str) -> Option<Value>) -> Result<O
 }
 
 /// Whether `parent`, an item of a route's `Parents`, selects this listener of the gateway.
-fn selects(parent: &Value, route: &Value, gateway: &Value, listener: &Value) -> bool {
+fn parent_selects_listener(parent: &Value, route: &Value, gateway: &Value, listener: &Value) -> bool {
     let (section, kind) = (text_in(parent, "SectionName"), text_in(route, "Kind"));
     text_in(parent, "Name").eq_ignore_ascii_case(text_in(gateway, "Name"))
         && (section.is_empty() || section == text_in(listener, "Name"))
@@ -147,7 +147,7 @@ fn selects(parent: &Value, route: &Value, gateway: &Value, listener: &Value) -> 
 }
 
 pub(super) fn is_bound(route: &Value, gateway: &Value, listener: &Value) -> bool {
-    list(route, "Parents").iter().any(|parent| selects(parent, route, gateway, listener))
+    list(route, "Parents").iter().any(|parent| parent_selects_listener(parent, route, gateway, listener))
 }
 
 /// The host patterns that both a route and a listener cover.
@@ -171,7 +171,7 @@ pub(super) fn services(route: &Value) -> impl Iterator<Item = &str> {
     select(route, "Rules.Services.Name").into_iter().chain(select(route, "Services.Name")).filter_map(Value::as_str)
 }
 
-fn closed(listener: &Value, why: &str) -> String {
+fn closed_listener_message(listener: &Value, why: &str) -> String {
     format!("listener {:?} stays closed: {why}", text_in(listener, "Name"))
 }
 
@@ -185,7 +185,10 @@ pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listen
         let bound: Vec<&Value> = entries.iter().filter(|route| is_bound(route, gateway, fields)).collect();
         Ok(Listener { port: port(fields)?, tls: tls(fields, &find)?, routes: routes(fields, &bound)? })
     };
-    list(gateway, "Listeners").iter().map(|fields| compile(fields).map_err(|why| closed(fields, &why))).collect()
+    list(gateway, "Listeners")
+        .iter()
+        .map(|fields| compile(fields).map_err(|why| closed_listener_message(fields, &why)))
+        .collect()
 }
 
 fn routes(listener: &Value, bound: &[&Value]) -> Result<Routes, String> {
@@ -207,7 +210,7 @@ fn routes(listener: &Value, bound: &[&Value]) -> Result<Routes, String> {
 
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let find = |kind: &str, name: &str| find(kind, name).as_ref().map(Entry::view);
-    let problem = |listener: &Value| tls(listener, &find).err().map(|why| closed(listener, &why));
+    let problem = |listener: &Value| tls(listener, &find).err().map(|why| closed_listener_message(listener, &why));
     entry.list_of("Listeners").iter().filter_map(problem).collect()
 }
 
@@ -233,7 +236,7 @@ fn why_unbound(parent: &Value, route: &Value, gateway: Option<&Value>) -> Option
     let (name, section) = (text_in(parent, "Name"), text_in(parent, "SectionName"));
     let Some(gateway) = gateway else { return Some(format!("the api-gateway entry {name:?} does not exist")) };
     let mut listeners: Vec<&Value> = list(gateway, "Listeners").iter().collect();
-    if listeners.iter().any(|listener| selects(parent, route, gateway, listener)) {
+    if listeners.iter().any(|listener| parent_selects_listener(parent, route, gateway, listener)) {
         return None;
     }
     listeners.retain(|listener| section.is_empty() || section == text_in(listener, "Name"));

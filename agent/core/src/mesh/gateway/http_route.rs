@@ -60,7 +60,7 @@ fn policy(rule: &Value, service: &Value) -> Result<RoutePolicy, String> {
     let headers = |field: &str| {
         let mut blocks = list(&rule[field], "Headers").iter().chain(list(&service[field], "Headers"));
         blocks.try_fold(HeaderChanges::default(), |outer, block| match HeaderChanges::read(block) {
-            Ok(inner) => Ok(inner.within(&outer)),
+            Ok(inner) => Ok(inner.merge_with_outer(&outer)),
             Err(why) => Err(format!("{field}.Headers: {why}")),
         })
     };

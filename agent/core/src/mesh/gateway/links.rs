@@ -197,6 +197,6 @@ impl Topic {
     /// The topics that signal a change of any gateway's services.
     #[must_use]
     pub fn gateway_links() -> Vec<Topic> {
-        vec![Topic::documents(Collection::ConfigEntry), Topic::Services, Topic::SPEAKERS]
+        vec![Topic::documents(Collection::ConfigEntry), Topic::Services, Topic::MESH_INSTANCES]
     }
 }

@@ -103,7 +103,7 @@ impl VirtualHosts {
     pub fn route(&self, request: &dyn RequestHead, random: u64) -> Option<(&Backend, Option<String>)> {
         let rules = self.rules(&host_name(&request.header("host").unwrap_or_default()))?;
         let rule = rules.iter().find(|rule| rule.conditions.matches(request))?;
-        let backend = rule.by_weight(random)?;
+        let backend = rule.pick_backend_by_weight(random)?;
         match &backend.policy.prefix_rewrite {
             Some(replacement) => Some((backend, Some(rule.rewrite(request.path(), replacement)?))),
             None => Some((backend, None)),
@@ -136,7 +136,7 @@ impl Rule {
         Reverse((kind, length, !methods.is_empty(), headers.len(), query.len()))
     }
 
-    fn by_weight(&self, random: u64) -> Option<&Backend> {
+    fn pick_backend_by_weight(&self, random: u64) -> Option<&Backend> {
         let weight = |backend: &Backend| u64::from(backend.weight.max(1));
         let mut remaining = random.checked_rem(self.backends.iter().map(weight).sum())?;
         self.backends.iter().find(|backend| {

@@ -5,21 +5,21 @@ use serde_json::json;
 use super::*;
 use crate::mesh::access::tests::Request;
 use crate::mesh::report;
-use crate::replication::records::{ENTRIES, plan, record_changes_since};
+use crate::replication::records::{CONFIG_ENTRY_COLLECTIONS, plan, record_changes_since};
 use crate::state::trial::StateHarness;
 use crate::state::{Command, State};
 
 const CHAIN: &str = "-----BEGIN CERTIFICATE-----";
 const KEY: &str = "-----BEGIN PRIVATE KEY-----";
 
-fn checked(written: &Value) -> Result<Entry, String> {
+fn validated_entry(written: &Value) -> Result<Entry, String> {
     Entry::read(written).and_then(|mut entry| crate::mesh::check(&mut entry).map(|()| entry))
 }
 
 fn state(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
     for entry in entries {
-        trial.apply(Command::Documents(vec![checked(entry).expect("a valid entry").put(None)]));
+        trial.apply(Command::Documents(vec![validated_entry(entry).expect("a valid entry").put(None)]));
     }
     trial.state
 }
@@ -78,7 +78,7 @@ fn an_invalid_or_unsupported_ingress_listener_stays_closed_and_is_reported() {
         (Value::Null, json!({"Name": "web", "Namespace": "team"}), "Namespace is not supported"),
     ] {
         let entry = gateway(INGRESS, json!({"Port": 80, "TLS": tls, "Services": service}));
-        let warnings = report::warnings(&checked(&entry).unwrap(), &|_, _| None);
+        let warnings = report::warnings(&validated_entry(&entry).unwrap(), &|_, _| None);
         assert!(warnings.iter().any(|warning| warning.contains(expected)), "{warnings:?}");
         assert!(listeners(INGRESS, &[entry])[0].is_err(), "{expected}");
     }
@@ -89,10 +89,10 @@ fn a_listener_cannot_disable_the_tls_of_its_gateway() {
     let services = json!([{"Name": "web", "Hosts": ["Web.test:443", "*"]}]);
     let mut entry =
         gateway(INGRESS, json!({"Port": 443, "Protocol": "http", "TLS": {"Enabled": false}, "Services": services}));
-    assert_eq!(certificate_names(&checked(&entry).unwrap(), "dc1"), Vec::<String>::new());
+    assert_eq!(certificate_names(&validated_entry(&entry).unwrap(), "dc1"), Vec::<String>::new());
     entry["TLS"] = json!([{"enabled": true}]);
     assert_eq!(
-        certificate_names(&checked(&entry).unwrap(), "dc1"),
+        certificate_names(&validated_entry(&entry).unwrap(), "dc1"),
         ["*.ingress.consul", "*.ingress.dc1.consul", "web.test"]
     );
     assert!(listeners(INGRESS, &[entry])[0].as_ref().unwrap().tls.is_some());
@@ -154,7 +154,7 @@ fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
         (inline(CHAIN, "hidden"), "PrivateKey must"),
         (inline(&format!("{CHAIN}{KEY}"), KEY), "Certificate must"),
     ] {
-        let error = checked(&entry).expect_err(expected);
+        let error = validated_entry(&entry).expect_err(expected);
         assert!(error.starts_with(expected), "{error}");
     }
 }
@@ -168,10 +168,17 @@ fn a_private_key_reaches_only_the_gateway_that_names_it() {
     let state = state(&[certificate.clone(), secured]);
     let has_key = |name| json!(state.gateway_snapshot(API, name).value).to_string().contains(KEY);
     assert_eq!([has_key("gw"), has_key("other")], [true, false]);
-    assert!(!checked(&certificate).unwrap().redacted_view().to_string().contains(KEY));
+    assert!(!validated_entry(&certificate).unwrap().redacted_view().to_string().contains(KEY));
 
     let mut secondary = StateHarness::new();
-    for command in plan(record_changes_since(&state, ENTRIES, 0).value, ENTRIES, "dc1", &secondary.state).0 {
+    for command in plan(
+        record_changes_since(&state, CONFIG_ENTRY_COLLECTIONS, 0).value,
+        CONFIG_ENTRY_COLLECTIONS,
+        "dc1",
+        &secondary.state,
+    )
+    .0
+    {
         secondary.apply(command);
     }
     assert_eq!(Entry::list(&secondary.state, None).iter().map(|entry| entry.kind).collect::<Vec<_>>(), [API]);
@@ -186,6 +193,6 @@ fn entries_that_an_older_agent_would_ignore_need_a_feature_level() {
         (mesh(json!({"SanitizeXForwardedClientCert": true})), crate::level::GATEWAYS),
         (http_route("r", &[], Value::Null), crate::level::GATEWAYS),
     ] {
-        assert_eq!(checked(&entry).unwrap().level(), level, "{entry}");
+        assert_eq!(validated_entry(&entry).unwrap().level(), level, "{entry}");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Outcome, RetryPolicy};
 
 /// How many unreachable instances of a destination are tried before the proxy fails over to the next destination.
-const TRIES: usize = 3;
+const TRIES_BEFORE_FAILOVER: usize = 3;
 
 /// An instance of one of a route table's destinations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,11 +46,11 @@ impl AttemptHistory {
     /// Whether so many instances of `destination` were unreachable that the proxy fails over to the next destination.
     #[must_use]
     pub fn is_exhausted(&self, destination: usize) -> bool {
-        self.unreachable.iter().filter(|key| key.destination == destination).count() >= TRIES
+        self.unreachable.iter().filter(|key| key.destination == destination).count() >= TRIES_BEFORE_FAILOVER
     }
 
     /// Removes from `instances` the instances of a destination that the next attempt must not use.
-    pub fn narrow<T>(&self, destination: usize, instances: &mut Vec<T>, id: impl Fn(&T) -> u64) {
+    pub fn retain_usable<T>(&self, destination: usize, instances: &mut Vec<T>, id: impl Fn(&T) -> u64) {
         instances.retain(|one| !self.unreachable.contains(&InstanceKey { destination, id: id(one) }));
         if instances.iter().any(|one| !self.avoided.contains(&id(one))) {
             instances.retain(|one| !self.avoided.contains(&id(one)));
@@ -97,9 +97,9 @@ mod tests {
         InstanceKey { destination: 0, id }
     }
 
-    fn usable(history: &AttemptHistory, destination: usize) -> Vec<u64> {
+    fn usable_instances(history: &AttemptHistory, destination: usize) -> Vec<u64> {
         let mut ids = vec![1, 2];
-        history.narrow(destination, &mut ids, |id| *id);
+        history.retain_usable(destination, &mut ids, |id| *id);
         ids
     }
 
@@ -115,7 +115,7 @@ mod tests {
             assert_eq!(history.step(Some(key(id)), outcome, &policy, 0), AfterAttempt::OtherInstance);
         }
         assert_eq!((history.is_exhausted(0), history.is_exhausted(1)), (true, false));
-        assert_eq!((usable(&history, 0), usable(&history, 1)), (vec![2], vec![1, 2]));
+        assert_eq!((usable_instances(&history, 0), usable_instances(&history, 1)), (vec![2], vec![1, 2]));
         assert_eq!(history.step(None, Outcome::ConnectFailure, &policy, 0), AfterAttempt::Finish);
     }
 
@@ -125,7 +125,7 @@ mod tests {
         let mut history = AttemptHistory::default();
         for (id, remaining) in [(1, vec![2]), (2, vec![1, 2])] {
             assert!(matches!(history.step(Some(key(id)), UNAVAILABLE, &policy, 0), AfterAttempt::Retry(_)));
-            assert_eq!(usable(&history, 0), remaining);
+            assert_eq!(usable_instances(&history, 0), remaining);
         }
         assert_eq!(history.step(Some(key(1)), UNAVAILABLE, &policy, 0), AfterAttempt::Finish);
     }
@@ -135,8 +135,8 @@ mod tests {
         let policy = RetryPolicy::read(&json!({"RetryOnConnectFailure": true}));
         let mut history = AttemptHistory::default();
         [1, 2].into_iter().for_each(|id| history.exclude(key(id)));
-        assert!(usable(&history, 0).is_empty());
+        assert!(usable_instances(&history, 0).is_empty());
         assert!(matches!(history.step(None, Outcome::ConnectFailure, &policy, 0), AfterAttempt::Retry(_)));
-        assert_eq!(usable(&history, 0), [1, 2]);
+        assert_eq!(usable_instances(&history, 0), [1, 2]);
     }
 }

@@ -9,7 +9,7 @@ use super::{RequestHead, duration_at, flag, number, text};
 use crate::mesh::shape::select;
 
 /// 2^64 divided by the golden ratio. Its multiples spread evenly over all `u64` values.
-const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+const GOLDEN_RATIO_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The `LoadBalancer` of a `service-resolver`. The default is round robin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub struct Candidate {
 
 /// The inputs of one selection.
 #[derive(Clone, Copy, Debug)]
-pub struct Draw {
+pub struct SelectionInput {
     /// A counter that increases by one with each selection.
     pub turn: u64,
     /// A random number.
@@ -120,15 +120,15 @@ impl LoadBalancer {
 
     /// Selects a candidate and returns its index; `None` if there are no candidates.
     #[must_use]
-    pub fn pick(&self, candidates: &[Candidate], draw: Draw) -> Option<usize> {
+    pub fn pick(&self, candidates: &[Candidate], draw: SelectionInput) -> Option<usize> {
         let first = candidates.first()?;
         match (&self.policy, draw.hash) {
             (Policy::RoundRobin, _) if candidates.iter().all(|one| one.weight == first.weight) => {
                 Some((draw.turn % candidates.len() as u64) as usize)
             }
-            (Policy::RoundRobin, _) => by_weight(candidates, draw.turn.wrapping_mul(GOLDEN)),
+            (Policy::RoundRobin, _) => pick_candidate_by_weight(candidates, draw.turn.wrapping_mul(GOLDEN_RATIO_STEP)),
             (Policy::LeastRequest(choices), _) => {
-                let start = by_weight(candidates, draw.random)?;
+                let start = pick_candidate_by_weight(candidates, draw.random)?;
                 // Each step selects a different candidate, so that an instance is never compared with itself.
                 let others = candidates.len() - 1;
                 let offset = mix(draw.random) as usize % others.max(1);
@@ -141,7 +141,7 @@ impl LoadBalancer {
                 let scores = candidates.iter().map(score).enumerate();
                 scores.max_by(|one, other| one.1.total_cmp(&other.1)).map(|(index, _)| index)
             }
-            (Policy::Random | Policy::Hash(_), _) => by_weight(candidates, draw.random),
+            (Policy::Random | Policy::Hash(_), _) => pick_candidate_by_weight(candidates, draw.random),
         }
     }
 }
@@ -184,7 +184,7 @@ fn weight(candidate: &Candidate) -> u64 {
 
 /// Returns the index of the candidate whose range contains `point`, where the `u64` values are divided among the
 /// candidates by weight.
-fn by_weight(candidates: &[Candidate], point: u64) -> Option<usize> {
+fn pick_candidate_by_weight(candidates: &[Candidate], point: u64) -> Option<usize> {
     let total: u64 = candidates.iter().map(weight).sum();
     let (target, mut sum) = (((u128::from(point) * u128::from(total)) >> 64) as u64, 0);
     candidates.iter().position(|one| {

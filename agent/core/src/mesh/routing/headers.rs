@@ -12,7 +12,7 @@ const MODIFIERS: &[FieldShape] = &[
 ];
 
 /// Headers that delimit messages or describe one connection. Only the proxy may set them.
-const RESERVED: [&str; 5] = ["connection", "content-length", "te", "transfer-encoding", "upgrade"];
+const RESERVED_HEADERS: [&str; 5] = ["connection", "content-length", "te", "transfer-encoding", "upgrade"];
 
 /// Header changes, which apply in the order `remove`, `set`, `add`. Names are in lowercase.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl HeaderChanges {
     /// Merges these changes of an inner splitter with the changes of the `outer` splitter. The inner splitter's value
     /// for a header wins.
     #[must_use]
-    pub fn within(self, outer: &HeaderChanges) -> HeaderChanges {
+    pub fn merge_with_outer(self, outer: &HeaderChanges) -> HeaderChanges {
         let merge = |mut inner: Vec<(String, String)>, outer: &[(String, String)]| {
             let is_new = |(name, _): &&(String, String)| inner.iter().all(|(own, _)| own != name);
             let inherited: Vec<_> = outer.iter().filter(is_new).cloned().collect();
@@ -74,7 +74,7 @@ fn header_name(name: &str) -> Result<String, String> {
     if name.is_empty() || name.len() > 256 || !name.bytes().all(is_token) {
         return Err(format!("{name:?} is not a valid header name"));
     }
-    match RESERVED.contains(&lowercase.as_str()) {
+    match RESERVED_HEADERS.contains(&lowercase.as_str()) {
         true => Err(format!("header {name:?} cannot be changed, because the proxy sets it")),
         false => Ok(lowercase),
     }

@@ -19,7 +19,7 @@ use agent_compat::duration;
 use serde_json::Value;
 
 pub use attempts::{AfterAttempt, AttemptHistory, InstanceKey};
-pub use balancer::{Affinity, Candidate, Draw, LoadBalancer, stable_hash};
+pub use balancer::{Affinity, Candidate, LoadBalancer, SelectionInput, stable_hash};
 pub use framing::FramingScanner;
 pub use headers::HeaderChanges;
 pub(super) use matching::host_name;
@@ -68,7 +68,7 @@ pub(super) fn flag(value: &Value, path: &str) -> bool {
 
 /// Returns the positive number at a dotted field path.
 pub(super) fn number(value: &Value, path: &str) -> Option<usize> {
-    select(value, path).into_iter().find_map(super::proxy_policy::count).filter(|number| *number > 0)
+    select(value, path).into_iter().find_map(super::proxy_policy::parse_count).filter(|number| *number > 0)
 }
 
 /// Returns the positive duration at a dotted field path, written as a string or in nanoseconds. The duration is capped

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{duration_at, number};
 use crate::Instant;
-use crate::mesh::proxy_policy::count;
+use crate::mesh::proxy_policy::parse_count;
 use crate::mesh::shape::select;
 
 /// The longest ejection, unless `BaseEjectionTime` is longer.
@@ -33,7 +33,7 @@ impl PassiveHealthCheck {
         let percent = |name: &str, default: usize| {
             let mut fields = block.as_object().into_iter().flatten();
             let written = fields.find(|(key, _)| key.replace('_', "").eq_ignore_ascii_case(name));
-            written.and_then(|(_, value)| count(value)).unwrap_or(default)
+            written.and_then(|(_, value)| parse_count(value)).unwrap_or(default)
         };
         PassiveHealthCheck {
             interval: duration_at(block, "Interval").unwrap_or(Duration::from_secs(10)),

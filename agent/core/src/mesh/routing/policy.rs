@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{HeaderChanges, duration_at, flag, number, text};
 use crate::backoff::Backoff;
-use crate::mesh::proxy_policy::count;
+use crate::mesh::proxy_policy::parse_count;
 use crate::mesh::shape::select;
 
 /// The maximum number of retries of one request, regardless of the configuration.
@@ -107,7 +107,7 @@ impl RetryPolicy {
     pub fn read(fields: &Value) -> RetryPolicy {
         let named = select(fields, "RetryOn").into_iter().filter_map(Value::as_str);
         let connect = flag(fields, "RetryOnConnectFailure").then_some("connect-failure");
-        let statuses = select(fields, "RetryOnStatusCodes").into_iter().filter_map(count);
+        let statuses = select(fields, "RetryOnStatusCodes").into_iter().filter_map(parse_count);
         RetryPolicy {
             retries: number(fields, "NumRetries").unwrap_or(1),
             conditions: named.chain(connect).map(str::to_owned).collect(),

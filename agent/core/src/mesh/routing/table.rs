@@ -87,7 +87,7 @@ impl RouteTable {
     /// Returns the route table of an upstream to which config entries do not apply: a peer's service or a prepared
     /// query.
     #[must_use]
-    pub fn direct(destination: Destination) -> RouteTable {
+    pub fn for_single_destination(destination: Destination) -> RouteTable {
         let resolution = Resolution { destinations: vec![0], ..Resolution::default() };
         let shares = vec![Share { weight: 100.0, headers: Ok(Default::default()), resolution }];
         let route = Route { conditions: Ok(RequestMatch::default()), policy: Ok(RoutePolicy::default()), shares };
@@ -97,7 +97,7 @@ impl RouteTable {
     /// Routes a TCP connection, which has no request to match and takes the last route.
     #[must_use]
     pub fn route_connection(&self, random: u64) -> Option<&Resolution> {
-        Some(&by_weight(&self.routes.last()?.shares, random)?.resolution)
+        Some(&pick_share_by_weight(&self.routes.last()?.shares, random)?.resolution)
     }
 
     /// Routes a request. `random` selects the split.
@@ -114,7 +114,7 @@ impl RouteTable {
                 continue;
             }
             let policy = route.policy.as_ref().map_err(invalid)?;
-            let Some(share) = by_weight(&route.shares, random) else { break };
+            let Some(share) = pick_share_by_weight(&route.shares, random) else { break };
             let [request_headers, response_headers] =
                 share.headers.as_ref().map_err(|why| format!("the service-splitter is invalid: {why}"))?;
             return Ok(Selection {
@@ -157,7 +157,7 @@ fn resolution(chain: &Chain, id: &str) -> Option<Resolution> {
 }
 
 /// Selects a share at random, by weight. A share with weight 0 is never selected.
-fn by_weight(shares: &[Share], random: u64) -> Option<&Share> {
+fn pick_share_by_weight(shares: &[Share], random: u64) -> Option<&Share> {
     let mut remaining = fraction(random) * shares.iter().map(|share| share.weight).sum::<f64>();
     let selected = shares.iter().find(|share| {
         remaining -= share.weight;

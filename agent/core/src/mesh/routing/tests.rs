@@ -135,8 +135,12 @@ fn candidates(weights: &[u32]) -> Vec<Candidate> {
     weights.iter().enumerate().map(candidate).collect()
 }
 
-fn draw(turn: u64) -> Draw {
-    Draw { turn, random: stable_hash(&format!("random {turn}")), hash: Some(stable_hash(&format!("user {turn}"))) }
+fn draw(turn: u64) -> SelectionInput {
+    SelectionInput {
+        turn,
+        random: stable_hash(&format!("random {turn}")),
+        hash: Some(stable_hash(&format!("user {turn}"))),
+    }
 }
 
 #[test]

@@ -9,20 +9,23 @@ use crate::mesh::kinds::KINDS;
 use crate::mesh::shape::{FieldShape, Shape};
 
 /// Fields that take effect.
-const IMPLEMENTED: &str = "Action Consumers Datacenter Datacenters DefaultSubset Failover Filter MaxInboundConnections
+const IMPLEMENTED_FIELDS: &str =
+    "Action Consumers Datacenter Datacenters DefaultSubset Failover Filter MaxInboundConnections
     Name OnlyPassing Peer Protocol Redirect Routes Service ServiceSubset Services Sources Splits Subsets TLS Targets
     Type Weight";
 
 /// Fields with restrictions that are enforced, rejected, turned into a deny, or reported by the `unsupported` module.
-const INSPECTED: &str = "Config EnvoyExtensions HTTP JWT Namespace Partition Permissions RateLimits RequestHeaders
+const INSPECTED_FIELDS: &str =
+    "Config EnvoyExtensions HTTP JWT Namespace Partition Permissions RateLimits RequestHeaders
     ResponseHeaders SamenessGroup TransparentProxy UpstreamConfig";
 
 /// Fields that can only relax a requirement that proxies always enforce, so that ignoring them is safe.
-const RELAXING: &str = "AllowEnablingPermissiveMutualTLS Checks Expose ExternalSNI ListenerPort LocalPathPort
+const RELAXING_FIELDS: &str = "AllowEnablingPermissiveMutualTLS Checks Expose ExternalSNI ListenerPort LocalPathPort
     MutualTLSMode ParsedFromCheck Path Paths";
 
 /// Fields for routing, tuning and metadata, which restrict nothing.
-const UNRESTRICTIVE: &str = "AccessLogs BalanceInboundConnections CaseInsensitive ConnectTimeout Contains Description
+const UNRESTRICTIVE_FIELDS: &str =
+    "AccessLogs BalanceInboundConnections CaseInsensitive ConnectTimeout Contains Description
     Destination Exact FailoverPolicy Header IdleTimeout IgnoreCase Invert LegacyCreateTime LegacyID LegacyMeta
     LegacyUpdateTime LoadBalancer LocalConnectTimeoutMs LocalRequestTimeoutMs Match MeshGateway Methods Mode NumRetries
     PathExact PathPrefix PathRegex Peering Policy Precedence Prefix PrefixRewrite Present PrioritizeByLocality
@@ -39,8 +42,10 @@ fn every_field_is_classified() {
     for (_, members) in KINDS.iter().filter(|(kind, _)| !OTHER_KINDS.split_whitespace().any(|other| other == *kind)) {
         collect(&Shape::Object(members), &mut fields);
     }
-    let classified =
-        [IMPLEMENTED, INSPECTED, RELAXING, UNRESTRICTIVE].into_iter().flat_map(str::split_whitespace).collect();
+    let classified = [IMPLEMENTED_FIELDS, INSPECTED_FIELDS, RELAXING_FIELDS, UNRESTRICTIVE_FIELDS]
+        .into_iter()
+        .flat_map(str::split_whitespace)
+        .collect();
     assert_eq!(fields.symmetric_difference(&classified).collect::<Vec<_>>(), Vec::<&&str>::new());
 }
 

@@ -19,7 +19,7 @@ fn release(variants: &[(u32, &str)], key: &SigningKey) -> Release {
     release
 }
 
-fn selected(release: &Release, wasmtime: u32, trusted: &[PublicKey]) -> Result<Vec<String>, VariantError> {
+fn selected_variants(release: &Release, wasmtime: u32, trusted: &[PublicKey]) -> Result<Vec<String>, VariantError> {
     let platform = Platform { engine: engine(wasmtime), architecture: "aarch64", compiles: false };
     let positions = release.manifest.select(&platform, trusted)?;
     Ok(positions.into_iter().map(|position| release.manifest.variants[position].to_string()).collect())
@@ -66,17 +66,17 @@ fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
 fn an_agent_selects_native_code_for_its_engine_and_for_newer_engines() {
     let all = [(47, "aarch64"), (48, PORTABLE), (48, "aarch64"), (48, "x86_64"), (49, PORTABLE), (50, "x86_64")];
     let (release, trusted) = (release(&all, &key(1)), [key(1).public()]);
-    assert_eq!(selected(&release, 48, &trusted).unwrap(), ["aarch64/48.1", "portable/49.1"]);
-    assert_eq!(selected(&release, 49, &trusted).unwrap(), ["portable/49.1"]);
-    assert_eq!(selected(&release, 50, &trusted), Err(VariantError::Missing));
+    assert_eq!(selected_variants(&release, 48, &trusted).unwrap(), ["aarch64/48.1", "portable/49.1"]);
+    assert_eq!(selected_variants(&release, 49, &trusted).unwrap(), ["portable/49.1"]);
+    assert_eq!(selected_variants(&release, 50, &trusted), Err(VariantError::Missing));
 }
 
 #[test]
 fn every_variant_needs_a_trusted_signature() {
     let portable = release(&[(48, PORTABLE)], &key(1));
     let unknown = Err(VariantError::Untrusted(SignatureError::Unknown(key(1).public())));
-    assert_eq!(selected(&portable, 48, &[]), unknown);
-    assert_eq!(selected(&portable, 48, &[key(2).public()]), unknown);
+    assert_eq!(selected_variants(&portable, 48, &[]), unknown);
+    assert_eq!(selected_variants(&portable, 48, &[key(2).public()]), unknown);
 }
 
 #[test]
@@ -99,13 +99,17 @@ fn a_signature_covers_the_component_engine_target_and_code() {
 fn inherited_variants_keep_their_own_signatures() {
     let mut next = release(&[(49, "aarch64")], &key(2));
     next.inherit(release(&[(45, "aarch64"), (46, "aarch64"), (47, "aarch64"), (48, "aarch64")], &key(1)));
-    assert_eq!(selected(&next, 48, &[key(1).public()]).unwrap(), ["aarch64/48.1"]);
-    assert!(matches!(selected(&next, 48, &[key(2).public()]), Err(VariantError::Untrusted(_))));
-    assert_eq!(selected(&next, 45, &[key(1).public()]), Err(VariantError::Missing), "only 4 engines are retained");
+    assert_eq!(selected_variants(&next, 48, &[key(1).public()]).unwrap(), ["aarch64/48.1"]);
+    assert!(matches!(selected_variants(&next, 48, &[key(2).public()]), Err(VariantError::Untrusted(_))));
+    assert_eq!(
+        selected_variants(&next, 45, &[key(1).public()]),
+        Err(VariantError::Missing),
+        "only 4 engines are retained"
+    );
 
     let mut resigned = release(&[(48, "aarch64")], &key(2));
     resigned.inherit(next);
-    assert_eq!(selected(&resigned, 48, &[key(2).public()]).unwrap(), ["aarch64/48.1", "aarch64/49.1"]);
+    assert_eq!(selected_variants(&resigned, 48, &[key(2).public()]).unwrap(), ["aarch64/48.1", "aarch64/49.1"]);
 }
 
 #[test]

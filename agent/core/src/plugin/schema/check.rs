@@ -5,11 +5,11 @@ use serde_json::{Map, Number, Value};
 use std::cmp::Ordering;
 
 /// The maximum number of characters of a value or a list of choices in a message.
-const SHOWN_MAX: usize = 120;
+const MESSAGE_VALUE_CHARS_MAX: usize = 120;
 
 pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Vec<String>> {
     let mut messages = Vec::new();
-    rule(root, "", value, &mut messages);
+    check_rule(root, "", value, &mut messages);
     if messages.is_empty() { Ok(()) } else { Err(messages) }
 }
 
@@ -20,7 +20,7 @@ fn push_violation(messages: &mut Vec<String>, at: &str, what: String) {
     }
 }
 
-fn rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
+fn check_rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
     if messages.len() >= MESSAGES_MAX {
         return;
     }
@@ -46,16 +46,16 @@ fn rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
         push_violation(messages, at, format!("must be {allowed}, not {}", truncate_for_message(&value.to_string())));
     }
     match value {
-        Value::Number(n) => number(rule, at, n, messages),
-        Value::String(s) => string(rule, at, s, messages),
-        Value::Array(items) => list(rule, at, items, messages),
-        Value::Object(fields) => object(rule, at, fields, messages),
+        Value::Number(n) => check_number(rule, at, n, messages),
+        Value::String(s) => check_string(rule, at, s, messages),
+        Value::Array(items) => check_list(rule, at, items, messages),
+        Value::Object(fields) => check_object(rule, at, fields, messages),
         Value::Null | Value::Bool(_) => {}
     }
-    any_of(rule, at, value, messages);
+    check_any_of(rule, at, value, messages);
 }
 
-fn number(rule: &Rule, at: &str, n: &Number, messages: &mut Vec<String>) {
+fn check_number(rule: &Rule, at: &str, n: &Number, messages: &mut Vec<String>) {
     let bounds: [(&Option<Bound>, &str, &[Ordering]); 4] = [
         (&rule.minimum, "at least", &[Ordering::Greater, Ordering::Equal]),
         (&rule.maximum, "at most", &[Ordering::Less, Ordering::Equal]),
@@ -71,7 +71,7 @@ fn number(rule: &Rule, at: &str, n: &Number, messages: &mut Vec<String>) {
     }
 }
 
-fn string(rule: &Rule, at: &str, s: &str, messages: &mut Vec<String>) {
+fn check_string(rule: &Rule, at: &str, s: &str, messages: &mut Vec<String>) {
     let length = s.chars().count() as u64;
     if let Some(min) = rule.min_length
         && length < min
@@ -90,7 +90,7 @@ fn string(rule: &Rule, at: &str, s: &str, messages: &mut Vec<String>) {
     }
 }
 
-fn list(rule_: &Rule, at: &str, items: &[Value], messages: &mut Vec<String>) {
+fn check_list(rule_: &Rule, at: &str, items: &[Value], messages: &mut Vec<String>) {
     let count = items.len() as u64;
     if let Some(min) = rule_.min_items
         && count < min
@@ -104,12 +104,12 @@ fn list(rule_: &Rule, at: &str, items: &[Value], messages: &mut Vec<String>) {
     }
     if let Some(item) = &rule_.items {
         for (i, value) in items.iter().enumerate() {
-            rule(item, &child_pointer(at, &i.to_string()), value, messages);
+            check_rule(item, &child_pointer(at, &i.to_string()), value, messages);
         }
     }
 }
 
-fn object(rule_: &Rule, at: &str, fields: &Map<String, Value>, messages: &mut Vec<String>) {
+fn check_object(rule_: &Rule, at: &str, fields: &Map<String, Value>, messages: &mut Vec<String>) {
     for name in &rule_.required {
         if !fields.contains_key(name) {
             push_violation(messages, &child_pointer(at, name), "is missing".to_owned());
@@ -118,24 +118,24 @@ fn object(rule_: &Rule, at: &str, fields: &Map<String, Value>, messages: &mut Ve
     for (name, value) in fields {
         let at = child_pointer(at, name);
         match (rule_.properties.get(name), &rule_.additional) {
-            (Some(property), _) => rule(property, &at, value, messages),
+            (Some(property), _) => check_rule(property, &at, value, messages),
             (None, Some(additional)) if additional.never => {
                 let known: Vec<&str> = rule_.properties.keys().map(String::as_str).collect();
                 let known =
                     if known.is_empty() { "nothing".to_owned() } else { truncate_for_message(&known.join(", ")) };
                 push_violation(messages, &at, format!("is an unknown field; allowed fields: {known}"));
             }
-            (None, Some(additional)) => rule(additional, &at, value, messages),
+            (None, Some(additional)) => check_rule(additional, &at, value, messages),
             (None, None) => {}
         }
     }
 }
 
-fn any_of(rule_: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
+fn check_any_of(rule_: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
     let mut why = Vec::new();
     for alternative in &rule_.any_of {
         let mut wrong = Vec::new();
-        rule(alternative, at, value, &mut wrong);
+        check_rule(alternative, at, value, &mut wrong);
         match wrong.into_iter().next() {
             None => return,
             Some(first) => why.push(first),
@@ -168,7 +168,7 @@ fn compare(a: &Number, b: &Number) -> Ordering {
 }
 
 fn truncate_for_message(text: &str) -> String {
-    match text.char_indices().nth(SHOWN_MAX) {
+    match text.char_indices().nth(MESSAGE_VALUE_CHARS_MAX) {
         None => text.to_owned(),
         Some((end, _)) => format!("{}...", &text[..end]),
     }

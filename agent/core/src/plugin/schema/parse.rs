@@ -39,7 +39,7 @@ struct Parser {
 
 impl Parser {
     fn rule(&mut self, at: &str, value: &Value, depth: usize) -> Result<Rule, SchemaError> {
-        self.add(at, 1)?;
+        self.add_weight(at, 1)?;
         if depth > DEPTH_MAX {
             return Err(error(at, format!("is nested more than {DEPTH_MAX} levels deep")));
         }
@@ -50,7 +50,7 @@ impl Parser {
         }
     }
 
-    fn add(&mut self, at: &str, weight: usize) -> Result<(), SchemaError> {
+    fn add_weight(&mut self, at: &str, weight: usize) -> Result<(), SchemaError> {
         self.weight += weight;
         match self.weight > WEIGHT_MAX {
             true => Err(error(
@@ -77,8 +77,10 @@ impl Parser {
                 "items" => rule.items = Some(Box::new(self.rule(at, value, depth + 1)?)),
                 "minItems" => rule.min_items = Some(count(at, value)?),
                 "maxItems" => rule.max_items = Some(count(at, value)?),
-                "enum" => rule.one_of_values = Some(join(rule.one_of_values.take(), self.values(at, value)?)),
-                "const" => rule.one_of_values = Some(join(rule.one_of_values.take(), vec![value.clone()])),
+                "enum" => {
+                    rule.one_of_values = Some(intersect_values(rule.one_of_values.take(), self.values(at, value)?))
+                }
+                "const" => rule.one_of_values = Some(intersect_values(rule.one_of_values.take(), vec![value.clone()])),
                 "minimum" => rule.minimum = Some(number(at, value)?),
                 "maximum" => rule.maximum = Some(number(at, value)?),
                 "exclusiveMinimum" => rule.exclusive_minimum = Some(number(at, value)?),
@@ -115,27 +117,27 @@ impl Parser {
 
     fn values(&mut self, at: &str, value: &Value) -> Result<Vec<Value>, SchemaError> {
         let values = list(at, value)?;
-        self.add(at, values.len())?;
+        self.add_weight(at, values.len())?;
         Ok(values.clone())
     }
 
     fn names(&mut self, at: &str, value: &Value) -> Result<Vec<String>, SchemaError> {
         let wrong = || error(at, "must be a list of strings".to_owned());
         let names = value.as_array().ok_or_else(wrong)?;
-        self.add(at, names.len())?;
+        self.add_weight(at, names.len())?;
         names.iter().map(|name| name.as_str().map(str::to_owned).ok_or_else(wrong)).collect()
     }
 
     fn pattern(&mut self, at: &str, value: &Value) -> Result<Regex, SchemaError> {
         let text = value.as_str().ok_or_else(|| error(at, "must be a string".to_owned()))?;
-        self.add(at, PATTERN_WEIGHT)?;
+        self.add_weight(at, PATTERN_WEIGHT)?;
         let built = go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text);
         built.map_err(|why| error(at, format!("is not a valid pattern: {why}")))
     }
 }
 
 /// Intersects the values of `enum` and `const` if a schema has both.
-fn join(before: Option<Vec<Value>>, now: Vec<Value>) -> Vec<Value> {
+fn intersect_values(before: Option<Vec<Value>>, now: Vec<Value>) -> Vec<Value> {
     match before {
         None => now,
         Some(before) => before.into_iter().filter(|v| now.iter().any(|n| super::check::equal(v, n))).collect(),

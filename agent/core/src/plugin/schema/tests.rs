@@ -3,7 +3,7 @@
 use super::*;
 use serde_json::json;
 
-fn parsed(schema: Value) -> Schema {
+fn parse_schema(schema: Value) -> Schema {
     Schema::parse(&schema.to_string()).unwrap()
 }
 
@@ -54,7 +54,7 @@ fn each_keyword_is_enforced() {
         (json!(false), json!(1), Some("/a: is not allowed here")),
         (json!(true), json!(1), None),
     ] {
-        let schema = parsed(of(property.clone()));
+        let schema = parse_schema(of(property.clone()));
         let said = schema.check(&json!({"a": value})).err().unwrap_or_default();
         assert_eq!(said, message.map(str::to_owned).into_iter().collect::<Vec<_>>(), "{property} {value}");
     }
@@ -62,7 +62,9 @@ fn each_keyword_is_enforced() {
 
 #[test]
 fn annotations_are_skipped_and_invalid_keywords_are_reported_with_a_pointer() {
-    parsed(json!({"$schema": "x", "title": "x", "description": "x", "default": {}, "examples": [], "type": "object"}));
+    parse_schema(
+        json!({"$schema": "x", "title": "x", "description": "x", "default": {}, "examples": [], "type": "object"}),
+    );
     for (schema, message) in [
         (json!({"oneOf": []}).to_string(), "the schema at /oneOf uses a keyword that is not supported"),
         (
@@ -111,7 +113,7 @@ fn schema_size_and_validation_messages_are_bounded() {
     }
     assert!(refused(json!({"pattern": "(\\w{100}){100}"}).to_string()).contains("not a valid pattern"));
 
-    let strings = parsed(json!({"additionalProperties": {"type": "string"}}));
+    let strings = parse_schema(json!({"additionalProperties": {"type": "string"}}));
     let wrong: serde_json::Map<_, _> = (0..100).map(|i| (format!("f{i}"), json!(i))).collect();
     assert_eq!(strings.check(&Value::Object(wrong)).unwrap_err().len(), MESSAGES_MAX);
 }

@@ -17,7 +17,7 @@ const PREFIX: &str = "coordinate/";
 const LIFETIME_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredCoordinate {
     /// The node's create index, which distinguishes the node from a later node with the same name.
     node_create_index: Index,
     coordinate: Coordinate,
@@ -26,7 +26,7 @@ struct Stored {
 impl Node {
     /// The operation that stores a coordinate for this node.
     pub fn put_coordinate(&self, coordinate: Coordinate, now_ms: UnixMs) -> DocumentOp {
-        let text = serde_json::json!(Stored { node_create_index: self.create_index, coordinate }).to_string();
+        let text = serde_json::json!(StoredCoordinate { node_create_index: self.create_index, coordinate }).to_string();
         let mut document = Document::new(Collection::Setting, &format!("{PREFIX}{}", fold(&self.name)), text.into());
         document.expires_ms = now_ms.saturating_add(LIFETIME_MS);
         DocumentOp::Put { document: Box::new(document), cas: None }
@@ -39,7 +39,8 @@ impl State {
         let documents = self.documents_below(Collection::Setting, PREFIX);
         let live = documents.filter(|(_, document)| now_ms < document.expires_ms);
         live.filter_map(|(name, document)| {
-            let (node, stored) = (self.nodes.get(name)?, serde_json::from_str::<Stored>(&document.text).ok()?);
+            let (node, stored) =
+                (self.nodes.get(name)?, serde_json::from_str::<StoredCoordinate>(&document.text).ok()?);
             (stored.node_create_index == node.create_index).then(|| (node.name.clone(), stored.coordinate))
         })
         .collect()

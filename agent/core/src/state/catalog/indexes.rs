@@ -27,7 +27,7 @@ impl ServiceTags {
     }
 
     /// Updates the instance and tag counts for an instance that is added (`change` is 1) or removed (`change` is -1).
-    fn count(&mut self, service: &Service, change: isize) {
+    fn count_instance(&mut self, service: &Service, change: isize) {
         self.instances = self.instances.saturating_add_signed(change);
         for tag in service.tags.iter().map(String::as_str) {
             match self.tags.get(tag).unwrap_or(&0).saturating_add_signed(change) {
@@ -74,7 +74,8 @@ impl State {
             self.unlist_instance(&old);
         }
         if let Some(node) = self.nodes.get(&fold_name(&service.node)).cloned() {
-            let of = |id| self.checks.on(&service.node).filter(move |check| check.service_id == id).cloned();
+            let of =
+                |id| self.checks.records_on_node(&service.node).filter(move |check| check.service_id == id).cloned();
             let checks = of("").chain(of(service.id.as_str())).collect();
             let instance = HealthInstance { node, service: service.clone(), checks };
             self.instances.entry(name).or_default().insert(Arc::new(instance));
@@ -130,7 +131,7 @@ impl State {
     /// needs no pool of values that must be cleaned up.
     fn share_fields(&self, name: &ServiceName, service: &mut Service) {
         let Some(instances) = self.instances.get(name) else { return };
-        for neighbor in instances.around(&*service).into_iter().flatten() {
+        for neighbor in instances.neighbors_of(&*service).into_iter().flatten() {
             service.tags.share_with(&neighbor.service.tags);
             service.meta.share_with(&neighbor.service.meta);
         }
@@ -142,7 +143,7 @@ impl State {
             Some(known) => ServiceTags::clone(known),
             None => ServiceTags { name: service.name.clone(), instances: 0, tags: OrdMap::new() },
         };
-        summary.count(service, change);
+        summary.count_instance(service, change);
         match summary.instances {
             0 => self.service_tags.remove(key),
             _ => self.service_tags.insert(key.into(), Arc::new(summary)),
@@ -188,7 +189,7 @@ impl State {
             }
         };
         match id {
-            "" => self.services.on(node).for_each(update),
+            "" => self.services.records_on_node(node).for_each(update),
             id => self.services.find(node, id).into_iter().for_each(update),
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{CheckState, HealthInstance, NodeTable, OnNode, fold_name as fold};
+use super::{CheckState, HealthInstance, NodeRecord, NodeTable, fold_name as fold};
 use crate::state::invariants::{ensure, indexes_in_order};
 use crate::state::tables::{Service, State, Status};
 
@@ -34,13 +34,13 @@ fn nodes(state: &State) -> Result<(), String> {
     ensure(state.node_indexes.len() == state.nodes.len(), || "node_indexes lists removed nodes".to_string())
 }
 
-fn ordered<T: OnNode>(name: &str, table: &NodeTable<T>) -> Result<(), String> {
+fn check_table_order<T: NodeRecord>(name: &str, table: &NodeTable<T>) -> Result<(), String> {
     let keys = table.iter().map(|record| (fold(record.key().0), record.key().1));
     ensure(keys.is_sorted_by(|a, b| a < b), || format!("the {name} are not ordered by folded node name and ID"))
 }
 
 fn services(state: &State) -> Result<(), String> {
-    ordered("services", &state.services)?;
+    check_table_order("services", &state.services)?;
     for service in state.services.values() {
         let key = service.key();
         ensure(state.nodes.contains_key(&fold(&service.node)), || format!("service {key:?} has no node"))?;
@@ -55,7 +55,7 @@ fn services(state: &State) -> Result<(), String> {
 }
 
 fn checks(state: &State) -> Result<(), String> {
-    ordered("checks", &state.checks)?;
+    check_table_order("checks", &state.checks)?;
     for check in state.checks.values() {
         let key = check.key();
         ensure(state.nodes.contains_key(&fold(&check.node)), || format!("check {key:?} has no node"))?;
@@ -77,7 +77,7 @@ fn derived_indexes(state: &State) -> Result<(), String> {
     let mut instances: BTreeMap<String, Vec<HealthInstance>> = BTreeMap::new();
     let mut tags: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for service in state.services.values() {
-        let of = |id| state.checks.on(&service.node).filter(move |check| check.service_id == id).cloned();
+        let of = |id| state.checks.records_on_node(&service.node).filter(move |check| check.service_id == id).cloned();
         let (node, checks) = (state.nodes[&fold(&service.node)].clone(), of("").chain(of(&service.id)).collect());
         instances.entry(fold(&service.name)).or_default().push(HealthInstance {
             node,

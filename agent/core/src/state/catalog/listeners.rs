@@ -36,7 +36,7 @@ pub struct Listeners {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Stored {
+struct StoredListeners {
     listeners: Listeners,
 }
 
@@ -46,7 +46,7 @@ impl Service {
         if !self.proxy_json.contains(KEY) {
             return Listeners::default();
         }
-        serde_json::from_str::<Stored>(&self.proxy_json).unwrap_or_default().listeners
+        serde_json::from_str::<StoredListeners>(&self.proxy_json).unwrap_or_default().listeners
     }
 
     /// Adds named ports and a socket path to an instance. Call this only after the last assignment to

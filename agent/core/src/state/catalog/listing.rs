@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CheckState, HealthInstance, Instance, tagged};
+use super::{CheckState, HealthInstance, Instance, has_all_tags};
 use crate::acl::{Access, Authorize, Resource};
 use crate::filter::{Filter, HealthRow, InstanceRow, NodeRow};
 use crate::state::QueryResult;
@@ -69,14 +69,14 @@ impl Listing<'_> {
     }
 
     fn matches_instance(&self, node: &Node, service: &Service, tags: &[String]) -> bool {
-        let selected = self.can_read_service(&service.name) && self.selects_node(node) && tagged(service, tags);
+        let selected = self.can_read_service(&service.name) && self.selects_node(node) && has_all_tags(service, tags);
         selected && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
     }
 
     fn matches_health(&self, HealthInstance { node, service, checks }: &HealthInstance, tags: &[String]) -> bool {
         let passes = !self.passing || checks.iter().all(|check| check.status == Status::Passing);
         let row = HealthRow { node, service, checks, datacenter: &self.datacenter };
-        let selected = self.can_read_service(&service.name) && self.selects_node(node) && tagged(service, tags);
+        let selected = self.can_read_service(&service.name) && self.selects_node(node) && has_all_tags(service, tags);
         passes && selected && self.filter.matches(&row)
     }
 
@@ -97,7 +97,7 @@ impl Listing<'_> {
     /// The mesh-capable instances of a service: native ones and proxies, regardless of their tags.
     /// Topics: [`State::mesh_topics`].
     pub fn mesh_instances(&self, state: &State, service: &str) -> QueryResult<Vec<Instance>> {
-        let found = self.mesh_capable(state, service).into_iter();
+        let found = self.readable_mesh_instances(state, service).into_iter();
         let value = found.map(|HealthInstance { node, service, .. }| Instance { node, service }).collect();
         QueryResult { index: state.mesh_index(service), value: self.select_instances(value, &[]) }
     }
@@ -117,7 +117,7 @@ impl Listing<'_> {
     /// The mesh-capable instances of a service, regardless of their tags, with their health.
     /// Topics: [`State::mesh_topics`].
     pub fn mesh_health(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
-        let value = self.select_health(self.mesh_capable(state, service), &[]);
+        let value = self.select_health(self.readable_mesh_instances(state, service), &[]);
         QueryResult { index: state.mesh_index(service), value }
     }
 
@@ -129,7 +129,7 @@ impl Listing<'_> {
 
     /// Returns the mesh-capable instances of a service, but only to a token that may read that service, so that proxies
     /// are not listed without access to their destination.
-    fn mesh_capable(&self, state: &State, service: &str) -> Vec<HealthInstance> {
+    fn readable_mesh_instances(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }
     }
 
@@ -215,14 +215,14 @@ impl Near {
     }
 
     /// Whether sorting is enabled.
-    pub fn sorts(&self) -> bool {
+    pub fn is_sorting(&self) -> bool {
         !self.node.is_empty()
     }
 
     /// Sorts records by distance. Records on the reference node come first, and records on nodes without a coordinate
     /// come last.
     pub fn nearest_first<T>(&self, records: &mut [T], node: impl Fn(&T) -> &str) {
-        if self.sorts() {
+        if self.is_sorting() {
             records.sort_by_cached_key(|record| self.rank(node(record)));
         }
     }

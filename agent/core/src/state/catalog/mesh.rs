@@ -41,14 +41,14 @@ impl Service {
 
 impl Topic {
     /// The topic that signals that an instance started or stopped serving a mesh service.
-    pub const SPEAKERS: Topic = Topic::Table("speakers");
+    pub const MESH_INSTANCES: Topic = Topic::Table("speakers");
 }
 
 impl Write<'_> {
     /// Records that an instance's mesh service changed from `before` to `now`.
     pub(super) fn mark_mesh_instance(&mut self, before: Option<ServiceName>, now: Option<ServiceName>) {
         if before != now {
-            self.touched.insert(Topic::SPEAKERS);
+            self.touched.insert(Topic::MESH_INSTANCES);
         }
     }
 }
@@ -59,7 +59,7 @@ impl State {
     pub fn mesh_topics(&self, service: &str) -> Vec<Topic> {
         // The wildcard of a terminating gateway covers a service only while that service is registered.
         let links = [Topic::documents(Collection::ConfigEntry), Topic::ServiceInstances(fold_name(service))];
-        self.mesh_names(service).into_iter().map(Topic::Service).chain([Topic::SPEAKERS]).chain(links).collect()
+        self.mesh_names(service).into_iter().map(Topic::Service).chain([Topic::MESH_INSTANCES]).chain(links).collect()
     }
 
     /// Returns an upper bound for the index of the last change to a service's mesh-capable instances. The index is not

@@ -24,8 +24,8 @@ use std::sync::Arc;
 pub use indexes::ServiceTags;
 pub use listeners::{Listeners, NamedPort};
 pub use listing::{Listing, Near};
-pub use node_table::{NodeTable, OnNode};
-pub use queries::{CheckState, HealthInstance, Instance, tagged};
+pub use node_table::{NodeRecord, NodeTable};
+pub use queries::{CheckState, HealthInstance, Instance, has_all_tags};
 pub use records::{
     Check, CheckDefinition, CheckId, Node, NodeName, Register, Service, ServiceAddress, ServiceId, ServiceName, Status,
     Weights,
@@ -50,12 +50,12 @@ impl Topic {
 impl State {
     /// Returns the instances on a node, sorted by ID. `node` must be case-folded.
     pub(crate) fn services_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Service>> {
-        self.services.on(node)
+        self.services.records_on_node(node)
     }
 
     /// Returns the checks on a node, sorted by ID. `node` must be case-folded.
     pub(crate) fn checks_of<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Arc<Check>> {
-        self.checks.on(node)
+        self.checks.records_on_node(node)
     }
 
     /// Returns a service's instances with their health, or `None` if the service has no instances. `service` must be

@@ -15,30 +15,30 @@ use imbl::ordmap::DiffItem;
 use super::{Check, HealthInstance, NodeName, Service};
 
 /// A record that is identified by its node and an ID.
-pub trait OnNode {
+pub trait NodeRecord {
     /// The node name as registered, and the ID.
     fn key(&self) -> (&str, &str);
 }
 
-impl OnNode for Service {
+impl NodeRecord for Service {
     fn key(&self) -> (&str, &str) {
         (&self.node, &self.id)
     }
 }
 
-impl OnNode for Check {
+impl NodeRecord for Check {
     fn key(&self) -> (&str, &str) {
         (&self.node, &self.id)
     }
 }
 
-impl OnNode for HealthInstance {
+impl NodeRecord for HealthInstance {
     fn key(&self) -> (&str, &str) {
         self.service.key()
     }
 }
 
-impl OnNode for (&str, &str) {
+impl NodeRecord for (&str, &str) {
     fn key(&self) -> (&str, &str) {
         *self
     }
@@ -49,7 +49,7 @@ impl OnNode for (&str, &str) {
 /// The record is both the map's key and its value, because [`OrdMap::diff`] detects a replacement only by the value.
 pub struct NodeTable<T>(OrdMap<ByKey<T>, Arc<T>>);
 
-impl<T: OnNode> NodeTable<T> {
+impl<T: NodeRecord> NodeTable<T> {
     /// The number of records.
     pub fn len(&self) -> usize {
         self.0.len()
@@ -62,7 +62,7 @@ impl<T: OnNode> NodeTable<T> {
 
     /// The record with an ID on a node.
     pub fn find(&self, node: &str, id: &str) -> Option<&Arc<T>> {
-        self.0.get(&(node, id) as &dyn OnNode)
+        self.0.get(&(node, id) as &dyn NodeRecord)
     }
 
     /// Returns the record with this key, like [`NodeTable::find`].
@@ -86,9 +86,9 @@ impl<T: OnNode> NodeTable<T> {
     }
 
     /// The records of a node, by ID.
-    pub fn on<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<T>> {
-        let first: &dyn OnNode = &(node, "");
-        let records = self.0.range::<_, dyn OnNode>((Bound::Included(first), Bound::Unbounded));
+    pub fn records_on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<T>> {
+        let first: &dyn NodeRecord = &(node, "");
+        let records = self.0.range::<_, dyn NodeRecord>((Bound::Included(first), Bound::Unbounded));
         records.map(|(_, record)| record).take_while(move |record| record.key().0.eq_ignore_ascii_case(node))
     }
 
@@ -107,7 +107,7 @@ impl<T: OnNode> NodeTable<T> {
 
     /// Returns the nearest records at or before `key` and at or after `key`. If a record has that key, it is returned
     /// twice.
-    pub(super) fn around(&self, key: &dyn OnNode) -> [Option<&Arc<T>>; 2] {
+    pub(super) fn neighbors_of(&self, key: &dyn NodeRecord) -> [Option<&Arc<T>>; 2] {
         [self.0.get_prev(key), self.0.get_next(key)].map(|entry| entry.map(|(_, record)| record))
     }
 
@@ -118,7 +118,7 @@ impl<T: OnNode> NodeTable<T> {
 
     /// Removes the record with an ID on a node.
     pub(super) fn take(&mut self, node: &str, id: &str) -> Option<Arc<T>> {
-        self.0.remove(&(node, id) as &dyn OnNode)
+        self.0.remove(&(node, id) as &dyn NodeRecord)
     }
 }
 
@@ -134,15 +134,15 @@ impl<T> Default for NodeTable<T> {
     }
 }
 
-impl<T: OnNode + Eq> PartialEq for NodeTable<T> {
+impl<T: NodeRecord + Eq> PartialEq for NodeTable<T> {
     fn eq(&self, other: &Self) -> bool {
         self.diff(other).next().is_none()
     }
 }
 
-impl<T: OnNode + Eq> Eq for NodeTable<T> {}
+impl<T: NodeRecord + Eq> Eq for NodeTable<T> {}
 
-impl<T: OnNode + fmt::Debug> fmt::Debug for NodeTable<T> {
+impl<T: NodeRecord + fmt::Debug> fmt::Debug for NodeTable<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter()).finish()
     }
@@ -157,51 +157,51 @@ impl<T> Clone for ByKey<T> {
     }
 }
 
-impl<'a, T: OnNode + 'a> Borrow<dyn OnNode + 'a> for ByKey<T> {
-    fn borrow(&self) -> &(dyn OnNode + 'a) {
+impl<'a, T: NodeRecord + 'a> Borrow<dyn NodeRecord + 'a> for ByKey<T> {
+    fn borrow(&self) -> &(dyn NodeRecord + 'a) {
         &*self.0
     }
 }
 
-impl<T: OnNode> Ord for ByKey<T> {
+impl<T: NodeRecord> Ord for ByKey<T> {
     fn cmp(&self, other: &Self) -> Ordering {
         compare_keys(self.0.key(), other.0.key())
     }
 }
 
-impl<T: OnNode> PartialOrd for ByKey<T> {
+impl<T: NodeRecord> PartialOrd for ByKey<T> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T: OnNode> PartialEq for ByKey<T> {
+impl<T: NodeRecord> PartialEq for ByKey<T> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl<T: OnNode> Eq for ByKey<T> {}
+impl<T: NodeRecord> Eq for ByKey<T> {}
 
-impl Ord for dyn OnNode + '_ {
+impl Ord for dyn NodeRecord + '_ {
     fn cmp(&self, other: &Self) -> Ordering {
         compare_keys(self.key(), other.key())
     }
 }
 
-impl PartialOrd for dyn OnNode + '_ {
+impl PartialOrd for dyn NodeRecord + '_ {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for dyn OnNode + '_ {
+impl PartialEq for dyn NodeRecord + '_ {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for dyn OnNode + '_ {}
+impl Eq for dyn NodeRecord + '_ {}
 
 fn compare_keys((node, id): (&str, &str), (other_node, other_id): (&str, &str)) -> Ordering {
     compare_folded(node, other_node).then_with(|| id.cmp(other_id))

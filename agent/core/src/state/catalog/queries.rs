@@ -85,7 +85,7 @@ impl State {
             );
         } else {
             let nodes = self.nodes.values().filter(|node| has_node_meta(node, meta));
-            for service in nodes.flat_map(|node| self.services.on(&node.name)) {
+            for service in nodes.flat_map(|node| self.services.records_on_node(&node.name)) {
                 value.entry(service.name.clone()).or_default().extend(service.tags.iter().cloned());
             }
         }
@@ -104,7 +104,7 @@ impl State {
         let name = fold_name(service);
         let value = self
             .instances_of(&name)
-            .filter(|instance| tagged(&instance.service, tags))
+            .filter(|instance| has_all_tags(&instance.service, tags))
             .map(|instance| Instance { node: instance.node.clone(), service: instance.service.clone() })
             .collect();
         QueryResult { index: self.service_instances_index(&name), value }
@@ -113,7 +113,8 @@ impl State {
     /// Like `service_instances`, but includes each instance's health checks. Topic: `Service`.
     pub fn health_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<HealthInstance>> {
         let name = fold_name(service);
-        let value = self.instances_of(&name).filter(|instance| tagged(&instance.service, tags)).cloned().collect();
+        let value =
+            self.instances_of(&name).filter(|instance| has_all_tags(&instance.service, tags)).cloned().collect();
         QueryResult { index: self.service_index(&name), value }
     }
 
@@ -219,7 +220,7 @@ fn has_node_meta(node: &Node, meta: &BTreeMap<String, String>) -> bool {
 }
 
 /// Whether an instance has all of `tags`, ignoring case.
-pub fn tagged(service: &Service, tags: &[String]) -> bool {
+pub fn has_all_tags(service: &Service, tags: &[String]) -> bool {
     tags.iter().all(|wanted| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
 }
 

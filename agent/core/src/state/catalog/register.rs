@@ -52,11 +52,11 @@ impl Write<'_> {
     fn register(&mut self, register: &Register) -> Result<(), Refusal> {
         let name = &register.node.name;
         if !register.skip_node_update || !self.state.nodes.contains_key(&fold_name(name)) {
-            self.node_put(&register.node).map_err(|refusal| explain("node", &refusal))?;
+            self.node_put(&register.node).map_err(|refusal| wrap_refusal("node", &refusal))?;
         }
         if let Some(service) = &register.service {
             let service = Service { node: name.clone(), ..service.clone() };
-            self.service_put(&service).map_err(|refusal| explain("service", &refusal))?;
+            self.service_put(&service).map_err(|refusal| wrap_refusal("service", &refusal))?;
         }
         for check in &register.checks {
             if !check.node.is_empty() && fold_name(&check.node) != fold_name(name) {
@@ -67,7 +67,7 @@ impl Write<'_> {
                 Refusal::MissingService => {
                     Refusal::Other(format!("failed inserting check: Missing service registration on node {name:?}"))
                 }
-                refusal => explain("check", &refusal),
+                refusal => wrap_refusal("check", &refusal),
             })?;
         }
         Ok(())
@@ -213,7 +213,7 @@ impl Write<'_> {
         if record.id.is_empty() {
             return Err(Refusal::Other("failed inserting check: object missing primary index".to_string()));
         }
-        self.label(&node, &mut record)?;
+        self.copy_service_fields(&node, &mut record)?;
         let existing = self.state.checks.find(&node, &record.id).cloned();
         if let Some(existing) = &existing {
             record.create_index = existing.create_index;
@@ -237,7 +237,7 @@ impl Write<'_> {
     }
 
     /// Copies the name and tags of a check's service instance into the check.
-    fn label(&self, node: &NodeName, check: &mut Check) -> Result<(), Refusal> {
+    fn copy_service_fields(&self, node: &NodeName, check: &mut Check) -> Result<(), Refusal> {
         if check.service_id.is_empty() {
             check.service_name.clear();
             check.service_tags = Shared::default();
@@ -251,6 +251,6 @@ impl Write<'_> {
 }
 
 /// Wraps the error from one part of a registration.
-fn explain(part: &str, refusal: &Refusal) -> Refusal {
+fn wrap_refusal(part: &str, refusal: &Refusal) -> Refusal {
     Refusal::Other(format!("failed inserting {part}: {refusal}"))
 }

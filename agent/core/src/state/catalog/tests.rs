@@ -9,20 +9,20 @@ use crate::state::tables::{Check, Node, Service};
 use crate::state::trial::{StateHarness, check, id, node, node_with_id, registration, service};
 use crate::watch::Topic;
 
-fn none() -> BTreeMap<String, String> {
+fn no_node_meta() -> BTreeMap<String, String> {
     BTreeMap::new()
 }
 
-fn tagged(id: &str, name: &str, tags: &[&str]) -> Service {
+fn service_with_tags(id: &str, name: &str, tags: &[&str]) -> Service {
     Service { tags: tags.iter().map(|tag| (*tag).to_string()).collect(), ..service(id, name) }
 }
 
 /// Returns a catalog with two nodes. Node `n1` (index 10) has the instance `w1` of `web`, that instance's check `wc`,
 /// and the node check `serfHealth`. Node `n2` (index 11) has the instance `d1` of `db`.
-fn world() -> StateHarness {
+fn two_node_catalog() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("wc", "w1", Passing), check("serfHealth", "", Passing)];
-    trial.add(registration(node("n1"), Some(tagged("w1", "web", &["A", "b"])), checks));
+    trial.add(registration(node("n1"), Some(service_with_tags("w1", "web", &["A", "b"])), checks));
     trial.add(registration(node("n2"), Some(service("d1", "db")), vec![]));
     trial
 }
@@ -34,16 +34,20 @@ fn refusal(reply: Reply) -> String {
 
 #[test]
 fn repeating_a_registration_changes_nothing() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     let before = trial.state.clone();
-    trial.add(registration(node("n1"), Some(tagged("w1", "web", &["A", "b"])), vec![check("wc", "w1", Passing)]));
+    trial.add(registration(
+        node("n1"),
+        Some(service_with_tags("w1", "web", &["A", "b"])),
+        vec![check("wc", "w1", Passing)],
+    ));
     assert!(trial.changes.is_empty());
     assert_eq!(trial.state, crate::state::State { index: 12, ..before });
 }
 
 #[test]
 fn an_update_keeps_the_nodes_create_index() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     trial.add(registration(Node { address: "10.0.0.9".into(), ..node("N1") }, None, vec![]));
     let found = trial.state.node("n1").value.unwrap();
     assert_eq!((found.name.as_str(), found.create_index, found.modify_index), ("N1", 10, 12));
@@ -51,7 +55,7 @@ fn an_update_keeps_the_nodes_create_index() {
 
 #[test]
 fn skip_node_update_keeps_an_existing_node_but_adds_a_missing_one() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     for name in ["n1", "n3"] {
         trial.add(Register {
             skip_node_update: true,
@@ -64,7 +68,7 @@ fn skip_node_update_keeps_an_existing_node_but_adds_a_missing_one() {
 
 #[test]
 fn a_rejected_registration_changes_nothing() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     let before = trial.state.nodes.clone();
     let stray = Check { node: "other".into(), ..check("x", "", Passing) };
     let cases = [
@@ -129,13 +133,13 @@ fn a_rename_removes_the_records_of_the_old_name() {
 
 #[test]
 fn a_service_check_carries_its_services_name_and_tags() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     let wc = |trial: &StateHarness| trial.state.checks.find("n1", "wc").unwrap().clone();
     assert_eq!(
         (wc(&trial).service_name.as_str(), &wc(&trial).service_tags[..]),
         ("web", &["A".into(), "b".into()][..])
     );
-    trial.add(registration(node("n1"), Some(tagged("w1", "web2", &[])), vec![]));
+    trial.add(registration(node("n1"), Some(service_with_tags("w1", "web2", &[])), vec![]));
     assert_eq!((wc(&trial).service_name.as_str(), wc(&trial).service_tags.len()), ("web2", 0));
 }
 
@@ -151,7 +155,7 @@ fn deregistration_cascades_to_dependent_records() {
         ("nope", None, None, [2, 2, 2]),
     ];
     for (node, service_id, check_id, left) in cases {
-        let mut trial = world();
+        let mut trial = two_node_catalog();
         trial.deregister(node, service_id, check_id);
         let state = &trial.state;
         assert_eq!(
@@ -164,7 +168,7 @@ fn deregistration_cascades_to_dependent_records() {
 
 #[test]
 fn health_lists_node_checks_before_service_checks() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     trial.add(registration(node("n1"), Some(service("other", "other")), vec![check("aa", "other", Passing)]));
     let found = trial.state.health_instances("WEB", &["a".into(), "B".into()]).value;
     let checks: Vec<&str> = found[0].checks.iter().map(|check| check.id.as_str()).collect();
@@ -178,14 +182,19 @@ fn a_query_index_advances_only_when_its_result_may_change() {
     type Ask = fn(&StateHarness) -> u64;
     let web: Ask = |t| t.state.health_instances("web", &[]).index;
     let db: Ask = |t| t.state.health_instances("db", &[]).index;
-    let names: Ask = |t| t.state.service_list(&none()).index;
-    let nodes: Ask = |t| t.state.node_list(&none()).index;
+    let names: Ask = |t| t.state.service_list(&no_node_meta()).index;
+    let nodes: Ask = |t| t.state.node_list(&no_node_meta()).index;
     let n1: Ask = |t| t.state.node_checks("n1").index;
     let absent: Ask = |t| t.state.service_instances("absent", &[]).index;
     let node_check: Act = |t| t.add(registration(node("n1"), None, vec![check("serfHealth", "", Critical)]));
     let service_check: Act = |t| t.add(registration(node("n1"), None, vec![check("wc", "w1", Critical)]));
-    let port: Act =
-        |t| t.add(registration(node("n1"), Some(Service { port: 1, ..tagged("w1", "web", &["A", "b"]) }), vec![]));
+    let port: Act = |t| {
+        t.add(registration(
+            node("n1"),
+            Some(Service { port: 1, ..service_with_tags("w1", "web", &["A", "b"]) }),
+            vec![],
+        ))
+    };
     let tags: Act = |t| t.add(registration(node("n1"), Some(service("w1", "web")), vec![]));
     let address: Act = |t| t.add(registration(Node { address: "1.1.1.1".into(), ..node("n1") }, None, vec![]));
     let gone: Act = |t| t.deregister("n1", Some("w1"), None);
@@ -198,7 +207,7 @@ fn a_query_index_advances_only_when_its_result_may_change() {
         ("the last instance goes", gone, [true, false, true, false, true, true]),
     ];
     for (what, act, expected) in cases {
-        let mut trial = world();
+        let mut trial = two_node_catalog();
         let asks = [web, db, names, nodes, n1, absent];
         let before = asks.map(|ask| ask(&trial));
         act(&mut trial);
@@ -209,7 +218,7 @@ fn a_query_index_advances_only_when_its_result_may_change() {
 
 #[test]
 fn check_changes_do_not_wake_a_node_services_query() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     let checked = |status| registration(node("n1"), None, vec![check("serfHealth", "", status)]);
     trial.add(checked(Critical));
     let before = trial.state.node_services("n1").index;
@@ -232,19 +241,19 @@ fn check_changes_do_not_wake_a_node_services_query() {
 
 #[test]
 fn catalog_lists_are_filtered_by_node_meta_and_by_check_status() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     let rack = BTreeMap::from([("rack".to_string(), "7".to_string())]);
     trial.add(registration(Node { meta: rack.clone(), ..node("n2") }, None, vec![check("bad", "", Critical)]));
     assert_eq!(trial.state.node_list(&rack).value.len(), 1);
     assert_eq!(trial.state.service_list(&rack).value.keys().collect::<Vec<_>>(), ["db"]);
-    assert_eq!(trial.state.service_list(&none()).value["web"].len(), 2);
+    assert_eq!(trial.state.service_list(&no_node_meta()).value["web"].len(), 2);
     assert_eq!(trial.state.checks_in_state(CheckState::Only(Critical)).value.len(), 1);
     assert_eq!(trial.state.checks_in_state(CheckState::Any).value.len(), 3);
 }
 
 #[test]
 fn nodes_and_instances_are_found_by_address() {
-    let mut trial = world();
+    let mut trial = two_node_catalog();
     let own = Service { address: "192.0.2.7".into(), ..service("d1", "db") };
     trial.add(registration(Node { address: "fd00::1".into(), ..node("n2") }, Some(own), vec![]));
     let nodes = |text: &str| trial.state.nodes_by_address(text.parse().unwrap()).len();
@@ -259,8 +268,8 @@ fn queries_on_an_empty_state_return_index_1() {
     let state = &trial.state;
     let indexes = [
         state.node("n").index,
-        state.node_list(&none()).index,
-        state.service_list(&none()).index,
+        state.node_list(&no_node_meta()).index,
+        state.service_list(&no_node_meta()).index,
         state.health_instances("s", &[]).index,
         state.service_checks("s").index,
         state.node_checks("n").index,

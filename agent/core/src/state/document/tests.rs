@@ -3,7 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::properties::{self, Query, damage, index, no_change_is_missed, observe_result, one_of, read_damaged};
+use crate::state::properties::{
+    self, Query, check_no_change_is_missed, damage, decode_corrupted, index, observe_result, one_of,
+};
 use crate::state::trial::StateHarness;
 use crate::state::{Command, snapshot};
 
@@ -160,12 +162,12 @@ proptest! {
     fn blocking_queries_miss_no_change_of_a_document(
         commands in prop::collection::vec(prop_oneof![6 => command(), 1 => properties::command()], 1..40),
     ) {
-        no_change_is_missed(commands, queries)?;
+        check_no_change_is_missed(commands, queries)?;
     }
 
     #[test]
     fn corrupt_document_commands_never_panic(command in command(), damage in damage()) {
-        read_damaged(command, &damage);
+        decode_corrupted(command, &damage);
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl Keys {
     }
 
     /// Iterates over the entries whose key starts with `prefix`, in key order.
-    pub fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<KvEntry>> {
+    pub fn entries_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<KvEntry>> {
         let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
         let entries = self.0.range::<_, str>(range).map(|(ByKey(entry), ())| entry);
         entries.take_while(move |entry| entry.key.starts_with(prefix))

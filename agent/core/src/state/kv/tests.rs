@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use crate::state::command::{KvOp, KvWrite, Refusal, Reply};
 use crate::state::tables::{KvEntry, SessionBehavior};
-use crate::state::trial::{StateHarness, node, registration, session, write};
+use crate::state::trial::{StateHarness, kv_write, node, registration, session};
 use crate::watch::Topic;
 
 fn entry(trial: &StateHarness, key: &str) -> Arc<KvEntry> {
@@ -14,7 +14,7 @@ fn entry(trial: &StateHarness, key: &str) -> Arc<KvEntry> {
 }
 
 /// Returns a state with one node and its sessions `s1` and `s2`. The next command has index 13.
-fn with_sessions() -> StateHarness {
+fn state_with_sessions() -> StateHarness {
     let mut trial = StateHarness::new();
     trial.add(registration(node("n1"), None, vec![]));
     for id in ["s1", "s2"] {
@@ -43,7 +43,7 @@ fn an_unchanged_write_keeps_the_index_and_wakes_no_blocking_query() {
 fn changing_only_the_flags_advances_the_modify_index() {
     let mut trial = StateHarness::new();
     trial.set("a", "1");
-    trial.kv(KvOp::Set(KvWrite { flags: 3, ..write("a", "1") }));
+    trial.kv(KvOp::Set(KvWrite { flags: 3, ..kv_write("a", "1") }));
     assert_eq!((entry(&trial, "a").create_index, entry(&trial, "a").modify_index), (10, 11));
 }
 
@@ -59,7 +59,7 @@ fn cas_writes_only_if_the_index_matches() {
     for (key, index, expected) in cases {
         let mut trial = StateHarness::new();
         trial.set("present", "1");
-        let reply = trial.kv(KvOp::Cas { write: write(key, "2"), index });
+        let reply = trial.kv(KvOp::Cas { write: kv_write(key, "2"), index });
         assert_eq!(reply, Reply::Bool(expected), "{key} {index}");
         let written = trial.state.kv.get(key).is_some_and(|entry| &*entry.value == b"2");
         assert_eq!(written, expected, "{key} {index}");
@@ -149,9 +149,9 @@ fn an_index_does_not_go_back_when_tombstones_are_reaped() {
 
 #[test]
 fn the_lock_index_counts_acquisitions_but_not_writes_by_the_holder() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     assert_eq!(trial.lock("l", "s1"), Reply::Bool(true));
-    trial.kv(KvOp::Lock { write: write("l", "new value"), session: "s1".to_string() });
+    trial.kv(KvOp::Lock { write: kv_write("l", "new value"), session: "s1".to_string() });
     let found = entry(&trial, "l");
     assert_eq!((found.lock_index, found.modify_index, &*found.value), (1, 14, &b"new value"[..]));
     trial.unlock("l", "s1");
@@ -162,14 +162,14 @@ fn the_lock_index_counts_acquisitions_but_not_writes_by_the_holder() {
 
 #[test]
 fn a_repeated_write_by_the_lock_holder_changes_nothing() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     assert_eq!((trial.lock("l", "s1"), trial.changes.len()), (Reply::Bool(true), 0));
 }
 
 #[test]
 fn other_sessions_cannot_acquire_or_release_a_held_lock() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     assert_eq!(trial.lock("l", "s2"), Reply::Bool(false));
     assert_eq!(trial.unlock("l", "s2"), Reply::Bool(false));
@@ -178,7 +178,7 @@ fn other_sessions_cannot_acquire_or_release_a_held_lock() {
 
 #[test]
 fn a_lock_requires_a_valid_session() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     let unknown = "11111111-1111-1111-1111-111111111111";
     let cases = [
         ("", Refusal::MissingSession, "missing session"),
@@ -196,7 +196,7 @@ fn a_lock_requires_a_valid_session() {
 
 #[test]
 fn a_plain_write_keeps_the_holder_and_resets_the_lock_index() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.set("l", "plain");
     assert_eq!((entry(&trial, "l").session.as_str(), entry(&trial, "l").lock_index), ("s1", 0));
@@ -204,7 +204,7 @@ fn a_plain_write_keeps_the_holder_and_resets_the_lock_index() {
 
 #[test]
 fn the_lock_delay_applies_after_invalidation_but_not_after_release() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.unlock("l", "s1");
     assert_eq!(trial.lock("l", "s1"), Reply::Bool(true));
@@ -217,7 +217,7 @@ fn the_lock_delay_applies_after_invalidation_but_not_after_release() {
 
 #[test]
 fn setting_the_clock_back_does_not_extend_a_lock_delay() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.destroy("s1");
     trial.now_ms -= 100_000;
@@ -226,7 +226,7 @@ fn setting_the_clock_back_does_not_extend_a_lock_delay() {
 
 #[test]
 fn reaping_removes_expired_lock_delays() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.destroy("s1");
     trial.now_ms += 15_000;
@@ -236,7 +236,7 @@ fn reaping_removes_expired_lock_delays() {
 
 #[test]
 fn deleting_a_locked_key_releases_its_lock() {
-    let mut trial = with_sessions();
+    let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.kv(KvOp::Delete { key: "l".to_string() });
     assert_eq!(trial.lock("l", "s2"), Reply::Bool(true));
@@ -245,7 +245,7 @@ fn deleting_a_locked_key_releases_its_lock() {
 #[test]
 fn the_session_behavior_decides_whether_keys_are_released_or_deleted() {
     for (behavior, stays) in [(SessionBehavior::Release, true), (SessionBehavior::Delete, false)] {
-        let mut trial = with_sessions();
+        let mut trial = state_with_sessions();
         trial.session(crate::state::tables::Session { behavior, ..session("s3", "n1", &[]) });
         trial.lock("l", "s3");
         trial.destroy("s3");

@@ -22,13 +22,13 @@ pub struct PluginFile {
 
 impl PluginFile {
     /// Returns the number of bytes uploaded so far.
-    pub fn have(&self) -> u64 {
+    pub fn uploaded_bytes(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.len() as u64).sum()
     }
 
     /// Whether the upload is complete.
     pub fn is_complete(&self) -> bool {
-        self.have() == self.size
+        self.uploaded_bytes() == self.size
     }
 }
 
@@ -42,7 +42,7 @@ impl State {
     fn pinned_plugin_files(&self) -> BTreeSet<Digest> {
         let kept = |plugin: &Arc<Plugin>| {
             let newest = plugin.versions.first().map(|version| version.digest);
-            let wanted = self.plugin_found(plugin).version().map(|version| version.digest);
+            let wanted = self.resolve_plugin(plugin).version().map(|version| version.digest);
             newest.into_iter().chain(wanted)
         };
         self.plugins.values().flat_map(kept).collect()
@@ -88,7 +88,7 @@ impl Write<'_> {
     pub fn plugin_chunk(&mut self, digest: &Digest, size: u64, offset: u64, bytes: &Arc<[u8]>) -> Result<(), Refusal> {
         check_size(size)?;
         let there = self.state.plugin_files.get(digest).filter(|file| file.size == size || file.is_complete());
-        let have = there.map_or(0, |file| file.have());
+        let have = there.map_or(0, |file| file.uploaded_bytes());
         if offset < have {
             return Ok(());
         }

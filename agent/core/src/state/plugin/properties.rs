@@ -5,7 +5,9 @@ use proptest::prelude::*;
 use crate::digest::Digest;
 use crate::state::command::{Command, KvOp, KvWrite};
 use crate::state::plugin;
-use crate::state::properties::{self, Query, damage, index, no_change_is_missed, observe_result, one_of, read_damaged};
+use crate::state::properties::{
+    self, Query, check_no_change_is_missed, damage, decode_corrupted, index, observe_result, one_of,
+};
 use crate::state::tables::{Index, PluginVersion, State};
 use crate::watch::Topic;
 
@@ -56,11 +58,11 @@ proptest! {
     fn blocking_queries_miss_no_change_of_a_plugin(
         commands in prop::collection::vec(prop_oneof![4 => plugin_command(), 1 => properties::command()], 1..40),
     ) {
-        no_change_is_missed(commands, queries)?;
+        check_no_change_is_missed(commands, queries)?;
     }
 
     #[test]
     fn corrupt_plugin_commands_never_panic(command in plugin_command(), damage in damage()) {
-        read_damaged(command, &damage);
+        decode_corrupted(command, &damage);
     }
 }

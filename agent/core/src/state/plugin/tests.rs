@@ -49,7 +49,7 @@ impl StateHarness {
         Digest::of(bytes)
     }
 
-    fn has(&self, digest: Digest) -> bool {
+    fn has_plugin_file(&self, digest: Digest) -> bool {
         self.state.plugin_files.contains_key(&digest)
     }
 
@@ -58,12 +58,12 @@ impl StateHarness {
     }
 
     /// Returns the selected version's digest.
-    fn wanted(&self, name: &str) -> Option<Digest> {
+    fn selected_digest(&self, name: &str) -> Option<Digest> {
         self.state.plugin(name).value.unwrap().version().map(|version| version.digest)
     }
 }
 
-fn refused(reply: Reply) -> String {
+fn refusal_message(reply: Reply) -> String {
     match reply {
         Reply::Refused(refusal) => refusal.to_string(),
         other => panic!("{other:?} is no refusal"),
@@ -84,7 +84,7 @@ fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
     assert_eq!(trial.apply(chunk(digest, size, 0, piece(0))), Reply::Done);
     let late = trial.apply(chunk(digest, size, 2 * CHUNK_BYTES, piece(2 * second)));
     assert_eq!(late, Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
-    let short = refused(trial.apply(chunk(digest, size, CHUNK_BYTES, b"short")));
+    let short = refusal_message(trial.apply(chunk(digest, size, CHUNK_BYTES, b"short")));
     assert_eq!(short, "the chunk at offset 262144 of a 524293-byte file must have 262144 bytes, not 5");
     assert_eq!(trial.publish_as("p", digest), Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
     assert_eq!(trial.upload_from(&bytes, 1), Reply::Done);
@@ -104,8 +104,8 @@ fn an_upload_with_the_wrong_digest_is_discarded() {
         "the uploaded file has digest {} instead of {digest} and was discarded: upload it again",
         Digest::of(b"bad")
     );
-    assert_eq!(refused(reply), expected);
-    assert!(!trial.has(digest));
+    assert_eq!(refusal_message(reply), expected);
+    assert!(!trial.has_plugin_file(digest));
     assert_eq!(trial.apply(chunk(digest, 4, 0, b"good")), Reply::Done);
 }
 
@@ -118,7 +118,7 @@ fn empty_and_oversized_plugin_files_are_rejected() {
         (FILE_BYTES_MAX + 1, "the file has 16777217 bytes; the limit for a plugin is 16777216"),
         (u64::MAX, "the file has 18446744073709551615 bytes; the limit for a plugin is 16777216"),
     ] {
-        assert_eq!(refused(trial.apply(chunk(Digest::of(b"x"), size, 0, &first))), expected);
+        assert_eq!(refusal_message(trial.apply(chunk(Digest::of(b"x"), size, 0, &first))), expected);
     }
     assert_eq!(trial.upload(&file(b'a', FILE_BYTES_MAX)), Reply::Done);
 }
@@ -130,9 +130,9 @@ fn a_fifth_unpublished_upload_evicts_the_oldest_upload() {
     for letter in b'a'..=b'e' {
         trial.upload(&[letter]);
     }
-    let there: Vec<bool> = (b'a'..=b'e').map(|letter| trial.has(Digest::of(&[letter]))).collect();
+    let there: Vec<bool> = (b'a'..=b'e').map(|letter| trial.has_plugin_file(Digest::of(&[letter]))).collect();
     assert_eq!(there, [false, true, true, true, true]);
-    assert!(trial.has(published));
+    assert!(trial.has_plugin_file(published));
 }
 
 #[test]
@@ -145,20 +145,20 @@ fn eviction_removes_uploads_then_old_versions_but_never_files_in_use() {
     trial.upload(&big(b'd'));
 
     assert_eq!(trial.upload(&big(b'e')), Reply::Done);
-    assert!(trial.has(old) && !trial.has(Digest::of(&big(b'd'))), "the upload goes first");
+    assert!(trial.has_plugin_file(old) && !trial.has_plugin_file(Digest::of(&big(b'd'))), "the upload goes first");
     let third = trial.push("r", &big(b'e'));
     assert_eq!(trial.upload(&big(b'f')), Reply::Done);
-    assert!(!trial.has(old), "then the file that is not in use");
+    assert!(!trial.has_plugin_file(old), "then the file that is not in use");
     assert_eq!(trial.digests("p"), [new]);
     let fourth = trial.push("s", &big(b'f'));
 
-    let reason = refused(trial.upload(b"x"));
+    let reason = refusal_message(trial.upload(b"x"));
     assert_eq!(
         reason,
         "the plugin store is full (67108864 of 67108864 bytes in use) and has no space for this 1-byte file: \
          remove a plugin first"
     );
-    assert!([new, other, third, fourth].into_iter().all(|digest| trial.has(digest)));
+    assert!([new, other, third, fourth].into_iter().all(|digest| trial.has_plugin_file(digest)));
     trial.apply(Command::PluginRemove { name: "q".to_string() });
     assert_eq!(trial.upload(b"x"), Reply::Done);
 }
@@ -169,14 +169,14 @@ fn publishing_writes_the_kv_key_and_changing_the_key_rolls_back() {
     let one = trial.push("p", b"one");
     let two = trial.push("p", b"two");
     assert_eq!(*trial.state.kv.get("lictor/plugins/p").unwrap().value, *two.to_string().as_bytes());
-    assert_eq!((trial.digests("p"), trial.wanted("p")), (vec![two, one], Some(two)));
+    assert_eq!((trial.digests("p"), trial.selected_digest("p")), (vec![two, one], Some(two)));
 
     trial.set("lictor/plugins/p", &format!("{one}\n"));
-    assert_eq!(trial.wanted("p"), Some(one));
+    assert_eq!(trial.selected_digest("p"), Some(one));
     trial.set("lictor/plugins/p", "latest");
     assert_eq!(trial.state.plugin("p").value.unwrap().wanted, VersionSelector::Unknown("latest".to_string()));
     trial.kv(KvOp::Delete { key: "lictor/plugins/p".to_string() });
-    assert_eq!(trial.wanted("p"), Some(two));
+    assert_eq!(trial.selected_digest("p"), Some(two));
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn three_versions_are_retained_including_the_selected_one() {
     let next = trial.push("p", b"next");
 
     assert_eq!(trial.digests("p"), [next, good, worse]);
-    assert!(!trial.has(bad));
+    assert!(!trial.has_plugin_file(bad));
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn republishing_a_version_changes_only_the_kv_key() {
     assert_eq!(trial.state.plugin("p"), before);
     trial.set("lictor/plugins/p", "other");
     trial.push("p", b"one");
-    assert_eq!((trial.wanted("p"), trial.digests("p")), (Some(one), vec![one]));
+    assert_eq!((trial.selected_digest("p"), trial.digests("p")), (Some(one), vec![one]));
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn removing_a_plugin_deletes_only_unshared_files() {
     trial.apply(Command::PluginRemove { name: "p".to_string() });
 
     assert!(trial.touched(&Topic::plugin("p")) && !trial.touched(&Topic::plugin("q")));
-    assert!(!trial.has(alone) && trial.has(shared));
+    assert!(!trial.has_plugin_file(alone) && trial.has_plugin_file(shared));
     assert!(!trial.state.kv.contains_key("lictor/plugins/p"));
     assert_eq!(trial.state.plugin("p"), QueryResult { index: trial.index, value: None });
 }
@@ -238,12 +238,12 @@ fn errors_for_invalid_names_and_summaries_state_the_rule() {
     let mut trial = StateHarness::new();
     let digest = trial.push("a-1", b"one");
     for name in ["", "A", "a/b", "a b", "..", &"a".repeat(65)] {
-        let reason = refused(trial.publish_as(name, digest));
+        let reason = refusal_message(trial.publish_as(name, digest));
         assert!(reason.ends_with("is not a plugin name: use 1 to 64 characters of a-z, 0-9 and -"), "{reason}");
     }
     for summary in ["a\nb", &"x".repeat(1025)] {
         let version = Box::new(PluginVersion { summary: summary.to_string(), ..version(digest) });
-        let reason = refused(trial.apply(Command::PluginSet { name: "p".to_string(), version, cas: None }));
+        let reason = refusal_message(trial.apply(Command::PluginSet { name: "p".to_string(), version, cas: None }));
         assert_eq!(reason, "the plugin's summary must be one line of at most 1024 bytes");
     }
 }
@@ -255,7 +255,7 @@ fn the_number_of_plugins_is_limited() {
     for number in 0..PLUGINS_MAX {
         assert_eq!(trial.publish_as(&format!("p{number}"), Digest::of(b"one")), Reply::Done);
     }
-    let reason = refused(trial.publish_as("more", Digest::of(b"one")));
+    let reason = refusal_message(trial.publish_as("more", Digest::of(b"one")));
     assert_eq!(reason, "the limit of 256 plugins is reached: remove one first");
     assert_eq!(trial.publish_as("p0", Digest::of(b"one")), Reply::Done);
 }

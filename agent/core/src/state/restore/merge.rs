@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::acl::enforcement::{UPGRADE_ID, is_bootstrapped};
 use crate::acl::record::ANONYMOUS_ID;
-use crate::alert::declarations::after_restore;
+use crate::alert::declarations::alert_documents_after_restore;
 use crate::ca::enrollment::{AUTHORITY_ID, AgentCa};
 use crate::digest::Digest;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State};
 
-const MEMBERSHIP: [Collection; 4] =
+const MEMBERSHIP_COLLECTIONS: [Collection; 4] =
     [Collection::Authority, Collection::Invitation, Collection::Revocation, Collection::Site];
 
 const ACLS: [Collection; 5] =
@@ -47,7 +47,7 @@ impl State {
     /// Returns the built-in CAs that restores replaced. Agents that joined before such a restore still depend on those
     /// CAs.
     pub fn former_cas(&self) -> Vec<AgentCa> {
-        let former = documents(self, &[Collection::Authority]).into_iter().filter(|document| is_former(document));
+        let former = documents(self, &[Collection::Authority]).into_iter().filter(|document| is_former_ca(document));
         former.filter_map(|document| Some(Content::parse(&document.text).ok()?.known)).collect()
     }
 }
@@ -65,7 +65,7 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     for id in [UPGRADE_ID, ADOPTION_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }
-    copy(saved, documents(live, &[Collection::Setting]));
+    copy_documents(saved, documents(live, &[Collection::Setting]));
     match superseded_adoption(saved, live, &next) {
         Some(superseded) => adopt_membership(saved, live, superseded, &next),
         None => keep_membership(saved, live),
@@ -86,16 +86,16 @@ fn merge_acls(saved: &mut State, live: &State) {
         // Drop the backup's anonymous token, because any caller could grant it permissions while ACLs were not
         // enforced.
         saved.documents.remove(&(Collection::AclToken, ANONYMOUS_ID.to_owned()));
-        copy(saved, documents(live, &ACLS));
+        copy_documents(saved, documents(live, &ACLS));
     }
 }
 
 fn merge_alerts(saved: &mut State, live: &State) {
-    let merged = after_restore(saved, live);
+    let merged = alert_documents_after_restore(saved, live);
     for document in documents(saved, &[Collection::Alert]) {
         saved.documents.remove(&(document.collection, document.id.clone()));
     }
-    copy(saved, merged);
+    copy_documents(saved, merged);
 }
 
 /// Decides whether the cluster adopts the backup's membership. Returns `None` if the running membership stays.
@@ -112,21 +112,21 @@ fn superseded_adoption(saved: &State, live: &State, next: &Adoption) -> Option<I
 }
 
 fn keep_membership(saved: &mut State, live: &State) {
-    for document in documents(saved, &MEMBERSHIP) {
+    for document in documents(saved, &MEMBERSHIP_COLLECTIONS) {
         saved.documents.remove(&(document.collection, document.id.clone()));
     }
-    copy(saved, documents(live, &MEMBERSHIP));
+    copy_documents(saved, documents(live, &MEMBERSHIP_COLLECTIONS));
 }
 
 /// Adds the running membership to the backup's membership, and records the adoption. Running records with the index
 /// `superseded` are dropped, except for CAs, because they came from an earlier backup that this backup supersedes.
 fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &Adoption) {
-    for document in documents(live, &MEMBERSHIP) {
+    for document in documents(live, &MEMBERSHIP_COLLECTIONS) {
         let is_ca = document.collection == Collection::Authority && document.id == AUTHORITY_ID;
         if is_ca && saved.authority() != live.authority() {
             let id = format!("{FORMER_PREFIX}{}", Digest::of(document.text.as_bytes()).hex());
             saved.documents.overwrite(Arc::new(Document { id, ..Document::clone(&document) }));
-        } else if document.modify_index != superseded || is_former(&document) {
+        } else if document.modify_index != superseded || is_former_ca(&document) {
             saved.documents.overwrite(document);
         }
     }
@@ -141,7 +141,7 @@ fn adoption(state: &State) -> Option<(Adoption, Index)> {
     Some((serde_json::from_str(&document.text).ok()?, document.modify_index))
 }
 
-fn is_former(document: &Document) -> bool {
+fn is_former_ca(document: &Document) -> bool {
     document.collection == Collection::Authority && document.id.starts_with(FORMER_PREFIX)
 }
 
@@ -149,7 +149,7 @@ fn documents(state: &State, collections: &[Collection]) -> Vec<Arc<Document>> {
     collections.iter().flat_map(|collection| state.document_list(*collection).value).collect()
 }
 
-fn copy(to: &mut State, documents: Vec<Arc<Document>>) {
+fn copy_documents(to: &mut State, documents: Vec<Arc<Document>>) {
     documents.into_iter().for_each(|document| to.documents.overwrite(document));
 }
 

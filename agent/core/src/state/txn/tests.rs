@@ -4,13 +4,13 @@ use crate::state::command::CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
 use crate::state::command::{KvOp, Reply, TxnFailure, TxnOp, TxnResult};
 use crate::state::tables::Status::Passing;
 use crate::state::tables::{Check, Node, Service};
-use crate::state::trial::{StateHarness, check, id, node, node_with_id, registration, service, session, write};
+use crate::state::trial::{StateHarness, check, id, kv_write, node, node_with_id, registration, service, session};
 
-const UNKNOWN: &str = "11111111-1111-1111-1111-111111111111";
+const UNKNOWN_UUID: &str = "11111111-1111-1111-1111-111111111111";
 
 /// Returns a state with node `tn` (index 10), its service `web1` and check `c1`, session `s` (index 11), key `b` (index
 /// 12), and key `held`, which `s` has locked (index 13).
-fn world() -> StateHarness {
+fn populated_state() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("c1", "web1", Passing), check("serfHealth", "", Passing)];
     trial.add(registration(node_with_id("tn", 'a'), Some(service("web1", "web")), checks));
@@ -25,7 +25,7 @@ fn key(text: &str) -> String {
 }
 
 fn set(name: &str, value: &str) -> TxnOp {
-    TxnOp::Kv(KvOp::Set(write(name, value)))
+    TxnOp::Kv(KvOp::Set(kv_write(name, value)))
 }
 
 fn service_on(node: &str, record: Service) -> Service {
@@ -50,7 +50,7 @@ fn result_summaries(reply: Reply) -> Vec<String> {
 
 #[test]
 fn writes_return_entries_without_values_and_deletions_return_nothing() {
-    let mut trial = world();
+    let mut trial = populated_state();
     let reply = trial.txn(vec![
         set("a", "1"),
         TxnOp::KvGet { key: key("a") },
@@ -61,7 +61,7 @@ fn writes_return_entries_without_values_and_deletions_return_nothing() {
         TxnOp::KvCheckNotExists { key: key("a") },
         TxnOp::KvCheckIndex { key: key("b"), index: 12 },
         TxnOp::KvCheckSession { key: key("held"), session: key("s") },
-        TxnOp::Kv(KvOp::Cas { write: write("n", "new"), index: 0 }),
+        TxnOp::Kv(KvOp::Cas { write: kv_write("n", "new"), index: 0 }),
         TxnOp::Kv(KvOp::DeleteTree { prefix: key("n") }),
     ]);
     assert_eq!(result_summaries(reply), ["a=", "a=1", "a=1", "a=", "b=", "held=", "n="]);
@@ -69,7 +69,7 @@ fn writes_return_entries_without_values_and_deletions_return_nothing() {
 
 #[test]
 fn one_failure_rolls_back_the_transaction() {
-    let mut trial = world();
+    let mut trial = populated_state();
     let before = trial.state.clone();
     let reply = trial.txn(vec![set("a", "1"), TxnOp::KvGet { key: key("none") }]);
     let failure = TxnFailure { op_index: 1, what: "key \"none\" doesn't exist".to_string() };
@@ -80,7 +80,7 @@ fn one_failure_rolls_back_the_transaction() {
 #[test]
 fn every_kv_failure_is_reported_with_consuls_message() {
     let kv = |op| TxnOp::Kv(op);
-    let (b, none) = (|| write("b", "x"), || write("none", "x"));
+    let (b, none) = (|| kv_write("b", "x"), || kv_write("none", "x"));
     let cases = [
         (TxnOp::KvGet { key: key("none") }, "key \"none\" doesn't exist"),
         (
@@ -107,7 +107,7 @@ fn every_kv_failure_is_reported_with_consuls_message() {
             "failed session lookup: index error: UUID must be 36 characters",
         ),
         (
-            kv(KvOp::Lock { write: b(), session: key(UNKNOWN) }),
+            kv(KvOp::Lock { write: b(), session: key(UNKNOWN_UUID) }),
             "invalid session \"11111111-1111-1111-1111-111111111111\"",
         ),
         (
@@ -116,7 +116,7 @@ fn every_kv_failure_is_reported_with_consuls_message() {
         ),
     ];
     let (ops, expected): (Vec<TxnOp>, Vec<&str>) = cases.into_iter().unzip();
-    let Reply::TxnRefused(failures) = world().txn(ops) else { panic!("must be refused") };
+    let Reply::TxnRefused(failures) = populated_state().txn(ops) else { panic!("must be refused") };
     let told: Vec<&str> = failures.iter().map(|failure| failure.what.as_str()).collect();
     assert_eq!(told, expected);
     assert!(failures.iter().zip(0..).all(|(failure, op_index)| failure.op_index == op_index));
@@ -124,9 +124,9 @@ fn every_kv_failure_is_reported_with_consuls_message() {
 
 #[test]
 fn locking_fails_on_a_held_lock_or_during_a_lock_delay() {
-    let mut trial = world();
+    let mut trial = populated_state();
     trial.session(session("t", "tn", &[]));
-    let lock = || vec![TxnOp::Kv(KvOp::Lock { write: write("held", "x"), session: key("t") })];
+    let lock = || vec![TxnOp::Kv(KvOp::Lock { write: kv_write("held", "x"), session: key("t") })];
     let refused = |what: &str| Reply::TxnRefused(vec![TxnFailure { op_index: 0, what: what.to_string() }]);
     assert_eq!(trial.txn(lock()), refused("failed to lock key \"held\", lock is already held"));
     trial.destroy("s");
@@ -145,7 +145,7 @@ fn catalog_failures_are_reported_with_consuls_messages() {
     let c = |verb, check| TxnOp::Check { verb, check };
     let cases = [
         (n(Get, node("nope")), "node \"nope\" doesn't exist"),
-        (n(Get, Node { id: UNKNOWN.into(), ..Node::default() }), "node \"\" doesn't exist"),
+        (n(Get, Node { id: UNKNOWN_UUID.into(), ..Node::default() }), "node \"\" doesn't exist"),
         (n(Cas, named("tn")), "failed to set node \"tn\", index is stale"),
         (n(Cas, named("nope")), "failed to set node \"nope\", index is stale"),
         (n(DeleteCas, named("tn")), "failed to delete node \"tn\", index is stale"),
@@ -168,7 +168,7 @@ fn catalog_failures_are_reported_with_consuls_messages() {
         (c(DeleteCas, on("tn", "nope", "")), "failed to delete check \"nope\" on node \"tn\", index is stale"),
     ];
     let (ops, expected): (Vec<TxnOp>, Vec<&str>) = cases.into_iter().unzip();
-    let Reply::TxnRefused(failures) = world().txn(ops) else { panic!("must be refused") };
+    let Reply::TxnRefused(failures) = populated_state().txn(ops) else { panic!("must be refused") };
     let told: Vec<&str> = failures.iter().map(|failure| failure.what.as_str()).collect();
     assert_eq!(told, expected);
 }
@@ -195,12 +195,12 @@ fn malformed_operations_are_rejected_before_any_operation_runs() {
     let (ops, faults): (Vec<TxnOp>, Vec<Option<&str>>) = cases.into_iter().unzip();
     let expected =
         (0..).zip(faults).filter_map(|(op_index, fault)| Some(TxnFailure { op_index, what: fault?.to_string() }));
-    assert_eq!(world().txn(ops), Reply::TxnRefused(expected.collect()));
+    assert_eq!(populated_state().txn(ops), Reply::TxnRefused(expected.collect()));
 }
 
 #[test]
 fn catalog_records_are_read_written_and_removed() {
-    let mut trial = world();
+    let mut trial = populated_state();
     let reply = trial.txn(vec![
         TxnOp::Node { verb: Get, node: Node { id: id('a'), ..Node::default() } },
         TxnOp::Node { verb: Cas, node: Node { modify_index: 0, ..node("new") } },

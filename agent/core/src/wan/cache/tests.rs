@@ -4,11 +4,11 @@ use super::*;
 
 const START_MS: UnixMs = 1_800_000_000_000;
 
-fn at(seconds: u64) -> Now {
+fn clocks_at_second(seconds: u64) -> Now {
     Now { instant: Instant::from_start(Duration::from_secs(seconds)), wall_ms: START_MS + seconds * 1000 }
 }
 
-fn empty() -> RemoteCache {
+fn empty_cache() -> RemoteCache {
     RemoteCache::new(Instant::START, CacheImage::default())
 }
 
@@ -19,7 +19,7 @@ fn key(query: u64) -> CacheKey {
 fn insert(cache: &mut RemoteCache, second: u64, query: u64, content: u64) {
     let bytes = content.to_be_bytes().to_vec();
     let fingerprint = Some(*Digest::of(&bytes).as_bytes());
-    cache.insert(at(second).instant, &key(query), CacheValue { bytes, fingerprint });
+    cache.insert(clocks_at_second(second).instant, &key(query), CacheValue { bytes, fingerprint });
 }
 
 fn restart(cache: &mut RemoteCache, now: Now) -> RemoteCache {
@@ -32,7 +32,7 @@ fn writes_per_day(cache: &mut RemoteCache, response: impl Fn(u64) -> (u64, u64))
     let writes = |second: &u64| {
         let (query, content) = response(*second);
         insert(cache, *second, query, content);
-        let later = at(second + 30);
+        let later = clocks_at_second(second + 30);
         cache.deadline().is_some_and(|due| due <= later.instant) && cache.save(later).is_some()
     };
     (0..86_400).step_by(60).filter(writes).count()
@@ -40,25 +40,25 @@ fn writes_per_day(cache: &mut RemoteCache, response: impl Fn(u64) -> (u64, u64))
 
 #[test]
 fn disk_writes_happen_only_after_changes_and_are_rate_limited() {
-    assert!(empty().save(at(0)).is_none());
-    assert_eq!(writes_per_day(&mut empty(), |_| (0, 0)), 1);
-    assert_eq!(writes_per_day(&mut empty(), |second| (second, 0)), 10 + 23);
-    let mut flapping = empty();
+    assert!(empty_cache().save(clocks_at_second(0)).is_none());
+    assert_eq!(writes_per_day(&mut empty_cache(), |_| (0, 0)), 1);
+    assert_eq!(writes_per_day(&mut empty_cache(), |second| (second, 0)), 10 + 23);
+    let mut flapping = empty_cache();
     assert_eq!(writes_per_day(&mut flapping, |second| (0, second)), 2 + 23);
     insert(&mut flapping, 86_400, 1, 0);
-    assert_eq!(flapping.deadline(), Some(at(86_410).instant), "other responses are still written soon");
+    assert_eq!(flapping.deadline(), Some(clocks_at_second(86_410).instant), "other responses are still written soon");
 }
 
 #[test]
 fn the_age_of_a_response_includes_the_downtime_unless_a_clock_is_wrong() {
     let age = |saved_ms, wall_ms| {
-        let mut cache = empty();
+        let mut cache = empty_cache();
         insert(&mut cache, 0, 0, 0);
-        let mut cache = restart(&mut cache, Now { wall_ms: saved_ms, ..at(100) });
-        assert!(cache.save(at(0)).is_none());
-        cache.get(Now { wall_ms, ..at(5) }, &key(0)).unwrap().1 / 1000
+        let mut cache = restart(&mut cache, Now { wall_ms: saved_ms, ..clocks_at_second(100) });
+        assert!(cache.save(clocks_at_second(0)).is_none());
+        cache.get(Now { wall_ms, ..clocks_at_second(5) }, &key(0)).unwrap().1 / 1000
     };
-    let (saved_ms, later_ms) = (at(100).wall_ms, at(1_000).wall_ms);
+    let (saved_ms, later_ms) = (clocks_at_second(100).wall_ms, clocks_at_second(1_000).wall_ms);
     assert_eq!(age(saved_ms, later_ms), 1_000);
     assert_eq!([age(saved_ms, 5_000), age(100_000, later_ms), age(saved_ms, 2 * START_MS)], [105; 3]);
 }
@@ -71,24 +71,24 @@ fn evictions_reach_the_disk() {
         |cache| _ = cache.remove_datacenter(Instant::START, "dc2"),
     ];
     for evict in evictions {
-        let mut cache = empty();
+        let mut cache = empty_cache();
         insert(&mut cache, 0, 0, 0);
-        cache.save(at(0));
+        cache.save(clocks_at_second(0));
         cache.remove_datacenter(Instant::START, "dc3");
         cache.evict_token(Instant::START, "another token", "dc2");
         assert_eq!(cache.deadline(), None);
         evict(&mut cache);
-        assert_eq!(cache.deadline(), Some(at(10).instant));
-        assert!(restart(&mut cache, at(10)).get(at(0), &key(0)).is_none());
+        assert_eq!(cache.deadline(), Some(clocks_at_second(10).instant));
+        assert!(restart(&mut cache, clocks_at_second(10)).get(clocks_at_second(0), &key(0)).is_none());
     }
 }
 
 #[test]
 fn a_response_without_a_fingerprint_stays_in_memory() {
-    let mut cache = empty();
+    let mut cache = empty_cache();
     cache.insert(Instant::START, &key(0), CacheValue { bytes: vec![1], fingerprint: None });
-    assert!(cache.get(at(0), &key(0)).is_some() && cache.deadline().is_none());
+    assert!(cache.get(clocks_at_second(0), &key(0)).is_some() && cache.deadline().is_none());
     cache.add_datacenter(Instant::START, "dc2", Relation::Pool);
-    let mut cache = restart(&mut cache, at(10));
-    assert!(cache.get(at(0), &key(0)).is_none() && cache.datacenters().contains_key("dc2"));
+    let mut cache = restart(&mut cache, clocks_at_second(10));
+    assert!(cache.get(clocks_at_second(0), &key(0)).is_none() && cache.datacenters().contains_key("dc2"));
 }

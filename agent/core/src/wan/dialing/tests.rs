@@ -21,51 +21,52 @@ fn server(number: u8, datacenter: &str) -> (String, Server) {
 }
 
 /// A schedule whose first attempt at `hub` is in flight.
-fn dialing(origin: Origin, seed: u64) -> DialSchedule {
+fn schedule_dialing_hub(origin: Origin, seed: u64) -> DialSchedule {
     let mut schedule = DialSchedule::new(Duration::from_secs(30), seed);
     schedule.add("hub", origin).unwrap();
-    assert_eq!(due(&mut schedule, at(0), &[]), ["hub"]);
-    assert_eq!((due(&mut schedule, at(0), &[]).len(), schedule.deadline()), (0, None));
+    assert_eq!(due_addresses(&mut schedule, at(0), &[]), ["hub"]);
+    assert_eq!((due_addresses(&mut schedule, at(0), &[]).len(), schedule.deadline()), (0, None));
     schedule
 }
 
-fn due(schedule: &mut DialSchedule, now: Instant, connected: &[&str]) -> Vec<String> {
+fn due_addresses(schedule: &mut DialSchedule, now: Instant, connected: &[&str]) -> Vec<String> {
     let connected = connected.iter().map(|name| Arc::from(*name)).collect();
-    schedule.due(now, &connected, &|_| false).into_iter().map(|target| target.address).collect()
+    schedule.take_due_targets(now, &connected, &|_| false).into_iter().map(|target| target.address).collect()
 }
 
-fn silence() -> Outcome {
+fn no_response_outcome() -> Outcome {
     Outcome::Failed("timed out".to_owned())
 }
 
 fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &Outcome, seconds: &[u64]) {
     for limit in seconds.iter().copied().map(Duration::from_secs) {
-        schedule.ended(now, "hub", outcome.clone());
+        schedule.record_outcome(now, "hub", outcome.clone());
         let next = schedule.deadline().unwrap();
         assert!((limit / 2..=limit).contains(&next.saturating_since(now)), "{limit:?}");
-        assert!(due(schedule, now, &[]).is_empty());
-        assert_eq!(due(schedule, next, &[]), ["hub"]);
+        assert!(due_addresses(schedule, now, &[]).is_empty());
+        assert_eq!(due_addresses(schedule, next, &[]), ["hub"]);
         now = next;
     }
 }
 
 #[test]
 fn a_rejection_backs_off_longer_than_a_timeout_until_the_certificate_changes() {
-    let (mut schedule, rejection) = (dialing(Origin::Configured, 0), Outcome::Rejected("removed".to_owned()));
-    assert_delays(&mut schedule, at(0), &silence(), &[1, 2, 4, 8, 16, 30, 30]);
+    let (mut schedule, rejection) =
+        (schedule_dialing_hub(Origin::Configured, 0), Outcome::Rejected("removed".to_owned()));
+    assert_delays(&mut schedule, at(0), &no_response_outcome(), &[1, 2, 4, 8, 16, 30, 30]);
     assert_delays(&mut schedule, at(100), &rejection, &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
     assert_delays(&mut schedule, at(2_000), &rejection, &[900; 40]);
-    assert!(!schedule.ended(at(50_000), "hub", rejection), "an error is logged once");
+    assert!(!schedule.record_outcome(at(50_000), "hub", rejection), "an error is logged once");
     schedule.retry_now();
-    assert_eq!(due(&mut schedule, at(50_000), &[]), ["hub"]);
-    assert!(schedule.ended(at(50_000), "hub", silence()));
+    assert_eq!(due_addresses(&mut schedule, at(50_000), &[]), ["hub"]);
+    assert!(schedule.record_outcome(at(50_000), "hub", no_response_outcome()));
 }
 
 #[test]
 fn servers_that_fail_together_retry_at_different_times() {
     let retry_at = |seed| {
-        let mut schedule = dialing(Origin::Configured, seed);
-        schedule.ended(at(0), "hub", silence());
+        let mut schedule = schedule_dialing_hub(Origin::Configured, seed);
+        schedule.record_outcome(at(0), "hub", no_response_outcome());
         schedule.deadline()
     };
     assert!((0..40).map(retry_at).collect::<BTreeSet<_>>().len() > 30);
@@ -73,46 +74,46 @@ fn servers_that_fail_together_retry_at_different_times() {
 
 #[test]
 fn a_lost_connection_is_retried_often_for_15_minutes() {
-    let mut schedule = dialing(Origin::Configured, 0);
-    schedule.ended(at(0), "hub", Outcome::Connected("s1.hub".into()));
-    assert!(due(&mut schedule, at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
-    due(&mut schedule, at(5_000), &[]);
-    assert_eq!(due(&mut schedule, at(5_001), &[]), ["hub"]);
-    assert_delays(&mut schedule, at(5_001), &silence(), &[1, 2, 2, 2, 2, 2]);
-    assert_delays(&mut schedule, at(5_900), &silence(), &[30]);
-    schedule.ended(at(6_000), "hub", silence());
+    let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
+    schedule.record_outcome(at(0), "hub", Outcome::Connected("s1.hub".into()));
+    assert!(due_addresses(&mut schedule, at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
+    due_addresses(&mut schedule, at(5_000), &[]);
+    assert_eq!(due_addresses(&mut schedule, at(5_001), &[]), ["hub"]);
+    assert_delays(&mut schedule, at(5_001), &no_response_outcome(), &[1, 2, 2, 2, 2, 2]);
+    assert_delays(&mut schedule, at(5_900), &no_response_outcome(), &[30]);
+    schedule.record_outcome(at(6_000), "hub", no_response_outcome());
     assert_eq!(schedule.failures(), [("hub".to_owned(), "timed out".to_owned())].into());
-    due(&mut schedule, at(6_001), &["s1.hub"]);
+    due_addresses(&mut schedule, at(6_001), &["s1.hub"]);
     assert!(schedule.failures().is_empty(), "the other side has connected");
 }
 
 #[test]
 fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
-    let mut schedule = dialing(Origin::Configured, 0);
-    schedule.ended(at(0), "hub", Outcome::Excluded("dc2".to_owned()));
-    assert!(schedule.due(at(9), &BTreeSet::new(), &|name| name == "dc2").is_empty());
+    let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
+    schedule.record_outcome(at(0), "hub", Outcome::Excluded("dc2".to_owned()));
+    assert!(schedule.take_due_targets(at(9), &BTreeSet::new(), &|name| name == "dc2").is_empty());
     assert_eq!(schedule.deadline(), None);
-    assert_eq!(due(&mut schedule, at(9), &[]), ["hub"]);
+    assert_eq!(due_addresses(&mut schedule, at(9), &[]), ["hub"]);
 }
 
 #[test]
 fn a_second_server_is_dialed_while_it_is_a_member() {
-    let mut schedule = dialing(Origin::Configured, 0);
-    schedule.ended(at(0), "hub", Outcome::Connected("s1.hub".into()));
+    let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
+    schedule.record_outcome(at(0), "hub", Outcome::Connected("s1.hub".into()));
     let remote = [server(1, "hub"), server(2, "hub"), server(3, "hub"), server(4, "other")].into();
     for _ in 0..2 {
         schedule.set_members(&BTreeSet::from(["10.1.0.1:8302".to_owned()]), &remote);
     }
-    assert_eq!(due(&mut schedule, at(2), &["s1.hub"]), ["10.1.0.1:8302", "10.0.0.2:8302"]);
+    assert_eq!(due_addresses(&mut schedule, at(2), &["s1.hub"]), ["10.1.0.1:8302", "10.0.0.2:8302"]);
     schedule.set_members(&BTreeSet::new(), &BTreeMap::new());
     assert_eq!(schedule.entries.len(), 1, "the configured target stays");
 }
 
 #[test]
 fn a_failed_operator_join_and_the_servers_own_address_are_not_retried() {
-    for (origin, outcome) in [(Origin::Operator, silence()), (Origin::Configured, Outcome::OwnAddress)] {
-        let mut schedule = dialing(origin, 0);
-        schedule.ended(at(0), "hub", outcome);
+    for (origin, outcome) in [(Origin::Operator, no_response_outcome()), (Origin::Configured, Outcome::OwnAddress)] {
+        let mut schedule = schedule_dialing_hub(origin, 0);
+        schedule.record_outcome(at(0), "hub", outcome);
         assert!(schedule.entries.is_empty());
         assert!(schedule.add("lictor-invitation:x", origin).unwrap_err().contains("truncated"));
     }

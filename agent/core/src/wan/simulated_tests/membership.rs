@@ -8,7 +8,7 @@ use super::*;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A converged pool with one server in each datacenter.
-fn star(datacenters: usize) -> World {
+fn converged_star_pool(datacenters: usize) -> World {
     let mut world = World::new(1, datacenters, 1);
     world.run(20 * SECOND);
     world.wan_bytes = 0;
@@ -26,7 +26,7 @@ fn set_uplink(world: &mut World, datacenter: usize, is_up: bool) {
 
 #[test]
 fn an_idle_pool_sends_one_probe_per_server_and_minute_and_its_digests_match() {
-    let mut world = star(10);
+    let mut world = converged_star_pool(10);
     world.run(600 * SECOND);
     assert!(world.wan_bytes < 10 * 10 * 300, "{}", world.wan_bytes);
     assert_eq!(world.pools.values().map(|pool| pool.exchange().digest()).collect::<BTreeSet<_>>().len(), 1);
@@ -34,7 +34,7 @@ fn an_idle_pool_sends_one_probe_per_server_and_minute_and_its_digests_match() {
 
 #[test]
 fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
-    let mut world = star(41);
+    let mut world = converged_star_pool(41);
     world.stop(&name(0, 0));
     world.run(5 * SECOND);
     world.start(&name(0, 0));
@@ -45,7 +45,7 @@ fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
 
 #[test]
 fn a_partitioned_server_does_not_get_other_servers_marked_as_failed() {
-    let mut world = star(5);
+    let mut world = converged_star_pool(5);
     set_uplink(&mut world, 1, false);
     world.run(20 * SECOND);
     assert_eq!([status(&world, 0, 1), status(&world, 2, 1), status(&world, 1, 2)], [Some(Status::Failed); 3]);
@@ -58,7 +58,7 @@ fn a_partitioned_server_does_not_get_other_servers_marked_as_failed() {
 #[test]
 fn force_leave_reaches_all_servers_and_a_live_server_refutes_it() {
     for (prune, expected) in [(false, Some(Status::Left)), (true, None)] {
-        let mut world = star(4);
+        let mut world = converged_star_pool(4);
         world.stop(&name(1, 0));
         for target in [1, 3] {
             world.step(&name(2, 0), Input::ForceLeave { name: name(target, 0), prune });
@@ -71,7 +71,7 @@ fn force_leave_reaches_all_servers_and_a_live_server_refutes_it() {
 
 #[test]
 fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
-    let mut world = star(3);
+    let mut world = converged_star_pool(3);
     let outdated = world.pools[&name(2, 0)].exchange();
     world.excluded = "dc1";
     world.step(&name(0, 0), Input::ExclusionsChanged);
@@ -109,7 +109,7 @@ fn foca_reads_a_batch_that_needs_several_messages() {
 
 #[test]
 fn polling_reveals_that_a_legacy_neighbor_has_marked_this_server_as_failed() {
-    let mut world = star(2);
+    let mut world = converged_star_pool(2);
     let config = Config { notify_down_members: true, ..Config::simple() };
     let hub = world.pools[&name(0, 0)].me().clone();
     let mut legacy = Foca::new(hub, config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);

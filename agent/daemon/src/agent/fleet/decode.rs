@@ -18,7 +18,7 @@ use agent_template::settings::{Exec, TemplateSettings, of_agent};
 use crate::config::FleetLimits;
 
 /// A definition that is ready to run.
-pub(super) enum Block {
+pub(super) enum DecodedDefinition {
     Plugin(PluginSettings),
     /// A service, and its sidecar proxy if it has one.
     Services(Vec<ServiceSpec>),
@@ -27,13 +27,21 @@ pub(super) enum Block {
 }
 
 /// Decodes a definition from the hub. The error says why the site does not accept the definition.
-pub(super) fn decode(named: &NamedDefinition, limits: &FleetLimits, hub: &HubPermissions) -> Result<Block, String> {
+pub(super) fn decode(
+    named: &NamedDefinition,
+    limits: &FleetLimits,
+    hub: &HubPermissions,
+) -> Result<DecodedDefinition, String> {
     let body = Some(&named.definition.body).filter(|body| body.is_object()).ok_or("the definition is not a block")?;
     match named.kind {
-        ItemKind::Plugin => plugin(decode_plugin(body)?, limits).map(Block::Plugin),
+        ItemKind::Plugin => restrict_plugin(decode_plugin(body)?, limits).map(DecodedDefinition::Plugin),
         ItemKind::Service => {
             let services = decode_services(body, &Defaults::file()).map_err(|error| error.to_string())?;
-            services.into_iter().map(|spec| service(spec, limits, hub)).collect::<Result<_, _>>().map(Block::Services)
+            services
+                .into_iter()
+                .map(|spec| restrict_service(spec, limits, hub))
+                .collect::<Result<_, _>>()
+                .map(DecodedDefinition::Services)
         }
         ItemKind::Check => {
             let spec = decode_check(body, &Defaults::file()).map_err(|error| error.to_string())?;
@@ -43,7 +51,7 @@ pub(super) fn decode(named: &NamedDefinition, limits: &FleetLimits, hub: &HubPer
                 true => hub.require_all(Access::Write, |name| Resource::Node(name), "write on all nodes")?,
                 false => hub.require_all(Access::Write, |name| Resource::Service(name), "write on all services")?,
             }
-            check(spec, limits).map(Block::Check)
+            restrict_check(spec, limits).map(DecodedDefinition::Check)
         }
         ItemKind::Template => {
             // A template reads with the agent's token, and the template's errors can quote the data that it read.
@@ -51,29 +59,31 @@ pub(super) fn decode(named: &NamedDefinition, limits: &FleetLimits, hub: &HubPer
             hub.require_all(Access::Read, |name| Resource::Node(name), "read on all nodes")?;
             hub.require_all(Access::Read, |name| Resource::Service(name), "read on all services")?;
             let decoded = of_agent([("template".to_owned(), body.clone())].into_iter().collect())?.templates.pop();
-            template(decoded.ok_or("the definition is empty")?, limits).map(Box::new).map(Block::Template)
+            restrict_template(decoded.ok_or("the definition is empty")?, limits)
+                .map(Box::new)
+                .map(DecodedDefinition::Template)
         }
         _ => Err("the item is not a definition".to_owned()),
     }
 }
 
-fn forbid(is_set: bool, field: &str) -> Result<(), String> {
+fn reject_field_if_set(is_set: bool, field: &str) -> Result<(), String> {
     if is_set { Err(format!("{field} is not allowed in a definition from the hub: remove it")) } else { Ok(()) }
 }
 
-fn plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettings, String> {
+fn restrict_plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettings, String> {
     // `limits` needs no check here, because `plugin_memory_max` bounds the memory of all plugins together.
     let PluginSettings { origin, grants, limits: _, trials: _, usable_by: _ } = &settings;
-    forbid(matches!(origin, Origin::File(_)), "path")?;
+    reject_field_if_set(matches!(origin, Origin::File(_)), "path")?;
     match grants.exceeds(&limits.plugin_allow) {
         Some(key) => Err(format!("allow.{key} exceeds the site's fleet.plugin_allow")),
         None => Ok(settings),
     }
 }
 
-fn service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Result<ServiceSpec, String> {
+fn restrict_service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Result<ServiceSpec, String> {
     let ServiceSpec { service, checks, token, origin } = spec;
-    forbid(!token.is_empty(), "token")?;
+    reject_field_if_set(!token.is_empty(), "token")?;
     restrictions::check_service_id(&service.id)?;
     if !service.kind.is_empty() && !limits.allow_proxies {
         return Err("a proxy or sidecar needs fleet.allow_proxies = true at the site".to_owned());
@@ -81,11 +91,11 @@ fn service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Res
     for name in [Some(service.name.clone()), service.proxy_destination()].into_iter().flatten() {
         hub.require(Access::Write, Resource::Service(&name), &format!("write on the service {name:?}"))?;
     }
-    let checks = checks.into_iter().map(|spec| check(spec, limits)).collect::<Result<_, _>>()?;
+    let checks = checks.into_iter().map(|spec| restrict_check(spec, limits)).collect::<Result<_, _>>()?;
     Ok(ServiceSpec { service, checks, token, origin })
 }
 
-fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String> {
+fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String> {
     let CheckSpec {
         id,
         kind,
@@ -107,9 +117,9 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
         output_bytes_max: _,
     } = &mut spec;
     restrictions::check_check_id(id)?;
-    forbid(!token.is_empty(), "token")?;
+    reject_field_if_set(!token.is_empty(), "token")?;
     // With this field, a failing service would disappear from the site's report instead of being reported as failing.
-    forbid(*deregister_critical_service_after_ms > 0, "deregister_critical_service_after")?;
+    reject_field_if_set(*deregister_critical_service_after_ms > 0, "deregister_critical_service_after")?;
     match kind {
         CheckKind::Http { method, url: _, header: _, body: _, disable_redirects: _, tls: _ } => {
             if !["", "GET", "HEAD"].contains(&method.as_str()) && !limits.http_methods.contains(method) {
@@ -122,8 +132,8 @@ fn check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec, String>
                 words => words.to_vec(),
             };
         }
-        CheckKind::Docker { .. } => forbid(true, "docker_container_id")?,
-        CheckKind::Fixed => forbid(true, "os_service")?,
+        CheckKind::Docker { .. } => reject_field_if_set(true, "docker_container_id")?,
+        CheckKind::Fixed => reject_field_if_set(true, "os_service")?,
         // Each node decides whether the hub may use a plugin that the node's own configuration declares.
         CheckKind::Plugin { plugin: _, config: _ }
         | CheckKind::Tcp { address: _, use_tls: _, tls: _ }
@@ -145,7 +155,7 @@ fn named_command<'a>(words: &[String], limits: &'a FleetLimits) -> Result<&'a [S
         .ok_or_else(|| format!("the command {:?} is not in the site's fleet.commands", words.join(" ")))
 }
 
-fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<TemplateSettings, String> {
+fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<TemplateSettings, String> {
     let TemplateSettings {
         renderer,
         for_each,
@@ -170,9 +180,9 @@ fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<Temp
     } = &mut settings;
     let texts = [(&*for_each, "for_each"), (group, "template_group"), (source, "source"), (user, "user")];
     for (text, field) in texts.into_iter().chain([(&*owning_group, "group"), (&options.sandbox, "sandbox_path")]) {
-        forbid(!text.is_empty(), field)?;
+        reject_field_if_set(!text.is_empty(), field)?;
     }
-    forbid(perms.is_some_and(|mode| mode > 0o777), "a setuid, setgid or sticky bit in perms")?;
+    reject_field_if_set(perms.is_some_and(|mode| mode > 0o777), "a setuid, setgid or sticky bit in perms")?;
     (options.sandbox, *is_confined) = (directory_of(destination, &limits.template_directories)?, true);
     // Errors go into the site's report, whose readers need no permission for the template or its keys.
     options.hides_values = true;
@@ -182,7 +192,7 @@ fn template(mut settings: TemplateSettings, limits: &FleetLimits) -> Result<Temp
     }
     if let Some(exec) = exec {
         let Exec { command, timeout, .. } = exec.clone();
-        forbid(*exec != Exec { command: command.clone(), timeout, ..Exec::default() }, "exec")?;
+        reject_field_if_set(*exec != Exec { command: command.clone(), timeout, ..Exec::default() }, "exec")?;
         restrictions::check_command_timeout(timeout)?;
         exec.command = named_command(&command, limits)?.to_vec();
     }

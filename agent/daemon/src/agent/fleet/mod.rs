@@ -35,17 +35,21 @@ use super::Settings;
 use crate::plugin_updates;
 
 /// The hub's definitions as stored in the data directory. They are loaded before the agent's services.
-pub(super) struct Restored {
+pub(super) struct StoredHubDefinitions {
     config: NodeConfig,
     received: NodeDefinitions,
     plan: Plan,
     data_dir: Option<PathBuf>,
 }
 
-impl Restored {
+impl StoredHubDefinitions {
     /// Loads the stored definitions and adds them to `settings` and `plugins`. Otherwise anti-entropy would deregister
     /// the hub's services and checks at each start.
-    pub async fn load(settings: &mut Settings, plugins: Option<&Plugins>, access: &AccessControl) -> Restored {
+    pub async fn load(
+        settings: &mut Settings,
+        plugins: Option<&Plugins>,
+        access: &AccessControl,
+    ) -> StoredHubDefinitions {
         let slots = plugins.map(Plugins::slots).unwrap_or_default();
         let config = NodeConfig {
             name: settings.identity.node_name.clone(),
@@ -62,12 +66,12 @@ impl Restored {
             plugins.declare(plan.plugins.clone());
             settings.local.plugins = plugins.config_schemas();
         }
-        Restored { config, received, plan, data_dir: settings.data_dir.clone() }
+        StoredHubDefinitions { config, received, plan, data_dir: settings.data_dir.clone() }
     }
 
     /// Starts the update loops of all plugins.
     pub fn start(self, api: &Arc<Api>) -> Arc<HubDefinitions> {
-        let Restored { config, received, plan, data_dir } = self;
+        let StoredHubDefinitions { config, received, plan, data_dir } = self;
         let plugin_updates = plugin_updates::Deps::new(api, data_dir.as_deref());
         let mut plugin_loops = JoinSet::new();
         plugin_updates.iter().for_each(|deps| plugin_updates::spawn(deps, &mut plugin_loops));
@@ -108,7 +112,7 @@ impl HubDefinitions {
         let receipts = source::load_receipts(self.data_dir.as_deref().filter(|_| has_templates)).await;
         tokio::join!(
             source::store_receipts(self.data_dir.as_deref(), receipts.0.subscribe()),
-            source::follow(&self),
+            source::watch_definitions(&self),
             progress::run(&self.api, self.plan.subscribe(), &receipts)
         );
     }

@@ -16,7 +16,7 @@ use agent_local::plugin::PluginDeclarations;
 use agent_local::plugin::settings::{Origin, PluginSettings};
 use agent_template::settings::TemplateSettings;
 
-use super::decode::{Block, decode};
+use super::decode::{DecodedDefinition, decode};
 use crate::agent::assign_registration_token;
 use crate::config::FleetLimits;
 
@@ -80,21 +80,21 @@ impl Plan {
     fn add(&mut self, config: &NodeConfig, received: &NodeDefinitions, named: &NamedDefinition) -> Result<(), String> {
         // Only the servers have `wan.hub_policy`, and the leader has enforced it.
         match decode(named, &config.limits, &HubPermissions::default())? {
-            Block::Plugin(settings) => self.add_plugin(config, received, &named.name, settings)?,
-            Block::Services(services) => {
+            DecodedDefinition::Plugin(settings) => self.add_plugin(config, received, &named.name, settings)?,
+            DecodedDefinition::Services(services) => {
                 services.iter().flat_map(|spec| &spec.checks).try_for_each(|check| self.admit_check(check))?;
                 Arc::make_mut(&mut self.definitions).services.extend(services);
             }
-            Block::Check(check) => {
+            DecodedDefinition::Check(check) => {
                 self.admit_check(&check)?;
                 Arc::make_mut(&mut self.definitions).checks.push(check);
             }
-            Block::Template(template) => {
+            DecodedDefinition::Template(template) => {
                 if config.template_destinations.iter().any(|own| own == Path::new(&template.destination)) {
                     return Err("this node has its own template with this destination, which takes precedence".into());
                 }
                 if !template.renderer.is_empty() {
-                    self.admit_use(&template.renderer)?;
+                    self.authorize_plugin_use(&template.renderer)?;
                 }
                 self.templates.push(*template);
             }
@@ -137,14 +137,14 @@ impl Plan {
 
     fn admit_check(&self, check: &CheckSpec) -> Result<(), String> {
         match &check.kind {
-            CheckKind::Plugin { plugin, .. } => self.admit_use(plugin),
+            CheckKind::Plugin { plugin, .. } => self.authorize_plugin_use(plugin),
             _ => Ok(()),
         }
     }
 
     /// Checks that the hub may use a plugin. The hub chooses the plugin's config, and so controls how the plugin uses
     /// its grants.
-    fn admit_use(&self, plugin: &str) -> Result<(), String> {
+    fn authorize_plugin_use(&self, plugin: &str) -> Result<(), String> {
         if !self.plugins.contains_key(plugin) {
             return Err(format!("plugin {plugin:?} is not declared on this node"));
         }

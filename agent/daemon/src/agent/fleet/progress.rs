@@ -28,7 +28,7 @@ use crate::agent::templates::Templates;
 /// A template that has waited this long for a missing key counts as failed.
 const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 
-const BLOCKED: &str = "ACLs deny the registration: grant write on it to acl.tokens.config_file_service_registration, \
+const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant write on it to acl.tokens.config_file_service_registration, \
     or to the agent's default token";
 
 /// The result of loading each plugin's wanted version, by plugin name. `None` while the version is being loaded or
@@ -72,10 +72,10 @@ impl<'a> Attempt<'a> {
     /// Publishes the node's progress until the outcome of a plugin changes, which makes the template and check results
     /// outdated.
     async fn settle(&self, templates: &mut Option<Templates>) {
-        let outcomes = self.plugins_where(|outcomes| outcomes.values().all(Option::is_some)).await;
+        let outcomes = self.wait_for_plugin_outcomes(|outcomes| outcomes.values().all(Option::is_some)).await;
         let rest = async {
             self.start_templates(templates).await;
-            self.until_rendered().await;
+            self.wait_until_rendered().await;
             loop {
                 self.run_checks(&outcomes).await;
                 self.publish(false, Vec::new());
@@ -83,7 +83,7 @@ impl<'a> Attempt<'a> {
         };
         tokio::select! {
             biased;
-            _ = self.plugins_where(|now| *now != outcomes) => {}
+            _ = self.wait_for_plugin_outcomes(|now| *now != outcomes) => {}
             () = rest => {}
         }
     }
@@ -114,7 +114,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    async fn plugins_where(&self, condition: impl Fn(&PluginOutcomes) -> bool) -> PluginOutcomes {
+    async fn wait_for_plugin_outcomes(&self, condition: impl Fn(&PluginOutcomes) -> bool) -> PluginOutcomes {
         loop {
             let mut changes: Vec<_> = self.slots.iter().map(|slot| Box::pin(slot.changed())).collect();
             let outcomes = self.slots.iter().map(|slot| (slot.name.clone(), slot.outcome())).collect();
@@ -148,7 +148,7 @@ impl<'a> Attempt<'a> {
         *templates = Some(Templates::start(settings, OwnApi::new(Arc::clone(self.api)), Arc::clone(states)).await);
     }
 
-    async fn until_rendered(&self) {
+    async fn wait_until_rendered(&self) {
         let (states, deadline) = (&self.api.hub_templates, Instant::now() + MISSING_DATA_TIMEOUT);
         let mut changes = states.changes();
         loop {
@@ -184,7 +184,7 @@ impl<'a> Attempt<'a> {
             |id: &&String| view.checks.get(*id).is_some_and(|check| !view.blocked.contains(&check.check.service_id));
         let blocked =
             view.blocked.iter().filter(is_from_hub).chain(view.hub.blocked_checks.iter().filter(is_of_registered));
-        problems.extend(blocked.map(|id| definition(id, &BLOCKED)));
+        problems.extend(blocked.map(|id| definition(id, &REGISTRATION_DENIED_MESSAGE)));
         for (name, outcome) in outcomes {
             if let Some(Err(reason)) = outcome {
                 problems.push(self.problem(ProblemKind::Plugin, name, reason));

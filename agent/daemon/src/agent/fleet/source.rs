@@ -80,14 +80,14 @@ pub(super) async fn store_receipts(data_dir: Option<&Path>, mut receipts: watch:
     }
 }
 
-pub(super) async fn follow(hub: &HubDefinitions) {
+pub(super) async fn watch_definitions(hub: &HubDefinitions) {
     match &*hub.api {
-        Api::Server(server) => follow_state(hub, server).await,
-        Api::Client(_) => follow_servers(hub).await,
+        Api::Server(server) => watch_local_store(hub, server).await,
+        Api::Client(_) => watch_through_servers(hub).await,
     }
 }
 
-async fn follow_state(hub: &HubDefinitions, server: &ServerApi) {
+async fn watch_local_store(hub: &HubDefinitions, server: &ServerApi) {
     let mut changed = server.store.watch(&[applied::topic()]);
     loop {
         let has_received = hub.inputs.lock().await.received != NodeDefinitions::default();
@@ -102,7 +102,7 @@ async fn follow_state(hub: &HubDefinitions, server: &ServerApi) {
     }
 }
 
-async fn follow_servers(hub: &HubDefinitions) {
+async fn watch_through_servers(hub: &HubDefinitions) {
     let client = OwnApi::new(Arc::clone(&hub.api)).agent_client();
     let call = Call::get(format!("/v1/internal/hub-definitions/{}", escape_path(&hub.api.identity.node_name)));
     let request = client.request(call, |raw| match raw.status {

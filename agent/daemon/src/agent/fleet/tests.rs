@@ -10,7 +10,7 @@ use agent_core::health::spec::CheckKind;
 use agent_local::plugin::settings::{grants, settings};
 use serde_json::{Value, json};
 
-use super::decode::{Block, decode};
+use super::decode::{DecodedDefinition, decode};
 use super::plan::{NodeConfig, Plan};
 use crate::config::FleetLimits;
 
@@ -24,7 +24,7 @@ fn limits() -> FleetLimits {
     }
 }
 
-fn named(kind: ItemKind, name: &str, body: Value) -> NamedDefinition {
+fn named_definition(kind: ItemKind, name: &str, body: Value) -> NamedDefinition {
     NamedDefinition { kind, name: name.to_owned(), definition: Definition { body, ..Definition::default() } }
 }
 
@@ -37,7 +37,7 @@ fn block(kind: ItemKind, fields: Value) -> NamedDefinition {
         _ => json!({}),
     };
     body.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
-    named(kind, "x", body)
+    named_definition(kind, "x", body)
 }
 
 fn error(definition: &NamedDefinition, limits: &FleetLimits) -> String {
@@ -101,12 +101,13 @@ fn a_hub_definition_cannot_exceed_the_fleet_limits_of_the_site() {
 #[test]
 fn a_command_name_resolves_to_the_command_that_the_site_configured() {
     let decoded = |kind, fields| decode(&block(kind, fields), &limits(), &HubPermissions::default());
-    let Ok(Block::Template(template)) = decoded(Template, json!({"check": "test", "command": "test"})) else {
+    let Ok(DecodedDefinition::Template(template)) = decoded(Template, json!({"check": "test", "command": "test"}))
+    else {
         panic!()
     };
     assert_eq!(template.check.unwrap(), r"'tillctl' 'it'\''s {{.src}}'");
     assert_eq!(template.exec.unwrap().command, limits().commands["test"]);
-    let Ok(Block::Check(check)) = decoded(Check, json!({"args": ["test"]})) else { panic!() };
+    let Ok(DecodedDefinition::Check(check)) = decoded(Check, json!({"args": ["test"]})) else { panic!() };
     assert_eq!(check.kind, CheckKind::Script { args: limits().commands["test"].clone() });
 }
 
@@ -124,7 +125,7 @@ fn the_hub_gets_the_grants_of_a_local_plugin_only_with_permission() {
     let own = settings(&json!({"allow": {"environment": ["PASSWORD"]}})).unwrap();
     let mut config = NodeConfig { plugins: [("redis".to_owned(), own.clone())].into(), ..NodeConfig::default() };
     let received = NodeDefinitions {
-        definitions: vec![named(Plugin, "redis", json!({})), block(Check, json!({"plugin": "redis"}))],
+        definitions: vec![named_definition(Plugin, "redis", json!({})), block(Check, json!({"plugin": "redis"}))],
         plugin_files: [("redis".to_owned(), BlobRef::of(b"file"))].into(),
         ..NodeDefinitions::default()
     };

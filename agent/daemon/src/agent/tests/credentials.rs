@@ -12,12 +12,12 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::secured::{Secured, WanCaller, built_in, certified};
+use super::secured::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
 use super::*;
 
 #[tokio::test]
 async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() {
-    let (server, root) = with_acls().await;
+    let (server, root) = start_server_with_acls().await;
     let token = token(&server, &root, r#"node "web" { policy = "write" }"#).await;
     let key = NewKey::generate().unwrap();
     let with = |token: &str, node: &str| EnrollRequest { token: token.to_owned(), ..request(node, &key) };
@@ -39,7 +39,7 @@ async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() 
 
 #[tokio::test]
 async fn an_invitation_and_its_certificate_are_valid_for_only_one_node_and_role() {
-    let (server, root) = with_acls().await;
+    let (server, root) = start_server_with_acls().await;
     let Invitation { id, secret, .. } = invite(&server, &root, json!({})).await.unwrap();
     let key = NewKey::generate().unwrap();
     let invited =
@@ -66,7 +66,7 @@ async fn an_invitation_and_its_certificate_are_valid_for_only_one_node_and_role(
 
 #[tokio::test]
 async fn inviting_a_server_or_a_datacenter_requires_acl_write() {
-    let (server, root) = with_acls().await;
+    let (server, root) = start_server_with_acls().await;
     let operator = token(&server, &root, r#"operator = "write""#).await;
     assert!(invite(&server, &operator, json!({})).await.is_ok());
     for body in [json!({"Server": true}), json!({"Wan": true})] {
@@ -77,11 +77,12 @@ async fn inviting_a_server_or_a_datacenter_requires_acl_write() {
 
 #[tokio::test]
 async fn accepting_the_invitation_of_a_datacenter_requires_acl_write() {
-    let (server, root) = with_acls().await;
+    let (server, root) = start_server_with_acls().await;
     let token = token(&server, &root, r#"agent_prefix "" { policy = "write" }"#).await;
     let [ListenAddress::Tcp(address)] = *server.agent.http_addresses() else { panic!("it has one TCP listener") };
     let status = move |token: &str| {
-        let mut connection = real::http::Connection::over(std::net::TcpStream::connect(address).unwrap()).unwrap();
+        let mut connection =
+            real::http::Connection::from_stream(std::net::TcpStream::connect(address).unwrap()).unwrap();
         connection.request("PUT", &format!("/v1/agent/join/{PREFIX}damaged?wan=1&token={token}"), b"").unwrap().status
     };
     let statuses = spawn_blocking(move || [status(&token), status(&root)]).await.unwrap();
@@ -90,16 +91,18 @@ async fn accepting_the_invitation_of_a_datacenter_requires_acl_write() {
 
 #[tokio::test]
 async fn an_invited_datacenter_cannot_return_under_another_name() {
-    let server = Secured::start(built_in(), |_| {}).await;
+    let server = SecuredServer::start(built_in_ca_tls(), |_| {}).await;
     let join = async |files: &Files, datacenter: &str, invitation: &Invitation| {
         let caller =
-            WanCaller::connect(&certified(files, &format!("server.{datacenter}.consul")), server.wan).await.unwrap();
+            WanCaller::connect(&tls_with_certificate(files, &format!("server.{datacenter}.consul")), server.wan)
+                .await
+                .unwrap();
         let invited = exchange::WanInvitation {
             id: invitation.id,
             secret: invitation.secret,
             authority: caller.authority.clone(),
         };
-        caller.greet(datacenter, Some(invited)).await
+        caller.send_handshake(datacenter, Some(invited)).await
     };
     let new_invitation = async || invite(&server, "", json!({"Wan": true})).await.unwrap();
     join(&Files::new(), "dc3", &new_invitation().await).await.unwrap();
@@ -112,8 +115,8 @@ async fn an_invited_datacenter_cannot_return_under_another_name() {
 }
 
 /// Starts a server with `auto_encrypt` and a default ACL policy of `deny`. Returns the server and its management token.
-async fn with_acls() -> (Secured, String) {
-    let server = Secured::start(built_in(), |settings| {
+async fn start_server_with_acls() -> (SecuredServer, String) {
+    let server = SecuredServer::start(built_in_ca_tls(), |settings| {
         settings.agent_tls.gives_certificates = true;
         (settings.access.enabled, settings.access.default) = (true, agent_core::acl::Default::Deny);
     })
@@ -122,13 +125,13 @@ async fn with_acls() -> (Secured, String) {
     (server, root["SecretID"].as_str().unwrap().to_owned())
 }
 
-async fn token(server: &Secured, root: &str, rules: &str) -> String {
+async fn token(server: &SecuredServer, root: &str, rules: &str) -> String {
     server.call(root, Method::PUT, "/v1/acl/policy", json!({"Name": "p", "Rules": rules})).await.unwrap();
     let token = server.call(root, Method::PUT, "/v1/acl/token", json!({"Policies": [{"Name": "p"}]})).await.unwrap();
     token["SecretID"].as_str().unwrap().to_owned()
 }
 
-async fn invite(server: &Secured, token: &str, body: Value) -> Result<Invitation, u16> {
+async fn invite(server: &SecuredServer, token: &str, body: Value) -> Result<Invitation, u16> {
     let created = server.call(token, Method::PUT, "/v1/operator/invitation", body).await?;
     Ok(Invitation::parse(created["Invitation"].as_str().unwrap()).unwrap())
 }
@@ -145,7 +148,7 @@ fn renewal(node: &str, key: &NewKey, certificate: &str) -> EnrollRequest {
     }
 }
 
-async fn enroll(server: &Secured, request: EnrollRequest) -> Result<String, String> {
+async fn enroll(server: &SecuredServer, request: EnrollRequest) -> Result<String, String> {
     let stream = Env::real().network.connect(server.rpc).await.unwrap();
     let answer = agent_cluster::rpc::enroll(stream, serde_json::to_vec(&request).unwrap().into())
         .await

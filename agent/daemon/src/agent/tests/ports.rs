@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::secured::{Secured, WanCaller, built_in, certified};
+use super::secured::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
 use super::*;
 
 const TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
@@ -65,15 +65,15 @@ fn the_port_table_lists_every_rpc_and_wan_message() {
 #[tokio::test]
 async fn the_rpc_port_accepts_the_listed_callers() {
     let (files, peers) = (Files::new(), Files::new());
-    let server = Secured::start(certified(&files, "server.dc1.consul"), |_| {}).await;
+    let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), |_| {}).await;
     let callers = [
         AgentTlsSettings::default(),
-        certified(&files, "caller.client.dc1.consul"),
-        certified(&files, "caller.server.dc1.consul"),
-        certified(&files, "server.dc2.consul"),
-        AgentTlsSettings { ca_file: files.path("ca.pem"), ..certified(&peers, "server.dc1.consul") },
+        tls_with_certificate(&files, "caller.client.dc1.consul"),
+        tls_with_certificate(&files, "caller.server.dc1.consul"),
+        tls_with_certificate(&files, "server.dc2.consul"),
+        AgentTlsSettings { ca_file: files.path("ca.pem"), ..tls_with_certificate(&peers, "server.dc1.consul") },
     ];
-    let anonymous_tls = AgentTlsSettings { ca_file: files.path("ca.pem"), ..built_in() };
+    let anonymous_tls = AgentTlsSettings { ca_file: files.path("ca.pem"), ..built_in_ca_tls() };
     let mut wrong = Vec::new();
     for row in rows("8300") {
         for (column, caller) in (1..).zip(&callers).chain([(1, &anonymous_tls)]) {
@@ -86,7 +86,7 @@ async fn the_rpc_port_accepts_the_listed_callers() {
 
 #[tokio::test]
 async fn the_rpc_port_accepts_no_request_before_hello() {
-    let server = Secured::start(built_in(), |_| {}).await;
+    let server = SecuredServer::start(built_in_ca_tls(), |_| {}).await;
     for head in rows("8300").filter_map(|row| head(row[0])) {
         let body = postcard::to_allocvec(&head).unwrap();
         let mut stream = TcpStream::connect(server.rpc).await.unwrap();
@@ -100,15 +100,15 @@ async fn the_rpc_port_accepts_no_request_before_hello() {
 #[tokio::test]
 async fn the_wan_port_accepts_the_listed_callers() {
     let (files, strangers, peers) = (Files::new(), Files::new(), Files::new());
-    let server = Secured::start(certified(&files, "server.dc1.consul"), |_| {}).await;
+    let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), |_| {}).await;
     let token = server.call("", Method::POST, "/v1/peering/token", json!({"PeerName": "p"})).await.unwrap();
     let token = Token::parse(token["PeeringToken"].as_str().unwrap()).unwrap();
     let callers = [
-        (certified(&strangers, "server.dc2.consul"), "dc2", "Greeting"),
-        (certified(&files, "caller.client.dc1.consul"), "dc1", "Greeting"),
-        (certified(&files, "caller.server.dc1.consul"), "dc1", "Greeting"),
-        (certified(&files, "server.dc2.consul"), "dc2", "Greeting"),
-        (certified(&peers, "server.dc1.consul"), "dc1", "Peer"),
+        (tls_with_certificate(&strangers, "server.dc2.consul"), "dc2", "Greeting"),
+        (tls_with_certificate(&files, "caller.client.dc1.consul"), "dc1", "Greeting"),
+        (tls_with_certificate(&files, "caller.server.dc1.consul"), "dc1", "Greeting"),
+        (tls_with_certificate(&files, "server.dc2.consul"), "dc2", "Greeting"),
+        (tls_with_certificate(&peers, "server.dc1.consul"), "dc1", "Peer"),
     ];
     let peer = WanCaller::connect(&callers[4].0, server.wan).await.unwrap();
     send_wan(&peer, "dc1", &token, "Peer").await.unwrap();
@@ -132,10 +132,10 @@ async fn the_wan_port_accepts_the_listed_callers() {
 #[tokio::test]
 async fn serf_wan_allowed_cidrs_applies_in_both_directions() {
     let files = Files::new();
-    let caller = certified(&files, "server.dc2.consul");
+    let caller = tls_with_certificate(&files, "server.dc2.consul");
     for (range, is_allowed) in [("127.0.0.1/32", true), ("10.0.0.0/8", false)] {
         let allow = |settings: &mut Settings| settings.wan.allowed = vec![Cidr::parse(range).unwrap()];
-        let server = Secured::start(certified(&files, "server.dc1.consul"), allow).await;
+        let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), allow).await;
         assert_eq!(WanCaller::connect(&caller, server.wan).await.is_ok(), is_allowed);
         let refused = server.api().wan.join(&server.wan.to_string()).await.unwrap_err().to_string();
         assert!(refused.contains("is not in serf_wan_allowed_cidrs"), "{refused}");
@@ -146,8 +146,8 @@ async fn serf_wan_allowed_cidrs_applies_in_both_directions() {
 async fn quic_ports_validate_the_client_address_before_the_handshake() {
     const RETRY: u8 = 0b1011_0000;
     let files = Files::new();
-    let tls = certified(&files, "server.dc1.consul");
-    let server = Secured::start(tls.clone(), |settings| {
+    let tls = tls_with_certificate(&files, "server.dc1.consul");
+    let server = SecuredServer::start(tls.clone(), |settings| {
         settings.encrypted_dns.quic = vec![(Ipv4Addr::LOCALHOST, 0).into()];
         (settings.https_tls.cert_file, settings.https_tls.key_file) = (tls.cert_file.clone(), tls.key_file.clone());
     })
@@ -167,7 +167,7 @@ async fn quic_ports_validate_the_client_address_before_the_handshake() {
 
 #[tokio::test]
 async fn the_rpc_port_limits_connections_and_handshake_time() {
-    let server = Secured::start(built_in(), |settings| {
+    let server = SecuredServer::start(built_in_ca_tls(), |settings| {
         settings.agent_tls.limits.connections_per_client_max = 1;
         settings.agent_tls.limits.handshake_timeout = Duration::MAX;
     })
@@ -214,7 +214,7 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
             let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
             let payload = if name.contains(".Write") { postcard::to_allocvec(&command).unwrap() } else { Vec::new() };
             let answer = pool.call(to, Lane::Requests, &head(name).expect("add a sample"), payload.into()).await;
-            answer.and_then(|answer| match answer.open().unwrap().0 {
+            answer.and_then(|answer| match answer.head_and_payload().unwrap().0 {
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
                 _ => Ok(()),
             })
@@ -244,10 +244,10 @@ fn head(name: &str) -> Option<Head<'static>> {
 
 async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &str) -> Result<(), String> {
     let asks = match name {
-        "Greeting" => return caller.greet(datacenter, None).await,
+        "Greeting" => return caller.send_handshake(datacenter, None).await,
         "Http+relay" => return caller.send(vec!["nowhere".into()], WanRequest::Http(http_head())).await,
-        "Sibling" => sibling(),
-        "Sibling+relay" => return caller.send(vec!["nowhere".into()], sibling()).await,
+        "Sibling" => sibling_request(),
+        "Sibling+relay" => return caller.send(vec!["nowhere".into()], sibling_request()).await,
         "Exchange" => WanRequest::Exchange,
         "Pool" => WanRequest::Pool,
         "Http" => WanRequest::Http(http_head()),
@@ -266,7 +266,7 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
     caller.send(Vec::new(), asks).await
 }
 
-fn sibling() -> WanRequest<'static> {
+fn sibling_request() -> WanRequest<'static> {
     let challenge = json!({"Challenge": {"site": "shop", "instance": 0, "address": "127.0.0.1:1"}});
     WanRequest::Sibling(serde_json::from_value(challenge).unwrap())
 }

@@ -16,14 +16,14 @@ use super::*;
 use crate::agent::disks::SystemDisks;
 
 /// A running server on a loopback address of its own.
-pub struct Secured {
+pub struct SecuredServer {
     pub agent: Agent,
     pub rpc: SocketAddr,
     pub wan: SocketAddr,
 }
 
-impl Secured {
-    pub async fn start(agent_tls: AgentTlsSettings, adjust: impl FnOnce(&mut Settings)) -> Secured {
+impl SecuredServer {
+    pub async fn start(agent_tls: AgentTlsSettings, adjust: impl FnOnce(&mut Settings)) -> SecuredServer {
         let host = real::address::unique_address();
         let (rpc, wan) = (SocketAddr::from((host, 8300)), SocketAddr::from((host, 8302)));
         let mut settings = Settings::single_server("one", NODE_ID, SocketAddr::from((host, 0)), 1);
@@ -38,8 +38,8 @@ impl Secured {
             notification_sender: None,
             log: None,
         };
-        let secured = Secured { agent: Agent::start(settings, Env::real(), parts).await.unwrap(), rpc, wan };
-        secured.api().wan.opened().wait_for(Option::is_some).await.unwrap();
+        let secured = SecuredServer { agent: Agent::start(settings, Env::real(), parts).await.unwrap(), rpc, wan };
+        secured.api().wan.watch_open_port().wait_for(Option::is_some).await.unwrap();
         secured
     }
 
@@ -61,16 +61,16 @@ impl Secured {
 }
 
 /// Returns TLS settings that verify servers and name no certificate file.
-pub fn built_in() -> AgentTlsSettings {
+pub fn built_in_ca_tls() -> AgentTlsSettings {
     let (datacenter, domain) = ("dc1".to_owned(), "consul".to_owned());
     AgentTlsSettings { verify_outgoing: true, verify_server_name: true, datacenter, domain, ..Default::default() }
 }
 
-/// Returns the settings of `built_in` plus a new certificate for `name`.
-pub fn certified(files: &Files, name: &str) -> AgentTlsSettings {
+/// Returns the settings of `built_in_ca_tls` plus a new certificate for `name`.
+pub fn tls_with_certificate(files: &Files, name: &str) -> AgentTlsSettings {
     files.write_certificate(name, &files.issue(name));
     let (cert_file, key_file) = (files.path(&format!("{name}.pem")), files.path(&format!("{name}.key")));
-    AgentTlsSettings { cert_file, key_file, ca_file: files.path("ca.pem"), ..built_in() }
+    AgentTlsSettings { cert_file, key_file, ca_file: files.path("ca.pem"), ..built_in_ca_tls() }
 }
 
 /// A QUIC connection to the WAN port.
@@ -90,7 +90,7 @@ impl WanCaller {
     }
 
     /// Performs the handshake as a server of `datacenter`.
-    pub async fn greet(&self, datacenter: &str, invitation: Option<WanInvitation>) -> Result<(), String> {
+    pub async fn send_handshake(&self, datacenter: &str, invitation: Option<WanInvitation>) -> Result<(), String> {
         let server = Server {
             name: format!("caller.{datacenter}").into(),
             life: 1,

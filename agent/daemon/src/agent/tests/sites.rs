@@ -11,7 +11,7 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::delivery::{ChunkId, FetchReply, Position, Update};
+use agent_core::fleet::delivery::{BundlePosition, ChunkId, FetchReply, Update};
 use agent_core::fleet::desired::{Assignment, Bundle, Item, ItemKind, Revision, Tier};
 use agent_core::fleet::wire::{Call, Caller, Credential, Hello, Operation, ServerInfo, SiteRequest, Verdict};
 use agent_http::message::Request;
@@ -24,21 +24,21 @@ use hyper::{HeaderMap, Method};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::secured::{Secured, WanCaller, built_in, certified};
+use super::secured::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
 use super::*;
 
-const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// The start of an HTTP reply on the wire: variant, status, headers and length.
 type ReplyStart = (u8, u16, Vec<(String, String)>, Option<usize>);
 
-async fn hub(acls: bool) -> (Secured, Invitation) {
-    let hub = Secured::start(built_in(), |settings| {
+async fn start_hub(acls: bool) -> (SecuredServer, Invitation) {
+    let hub = SecuredServer::start(built_in_ca_tls(), |settings| {
         settings.access.enabled = acls;
-        settings.access.first_secret.0 = ROOT.to_owned();
+        settings.access.first_secret.0 = ROOT_TOKEN.to_owned();
     });
     let hub = hub.await;
-    let created = hub.call(ROOT, Method::PUT, "/v1/operator/invitation", json!({"Site": true, "Uses": 40})).await;
+    let created = hub.call(ROOT_TOKEN, Method::PUT, "/v1/operator/invitation", json!({"Site": true, "Uses": 40})).await;
     (hub, Invitation::parse(created.unwrap()["Invitation"].as_str().unwrap()).unwrap())
 }
 
@@ -49,12 +49,12 @@ struct RawSite {
 }
 
 impl RawSite {
-    async fn join(hub: &Secured, invitation: &Invitation, name: &str) -> RawSite {
+    async fn join(hub: &SecuredServer, invitation: &Invitation, name: &str) -> RawSite {
         let files = Files::new();
-        RawSite::connect(hub, invitation, name, &certified(&files, &format!("server.{name}.consul"))).await
+        RawSite::connect(hub, invitation, name, &tls_with_certificate(&files, &format!("server.{name}.consul"))).await
     }
 
-    async fn connect(hub: &Secured, invitation: &Invitation, name: &str, tls: &AgentTlsSettings) -> RawSite {
+    async fn connect(hub: &SecuredServer, invitation: &Invitation, name: &str, tls: &AgentTlsSettings) -> RawSite {
         let tls = AgentTls::open(tls.clone(), None).await.unwrap().for_wan().await.unwrap().unwrap();
         let endpoint = Quic::listen(&Env::real(), (Ipv4Addr::LOCALHOST, 0).into(), &[], &tls, &[0; 32]).unwrap();
         let options =
@@ -94,8 +94,8 @@ impl RawSite {
     }
 
     /// Responds to one request of the hub with these headers, and returns the request's bytes.
-    async fn receive(&self, headers: &[(&str, &str)]) -> String {
-        let mut stream = self.uplink.next().await.unwrap();
+    async fn respond_to_hub_request(&self, headers: &[(&str, &str)]) -> String {
+        let mut stream = self.uplink.accept_stream().await.unwrap();
         let request = read(&mut stream).await.unwrap();
         write(&mut stream, &(0_u8, 200_u16, headers, Some(2_usize)), &[]).await.unwrap();
         stream.write_all(b"[]").await.unwrap();
@@ -111,16 +111,16 @@ async fn status(stream: &mut Box<dyn agent_runtime::env::Stream>) -> u16 {
 }
 
 /// Stores records named `target` that contain the word `classified`.
-async fn plant(server: &Secured) {
+async fn store_classified_records(server: &SecuredServer) {
     let check = json!({"CheckID": "classified", "Name": "classified", "ServiceID": "target"});
     let service = json!({"Service": "target", "Tags": ["classified"], "Connect": {"Native": true}});
     let node = json!({"Node": "target", "Address": "classified", "Service": service, "Check": check});
-    server.call(ROOT, Method::PUT, "/v1/catalog/register", node).await.unwrap();
-    server.call(ROOT, Method::PUT, "/v1/kv/target", json!("classified")).await.unwrap();
+    server.call(ROOT_TOKEN, Method::PUT, "/v1/catalog/register", node).await.unwrap();
+    server.call(ROOT_TOKEN, Method::PUT, "/v1/kv/target", json!("classified")).await.unwrap();
 }
 
-async fn planted(server: &Secured) -> [Value; 2] {
-    let get = async |path| server.call(ROOT, Method::GET, path, Value::Null).await.unwrap();
+async fn read_classified_records(server: &SecuredServer) -> [Value; 2] {
+    let get = async |path| server.call(ROOT_TOKEN, Method::GET, path, Value::Null).await.unwrap();
     [get("/v1/kv/?recurse").await, get("/v1/health/service/target").await]
 }
 
@@ -132,16 +132,16 @@ async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
             "/v1/health/state/" => ("any", Value::Null),
             "/v1/txn" => ("", json!([{"KV": {"Verb": "delete-tree", "Key": ""}}])),
             "/v1/internal/query" => {
-                ("", json!({"Token": ROOT, "Service": {"Service": "target", "IgnoreCheckIDs": ["classified"]}}))
+                ("", json!({"Token": ROOT_TOKEN, "Service": {"Service": "target", "IgnoreCheckIDs": ["classified"]}}))
             }
             "/v1/catalog/register" | "/v1/catalog/deregister" => {
                 ("", json!({"Node": "target", "Address": "192.0.2.1"}))
             }
             pattern => (if pattern.len() > 1 && pattern.ends_with('/') { "target" } else { "" }, json!({})),
         };
-        let uri = format!("{}{rest}?raw&token={ROOT}", route.pattern);
+        let uri = format!("{}{rest}?raw&token={ROOT_TOKEN}", route.pattern);
         let (status, text) = site.http(to, route.method.as_str(), &uri, &body).await;
-        assert!(!["classified", "PRIVATE KEY", ROOT].iter().any(|secret| text.contains(secret)), "{uri}: {text}");
+        assert!(!["classified", "PRIVATE KEY", ROOT_TOKEN].iter().any(|secret| text.contains(secret)), "{uri}: {text}");
         if !matches!(status, 403 | 421) {
             reached.insert(route.pattern.to_owned());
         }
@@ -152,20 +152,20 @@ async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
 #[tokio::test]
 async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
     for acls in [false, true] {
-        let (hub, invitation) = hub(acls).await;
-        let tls = AgentTlsSettings { datacenter: "other".to_owned(), ..built_in() };
-        let other = Secured::start(tls, |settings| {
+        let (hub, invitation) = start_hub(acls).await;
+        let tls = AgentTlsSettings { datacenter: "other".to_owned(), ..built_in_ca_tls() };
+        let other = SecuredServer::start(tls, |settings| {
             settings.identity.datacenter = "other".to_owned();
             settings.gossip.identity.datacenter = "other".to_owned();
         });
         let other = other.await;
         other.api().wan.join(&invitation.to_string()).await.unwrap();
-        tokio::join!(plant(&hub), plant(&other));
-        let before = (planted(&hub).await, planted(&other).await);
+        tokio::join!(store_classified_records(&hub), store_classified_records(&other));
+        let before = (read_classified_records(&hub).await, read_classified_records(&other).await);
         let site = RawSite::join(&hub, &invitation, "shop").await;
         assert_eq!(try_every_route(&site, "other").await, BTreeSet::new());
         let policy = json!({"To": {"name": "*"}, "Rules": r#"key "unrelated" { policy = "write" }"#});
-        hub.call(ROOT, Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
+        hub.call(ROOT_TOKEN, Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
 
         for to in ["dc1", "other"] {
             let reached = try_every_route(&site, to).await;
@@ -186,63 +186,70 @@ async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
         }
 
         assert_eq!(site.http("dc1", "GET", "/v1/kv/target?dc=other", &Value::Null).await.1, "No path to datacenter");
-        assert_eq!((planted(&hub).await, planted(&other).await), before);
+        assert_eq!((read_classified_records(&hub).await, read_classified_records(&other).await), before);
     }
 }
 
 #[tokio::test]
 async fn a_site_receives_no_secret_and_cannot_inject_headers() {
-    let (hub, invitation) = hub(true).await;
+    let (hub, invitation) = start_hub(true).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let query =
-        json!({"Name": "db", "Token": ROOT, "Service": {"Service": "db", "Failover": {"Datacenters": ["shop"]}}});
-    let query = hub.call(ROOT, Method::POST, "/v1/query", query).await.unwrap();
+        json!({"Name": "db", "Token": ROOT_TOKEN, "Service": {"Service": "db", "Failover": {"Datacenters": ["shop"]}}});
+    let query = hub.call(ROOT_TOKEN, Method::POST, "/v1/query", query).await.unwrap();
     let id = query["ID"].as_str().unwrap();
     let headers = [("content-type", "text/html"), ("set-cookie", "a=b"), ("location", "/elsewhere")];
     for uri in ["/v1/kv/a?dc=shop", "/v1/acl/token/self?dc=shop", &format!("/v1/query/{id}/execute?")] {
-        let uri = format!("{uri}&token={ROOT}&%74oken={ROOT}").parse().unwrap();
+        let uri = format!("{uri}&token={ROOT_TOKEN}&%74oken={ROOT_TOKEN}").parse().unwrap();
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
         let responding = agent_endpoints::respond_to_agent(Arc::clone(hub.api()), request);
-        let (response, received) = tokio::join!(responding, site.receive(&headers));
+        let (response, received) = tokio::join!(responding, site.respond_to_hub_request(&headers));
         assert_eq!(response.status, 200);
-        assert!(received.contains("/v1/") && !received.contains(ROOT) && !received.contains(id), "{received}");
+        assert!(received.contains("/v1/") && !received.contains(ROOT_TOKEN) && !received.contains(id), "{received}");
         assert!(headers.iter().all(|(name, value)| response.headers.get(*name).is_none_or(|sent| sent != value)));
     }
-    let proxy =
-        agent_cluster::rpc::frame::ProxyAddress { service: "db".into(), host: "h".into(), port: 1, token: ROOT.into() };
+    let proxy = agent_cluster::rpc::frame::ProxyAddress {
+        service: "db".into(),
+        host: "h".into(),
+        port: 1,
+        token: ROOT_TOKEN.into(),
+    };
     let tunnel = hub.api().wan.proxy(agent_core::wan::target::RemoteTarget::Datacenter("shop"), &proxy);
-    assert!(!tokio::join!(tunnel, site.receive(&[])).1.contains(ROOT));
+    assert!(!tokio::join!(tunnel, site.respond_to_hub_request(&[])).1.contains(ROOT_TOKEN));
 
-    let stored = json!({"Name": "db", "Token": ROOT, "Service": {"Service": "db"}});
-    assert_eq!(hub.call(ROOT, Method::POST, "/v1/query?dc=shop", stored).await, Err(400));
-    assert_eq!(hub.call(ROOT, Method::GET, &format!("/v1/acl/info/{ROOT}?dc=shop"), Value::Null).await, Err(400));
+    let stored = json!({"Name": "db", "Token": ROOT_TOKEN, "Service": {"Service": "db"}});
+    assert_eq!(hub.call(ROOT_TOKEN, Method::POST, "/v1/query?dc=shop", stored).await, Err(400));
+    assert_eq!(
+        hub.call(ROOT_TOKEN, Method::GET, &format!("/v1/acl/info/{ROOT_TOKEN}?dc=shop"), Value::Null).await,
+        Err(400)
+    );
 
     let nearest = json!({"Name": "near", "Service": {"Service": "db", "Failover": {"NearestN": 3}}});
-    hub.call(ROOT, Method::POST, "/v1/query", nearest).await.unwrap();
-    assert_eq!(hub.call(ROOT, Method::GET, "/v1/query/near/execute", Value::Null).await.unwrap()["Failovers"], 0);
+    hub.call(ROOT_TOKEN, Method::POST, "/v1/query", nearest).await.unwrap();
+    assert_eq!(hub.call(ROOT_TOKEN, Method::GET, "/v1/query/near/execute", Value::Null).await.unwrap()["Failovers"], 0);
 }
 
 #[tokio::test]
 async fn a_site_key_is_valid_for_only_one_site_name_and_not_for_the_wan_pool() {
-    let ((hub, invitation), files) = (hub(false).await, Files::new());
-    let own = certified(&files, "server.shop.consul");
+    let ((hub, invitation), files) = (start_hub(false).await, Files::new());
+    let own = tls_with_certificate(&files, "server.shop.consul");
     assert!(matches!(RawSite::connect(&hub, &invitation, "shop", &own).await.verdict, Verdict::Accepted(_)));
     let unused = Files::new();
     for (name, tls, rejection) in [
         ("other", own.clone(), Rejection::Certificate),
-        ("shop", certified(&files, "box.client.shop.consul"), Rejection::Certificate),
-        ("other", certified(&files, "server.other.consul"), Rejection::KeyInUse),
-        ("dc1", certified(&unused, "server.dc1.consul"), Rejection::NameReserved),
+        ("shop", tls_with_certificate(&files, "box.client.shop.consul"), Rejection::Certificate),
+        ("other", tls_with_certificate(&files, "server.other.consul"), Rejection::KeyInUse),
+        ("dc1", tls_with_certificate(&unused, "server.dc1.consul"), Rejection::NameReserved),
         ("SHOP", own.clone(), Rejection::Malformed),
     ] {
         assert_eq!(RawSite::connect(&hub, &invitation, name, &tls).await.verdict, Verdict::Rejected(rejection));
     }
-    assert!(WanCaller::connect(&own, hub.wan).await.unwrap().greet("shop", None).await.is_err());
+    assert!(WanCaller::connect(&own, hub.wan).await.unwrap().send_handshake("shop", None).await.is_err());
 }
 
 #[tokio::test]
 async fn malformed_data_disconnects_only_its_sender() {
-    let (hub, invitation) = hub(false).await;
+    let (hub, invitation) = start_hub(false).await;
     let honest = RawSite::join(&hub, &invitation, "a").await;
     for (name, bytes) in [("c", &[0, 0, 0, 1, 99][..]), ("d", &[255; 4])] {
         let site = RawSite::join(&hub, &invitation, name).await;
@@ -255,10 +262,10 @@ async fn malformed_data_disconnects_only_its_sender() {
 
 #[tokio::test]
 async fn large_responses_are_limited_in_both_directions() {
-    let (hub, invitation) = hub(false).await;
+    let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let announce = async {
-        let mut stream = site.uplink.next().await.unwrap();
+        let mut stream = site.uplink.accept_stream().await.unwrap();
         write::<ReplyStart>(&mut stream, &(0, 200, Vec::new(), Some(3 << 20)), &[]).await.unwrap();
         stream.write_all(&vec![b' '; 3 << 20]).await.is_err()
     };
@@ -277,7 +284,7 @@ async fn large_responses_are_limited_in_both_directions() {
 
 #[tokio::test]
 async fn a_site_gets_only_the_content_of_its_own_bundle() {
-    let (hub, invitation) = hub(false).await;
+    let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let [own, other] = [b'a', b'b'].map(|byte| vec![byte; 5000]);
     let block = |name: &str, content: &[u8]| {
@@ -301,7 +308,7 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
         read(&mut stream).await.unwrap()
     };
     let mut bundle = Bundle::default();
-    let update: Update = split_message(&exchange(SiteRequest::Follow(Position::of(&bundle))).await).unwrap().0;
+    let update: Update = split_message(&exchange(SiteRequest::Follow(BundlePosition::of(&bundle))).await).unwrap().0;
     update.apply_to(&mut bundle).unwrap();
     assert_eq!(bundle, revision.bundle("shop", &Default::default()));
     let chunk = |digest| ChunkId { digest, number: 0 };
@@ -317,7 +324,7 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
 
 #[tokio::test]
 async fn a_site_with_too_many_open_requests_receives_status_429() {
-    let (hub, invitation) = hub(false).await;
+    let (hub, invitation) = start_hub(false).await;
     let (site, mut open) = (RawSite::join(&hub, &invitation, "shop").await, Vec::new());
     for _ in 0..256 {
         open.push(site.send("dc1", "GET", "/v1/kv/lictor/plugins/none?index=1", &Value::Null).await);

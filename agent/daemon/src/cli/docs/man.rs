@@ -9,8 +9,8 @@ use crate::cli::help;
 pub fn page(command: &Command, date: &str) -> String {
     let name = format!("lictor-{}", command.name.replace(' ', "-"));
     let mut page = head(&name, date);
-    page.push_str(&format!(".SH NAME\n{} \\- {}\n", escaped(&name), text(command.synopsis)));
-    page.push_str(&format!(".SH SYNOPSIS\n.B lictor {}\n{}\n", escaped(command.name), text(command.arguments)));
+    page.push_str(&format!(".SH NAME\n{} \\- {}\n", escape_roff(&name), text(command.synopsis)));
+    page.push_str(&format!(".SH SYNOPSIS\n.B lictor {}\n{}\n", escape_roff(command.name), text(command.arguments)));
     page.push_str(&format!(".SH DESCRIPTION\n{}", paragraphs(command.about)));
     let flags = help::flags(command);
     if !flags.is_empty() {
@@ -19,7 +19,7 @@ pub fn page(command: &Command, date: &str) -> String {
     }
     if !command.examples.is_empty() {
         page.push_str(".SH EXAMPLES\n.nf\n");
-        command.examples.iter().for_each(|line| page.push_str(&format!("lictor {}\n", escaped(line))));
+        command.examples.iter().for_each(|line| page.push_str(&format!("lictor {}\n", escape_roff(line))));
         page.push_str(".fi\n");
     }
     page.push_str(".SH SEE ALSO\n.BR lictor (1)\n");
@@ -32,7 +32,7 @@ pub fn overview(commands: &[&Command], date: &str) -> String {
     page.push_str(".SH NAME\nlictor \\- a small agent for service discovery, health checks and key/value data\n");
     page.push_str(".SH SYNOPSIS\n.B lictor\n[\\-\\-version] [\\-\\-help] <command> [<args>]\n.SH COMMANDS\n");
     for command in commands {
-        let name = format!("lictor\\-{}", escaped(&command.name.replace(' ', "-")));
+        let name = format!("lictor\\-{}", escape_roff(&command.name.replace(' ', "-")));
         page.push_str(&format!(".TP\n.BR {name} (1)\n{}\n", text(command.synopsis)));
     }
     page
@@ -40,15 +40,15 @@ pub fn overview(commands: &[&Command], date: &str) -> String {
 
 fn head(name: &str, date: &str) -> String {
     let version = env!("CARGO_PKG_VERSION");
-    format!(".TH {} 1 \"{date}\" \"lictor {version}\" \"lictor\"\n", escaped(&name.to_uppercase()))
+    format!(".TH {} 1 \"{date}\" \"lictor {version}\" \"lictor\"\n", escape_roff(&name.to_uppercase()))
 }
 
 fn option(flag: &FlagSpec) -> String {
     let value = match flag.takes {
         FlagArgument::Bool => String::new(),
-        _ => format!("=\\fI{}\\fR", escaped(flag.value_name)),
+        _ => format!("=\\fI{}\\fR", escape_roff(flag.value_name)),
     };
-    format!(".TP\n\\fB\\-{}\\fR{value}\n{}\n", escaped(flag.name), text(flag.help))
+    format!(".TP\n\\fB\\-{}\\fR{value}\n{}\n", escape_roff(flag.name), text(flag.help))
 }
 
 /// Formats paragraphs, which roff reflows.
@@ -60,12 +60,12 @@ fn paragraphs(about: &str) -> String {
 fn text(words: &str) -> String {
     words
         .lines()
-        .map(|line| if line.starts_with(['.', '\'']) { format!("\\&{}", escaped(line)) } else { escaped(line) })
+        .map(|line| if line.starts_with(['.', '\'']) { format!("\\&{}", escape_roff(line)) } else { escape_roff(line) })
         .collect::<Vec<_>>()
         .join("\n")
 }
 
-fn escaped(words: &str) -> String {
+fn escape_roff(words: &str) -> String {
     words.replace('\\', "\\e").replace('-', "\\-")
 }
 

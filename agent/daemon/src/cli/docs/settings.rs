@@ -33,8 +33,8 @@ pub(super) fn page() -> String {
          These settings have no effect. The log, `lictor validate` and `lictor doctor` warn if one differs from its\n\
          default.\n\n{}\nThese settings are ignored without a warning:\n\n{}",
         table::markdown(["Setting", "Rejected"], rejected),
-        undescribed(Tier::Ignored),
-        undescribed(Tier::NotApplicable),
+        undescribed_keys(Tier::Ignored),
+        undescribed_keys(Tier::NotApplicable),
     )
 }
 
@@ -67,7 +67,7 @@ fn type_name(path: &str) -> &'static str {
 }
 
 /// Returns a Markdown list of the configuration keys in `tier` that appear in no table on the page.
-fn undescribed(tier: Tier) -> String {
+fn undescribed_keys(tier: Tier) -> String {
     let mut described: BTreeSet<_> = table::rows(TABLE).flat_map(|[names, _]| names.split(' ')).collect();
     described.extend(REJECTED_SETTINGS.map(|(key, _)| key));
     let keys = schema::all().filter(|(path, key)| key.tier == tier && !described.contains(path));
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn every_working_setting_is_described() {
-        assert_eq!(undescribed(Tier::Used), "", "add these to settings.txt");
+        assert_eq!(undescribed_keys(Tier::Used), "", "add these to settings.txt");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::plan::Report;
 use super::{load, rejection, warn};
 
 /// The exit code of `-detailed-exitcode` if there are changes.
-const HAS_CHANGES: u8 = 2;
+const EXIT_CODE_HAS_CHANGES: u8 = 2;
 
 /// The maximum number of warnings about blocks that match no site.
 const WARNINGS_MAX: usize = 20;
@@ -30,8 +30,8 @@ pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(text) = active_rollout(&status) {
         warn(run, text);
     }
-    match compare(run, &hub, &directory, status.stable)? && run.flags.bool("detailed-exitcode") {
-        true => Err(Failure { message: String::new(), code: HAS_CHANGES }),
+    match validate_and_print_plan(run, &hub, &directory, status.stable)? && run.flags.bool("detailed-exitcode") {
+        true => Err(Failure { message: String::new(), code: EXIT_CODE_HAS_CHANGES }),
         false => Ok(()),
     }
 }
@@ -55,7 +55,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(text) = active_rollout(&status).filter(|_| !store_only) {
         return Err(Failure::new(format!("Cannot apply the directory: {text}")));
     }
-    if !compare(run, &hub, &directory, request.base)? {
+    if !validate_and_print_plan(run, &hub, &directory, request.base)? {
         return Ok(());
     }
     let content =
@@ -92,11 +92,11 @@ fn active_rollout(status: &RolloutStatus) -> Option<String> {
     ))
 }
 
-fn warn_of_unmatched(run: &mut Invocation, directory: &Directory, sites: &Sites) {
+fn warn_about_unmatched_blocks(run: &mut Invocation, directory: &Directory, sites: &Sites) {
     if sites.is_empty() {
         return warn(run, "this datacenter has no sites: check that the agent belongs to the hub");
     }
-    let unmatched = directory.unmatched(sites);
+    let unmatched = directory.unmatched_block_warnings(sites);
     unmatched.iter().take(WARNINGS_MAX).for_each(|warning| warn(run, warning));
     if unmatched.len() > WARNINGS_MAX {
         warn(run, format!("{} blocks in total match no site", unmatched.len()));
@@ -104,13 +104,18 @@ fn warn_of_unmatched(run: &mut Invocation, directory: &Directory, sites: &Sites)
 }
 
 /// Validates the directory against the hub's sites and prints the plan. Returns whether there are changes.
-fn compare(run: &mut Invocation, hub: &Hub, directory: &Directory, stable: RevisionId) -> Result<bool, Failure> {
+fn validate_and_print_plan(
+    run: &mut Invocation,
+    hub: &Hub,
+    directory: &Directory,
+    stable: RevisionId,
+) -> Result<bool, Failure> {
     let (old, sites) = (hub.revision(stable)?, hub.sites()?);
     let errors = directory.check(&sites);
     if !errors.is_empty() {
         return Err(rejection(&errors));
     }
-    warn_of_unmatched(run, directory, &sites);
+    warn_about_unmatched_blocks(run, directory, &sites);
     if old.assignments == directory.revision.assignments {
         run.line(&format!("No changes. The directory matches revision {stable}."));
         return Ok(false);

@@ -4,7 +4,7 @@ use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem};
 use serde_json::Value;
 
 /// The placeholder for a value that is not shown.
-pub const CONCEALED: &str = "(sensitive)";
+pub const CONCEALED_PLACEHOLDER: &str = "(sensitive)";
 
 /// The substrings that mark a field name as secret. Such a field is concealed, with everything inside it.
 const SECRET_NAMES: [&str; 9] = ["token", "secret", "passw", "credential", "key", "auth", "header", "body", "config"];
@@ -22,31 +22,33 @@ struct Line {
     concealed: String,
 }
 
-fn plain(text: &str) -> Line {
+fn plain_line(text: &str) -> Line {
     Line { shown: text.to_owned(), concealed: String::new() }
 }
 
 /// Returns the diff between two versions of an item. `None` if either version is not text, or is too long.
-pub fn of_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
+pub fn diff_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
     let (before, after) = (old.map_or(Some(Vec::new()), |old| lines(kind, old))?, lines(kind, new)?);
     if old.is_some() && before == after {
         return Some(vec!["(only the formatting or the final newline differs)".to_owned()]);
     }
-    (before.len().max(after.len()) <= LINES_MAX).then(|| with_context(&edits(&before, &after)))
+    (before.len().max(after.len()) <= LINES_MAX).then(|| changes_with_context(&edits(&before, &after)))
 }
 
 fn lines(kind: ItemKind, content: &[u8]) -> Option<Vec<Line>> {
     let text = std::str::from_utf8(content).ok().filter(|text| !text.contains('\0'))?;
     let mut lines = Vec::new();
     match kind {
-        ItemKind::Key => lines.extend(text.split_terminator('\n').map(plain)),
+        ItemKind::Key => lines.extend(text.split_terminator('\n').map(plain_line)),
         ItemKind::Policy => {
             let PolicyItem { description, rules } = serde_json::from_str(text).ok()?;
-            lines.extend(description.lines().map(|line| plain(&format!("# {line}"))).chain(rules.lines().map(plain)));
+            lines.extend(
+                description.lines().map(|line| plain_line(&format!("# {line}"))).chain(rules.lines().map(plain_line)),
+            );
         }
         _ => {
             let Definition { nodes, body } = serde_json::from_str(text).ok()?;
-            lines.extend(nodes.iter().map(|(key, pattern)| plain(&format!("nodes.{key} = {pattern:?}"))));
+            lines.extend(nodes.iter().map(|(key, pattern)| plain_line(&format!("nodes.{key} = {pattern:?}"))));
             body.as_object()?.iter().for_each(|(name, value)| flatten(name, value, &mut lines));
         }
     }
@@ -64,10 +66,10 @@ fn flatten(path: &str, value: &Value, lines: &mut Vec<Line>) {
         Value::Array(items) => {
             items.iter().enumerate().for_each(|(index, inner)| flatten(&format!("{path}[{index}]"), inner, lines));
         }
-        _ if is_secret() => lines.push(line(CONCEALED)),
+        _ if is_secret() => lines.push(line(CONCEALED_PLACEHOLDER)),
         Value::String(text) if path == "contents" => {
-            lines.push(plain("contents:"));
-            lines.extend(text.split_terminator('\n').map(|line| plain(&format!("  {line}"))));
+            lines.push(plain_line("contents:"));
+            lines.extend(text.split_terminator('\n').map(|line| plain_line(&format!("  {line}"))));
         }
         Value::String(text) => lines.push(line(&format!("{:?}", without_credentials(text)))),
         _ => lines.push(line(&value.to_string())),
@@ -78,11 +80,11 @@ fn flatten(path: &str, value: &Value, lines: &mut Vec<Line>) {
 fn without_credentials(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
     let (address, query) =
-        rest.split_once('?').map_or((rest, String::new()), |(rest, _)| (rest, format!("?{CONCEALED}")));
+        rest.split_once('?').map_or((rest, String::new()), |(rest, _)| (rest, format!("?{CONCEALED_PLACEHOLDER}")));
     match (rest.contains('@'), address.rsplit_once('@')) {
-        (_, Some((_, host))) => format!("{scheme}://{CONCEALED}@{host}{query}"),
+        (_, Some((_, host))) => format!("{scheme}://{CONCEALED_PLACEHOLDER}@{host}{query}"),
         // A question mark may be part of a password.
-        (true, None) => format!("{scheme}://{CONCEALED}"),
+        (true, None) => format!("{scheme}://{CONCEALED_PLACEHOLDER}"),
         (false, None) => format!("{scheme}://{address}{query}"),
     }
 }
@@ -110,7 +112,7 @@ fn edits<'a>(old: &'a [Line], new: &'a [Line]) -> Vec<(char, &'a Line)> {
     edits
 }
 
-fn with_context(edits: &[(char, &Line)]) -> Vec<String> {
+fn changes_with_context(edits: &[(char, &Line)]) -> Vec<String> {
     let (mut lines, mut was_shown) = (Vec::new(), true);
     for (index, (sign, line)) in edits.iter().enumerate() {
         let near = &edits[index.saturating_sub(CONTEXT)..edits.len().min(index + CONTEXT + 1)];
@@ -133,9 +135,9 @@ mod tests {
 
     #[test]
     fn text_is_compared_by_line_and_binary_content_is_not() {
-        let diff = of_item(ItemKind::Key, Some(b"1\n2\n3\n4\n5\n6\n"), b"1\n2\n3\n4\nfive\n6\n7\n");
+        let diff = diff_item(ItemKind::Key, Some(b"1\n2\n3\n4\n5\n6\n"), b"1\n2\n3\n4\nfive\n6\n7\n");
         assert_eq!(diff.unwrap(), ["  ...", "  3", "  4", "- 5", "+ five", "  6", "+ 7"]);
-        assert_eq!(of_item(ItemKind::Key, Some(b"a"), b"\xff"), None);
+        assert_eq!(diff_item(ItemKind::Key, Some(b"a"), b"\xff"), None);
     }
 
     #[test]
@@ -145,7 +147,7 @@ mod tests {
             let check = json!({"HTTP": url, "Header": {"X-Code": [secret]}, "Config": {"dsn": secret}});
             json!({"Body": {"name": "web", "checks": [check]}}).to_string().into_bytes()
         };
-        let diff = of_item(ItemKind::Service, Some(&service("hunter1")), &service("hunter2")).unwrap().join("\n");
+        let diff = diff_item(ItemKind::Service, Some(&service("hunter1")), &service("hunter2")).unwrap().join("\n");
         assert!(!diff.contains("hunter"), "{diff}");
         assert!(diff.contains("+ checks[0].Header.X-Code[0] = (sensitive)"), "{diff}");
         assert!(diff.contains("+ checks[0].HTTP = \"https://(sensitive)@host/health?(sensitive)\""), "{diff}");

@@ -12,7 +12,7 @@ mod show;
 use agent_cli::command::{BASE, Command, Failure, GROUP, Invocation, too_many};
 use agent_cli::fleet::rollout;
 use agent_cli::options::Http;
-use agent_cli::terminal::item as printable;
+use agent_cli::terminal::escape_list_item as printable;
 use agent_compat::goflag::FlagSpec;
 
 use directory::{Diagnostic, Directory};
@@ -29,7 +29,7 @@ const DIFF: FlagSpec = FlagSpec::bool("diff", "Show the changed lines of small t
 
 const FORMAT: FlagSpec = FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
 
-const WITH_DIRECTORY: Command = Command { arguments: "[options] DIRECTORY", ..BASE };
+const BASE_WITH_DIRECTORY: Command = Command { arguments: "[options] DIRECTORY", ..BASE };
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -49,7 +49,7 @@ pub const COMMANDS: &[Command] = &[
         http: Http::No,
         flags: &[ALLOW_EMPTY],
         run: Some(validate),
-        ..WITH_DIRECTORY
+        ..BASE_WITH_DIRECTORY
     },
     Command {
         name: "fleet plan",
@@ -64,7 +64,7 @@ pub const COMMANDS: &[Command] = &[
             DIFF,
         ],
         run: Some(apply::plan),
-        ..WITH_DIRECTORY
+        ..BASE_WITH_DIRECTORY
     },
     Command {
         name: "fleet apply",
@@ -88,7 +88,7 @@ pub const COMMANDS: &[Command] = &[
             rollout::DETACH,
         ],
         run: Some(apply::apply),
-        ..WITH_DIRECTORY
+        ..BASE_WITH_DIRECTORY
     },
     Command {
         name: "fleet revisions",

@@ -38,7 +38,7 @@ impl<'a> Report<'a> {
                 run.line(&printable(&line));
             }
         }
-        let changes = self.relevant(plan);
+        let changes = self.relevant_changes(plan);
         for (change, audience) in &changes {
             let (sign, kind) = (sign(change), change.kind.name());
             run.line(&printable(&format!("{sign} {kind} {} ({})", change.name, describe(audience))));
@@ -63,7 +63,7 @@ impl<'a> Report<'a> {
 
     /// Returns the changes to print. Omits a key prefix that an override only repeats, if the repetition changes
     /// nothing for any site.
-    fn relevant<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p Audience)> {
+    fn relevant_changes<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p Audience)> {
         let [before, after]: [BTreeSet<&str>; 2] = [self.old, &self.directory.revision].map(|revision| {
             revision.items().filter(|item| item.kind == ItemKind::Prefix).map(|item| item.name.as_str()).collect()
         });
@@ -87,7 +87,7 @@ impl<'a> Report<'a> {
             return Ok(Vec::new());
         };
         if self.is_sensitive(change) {
-            return Ok(vec![diff::CONCEALED.to_owned()]);
+            return Ok(vec![diff::CONCEALED_PLACEHOLDER.to_owned()]);
         }
         let summary = vec![format!("({} bytes, {})", new.size, new.digest)];
         if change.kind == ItemKind::PluginFile || change.old.iter().chain([&new]).any(|it| it.size > DIFF_BYTES_MAX) {
@@ -97,7 +97,7 @@ impl<'a> Report<'a> {
             Some(None) => return Ok(vec!["(showing the changed lines needs acl = \"write\")".to_owned()]),
             old => old.flatten(),
         };
-        let lines = self.directory.content(&new).and_then(|new| diff::of_item(change.kind, old.as_deref(), new));
+        let lines = self.directory.content(&new).and_then(|new| diff::diff_item(change.kind, old.as_deref(), new));
         Ok(lines.unwrap_or(summary))
     }
 }

@@ -118,6 +118,6 @@ struct StderrPluginLog;
 
 impl PluginLog for StderrPluginLog {
     fn line(&self, line: &LogLine<'_>) {
-        eprintln!("{:?}: {}", line.level, agent_cli::terminal::text(line.message));
+        eprintln!("{:?}: {}", line.level, agent_cli::terminal::escape_text(line.message));
     }
 }

@@ -103,8 +103,9 @@ struct ReleasePush<'a> {
 impl ReleasePush<'_> {
     fn publish(&self, uploader: &mut Uploader, mut file: SignedFile) -> Result<(), String> {
         let name = store_name(self.plugin);
-        let (plugin, releases) = (uploader.record(self.plugin)?, uploader.record(&name)?);
-        if self.variants_only && plugin.as_ref().and_then(|plugin| plugin.pinned(&self.component)).is_none() {
+        let (plugin, releases) = (uploader.fetch_record(self.plugin)?, uploader.fetch_record(&name)?);
+        if self.variants_only && plugin.as_ref().and_then(|plugin| plugin.version_by_digest(&self.component)).is_none()
+        {
             return Err(format!(
                 "the servers store no version with the digest {}: use the file of a version that `lictor plugin show \
                  {}` lists",
@@ -115,7 +116,7 @@ impl ReleasePush<'_> {
             file = self.extend(uploader, file, earlier)?;
         }
         if let (Some(plugin), Some(releases)) = (&plugin, &releases) {
-            self.retain_like(uploader, plugin, releases)?;
+            self.retain_matching_releases(uploader, plugin, releases)?;
         }
         let summary = format!("Precompiled variants of plugin {}", self.plugin);
         uploader.publish(&name, &file, &self.component.hex(), &summary)
@@ -151,7 +152,7 @@ impl ReleasePush<'_> {
     ///
     /// After a rollback, the selected version of a plugin outlives newer versions. That version's release would be
     /// pruned as the oldest, so the release is published again first.
-    fn retain_like(
+    fn retain_matching_releases(
         &self,
         uploader: &mut Uploader,
         plugin: &PublishedPlugin,

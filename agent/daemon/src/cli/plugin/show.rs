@@ -29,7 +29,13 @@ pub fn list(run: &mut Invocation) -> Result<(), Failure> {
     let mut rows = vec![["Name", "Version", "Digest", "Size", "Signed", "Summary"].map(str::to_owned).to_vec()];
     rows.extend(plugins.iter().map(|plugin| {
         let signed = if plugin.key.is_empty() { "no" } else { "yes" };
-        let cells = [&plugin.name, &or_dash(&plugin.version), short(&plugin.digest), &plugin.size.to_string(), signed];
+        let cells = [
+            &plugin.name,
+            &dash_if_empty(&plugin.version),
+            short_digest(&plugin.digest),
+            &plugin.size.to_string(),
+            signed,
+        ];
         cells.into_iter().chain([plugin.summary.as_str()]).map(str::to_owned).collect()
     }));
     if !plugins.is_empty() {
@@ -43,7 +49,7 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let name = name(run)?;
     let client = run.client()?;
     let plugin: Option<PluginView> =
-        read_optional(&client, &format!("/v1/plugin/name/{name}")).map_err(|error| failed_to_read(&name, error))?;
+        read_optional(&client, &format!("/v1/plugin/name/{name}")).map_err(|error| read_failure(&name, error))?;
     let nodes: Result<Option<NodesView>, String> = read_optional(&client, &format!("/v1/plugin/nodes/{name}"));
     let has_report = |nodes: &NodesView| nodes.nodes.iter().any(|node| node.status != Default::default());
     match (&plugin, &nodes) {
@@ -65,11 +71,11 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
     let name = &plugin.name;
     let pairs = [
         ("Name", plugin.name.clone()),
-        ("Version", or_dash(&plugin.version)),
-        ("Summary", or_dash(&plugin.summary)),
+        ("Version", dash_if_empty(&plugin.version)),
+        ("Summary", dash_if_empty(&plugin.summary)),
         ("Digest", plugin.digest.clone()),
         ("Size", plugin.size.to_string()),
-        ("Signed by", or_dash(&plugin.key)),
+        ("Signed by", dash_if_empty(&plugin.key)),
         ("CreateIndex", plugin.create_index.to_string()),
         ("ModifyIndex", plugin.modify_index.to_string()),
     ];
@@ -93,7 +99,9 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
 /// Lists the variants of a version. Returns `None` if its release cannot be read.
 fn variants(client: &Client, releases: Option<&PublishedPlugin>, version: &VersionView) -> Option<String> {
     let component = Digest::parse(&version.digest).ok()?;
-    let Some(release) = releases.and_then(|releases| releases.release_of(&component)) else { return Some(or_dash("")) };
+    let Some(release) = releases.and_then(|releases| releases.release_of(&component)) else {
+        return Some(dash_if_empty(""));
+    };
     let start = client.wait_for(fetch::download(client.api(), release.digest, 0..release.size.min(MANIFEST_BYTES_MAX)));
     let (manifest, _) = Manifest::decode(&start.ok()?).ok()?;
     Some(manifest.variants.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
@@ -122,13 +130,15 @@ fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
     let details = [
         (*state == NodeState::TooOld).then(|| "agent is older than 0.7: query its /v1/agent/plugins".to_owned()),
         (*state == NodeState::Unreachable && !status.digest.is_empty()).then(|| "last known status".to_owned()),
-        (!status.candidate.is_empty()).then(|| format!("loading or testing {}", short(&status.candidate))),
-        (!status.rejected.is_empty()).then(|| format!("rejected {}: {}", short(&status.rejected), status.reason)),
+        (!status.candidate.is_empty()).then(|| format!("loading or testing {}", short_digest(&status.candidate))),
+        (!status.rejected.is_empty())
+            .then(|| format!("rejected {}: {}", short_digest(&status.rejected), status.reason)),
         (!status.error.is_empty()).then(|| status.error.clone()),
     ];
     let detail = details.into_iter().flatten().collect::<Vec<_>>().join("; ");
-    let cells = [node, state.as_str(), &status.version, short(&status.digest), &status.source, &status.code, &detail];
-    cells.map(or_dash).to_vec()
+    let cells =
+        [node, state.as_str(), &status.version, short_digest(&status.digest), &status.source, &status.code, &detail];
+    cells.map(dash_if_empty).to_vec()
 }
 
 /// Runs `plugin remove`.
@@ -154,7 +164,7 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
 fn row(version: &VersionView, wanted: &str, variants: String) -> Vec<String> {
     let runs = if version.digest == wanted { "yes" } else { "no" };
     vec![
-        or_dash(&version.version),
+        dash_if_empty(&version.version),
         version.size.to_string(),
         version.publish_index.to_string(),
         runs.to_owned(),
@@ -177,15 +187,15 @@ fn read_optional<T: DeserializeOwned>(client: &Client, path: &str) -> Result<Opt
     Ok(client.send(Call::get(path))?.optional()?)
 }
 
-fn failed_to_read(name: &str, error: String) -> Failure {
+fn read_failure(name: &str, error: String) -> Failure {
     Failure::new(format!("Error reading plugin {name}: {error}"))
 }
 
-fn short(digest: &str) -> &str {
+fn short_digest(digest: &str) -> &str {
     let digits = digest.strip_prefix("sha256:").unwrap_or(digest);
     digits.get(..SHORT_DIGITS).unwrap_or(digits)
 }
 
-fn or_dash(text: &str) -> String {
+fn dash_if_empty(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }

@@ -21,10 +21,10 @@ use super::package::SignedFile;
 const FAILURES_MAX: u32 = 30;
 
 /// The backoff after a failure.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The file size in bytes above which the upload prints its progress.
-const QUICK_BYTES_MAX: u64 = 4 * CHUNK_BYTES;
+const PROGRESS_THRESHOLD_BYTES: u64 = 4 * CHUNK_BYTES;
 
 /// Sends requests to the plugin store, with retries.
 pub(super) struct Uploader<'a, 'b> {
@@ -78,7 +78,7 @@ impl<'a, 'b> Uploader<'a, 'b> {
     }
 
     /// Fetches the record of a published plugin; `None` if the plugin does not exist.
-    pub(super) fn record(&mut self, name: &str) -> Result<Option<PublishedPlugin>, String> {
+    pub(super) fn fetch_record(&mut self, name: &str) -> Result<Option<PublishedPlugin>, String> {
         match self.send(&Call::get(format!("/v1/plugin/name/{name}")))? {
             response if response.status == 404 => Ok(None),
             response => PublishedPlugin::read(response.ok()?.body).map(Some),
@@ -139,14 +139,14 @@ impl<'a, 'b> Uploader<'a, 'b> {
         if self.failures == 1 {
             self.run.eprint_line(&format!("Retrying: {failure}"));
         }
-        self.client.wait_for(async { tokio::time::sleep(PAUSE).await });
+        self.client.wait_for(async { tokio::time::sleep(RETRY_DELAY).await });
         Ok(())
     }
 
     /// Prints the progress in steps of 10%. `printed` is the last percentage that was printed.
     fn print_progress(&mut self, stored: u64, size: u64, printed: &mut u64) {
         let percent = stored * 100 / size / 10 * 10;
-        if size > QUICK_BYTES_MAX && percent > *printed {
+        if size > PROGRESS_THRESHOLD_BYTES && percent > *printed {
             *printed = percent;
             self.run.eprint_line(&format!("{percent} % of {size} bytes"));
         }

@@ -7,7 +7,7 @@ use crate::config::schema::{self, Tier};
 use crate::config::{Format, LoadedConfig, decode, finish};
 
 /// Restrictions that are rejected, each with a configuration that requests it.
-const REJECTED: [(&str, &str); 10] = [
+const REJECTED_RESTRICTIONS: [(&str, &str); 10] = [
     ("partition", r#"partition = "team""#),
     ("segment", r#"segment = "a""#),
     ("segments", r#"segments = [{ name = "a" }]"#),
@@ -44,7 +44,7 @@ const ABSENT_FEATURE: &str = "
     telemetry.disable_per_tenancy_usage_metrics raft_boltdb.nofreelistsync deduplicate";
 
 /// Settings whose strictest value always applies.
-const ALREADY_STRICT: &str = "
+const ALWAYS_STRICT_SETTINGS: &str = "
     disable_anonymous_signature disable_update_check disable_remote_exec disable_host_node_id enable_debug
     experiments disable_http_unprintable_char_filter acl_enforce_version_8 acl.disabled_ttl acl_disabled_ttl
     acl.tokens.managed_service_provider http_config.use_cache discovery_max_stale";
@@ -67,13 +67,14 @@ const TUNING: &str = "
 const FRESHNESS: &str = "dns_config.allow_stale dns_config.max_stale";
 
 /// Settings that take effect together with a `template` block.
-const WITH_TEMPLATES: &str = "exec template_group vault wait";
+const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
 
 #[test]
 fn every_setting_without_effect_is_classified() {
     let keys: BTreeSet<&str> = schema::all().filter(|(_, key)| key.tier != Tier::Used).map(|(path, _)| path).collect();
-    let accepted = [ABSENT_FEATURE, ALREADY_STRICT, TUNING, FRESHNESS, WITH_TEMPLATES];
-    let classified = accepted.into_iter().flat_map(str::split_whitespace).chain(REJECTED.map(|(key, _)| key)).collect();
+    let accepted = [ABSENT_FEATURE, ALWAYS_STRICT_SETTINGS, TUNING, FRESHNESS, TEMPLATE_ONLY_SETTINGS];
+    let classified =
+        accepted.into_iter().flat_map(str::split_whitespace).chain(REJECTED_RESTRICTIONS.map(|(key, _)| key)).collect();
     assert_eq!(keys.symmetric_difference(&classified).collect::<Vec<_>>(), Vec::<&&str>::new());
 }
 
@@ -86,7 +87,7 @@ fn an_unsupported_or_invalid_restriction_is_rejected_by_name() {
         ("PrivateKeyBits", "connect { enabled = true ca_config { private_key_bits = 384 } }"),
         ("bootstrap[0]", r#"config_entries { bootstrap { kind = "service-intentions" name = "*" sorces = [] } }"#),
     ];
-    for (key, hcl) in REJECTED.into_iter().chain(invalid) {
+    for (key, hcl) in REJECTED_RESTRICTIONS.into_iter().chain(invalid) {
         let error = load_server(hcl).expect_err(key);
         assert!(error.contains(key), "{error}");
     }
@@ -113,5 +114,5 @@ fn load_server(hcl: &str) -> Result<LoadedConfig, String> {
 
 #[test]
 fn the_reference_lists_every_rejected_setting() {
-    assert_eq!(super::REJECTED_SETTINGS.map(|(key, _)| key), REJECTED.map(|(key, _)| key));
+    assert_eq!(super::REJECTED_SETTINGS.map(|(key, _)| key), REJECTED_RESTRICTIONS.map(|(key, _)| key));
 }

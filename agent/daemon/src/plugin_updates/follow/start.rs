@@ -9,28 +9,29 @@ use agent_local::plugin::Slot;
 use agent_local::plugin::settings::Origin;
 use tokio::task::JoinSet;
 
-use super::Loop;
+use super::UpdateLoop;
 use crate::plugin_updates::Deps;
 use crate::plugin_updates::offer::{self, Offer};
 use crate::plugin_updates::published::StoreSource;
 use crate::plugin_updates::source::{ErrorKind, SourceError, find_bundled};
 use crate::plugin_updates::store::origin_text;
 
-impl Loop {
+impl UpdateLoop {
     /// Activates the last good version, unless a version is already active after a reload.
-    pub(super) async fn start(deps: Deps, slot: Arc<Slot>) -> Loop {
+    pub(super) async fn start(deps: Deps, slot: Arc<Slot>) -> UpdateLoop {
         let (settings, platform) = (&slot.settings, deps.plugins.options().platform);
         let conditions = Digest::of(format!("{} {platform:?} {settings:?}", env!("CARGO_PKG_VERSION")).as_bytes());
         let saved = deps.store.state(&slot.name, &origin_text(&settings.origin), &conditions).await;
         let (rollout, work) = (Rollout::new(None, settings.trials), JoinSet::new());
         let (is_restored, offered, candidate, retry_at) = Default::default();
-        let mut this = Loop { deps, slot, rollout, saved, conditions, is_restored, offered, candidate, work, retry_at };
-        if let (None, Some(version)) = (this.slot.serving(), this.saved.active.clone()) {
+        let mut this =
+            UpdateLoop { deps, slot, rollout, saved, conditions, is_restored, offered, candidate, work, retry_at };
+        if let (None, Some(version)) = (this.slot.active_version(), this.saved.active.clone()) {
             this.is_restored = this.restore(&version).await;
         }
         // A bundled plugin that runs only because the servers were unreachable is not saved, and trials do not compare
         // against it.
-        let active = this.slot.serving().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
+        let active = this.slot.active_version().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
         let rejection = this.saved.rejection.clone().map(|rejection| (rejection.version, rejection.reason));
         // When the hub rolls back to the previous version, that version is forced: it must not be rejected because the
         // current version reports better results.
@@ -71,7 +72,7 @@ impl Loop {
             return found.ok_or_else(|| "the bundled plugin is no longer installed".to_owned());
         }
         let platform = self.deps.plugins.options().platform;
-        let artifact = version.artifacts.iter().find(|artifact| artifact.suits(&platform));
+        let artifact = version.artifacts.iter().find(|artifact| artifact.runs_on_platform(&platform));
         let artifact = artifact.ok_or_else(|| {
             format!("the saved version is not precompiled for this agent's WebAssembly engine {}", platform.engine)
         })?;
@@ -94,7 +95,8 @@ impl Loop {
 
     /// Activates a version without trials. With `replaces_saved`, the offer also becomes the saved version.
     async fn resume(&mut self, offer: Offer, replaces_saved: bool) -> Result<(), String> {
-        let loaded = offer::load(&self.deps, &self.slot, &offer).await.map_err(|failure| self.failed(failure))?;
+        let loaded =
+            offer::load(&self.deps, &self.slot, &offer).await.map_err(|failure| self.record_load_failure(failure))?;
         if replaces_saved {
             self.saved.active = Some(offer.version.clone());
             self.save(Some(&offer)).await;
@@ -104,9 +106,9 @@ impl Loop {
     }
 
     /// Handles the response that the plugin is not published. Returns the bundled plugin if it should run instead.
-    pub(super) async fn not_published(&mut self, error: SourceError) -> Result<Offer, SourceError> {
+    pub(super) async fn handle_not_published(&mut self, error: SourceError) -> Result<Offer, SourceError> {
         if self.saved.active.as_ref().is_some_and(|active| !active.is_bundled()) {
-            if self.is_restored || self.slot.serving().is_none() {
+            if self.is_restored || self.slot.active_version().is_none() {
                 // The plugin was removed while the agent was stopped.
                 self.slot.unload();
                 self.publish_schemas().await;
@@ -124,8 +126,8 @@ impl Loop {
     }
 
     /// Runs the bundled plugin while it is unknown whether the plugin is published. Returns the error to show.
-    pub(super) async fn no_record(&mut self, mut error: SourceError) -> SourceError {
-        let is_first_start = self.slot.serving().is_none() && self.saved.active.is_none();
+    pub(super) async fn handle_missing_record(&mut self, mut error: SourceError) -> SourceError {
+        let is_first_start = self.slot.active_version().is_none() && self.saved.active.is_none();
         if is_first_start && self.slot.settings.origin == Origin::Published && self.rollout.candidate().is_none() {
             let started = match find_bundled(&self.deps, &self.slot.name).await {
                 Ok(Some(offer)) => self.resume(offer, false).await,
@@ -136,7 +138,7 @@ impl Loop {
                 error.message = format!("{}; {cause}", error.message);
             }
         }
-        if self.slot.serving().is_some() && self.slot.state().source == "bundled" {
+        if self.slot.active_version().is_some() && self.slot.state().source == "bundled" {
             error.message += ". The bundled plugin is active: set `bundled = true` in the plugin block to stop looking \
                 for a published version";
         }

@@ -106,7 +106,7 @@ fn acl(api: &Api) -> AclState {
 fn plugin(slot: &Slot) -> Plugin {
     let state = slot.state();
     let error = state.source_error.or(state.refused.map(|(_, reason)| reason));
-    Plugin { name: slot.name.clone(), is_running: slot.serving().is_some(), error }
+    Plugin { name: slot.name.clone(), is_running: slot.active_version().is_some(), error }
 }
 
 /// Measures the file system of each directory.

@@ -30,7 +30,8 @@ async fn report(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 async fn gossip(api: &Api, request: &Request) -> Result<Gossip, ApiError> {
-    let (is_encrypted, udp_blocked) = api.gossip.inspect(|pool| (pool.stats().encrypted, pool.udp_blocked())).await?;
+    let (is_encrypted, udp_blocked) =
+        api.gossip.inspect(|pool| (pool.stats().encrypted, pool.udp_blocked_members())).await?;
     let tcp_blocked = servers::probe_gossip(api).await;
     let visible = |name: &str| match request.authorizer.allows(Access::Read, Resource::Node(name)) {
         true => name.to_owned(),

@@ -22,7 +22,7 @@ use crate::invitation::{server_ca, wan_endpoints};
 /// The identity and addresses that the hub and the future site send to each other.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Party {
+struct DatacenterInfo {
     datacenter: String,
     ca: PinnedCa,
     external_ca: bool,
@@ -30,12 +30,12 @@ struct Party {
     addresses: Vec<String>,
 }
 
-async fn own_party(api: &ServerApi) -> Result<Party, ApiError> {
+async fn own_datacenter_info(api: &ServerApi) -> Result<DatacenterInfo, ApiError> {
     let mut addresses = api.fleet.settings().addresses.clone();
     if addresses.is_empty() {
         addresses = wan_endpoints(api).iter().map(|server| server.wan_address()).collect();
     }
-    Ok(Party {
+    Ok(DatacenterInfo {
         datacenter: api.identity.datacenter.clone(),
         ca: PinnedCa::new(&server_ca(api).await?),
         external_ca: api.agent_tls.has_files(),
@@ -48,7 +48,7 @@ fn conflict(message: String) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, message)
 }
 
-pub(super) async fn at_hub(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn handle_at_hub(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     let name = request.rest();
     if api.fleet.site(name).is_some() {
@@ -62,7 +62,7 @@ pub(super) async fn at_hub(api: &ServerApi, request: &Request) -> Result<Respons
         return Err(conflict(format!("{name} is the primary datacenter, so it cannot become a site")));
     }
     update(api, |state| Ok(become_hub(state, std::array::from_fn(|_| api.env.random.u64())))).await?;
-    let Party { ca, external_ca, server, .. } = prepare_site(api, request, name).await?;
+    let DatacenterInfo { ca, external_ca, server, .. } = prepare_site(api, request, name).await?;
     let device = Device {
         ca,
         external_ca,
@@ -76,15 +76,16 @@ pub(super) async fn at_hub(api: &ServerApi, request: &Request) -> Result<Respons
     site_response(api, request)
 }
 
-async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<Party, ApiError> {
-    let body = Response::json_body(request, false, &own_party(api).await?).into();
+async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<DatacenterInfo, ApiError> {
+    let body = Response::json_body(request, false, &own_datacenter_info(api).await?).into();
     let call =
         Request::new(Method::PUT, &Uri::from_static("/v1/internal/site/convert"), &HeaderMap::new(), body, None)?;
     let call = Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..call };
     let response = api.forward_to_datacenter(name, &call).await?;
     match response.status {
         StatusCode::OK => {
-            let party = serde_json::from_slice::<Party>(response.whole()).ok().filter(|party| party.server.is_valid());
+            let party =
+                serde_json::from_slice::<DatacenterInfo>(response.whole()).ok().filter(|party| party.server.is_valid());
             party.ok_or_else(|| {
                 ApiError::internal(format!("datacenter {name} sent an invalid response to the site conversion request"))
             })
@@ -99,14 +100,14 @@ async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<
     }
 }
 
-pub(super) async fn at_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn handle_at_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     if !request.is_remote_origin || is_delegated(request.authorizer.token()) {
         return Err(ApiError::denied());
     }
-    let Party { datacenter, ca, addresses, .. } = decode(request)?;
+    let DatacenterInfo { datacenter, ca, addresses, .. } = decode(request)?;
     check_site_of(&datacenter, &api.identity.datacenter, &api.access.settings.primary).map_err(conflict)?;
-    let own = own_party(api).await?;
+    let own = own_datacenter_info(api).await?;
     update(api, |state| Ok(hub::convert(state, &datacenter, ca.clone(), addresses.clone()))).await?;
     Ok(Response::json(request, false, &own))
 }

@@ -20,27 +20,27 @@ use crate::ServerApi;
 use crate::read::{ReadOptions, barrier};
 use crate::routes::{Reach, Route, route};
 
-const fn reads(route: Route) -> Route {
+const fn operator_read_route(route: Route) -> Route {
     route.needs(Access::Read, Resource::Operator)
 }
 
-const fn writes(route: Route) -> Route {
-    route.needs(Access::Write, Resource::Operator).reaching(Reach::Ours)
+const fn operator_write_route(route: Route) -> Route {
+    route.needs(Access::Write, Resource::Operator).with_reach(Reach::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
-    reads(route!(GET "/v1/sites" => query::list)),
-    reads(route!(GET "/v1/sites/summary" => query::summary)),
+    operator_read_route(route!(GET "/v1/sites" => query::list)),
+    operator_read_route(route!(GET "/v1/sites/summary" => query::summary)),
     route!(GET "/v1/site/" => show),
-    writes(route!(DELETE "/v1/site/" => remove)),
-    writes(route!(PUT "/v1/sites/approve/" => approve)),
-    writes(route!(PUT "/v1/sites/replace/" => replace)),
-    writes(route!(PUT "/v1/sites/labels/" => relabel)),
-    writes(route!(PUT "/v1/sites/convert/" => convert::at_hub)),
-    route!(PUT "/v1/internal/site/convert" => convert::at_site).needs(Access::Write, Resource::Operator),
-    reads(route!(GET "/v1/sites/policies" => list_policies)),
-    writes(route!(PUT "/v1/sites/policy/" => write_policy)),
-    writes(route!(DELETE "/v1/sites/policy/" => delete_policy)),
+    operator_write_route(route!(DELETE "/v1/site/" => remove)),
+    operator_write_route(route!(PUT "/v1/sites/approve/" => approve)),
+    operator_write_route(route!(PUT "/v1/sites/replace/" => replace)),
+    operator_write_route(route!(PUT "/v1/sites/labels/" => relabel)),
+    operator_write_route(route!(PUT "/v1/sites/convert/" => convert::handle_at_hub)),
+    route!(PUT "/v1/internal/site/convert" => convert::handle_at_site).needs(Access::Write, Resource::Operator),
+    operator_read_route(route!(GET "/v1/sites/policies" => list_policies)),
+    operator_write_route(route!(PUT "/v1/sites/policy/" => write_policy)),
+    operator_write_route(route!(DELETE "/v1/sites/policy/" => delete_policy)),
 ];
 
 fn api_error(error: ChangeError) -> ApiError {
@@ -79,7 +79,7 @@ fn require_acl_write(request: &Request) -> Result<(), ApiError> {
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     match request.rest().split_once("/agent/") {
-        Some((site, endpoint)) => pass_through::at_hub(api, request, site, endpoint).await,
+        Some((site, endpoint)) => pass_through::forward_to_site(api, request, site, endpoint).await,
         None => query::show(api, request).await,
     }
 }

@@ -156,7 +156,7 @@ async fn send(api: &Api, message: &NodeMessage) -> Result<(), StatusError> {
     let (node, token) = (&api.identity.node_name, api.access.token(TokenUse::Agent));
     let payload = Bytes::from(postcard::to_allocvec(message).map_err(|_| StatusError::Malformed)?);
     match api {
-        Api::Server(server) => hold(server, node, &token, payload, false).await,
+        Api::Server(server) => hold_status_request(server, node, &token, payload, false).await,
         Api::Client(client) => {
             let head = Head::CatalogAs(&token, CatalogHead::Status { node: node.clone(), is_forwarded: false });
             let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
@@ -203,12 +203,18 @@ pub(crate) async fn receive(
     if !api.gossip.roster().members.iter().any(|member| *member.profile.name == *node) {
         return Err(StatusError::UnknownNode);
     }
-    hold(api, node, token, payload, is_forwarded).await
+    hold_status_request(api, node, token, payload, is_forwarded).await
 }
 
 /// Passes a node's status to the leader and keeps the request open. Returns when the leader changes, or when the node
 /// should send its status again.
-async fn hold(api: &ServerApi, node: &str, token: &str, payload: Bytes, is_forwarded: bool) -> Result<(), StatusError> {
+async fn hold_status_request(
+    api: &ServerApi,
+    node: &str,
+    token: &str,
+    payload: Bytes,
+    is_forwarded: bool,
+) -> Result<(), StatusError> {
     let leadership = api.consensus.leadership();
     if leadership.is_self {
         let message = postcard::from_bytes(&payload).map_err(|_| StatusError::Malformed)?;

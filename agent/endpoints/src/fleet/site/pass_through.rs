@@ -23,7 +23,7 @@ const ENDPOINTS: [&str; 4] = ["metrics", "monitor", "plugins", "templates"];
 const PARAMETERS: [&str; 3] = ["loglevel", "logjson", "pretty"];
 
 /// Forwards a request from the hub to an agent endpoint of a site. `endpoint` is the path below `/v1/agent/`.
-pub(super) async fn at_hub(
+pub(super) async fn forward_to_site(
     api: &ServerApi,
     request: &Request,
     site: &str,
@@ -111,7 +111,7 @@ pub(crate) fn is_from_hub(request: &Request) -> bool {
 }
 
 /// Serves, on a site, a request that the hub forwarded. The caller's permissions apply even if ACLs are disabled here.
-pub(crate) async fn at_site(server: Arc<ServerApi>, mut request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn serve_hub_request(server: Arc<ServerApi>, mut request: Request) -> Result<Response, ApiError> {
     if server.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return Err(ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration"));
     }

@@ -29,7 +29,7 @@ const SITES_PER_CAUSE_MAX: usize = 10;
 const VERSIONS_MAX: usize = 20;
 
 /// Runs a query. A blocking query first waits for its result to change.
-async fn blocking<T: PartialEq>(
+async fn run_blocking_query<T: PartialEq>(
     api: &ServerApi,
     options: &ReadOptions,
     query: impl Fn() -> T,
@@ -74,7 +74,7 @@ fn flag(request: &Request, name: &str) -> Result<bool, ApiError> {
 }
 
 /// Parses an optional query parameter. `expected` describes the valid values in the error.
-fn parsed<T>(
+fn parse_optional_parameter<T>(
     request: &Request,
     name: &str,
     expected: &str,
@@ -95,13 +95,15 @@ fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, Ap
     };
     let filter = Filter::compile(Family::Sites, &options.filter);
     Ok(SiteQuery {
-        status: parsed(request, "status", "online, offline, pending or removed", status)?,
+        status: parse_optional_parameter(request, "status", "online, offline, pending or removed", status)?,
         labels: labels.ok_or_else(|| ApiError::bad_request("the ?label= parameter must be KEY=VALUE"))?,
-        search: parsed(request, "search", "at most 10 words", words)?.unwrap_or_default(),
+        search: parse_optional_parameter(request, "search", "at most 10 words", words)?.unwrap_or_default(),
         failing: flag(request, "failing")?,
         behind: flag(request, "behind")?,
-        service: parsed(request, "service", "a service name", |name| (!name.is_empty()).then(|| name.to_owned()))?,
-        cause: parsed(request, "cause", "KIND:NAME, such as service:web", Cause::parse)?,
+        service: parse_optional_parameter(request, "service", "a service name", |name| {
+            (!name.is_empty()).then(|| name.to_owned())
+        })?,
+        cause: parse_optional_parameter(request, "cause", "KIND:NAME, such as service:web", Cause::parse)?,
         filter: Some(filter.map_err(|error| ApiError::bad_request(error.to_string()))?),
     })
 }
@@ -109,7 +111,9 @@ fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, Ap
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let query = parse_query(request, &options)?;
-    let limit = parsed(request, "limit", "a positive number", |text| text.parse().ok().filter(|limit| *limit > 0))?;
+    let limit = parse_optional_parameter(request, "limit", "a positive number", |text| {
+        text.parse().ok().filter(|limit| *limit > 0)
+    })?;
     let after = request.parameter("after").unwrap_or_default();
     let page = || {
         let mut sites = api.fleet.site_states();
@@ -118,9 +122,10 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
         let page = sites.into_iter().skip_while(|site| site.name.as_str() <= after).take(limit.unwrap_or(usize::MAX));
         (total, page.collect::<Vec<_>>())
     };
-    let found = blocking(api, &options, page).await?;
+    let found = run_blocking_query(api, &options, page).await?;
     let (total, sites) = &found.value;
-    let views: Vec<SiteView> = sites.iter().map(|site| api.fleet.describe(site, |name| query.names(name))).collect();
+    let views: Vec<SiteView> =
+        sites.iter().map(|site| api.fleet.describe(site, |name| query.selects_service(name))).collect();
     let mut response = found.json(api, request, &views);
     response.set_header("x-lictor-total", &total.to_string());
     Ok(response)
@@ -128,14 +133,15 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Read, Resource::Operator)?;
-    let found = blocking(api, &ReadOptions::parse(api, request)?, || api.fleet.site_state(request.rest())).await?;
+    let found =
+        run_blocking_query(api, &ReadOptions::parse(api, request)?, || api.fleet.site_state(request.rest())).await?;
     let site = found.value.as_ref().ok_or_else(|| super::api_error(ChangeError::Unknown(request.rest().into())))?;
     Ok(found.json(api, request, &api.fleet.describe(site, |_| true)))
 }
 
 pub(super) async fn summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let current = || summarize(&api.fleet.site_states(), api.store.read(State::is_hub));
-    let found = blocking(api, &ReadOptions::parse(api, request)?, current).await?;
+    let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))
 }
 

@@ -66,7 +66,7 @@ impl AgentSource {
     /// Returns this agent's server API, if the agent is a server whose state is still being replicated.
     fn server(&self) -> Option<&Arc<ServerApi>> {
         match &*self.api {
-            Api::Server(server) if server.consensus.substitute().is_none() => Some(server),
+            Api::Server(server) if server.consensus.leader_during_disk_fault().is_none() => Some(server),
             Api::Server(_) | Api::Client(_) => None,
         }
     }
@@ -212,7 +212,7 @@ impl RemoteDialer for AgentSource {
     fn reaches(&self, target: RemoteTarget<'_>) -> bool {
         match target {
             RemoteTarget::Datacenter(name) => {
-                !self.is_local(name) && self.server().is_none_or(|server| server.wan.knows(name))
+                !self.is_local(name) && self.server().is_none_or(|server| server.wan.datacenter_may_exist(name))
             }
             RemoteTarget::Peer(_) => true,
         }

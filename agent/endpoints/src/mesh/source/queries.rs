@@ -7,7 +7,7 @@ use agent_api::Response;
 use agent_core::filter::{Family, Filter};
 use agent_core::mesh::chain::{Chain, ChainRequest, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
-use agent_core::mesh::namespaced::Namespaced;
+use agent_core::mesh::namespaced::NamespacedName;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::state::catalog::{HealthInstance, Listing, Near};
 use agent_core::state::tables::{Collection, Index, Status};
@@ -142,7 +142,7 @@ impl Query for IntentionsQuery {
         token: &Authorizer,
         options: &ReadOptions,
     ) -> Result<ReadResult<()>, ApiError> {
-        let service = Namespaced::parse(&self.0).map_err(ApiError::bad_request)?;
+        let service = NamespacedName::parse(&self.0).map_err(ApiError::bad_request)?;
         require(token, Access::Read, Resource::Intention(&service.name))?;
         let query = |state: &State| QueryResult { index: state.documents_changed(Collection::ConfigEntry), value: () };
         read(api, options, config_entries, query).await

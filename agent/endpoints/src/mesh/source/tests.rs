@@ -3,7 +3,7 @@
 use agent_api::{Call, Rejection};
 use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
 use agent_core::acl::Default as DefaultPolicy;
-use agent_core::level::{LEVEL, raise};
+use agent_core::level::{LEVEL, raise_level_command};
 use agent_core::mesh::authority::SpiffeId;
 use agent_runtime::env::Env;
 use futures_util::FutureExt;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::tests::api_with;
 
-const ALL: &str = r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
+const ALL_SERVICES_RULES: &str = r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
 
 /// A server that denies by default. `db` has config entries, and a passing, a warning and a critical proxy.
 struct World {
@@ -26,7 +26,7 @@ impl World {
         let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
         let api = api_with(Arc::new(access)).await;
         let Api::Server(server) = &*api else { unreachable!("a server") };
-        server.consensus.write(raise(&server.store.snapshot(), LEVEL)).await.unwrap();
+        server.consensus.write(raise_level_command(&server.store.snapshot(), LEVEL)).await.unwrap();
         let mut world = World { api, root: String::new() };
         world.root = text(&world.put("acl/bootstrap", json!({})).await["SecretID"]);
         for (port, status) in [(1, "passing"), (2, "warning"), (3, "critical")] {
@@ -74,7 +74,10 @@ fn db() -> Destination {
 }
 
 /// Runs a query in process and over HTTP, and asserts that the results agree. Returns the result; `None` for an error.
-async fn agreed<T: PartialEq>(source: &AgentSource, query: impl Fn(&dyn ProxySource) -> BlockingQuery<T>) -> Option<T> {
+async fn assert_same_result<T: PartialEq>(
+    source: &AgentSource,
+    query: impl Fn(&dyn ProxySource) -> BlockingQuery<T>,
+) -> Option<T> {
     let direct = query(source).next().await.map(|response| response.value);
     let over_http = query(&source.forwarded).next().await.map(|response| response.value);
     assert_eq!(direct.as_ref().err(), over_http.as_ref().err());
@@ -85,26 +88,26 @@ async fn agreed<T: PartialEq>(source: &AgentSource, query: impl Fn(&dyn ProxySou
 /// Compares the in-process and HTTP results of every query. Returns whether the token gets the leaf certificate, the
 /// chain and the intentions of `db`, and how many instances the token sees.
 async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
-    assert!(agreed(source, |source| source.roots()).await.is_some());
+    assert!(assert_same_result(source, |source| source.roots()).await.is_some());
     for (kind, name) in [("service-defaults", "DB"), ("proxy-defaults", "global"), ("mesh", "global")] {
-        agreed(source, |source| source.settings(kind, name)).await;
+        assert_same_result(source, |source| source.settings(kind, name)).await;
     }
     for (filter, only_passing) in [("", true), ("Service.Port == 2", false), ("invalid ==", false)] {
         let subset = Destination { filter: filter.to_owned(), only_passing, ..db() };
-        agreed(source, |source| source.instances(&subset)).await;
+        assert_same_result(source, |source| source.instances(&subset)).await;
     }
     for (name, peer) in [("web", ""), ("api", ""), ("web", "deleted")] {
         let client = &SpiffeId::parse(&format!("spiffe://a.consul/ns/default/dc/dc1/svc/{name}")).unwrap();
         let connection = Connection { target: "db", client, peer };
         assert_eq!(source.authorize(connection).await, source.forwarded.authorize(connection).await);
     }
-    agreed(source, |source| source.chain("db", "dc3")).await;
-    agreed(source, |source| source.inbound_policy("db")).await;
+    assert_same_result(source, |source| source.chain("db", "dc3")).await;
+    assert_same_result(source, |source| source.inbound_policy("db")).await;
     (
-        agreed(source, |source| source.leaf("db")).await.is_some(),
-        agreed(source, |source| source.chain("db", "")).await.is_some(),
-        agreed(source, |source| source.intention_changes("db")).await.is_some(),
-        agreed(source, |source| source.instances(&db())).await.map(|endpoints| endpoints.len()),
+        assert_same_result(source, |source| source.leaf("db")).await.is_some(),
+        assert_same_result(source, |source| source.chain("db", "")).await.is_some(),
+        assert_same_result(source, |source| source.intention_changes("db")).await.is_some(),
+        assert_same_result(source, |source| source.instances(&db())).await.map(|endpoints| endpoints.len()),
     )
 }
 
@@ -112,7 +115,7 @@ async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
 async fn every_token_gets_the_same_results_as_over_http() {
     let world = World::new().await;
     for (rules, expected) in [
-        (ALL, (true, true, true, Some(2))),
+        (ALL_SERVICES_RULES, (true, true, true, Some(2))),
         (r#"service "db" { policy = "write" intentions = "deny" }"#, (true, true, false, Some(0))),
         (r#"service_prefix "db" { policy = "read" } node "passing" { policy = "read" }"#, (false, true, true, Some(1))),
         (
@@ -132,7 +135,7 @@ async fn every_token_gets_the_same_results_as_over_http() {
 #[tokio::test]
 async fn blocking_queries_apply_changed_token_permissions() {
     let world = World::new().await;
-    let (token, policy) = world.token(ALL).await;
+    let (token, policy) = world.token(ALL_SERVICES_RULES).await;
     let source = world.source(&token);
     let (mut leaf, mut chain, mut instances) = (source.leaf("db"), source.chain("db", ""), source.instances(&db()));
     assert!(leaf.next().await.is_ok() && chain.next().await.is_ok() && instances.next().await.is_ok());

@@ -8,7 +8,7 @@ use std::io;
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
-use crate::checks::dial::os_text;
+use crate::checks::dial::go_style_os_error;
 use crate::checks::tail::Tail;
 
 /// The maximum size of the status line and headers, in bytes.
@@ -49,7 +49,7 @@ enum Body {
 /// The connection closed, or the response is not HTTP. The messages match Go's.
 pub(super) async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, String> {
     for _ in 0..INTERIM_MAX {
-        let head = read_one(stream).await?;
+        let head = read_single_head(stream).await?;
         if !matches!(head.code, 100 | 102..=199) {
             return Ok(head);
         }
@@ -57,7 +57,7 @@ pub(super) async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Resul
     Err("net/http: too many 1xx informational responses".to_owned())
 }
 
-async fn read_one(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, String> {
+async fn read_single_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, String> {
     let mut stream = stream.take(HEAD_BYTES_MAX);
     let mut bytes = Vec::new();
     read_line(&mut stream, &mut bytes).await?;
@@ -96,7 +96,9 @@ async fn read_one(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, Stri
 async fn read_line(stream: &mut (impl AsyncBufRead + Unpin), bytes: &mut Vec<u8>) -> Result<(), String> {
     match stream.read_until(b'\n', bytes).await {
         // TLS reports `UnexpectedEof` when the peer closes without `close_notify`.
-        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(format!("read: {}", os_text(&error))),
+        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+            Err(format!("read: {}", go_style_os_error(&error)))
+        }
         Ok(_) | Err(_) => Ok(()),
     }
 }

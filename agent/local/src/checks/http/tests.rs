@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use super::percent_decoded;
+use super::percent_decode_credentials;
 use crate::checks::{Prober, SystemProber};
 
 /// A mock HTTP device that stops when dropped.
@@ -153,6 +153,6 @@ async fn a_redirect_to_another_host_drops_credentials() {
 #[test]
 fn passwords_may_have_percent_signs() {
     for (written, meant) in [("us%40er:p%3aw", "us@er:p:w"), ("u:100%", "u:100%"), ("u:%zz%+4%", "u:%zz%+4%")] {
-        assert_eq!(percent_decoded(written), meant.as_bytes(), "{written}");
+        assert_eq!(percent_decode_credentials(written), meant.as_bytes(), "{written}");
     }
 }

@@ -115,12 +115,12 @@ fn target(text: &str) -> String {
     if !text.starts_with('/') {
         target.push('/');
     }
-    target.push_str(&escaped(text.as_bytes()));
+    target.push_str(&escape_for_request_line(text.as_bytes()));
     target
 }
 
 /// Percent-encodes bytes that are invalid in a request line. Existing escapes are preserved.
-pub(super) fn escaped(bytes: &[u8]) -> String {
+pub(super) fn escape_for_request_line(bytes: &[u8]) -> String {
     let is_hex = |at: usize| bytes.get(at).is_some_and(u8::is_ascii_hexdigit);
     let mut text = String::with_capacity(bytes.len());
     for (at, byte) in bytes.iter().enumerate() {

@@ -13,10 +13,10 @@ use crate::recover::{RecoverError, Survivor};
 use crate::types::{Entry, Payload, log_id};
 use crate::{Change, ChangeError};
 
-const ALL: [usize; 3] = [0, 1, 2];
-const IDLE: Duration = Duration::from_secs(5);
+const ALL_SERVERS: [usize; 3] = [0, 1, 2];
+const IDLE_TIME: Duration = Duration::from_secs(5);
 
-async fn with_writes(servers: usize, count: usize) -> World {
+async fn cluster_with_writes(servers: usize, count: usize) -> World {
     let mut world = World::new(1, servers).await;
     for _ in 0..count {
         assert!(world.write(0, &[10]).await);
@@ -27,42 +27,42 @@ async fn with_writes(servers: usize, count: usize) -> World {
 
 #[tokio::test(start_paused = true)]
 async fn after_a_power_cut_a_lone_member_has_its_state_or_reports_that_it_is_behind() {
-    for (pause, is_behind) in [(IDLE, false), (Duration::from_millis(20), true)] {
-        let mut world = with_writes(3, 5).await;
+    for (pause, is_behind) in [(IDLE_TIME, false), (Duration::from_millis(20), true)] {
+        let mut world = cluster_with_writes(3, 5).await;
         sleep(pause).await;
-        world.cut_power(&ALL).await;
+        world.cut_power(&ALL_SERVERS).await;
 
         world.start(0).await.unwrap();
 
         assert_eq!(world.server(0).inner.store.is_behind(), is_behind);
-        assert_eq!(world.missing(0).len(), usize::from(is_behind));
+        assert_eq!(world.missing_writes(0).len(), usize::from(is_behind));
         world.start(1).await.unwrap();
-        sleep(IDLE).await;
-        assert!(!world.server(0).inner.store.is_behind() && world.missing(0).is_empty());
+        sleep(IDLE_TIME).await;
+        assert!(!world.server(0).inner.store.is_behind() && world.missing_writes(0).is_empty());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn damage_to_the_last_write_of_an_idle_server_is_not_mistaken_for_a_torn_tail() {
-    let mut world = with_writes(1, 3).await;
-    sleep(IDLE).await;
+    let mut world = cluster_with_writes(1, 3).await;
+    sleep(IDLE_TIME).await;
     world.cut_power(&[0]).await;
-    world.files[0].flip(journal::NAME, "value-2.");
+    world.files[0].flip_bits_in(journal::NAME, "value-2.");
 
     assert!(world.start(0).await.unwrap_err().starts_with("raft/journal is damaged"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_costs_about_one_block_and_an_idle_cluster_writes_nothing() {
-    let mut world = with_writes(3, 1).await;
+    let mut world = cluster_with_writes(3, 1).await;
     let written = |world: &World| world.files.iter().map(FileSystem::written_bytes).sum::<usize>();
     let before = written(&world);
     for _ in 0..600 {
         assert!(world.write(0, &[100]).await);
     }
-    sleep(IDLE).await;
+    sleep(IDLE_TIME).await;
     let after = written(&world);
-    sleep(20 * IDLE).await;
+    sleep(20 * IDLE_TIME).await;
 
     assert!((after - before) / (3 * 600) < BLOCK_BYTES * 5 / 4, "{}", after - before);
     assert_eq!(written(&world), after);
@@ -70,12 +70,12 @@ async fn a_write_costs_about_one_block_and_an_idle_cluster_writes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_server_with_a_damaged_last_record_does_not_elect_a_server_that_lacks_it() {
-    let mut world = with_writes(3, 1).await;
+    let mut world = cluster_with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
     assert!(world.write(0, &[10]).await);
-    world.cut_power(&ALL).await;
-    world.files[0].flip(journal::NAME, "value-1.");
+    world.cut_power(&ALL_SERVERS).await;
+    world.files[0].flip_bits_in(journal::NAME, "value-1.");
 
     world.start(2).await.unwrap();
     for _ in 0..2 {
@@ -91,10 +91,10 @@ async fn a_server_with_a_damaged_last_record_does_not_elect_a_server_that_lacks_
 
 #[tokio::test(start_paused = true)]
 async fn a_torn_tail_on_every_server_needs_no_operator() {
-    let mut world = with_writes(3, 2).await;
+    let mut world = cluster_with_writes(3, 2).await;
     sleep(Duration::from_millis(20)).await;
-    world.cut_power(&ALL).await;
-    world.files.iter().for_each(|files| files.flip(journal::NAME, "value-1."));
+    world.cut_power(&ALL_SERVERS).await;
+    world.files.iter().for_each(|files| files.flip_bits_in(journal::NAME, "value-1."));
     world.writes[1].1 = None;
 
     world.start_all().await;
@@ -104,17 +104,19 @@ async fn a_torn_tail_on_every_server_needs_no_operator() {
 
 #[tokio::test(start_paused = true)]
 async fn if_all_servers_are_damaged_none_starts_over_and_the_data_can_be_salvaged() {
-    let mut world = with_writes(3, 9).await;
-    world.cut_power(&ALL).await;
-    world.files.iter().for_each(|files| files.flip(journal::NAME, "value-5."));
+    let mut world = cluster_with_writes(3, 9).await;
+    world.cut_power(&ALL_SERVERS).await;
+    world.files.iter().for_each(|files| files.flip_bits_in(journal::NAME, "value-5."));
     world.bootstrap = true;
     for _ in 0..2 {
         world.start_all().await;
         assert!(!world.write(0, &[10]).await);
         assert!(
-            ALL.iter().all(|id| world.server(*id).inner.store.is_behind() && world.server(*id).cluster().is_some())
+            ALL_SERVERS
+                .iter()
+                .all(|id| world.server(*id).inner.store.is_behind() && world.server(*id).cluster().is_some())
         );
-        world.cut_power(&ALL).await;
+        world.cut_power(&ALL_SERVERS).await;
         // A second repair must not replace the files that the first repair set aside.
         world.files[0].edit(database::NAME, Vec::clear);
     }
@@ -126,17 +128,17 @@ async fn if_all_servers_are_damaged_none_starts_over_and_the_data_can_be_salvage
     world.start(0).await.unwrap();
 
     assert_eq!(salvage.lost, world.writes[5].1.zip(world.writes[8].1));
-    assert_eq!(world.missing(0).len(), 4);
+    assert_eq!(world.missing_writes(0).len(), 4);
     assert!(world.write(0, &[10]).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn repeated_repairs_keep_one_set_of_damaged_files() {
-    let mut world = with_writes(3, 1).await;
+    let mut world = cluster_with_writes(3, 1).await;
     for _ in 0..3 {
         assert!(world.write(0, &[10]).await);
         world.server(0).compact().await;
-        sleep(IDLE).await;
+        sleep(IDLE_TIME).await;
         world.stop(0).await;
         world.files[0].edit(database::NAME, Vec::clear);
         world.start_all().await;
@@ -148,15 +150,15 @@ async fn repeated_repairs_keep_one_set_of_damaged_files() {
 
 #[tokio::test(start_paused = true)]
 async fn a_large_snapshot_that_is_damaged_on_a_running_leader_is_rewritten_and_sent() {
-    let mut world = with_writes(3, 1).await;
+    let mut world = cluster_with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
     assert!(world.write(0, &[500_000; 10]).await);
     for id in [0, 1] {
-        sleep(IDLE).await;
+        sleep(IDLE_TIME).await;
         world.server(id).compact().await;
-        sleep(IDLE).await;
-        world.files[id].flip(&snapshot_file::name(world.server(id).stats().snapshot_index), "value-7.");
+        sleep(IDLE_TIME).await;
+        world.files[id].flip_bits_in(&snapshot_file::name(world.server(id).stats().snapshot_index), "value-7.");
     }
 
     world.start_all().await;
@@ -166,10 +168,10 @@ async fn a_large_snapshot_that_is_damaged_on_a_running_leader_is_rewritten_and_s
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_that_is_damaged_while_the_server_runs_is_not_returned() {
-    let mut world = with_writes(1, 0).await;
+    let mut world = cluster_with_writes(1, 0).await;
     // Write more than the page cache holds.
     assert!(world.write(0, &[400_000; 6]).await);
-    (0..6).for_each(|number| world.files[0].flip(database::NAME, &format!("value-{number}.")));
+    (0..6).for_each(|number| world.files[0].flip_bits_in(database::NAME, &format!("value-{number}.")));
 
     let error = world.server(0).inner.disk.read(0, 99, usize::MAX).await.map(drop).unwrap_err();
 
@@ -178,7 +180,7 @@ async fn an_entry_that_is_damaged_while_the_server_runs_is_not_returned() {
 
 #[tokio::test(start_paused = true)]
 async fn salvage_does_not_bring_back_truncated_entries() {
-    let mut world = with_writes(1, 5).await;
+    let mut world = cluster_with_writes(1, 5).await;
     let from = world.writes[2].1.unwrap();
     let disk = world.server(0).inner.disk.clone();
     let replacement = encode_entry(&Entry { log_id: log_id(9, from), payload: Payload::Blank });
@@ -193,8 +195,8 @@ async fn salvage_does_not_bring_back_truncated_entries() {
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_lost_its_disk_still_abstains_after_a_restart() {
-    let mut world = with_writes(3, 5).await;
-    world.cut_power(&ALL).await;
+    let mut world = cluster_with_writes(3, 5).await;
+    world.cut_power(&ALL_SERVERS).await;
     world.files[0] = FileSystem::default();
     world.start(0).await.unwrap();
     world.server(0).inner.note_first_leader(Some(log_id(1, 6))).await.unwrap();
@@ -218,7 +220,7 @@ async fn start_new_server(world: &mut World) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn a_server_is_not_promoted_while_it_would_abstain() {
-    let mut world = with_writes(2, 5).await;
+    let mut world = cluster_with_writes(2, 5).await;
     let new = start_new_server(&mut world).await;
     let promote = Change::Promote(new.to_string());
     // The server has received a heartbeat, but no entries.
@@ -239,35 +241,35 @@ async fn a_server_is_not_promoted_while_it_would_abstain() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_server_is_not_ready_until_it_has_caught_up() {
-    let mut world = with_writes(2, 5).await;
+    let mut world = cluster_with_writes(2, 5).await;
     let new = start_new_server(&mut world).await;
     let store = world.server(new).inner.store.clone();
-    sleep(IDLE).await;
+    sleep(IDLE_TIME).await;
     assert!(!store.is_ready() && !store.is_behind());
 
     // The first leader had uncommitted entries that no later leader has.
     world.server(new).inner.note_first_leader(Some(log_id(1, 99))).await.unwrap();
     assert!(store.is_behind());
     world.server(0).change(&Change::Add(identity(new))).await.unwrap();
-    sleep(IDLE).await;
+    sleep(IDLE_TIME).await;
 
-    assert!(store.is_ready() && world.missing(new).is_empty() && world.server(new).inner.may_campaign());
+    assert!(store.is_ready() && world.missing_writes(new).is_empty() && world.server(new).inner.may_campaign());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_lost_its_disk_elects_no_lagging_server_in_the_first_term() {
-    let mut world = with_writes(3, 1).await;
-    let leader = ALL.into_iter().find(|id| world.server(*id).leadership().is_self).unwrap();
+    let mut world = cluster_with_writes(3, 1).await;
+    let leader = ALL_SERVERS.into_iter().find(|id| world.server(*id).leadership().is_self).unwrap();
     let (lagging, wiped) = ((leader + 1) % 3, (leader + 2) % 3);
     world.stop(lagging).await;
     assert!(world.write(leader, &[10]).await);
     assert_eq!(world.server(leader).stats().term, 1);
-    world.cut_power(&ALL).await;
+    world.cut_power(&ALL_SERVERS).await;
     world.files[wiped] = FileSystem::default();
 
     world.start(lagging).await.unwrap();
     world.start(wiped).await.unwrap();
-    sleep(IDLE).await;
+    sleep(IDLE_TIME).await;
 
     world.start_all().await;
     world.converge().await;
@@ -277,18 +279,18 @@ async fn a_server_that_lost_its_disk_elects_no_lagging_server_in_the_first_term(
 async fn a_power_cut_while_the_cluster_forms_needs_no_operator() {
     for delay in 0..30 {
         let mut world = World::new(delay, 0).await;
-        for _ in ALL {
+        for _ in ALL_SERVERS {
             start_new_server(&mut world).await;
         }
-        for id in ALL {
-            world.server(id).bootstrap(&ALL.map(identity)).await.unwrap();
+        for id in ALL_SERVERS {
+            world.server(id).bootstrap(&ALL_SERVERS.map(identity)).await.unwrap();
         }
         sleep(Duration::from_millis(delay)).await;
-        world.cut_power(&ALL).await;
+        world.cut_power(&ALL_SERVERS).await;
 
         world.start_all().await;
-        for id in ALL {
-            world.server(id).bootstrap(&ALL.map(identity)).await.unwrap();
+        for id in ALL_SERVERS {
+            world.server(id).bootstrap(&ALL_SERVERS.map(identity)).await.unwrap();
         }
 
         world.converge().await;

@@ -137,7 +137,7 @@ impl FileSystem {
     }
 
     /// Blocks all I/O while the guard lives.
-    pub fn hold(&self) -> impl Sized + '_ {
+    pub fn block_io(&self) -> impl Sized + '_ {
         self.volume()
     }
 
@@ -200,7 +200,7 @@ impl FileSystem {
     }
 
     /// Flips a bit in every occurrence of `text`.
-    pub fn flip(&self, name: &str, text: &str) {
+    pub fn flip_bits_in(&self, name: &str, text: &str) {
         self.edit(name, |bytes| {
             let found: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())).collect();
             assert!(!found.is_empty(), "{name} does not contain {text}");

@@ -8,14 +8,14 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::file_system::FileSystem;
-use crate::disk::backend::Plain;
+use crate::disk::backend::PassthroughFile;
 use crate::disk::database::{self, META, open_redb, read_meta};
 use crate::disk::directory::Mode;
 use crate::disk::open::{self, FORMAT_VERSION, OnDamage, OpenError};
 use crate::disk::verify::Inspection;
 use crate::disk::{Bytes, DiskState, checksum, journal, legacy, manifest};
 
-fn golden(name: &str) -> FileSystem {
+fn golden_directory(name: &str) -> FileSystem {
     let unpacked = tempfile::tempdir().unwrap();
     let archive = format!("{}/../../tests/cases/data/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     assert!(Command::new("tar").arg("-C").arg(unpacked.path()).args(["-xzf", &archive]).status().unwrap().success());
@@ -32,10 +32,10 @@ fn contents(files: &FileSystem) -> Result<(DiskState, Vec<Bytes>, Option<Vec<u8>
 }
 
 fn legacy_database(files: &FileSystem) -> redb::Database {
-    open_redb(Plain(files.dir().open(legacy::DATABASE, Mode::Write).unwrap()), 1 << 20).unwrap()
+    open_redb(PassthroughFile(files.dir().open(legacy::DATABASE, Mode::Write).unwrap()), 1 << 20).unwrap()
 }
 
-fn survives_every_power_cut(original: &FileSystem) {
+fn assert_survives_every_power_cut(original: &FileSystem) {
     let before = original.files();
     let expected = contents(original).unwrap();
     for cut in 0.. {
@@ -57,22 +57,22 @@ fn survives_every_power_cut(original: &FileSystem) {
 
 #[test]
 fn the_first_start_survives_every_power_cut() {
-    survives_every_power_cut(&FileSystem::default());
+    assert_survives_every_power_cut(&FileSystem::default());
 }
 
 #[test]
 fn migration_of_format_2_survives_every_power_cut() {
-    survives_every_power_cut(&golden("format-2"));
+    assert_survives_every_power_cut(&golden_directory("format-2"));
 }
 
 #[test]
 fn migration_of_format_3_survives_every_power_cut() {
-    survives_every_power_cut(&golden("format-3-snapshot"));
+    assert_survives_every_power_cut(&golden_directory("format-3-snapshot"));
 }
 
 #[test]
 fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
-    let (files, state) = (golden("format-2"), encoding::encode(&State::default()));
+    let (files, state) = (golden_directory("format-2"), encoding::encode(&State::default()));
     let redb = legacy_database(&files);
     let transaction = redb.begin_write().unwrap();
     let id = 3u64.to_le_bytes();
@@ -91,8 +91,8 @@ fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
 #[test]
 fn damage_in_an_older_format_is_not_migrated() {
     for (name, file) in [("format-2", legacy::DATABASE), ("format-3", journal::NAME)] {
-        let files = golden(name);
-        files.flip(file, "value 110");
+        let files = golden_directory(name);
+        files.flip_bits_in(file, "value 110");
 
         let error = contents(&files).map(drop).unwrap_err().to_string();
 
@@ -103,13 +103,13 @@ fn damage_in_an_older_format_is_not_migrated() {
 
 #[test]
 fn a_damaged_journal_of_format_3_can_be_salvaged() {
-    let files = golden("format-3");
-    files.flip(journal::NAME, "value 110");
+    let files = golden_directory("format-3");
+    files.flip_bits_in(journal::NAME, "value 110");
 
     let (first, last) = Inspection { dir: files.dir() }.salvage(true).unwrap().lost.unwrap();
 
     assert!(last - first + 1 >= 90);
-    assert_eq!(contents(&files).unwrap().1, contents(&golden("format-3")).unwrap().1[..first as usize]);
+    assert_eq!(contents(&files).unwrap().1, contents(&golden_directory("format-3")).unwrap().1[..first as usize]);
 }
 
 #[test]

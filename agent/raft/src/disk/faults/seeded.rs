@@ -60,7 +60,7 @@ async fn outage(seed: u64, servers: usize) -> &'static str {
     sleep(Duration::from_secs(*[0, 10, 100].choose(&mut world.random).unwrap())).await;
     if servers == 1 {
         assert_eq!(world.server(0).barrier(ReadMode::Quorum).await, Ok(()), "{fault:?}");
-        assert!(world.server(0).leadership().is_self && world.missing(0).is_empty(), "{fault:?}");
+        assert!(world.server(0).leadership().is_self && world.missing_writes(0).is_empty(), "{fault:?}");
     } else if victims.len() == 1 && !restarts {
         // The other servers continue, even if the victim was the leader. A victim that misses a write stops using its
         // state.
@@ -71,7 +71,7 @@ async fn outage(seed: u64, servers: usize) -> &'static str {
         assert!(world.write(other, &[10]).await, "{fault:?}");
         sleep(Duration::from_secs(1)).await;
         if victim.inner.disk_fault().is_some() {
-            assert!(victim.inner.store.is_behind() && victim.substitute().is_some(), "{fault:?}");
+            assert!(victim.inner.store.is_behind() && victim.leader_during_disk_fault().is_some(), "{fault:?}");
         }
     }
 
@@ -107,18 +107,18 @@ async fn single_server(seed: u64) -> &'static str {
     let started = world.start(0).await;
     assert_eq!(started.is_err(), is_damaged, "{faults:?}: {started:?}, {findings:?}");
     let Err(error) = started else {
-        let Some(first) = world.missing(0).into_iter().min() else { return "all data" };
+        let Some(first) = world.missing_writes(0).into_iter().min() else { return "all data" };
         // The documented limit: damage to the end of the journal that looks like an interrupted write.
         let is_reported =
             findings.iter().any(|(_, finding)| matches!(finding, Finding::Warning(why) if why.contains("last record")));
         assert!(is_reported && faults.contains_key(journal::NAME), "{faults:?} lost writes: {findings:?}");
-        assert_eq!(world.missing(0), acknowledged_from(&world, first));
+        assert_eq!(world.missing_writes(0), acknowledged_from(&world, first));
         return "end of the journal lost, with a warning";
     };
     assert!(faults.keys().any(|name| error.starts_with(&format!("raft/{name} is damaged"))), "{faults:?}: {error}");
     let Some((_, kept)) = world.inspect(0).salvage(true).unwrap().kept else { return "error, nothing to salvage" };
     world.start_all().await;
-    let missing = world.missing(0);
+    let missing = world.missing_writes(0);
     assert_eq!(missing, acknowledged_from(&world, kept + 1), "{faults:?}");
     assert!(world.write(0, &[1]).await);
     if missing.is_empty() { "error, all data salvaged" } else { "error, prefix salvaged" }

@@ -20,7 +20,7 @@ use crate::disk::storage::Storage;
 use crate::disk::verify::Inspection;
 use crate::disk::writer::Writer;
 use crate::disk::{
-    BoxFuture, Bytes, Completion, Disk, DiskState, Health, Integrity, Op, Spool, StoredSnapshot, closed,
+    BoxFuture, Bytes, Completion, Disk, DiskState, Health, Integrity, Op, Spool, StoredSnapshot, disk_closed_error,
 };
 use crate::{Config, Consensus, ReadMode, ResponseFuture, Rpc, Server, Timing, Transport, TransportError, runtime};
 
@@ -34,7 +34,7 @@ struct TimedDisk {
 
 impl TimedDisk {
     fn query<T>(&self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
-        self.writer.lock().unwrap().as_mut().ok_or_else(closed)?.access(read)
+        self.writer.lock().unwrap().as_mut().ok_or_else(disk_closed_error)?.read_storage(read)
     }
 }
 
@@ -204,7 +204,7 @@ impl World {
     }
 
     /// Checks every value on a server, and returns the log indexes of the acknowledged writes that the server lacks.
-    pub fn missing(&self, id: usize) -> Vec<u64> {
+    pub fn missing_writes(&self, id: usize) -> Vec<u64> {
         let state = self.server(id).inner.store.snapshot();
         for (key, entry) in state.kv.iter() {
             let number: usize = key.parse().unwrap();
@@ -230,7 +230,11 @@ impl World {
             };
             let ready = tokio::time::timeout(Duration::from_secs(60), ready).await;
             assert!(ready.is_ok(), "server {id} is stuck: {:?}", *self.server(id).inner.abstention());
-            assert!(self.missing(id).is_empty(), "server {id} lost acknowledged writes {:?}", self.missing(id));
+            assert!(
+                self.missing_writes(id).is_empty(),
+                "server {id} lost acknowledged writes {:?}",
+                self.missing_writes(id)
+            );
             assert!(self.server(id).inner.store.is_ready());
         }
     }

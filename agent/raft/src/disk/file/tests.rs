@@ -43,7 +43,7 @@ fn put(number: u64, size: usize) -> Command {
 }
 
 /// Returns the files of a newly initialized server.
-async fn empty() -> FileSystem {
+async fn initialized_files() -> FileSystem {
     let files = FileSystem::default();
     files.open_disk(Duration::ZERO).await.unwrap().close().await;
     files
@@ -94,7 +94,7 @@ async fn check_recovery(images: &FileSystem, acknowledged: u64, context: &str) {
 
 #[tokio::test]
 async fn a_power_cut_at_any_point_loses_no_acknowledged_write() {
-    let empty = empty().await;
+    let empty = initialized_files().await;
     let mut cut = 0;
     loop {
         let files = FileSystem::from_files(empty.files());
@@ -114,7 +114,7 @@ async fn a_power_cut_at_any_point_loses_no_acknowledged_write() {
 
 #[tokio::test]
 async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
-    let files = empty().await;
+    let files = initialized_files().await;
     files.limit_size(12 << 20);
     let (consensus, _) = start(&files).await.unwrap();
 
@@ -143,7 +143,7 @@ async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
 
 #[tokio::test]
 async fn a_failed_write_waits_and_is_readable_until_the_disk_recovers() {
-    let files = empty().await;
+    let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     files.fail_after(Fault::LostWrites, 0);
     let (sender, mut answer) = oneshot::channel();
@@ -162,7 +162,7 @@ async fn a_failed_write_waits_and_is_readable_until_the_disk_recovers() {
 
 #[tokio::test]
 async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
-    let files = empty().await;
+    let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     submit(&disk, Op::Append(vec![(1, Bytes::from(*b"acknowledged"))])).await;
     files.fail_after(Fault::ReadOnly, 0);
@@ -171,7 +171,7 @@ async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
     disk.submit(Op::Append(vec![(2, Bytes::from([2]))]), done).await;
     disk.health().until_suspended().await;
 
-    files.flip("journal", "acknowledged");
+    files.flip_bits_in("journal", "acknowledged");
     files.heal();
     disk.refresh().await;
 
@@ -181,7 +181,7 @@ async fn writes_do_not_resume_on_files_that_lost_an_acknowledged_entry() {
 #[tokio::test]
 async fn a_lone_write_is_not_delayed_and_concurrent_writes_share_a_sync() {
     let pause = Duration::from_secs(1);
-    let files = empty().await;
+    let files = initialized_files().await;
     let disk = files.open_disk(pause).await.unwrap();
     let append = |index| Op::Append(vec![(index, Bytes::from([1]))]);
     let before = files.syncs();
@@ -191,7 +191,7 @@ async fn a_lone_write_is_not_delayed_and_concurrent_writes_share_a_sync() {
 
     // Queue two more writes while one is in progress, so that the writer sees concurrency.
     let waiting = {
-        let _held = files.hold();
+        let _held = files.block_io();
         let (sender, answers) = std::sync::mpsc::channel();
         for index in 2..5 {
             let sender = sender.clone();
@@ -212,7 +212,7 @@ async fn a_lone_write_is_not_delayed_and_concurrent_writes_share_a_sync() {
 
 #[tokio::test]
 async fn the_journal_is_flushed_to_the_database_when_full_or_on_a_read() {
-    let files = empty().await;
+    let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     let entry = |index| (index, Bytes::from(vec![index as u8; 60_000]));
     let before = files.syncs();

@@ -6,19 +6,21 @@ use base64::engine::general_purpose::STANDARD;
 use ring::digest;
 
 use super::super::encode::hexadecimal;
-use super::super::{ANY, Function, function, variadic};
+use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
 use super::base32;
 use crate::language::{FunctionError, Value, format_value};
 use crate::notation::json;
 
 pub const FUNCTIONS: &[Function] = &[
-    variadic("add", 0, ANY, |_, given| Ok(Value::Int(given.0.iter().map(to_integer).fold(0, i64::wrapping_add)))),
+    variadic("add", 0, ANY_ARGUMENT_COUNT, |_, given| {
+        Ok(Value::Int(given.0.iter().map(to_integer).fold(0, i64::wrapping_add)))
+    }),
     function("add1", 1, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_add(1)))),
     function("add1f", 1, |_, given| Ok(Value::Float(float(given.value(0)) + 1.0))),
-    variadic("addf", 0, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).sum()))),
+    variadic("addf", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(float).sum()))),
     function("adler32sum", 1, |_, given| Ok(Value::from(adler32(given.bytes(0)?.bytes()).to_string()))),
-    variadic("all", 0, ANY, |_, given| Ok(Value::Bool(given.0.iter().all(Value::is_true)))),
-    variadic("any", 0, ANY, |_, given| Ok(Value::Bool(given.0.iter().any(Value::is_true)))),
+    variadic("all", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().all(Value::is_true)))),
+    variadic("any", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().any(Value::is_true)))),
     function("atoi", 1, |_, given| Ok(Value::Int(go::atoi(&given.text(0)?).unwrap_or(0)))),
     function("b32dec", 1, |_, given| {
         Ok(Value::from(base32::decode(given.bytes(0)?.bytes()).unwrap_or_else(String::into_bytes)))
@@ -31,7 +33,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("base", 1, |_, given| Ok(Value::from(base(&given.text(0)?)))),
     function("ceil", 1, |_, given| Ok(Value::Float(float(given.value(0)).ceil()))),
     function("clean", 1, |_, given| Ok(Value::from(go::clean_path(&given.text(0)?)))),
-    variadic("coalesce", 0, ANY, |_, given| {
+    variadic("coalesce", 0, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(given.0.iter().find(|value| value.is_true()).cloned().unwrap_or(Value::Nil))
     }),
     function("deepEqual", 2, |_, given| Ok(Value::Bool(given.value(0) == given.value(1)))),
@@ -40,8 +42,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(if given.count() == 2 && value.is_true() { value.clone() } else { given.value(0).clone() })
     }),
     function("dir", 1, |_, given| Ok(Value::from(dir(&given.text(0)?)))),
-    function("div", 2, |_, given| divided(given.value(0), given.value(1), i64::wrapping_div)),
-    variadic("divf", 1, ANY, |_, given| {
+    function("div", 2, |_, given| divide_integers(given.value(0), given.value(1), i64::wrapping_div)),
+    variadic("divf", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let divided = |number: f64, by: &Value| match float(by) {
             0.0 => Err(FunctionError::from("division by zero")),
             by => Ok(number / by),
@@ -63,13 +65,23 @@ pub const FUNCTIONS: &[Function] = &[
     function("isAbs", 1, |_, given| Ok(Value::Bool(given.text(0)?.starts_with('/')))),
     function("kindIs", 2, |_, given| Ok(Value::Bool(kind(given.value(1)) == given.text(0)?))),
     function("kindOf", 1, |_, given| Ok(Value::from(kind(given.value(0))))),
-    variadic("max", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(to_integer).max().unwrap_or(0)))),
-    variadic("maxf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).fold(f64::NEG_INFINITY, f64::max)))),
-    variadic("min", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(to_integer).min().unwrap_or(0)))),
-    variadic("minf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).fold(f64::INFINITY, f64::min)))),
-    function("mod", 2, |_, given| divided(given.value(0), given.value(1), i64::wrapping_rem)),
-    variadic("mul", 1, ANY, |_, given| Ok(Value::Int(given.0.iter().map(to_integer).fold(1, i64::wrapping_mul)))),
-    variadic("mulf", 1, ANY, |_, given| Ok(Value::Float(given.0.iter().map(float).product()))),
+    variadic("max", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        Ok(Value::Int(given.0.iter().map(to_integer).max().unwrap_or(0)))
+    }),
+    variadic("maxf", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        Ok(Value::Float(given.0.iter().map(float).fold(f64::NEG_INFINITY, f64::max)))
+    }),
+    variadic("min", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        Ok(Value::Int(given.0.iter().map(to_integer).min().unwrap_or(0)))
+    }),
+    variadic("minf", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        Ok(Value::Float(given.0.iter().map(float).fold(f64::INFINITY, f64::min)))
+    }),
+    function("mod", 2, |_, given| divide_integers(given.value(0), given.value(1), i64::wrapping_rem)),
+    variadic("mul", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        Ok(Value::Int(given.0.iter().map(to_integer).fold(1, i64::wrapping_mul)))
+    }),
+    variadic("mulf", 1, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(float).product()))),
     function("mustFromJson", 1, |_, given| Ok(json::read(&given.text(0)?)?)),
     function("mustToJson", 1, |_, given| to_json_value(given.value(0), json::Style::COMPACT)),
     function("mustToPrettyJson", 1, |_, given| to_json_value(given.value(0), json::Style::PRETTY)),
@@ -78,11 +90,11 @@ pub const FUNCTIONS: &[Function] = &[
         let scale = 10_f64.powi(i32::try_from(given.integer(1)?).unwrap_or(0));
         Ok(Value::Float((float(given.value(0)) * scale).round() / scale))
     }),
-    function("sha1sum", 1, |_, given| Ok(digested(&digest::SHA1_FOR_LEGACY_USE_ONLY, given.bytes(0)?.bytes()))),
-    function("sha256sum", 1, |_, given| Ok(digested(&digest::SHA256, given.bytes(0)?.bytes()))),
-    function("sha512sum", 1, |_, given| Ok(digested(&digest::SHA512, given.bytes(0)?.bytes()))),
+    function("sha1sum", 1, |_, given| Ok(hex_digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, given.bytes(0)?.bytes()))),
+    function("sha256sum", 1, |_, given| Ok(hex_digest(&digest::SHA256, given.bytes(0)?.bytes()))),
+    function("sha512sum", 1, |_, given| Ok(hex_digest(&digest::SHA512, given.bytes(0)?.bytes()))),
     function("sub", 2, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_sub(to_integer(given.value(1)))))),
-    variadic("subf", 1, ANY, |_, given| {
+    variadic("subf", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Float(given.0[1..].iter().map(float).fold(float(given.value(0)), |number, less| number - less)))
     }),
     function("ternary", 3, |_, given| Ok(given.value(if given.value(2).is_true() { 0 } else { 1 }).clone())),
@@ -101,7 +113,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("typeOf", 1, |_, given| Ok(Value::from(given.value(0).type_name()))),
 ];
 
-fn digested(algorithm: &'static digest::Algorithm, bytes: &[u8]) -> Value {
+fn hex_digest(algorithm: &'static digest::Algorithm, bytes: &[u8]) -> Value {
     hexadecimal(digest::digest(algorithm, bytes).as_ref())
 }
 
@@ -124,7 +136,7 @@ fn adler32(bytes: &[u8]) -> u32 {
     sums << 16 | sum
 }
 
-fn divided(one: &Value, other: &Value, divide: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
+fn divide_integers(one: &Value, other: &Value, divide: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
     match to_integer(other) {
         0 => Err("runtime error: integer divide by zero".into()),
         other => Ok(Value::Int(divide(to_integer(one), other))),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use agent_compat::go;
 
 use super::super::arguments::{Arguments, wrong_type};
-use super::super::{ANY, Function, Scope, function, variadic};
+use super::super::{ANY_ARGUMENT_COUNT, Function, Scope, function, variadic};
 use crate::answer::field_text;
 use crate::language::{FunctionError, Shape, Value};
 
@@ -64,8 +64,8 @@ pub const FUNCTIONS: &[Function] = &[
         scope.host.validate_certificate(&certificate, &key)?;
         Ok(Value::record(&CERTIFICATE, vec![Value::from(certificate), Value::from(key)]))
     }),
-    function("genCA", 2, authority),
-    function("genCAWithKey", 3, authority),
+    function("genCA", 2, generate_ca),
+    function("genCAWithKey", 3, generate_ca),
     function("genPrivateKey", 1, |scope, given| {
         let key_type = match &*given.text(0)? {
             "ecdsa" => KeyType::Ecdsa,
@@ -74,23 +74,23 @@ pub const FUNCTIONS: &[Function] = &[
         };
         Ok(Value::from(scope.host.generate_key(key_type)?))
     }),
-    function("genSelfSignedCert", 4, self_signed),
-    function("genSelfSignedCertWithKey", 5, self_signed),
-    function("genSignedCert", 5, signed),
-    function("genSignedCertWithKey", 6, signed),
-    variadic("bcrypt", 0, ANY, |_, _| unsupported("bcrypt")),
-    variadic("decryptAES", 0, ANY, |_, _| unsupported("AES-CBC")),
-    variadic("derivePassword", 0, ANY, |_, _| unsupported("scrypt")),
-    variadic("encryptAES", 0, ANY, |_, _| unsupported("AES-CBC")),
-    variadic("htpasswd", 0, ANY, |_, _| unsupported("bcrypt")),
+    function("genSelfSignedCert", 4, generate_self_signed_certificate),
+    function("genSelfSignedCertWithKey", 5, generate_self_signed_certificate),
+    function("genSignedCert", 5, generate_signed_certificate),
+    function("genSignedCertWithKey", 6, generate_signed_certificate),
+    variadic("bcrypt", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("bcrypt")),
+    variadic("decryptAES", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("AES-CBC")),
+    variadic("derivePassword", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("scrypt")),
+    variadic("encryptAES", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("AES-CBC")),
+    variadic("htpasswd", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("bcrypt")),
 ];
 
-fn unsupported(algorithm: &str) -> Result<Value, FunctionError> {
+fn unsupported_algorithm_error(algorithm: &str) -> Result<Value, FunctionError> {
     Err(format!("{algorithm} is not supported: run an external command with the plugin function").into())
 }
 
 /// Generates a CA certificate from the arguments `NAME DAYS [KEY]`.
-fn authority(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
+fn generate_ca(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let request = CertificateRequest {
         common_name: given.text(0)?.into_owned(),
         addresses: Vec::new(),
@@ -103,12 +103,12 @@ fn authority(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Func
 }
 
 /// Generates a self-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS [KEY]`.
-fn self_signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
+fn generate_self_signed_certificate(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     issue(scope, leaf(given, key(scope, given, 4)?, Issuer::Subject { is_ca: false })?)
 }
 
 /// Generates a CA-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS CA [KEY]`.
-fn signed(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
+fn generate_signed_certificate(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let ca = given.value(4);
     if ca.type_name() != CERTIFICATE.name {
         return Err(wrong_type(CERTIFICATE.name, ca));

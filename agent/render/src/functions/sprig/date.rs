@@ -9,7 +9,7 @@ use super::convert::to_integer;
 use crate::language::{FunctionError, Value};
 
 /// Go's zero time, the start of the year 1, in milliseconds since 1970.
-const ZERO: i64 = -62_135_596_800_000;
+const GO_ZERO_TIME_MS: i64 = -62_135_596_800_000;
 
 /// The units of `durationRound`. A month has 30 days and a year 365.
 const UNITS: &[(i64, &str)] =
@@ -17,7 +17,7 @@ const UNITS: &[(i64, &str)] =
 
 pub const FUNCTIONS: &[Function] = &[
     function("ago", 1, |scope, given| {
-        let elapsed = since(scope, to_unix_ms(given.value(0))?);
+        let elapsed = nanoseconds_since(scope, to_unix_ms(given.value(0))?);
         Ok(Value::from(duration::format(elapsed / SECOND * SECOND)))
     }),
     function("duration", 1, |_, given| {
@@ -28,9 +28,9 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(duration::format(seconds.saturating_mul(SECOND))))
     }),
     function("durationRound", 1, |scope, given| {
-        Ok(Value::from(rounded(match given.value(0) {
+        Ok(Value::from(format_rounded_duration(match given.value(0) {
             Value::Text(text) => duration::parse(&text.chars()).unwrap_or(0),
-            Value::Time(at) => since(scope, *at),
+            Value::Time(at) => nanoseconds_since(scope, *at),
             other => to_integer(other),
         })))
     }),
@@ -42,7 +42,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::Time(go::parse_time_with_layout(&given.text(0)?, &given.text(1)?)?))
     }),
     function("toDate", 2, |_, given| {
-        Ok(Value::Time(go::parse_time_with_layout(&given.text(0)?, &given.text(1)?).unwrap_or(ZERO)))
+        Ok(Value::Time(go::parse_time_with_layout(&given.text(0)?, &given.text(1)?).unwrap_or(GO_ZERO_TIME_MS)))
     }),
     function("unixEpoch", 1, |_, given| Ok(Value::from(to_unix_ms(given.value(0))?.div_euclid(1_000).to_string()))),
 ];
@@ -57,12 +57,12 @@ fn to_unix_ms(value: &Value) -> Result<i64, FunctionError> {
 }
 
 /// The nanoseconds elapsed since `at`.
-fn since(scope: &Scope<'_>, at: i64) -> i64 {
+fn nanoseconds_since(scope: &Scope<'_>, at: i64) -> i64 {
     scope.host.now_ms().saturating_sub(at).saturating_mul(MILLISECOND)
 }
 
 /// Formats a duration in its largest unit, truncating the remainder.
-fn rounded(nanoseconds: i64) -> String {
+fn format_rounded_duration(nanoseconds: i64) -> String {
     match UNITS.iter().find(|(size, _)| nanoseconds.unsigned_abs() >= size.unsigned_abs()) {
         Some((size, unit)) => format!("{}{unit}", nanoseconds / size),
         None => "0s".to_owned(),

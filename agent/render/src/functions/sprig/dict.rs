@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::group::{map, merged};
-use super::super::{ANY, Function, function, variadic};
+use super::super::group::{map, merge_maps};
+use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
 use crate::language::{Key, Value, format_value};
 
 /// The functions that modify their first argument.
@@ -13,14 +13,14 @@ pub const MODIFIERS: &[&str] = &["merge", "mergeOverwrite", "mustMerge", "mustMe
 
 pub const FUNCTIONS: &[Function] = &[
     function("deepCopy", 1, |_, given| Ok(deep_copy(given.value(0)))),
-    variadic("dict", 0, ANY, |_, given| {
+    variadic("dict", 0, ANY_ARGUMENT_COUNT, |_, given| {
         let pairs = given
             .0
             .chunks(2)
             .map(|pair| (Key::from(format_value(&pair[0])), pair.get(1).cloned().unwrap_or_else(|| Value::from(""))));
         Ok(Value::map(pairs.collect()))
     }),
-    variadic("dig", 3, ANY, |_, given| {
+    variadic("dig", 3, ANY_ARGUMENT_COUNT, |_, given| {
         let last = given.count() - 1;
         let mut found = given.value(last).clone();
         for place in 0..last - 1 {
@@ -39,28 +39,29 @@ pub const FUNCTIONS: &[Function] = &[
     function("hasKey", 2, |_, given| {
         Ok(Value::Bool(map(given, 0)?.entries.contains_key(&Key::Text(given.bytes(1)?.clone()))))
     }),
-    variadic("keys", 1, ANY, |_, given| {
+    variadic("keys", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let mut all = Vec::new();
         for place in 0..given.count() {
             all.extend(map(given, place)?.entries.keys().map(Key::value));
         }
         Ok(Value::list(all))
     }),
-    variadic("merge", 1, ANY, |_, given| {
-        (1..given.count()).try_fold(given.value(0).clone(), |all, place| Ok(merged(&all, map(given, place)?, false)))
+    variadic("merge", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        (1..given.count())
+            .try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map(given, place)?, false)))
     }),
-    variadic("mergeOverwrite", 1, ANY, |_, given| {
-        (1..given.count()).try_fold(given.value(0).clone(), |all, place| Ok(merged(&all, map(given, place)?, true)))
+    variadic("mergeOverwrite", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        (1..given.count()).try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map(given, place)?, true)))
     }),
-    variadic("omit", 1, ANY, |_, given| {
+    variadic("omit", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let names = given.strings_from(1)?;
-        Ok(filtered(&map(given, 0)?.entries, |key| !names.iter().any(|name| *key == Key::from(name))))
+        Ok(filter_by_key(&map(given, 0)?.entries, |key| !names.iter().any(|name| *key == Key::from(name))))
     }),
-    variadic("pick", 1, ANY, |_, given| {
+    variadic("pick", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let names = given.strings_from(1)?;
-        Ok(filtered(&map(given, 0)?.entries, |key| names.iter().any(|name| *key == Key::from(name))))
+        Ok(filter_by_key(&map(given, 0)?.entries, |key| names.iter().any(|name| *key == Key::from(name))))
     }),
-    variadic("pluck", 1, ANY, |_, given| {
+    variadic("pluck", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let key = Key::Text(given.bytes(0)?.clone());
         let mut found = Vec::new();
         for place in 1..given.count() {
@@ -93,6 +94,6 @@ fn deep_copy(value: &Value) -> Value {
     }
 }
 
-fn filtered(entries: &BTreeMap<Key, Value>, keeps: impl Fn(&Key) -> bool) -> Value {
+fn filter_by_key(entries: &BTreeMap<Key, Value>, keeps: impl Fn(&Key) -> bool) -> Value {
     Value::map(entries.iter().filter(|(key, _)| keeps(key)).map(|(key, value)| (key.clone(), value.clone())).collect())
 }

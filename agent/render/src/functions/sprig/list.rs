@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::text::{PART_BYTES, joined};
-use super::super::{ANY, Function, function, variadic};
+use super::super::text::{PART_BYTES, join_strings};
+use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
 use crate::language::{FunctionError, Key, Value, format_value, memory};
 
 /// The maximum length of a generated list.
@@ -16,7 +16,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::list(given.list(1)?.chunks(size).map(|part| Value::list(part.iter().cloned()))))
     }),
     function("compact", 1, |_, given| Ok(Value::list(given.list(0)?.iter().filter(|item| item.is_true()).cloned()))),
-    variadic("concat", 0, ANY, |_, given| {
+    variadic("concat", 0, ANY_ARGUMENT_COUNT, |_, given| {
         let mut all = Vec::new();
         for place in 0..given.count() {
             all.extend_from_slice(given.list(place)?);
@@ -30,10 +30,10 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("join", 2, |_, given| {
         let items: Vec<Value> = given.list(1)?.iter().map(|item| Value::from(format_value(item))).collect();
-        Ok(Value::from(joined(&items, given.text(0)?.as_bytes())?))
+        Ok(Value::from(join_strings(&items, given.text(0)?.as_bytes())?))
     }),
     function("last", 1, |_, given| Ok(given.list(0)?.last().cloned().unwrap_or(Value::Nil))),
-    variadic("list", 0, ANY, |_, given| Ok(Value::list(given.0.iter().cloned()))),
+    variadic("list", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::list(given.0.iter().cloned()))),
     function("prepend", 2, |_, given| Ok(Value::list([given.value(1)].into_iter().chain(given.list(0)?).cloned()))),
     function("rest", 1, |_, given| Ok(Value::list(given.list(0)?.iter().skip(1).cloned()))),
     function("reverse", 1, |_, given| Ok(Value::list(given.list(0)?.iter().rev().cloned()))),
@@ -64,15 +64,15 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("split", 2, |_, given| {
         let (separator, text) = (given.text(0)?, given.text(1)?);
-        numbered(parts(&text, &separator, usize::MAX))
+        numbered_parts(parts(&text, &separator, usize::MAX))
     }),
     function("splitList", 2, |_, given| Ok(Value::texts(parts(&given.text(1)?, &given.text(0)?, usize::MAX)))),
     function("splitn", 3, |_, given| {
         let (separator, most, text) = (given.text(0)?, given.integer(1)?, given.text(2)?);
-        numbered(parts(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
+        numbered_parts(parts(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
     }),
     function("toStrings", 1, |_, given| Ok(Value::texts(given.list(0)?.iter().map(format_value)))),
-    variadic("tuple", 0, ANY, |_, given| Ok(Value::list(given.0.iter().cloned()))),
+    variadic("tuple", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::list(given.0.iter().cloned()))),
     function("uniq", 1, |_, given| {
         let mut found: Vec<Value> = Vec::new();
         for item in given.list(0)? {
@@ -89,7 +89,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("untilStep", 3, |_, given| {
         Ok(Value::list(steps(given.integer(0)?, given.integer(1)?, given.integer(2)?)?))
     }),
-    variadic("without", 1, ANY, |_, given| {
+    variadic("without", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let unwanted = &given.0[1..];
         Ok(Value::list(given.list(0)?.iter().filter(|item| !unwanted.contains(item)).cloned()))
     }),
@@ -104,7 +104,7 @@ fn parts<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Iterator<It
 }
 
 /// Builds a map of the parts with the keys `_0`, `_1` and so on.
-fn numbered<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, FunctionError> {
+fn numbered_parts<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, FunctionError> {
     let mut named = BTreeMap::new();
     for (place, part) in parts.enumerate().take_while(|(place, _)| memory::admits(place * PART_BYTES)) {
         if place as i64 >= ITEMS_MAX {

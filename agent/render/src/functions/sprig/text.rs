@@ -4,20 +4,20 @@ use agent_compat::go;
 
 use super::super::arguments::Arguments;
 use super::super::pattern::quote_meta;
-use super::super::text::{PART_BYTES, compile_regex, replaced, replaced_by_pattern};
-use super::super::{ANY, Function, function, variadic};
+use super::super::text::{PART_BYTES, compile_regex, replace_occurrences, replace_regex_matches};
+use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
 use crate::language::memory::{self, text_bytes_max};
 use crate::language::{FunctionError, Value, format_value};
 
 pub const FUNCTIONS: &[Function] = &[
     function("hello", 0, |_, _| Ok(Value::from("Hello!"))),
     function("abbrev", 2, |_, given| {
-        let (width, text) = (size(given, 0)?, given.text(1)?);
-        Ok(Value::from(abbreviated(&text, 0, width)))
+        let (width, text) = (size_argument(given, 0)?, given.text(1)?);
+        Ok(Value::from(abbreviate(&text, 0, width)))
     }),
     function("abbrevboth", 3, |_, given| {
-        let (offset, width, text) = (size(given, 0)?, size(given, 1)?, given.text(2)?);
-        Ok(Value::from(abbreviated(&text, offset, width)))
+        let (offset, width, text) = (size_argument(given, 0)?, size_argument(given, 1)?, given.text(2)?);
+        Ok(Value::from(abbreviate(&text, offset, width)))
     }),
     function("camelcase", 1, |_, given| {
         let word = |word: String| {
@@ -28,27 +28,27 @@ pub const FUNCTIONS: &[Function] = &[
         };
         Ok(Value::from(words(&given.text(0)?).into_iter().filter_map(word).collect::<String>()))
     }),
-    variadic("cat", 0, ANY, |_, given| {
+    variadic("cat", 0, ANY_ARGUMENT_COUNT, |_, given| {
         let shown = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent)).map(format_value);
         Ok(Value::from(shown.collect::<Vec<_>>().join(" ")))
     }),
     function("contains", 2, |_, given| Ok(Value::Bool(given.text(1)?.contains(&*given.text(0)?)))),
     function("hasPrefix", 2, |_, given| Ok(Value::Bool(given.text(1)?.starts_with(&*given.text(0)?)))),
     function("hasSuffix", 2, |_, given| Ok(Value::Bool(given.text(1)?.ends_with(&*given.text(0)?)))),
-    function("indent", 2, |_, given| Ok(Value::from(indented(given)?))),
+    function("indent", 2, |_, given| Ok(Value::from(indent_lines(given)?))),
     function("initials", 1, |_, given| {
         let text = given.text(0)?;
         Ok(Value::from(text.split_whitespace().filter_map(|word| word.chars().next()).collect::<String>()))
     }),
     function("kebabcase", 1, |_, given| Ok(Value::from(words(&given.text(0)?).join("-").to_lowercase()))),
     function("lower", 1, |_, given| Ok(Value::from(given.text(0)?.to_lowercase()))),
-    function("nindent", 2, |_, given| Ok(Value::from(format!("\n{}", indented(given)?)))),
+    function("nindent", 2, |_, given| Ok(Value::from(format!("\n{}", indent_lines(given)?)))),
     function("nospace", 1, |_, given| Ok(Value::from(given.text(0)?.replace(char::is_whitespace, "")))),
     function("plural", 3, |_, given| {
         let one = given.integer(2)? == 1;
         Ok(given.value(if one { 0 } else { 1 }).clone())
     }),
-    variadic("quote", 0, ANY, |_, given| Ok(Value::from(quoted(given, go::quote)))),
+    variadic("quote", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(quote_arguments(given, go::quote)))),
     function("regexFind", 2, |_, given| {
         let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
         Ok(Value::from(pattern.find(&text).map_or("", |found| found.as_str())))
@@ -61,11 +61,11 @@ pub const FUNCTIONS: &[Function] = &[
     function("regexMatch", 2, |_, given| Ok(Value::Bool(compile_regex(&given.text(0)?)?.is_match(&given.text(1)?)))),
     function("regexQuoteMeta", 1, |_, given| Ok(Value::from(quote_meta(&given.text(0)?)))),
     function("regexReplaceAll", 3, |_, given| {
-        Ok(Value::from(replaced_by_pattern(&given.text(0)?, &given.text(1)?, &given.text(2)?)?))
+        Ok(Value::from(replace_regex_matches(&given.text(0)?, &given.text(1)?, &given.text(2)?)?))
     }),
     function("regexReplaceAllLiteral", 3, |_, given| {
         let new = given.text(2)?.replace('$', "$$");
-        Ok(Value::from(replaced_by_pattern(&given.text(0)?, &given.text(1)?, &new)?))
+        Ok(Value::from(replace_regex_matches(&given.text(0)?, &given.text(1)?, &new)?))
     }),
     function("regexSplit", 3, |_, given| {
         let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
@@ -73,17 +73,19 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::texts(pattern.splitn(&text, most)))
     }),
     function("repeat", 2, |_, given| {
-        let (count, text) = (size(given, 0)?, given.text(1)?);
+        let (count, text) = (size_argument(given, 0)?, given.text(1)?);
         if text.len().saturating_mul(count) > text_bytes_max() {
             return Err("the repeated text is too long: lower the repeat count".into());
         }
         Ok(Value::from(text.repeat(count)))
     }),
     function("replace", 3, |_, given| {
-        Ok(Value::from(replaced(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
+        Ok(Value::from(replace_occurrences(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
     }),
     function("snakecase", 1, |_, given| Ok(Value::from(words(&given.text(0)?).join("_").to_lowercase()))),
-    variadic("squote", 0, ANY, |_, given| Ok(Value::from(quoted(given, |text| format!("'{text}'"))))),
+    variadic("squote", 0, ANY_ARGUMENT_COUNT, |_, given| {
+        Ok(Value::from(quote_arguments(given, |text| format!("'{text}'"))))
+    }),
     function("substr", 3, |_, given| {
         let (start, end, text) = (given.integer(0)?, given.integer(1)?, given.text(2)?);
         let start = usize::try_from(start).unwrap_or(0);
@@ -127,13 +129,15 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(given.text(0)?.chars().map(letter).collect::<String>()))
     }),
     function("upper", 1, |_, given| Ok(Value::from(given.text(0)?.to_uppercase()))),
-    function("wrap", 2, |_, given| Ok(Value::from(wrapped(&given.text(1)?, size(given, 0)?, "\n")?))),
-    function("wrapWith", 3, |_, given| Ok(Value::from(wrapped(&given.text(2)?, size(given, 0)?, &given.text(1)?)?))),
+    function("wrap", 2, |_, given| Ok(Value::from(wrap_lines(&given.text(1)?, size_argument(given, 0)?, "\n")?))),
+    function("wrapWith", 3, |_, given| {
+        Ok(Value::from(wrap_lines(&given.text(2)?, size_argument(given, 0)?, &given.text(1)?)?))
+    }),
 ];
 
 /// Abbreviates a string from `offset`, replacing omitted text with `...`, which counts toward `width`. If `width` is
 /// too small for that, the string is unchanged.
-fn abbreviated(text: &str, offset: usize, width: usize) -> String {
+fn abbreviate(text: &str, offset: usize, width: usize) -> String {
     let count = text.chars().count();
     if count <= width || width < 4 || offset > 0 && width < 7 {
         return text.to_owned();
@@ -149,19 +153,19 @@ fn abbreviated(text: &str, offset: usize, width: usize) -> String {
 }
 
 /// Returns an integer argument, with negative values clamped to 0.
-fn size(given: &Arguments<'_>, place: usize) -> Result<usize, FunctionError> {
+fn size_argument(given: &Arguments<'_>, place: usize) -> Result<usize, FunctionError> {
     Ok(usize::try_from(given.integer(place)?).unwrap_or(0))
 }
 
 /// Quotes each value and joins them with spaces. Nil values are skipped.
-fn quoted(given: &Arguments<'_>, quote: fn(&str) -> String) -> String {
+fn quote_arguments(given: &Arguments<'_>, quote: fn(&str) -> String) -> String {
     let values = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent));
     values.map(|value| quote(&format_value(value))).collect::<Vec<_>>().join(" ")
 }
 
 /// Indents every line, including empty ones.
-fn indented(given: &Arguments<'_>) -> Result<String, FunctionError> {
-    let (spaces, text) = (size(given, 0)?, given.text(1)?);
+fn indent_lines(given: &Arguments<'_>) -> Result<String, FunctionError> {
+    let (spaces, text) = (size_argument(given, 0)?, given.text(1)?);
     if spaces.saturating_mul(text.matches('\n').count() + 1) > text_bytes_max() {
         return Err("the indented text is too long".into());
     }
@@ -198,7 +202,7 @@ fn words(name: &str) -> Vec<String> {
 }
 
 /// Wraps lines at spaces, to `width` characters.
-fn wrapped(text: &str, width: usize, end: &str) -> Result<String, FunctionError> {
+fn wrap_lines(text: &str, width: usize, end: &str) -> Result<String, FunctionError> {
     let mut out = String::new();
     let mut column = 0;
     for word in text.split(' ') {

@@ -11,7 +11,7 @@ use super::super::{Function, function};
 use crate::language::{FunctionError, Key, Value};
 
 pub const FUNCTIONS: &[Function] = &[
-    function("urlJoin", 1, |_, given| Ok(Value::from(joined(&map(given, 0)?.entries)?))),
+    function("urlJoin", 1, |_, given| Ok(Value::from(join_url(&map(given, 0)?.entries)?))),
     function("urlParse", 1, |_, given| {
         let url = given.text(0)?;
         let parts =
@@ -83,7 +83,7 @@ fn checked_userinfo(userinfo: &str) -> Result<&str, &'static str> {
 }
 
 /// Builds a URL from its parts. The host may also be given as `hostname` and `port`.
-fn joined(parts: &BTreeMap<Key, Value>) -> Result<String, FunctionError> {
+fn join_url(parts: &BTreeMap<Key, Value>) -> Result<String, FunctionError> {
     let part = |name: &str| match parts.get(&Key::from(name)) {
         None | Some(Value::Nil | Value::Absent) => Ok(Cow::Borrowed("")),
         Some(Value::Text(text)) => Ok(text.chars()),
@@ -139,7 +139,7 @@ mod tests {
         #[test]
         fn urls_round_trip_through_parse_and_join(url in "([a-z]{1,2}:)?(//)?[]a1:/?#@é%4\\[]{0,12}") {
             if let Ok(parts) = parts(&url) {
-                let joined = joined(&parts.clone().into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).collect());
+                let joined = join_url(&parts.clone().into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).collect());
                 let joined = joined.expect("all are texts");
                 prop_assert_eq!(super::parts(&joined), Ok(parts), "{}", joined);
             }

@@ -125,7 +125,7 @@ impl<'t> Version<'t> {
             ("", "") => Ordering::Equal,
             ("", _) => Ordering::Greater,
             (_, "") => Ordering::Less,
-            (one, other) => one.split('.').map(identifier).cmp(other.split('.').map(identifier)),
+            (one, other) => one.split('.').map(identifier_sort_key).cmp(other.split('.').map(identifier_sort_key)),
         })
     }
 
@@ -161,7 +161,7 @@ fn is_number(text: &str) -> bool {
 }
 
 /// The sort key of a prerelease identifier. Numbers sort numerically, and before all other identifiers.
-fn identifier(part: &str) -> (bool, usize, &str) {
+fn identifier_sort_key(part: &str) -> (bool, usize, &str) {
     if is_number(part) { (false, part.len(), part) } else { (true, 0, part) }
 }
 
@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn checked(constraint: &str, text: &str) -> Option<bool> {
+    fn check_constraint(constraint: &str, text: &str) -> Option<bool> {
         meets(constraint, &version(text).ok()?)
     }
 
@@ -199,12 +199,12 @@ mod tests {
             (">= 1.2 < 3.0.0 || >= 4.2.3", ["1.2.0", "4.2.3"], ["3.0.0", "4.2.2"]),
             ("!= 1.2.3, >1", ["2.0.0", "3.0.0"], ["1.2.3", "1.9.9"]),
         ] {
-            assert_eq!(inside.map(|text| checked(constraint, text)), [Some(true); 2], "{constraint}");
-            assert_eq!(outside.map(|text| checked(constraint, text)), [Some(false); 2], "{constraint}");
+            assert_eq!(inside.map(|text| check_constraint(constraint, text)), [Some(true); 2], "{constraint}");
+            assert_eq!(outside.map(|text| check_constraint(constraint, text)), [Some(false); 2], "{constraint}");
         }
-        assert_eq!(checked("*", "0.0.0"), Some(true));
+        assert_eq!(check_constraint("*", "0.0.0"), Some(true));
         for malformed in ["", ",", ">", "1.2.3.4", "=== 1", "1 -", "a"] {
-            assert_eq!(checked(malformed, "1.0.0"), None, "{malformed}");
+            assert_eq!(check_constraint(malformed, "1.0.0"), None, "{malformed}");
         }
     }
 
@@ -221,7 +221,7 @@ mod tests {
             (">1.2.3-alpha.9", "1.2.3-alpha.a", true),
             ("1.2-1.4.5", "1.2.0-1.4.5", true),
         ] {
-            assert_eq!(checked(constraint, version), Some(expected), "{constraint} {version}");
+            assert_eq!(check_constraint(constraint, version), Some(expected), "{constraint} {version}");
         }
     }
 
@@ -246,7 +246,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_constraints_do_not_panic(constraint in "[-<>=~^!|, .x*v+a0-2]{0,12}", text in "[0-2]([.][0-2]){0,2}(-[.a0-2]{1,4})?") {
-            let _ = checked(&constraint, &text);
+            let _ = check_constraint(&constraint, &text);
         }
     }
 }

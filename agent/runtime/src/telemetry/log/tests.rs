@@ -27,7 +27,7 @@ impl io::Write for Console {
     }
 }
 
-fn logged(options: &LogOptions, emit: impl FnOnce(&LogStream)) -> String {
+fn capture_log(options: &LogOptions, emit: impl FnOnce(&LogStream)) -> String {
     let console = Console::default();
     let (stream, layer) =
         LogStream::build(options, Arc::new(FixedClock), Box::new(console.clone())).expect("no file to open");
@@ -39,7 +39,7 @@ fn logged(options: &LogOptions, emit: impl FnOnce(&LogStream)) -> String {
 
 #[test]
 fn text_lines_match_consuls_format() {
-    let text = logged(&options(Level::Info, false), |_| {
+    let text = capture_log(&options(Level::Info, false), |_| {
         tracing::info!(target: "agent_daemon::agent", network = "tcp", error = "a b", "Started HTTP server");
         tracing::debug!(target: "agent_daemon::agent", "hidden");
     });
@@ -55,7 +55,7 @@ fn a_command_without_a_log_formats_lines_like_the_agent_log() {
 
 #[test]
 fn a_json_line_has_consuls_keys() {
-    let text = logged(&options(Level::Warn, true), |_| tracing::warn!(target: "agent_raft::log", n = 3, "slow"));
+    let text = capture_log(&options(Level::Warn, true), |_| tracing::warn!(target: "agent_raft::log", n = 3, "slow"));
     let expected = r#"{"@level":"warn","@message":"slow","@module":"agent.server.raft","@timestamp":"2026-01-02T15:04:05.007Z","n":"3"}"#;
     assert_eq!(text, format!("{expected}\n"));
 }
@@ -64,7 +64,7 @@ fn a_json_line_has_consuls_keys() {
 fn the_banner_is_written_only_to_the_console() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = Some(folder.path().join("agent.log"));
-    let text = logged(&LogOptions { file, ..options(Level::Info, true) }, |stream| {
+    let text = capture_log(&LogOptions { file, ..options(Level::Info, true) }, |stream| {
         stream.print("==> Starting\n");
         tracing::info!(target: "agent_daemon::agent", "begun");
     });
@@ -76,14 +76,14 @@ fn the_banner_is_written_only_to_the_console() {
 
 #[test]
 fn a_message_cannot_forge_a_second_line() {
-    let text = logged(&options(Level::Info, false), |_| tracing::info!(target: "agent_daemon", "a\nb"));
+    let text = capture_log(&options(Level::Info, false), |_| tracing::info!(target: "agent_daemon", "a\nb"));
     assert_eq!(text.lines().count(), 1);
 }
 
 #[test]
 fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
     let mut seen = None;
-    let text = logged(&options(Level::Info, false), |stream| {
+    let text = capture_log(&options(Level::Info, false), |stream| {
         let mut lines = stream.subscribe_to_lines(Level::Debug, false);
         tracing::debug!(target: "agent_endpoints::kv", "request");
         seen = lines.try_recv().ok();
@@ -94,7 +94,7 @@ fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
 
 #[test]
 fn a_subscribers_level_is_disabled_after_it_is_dropped() {
-    logged(&options(Level::Info, false), |stream| {
+    capture_log(&options(Level::Info, false), |stream| {
         let lines = stream.subscribe_to_lines(Level::Debug, false);
         assert!(stream.shared.wants(Level::Debug, "agent_endpoints"));
         drop(lines);
@@ -106,7 +106,7 @@ fn a_subscribers_level_is_disabled_after_it_is_dropped() {
 #[test]
 fn a_stalled_subscriber_does_not_block_logging() {
     let mut seen = 0;
-    let text = logged(&options(Level::Info, false), |stream| {
+    let text = capture_log(&options(Level::Info, false), |stream| {
         let mut lines = stream.subscribe_to_lines(Level::Info, false);
         for _ in 0..SUBSCRIBER_LINES + 10 {
             tracing::info!(target: "agent_daemon", "again");
@@ -120,7 +120,7 @@ fn a_stalled_subscriber_does_not_block_logging() {
 
 #[test]
 fn absent_fields_are_omitted() {
-    let text = logged(&options(Level::Info, false), |_| {
+    let text = capture_log(&options(Level::Info, false), |_| {
         let (service, check) = (None::<&str>, Some("c 1"));
         tracing::info!(target: "agent_local::sync", service, check, "Synced check");
     });

@@ -18,7 +18,7 @@ use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::CpuTimer;
 use crate::report::{CPU, Figure, P50, P99};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire::{self, Connection};
 
 /// The report line for the rolling deployment.
@@ -35,10 +35,10 @@ type Responses = Rc<RefCell<Vec<(u64, Instant)>>>;
 
 /// Measures the latency of every change at every watcher, and the server's CPU time per change.
 pub fn deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let (server, instances) = (Subject::ready(options, kind, Mode::Quick)?, options.nodes / 10);
+    let (server, instances) = (ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?, options.nodes / 10);
     send_each_once(&server, LOADERS, instances, |number, request| register(number, "1", request))?;
     let mut clients = (0..options.agents).map(|_| start_client(options, &server)).collect::<io::Result<Vec<_>>>()?;
-    clients.iter_mut().try_for_each(Subject::wait_for_leadership)?;
+    clients.iter_mut().try_for_each(ProcessUnderTest::wait_for_leadership)?;
     server.settle()?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (latencies, cpu) = LocalSet::new().block_on(&runtime, deploy(&server, &clients, instances))?;
@@ -54,7 +54,11 @@ fn register(number: u64, version: &str, request: &mut Vec<u8>) {
     wire::put(request, format_args!("/v1/catalog/register"), body.to_string().as_bytes());
 }
 
-async fn deploy(server: &Subject, clients: &[Subject], instances: u64) -> io::Result<(Histogram, Duration)> {
+async fn deploy(
+    server: &ProcessUnderTest,
+    clients: &[ProcessUnderTest],
+    instances: u64,
+) -> io::Result<(Histogram, Duration)> {
     let mut watchers = JoinSet::new();
     let responses: Vec<Responses> = clients.iter().map(|_| Responses::default()).collect();
     for (client, responses) in clients.iter().zip(&responses) {
@@ -75,14 +79,14 @@ async fn deploy(server: &Subject, clients: &[Subject], instances: u64) -> io::Re
     for responses in responses.iter().map(|responses| responses.borrow()) {
         for (number, index) in &changes {
             let (_, arrival) = responses.iter().find(|(seen, _)| seen >= index).expect("it has seen the last change");
-            latencies.record(*arrival - due(start, *number));
+            latencies.record(*arrival - scheduled_time(start, *number));
         }
     }
     Ok((latencies, cpu))
 }
 
 /// Returns the scheduled time of an update. Latency is measured from that time, even if the write is sent late.
-fn due(start: Instant, number: u64) -> Instant {
+fn scheduled_time(start: Instant, number: u64) -> Instant {
     start + INTERVAL * number as u32
 }
 
@@ -94,7 +98,7 @@ async fn update(server: SocketAddr, instances: u64, start: Instant) -> io::Resul
             for number in (first..instances).step_by(WRITERS) {
                 let mut request = Vec::new();
                 register(number, "2", &mut request);
-                sleep_until(due(start, number)).await;
+                sleep_until(scheduled_time(start, number)).await;
                 exchange(&mut connection, &request).await?;
             }
             Ok(())

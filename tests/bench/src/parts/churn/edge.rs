@@ -11,7 +11,7 @@ use super::{Resolver, Writer, load_catalog};
 use crate::histogram::Histogram;
 use crate::options::{Kind, Options};
 use crate::report::{Figure, Metric, P50, P99, WORST_LATENCY};
-use crate::subject::{Mode, Subject};
+use crate::subject::{Mode, ProcessUnderTest};
 
 /// The report line for the DNS queries.
 pub const EDGE_DNS: &str = "profile edge: DNS while the catalog is listed";
@@ -30,7 +30,7 @@ const PATHS: [&str; 4] =
 
 /// Sends DNS queries at a fixed rate for twice the configured measurement duration.
 pub fn edge(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut server = Subject::ready(options, kind, Mode::Quick)?;
+    let mut server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     server.configure(options, "profile = \"edge\"")?;
     load_catalog(&server, options.nodes)?;
     server.settle()?;

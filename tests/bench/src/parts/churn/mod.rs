@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::caller::{AGENT_TIMEOUT, Caller};
 use crate::http::send_each_once;
 use crate::options::Options;
-use crate::subject::{Mode, Role, Subject};
+use crate::subject::{Mode, ProcessUnderTest, Role};
 use crate::{dns, wire};
 
 const INSTANCES_PER_NODE: u64 = 10;
@@ -28,7 +28,7 @@ const NODES_PER_TRANSACTION: u64 = 3;
 /// The number of connections that load the data.
 const LOADERS: usize = 8;
 
-fn load_catalog(server: &Subject, nodes: u64) -> io::Result<()> {
+fn load_catalog(server: &ProcessUnderTest, nodes: u64) -> io::Result<()> {
     send_each_once(server, LOADERS, nodes.div_ceil(NODES_PER_TRANSACTION), move |number, request| {
         let numbers = (number * NODES_PER_TRANSACTION..nodes).take(NODES_PER_TRANSACTION as usize);
         let operations: Value = numbers.flat_map(|node| node_operations(node, nodes)).collect();
@@ -61,8 +61,15 @@ fn address_of(node: u64) -> String {
 }
 
 /// Starts a client agent without waiting for it to be ready.
-fn start_client(options: &Options, server: &Subject) -> io::Result<Subject> {
-    Subject::start_at(unique_address(), Role::Client(vec![server.address]), &[], options, server.kind, Mode::Quick)
+fn start_client(options: &Options, server: &ProcessUnderTest) -> io::Result<ProcessUnderTest> {
+    ProcessUnderTest::start_at(
+        unique_address(),
+        Role::Client(vec![server.address]),
+        &[],
+        options,
+        server.kind,
+        Mode::Quick,
+    )
 }
 
 /// A client whose writes each change the catalog or the KV store.

@@ -14,7 +14,7 @@ use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::CpuTimer;
 use crate::report::{ANONYMOUS, CPU, Figure, Metric, mib};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
 /// The names of a report line for the small and the large catalog.
@@ -81,12 +81,12 @@ pub fn reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 }
 
 fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(Line, Metric, f64)>> {
-    let server = Subject::ready(options, kind, Mode::Quick)?;
+    let server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     load_catalog(&server, nodes)?;
     server.settle()?;
     let mut found = vec![(CATALOG, NODES, nodes as f64), (CATALOG, ANONYMOUS, mib(server.usage()?.anonymous))];
     let (mut writer, mut reader) = (Writer::new(server.address)?, Caller::new(server.address)?);
-    found.push((WRITE, CPU, cost(&server, || writer.flip_check())?));
+    found.push((WRITE, CPU, cpu_us_per_operation(&server, || writer.flip_check())?));
     let reads: [(Line, fn(&mut Writer) -> io::Result<()>, &str); 4] = [
         (PASSING, Writer::flip_check, "/v1/health/service/big?passing"),
         (FILTER, Writer::flip_check, "/v1/health/service/big?filter=Service.Meta.v==%222%22"),
@@ -94,21 +94,25 @@ fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(Line, M
         (CRITICAL, Writer::flip_check, "/v1/health/state/critical"),
     ];
     for (line, write, path) in reads {
-        found.push((line, CPU, cost(&server, || write(&mut writer).and_then(|()| reader.get(path).map(drop)))?));
+        found.push((
+            line,
+            CPU,
+            cpu_us_per_operation(&server, || write(&mut writer).and_then(|()| reader.get(path).map(drop)))?,
+        ));
     }
     let resolver = Resolver::new(server.dns())?;
-    found.push((DNS, CPU, cost(&server, || writer.flip_check().and_then(|()| resolver.resolve()))?));
-    found.extend(through_client(options, &server, &mut writer)?);
+    found.push((DNS, CPU, cpu_us_per_operation(&server, || writer.flip_check().and_then(|()| resolver.resolve()))?));
+    found.extend(measure_through_client(options, &server, &mut writer)?);
 
     load_keys(&server, nodes * KEYS_PER_NODE)?;
     server.settle()?;
     let list = || writer.put_key().and_then(|()| reader.get("/v1/kv/tree/?keys&separator=/").map(drop));
-    found.push((KEYS, CPU, cost(&server, list)?));
+    found.push((KEYS, CPU, cpu_us_per_operation(&server, list)?));
     Ok(found)
 }
 
 /// Returns the server's CPU time for one operation, in microseconds. The first two runs are a warm-up.
-fn cost(server: &Subject, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
+fn cpu_us_per_operation(server: &ProcessUnderTest, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
     operation().and_then(|()| operation())?;
     let (timer, end, mut count) = (CpuTimer::start(server.id())?, Instant::now() + WINDOW, 0);
     while count < REPETITIONS_MIN || Instant::now() < end {
@@ -118,14 +122,18 @@ fn cost(server: &Subject, mut operation: impl FnMut() -> io::Result<()>) -> io::
     Ok(timer.elapsed()?.as_secs_f64() * 1e6 / f64::from(count))
 }
 
-fn through_client(options: &Options, server: &Subject, writer: &mut Writer) -> io::Result<Vec<(Line, Metric, f64)>> {
+fn measure_through_client(
+    options: &Options,
+    server: &ProcessUnderTest,
+    writer: &mut Writer,
+) -> io::Result<Vec<(Line, Metric, f64)>> {
     let mut client = start_client(options, server)?;
     client.wait_for_leadership()?;
     let resolver = Resolver::new(client.dns())?;
     // The client agent forwards queries until it has subscribed to the service.
-    cost(server, || resolver.resolve())?;
+    cpu_us_per_operation(server, || resolver.resolve())?;
     server.settle()?;
-    let mut found = vec![(CLIENT_DNS, CPU, cost(server, || resolver.resolve())?)];
+    let mut found = vec![(CLIENT_DNS, CPU, cpu_us_per_operation(server, || resolver.resolve())?)];
     let paths: [(Line, fn(usize) -> String); 2] = [
         (WATCHERS, |_| "/v1/health/service/big?stale".to_owned()),
         (CACHED_WATCHERS, |_| "/v1/health/service/big?stale&cached".to_owned()),
@@ -154,7 +162,7 @@ fn through_client(options: &Options, server: &Subject, writer: &mut Writer) -> i
 }
 
 /// The bytes sent on the open connections of the server's RPC port, as the kernel counts them.
-fn rpc_bytes_sent(server: &Subject) -> io::Result<u64> {
+fn rpc_bytes_sent(server: &ProcessUnderTest) -> io::Result<u64> {
     let output = Command::new("ss").args(["-tinH", "src", &format!("{}:8300", server.address)]).output();
     let output = output.map_err(|error| io::Error::other(format!("could not run ss (install iproute2): {error}")))?;
     let text = String::from_utf8_lossy(&output.stdout);
@@ -162,7 +170,7 @@ fn rpc_bytes_sent(server: &Subject) -> io::Result<u64> {
 }
 
 /// Writes keys in 10 directories.
-fn load_keys(server: &Subject, count: u64) -> io::Result<()> {
+fn load_keys(server: &ProcessUnderTest, count: u64) -> io::Result<()> {
     send_each_once(server, LOADERS, count.div_ceil(KEYS_PER_TRANSACTION), |number, request| {
         let set = |key| json!({"KV": {"Verb": "set", "Key": format!("tree/{}/{number}/{key}", number % 10)}});
         let operations: Value = (0..KEYS_PER_TRANSACTION).map(set).collect();

@@ -18,7 +18,7 @@ use crate::cluster::Cluster;
 use crate::options::{Kind, Options};
 use crate::process::peak_resident;
 use crate::report::{COUNT, CPU_PERCENT, Figure, MEMORY_PER_ITEM, Metric, RESIDENT, TIME, WORST_LATENCY, mib};
-use crate::subject::{Mode, Subject, Target};
+use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for one idle hub server with all sites connected.
 pub const IDLE: &str = "hub with idle sites";
@@ -30,11 +30,11 @@ pub const LOSS: &str = "kill -9 of the leader of 3 hub servers, until its sites 
 /// The peak resident memory since the process started.
 pub const PEAK: Metric = Metric { name: "peak resident memory", unit: "MiB" };
 /// Local requests that failed while sites were reconnecting.
-pub const FAILED: Metric = Metric { name: "failed local requests", unit: "requests" };
+pub const FAILED_LOCAL_REQUESTS: Metric = Metric { name: "failed local requests", unit: "requests" };
 /// Sites that lost their connection to a running server.
-pub const DROPPED: Metric = Metric { name: "dropped by a running server", unit: "sites" };
-const MOVED: Metric = Metric { name: "moved", unit: "sites" };
-const OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" };
+pub const DROPPED_SITES: Metric = Metric { name: "dropped by a running server", unit: "sites" };
+const MOVED_SITES: Metric = Metric { name: "moved", unit: "sites" };
+const SITES_OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" };
 
 /// The delay before the idle period. Together they last a minute, after which a site redials without backoff. The idle
 /// period is two keepalive intervals.
@@ -62,7 +62,7 @@ pub fn serve_sites(mut arguments: impl Iterator<Item = String>) -> io::Result<bo
 }
 
 fn one_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut hub = Subject::ready(options, kind, Mode::Quick)?;
+    let mut hub = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let empty = hub.usage()?;
     let sites = enroll(options, &hub)?;
     let enrolled = Instant::now();
@@ -73,8 +73,8 @@ fn one_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let after = hub.usage()?;
     let idle = [
         (COUNT, count(&sites, |_| true) as f64),
-        (DROPPED, (options.sites - count(&sites, |connection| connection.since <= enrolled)) as f64),
-        (OVER_TCP, count(&sites, |connection| connection.transport == Transport::Tcp) as f64),
+        (DROPPED_SITES, (options.sites - count(&sites, |connection| connection.since <= enrolled)) as f64),
+        (SITES_OVER_TCP, count(&sites, |connection| connection.transport == Transport::Tcp) as f64),
         (RESIDENT, mib(after.resident)),
         (MEMORY_PER_ITEM, after.anonymous.saturating_sub(empty.anonymous) as f64 / 1024.0 / options.sites as f64),
         (CPU_PERCENT, 100.0 * (after.cpu - before.cpu).div_duration_f64(IDLE_PERIOD)),
@@ -83,7 +83,7 @@ fn one_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok([figures(IDLE, &idle), change, queries, restart(options, &mut hub, &sites)?].concat())
 }
 
-fn restart(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Vec<Figure>> {
+fn restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
     let killed = Instant::now();
     hub.crash_and_restart(options)?;
     hub.wait_for_leadership()?;
@@ -97,16 +97,16 @@ fn restart(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Ve
     }
     let values = [
         (TIME, killed.elapsed().as_secs_f64() * 1e3),
-        (FAILED, failed.into()),
+        (FAILED_LOCAL_REQUESTS, failed.into()),
         (WORST_LATENCY, worst.as_secs_f64() * 1e3),
-        (OVER_TCP, count(sites, |connection| connection.transport == Transport::Tcp) as f64),
+        (SITES_OVER_TCP, count(sites, |connection| connection.transport == Transport::Tcp) as f64),
         (PEAK, mib(peak_resident(hub.id())?)),
     ];
     Ok(figures(RESTART, &values))
 }
 
 fn three_servers(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut cluster = Cluster::ready(options, kind, Mode::Quick, 0)?;
+    let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let sites = enroll(options, &cluster.servers[0])?;
     cluster.servers[0].pause(SETTLE);
     let leader = cluster.leader()?;
@@ -118,11 +118,14 @@ fn three_servers(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         cluster.servers[0].pause(POLL_INTERVAL);
     }
     let dropped = count(&sites, |connection| connection.since > killed).saturating_sub(moved);
-    Ok(figures(LOSS, &[(TIME, killed.elapsed().as_secs_f64() * 1e3), (MOVED, moved as f64), (DROPPED, dropped as f64)]))
+    Ok(figures(
+        LOSS,
+        &[(TIME, killed.elapsed().as_secs_f64() * 1e3), (MOVED_SITES, moved as f64), (DROPPED_SITES, dropped as f64)],
+    ))
 }
 
 /// Connects all sites with one invitation.
-fn enroll(options: &Options, hub: &Subject) -> io::Result<Sites> {
+fn enroll(options: &Options, hub: &ProcessUnderTest) -> io::Result<Sites> {
     let flags = [format!("-http-addr={}", hub.api()), format!("-uses={}", options.sites)];
     let output = Command::new(&options.lictor).args(["invite", "-site", "-names=shop-*"]).args(flags).output()?;
     let invitation = String::from_utf8_lossy(&output.stdout).split_whitespace().find_map(Invitation::for_site);

@@ -11,7 +11,7 @@ use super::sites::Sites;
 use super::{POLL_INTERVAL, figures};
 use crate::options::Options;
 use crate::report::{Figure, Metric, TIME, WORST_LATENCY, median};
-use crate::subject::{Subject, Target};
+use crate::subject::{ProcessUnderTest, Target};
 
 /// The report line for the time from the start of `fleet apply` until 99% of the sites have the new value.
 pub const CHANGE: &str = "a 1 KiB change, until 99% of the sites have it";
@@ -27,17 +27,17 @@ pub const LIST: &str = "list of all sites";
 pub const WAN_BYTES: Metric = Metric { name: "WAN traffic", unit: "bytes per site" };
 /// The requests and updates that sites received.
 pub const MESSAGES: Metric = Metric { name: "messages to sites", unit: "in all" };
-const REPORTED: Metric = Metric { name: "until the hub shows 99%", unit: "ms" };
+const TIME_UNTIL_REPORTED: Metric = Metric { name: "until the hub shows 99%", unit: "ms" };
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The extra measurement time after a change, which covers the second report of each site and the last acknowledgments.
-const TAIL: Duration = Duration::from_secs(3);
+const TRAILING_TRAFFIC_WAIT: Duration = Duration::from_secs(3);
 
 const QUERIES: usize = 20;
 
 /// Applies a fleet revision in which one key's value is `character` repeated to 1 KiB.
-fn apply(options: &Options, hub: &Subject, character: &str) -> io::Result<()> {
+fn apply(options: &Options, hub: &ProcessUnderTest, character: &str) -> io::Result<()> {
     let (directory, value) = (tempfile::tempdir()?, character.repeat(1024));
     let text =
         format!(r#"assignment "all" {{ keys "config/" {{ values = {{ prices = "{value}", currency = "EUR" }} }} }}"#);
@@ -54,7 +54,7 @@ fn apply(options: &Options, hub: &Subject, character: &str) -> io::Result<()> {
 }
 
 /// Waits until the hub shows that `count` sites have applied a revision.
-fn until_reported(hub: &mut Subject, revision: u64, count: usize) -> io::Result<()> {
+fn wait_until_revision_reported(hub: &mut ProcessUnderTest, revision: u64, count: usize) -> io::Result<()> {
     let started = Instant::now();
     loop {
         let summary: Value = serde_json::from_slice(&hub.caller.get("/v1/sites/summary")?)?;
@@ -69,31 +69,31 @@ fn until_reported(hub: &mut Subject, revision: u64, count: usize) -> io::Result<
 }
 
 /// Gives every site its first revision.
-pub(super) fn prepare(options: &Options, hub: &mut Subject) -> io::Result<()> {
+pub(super) fn prepare(options: &Options, hub: &mut ProcessUnderTest) -> io::Result<()> {
     apply(options, hub, "a")?;
-    until_reported(hub, 1, options.sites)
+    wait_until_revision_reported(hub, 1, options.sites)
 }
 
-pub(super) fn change(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Vec<Figure>> {
+pub(super) fn change(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
     let most = (options.sites * 99).div_ceil(100);
     let (bytes, started) = (sites.status().wan_bytes(), Instant::now());
     apply(options, hub, "b")?;
-    until_reported(hub, 2, most)?;
+    wait_until_revision_reported(hub, 2, most)?;
     let reported = started.elapsed();
-    until_reported(hub, 2, options.sites)?;
-    hub.pause(TAIL);
+    wait_until_revision_reported(hub, 2, options.sites)?;
+    hub.pause(TRAILING_TRAFFIC_WAIT);
     let status = sites.status();
     let mut arrivals: Vec<Instant> = status.updated.values().copied().collect();
     arrivals.sort();
     let values = [
         (TIME, (arrivals[most - 1] - started).as_secs_f64() * 1e3),
-        (REPORTED, reported.as_secs_f64() * 1e3),
+        (TIME_UNTIL_REPORTED, reported.as_secs_f64() * 1e3),
         (WAN_BYTES, status.wan_bytes().saturating_sub(bytes) as f64 / options.sites as f64),
     ];
     Ok(figures(CHANGE, &values))
 }
 
-pub(super) fn queries(options: &Options, hub: &mut Subject, sites: &Sites) -> io::Result<Vec<Figure>> {
+pub(super) fn queries(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
     let mut found = Vec::new();
     for (line, path) in [(QUERY, "/v1/sites?failing&service=till"), (SUMMARY, "/v1/sites/summary"), (LIST, "/v1/sites")]
     {

@@ -16,7 +16,7 @@ use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_tls::issue::{Names, SigningCa, Validity, create_ca};
-use agent_uplink::{Counts, Dialer, HubDialOptions, Quic, Transport, Uplink, reset_key};
+use agent_uplink::{Dialer, HubDialOptions, Quic, TrafficCounters, Transport, Uplink, reset_key};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -56,7 +56,7 @@ pub struct Status {
 impl Status {
     /// The traffic of the open connections in both directions, with headers.
     pub fn wan_bytes(&self) -> u64 {
-        let total = |Counts { bytes_sent, bytes_received, datagrams, .. }| {
+        let total = |TrafficCounters { bytes_sent, bytes_received, datagrams, .. }| {
             bytes_sent + bytes_received + datagrams * IP_AND_UDP_HEADER_BYTES
         };
         self.uplinks.values().map(|uplink| total(uplink.counts())).sum()
@@ -140,7 +140,9 @@ impl Site {
                 Ok((uplink, Verdict::Accepted(welcome))) => {
                     (self.hello.invitation, self.hello.ticket) = (None, welcome.ticket);
                     (
-                        Outcome::Closed(self.hold(&uplink, &mut bundle, welcome.server_addresses.len() > 1).await),
+                        Outcome::Closed(
+                            self.run_connection(&uplink, &mut bundle, welcome.server_addresses.len() > 1).await,
+                        ),
                         uplink.closed().await,
                     )
                 }
@@ -149,7 +151,7 @@ impl Site {
                 Err(error) => (Outcome::Unreachable, error.to_string()),
             };
             lock(&self.status).last_error = error;
-            sleep(schedule.ended(self.env.now(), outcome, self.env.random.u64())).await;
+            sleep(schedule.record_outcome(self.env.now(), outcome, self.env.random.u64())).await;
         }
     }
 
@@ -165,7 +167,7 @@ impl Site {
     }
 
     /// Keeps a connection to the hub open until it ends, and returns how long it lasted.
-    async fn hold(&self, uplink: &Uplink, bundle: &mut Bundle, has_alternative: bool) -> Duration {
+    async fn run_connection(&self, uplink: &Uplink, bundle: &mut Bundle, has_alternative: bool) -> Duration {
         let since = Instant::now();
         let connection = Connection { server: uplink.address().ip(), since, transport: uplink.transport() };
         lock(&self.status).connections.insert(self.number, connection);
@@ -176,7 +178,7 @@ impl Site {
             status.updated.extend(revision.map(|_| (self.number, Instant::now())));
         };
         let serving = async {
-            while let Ok(mut stream) = uplink.next().await {
+            while let Ok(mut stream) = uplink.accept_stream().await {
                 received(None);
                 // The hub sends only pings, whose response is empty. A lost connection ends the loop.
                 let _ = write(&mut stream, Ok(Vec::new())).await;

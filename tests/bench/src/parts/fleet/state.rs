@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use agent_core::fleet::delivery::{Position, Update};
+use agent_core::fleet::delivery::{BundlePosition, Update};
 use agent_core::fleet::desired::{Bundle, RevisionId};
 use agent_core::fleet::report::{Pacer, Problem, ProblemKind, Report, ReportUpdate, ServiceHealth, Step};
 use agent_core::fleet::wire::SiteRequest;
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 const SERVICES: usize = 36;
 
 /// The names of a site's first services. At every tenth site, one of these services fails.
-const FAILING: [&str; 3] = ["till", "scale", "printer"];
+const FAILING_SERVICES: [&str; 3] = ["till", "scale", "printer"];
 
 /// How long the nodes of a site take to run a new revision.
 const CONVERGENCE: Duration = Duration::from_millis(500);
@@ -39,8 +39,8 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Ve
 }
 
 fn report(site: usize, applied: RevisionId, converged: bool) -> Report {
-    let failing = site.is_multiple_of(10).then(|| FAILING[site / 10 % FAILING.len()]);
-    let others = (FAILING.len()..SERVICES).map(|number| format!("back-office-{number}"));
+    let failing = site.is_multiple_of(10).then(|| FAILING_SERVICES[site / 10 % FAILING_SERVICES.len()]);
+    let others = (FAILING_SERVICES.len()..SERVICES).map(|number| format!("back-office-{number}"));
     let health = |name: String| {
         let critical = u32::from(failing == Some(&name));
         ServiceHealth { name, passing: 2 - critical, warning: 0, critical }
@@ -56,7 +56,7 @@ fn report(site: usize, applied: RevisionId, converged: bool) -> Report {
         applied,
         converged,
         rejected: None,
-        services: FAILING.map(String::from).into_iter().chain(others).map(health).collect(),
+        services: FAILING_SERVICES.map(String::from).into_iter().chain(others).map(health).collect(),
         problems: failing.map(problem).into_iter().collect(),
         problem_count: failing.is_some().into(),
         service_count: SERVICES as u32,
@@ -76,7 +76,7 @@ pub(super) async fn run(
     // The applied revision, whether the site has converged, and the hub's last request.
     let (state, mut changes) = watch::channel((bundle.revision, true, 0));
     let following = async {
-        write(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(Position::of(bundle)))).await?;
+        write(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(BundlePosition::of(bundle)))).await?;
         loop {
             let update: Update = postcard::from_bytes(&read(&mut updates).await?).map_err(io::Error::other)?;
             update.apply_to(bundle).map_err(io::Error::other)?;

@@ -83,7 +83,7 @@ pub fn start(record: &Arc<Record>, hosts: &[Host]) -> Vec<Arc<KvReplica>> {
 }
 
 impl KvSubscriber {
-    fn below(&mut self, bound: u64) -> u64 {
+    fn random_below(&mut self, bound: u64) -> u64 {
         self.random.next_u64() % bound
     }
 
@@ -91,21 +91,21 @@ impl KvSubscriber {
         let mut agent = self.agents[self.copy.place];
         loop {
             let stays = self.copy.place.is_multiple_of(2);
-            let events_max = if stays { u64::MAX } else { 1 + self.below(EVENTS_MAX) };
-            if self.follow_at(agent, events_max).is_err() {
+            let events_max = if stays { u64::MAX } else { 1 + self.random_below(EVENTS_MAX) };
+            if self.subscribe_at(agent, events_max).is_err() {
                 // The agent may be down for a while.
                 sleep(Duration::from_millis(100));
             }
-            let next = usize::try_from(self.below(self.agents.len() as u64)).expect("a small number");
+            let next = usize::try_from(self.random_below(self.agents.len() as u64)).expect("a small number");
             agent = self.agents[next];
         }
     }
 
     /// Subscribes to `agent` from the replica's index, until `events_max` events have arrived or the stream ends.
-    fn follow_at(&self, agent: Ipv4Addr, events_max: u64) -> io::Result<()> {
+    fn subscribe_at(&self, agent: Ipv4Addr, events_max: u64) -> io::Result<()> {
         let KvReplica { prefix, .. } = *self.copy;
         let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_TIMEOUT)?;
-        let mut connection = Connection::over(stream)?.with_read_timeout(DELIVERY_TIMEOUT)?;
+        let mut connection = Connection::from_stream(stream)?.with_read_timeout(DELIVERY_TIMEOUT)?;
         let last = self.copy.lock_state().index;
         let request =
             format!("GET /v1/kv/{prefix}?recurse&stream HTTP/1.1\r\nHost: agent\r\nLast-Event-ID: {last}\r\n\r\n");
@@ -142,7 +142,7 @@ impl KvSubscriber {
     fn compare_with_read(&self, agent: Ipv4Addr) -> io::Result<()> {
         let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_TIMEOUT)?;
         let path = format!("/v1/kv/{}?recurse", self.copy.prefix);
-        let answer = Connection::over(stream)?.with_read_timeout(CONNECT_TIMEOUT)?.request("GET", &path, b"")?;
+        let answer = Connection::from_stream(stream)?.with_read_timeout(CONNECT_TIMEOUT)?.request("GET", &path, b"")?;
         if let Some((index, entries)) = entries(&answer) {
             let mut told = self.copy.lock_state();
             // The replica includes the last change under the prefix.

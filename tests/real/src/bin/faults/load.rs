@@ -36,7 +36,7 @@ const SESSIONS: usize = 3;
 const RECORDS: u64 = 40;
 
 /// Creates sessions that live as long as the first server's node.
-pub fn sessions(pool: &Pool) -> Vec<String> {
+pub fn create_lock_sessions(pool: &Pool) -> Vec<String> {
     let create = || {
         let body = br#"{"Name": "faults", "Checks": [], "LockDelay": "0s"}"#;
         let answer = pool.request(0, "PUT", "/v1/session/create", body).ok()?;
@@ -59,7 +59,7 @@ pub fn start(record: &Arc<Record>, place: usize, host: &Host) -> Vec<JoinHandle<
     let (keys, keys_of_own, services, watcher) = (user(1), user(2), user(3), user(4));
     drop(thread::spawn(move || watcher.watch()));
     vec![
-        thread::spawn(move || keys.use_keys()),
+        thread::spawn(move || keys.exercise_shared_keys()),
         thread::spawn(move || keys_of_own.write_records(Kind::Key)),
         thread::spawn(move || services.write_records(Kind::Service)),
     ]
@@ -81,13 +81,13 @@ struct User {
 }
 
 impl User {
-    fn below(&mut self, bound: u64) -> u64 {
+    fn random_below(&mut self, bound: u64) -> u64 {
         self.random.next_u64() % bound
     }
 
     /// Sleeps for a random time between requests.
     fn pause(&mut self) {
-        let pause = 10 + self.below(50);
+        let pause = 10 + self.random_below(50);
         sleep(Duration::from_millis(pause));
     }
 
@@ -121,7 +121,7 @@ impl User {
         }
     }
 
-    fn use_keys(mut self) {
+    fn exercise_shared_keys(mut self) {
         self.host.enter();
         let mut seen = (0, [(None, 0_u64); KEYS.len()]);
         while self.is_running() {
@@ -130,21 +130,26 @@ impl User {
             if seen.0 != epoch {
                 seen = (epoch, [(None, 0); KEYS.len()]);
             }
-            let place = usize::try_from(self.below(KEYS.len() as u64)).expect("a small number");
-            if let Some(now) = self.use_key(epoch, KEYS[place], seen.1[place]) {
+            let place = usize::try_from(self.random_below(KEYS.len() as u64)).expect("a small number");
+            if let Some(now) = self.run_random_key_operation(epoch, KEYS[place], seen.1[place]) {
                 seen.1[place] = now;
             }
         }
     }
 
     /// Performs a random operation on a key. After a read, returns the value and index.
-    fn use_key(&mut self, epoch: u64, key: &str, seen: (Option<u64>, u64)) -> Option<(Option<u64>, u64)> {
+    fn run_random_key_operation(
+        &mut self,
+        epoch: u64,
+        key: &str,
+        seen: (Option<u64>, u64),
+    ) -> Option<(Option<u64>, u64)> {
         let path = format!("/v1/kv/linear/{epoch}/{key}");
         let value = self.record.next_value();
-        let number = self.below(SESSIONS as u64);
+        let number = self.random_below(SESSIONS as u64);
         let session = self.record.sessions[usize::try_from(number).expect("a small number")].clone();
         let session_number = u8::try_from(number).expect("a small number");
-        let (asked, parameters) = match self.below(100) {
+        let (asked, parameters) = match self.random_below(100) {
             0..30 => (KeyOperation::Get, String::new()),
             30..45 => (KeyOperation::Get, "?consistent".to_owned()),
             45..68 => (KeyOperation::Put(value), String::new()),
@@ -158,21 +163,21 @@ impl User {
             KeyOperation::Delete => "DELETE",
             KeyOperation::Put(_) | KeyOperation::Cas(..) | KeyOperation::Lock(..) | KeyOperation::Unlock(..) => "PUT",
         };
-        let open = self.record.called(epoch, key, asked);
+        let open = self.record.record_call(epoch, key, asked);
         let body = if method == "PUT" { value.to_string() } else { String::new() };
         let answer = self.request(method, &format!("{path}{parameters}"), body.as_bytes(), REQUEST_TIMEOUT);
         match answer {
             Ok(answer) if asked == KeyOperation::Get && matches!(answer.status, 200 | 404) => {
                 let (now, index) = self.parse_key_state(&answer);
-                self.record.answered(&open, KeyResponse::Read(now));
+                self.record.record_response(&open, KeyResponse::Read(now));
                 return Some((now.value, index));
             }
             Ok(answer) if answer.status == 200 => {
-                self.record.answered(&open, KeyResponse::Done(answer.text().trim() == "true"));
+                self.record.record_response(&open, KeyResponse::Done(answer.text().trim() == "true"));
             }
             // This error guarantees that nothing was proposed to Raft.
-            Ok(answer) if answer.text().contains("No cluster leader") => self.record.refused(&open),
-            Ok(_) | Err(_) => self.record.unanswered(),
+            Ok(answer) if answer.text().contains("No cluster leader") => self.record.record_rejection(&open),
+            Ok(_) | Err(_) => self.record.count_unanswered(),
         }
         None
     }
@@ -181,7 +186,7 @@ impl User {
         let entry = serde_json::from_slice::<Value>(&answer.body).map_or(Value::Null, |list| list[0].clone());
         let session = entry["Session"].as_str();
         let holder = session.and_then(|session| self.record.sessions.iter().position(|ours| ours == session));
-        let key = Key { value: number_in(&entry), holder: holder.map(|place| place as u8) };
+        let key = Key { value: decode_entry_number(&entry), holder: holder.map(|place| place as u8) };
         (key, entry["ModifyIndex"].as_u64().unwrap_or(0))
     }
 
@@ -192,9 +197,9 @@ impl User {
         let mut next_name = RECORDS;
         while self.is_running() {
             self.pause();
-            let place = usize::try_from(self.below(RECORDS)).expect("a small number");
-            let value = (self.below(10) < 8).then(|| 1 + self.record.next_value() % 60_000);
-            if self.change(kind, names[place], value).is_none() {
+            let place = usize::try_from(self.random_below(RECORDS)).expect("a small number");
+            let value = (self.random_below(10) < 8).then(|| 1 + self.record.next_value() % 60_000);
+            if self.write_or_remove_record(kind, names[place], value).is_none() {
                 names[place] = next_name;
                 next_name += 1;
             }
@@ -202,7 +207,7 @@ impl User {
     }
 
     /// Writes or removes a record. Returns `None` if the outcome is unknown.
-    fn change(&mut self, kind: Kind, name: u64, value: Option<u64>) -> Option<()> {
+    fn write_or_remove_record(&mut self, kind: Kind, name: u64, value: Option<u64>) -> Option<()> {
         let (place, record) = (self.place, record_name(kind, self.place, name));
         let (method, path, body) = match (kind, value) {
             (Kind::Key, Some(value)) => ("PUT", format!("/v1/kv/{record}"), value.to_string()),
@@ -221,11 +226,11 @@ impl User {
         let answer = self.request(method, &path, body.as_bytes(), REQUEST_TIMEOUT);
         match answer {
             Ok(answer) if answer.status == 200 && answer.text().trim() == "true" => {
-                self.record.acknowledged(&record, value);
+                self.record.record_acknowledged_write(&record, value);
                 Some(())
             }
             Ok(_) | Err(_) => {
-                self.record.unanswered();
+                self.record.count_unanswered();
                 None
             }
         }
@@ -247,11 +252,11 @@ impl User {
                     index = now;
                     let entry =
                         serde_json::from_slice::<Value>(&answer.body).map_or(Value::Null, |list| list[0].clone());
-                    self.record.record_watched_value(self.place, number_in(&entry).unwrap_or(0).to_string());
+                    self.record.record_watched_value(self.place, decode_entry_number(&entry).unwrap_or(0).to_string());
                 }
-                Ok(_) | Err(_) => self.record.unanswered(),
+                Ok(_) | Err(_) => self.record.count_unanswered(),
             }
-            if self.is_running() && self.below(5) == 0 {
+            if self.is_running() && self.random_below(5) == 0 {
                 sleep(Duration::from_millis(200));
                 let value = self.record.next_value().to_string();
                 // Only the final write to this key has to succeed.
@@ -269,18 +274,18 @@ fn record_name(kind: Kind, place: usize, name: u64) -> String {
 }
 
 /// Returns the number stored in a KV entry, or `None` if there is no entry.
-fn number_in(entry: &Value) -> Option<u64> {
+fn decode_entry_number(entry: &Value) -> Option<u64> {
     let decoded = STANDARD.decode(entry["Value"].as_str()?).ok()?;
     String::from_utf8(decoded).ok()?.parse().ok()
 }
 
 /// Reads all records through one agent, using the default consistency mode.
-pub fn ledger_seen_by(pool: &Pool, place: usize) -> BTreeMap<String, u64> {
+pub fn read_all_records(pool: &Pool, place: usize) -> BTreeMap<String, u64> {
     let get = |path: &str| until(REQUEST_TIMEOUT, "answer to a default read", || pool.get(place, path));
     let keys = get("/v1/kv/record/?recurse");
     let services = get("/v1/catalog/node/records");
     let keys = keys.as_array().into_iter().flatten();
-    let keys = keys.filter_map(|entry| Some((entry["Key"].as_str()?.to_owned(), number_in(entry)?)));
+    let keys = keys.filter_map(|entry| Some((entry["Key"].as_str()?.to_owned(), decode_entry_number(entry)?)));
     let services = services["Services"].as_object().into_iter().flatten();
     let services = services.filter_map(|(id, service)| Some((id.clone(), service["Port"].as_u64()?)));
     keys.chain(services).collect()

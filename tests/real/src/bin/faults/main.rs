@@ -26,12 +26,12 @@ use record::Record;
 use trouble::FaultInjector;
 
 /// The interval between faults.
-const ROUND: Duration = Duration::from_secs(20);
+const FAULT_INTERVAL: Duration = Duration::from_secs(20);
 
 const SERVERS: usize = 3;
 
 /// The timeout for the cluster to recover after healing.
-const HEALING_MAX: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
     let number = |place: usize, default: u64| {
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     };
     let (minutes, seed, clients) = (number(1, 30), number(2, 1), number(3, 2));
     let clients = usize::try_from(clients).expect("a small number of clients");
-    println!("{minutes} minutes, seed {seed}: {SERVERS} servers, {clients} clients, a fault every {ROUND:?}");
+    println!("{minutes} minutes, seed {seed}: {SERVERS} servers, {clients} clients, a fault every {FAULT_INTERVAL:?}");
     let broken = run(Duration::from_secs(60 * minutes), seed, clients);
     for what in &broken {
         println!("BROKEN {what}");
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
 fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
     let mut pool = Pool::start(&Plan { servers: SERVERS, clients, ..Plan::default() });
     let hosts: Vec<_> = (0..SERVERS + clients).map(|place| pool.host(place).clone()).collect();
-    let record = Arc::new(Record::new(load::sessions(&pool)));
+    let record = Arc::new(Record::new(load::create_lock_sessions(&pool)));
     let users: Vec<_> = hosts.iter().enumerate().flat_map(|(place, host)| load::start(&record, place, host)).collect();
     let copies = follower::start(&record, &hosts);
     let mut trouble = FaultInjector::new(seed);
@@ -61,8 +61,8 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
     let mut round = 0;
     while began.elapsed() < length && record.violations().is_empty() {
         round += 1;
-        let ends = began + round * ROUND;
-        let what = trouble.begin(&mut pool);
+        let ends = began + round * FAULT_INTERVAL;
+        let what = trouble.inject_random_fault(&mut pool);
         let mut is_healed = false;
         while Instant::now() < ends && record.violations().is_empty() {
             memory.sample_agents(&mut pool);
@@ -72,14 +72,14 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
         }
         trouble.heal(&mut pool);
         record.next_epoch(&pool);
-        println!("{:>5} s  {what:<34} {}  {memory}", began.elapsed().as_secs(), record.progress());
+        println!("{:>5} s  {what:<34} {}  {memory}", began.elapsed().as_secs(), record.finish_round());
     }
     println!("healed; now everything must be as it was acknowledged");
     record.is_over.store(true, Ordering::Relaxed);
     for user in users {
         user.join().expect("a user does not panic");
     }
-    settle(&pool);
+    wait_until_recovered(&pool);
     record.check_final_state(&pool);
     for copy in &copies {
         record.record_violation(copy.check(&pool));
@@ -90,7 +90,7 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
     pool.write_logs(&logs);
     print!("{}", memory.report());
     let mut broken = record.violations();
-    broken.extend(memory.over_budget());
+    broken.extend(memory.budget_violations());
     broken
 }
 
@@ -106,12 +106,12 @@ fn record_unexpected_exits(pool: &mut Pool, record: &Record) {
 }
 
 /// Waits until every agent sees all members as alive and accepts writes.
-fn settle(pool: &Pool) {
+fn wait_until_recovered(pool: &Pool) {
     let places = || pool.servers().chain(pool.clients());
     for place in places() {
-        until(HEALING_MAX, "agent that sees everybody alive", || {
+        until(RECOVERY_TIMEOUT, "agent that sees everybody alive", || {
             places().all(|other| pool.status_of(other, place) == Some("alive")).then_some(())
         });
-        until(HEALING_MAX, "agent that takes writes", || pool.put(place, "settled", "1").then_some(()));
+        until(RECOVERY_TIMEOUT, "agent that takes writes", || pool.put(place, "settled", "1").then_some(()));
     }
 }

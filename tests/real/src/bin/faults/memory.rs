@@ -8,10 +8,10 @@ use real::pool::Pool;
 /// The limit on a server's peak anonymous memory, in KiB. 30 minutes of load and faults use 18 MiB for the data, the
 /// log tail, a batch and a snapshot being written, and requests in flight. The mapped part of the binary is excluded,
 /// because it depends on the build.
-const SERVER_MAX: u64 = 20 * 1024;
+const SERVER_MEMORY_MAX_KIB: u64 = 20 * 1024;
 
 /// The limit on a client agent's peak anonymous memory, in KiB. A client agent uses 6.4 MiB.
-const CLIENT_MAX: u64 = 7 * 1024;
+const CLIENT_MEMORY_MAX_KIB: u64 = 7 * 1024;
 
 /// The peak memory of each agent.
 pub struct Memory {
@@ -49,7 +49,7 @@ impl Memory {
     }
 
     fn budget(&self, place: usize) -> u64 {
-        if place < self.servers { SERVER_MAX } else { CLIENT_MAX }
+        if place < self.servers { SERVER_MEMORY_MAX_KIB } else { CLIENT_MEMORY_MAX_KIB }
     }
 
     fn name(&self, place: usize) -> String {
@@ -57,7 +57,7 @@ impl Memory {
     }
 
     /// Returns a message for each agent that exceeded its budget.
-    pub fn over_budget(&self) -> Vec<String> {
+    pub fn budget_violations(&self) -> Vec<String> {
         let over = |(place, most): (usize, &MemoryUsage)| {
             let (most, budget) = (most.anonymous, self.budget(place));
             (most > budget).then(|| format!("{} had {most} KiB of its own, and {budget} are allowed", self.name(place)))

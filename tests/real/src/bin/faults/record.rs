@@ -9,7 +9,7 @@ use linear::{Call, Histories, KeyOperation, KeyResponse};
 use real::pool::{Pool, until};
 
 /// The timeout for responses to become correct after healing.
-const SETTLING_MAX: Duration = Duration::from_secs(15);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all workload clients.
 pub struct Record {
@@ -102,31 +102,31 @@ impl Record {
     }
 
     /// Records the start of an operation on a key of this epoch.
-    pub fn called(&self, epoch: u64, key: &str, asked: KeyOperation) -> PendingOperation {
-        let call = self.inner().histories.entry(epoch).or_default().called(key, asked);
+    pub fn record_call(&self, epoch: u64, key: &str, asked: KeyOperation) -> PendingOperation {
+        let call = self.inner().histories.entry(epoch).or_default().record_call(key, asked);
         PendingOperation { epoch, call, is_write: asked != KeyOperation::Get }
     }
 
     /// Records the response to an operation.
-    pub fn answered(&self, open: &PendingOperation, answered: KeyResponse) {
+    pub fn record_response(&self, open: &PendingOperation, answered: KeyResponse) {
         let mut inner = self.inner();
         if let Some(histories) = inner.histories.get_mut(&open.epoch) {
-            histories.answered(&open.call, answered);
+            histories.record_response(&open.call, answered);
         }
-        if open.is_write { inner.wrote() } else { inner.counts[0].reads += 1 }
+        if open.is_write { inner.count_write() } else { inner.counts[0].reads += 1 }
     }
 
     /// Records that an operation was rejected and definitely not applied.
-    pub fn refused(&self, open: &PendingOperation) {
+    pub fn record_rejection(&self, open: &PendingOperation) {
         let mut inner = self.inner();
         inner.counts[0].unanswered += 1;
         if let Some(histories) = inner.histories.get_mut(&open.epoch) {
-            histories.refused(&open.call);
+            histories.record_no_effect(&open.call);
         }
     }
 
     /// Counts a request that got no response or an inconclusive response.
-    pub fn unanswered(&self) {
+    pub fn count_unanswered(&self) {
         self.inner().counts[0].unanswered += 1;
     }
 
@@ -136,10 +136,10 @@ impl Record {
     }
 
     /// Records an acknowledged write: `value` is the only valid value until the next write starts.
-    pub fn acknowledged(&self, record: &str, value: Option<u64>) {
+    pub fn record_acknowledged_write(&self, record: &str, value: Option<u64>) {
         let mut inner = self.inner();
         inner.ledger.insert(record.to_owned(), vec![value]);
-        inner.wrote();
+        inner.count_write();
     }
 
     /// Records the value that a watcher received after a change or a timeout.
@@ -162,7 +162,7 @@ impl Record {
     }
 
     /// Returns this round's statistics and starts the next round.
-    pub fn progress(&self) -> String {
+    pub fn finish_round(&self) -> String {
         let mut inner = self.inner();
         let round = std::mem::take(&mut inner.counts[0]);
         let all = &mut inner.counts[1];
@@ -193,7 +193,7 @@ impl Record {
         let is_rung = pool.put(0, "bell", &last);
         self.record_violation(is_rung.then_some(()).ok_or_else(|| "a healed cluster takes no writes".to_owned()));
         let everybody = pool.servers().chain(pool.clients()).collect::<Vec<_>>();
-        until(SETTLING_MAX, "watcher of every agent that wakes for the last change", || {
+        until(CONVERGENCE_TIMEOUT, "watcher of every agent that wakes for the last change", || {
             let inner = self.inner();
             everybody.iter().all(|place| inner.heard.get(place) == Some(&last)).then_some(())
         });
@@ -201,7 +201,7 @@ impl Record {
 
     fn check_ledger(&self, pool: &Pool, place: usize) {
         let ledger = self.inner().ledger.clone();
-        let found = crate::load::ledger_seen_by(pool, place);
+        let found = crate::load::read_all_records(pool, place);
         for (record, possible) in &ledger {
             let is = found.get(record).copied();
             if !possible.contains(&is) {
@@ -213,7 +213,7 @@ impl Record {
 }
 
 impl Inner {
-    fn wrote(&mut self) {
+    fn count_write(&mut self) {
         let waited = self.last_write.elapsed();
         self.last_write = Instant::now();
         let round = &mut self.counts[0];

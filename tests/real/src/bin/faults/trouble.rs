@@ -38,18 +38,18 @@ impl FaultInjector {
         FaultInjector { random: StdRng::seed_from_u64(seed), now: None }
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
+    fn random_below(&mut self, bound: u64) -> u64 {
         self.random.next_u64() % bound
     }
 
     /// Injects a random fault and returns its description.
-    pub fn begin(&mut self, pool: &mut Pool) -> String {
+    pub fn inject_random_fault(&mut self, pool: &mut Pool) -> String {
         // Draw the same random numbers regardless of which server is the leader, so that a seed always produces the
         // same faults.
-        let fault = FAULTS[usize::try_from(self.below(FAULTS.len() as u64)).expect("a small number")];
-        let (hits_leader, any) = (self.below(2) == 0, self.below(pool.clients().end as u64));
+        let fault = FAULTS[usize::try_from(self.random_below(FAULTS.len() as u64)).expect("a small number")];
+        let (hits_leader, any) = (self.random_below(2) == 0, self.random_below(pool.clients().end as u64));
         let lasts = Duration::from_millis(
-            FAULT_DURATION_MS.start + self.below(FAULT_DURATION_MS.end - FAULT_DURATION_MS.start),
+            FAULT_DURATION_MS.start + self.random_below(FAULT_DURATION_MS.end - FAULT_DURATION_MS.start),
         );
         let leader = pool.servers().find_map(|place| pool.leader_seen_by(place));
         let any = usize::try_from(any).expect("a small number");
@@ -58,8 +58,8 @@ impl FaultInjector {
             Fault::Kill => pool.kill(victim),
             Fault::Pause => pool.signal(victim, Signal::STOP),
             Fault::CutOff => pool.network().cut_off(&[victim]),
-            Fault::Mute => pool.network().mute(&[victim]),
-            Fault::Deaf => pool.network().deafen(&[victim]),
+            Fault::Mute => pool.network().drop_outbound(&[victim]),
+            Fault::Deaf => pool.network().drop_inbound(&[victim]),
             Fault::NoUdp => pool.network().block_udp(&[victim]),
             Fault::Loss => pool.network().enable_packet_loss(),
             Fault::Restart => {

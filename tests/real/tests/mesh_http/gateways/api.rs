@@ -8,7 +8,7 @@ fn api_gateway(listeners: Value) -> Value {
     json!({"Kind": "api-gateway", "Name": "gw", "Listeners": listeners})
 }
 
-fn secured(kind: &str, names: &[&str]) -> Value {
+fn https_gateway(kind: &str, names: &[&str]) -> Value {
     let certificates: Vec<Value> = names.iter().map(|name| json!({"Kind": kind, "Name": name})).collect();
     api_gateway(json!([{"Name": "https", "Port": TLS, "Protocol": "http", "TLS": {"Certificates": certificates}}]))
 }
@@ -17,7 +17,7 @@ fn http_route(rules: Value) -> Value {
     json!({"Kind": "http-route", "Name": "routes", "Parents": [{"Name": "gw"}], "Rules": rules})
 }
 
-fn inline(directory: &Path, host: &str) -> Value {
+fn inline_certificate(directory: &Path, host: &str) -> Value {
     let [chain, key] = self_signed(directory, host);
     json!({"Kind": "inline-certificate", "Name": host, "Certificate": chain, "PrivateKey": key})
 }
@@ -25,8 +25,8 @@ fn inline(directory: &Path, host: &str) -> Value {
 #[test]
 fn routes_match_rewrite_and_time_out() {
     let mesh = Mesh::with_gateways("");
-    let _backends = ["api", "shop"].map(|name| mesh.add(name, name));
-    mesh.gateway("api-gateway", 0);
+    let _backends = ["api", "shop"].map(|name| mesh.add_instance(name, name));
+    mesh.register_gateway("api-gateway", 0);
     mesh.config(&api_gateway(
         json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}, {"Name": "tcp", "Port": TCP}]),
     ));
@@ -58,19 +58,19 @@ fn routes_match_rewrite_and_time_out() {
 #[test]
 fn a_listener_selects_its_certificate_by_sni_and_closes_if_one_is_deleted() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
-    let (_backend, hosts) = (mesh.add("api", "api"), ["a.test", "b.test"]);
-    mesh.gateway("api-gateway", 0);
-    mesh.config(&secured("inline-certificate", &hosts));
+    let (_backend, hosts) = (mesh.add_instance("api", "api"), ["a.test", "b.test"]);
+    mesh.register_gateway("api-gateway", 0);
+    mesh.config(&https_gateway("inline-certificate", &hosts));
     mesh.config(&http_route(json!([{"Services": [{"Name": "api"}]}])));
     // The second round replaces the certificates.
     for _ in 0..2 {
-        hosts.iter().for_each(|host| mesh.config(&inline(directory.path(), host)));
+        hosts.iter().for_each(|host| mesh.config(&inline_certificate(directory.path(), host)));
         for host in hosts {
             until(AGENT_TIMEOUT, host, || mesh.curl(host, &directory.path().join(format!("{host}.pem")), &[]));
         }
     }
-    let mut mismatched = inline(directory.path(), "c.test");
-    mismatched["PrivateKey"] = inline(directory.path(), "d.test")["PrivateKey"].take();
+    let mut mismatched = inline_certificate(directory.path(), "c.test");
+    mismatched["PrivateKey"] = inline_certificate(directory.path(), "d.test")["PrivateKey"].take();
     let rejected = request(mesh.agent.address, "PUT", "/v1/config", mismatched.to_string().as_bytes());
     assert!(rejected.status == 500 && rejected.text().contains("does not belong"), "{}", rejected.text());
 
@@ -82,9 +82,9 @@ fn a_listener_selects_its_certificate_by_sni_and_closes_if_one_is_deleted() {
 fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
     let [allowed, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", allowed.path()));
-    let _backend = mesh.add("api", "api");
-    mesh.gateway("api-gateway", 0);
-    mesh.config(&secured("file-system-certificate", &["files"]));
+    let _backend = mesh.add_instance("api", "api");
+    mesh.register_gateway("api-gateway", 0);
+    mesh.config(&https_gateway("file-system-certificate", &["files"]));
     mesh.config(&http_route(json!([{"Services": [{"Name": "api"}]}])));
     let files = |chain: &Path, key: &Path| json!({"Kind": "file-system-certificate", "Name": "files", "Certificate": chain, "PrivateKey": key});
 
@@ -110,9 +110,9 @@ fn reading_a_private_key_requires_mesh_write_or_the_token_of_its_gateway() {
         r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" default = "{ROOT}" }} }}"#
     );
     let (mut mesh, directory) = (Mesh::with_gateways(&acl), tempfile::tempdir().unwrap());
-    let certificate = inline(directory.path(), "a.test");
+    let certificate = inline_certificate(directory.path(), "a.test");
     mesh.config(&certificate);
-    mesh.config(&secured("inline-certificate", &["a.test"]));
+    mesh.config(&https_gateway("inline-certificate", &["a.test"]));
     let (address, key) = (mesh.agent.address, text(&certificate["PrivateKey"]).lines().nth(1).unwrap());
     let token = |name: &str, rules: &str| -> Value {
         mesh.write("PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules}));
@@ -150,8 +150,8 @@ fn reading_a_private_key_requires_mesh_write_or_the_token_of_its_gateway() {
 #[test]
 fn path_traversal_cannot_escape_the_prefix_of_a_route() {
     let mesh = Mesh::with_gateways("");
-    let _backend = mesh.add("api", "api");
-    mesh.gateway("api-gateway", 0);
+    let _backend = mesh.add_instance("api", "api");
+    mesh.register_gateway("api-gateway", 0);
     mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}])));
     let rule = |prefix: &str, filters: Value| json!({"Matches": [{"Path": {"Match": "prefix", "Value": prefix}}], "Filters": filters, "Services": [{"Name": "api"}]});
     mesh.config(&http_route(json!([
@@ -182,14 +182,14 @@ fn path_traversal_cannot_escape_the_prefix_of_a_route() {
 fn a_gateway_logs_when_its_listener_opens_and_when_an_unknown_kind_closes_it() {
     let mut mesh = Mesh::with_gateways("");
     let occupied = std::net::TcpListener::bind((mesh.agent.address, HTTP)).unwrap();
-    mesh.gateway("api-gateway", 0);
+    mesh.register_gateway("api-gateway", 0);
     mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}])));
     mesh.agent.wait_for_line("could not open a proxy listener");
     assert!(mesh.agent.output_lines().iter().all(|line| !line.contains("Gateway is listening")));
     drop(occupied);
     mesh.agent.wait_for_line("Gateway is listening");
 
-    mesh.gateway("api-gatway", 0);
+    mesh.register_gateway("api-gatway", 0);
     for text in ["is unknown, so no proxy or gateway runs", "Closing a proxy or gateway listener"] {
         until(AGENT_TIMEOUT, text, || mesh.agent.output_lines().iter().any(|line| line.contains(text)).then_some(()));
     }
@@ -231,8 +231,8 @@ fn config_read_and_delete_say_why_a_route_or_listener_does_not_work() {
     mesh.config(&json!({"Kind": "inline-certificate", "Name": "old", "Certificate": chain, "PrivateKey": key}));
     assert!(config("read", "inline-certificate", "old").contains("Warning: Certificate has expired"));
 
-    mesh.config(&inline(directory.path(), "a.test"));
-    mesh.config(&secured("inline-certificate", &["a.test"]));
+    mesh.config(&inline_certificate(directory.path(), "a.test"));
+    mesh.config(&https_gateway("inline-certificate", &["a.test"]));
     assert!(!config("delete", "inline-certificate", "old").contains("Warning"));
     let output = config("delete", "inline-certificate", "a.test");
     assert!(output.contains("Warning: api-gateway/gw: listener") && output.contains("stays closed"), "{output}");

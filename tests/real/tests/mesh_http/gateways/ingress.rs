@@ -18,8 +18,8 @@ pub fn ingress(listeners: Value) -> Value {
 fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
     let mesh = Mesh::with_gateways("");
     let (edge, _data) = mesh.client();
-    let _backends = ["api", "shop"].map(|name| mesh.add(name, name));
-    edge.gateway("ingress-gateway", 0);
+    let _backends = ["api", "shop"].map(|name| mesh.add_instance(name, name));
+    edge.register_gateway("ingress-gateway", 0);
     let shop = json!({"Name": "shop", "Hosts": ["*.shop.test"], "RequestHeaders": {"Set": {"x-via": "gw"}},
         "ResponseHeaders": {"Remove": ["x-instance"]}});
     let http = json!({"Port": HTTP, "Protocol": "http", "Services": [shop, {"Name": "*"}]});
@@ -58,8 +58,8 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
 #[test]
 fn a_listener_enforces_its_connection_limit() {
     let mesh = Mesh::with_gateways("");
-    let _backend = mesh.add("api", "api");
-    mesh.gateway("ingress-gateway", 0);
+    let _backend = mesh.add_instance("api", "api");
+    mesh.register_gateway("ingress-gateway", 0);
     mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
     mesh.until_status(HTTP, "any", "/", 200);
     let mut held = mesh.open(HTTP).unwrap();
@@ -75,9 +75,9 @@ fn a_listener_enforces_its_connection_limit() {
 #[test]
 fn the_certificate_from_the_mesh_ca_is_valid_for_the_current_hosts() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
-    let (_backend, ca) = (mesh.add("api", "api"), directory.path().join("ca.pem"));
+    let (_backend, ca) = (mesh.add_instance("api", "api"), directory.path().join("ca.pem"));
     fs::write(&ca, text(&get(mesh.agent.address, "/v1/connect/ca/roots")["Roots"][0]["RootCert"])).unwrap();
-    mesh.gateway("ingress-gateway", 0);
+    mesh.register_gateway("ingress-gateway", 0);
     for (host, hosts) in [("api.ingress.dc1.consul", json!([])), ("api.test", json!(["api.test"]))] {
         let tls = json!({"Enabled": true, "TLSMinVersion": "TLSv1_3"});
         mesh.config(&ingress(
@@ -96,7 +96,7 @@ fn grpcio_and_a_websocket_client_work_through_a_gateway() {
     let host = mesh.agent.address.to_string();
     let (_services, ports) = Services::start(&host);
     mesh.config(&json!({"Kind": "service-defaults", "Name": "grpc", "Protocol": "grpc"}));
-    mesh.gateway("ingress-gateway", 0);
+    mesh.register_gateway("ingress-gateway", 0);
     let cases = [("grpc", "grpc", ports[0], HTTP), ("websocket", "http", ports[1], TCP)];
     let listener = |(name, protocol, _, port)| json!({"Port": port, "Protocol": protocol, "Services": {"Name": name, "Hosts": ["*"]}});
     mesh.config(&ingress(json!(cases.map(listener))));
@@ -116,7 +116,7 @@ fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
     network.set_nat_address(1, 201);
     let start = |place: usize, more: &[String]| {
         let arguments = ["-dev", "-hcl=connect { sidecars = true gateways = true }"].map(str::to_owned);
-        let mut agent = Agent::start_on(network.host(place), &[], &[&arguments[..], more].concat());
+        let mut agent = Agent::start_on_host(network.host(place), &[], &[&arguments[..], more].concat());
         agent.wait_for_leadership();
         agent
     };
@@ -158,7 +158,7 @@ fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
     put(0, "/v1/agent/service/register", json!({"Kind": "ingress-gateway", "Name": "gw"}));
 
     let until_status = |status: u16| {
-        let send = || Connection::over(network.host(0).connect_to_port(HTTP)?)?.request("GET", "/", b"");
+        let send = || Connection::from_stream(network.host(0).connect_to_port(HTTP)?)?.request("GET", "/", b"");
         until(AGENT_TIMEOUT, &format!("status {status}"), || send().ok().filter(|response| response.status == status))
     };
     let response = until_status(200);
@@ -174,8 +174,8 @@ fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
 #[test]
 fn a_request_in_flight_finishes_when_the_agent_stops() {
     let mesh = Mesh::with_gateways("");
-    let backend = mesh.add("api", "api");
-    mesh.gateway("ingress-gateway", 0);
+    let backend = mesh.add_instance("api", "api");
+    mesh.register_gateway("ingress-gateway", 0);
     mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
     mesh.until_status(HTTP, "any", "/", 200);
     let mut open = mesh.open(HTTP).unwrap();

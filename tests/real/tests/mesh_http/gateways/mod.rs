@@ -11,7 +11,7 @@ use std::process::Command;
 
 use real::address::unique_address;
 use real::http::get;
-use real::tools::installed;
+use real::tools::installed_command;
 use tempfile::TempDir;
 
 use super::*;
@@ -45,7 +45,7 @@ impl Mesh {
     }
 
     /// Registers a gateway named `gw`.
-    fn gateway(&self, kind: &str, port: u16) {
+    fn register_gateway(&self, kind: &str, port: u16) {
         let service = json!({"Kind": kind, "Name": "gw", "Address": self.agent.address.to_string(), "Port": port});
         self.write("PUT", "/v1/agent/service/register", &service);
     }
@@ -94,7 +94,7 @@ impl Mesh {
 
     fn dig(&self, name: &str) -> String {
         let output =
-            installed("dig").args([&format!("@{}", self.agent.address), "-p", "8600", "+short", name]).output();
+            installed_command("dig").args([&format!("@{}", self.agent.address), "-p", "8600", "+short", name]).output();
         String::from_utf8_lossy(&output.expect("dig is installed").stdout).trim().to_owned()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use real::tools::{expect_success, installed};
+use real::tools::{expect_success, installed_command};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::ingress::ingress;
@@ -17,8 +17,8 @@ fn start(open_files: Option<u64>, hcl: &str) -> (Mesh, Backend) {
     let mut command = std::process::Command::new("bash");
     command.args(["-c", &format!("{limit}exec \"$0\" \"$@\"")]).arg(Binary::Lictor.path());
     let mesh = Mesh::with_gateways_through(command, hcl);
-    let backend = mesh.add("api", "api");
-    mesh.gateway("ingress-gateway", 0);
+    let backend = mesh.add_instance("api", "api");
+    mesh.register_gateway("ingress-gateway", 0);
     mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
     mesh.until_status(HTTP, "any", "/", 200);
     (mesh, backend)
@@ -73,7 +73,7 @@ fn connections_to_clients_and_services_have_tcp_keepalive() {
     for (end, port) in [("src", HTTP), ("dst", backend.port)] {
         let filter = format!("{end} {}:{port}", mesh.agent.address);
         until(AGENT_TIMEOUT, &format!("a keepalive timer at {filter}"), || {
-            let listed = installed("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
+            let listed = installed_command("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
             expect_success(listed).contains("timer:(keepalive").then_some(())
         });
     }

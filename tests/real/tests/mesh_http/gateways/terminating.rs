@@ -12,7 +12,7 @@ use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
 
-fn terminating(services: Value) -> Value {
+fn terminating_gateway_entry(services: Value) -> Value {
     json!({"Kind": "terminating-gateway", "Name": "gw", "Services": services})
 }
 
@@ -33,15 +33,15 @@ fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() 
     let address = mesh.agent.address;
     let backends = ["billing", "mail", "billing-2"].map(|name| Backend::start(address, name));
     register_external(&mesh, "billing", (address, backends[0].port).into());
-    let _inside = mesh.add("api", "api");
+    let _inside = mesh.add_instance("api", "api");
     mesh.config(&json!({"Kind": "service-defaults", "Name": "mail", "Protocol": "tcp"}));
-    client.gateway("terminating-gateway", TLS);
-    mesh.caller(&[mesh.upstream("billing", HTTP), mesh.upstream("mail", TCP)]);
+    client.register_gateway("terminating-gateway", TLS);
+    mesh.register_caller(&[mesh.upstream("billing", HTTP), mesh.upstream("mail", TCP)]);
     let until_listed =
         |name: &str, expected: &str| until(AGENT_TIMEOUT, name, || (client.dig(name) == expected).then_some(()));
     until_listed("billing.connect.consul", "");
 
-    mesh.config(&terminating(json!([{"Name": "billing"}, {"Name": "*"}])));
+    mesh.config(&terminating_gateway_entry(json!([{"Name": "billing"}, {"Name": "*"}])));
     register_external(&mesh, "mail", (address, backends[1].port).into());
     assert_eq!(instance(&mesh.until_status(HTTP, "any", "/", 200)), "billing");
     assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "mail");
@@ -60,7 +60,7 @@ fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() 
     mesh.until_status(HTTP, "any", "/", 403);
     assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "mail");
 
-    mesh.config(&terminating(json!([{"Name": "mail"}])));
+    mesh.config(&terminating_gateway_entry(json!([{"Name": "mail"}])));
     until_listed("billing.connect.consul", "");
     assert_eq!(get(address, "/v1/health/connect/billing"), json!([]));
 }
@@ -90,11 +90,13 @@ fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
     let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", directory.path()));
     let [server, client] = ["bank.test", "gw.test"].map(|host| self_signed(directory.path(), host));
     register_external(&mesh, "bank", mutual_tls_service(&server, &client[0]));
-    mesh.gateway("terminating-gateway", TLS);
-    mesh.caller(&[mesh.upstream("bank", HTTP)]);
+    mesh.register_gateway("terminating-gateway", TLS);
+    mesh.register_caller(&[mesh.upstream("bank", HTTP)]);
     let link = |ca: &str, sni: &str| {
         let [ca, chain, key] = [ca, "gw.test.pem", "gw.test.key"].map(|name| directory.path().join(name));
-        terminating(json!([{"Name": "bank", "CAFile": ca, "CertFile": chain, "KeyFile": key, "SNI": sni}]))
+        terminating_gateway_entry(
+            json!([{"Name": "bank", "CAFile": ca, "CertFile": chain, "KeyFile": key, "SNI": sni}]),
+        )
     };
     for (ca, sni, error) in
         [("gw.test.pem", "bank.test", "unknown authority"), ("bank.test.pem", "other.test", "other.test")]
@@ -114,16 +116,16 @@ fn an_open_connection_sends_no_plaintext_request_after_the_link_requires_tls() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let backend = Backend::start(mesh.agent.address, "bank");
     register_external(&mesh, "bank", (mesh.agent.address, backend.port).into());
-    mesh.gateway("terminating-gateway", TLS);
+    mesh.register_gateway("terminating-gateway", TLS);
     let mut raw = mesh.upstream("bank", TCP);
     raw["Config"] = json!({"protocol": "tcp"});
-    mesh.caller(&[raw]);
-    mesh.config(&terminating(json!([{"Name": "bank"}])));
+    mesh.register_caller(&[raw]);
+    mesh.config(&terminating_gateway_entry(json!([{"Name": "bank"}])));
     mesh.until_status(TCP, "any", "/", 200);
     let mut open = mesh.open(TCP).unwrap();
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 
-    mesh.config(&terminating(json!([{"Name": "bank", "CAFile": directory.path().join("absent.pem")}])));
+    mesh.config(&terminating_gateway_entry(json!([{"Name": "bank", "CAFile": directory.path().join("absent.pem")}])));
     mesh.until_status(TCP, "any", "/", 503);
     // The gateway may already have closed the idle connection.
     assert!(open.request("GET", "/secret", b"").ok().is_none_or(|response| response.status == 503));
@@ -134,9 +136,9 @@ fn an_open_connection_sends_no_plaintext_request_after_the_link_requires_tls() {
 fn a_linked_service_cannot_be_the_api_of_the_gateways_agent() {
     let mut mesh = Mesh::with_gateways("");
     register_external(&mesh, "billing", (mesh.agent.address, 8500).into());
-    mesh.gateway("terminating-gateway", TLS);
-    mesh.config(&terminating(json!([{"Name": "billing"}])));
-    mesh.caller(&[mesh.upstream("billing", HTTP)]);
+    mesh.register_gateway("terminating-gateway", TLS);
+    mesh.config(&terminating_gateway_entry(json!([{"Name": "billing"}])));
+    mesh.register_caller(&[mesh.upstream("billing", HTTP)]);
 
     until(AGENT_TIMEOUT, "a denied connection", || {
         assert!(!mesh.get_host(HTTP, "any", "/v1/agent/self").is_ok_and(|response| response.status == 200));

@@ -9,13 +9,13 @@ use agent_core::state::tables::Index;
 
 use super::super::Fleet;
 use super::super::model::site_name;
-use super::{RolloutPlan, SITES, WAIT};
+use super::{RolloutPlan, SITES, STAGE_WAIT};
 
 /// The stable revision at the start.
-pub(super) const OLD: RevisionId = 1;
+pub(super) const OLD_REVISION: RevisionId = 1;
 
 /// The revision that is rolled out.
-pub(super) const NEW: RevisionId = 2;
+pub(super) const NEW_REVISION: RevisionId = 2;
 
 /// The keys that a revision changes together.
 pub(super) const KEYS: [&str; 2] = ["config/a", "config/b"];
@@ -62,7 +62,8 @@ impl Ledger {
 
     fn observe_hub(&mut self, state: &State, now_us: u64) -> Result<(), String> {
         let known = self.head.as_ref().map_or(0, |head| head.index);
-        let Some(head) = state.rollout_head().filter(|head| head.index > known && head.rollout.to == NEW) else {
+        let Some(head) = state.rollout_head().filter(|head| head.index > known && head.rollout.to == NEW_REVISION)
+        else {
             return Ok(());
         };
         let members = state.rollout_members(head.rollout.id);
@@ -72,10 +73,10 @@ impl Ledger {
             return Err(format!("durability: the members changed from {:?} to {members:?}", self.members));
         }
         // The gates of all stages before `reached` have passed.
-        let reached = if head.stable == NEW { usize::MAX } else { head.rollout.stage };
+        let reached = if head.stable == NEW_REVISION { usize::MAX } else { head.rollout.stage };
         (self.writes, self.members, self.head) = (self.writes + 1, members, Some(head));
         let has_waited = |site| {
-            let waited_until_us = self.updated_us.get(site)? + WAIT.as_micros() as u64 - PRECISION_US;
+            let waited_until_us = self.updated_us.get(site)? + STAGE_WAIT.as_micros() as u64 - PRECISION_US;
             Some(waited_until_us <= now_us.min(self.died_us.get(site).copied().unwrap_or(u64::MAX)))
         };
         match self.members.iter().find(|(site, stage)| **stage < reached && has_waited(*site) != Some(true)) {
@@ -91,10 +92,10 @@ impl Ledger {
             return Err(format!("atomicity: site {site} has revision {revision} without its keys"));
         }
         let before = self.applied.insert(site, revision).unwrap_or(0);
-        if revision < before && (revision != OLD || self.phase() != Some(Phase::Undone)) {
+        if revision < before && (revision != OLD_REVISION || self.phase() != Some(Phase::Undone)) {
             return Err(format!("durability: site {site} went from revision {before} to {revision}"));
         }
-        if revision == NEW {
+        if revision == NEW_REVISION {
             self.updated_us.entry(site).or_insert(now_us);
             if !self.members.contains_key(&site) && self.phase() != Some(Phase::Complete) {
                 return Err(format!("containment: site {site} runs the new revision outside a stage: {self:?}"));
@@ -103,7 +104,7 @@ impl Ledger {
         Ok(())
     }
 
-    pub(super) fn died(&mut self, site: usize, now_us: u64) {
+    pub(super) fn record_permanent_power_loss(&mut self, site: usize, now_us: u64) {
         self.died_us.insert(site, now_us);
     }
 
@@ -131,6 +132,6 @@ impl Ledger {
         if !is_right || self.offline.is_some_and(|site| self.members.contains_key(&site)) {
             return Err(format!("outcome: {self:?}"));
         }
-        Ok(if self.phase() == Some(Phase::Complete) { NEW } else { OLD })
+        Ok(if self.phase() == Some(Phase::Complete) { NEW_REVISION } else { OLD_REVISION })
     }
 }

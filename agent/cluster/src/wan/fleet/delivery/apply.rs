@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::fleet::applied::limits::{SiteLimits, is_validated};
+use agent_core::fleet::applied::limits::{SiteLimits, is_content_validated};
 use agent_core::fleet::applied::{self, plan, transfer};
 use agent_core::fleet::blob::{self, BlobRef};
 use agent_core::fleet::delivery::ChunkId;
@@ -53,7 +53,7 @@ enum ApplyError {
 }
 
 /// The approximate number of bytes that validating or planning a bundle reads.
-fn weight(bundle: &Bundle) -> u64 {
+fn bundle_work_bytes(bundle: &Bundle) -> u64 {
     let read = bundle.items.iter().filter(|((kind, _), _)| *kind != ItemKind::PluginFile);
     read.map(|(_, content)| content.size + 256).sum()
 }
@@ -130,7 +130,7 @@ impl Fleet {
         if let Some(offer) = offer.filter(|_| !*is_rejected) {
             let revision = offer.bundle.revision;
             self.delivery.rejected.send_if_modified(|last| last.take_if(|last| last.revision != revision).is_some());
-            match self.accept(&offer, limits).await {
+            match self.apply_offer(&offer, limits).await {
                 Ok(()) => self.set_rejected(None),
                 Err(ApplyError::Superseded) => {}
                 Err(ApplyError::Rejected(reason)) => {
@@ -163,26 +163,28 @@ impl Fleet {
 
     /// Transfers, validates and applies an offered bundle. The bundle is validated before its large blobs cross the
     /// uplink.
-    async fn accept(&self, offer: &Arc<Offer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
+    async fn apply_offer(&self, offer: &Arc<Offer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let bundle = &offer.bundle;
         check_bundle(&bundle.items).map_err(ApplyError::Rejected)?;
-        if !self.deps.levels.reached(ROLLOUTS) {
-            self.deps.levels.reach(ROLLOUTS).await?;
+        if !self.deps.levels.has_reached(ROLLOUTS) {
+            self.deps.levels.try_reach_level(ROLLOUTS).await?;
         }
         self.sweep(bundle).await?;
-        let validated = bundle.items.iter().filter(|((kind, _), _)| is_validated(*kind));
+        let validated = bundle.items.iter().filter(|((kind, _), _)| is_content_validated(*kind));
         let first = validated.map(|(_, content)| *content);
         let inline = bundle.items.values().filter(|content| offer.inline.contains_key(&content.digest)).copied();
         self.store_blobs(offer, inline.collect(), true).await?;
         self.store_blobs(offer, first.collect(), false).await?;
         let (state, checked, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
-        compute(weight(bundle), move || site.check(&state, &checked.bundle)).await.map_err(ApplyError::Rejected)?;
+        compute(bundle_work_bytes(bundle), move || site.check(&state, &checked.bundle))
+            .await
+            .map_err(ApplyError::Rejected)?;
         self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
 
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied();
         let planning = move || plan::apply(&state, &planned.hub, &planned.bundle, &site.permissions);
-        let Some(command) = compute(weight(bundle), planning).await.map_err(ApplyError::Rejected)? else {
+        let Some(command) = compute(bundle_work_bytes(bundle), planning).await.map_err(ApplyError::Rejected)? else {
             return Ok(());
         };
         if !self.is_offered(offer) {
@@ -226,7 +228,7 @@ impl Fleet {
                     data = offer.fetch(&batch) => data?,
                 }
             };
-            let ops = batch.store(&data, self.env.clock.wall_ms()).ok_or_else(corrupt)?;
+            let ops = batch.store(&data, self.env.clock.wall_ms()).ok_or_else(digest_mismatch_error)?;
             self.write_as_leader(Command::Documents(ops)).await?;
         }
         for blob in blobs {
@@ -238,7 +240,7 @@ impl Fleet {
                 for ops in self.deps.store.read(|state| blob::delete(state, &blob.digest)).chunks(OPS_MAX) {
                     self.write_as_leader(Command::Documents(ops.to_vec())).await?;
                 }
-                return Err(corrupt());
+                return Err(digest_mismatch_error());
             };
             self.write_as_leader(Command::Documents(vec![seal])).await?;
         }
@@ -246,7 +248,7 @@ impl Fleet {
     }
 
     async fn sweep(&self, target: &Bundle) -> Result<(), ApplyError> {
-        for ops in self.deps.store.read(|state| transfer::sweep(state, target)) {
+        for ops in self.deps.store.read(|state| transfer::delete_unused_blobs(state, target)) {
             self.write_as_leader(Command::Documents(ops)).await?;
         }
         Ok(())
@@ -257,7 +259,7 @@ impl Fleet {
         let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
         let Some(applied) = state.applied() else { return Ok(()) };
         let bundle = state.applied_bundle();
-        let planned = compute(weight(&bundle), move || {
+        let planned = compute(bundle_work_bytes(&bundle), move || {
             // The hub's items are no longer enforced if the site has since restricted the hub.
             limits.check(&state, &bundle).ok()?;
             plan::apply(&state, &applied.hub, &bundle, &limits.permissions).ok()?
@@ -281,6 +283,6 @@ impl Fleet {
     }
 }
 
-fn corrupt() -> ApplyError {
+fn digest_mismatch_error() -> ApplyError {
     ApplyError::Rejected("the hub sent content that does not match its digest".to_owned())
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::delivery::{Position, Update};
+use agent_core::fleet::delivery::{BundlePosition, Update};
 use agent_core::fleet::desired::{Bundle, Revision, RevisionId};
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::rollout::Targets;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::compute;
-use crate::wan::exchange::framed;
+use crate::wan::exchange::encode_message_head;
 
 /// The maximum number of cached revisions: enough for the stable revision, the candidate, and a few older revisions
 /// that reconnecting sites still run.
@@ -37,7 +37,7 @@ struct DecodedRevision {
 /// A bundle with its derived values.
 pub(super) struct SiteBundle {
     bundle: Bundle,
-    pub position: Position,
+    pub position: BundlePosition,
     pub blobs: BTreeSet<Digest>,
 }
 
@@ -63,7 +63,7 @@ impl BundleSource {
         }
         let bundle = revision.bundle(name, &self.site.labels);
         let blobs = bundle.items.values().map(|content| content.digest).collect();
-        let bundle = Arc::new(SiteBundle { position: Position::of(&bundle), blobs, bundle });
+        let bundle = Arc::new(SiteBundle { position: BundlePosition::of(&bundle), blobs, bundle });
         insert_bounded(bundles, selection, Arc::clone(&bundle));
         bundle
     }
@@ -74,7 +74,7 @@ pub(super) struct BundleCache {
     targets: Mutex<(Index, Option<Arc<Targets>>)>,
     /// The decoded revisions, with the most recently used revision last. The lock is held while a revision is decoded.
     revisions: tokio::sync::Mutex<VecDeque<Arc<DecodedRevision>>>,
-    updates: Mutex<BTreeMap<(Option<Digest>, Position), Bytes>>,
+    updates: Mutex<BTreeMap<(Option<Digest>, BundlePosition), Bytes>>,
 }
 
 impl BundleCache {
@@ -115,7 +115,7 @@ impl BundleCache {
             return Ok(cached.clone());
         }
         let update = Update::between(base.map(|base| &base.bundle.items), &target.bundle, |blob| state.blob(blob));
-        let message = Bytes::from(framed(&update, 0)?);
+        let message = Bytes::from(encode_message_head(&update, 0)?);
         insert_bounded(&self.updates, key, message.clone());
         Ok(message)
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_core::backoff::Backoff;
 use agent_core::fleet::applied::transfer::Batch;
-use agent_core::fleet::delivery::{FetchReply, InlineContents, Position, UPDATE_BYTES_MAX, Update};
+use agent_core::fleet::delivery::{BundlePosition, FetchReply, InlineContents, UPDATE_BYTES_MAX, Update};
 use agent_core::fleet::desired::Bundle;
 use agent_core::fleet::wire::SiteRequest;
 use agent_core::state::tables::Collection;
@@ -19,14 +19,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::wan::exchange::{read_up_to, split_message, write};
 use crate::wan::fleet::Fleet;
-use crate::wan::fleet::quota::transfer;
+use crate::wan::fleet::quota::with_transfer_timeout;
 
 /// The delay before a failed subscription is opened again on the same connection.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 
 /// How long a subscription must last to count as a success and reset the backoff. A subscription that fails at once
 /// costs traffic at each attempt.
-const STABLE: Duration = Duration::from_secs(60);
+const STABLE_SUBSCRIPTION_TIME: Duration = Duration::from_secs(60);
 
 /// The bundle that a connected hub wants this site to have.
 pub(super) struct Offer {
@@ -44,7 +44,7 @@ impl Offer {
             write(&mut stream, &SiteRequest::Fetch(batch.chunks()), &[]).await?;
             read_up_to(&mut stream, batch.size() + 16).await
         };
-        match split_message(&transfer(batch.size(), exchange).await?).map_err(io::Error::other)? {
+        match split_message(&with_transfer_timeout(batch.size(), exchange).await?).map_err(io::Error::other)? {
             (FetchReply::Chunks, data) => Ok(data),
             (FetchReply::Denied, _) => Err(io::Error::other("the hub no longer assigns this content to the site")),
             (FetchReply::Busy, _) => Err(io::Error::other("the hub is busy with other transfers")),
@@ -64,13 +64,13 @@ impl Drop for OfferGuard<'_> {
 
 impl Fleet {
     /// Receives the desired state on a connection, whenever `hub` is the hub that provides this site's desired state.
-    pub(in crate::wan::fleet) async fn follow_hub(&self, hub: &str, uplink: &Uplink) -> Infallible {
+    pub(in crate::wan::fleet) async fn subscribe_to_desired_state(&self, hub: &str, uplink: &Uplink) -> Infallible {
         resubscribe(|| async {
             loop {
-                self.until_provider(hub, true).await;
+                self.wait_for_provider_status(hub, true).await;
                 let Err(error) = tokio::select! {
                     biased;
-                    () = self.until_provider(hub, false) => continue,
+                    () = self.wait_for_provider_status(hub, false) => continue,
                     failed = self.receive_updates(hub, uplink) => failed,
                 };
                 if !uplink.has_ended() {
@@ -82,7 +82,7 @@ impl Fleet {
         .await
     }
 
-    async fn until_provider(&self, hub: &str, is_provider: bool) {
+    async fn wait_for_provider_status(&self, hub: &str, is_provider: bool) {
         let mut limits = self.delivery.limits.subscribe();
         let mut changed = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
         while (self.desired_state_hub().as_deref() == Some(hub)) != is_provider {
@@ -100,7 +100,7 @@ impl Fleet {
         self.server().barrier().await.map_err(io::Error::other)?;
         let mut bundle = self.deps.store.snapshot().applied_bundle();
         let mut stream = uplink.open().await.map_err(io::Error::other)?;
-        write(&mut stream, &SiteRequest::Follow(Position::of(&bundle)), &[]).await?;
+        write(&mut stream, &SiteRequest::Follow(BundlePosition::of(&bundle)), &[]).await?;
         loop {
             let message = read_up_to(&mut stream, UPDATE_BYTES_MAX).await?;
             let (update, _) = split_message::<Update>(&message).map_err(io::Error::other)?;
@@ -117,7 +117,7 @@ async fn resubscribe<F: Future<Output = ()>>(until_failure: impl Fn() -> F) -> I
     loop {
         let opened = Instant::now();
         until_failure().await;
-        if opened.elapsed() >= STABLE {
+        if opened.elapsed() >= STABLE_SUBSCRIPTION_TIME {
             backoff.reset();
         }
         sleep(backoff.next_delay()).await;
@@ -135,7 +135,7 @@ mod tests {
         let (start, opened) = (Instant::now(), RefCell::new(Vec::new()));
         let subscription = || {
             opened.borrow_mut().push(start.elapsed().as_secs());
-            sleep(if opened.borrow().len() == 4 { STABLE } else { Duration::ZERO })
+            sleep(if opened.borrow().len() == 4 { STABLE_SUBSCRIPTION_TIME } else { Duration::ZERO })
         };
         let Err(_) = tokio::time::timeout(Duration::from_secs(71), resubscribe(subscription)).await;
         assert_eq!(opened.into_inner(), [0, 1, 3, 7, 68, 70]);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent_core::fleet::delivery::{ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX, Position};
+use agent_core::fleet::delivery::{BundlePosition, ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX};
 use agent_core::fleet::registry;
 use agent_core::fleet::rollout::Targets;
 use agent_core::state::State;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::bundles::{BundleSource, SiteBundle};
 use crate::wan::fleet::Fleet;
-use crate::wan::fleet::quota::transfer;
+use crate::wan::fleet::quota::with_transfer_timeout;
 use crate::wan::serving::until_closed;
 
 /// The delay before a retry while there is no leader or no buffer space.
@@ -28,7 +28,7 @@ impl Fleet {
     pub(in crate::wan::fleet) async fn send_updates(
         &self,
         site: &str,
-        from: Position,
+        from: BundlePosition,
         mut stream: Box<dyn Stream>,
     ) -> io::Result<()> {
         let mut changed = self.deps.store.watch(&[Targets::topic(), registry::topic(site)]);
@@ -47,7 +47,7 @@ impl Fleet {
     async fn send_update(
         &self,
         site: &str,
-        from: Position,
+        from: BundlePosition,
         sent: &mut Option<BundleSource>,
         stream: &mut Box<dyn Stream>,
     ) -> io::Result<()> {
@@ -71,7 +71,7 @@ impl Fleet {
                     sleep(RETRY_INTERVAL).await;
                     continue;
                 };
-                transfer(message.len(), stream.write_all(&message)).await?;
+                with_transfer_timeout(message.len(), stream.write_all(&message)).await?;
             }
             *sent = Some(target);
             return Ok(());
@@ -88,7 +88,7 @@ impl Fleet {
         &self,
         state: &Arc<State>,
         site: &str,
-        from: Position,
+        from: BundlePosition,
         target: &Arc<SiteBundle>,
     ) -> Option<Arc<SiteBundle>> {
         if target.position.items == from.items {

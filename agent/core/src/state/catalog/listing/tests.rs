@@ -7,23 +7,23 @@ use crate::filter::Family;
 use crate::state::trial::{StateHarness, check, node, registration, service};
 
 /// A test authorizer that denies one resource and records denials, as the authorizer of a request does.
-struct Hiding {
+struct HidingAuthorizer {
     resource: Resource<'static>,
     has_denied: AtomicBool,
 }
 
-impl Authorize for Hiding {
+impl Authorize for HidingAuthorizer {
     fn allows(&self, _: Access, resource: Resource<'_>) -> bool {
         self.has_denied.fetch_or(resource == self.resource, Ordering::Relaxed);
         resource != self.resource
     }
 }
 
-fn hiding(resource: Resource<'static>) -> Hiding {
-    Hiding { resource, has_denied: AtomicBool::new(false) }
+fn hiding_authorizer(resource: Resource<'static>) -> HidingAuthorizer {
+    HidingAuthorizer { resource, has_denied: AtomicBool::new(false) }
 }
 
-fn listing(authorizer: &Hiding) -> Listing<'_> {
+fn listing(authorizer: &HidingAuthorizer) -> Listing<'_> {
     let (filter, near) = (Filter::compile(Family::Health, "").unwrap(), Near::default());
     Listing { datacenter: "dc1".into(), filter, near, node_meta: [].into(), tags: vec![], passing: false, authorizer }
 }
@@ -45,7 +45,7 @@ fn catalog() -> StateHarness {
 }
 
 /// Returns one listing per selection criterion. Each listing selects only the instance on node `a`.
-fn selecting_a(authorizer: &Hiding) -> [Listing<'_>; 4] {
+fn listings_selecting_node_a(authorizer: &HidingAuthorizer) -> [Listing<'_>; 4] {
     [
         Listing { passing: true, ..listing(authorizer) },
         Listing { tags: vec!["a".into()], ..listing(authorizer) },
@@ -57,7 +57,7 @@ fn selecting_a(authorizer: &Hiding) -> [Listing<'_>; 4] {
 #[test]
 fn each_listing_criterion_selects_only_the_matching_instance() {
     let state = catalog().state;
-    for listing in selecting_a(&hiding(Resource::Acl)) {
+    for listing in listings_selecting_node_a(&hiding_authorizer(Resource::Acl)) {
         let found = listing.health(&state, "web").value;
         assert_eq!(found.iter().map(|instance| &*instance.node.name).collect::<Vec<_>>(), ["a"]);
     }
@@ -66,8 +66,8 @@ fn each_listing_criterion_selects_only_the_matching_instance() {
 #[test]
 fn a_denial_does_not_reveal_whether_the_hidden_record_matches() {
     let state = catalog().state;
-    for authorizer in ["a", "b"].map(|name| hiding(Resource::Node(name))) {
-        for listing in selecting_a(&authorizer) {
+    for authorizer in ["a", "b"].map(|name| hiding_authorizer(Resource::Node(name))) {
+        for listing in listings_selecting_node_a(&authorizer) {
             listing.health(&state, "web");
             assert!(authorizer.has_denied.swap(false, Ordering::Relaxed));
         }
@@ -83,7 +83,7 @@ fn a_record_requires_access_to_its_node_and_its_service() {
         (Resource::Service("web"), [2, 0, 0, 0, 1, 2], Some(None)),
     ];
     for (hidden, counts, services_on_a) in cases {
-        let authorizer = hiding(hidden);
+        let authorizer = hiding_authorizer(hidden);
         let listing = listing(&authorizer);
         let found = [
             listing.nodes(&state).value.len(),
@@ -100,7 +100,7 @@ fn a_record_requires_access_to_its_node_and_its_service() {
 
 #[test]
 fn a_node_metadata_change_advances_the_index_of_checks_filtered_by_node_meta() {
-    let (mut trial, authorizer) = (catalog(), hiding(Resource::Acl));
+    let (mut trial, authorizer) = (catalog(), hiding_authorizer(Resource::Acl));
     let listing = Listing { node_meta: rack("a"), ..listing(&authorizer) };
     let before = listing.checks_in_state(&trial.state, "warning");
     trial.add(registration(Node { meta: rack("a"), ..node("b") }, None, vec![]));

@@ -3,7 +3,7 @@
 use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_ID, is_left_open};
 use crate::ca::enrollment::{readmit, revoke, store_initial_ca, trust_datacenter};
-use crate::level::{RECOVERY, raise};
+use crate::level::{RECOVERY, raise_level_command};
 use crate::state::tables::{DocumentOp, RestoreChunk};
 use crate::state::trial::StateHarness;
 use crate::state::{Command, Reply, snapshot};
@@ -79,7 +79,7 @@ fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
 
 fn cluster(ops: Vec<DocumentOp>) -> StateHarness {
     let mut trial = StateHarness::new();
-    trial.apply(raise(&trial.state, RECOVERY));
+    trial.apply(raise_level_command(&trial.state, RECOVERY));
     write(&mut trial, ops);
     trial
 }

@@ -34,7 +34,7 @@ async fn read_nodes(site: &RawSite, bytes: usize) -> u16 {
 
 #[tokio::test]
 async fn an_oversized_request_disconnects_its_site() {
-    let (hub, invitation) = hub(false).await;
+    let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let mut largest = announce(&site, REQUEST_BYTES_MAX).await;
     let ping = postcard::to_allocvec(&SiteRequest::Ping).unwrap();
@@ -48,7 +48,7 @@ async fn an_oversized_request_disconnects_its_site() {
 
 #[tokio::test]
 async fn full_buffers_reject_only_the_large_messages_of_their_site() {
-    let (hub, invitation) = hub(false).await;
+    let (hub, invitation) = start_hub(false).await;
     let (full, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
     let policy = json!({"Rules": r#"key "large" { policy = "read" }"#});
     hub.call("", Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
@@ -67,7 +67,7 @@ async fn full_buffers_reject_only_the_large_messages_of_their_site() {
 
 #[tokio::test]
 async fn all_sites_share_128_mib_of_buffers() {
-    let (hub, invitation) = hub(false).await;
+    let (hub, invitation) = start_hub(false).await;
     let (other, mut stalled) = (RawSite::join(&hub, &invitation, "other").await, Vec::new());
     for number in 0..32 {
         assert_eq!(read_nodes(&other, 9_000).await, 200, "after {number} sites");
@@ -79,12 +79,12 @@ async fn all_sites_share_128_mib_of_buffers() {
 }
 
 /// A hub that lets all sites reach each other, and a site that responds to no request.
-async fn hub_with_a_silent_site() -> (Secured, Invitation, RawSite) {
-    let (hub, invitation) = hub(false).await;
+async fn hub_with_a_silent_site() -> (SecuredServer, Invitation, RawSite) {
+    let (hub, invitation) = start_hub(false).await;
     let policy = json!({"To": {"name": "*"}, "Rules": r#"key "a" { policy = "read" }"#});
     hub.call("", Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
     let silent = RawSite::join(&hub, &invitation, "silent").await;
-    silent.uplink.allow(4_096);
+    silent.uplink.set_stream_limit(4_096);
     (hub, invitation, silent)
 }
 
@@ -93,7 +93,7 @@ async fn fill_forwarding(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn Stream
     let mut streams = Vec::new();
     for _ in 0..64 {
         streams.push(from.send("silent", "GET", "/v1/kv/a", &Value::Null).await);
-        streams.push(silent.uplink.next().await.unwrap());
+        streams.push(silent.uplink.accept_stream().await.unwrap());
     }
     streams
 }
@@ -102,7 +102,7 @@ async fn fill_forwarding(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn Stream
 /// this request.
 async fn forward_one(from: &RawSite, silent: &RawSite) -> u16 {
     let respond = async {
-        silent.receive(&[]).await;
+        silent.respond_to_hub_request(&[]).await;
         std::future::pending().await
     };
     tokio::select! {
@@ -136,5 +136,5 @@ async fn a_hub_forwards_512_requests_to_one_site_and_still_sends_its_own_request
 
     assert_eq!(forward_one(&RawSite::join(&hub, &invitation, "late").await, &silent).await, 429);
     let own = hub.call("", Method::GET, "/v1/kv/a?dc=silent", Value::Null);
-    assert_eq!(tokio::join!(own, silent.receive(&[])).0, Ok(json!([])));
+    assert_eq!(tokio::join!(own, silent.respond_to_hub_request(&[])).0, Ok(json!([])));
 }

@@ -6,7 +6,7 @@ use agent_runtime::env::Stream;
 
 use super::*;
 
-fn failing(detail: &str) -> Report {
+fn report_with_failing_check(detail: &str) -> Report {
     let (node, service, name) = ("box".to_owned(), String::new(), "disk".to_owned());
     let problem = Problem { kind: ProblemKind::Check, node, service, name, detail: detail.to_owned() };
     Report { problems: vec![problem], ..Report::default() }
@@ -24,16 +24,16 @@ async fn send(stream: &mut Box<dyn Stream>, request: u64, old: &Report, new: &Re
 
 #[tokio::test]
 async fn site_reports_are_sanitized_throttled_and_limited() {
-    let ((hub, invitation), empty) = (hub(false).await, Report::default());
+    let ((hub, invitation), empty) = (start_hub(false).await, Report::default());
     let (site, fleet) = (RawSite::join(&hub, &invitation, "shop").await, &hub.api().fleet);
     let (mut stream, mut changes) = (open_reports(&site).await, fleet.site_changes());
     let started = tokio::time::Instant::now();
     for applied in 1..=31 {
-        send(&mut stream, applied, &empty, &Report { applied, ..failing("a\x1b[2J") }).await;
+        send(&mut stream, applied, &empty, &Report { applied, ..report_with_failing_check("a\x1b[2J") }).await;
     }
     changes.wait_for(|_| fleet.report("shop").is_some_and(|stored| stored.report.applied == 31)).await.unwrap();
     assert!(started.elapsed() >= Duration::from_secs(4), "a burst of 30, then one in 5 seconds");
-    let expected = Report { applied: 31, problem_count: 1, ..failing("a [2J") };
+    let expected = Report { applied: 31, problem_count: 1, ..report_with_failing_check("a [2J") };
     assert_eq!(*fleet.report("shop").unwrap().report, expected);
 
     let respond = async {
@@ -44,9 +44,9 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
     assert_eq!(fleet.refresh_report("nowhere").await, Err(RefreshError::Offline));
 
     for (name, old, new) in [
-        ("a", &empty, &failing(&"x".repeat(5_000))),
-        ("b", &empty, &failing(&"x".repeat(50_000))),
-        ("c", &failing(""), &failing("")),
+        ("a", &empty, &report_with_failing_check(&"x".repeat(5_000))),
+        ("b", &empty, &report_with_failing_check(&"x".repeat(50_000))),
+        ("c", &report_with_failing_check(""), &report_with_failing_check("")),
     ] {
         let site = RawSite::join(&hub, &invitation, name).await;
         let mut stream = open_reports(&site).await;
@@ -58,10 +58,10 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
 
 #[tokio::test]
 async fn a_site_log_is_plain_text_and_ends_at_its_limit() {
-    let (hub, invitation) = hub(false).await;
+    let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let endless = async {
-        let mut stream = site.uplink.next().await.unwrap();
+        let mut stream = site.uplink.accept_stream().await.unwrap();
         let headers = vec![("content-type".to_owned(), "text/html".to_owned())];
         write::<ReplyStart>(&mut stream, &(0, 200, headers, None), &[]).await.unwrap();
         while stream.write_all(&[0x1b; 1 << 16]).await.is_ok() {}

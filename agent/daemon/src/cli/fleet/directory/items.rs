@@ -11,7 +11,7 @@ use agent_endpoints::fleet::content::{self, TEMPLATE_NAME};
 use agent_wasm::Host;
 use serde::Serialize;
 
-use super::syntax::{Block, LineError, each, error, labeled, unknown};
+use super::syntax::{Block, LineError, error, labeled_blocks, list_elements, unknown_field_error};
 use super::tree::Tree;
 
 /// A plugin file or a release, and its signature.
@@ -71,13 +71,13 @@ impl<'a> Draft<'a> {
             "template" | "templates" => self.read_definitions(node, ItemKind::Template),
             _ => {
                 let known = "keys, plugin, policy, service, check or template, or in an assignment sites or override";
-                self.errors.push(unknown(name, &node, known));
+                self.errors.push(unknown_field_error(name, &node, known));
             }
         }
     }
 
     fn read_labeled(&mut self, node: Node, what: &str, read: fn(&mut Self, &str, Block) -> Result<(), LineError>) {
-        for (name, block) in labeled(node, what).map_err(|error| self.errors.push(error)).unwrap_or_default() {
+        for (name, block) in labeled_blocks(node, what).map_err(|error| self.errors.push(error)).unwrap_or_default() {
             if let Err(LineError { line, message }) = read(self, &name, block) {
                 self.errors.push(error(line, format!("{what} {name:?}: {message}")));
             }
@@ -85,7 +85,7 @@ impl<'a> Draft<'a> {
     }
 
     fn read_definitions(&mut self, node: Node, kind: ItemKind) {
-        for node in each(node) {
+        for node in list_elements(node) {
             let result = Block::open(node, "the definition").and_then(|block| self.definition(kind, block));
             if let Err(LineError { line, message }) = result {
                 let prefix =

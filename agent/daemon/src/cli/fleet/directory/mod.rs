@@ -16,11 +16,11 @@ use std::path::Path;
 use agent_compat::hcl::outline::{self, Node};
 use agent_compat::hcl::{ParseError, SIZE_BYTES_MAX};
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::check::{Sites, Violation, check, check_heading};
+use agent_core::fleet::desired::check::{Sites, Violation, check, check_name_and_selector};
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, Tier};
 
 use items::{Contents, Draft};
-use syntax::{Block, LineError, error, labeled, unknown};
+use syntax::{Block, LineError, error, labeled_blocks, unknown_field_error};
 use tree::Tree;
 
 /// The subdirectory whose `.hcl` and `.json` files are content instead of configuration.
@@ -44,7 +44,7 @@ impl Location {
         Location { file: self.file.clone(), line }
     }
 
-    fn says(&self, message: impl Into<String>) -> Diagnostic {
+    fn diagnostic(&self, message: impl Into<String>) -> Diagnostic {
         Diagnostic { location: self.clone(), message: message.into() }
     }
 }
@@ -82,8 +82,8 @@ impl Directory {
     /// All errors, sorted by file and line.
     pub fn load(path: &Path) -> Result<Directory, Vec<Diagnostic>> {
         let root = Location { file: path.display().to_string(), line: 0 };
-        let tree = Tree::open(path).map_err(|message| vec![root.says(message)])?;
-        let files = tree.list("", Some(CONTENT_DIRECTORY)).map_err(|message| vec![root.says(message)])?;
+        let tree = Tree::open(path).map_err(|message| vec![root.diagnostic(message)])?;
+        let files = tree.list("", Some(CONTENT_DIRECTORY)).map_err(|message| vec![root.diagnostic(message)])?;
         let mut reader = Reader::default();
         files.iter().for_each(|file| reader.read_file(&tree, file));
         let Reader { blocks, mut errors, mut warnings, plugin_uses, contents } = reader;
@@ -92,8 +92,9 @@ impl Directory {
         let plugins = revision.items().filter(|item| item.kind == ItemKind::Plugin);
         let plugins: BTreeSet<&String> = plugins.map(|item| &item.name).collect();
         warnings.extend(plugin_uses.iter().filter(|(_, name)| !plugins.contains(name)).map(|(location, name)| {
-            location
-                .says(format!("the directory assigns no plugin {name:?}: each site must declare it and allow its use"))
+            location.diagnostic(format!(
+                "the directory assigns no plugin {name:?}: each site must declare it and allow its use"
+            ))
         }));
         warnings.sort();
         let directory = Directory { revision, warnings, root, origins, contents };
@@ -115,19 +116,19 @@ impl Directory {
                 location.at(item.as_ref().and_then(|item| lines.get(item)).copied().unwrap_or(location.line))
             };
             let other = other.map(|other| format!(" (see {})", locate(other))).unwrap_or_default();
-            assignment.map_or_else(|| self.root.clone(), locate).says(format!("{message}{other}"))
+            assignment.map_or_else(|| self.root.clone(), locate).diagnostic(format!("{message}{other}"))
         };
         check(&self.revision, sites).into_iter().map(diagnose).collect()
     }
 
     /// A warning for each block that selects none of these sites.
-    pub fn unmatched(&self, sites: &Sites) -> Vec<Diagnostic> {
+    pub fn unmatched_block_warnings(&self, sites: &Sites) -> Vec<Diagnostic> {
         let is_matched = |assignment: &Assignment| match assignment.tier {
             Tier::Site => sites.contains_key(&assignment.name),
             Tier::Ordinary | Tier::Override => sites.iter().any(|(name, labels)| assignment.selects(name, labels)),
         };
         let unmatched = self.revision.assignments.iter().zip(&self.origins).filter(|(one, _)| !is_matched(one));
-        unmatched.map(|(one, origin)| origin.location.says(format!("{} matches no site", one.title()))).collect()
+        unmatched.map(|(one, origin)| origin.location.diagnostic(format!("{} matches no site", one.title()))).collect()
     }
 }
 
@@ -159,8 +160,8 @@ impl Reader {
         let document = self.report(&file, parsed.and_then(|node| Block::open(node, "the file")));
         for (name, node) in document.into_iter().flat_map(|document| document.fields) {
             let blocks = match name.as_str() {
-                "assignment" | "site" => labeled(node, &name),
-                _ => Err(misplaced(&name, &node)),
+                "assignment" | "site" => labeled_blocks(node, &name),
+                _ => Err(misplaced_field_error(&name, &node)),
             };
             for (label, block) in self.report(&file, blocks).unwrap_or_default() {
                 self.read_block(tree, &file.at(block.line), name == "site", label, block);
@@ -169,22 +170,22 @@ impl Reader {
     }
 
     fn report<T>(&mut self, file: &Location, result: Result<T, LineError>) -> Option<T> {
-        result.map_err(|LineError { line, message }| self.errors.push(file.at(line).says(message))).ok()
+        result.map_err(|LineError { line, message }| self.errors.push(file.at(line).diagnostic(message))).ok()
     }
 
     fn read_block(&mut self, tree: &Tree, location: &Location, is_site: bool, name: String, mut block: Block) {
-        let heading = self.report(location, heading(is_site, name, &mut block));
+        let heading = self.report(location, parse_assignment_header(is_site, name, &mut block));
         let mut draft = Draft::new(tree, &mut self.contents);
         block.fields.into_iter().for_each(|(name, node)| draft.read(&name, node));
         let Draft { items, mut sensitive, errors, warnings, plugin_uses, .. } = draft;
-        let diagnose = |LineError { line, message }| location.at(line).says(message);
+        let diagnose = |LineError { line, message }| location.at(line).diagnostic(message);
         self.errors.extend(errors.into_iter().map(diagnose));
         self.warnings.extend(warnings.into_iter().map(diagnose));
         self.plugin_uses.extend(plugin_uses.into_iter().map(|(line, name)| (location.at(line), name)));
         let Some(heading) = heading else { return };
         let tiers = if is_site { &[Tier::Site][..] } else { &[Tier::Ordinary, Tier::Override] };
         if let Some((_, first)) = tiers.iter().find_map(|tier| self.blocks.get(&(*tier, heading.name.clone()))) {
-            return self.errors.push(location.says(format!(
+            return self.errors.push(location.diagnostic(format!(
                 "{} is already defined at {}",
                 heading.title(),
                 first.location
@@ -198,8 +199,8 @@ impl Reader {
     }
 }
 
-fn misplaced(name: &str, node: &Node) -> LineError {
-    unknown(
+fn misplaced_field_error(name: &str, node: &Node) -> LineError {
+    unknown_field_error(
         name,
         node,
         &format!("an assignment or site block. If this file is content, move it below {CONTENT_DIRECTORY}/"),
@@ -207,13 +208,14 @@ fn misplaced(name: &str, node: &Node) -> LineError {
 }
 
 /// Parses the fields of an assignment other than its items.
-fn heading(is_site: bool, name: String, block: &mut Block) -> Result<Assignment, LineError> {
+fn parse_assignment_header(is_site: bool, name: String, block: &mut Block) -> Result<Assignment, LineError> {
     let mut assignment = Assignment { name, tier: Tier::Site, ..Assignment::default() };
     if !is_site {
         let (is_override, sites) = (block.flag("override"), block.selector("sites"));
         assignment.tier = if is_override? { Tier::Override } else { Tier::Ordinary };
         assignment.sites = sites?;
     }
-    check_heading(&assignment).map_err(|reason| error(block.line, format!("{}: {reason}", assignment.title())))?;
+    check_name_and_selector(&assignment)
+        .map_err(|reason| error(block.line, format!("{}: {reason}", assignment.title())))?;
     Ok(assignment)
 }

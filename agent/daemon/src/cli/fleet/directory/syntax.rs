@@ -23,16 +23,16 @@ pub(super) struct Block {
 impl Block {
     /// Opens an object, or a list of one object. Field names are not case-sensitive, as in the agent's configuration.
     pub(super) fn open(node: Node, what: &str) -> Result<Block, LineError> {
-        let mut block = Block::verbatim(node, what)?;
+        let mut block = Block::open_verbatim(node, what)?;
         block.fields.iter_mut().for_each(|(name, _)| name.make_ascii_lowercase());
         Ok(block)
     }
 
     /// Opens an object whose field names are user data, and so keep their case.
-    fn verbatim(node: Node, what: &str) -> Result<Block, LineError> {
+    fn open_verbatim(node: Node, what: &str) -> Result<Block, LineError> {
         match node.content {
             Content::Object(fields) => Ok(Block { line: node.line, fields }),
-            Content::List(mut items) if items.len() == 1 => Block::verbatim(items.remove(0), what),
+            Content::List(mut items) if items.len() == 1 => Block::open_verbatim(items.remove(0), what),
             Content::List(_) | Content::Scalar(_) => Err(error(node.line, format!("{what} must be a block in braces"))),
         }
     }
@@ -40,7 +40,7 @@ impl Block {
     fn take(&mut self, name: &str) -> Result<Option<Node>, LineError> {
         let mut found = self.fields.extract_if(.., |(key, _)| key == name).map(|(_, node)| node);
         match (found.next(), found.next()) {
-            (Some(first), Some(second)) => Err(repeated(name, &first, &second)),
+            (Some(first), Some(second)) => Err(repeated_attribute_error(name, &first, &second)),
             (first, _) => Ok(first),
         }
     }
@@ -62,7 +62,7 @@ impl Block {
     pub(super) fn entries(&mut self, name: &str) -> Result<Vec<(usize, String, String)>, LineError> {
         let Some(node) = self.take(name)? else { return Ok(Vec::new()) };
         let entry = |(key, node): (String, Node)| Ok((node.line, key.clone(), text(&format!("{name}.{key}"), node)?));
-        Block::verbatim(node, name)?.fields.into_iter().map(entry).collect()
+        Block::open_verbatim(node, name)?.fields.into_iter().map(entry).collect()
     }
 
     pub(super) fn selector(&mut self, name: &str) -> Result<Labels, LineError> {
@@ -77,7 +77,7 @@ impl Block {
 
     /// Rejects the fields that have not been taken.
     pub(super) fn finish(self, known: &str) -> Result<(), LineError> {
-        self.fields.first().map_or(Ok(()), |(name, node)| Err(unknown(name, node, known)))
+        self.fields.first().map_or(Ok(()), |(name, node)| Err(unknown_field_error(name, node, known)))
     }
 
     /// Rejects an attribute that is set twice. The agent's parser would silently use the last value.
@@ -85,7 +85,7 @@ impl Block {
         let mut seen = std::collections::BTreeMap::new();
         for (name, node) in self.fields.iter().filter(|(_, node)| matches!(node.content, Content::Scalar(_))) {
             if let Some(first) = seen.insert(name, node) {
-                return Err(repeated(name, first, node));
+                return Err(repeated_attribute_error(name, first, node));
             }
         }
         Ok(())
@@ -130,7 +130,7 @@ fn find_fields<'a>(field: &'a (String, Node), name: &str, found: &mut Vec<&'a (S
     }
 }
 
-fn repeated(name: &str, first: &Node, second: &Node) -> LineError {
+fn repeated_attribute_error(name: &str, first: &Node, second: &Node) -> LineError {
     error(second.line, format!("{name} is already set in line {}", first.line))
 }
 
@@ -143,12 +143,12 @@ fn text(name: &str, node: Node) -> Result<String, LineError> {
     }
 }
 
-pub(super) fn unknown(name: &str, node: &Node, known: &str) -> LineError {
+pub(super) fn unknown_field_error(name: &str, node: &Node, known: &str) -> LineError {
     error(node.line, format!("unknown field {name:?}: expected {known}"))
 }
 
 /// The elements of a list, or else the node itself. JSON writes repeated blocks as a list.
-pub(super) fn each(node: Node) -> Vec<Node> {
+pub(super) fn list_elements(node: Node) -> Vec<Node> {
     match node.content {
         Content::List(items) => items,
         Content::Object(_) | Content::Scalar(_) => vec![node],
@@ -156,11 +156,11 @@ pub(super) fn each(node: Node) -> Vec<Node> {
 }
 
 /// The names and bodies of blocks such as `plugin "NAME" {}`.
-pub(super) fn labeled(node: Node, what: &str) -> Result<Vec<(String, Block)>, LineError> {
+pub(super) fn labeled_blocks(node: Node, what: &str) -> Result<Vec<(String, Block)>, LineError> {
     let (line, mut blocks) = (node.line, Vec::new());
     let unnamed = || error(line, format!("the block needs a name, as in {what} \"NAME\" {{ ... }}"));
-    for node in each(node) {
-        for (name, body) in Block::verbatim(node, what)?.fields {
+    for node in list_elements(node) {
+        for (name, body) in Block::open_verbatim(node, what)?.fields {
             blocks.push((name, Block::open(body, what).map_err(|_| unnamed())?));
         }
     }

@@ -15,7 +15,7 @@ use serde_json::json;
 use wasmparser::{Parser, Payload};
 
 use super::http::DOCUMENT_BYTES_MAX;
-use super::registry::{MANIFEST_TYPE, Registry, quoted};
+use super::registry::{MANIFEST_TYPE, Registry, quote_for_terminal};
 use crate::cli::plugin::package::{Package, SignedFile};
 
 /// The media types of an artifact with one layer.
@@ -174,8 +174,9 @@ async fn download_artifact(
     if Digest::of(&bytes) != *digest {
         return Err(format!("the registry sent a manifest that does not match the digest {digest}"));
     }
-    let manifest: Manifest = serde_json::from_slice(&bytes)
-        .map_err(|error| format!("{digest} is not an OCI image manifest: {}", quoted(&error.to_string())))?;
+    let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|error| {
+        format!("{digest} is not an OCI image manifest: {}", quote_for_terminal(&error.to_string()))
+    })?;
     let layer = match &manifest.layers[..] {
         [layer] if manifest.config.media_type == layout.config && layer.media_type == layout.layer => layer,
         layers => {
@@ -184,7 +185,7 @@ async fn download_artifact(
                  and {} layers",
                 layout.config,
                 layout.layer,
-                quoted(&manifest.config.media_type),
+                quote_for_terminal(&manifest.config.media_type),
                 layers.len()
             ));
         }

@@ -52,8 +52,9 @@ impl Registry {
         // Docker Hub serves its API under another host name.
         let host = if reference.registry == "docker.io" { "registry-1.docker.io" } else { &reference.registry };
         let base = Url::parse(&format!("{scheme}://{host}/v2/{}/", reference.repository));
-        let basic =
-            |Credentials { username, password }| secret("Basic", &STANDARD.encode(format!("{username}:{password}")));
+        let basic = |Credentials { username, password }| {
+            authorization_header("Basic", &STANDARD.encode(format!("{username}:{password}")))
+        };
         Ok(Registry {
             http: Http::new(&options.ca_file, options.plain_http).await?,
             base: base.map_err(|error| format!("the registry address is invalid: {error}"))?,
@@ -131,7 +132,7 @@ impl Registry {
         let body = self.require_success(response, "get a registry token")?.body;
         let document: Value = serde_json::from_slice(&body).unwrap_or_default();
         let token = ["token", "access_token"].into_iter().find_map(|field| document[field].as_str());
-        secret("Bearer", token.ok_or("the response of the registry's token service has no token")?)
+        authorization_header("Bearer", token.ok_or("the response of the registry's token service has no token")?)
     }
 
     fn require_success(&self, response: Response, operation: &str) -> Result<Response, String> {
@@ -139,7 +140,8 @@ impl Registry {
             return Ok(response);
         }
         let document: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let detail = document["errors"][0]["message"].as_str().map(|message| format!(" ({})", quoted(message)));
+        let detail =
+            document["errors"][0]["message"].as_str().map(|message| format!(" ({})", quote_for_terminal(message)));
         let remedy = match (response.status.as_u16(), &self.basic) {
             (401 | 403, None) => ": log in with -username and -password-file",
             (401 | 403, Some(_)) => ": check the credentials and their permissions for this repository",
@@ -150,7 +152,7 @@ impl Registry {
     }
 }
 
-fn secret(scheme: &str, value: &str) -> Result<HeaderValue, String> {
+fn authorization_header(scheme: &str, value: &str) -> Result<HeaderValue, String> {
     let header = HeaderValue::from_str(&format!("{scheme} {value}"));
     let mut header = header.map_err(|_| "the registry token contains invalid characters")?;
     header.set_sensitive(true);
@@ -158,6 +160,6 @@ fn secret(scheme: &str, value: &str) -> Result<HeaderValue, String> {
 }
 
 /// Truncates and quotes text from a registry, so that the text is safe to print.
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn quote_for_terminal(text: &str) -> String {
     format!("{:?}", text.chars().take(QUOTED_CHARS_MAX).collect::<String>())
 }
