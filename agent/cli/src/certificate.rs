@@ -9,7 +9,7 @@ use std::path::Path;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_runtime::env::{Clock, SystemClock};
-use agent_tls::issue::{self, CertificateWithKey, Names, SigningCa, Validity};
+use agent_tls::issue::{self, CertificateWithKey, IssueError, Names, SigningCa, Validity};
 
 use super::command::{BASE, Command, Failure, GROUP, Invocation};
 use super::options::Http;
@@ -123,8 +123,8 @@ fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
     let name =
         given("common-name").map_or_else(|| format!("{domain} agent CA {:016x}", rand::random::<u64>()), str::to_owned);
     let uri = given("cluster-id").map(|id| format!("spiffe://{id}.{domain}"));
-    let made =
-        issue::create_ca_with_uri(&name, uri.as_deref(), &domains, validity(run, 5 * 365)?).map_err(Failure::new)?;
+    let made = issue::create_ca_with_uri(&name, uri.as_deref(), &domains, validity(run, 5 * 365)?)
+        .map_err(|error| Failure::new(error.to_string()))?;
     save(run, &made, &certificate, &key)
 }
 
@@ -162,7 +162,7 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     };
     let authority = SigningCa::read(&read("CA", &ca)?, &read("CA key", &ca_key)?);
     let names = Names { common_name, dns_names, addresses, uris: Vec::new() };
-    let made = authority.and_then(|authority| authority.issue(&names, validity));
+    let made = authority.map_err(IssueError::from).and_then(|authority| authority.issue(&names, validity));
     let made = made.map_err(|why| Failure::new(format!("{why} ({ca}, {ca_key})")))?;
     if kind == "server" {
         run.line("==> WARNING: A server certificate lets its holder join as a server and read all cluster");

@@ -220,7 +220,9 @@ pub(crate) fn wan_endpoints(api: &ServerApi) -> Vec<ServerEndpoint> {
 /// # Errors
 /// The CA could not be created, or its file could not be read.
 pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>, ApiError> {
-    if let Some(authority) = api.servers.tls().ca_from_file().await.map_err(ApiError::internal)? {
+    if let Some(authority) =
+        api.servers.tls().ca_from_file().await.map_err(|error| ApiError::internal(error.to_string()))?
+    {
         return Ok(authority);
     }
     let authority = agent_ca(api.server()).await.map_err(|error| ApiError::internal(error.to_string()))?;

@@ -71,7 +71,8 @@ impl RemoteRoots {
         let peer = self.source.peer_of(&claimed.trust_domain).await?.unwrap_or_default();
         let roots = self.source.roots_of(crate::target(&claimed.datacenter, &peer)).await?;
         Ok(RemoteMesh {
-            roots: MeshRoots::new(roots.iter().map(String::as_str)).map_err(Error::Decode)?,
+            roots: MeshRoots::new(roots.iter().map(String::as_str))
+                .map_err(|error| Error::Decode(error.to_string()))?,
             peer,
             fetched: Instant::now(),
         })

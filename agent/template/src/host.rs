@@ -63,8 +63,8 @@ impl Host for SystemHost {
 
     fn generate_key(&self, key_type: KeyType) -> Result<String, String> {
         match key_type {
-            KeyType::Ecdsa => Ok(NewKey::generate()?.pem()),
-            KeyType::Ed25519 => supplied::ed25519_key(),
+            KeyType::Ecdsa => Ok(NewKey::generate().map_err(|error| error.to_string())?.pem()),
+            KeyType::Ed25519 => supplied::ed25519_key().map_err(|error| error.to_string()),
         }
     }
 
@@ -74,18 +74,20 @@ impl Host for SystemHost {
         let names = Names { common_name, dns_names, addresses, uris: Vec::new() };
         let from_ms = SystemClock.wall_ms();
         let validity = Validity { from_ms, until_ms: from_ms + u64::from(*days) * 86_400_000 };
-        let subject = supplied::read_key(key)?;
-        match issuer {
+        let subject = supplied::read_key(key).map_err(|error| error.to_string())?;
+        let issued = match issuer {
             Issuer::Subject { is_ca } => supplied::self_signed(&subject, &names, validity, *is_ca),
             Issuer::Ca { certificate, key } => {
-                SigningCa::read(certificate.as_bytes(), key.as_bytes())?.sign(&subject.public(), &names, validity)
+                let ca = SigningCa::read(certificate.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
+                ca.sign(&subject.public(), &names, validity)
             }
-        }
+        };
+        issued.map_err(|error| error.to_string())
     }
 
     fn validate_certificate(&self, certificate: &str, key: &str) -> Result<(), String> {
         agent_tls::validity_of(certificate).ok_or("the text contains no valid PEM certificate")?;
-        supplied::read_key(key).map(drop)
+        supplied::read_key(key).map(drop).map_err(|error| error.to_string())
     }
 
     fn plugin(&self, program: &str, arguments: &[String]) -> Result<Vec<u8>, String> {

@@ -21,9 +21,9 @@ use super::accepted::{InboundStream, PlainText, VerifiedNames};
 use super::clock::TlsClock;
 use super::connector::handshake;
 use super::explain::HandshakeError;
-use super::{Defect, Expiry, TlsConnector, WanTls};
+use super::{ConfigError, ConnectError, Defect, Expiry, TlsConnector, WanTls};
 pub use settings::{AgentTlsSettings, RpcLimits};
-use sources::{ActiveTls, NO_SERVER_CA, Outgoing, Sources};
+use sources::{ActiveTls, Outgoing, Sources};
 
 /// The authentication required of incoming connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl AgentTls {
     ///
     /// # Errors
     /// A file is unusable, or a required setting is missing.
-    pub async fn open(settings: AgentTlsSettings, issued: Option<IssuedCertificate>) -> Result<AgentTls, String> {
+    pub async fn open(settings: AgentTlsSettings, issued: Option<IssuedCertificate>) -> Result<AgentTls, ConfigError> {
         AgentTls::open_with_clock(settings, issued, Arc::new(SystemClock)).await
     }
 
@@ -96,7 +96,7 @@ impl AgentTls {
         settings: AgentTlsSettings,
         issued: Option<IssuedCertificate>,
         clock: Arc<dyn Clock>,
-    ) -> Result<AgentTls, String> {
+    ) -> Result<AgentTls, ConfigError> {
         let in_use = build(Sources { settings, issued, clock: TlsClock(clock) }).await?;
         if let Some(defect) = &in_use.defect {
             tracing::warn!("this agent's TLS certificate failed validation: {defect}");
@@ -108,7 +108,7 @@ impl AgentTls {
     ///
     /// # Errors
     /// As [`AgentTls::open`], or other agents would reject the new certificate. The old configuration stays in use.
-    pub async fn load(&self, settings: &AgentTlsSettings) -> Result<(), String> {
+    pub async fn load(&self, settings: &AgentTlsSettings) -> Result<(), ConfigError> {
         let _changing = self.changing.lock().await;
         self.publish(self.rebuild(settings).await?);
         Ok(())
@@ -118,7 +118,7 @@ impl AgentTls {
     ///
     /// # Errors
     /// As [`AgentTls::load`].
-    pub async fn check(&self, settings: &AgentTlsSettings) -> Result<(), String> {
+    pub async fn check(&self, settings: &AgentTlsSettings) -> Result<(), ConfigError> {
         self.rebuild(settings).await.map(drop)
     }
 
@@ -126,19 +126,21 @@ impl AgentTls {
     ///
     /// # Errors
     /// The certificate is unusable. The old configuration stays in use.
-    pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), String> {
+    pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), ConfigError> {
         let _changing = self.changing.lock().await;
         self.publish(build(Sources { issued: Some(issued), ..self.current().sources.clone() }).await?);
         Ok(())
     }
 
-    async fn rebuild(&self, settings: &AgentTlsSettings) -> Result<ActiveTls, String> {
+    async fn rebuild(&self, settings: &AgentTlsSettings) -> Result<ActiveTls, ConfigError> {
         let old = self.current();
         let new = build(Sources { settings: settings.clone(), ..old.sources.clone() }).await?;
         match &new.defect {
             // Reject only new defects and date errors. A defect that the agent started with may be intended, such as
             // separate CAs for clients and servers.
-            Some(defect) if defect.is_about_dates() || new.defect != old.defect => Err(defect.to_string()),
+            Some(defect) if defect.is_about_dates() || new.defect != old.defect => {
+                Err(ConfigError::Defect(defect.clone()))
+            }
             _ => Ok(new),
         }
     }
@@ -198,20 +200,20 @@ impl AgentTls {
     ///
     /// # Errors
     /// The file can't be used.
-    pub async fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
+    pub async fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, ConfigError> {
         let in_use = self.current();
         let reading = tokio::task::spawn_blocking(move || in_use.sources.ca_from_file());
-        reading.await.map_err(|error| error.to_string())?
+        reading.await?
     }
 
     /// Returns the certificates for WAN connections, or `None` while this server has no certificate.
     ///
     /// # Errors
     /// The files can't be used.
-    pub async fn for_wan(&self) -> Result<Option<WanTls>, String> {
+    pub async fn for_wan(&self) -> Result<Option<WanTls>, ConfigError> {
         let in_use = self.current();
         let reading = tokio::task::spawn_blocking(move || in_use.sources.for_wan());
-        reading.await.map_err(|error| error.to_string())?
+        reading.await?
     }
 
     /// Returns the verified identity of a caller, or `None` if the settings do not restrict that caller.
@@ -246,7 +248,7 @@ impl AgentTls {
     ///
     /// # Errors
     /// The server is unreachable, or the handshake failed.
-    pub async fn connect(&self, network: &dyn Network, to: SocketAddr) -> Result<Box<dyn Stream>, String> {
+    pub async fn connect(&self, network: &dyn Network, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
         let in_use = self.current();
         connect(network, to, &in_use.outgoing, &in_use.sources.settings).await
     }
@@ -256,7 +258,11 @@ impl AgentTls {
     ///
     /// # Errors
     /// As [`AgentTls::connect`].
-    pub async fn connect_anonymously(&self, network: &dyn Network, to: SocketAddr) -> Result<Box<dyn Stream>, String> {
+    pub async fn connect_anonymously(
+        &self,
+        network: &dyn Network,
+        to: SocketAddr,
+    ) -> Result<Box<dyn Stream>, ConnectError> {
         let in_use = self.current();
         let outgoing = in_use.anonymous.clone().map_or(Outgoing::Blocked, Outgoing::Required);
         connect(network, to, &outgoing, &in_use.sources.settings).await
@@ -264,16 +270,16 @@ impl AgentTls {
 }
 
 /// Reads the TLS files and returns the reason, if any, why other agents would reject the certificate. Blocks.
-pub(super) fn find_certificate_defect(settings: &AgentTlsSettings) -> Result<Option<Defect>, String> {
+pub(super) fn find_certificate_defect(settings: &AgentTlsSettings) -> Result<Option<Defect>, ConfigError> {
     Sources { settings: settings.clone(), ..Sources::default() }.build().map(|built| built.defect)
 }
 
-async fn build(sources: Sources) -> Result<ActiveTls, String> {
+async fn build(sources: Sources) -> Result<ActiveTls, ConfigError> {
     if sources.issued.is_none() && !sources.settings.has_files() {
         // There are no files to read, so no blocking thread is needed.
         return sources.build();
     }
-    tokio::task::spawn_blocking(move || sources.build()).await.map_err(|error| error.to_string())?
+    tokio::task::spawn_blocking(move || sources.build()).await?
 }
 
 async fn connect(
@@ -281,22 +287,18 @@ async fn connect(
     to: SocketAddr,
     outgoing: &Outgoing,
     settings: &AgentTlsSettings,
-) -> Result<Box<dyn Stream>, String> {
-    let dial = async || network.connect(to).await.map_err(|error| error.to_string());
+) -> Result<Box<dyn Stream>, ConnectError> {
+    let dial = async || network.connect(to).await.map_err(ConnectError::Unreachable);
     let config = match outgoing {
         Outgoing::Plain => return dial().await,
-        Outgoing::Blocked => {
-            return Err(format!(
-                "{NO_SERVER_CA}. If the cluster uses the built-in CA, ignore this error during startup"
-            ));
-        }
+        Outgoing::Blocked => return Err(ConnectError::NoCa),
         Outgoing::Preferred(config) | Outgoing::Required(config) => Arc::clone(config),
     };
     match handshake(config, dial().await?, &settings.server_name(), &TlsOptions::default()).await {
         Ok(session) => Ok(Box::new(session)),
-        Err(HandshakeError::Failed(why)) => Err(why),
-        Err(_) if matches!(outgoing, Outgoing::Preferred(_)) => dial().await,
-        Err(_) => Err("the server does not have TLS enabled: set cert_file and key_file on the server".to_owned()),
+        Err(HandshakeError::NotTls) if matches!(outgoing, Outgoing::Preferred(_)) => dial().await,
+        Err(HandshakeError::NotTls) => Err(ConnectError::ServerWithoutTls),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The TLS client: builds its configuration and performs the handshake over an open connection.
 
+use std::io;
 use std::sync::Arc;
 
 use agent_core::health::spec::TlsOptions;
@@ -13,6 +14,7 @@ use tokio::sync::OnceCell;
 use tokio_rustls::client::TlsStream;
 
 use super::any_server::AnyServer;
+use super::config_error::{ConfigError, NO_SERVER_CA};
 use super::explain::{HandshakeError, explain};
 use super::files::OwnCertificate;
 use super::first_bytes::FirstBytes;
@@ -23,6 +25,26 @@ use super::trusted_server::TrustedServer;
 
 /// A client TLS connection.
 pub type Session = TlsStream<FirstBytes<TcpStream>>;
+
+/// Why a connection to a server could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The client's TLS configuration is unusable.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// TLS is required, and this agent has no CA yet.
+    #[error("{NO_SERVER_CA}. If the cluster uses the built-in CA, ignore this error during startup")]
+    NoCa,
+    /// The TCP connection could not be opened.
+    #[error(transparent)]
+    Unreachable(io::Error),
+    /// TLS is required between agents, and the server responded without TLS.
+    #[error("the server does not have TLS enabled: set cert_file and key_file on the server")]
+    ServerWithoutTls,
+    /// The TLS handshake failed.
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+}
 
 /// A client's trusted CAs and certificate. Reads the system's CA bundle when it is first needed.
 #[derive(Debug, Default)]
@@ -68,7 +90,7 @@ impl TlsConnector {
         host: &str,
         options: &TlsOptions,
         alpn: &[&[u8]],
-    ) -> Result<Session, String> {
+    ) -> Result<Session, ConnectError> {
         let mut config = self.config(options).await?;
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         // The configuration is used for only one session.
@@ -81,7 +103,7 @@ impl TlsConnector {
     ///
     /// # Errors
     /// As [`TlsConnector::config`].
-    pub async fn client_config(&self) -> Result<Arc<ClientConfig>, String> {
+    pub async fn client_config(&self) -> Result<Arc<ClientConfig>, ConfigError> {
         self.config(&TlsOptions::default()).await.map(Arc::new)
     }
 
@@ -89,9 +111,9 @@ impl TlsConnector {
     ///
     /// # Errors
     /// The client key is unusable or does not match the client certificate.
-    pub async fn config(&self, options: &TlsOptions) -> Result<ClientConfig, String> {
+    pub async fn config(&self, options: &TlsOptions) -> Result<ClientConfig, ConfigError> {
         let algorithms = ring::default_provider().signature_verification_algorithms;
-        let builder = self.protocols.client().map_err(|error| error.to_string())?.dangerous();
+        let builder = self.protocols.client()?.dangerous();
         let builder = if options.skip_verify {
             builder.with_custom_certificate_verifier(Arc::new(AnyServer))
         } else if let Some(roots) = self.roots.clone() {
@@ -102,10 +124,9 @@ impl TlsConnector {
         };
         match &self.identity {
             None => Ok(builder.with_no_client_auth()),
-            Some(own) => own
-                .resolver()
-                .map(|own| builder.with_client_cert_resolver(own))
-                .map_err(|error| format!("could not use the client certificate: {error}")),
+            Some(own) => {
+                own.resolver().map(|own| builder.with_client_cert_resolver(own)).map_err(ConfigError::ClientCertificate)
+            }
         }
     }
 }
@@ -121,12 +142,12 @@ pub async fn handshake<S: Stream>(
     host: &str,
     options: &TlsOptions,
 ) -> Result<TlsStream<FirstBytes<S>>, HandshakeError> {
-    let name = server_name(host, options).map_err(HandshakeError::Failed)?;
+    let name = server_name(host, options)?;
     let connecting = tokio_rustls::TlsConnector::from(config).connect(name.clone(), FirstBytes::of(stream));
-    connecting.into_fallible().await.map_err(|(error, stream)| explain(&error, stream.bytes(), &name))
+    connecting.into_fallible().await.map_err(|(error, stream)| explain(error, stream.bytes(), &name))
 }
 
-fn server_name(host: &str, options: &TlsOptions) -> Result<ServerName<'static>, String> {
+fn server_name(host: &str, options: &TlsOptions) -> Result<ServerName<'static>, HandshakeError> {
     let name = if options.server_name.is_empty() { host } else { &options.server_name };
     // Strip the zone from addresses such as `fe80::1%eth0`. It is meaningless to the server.
     let bare = name.split_once('%').map_or(name, |(address, _)| address);
@@ -134,6 +155,6 @@ fn server_name(host: &str, options: &TlsOptions) -> Result<ServerName<'static>, 
         Ok(name) => Ok(name),
         // An invalid name is acceptable if verification is off. Use an IP address, so that no SNI is sent.
         Err(_) if options.skip_verify => Ok(ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4])))),
-        Err(_) => Err(format!("tls: invalid server name {name:?}")),
+        Err(_) => Err(HandshakeError::InvalidServerName { name: name.to_owned() }),
     }
 }

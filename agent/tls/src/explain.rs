@@ -7,22 +7,31 @@ use jiff::Timestamp;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
 
-/// Why a TLS handshake with a server failed.
+/// Why a TLS handshake with a server failed. Only [`HandshakeError::ConnectionLost`] indicates an outage.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
 pub enum HandshakeError {
+    /// The expected server name is neither a DNS name nor an IP address.
+    #[error("tls: invalid server name {name:?}")]
+    InvalidServerName { name: String },
+    /// The connection closed or failed during the handshake.
+    #[error("{}", describe_io_error(.0))]
+    ConnectionLost(io::Error),
     /// The server responded with something other than TLS.
     #[error("tls: first record does not look like a TLS handshake")]
     NotTls,
-    /// Any other cause.
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// Converts the error to its message, for callers that only display the error.
-impl From<HandshakeError> for String {
-    fn from(error: HandshakeError) -> String {
-        error.to_string()
-    }
+    /// The server supports only versions before TLS 1.2.
+    #[error("tls: the server offers only {version}, which lictor does not support")]
+    OldVersion { version: String },
+    /// This client rejected the server's certificate.
+    #[error("{}", describe_certificate_error(.cause, .server_name))]
+    InvalidCertificate { cause: CertificateError, server_name: String },
+    /// The server rejected this client with an alert.
+    #[error("remote error: tls: {}", describe_alert(*.0))]
+    Refused(AlertDescription),
+    /// A verifier of this crate rejected the server, or the server violated the protocol.
+    #[error("{}", describe_other_error(.0))]
+    Other(Error),
 }
 
 const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
@@ -31,24 +40,33 @@ const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
 const SERVER_VERSION_OFFSET: usize = 9;
 
 /// Describes a failed handshake with the server `name`. `first` holds the first bytes of the server's response.
-pub fn explain(error: &io::Error, first: &[u8], name: &ServerName<'_>) -> HandshakeError {
-    let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
-        let cause = if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::io_error(error) };
-        return HandshakeError::Failed(cause);
-    };
-    HandshakeError::Failed(match inner {
-        Error::InvalidCertificate(error) => describe_certificate_error(error, name),
-        Error::InvalidMessage(InvalidMessage::InvalidContentType) => return HandshakeError::NotTls,
-        Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13) => {
-            format!("tls: the server offers only {}, which lictor does not support", version(first))
+pub fn explain(error: io::Error, first: &[u8], name: &ServerName<'_>) -> HandshakeError {
+    match error.downcast::<Error>() {
+        Err(error) => HandshakeError::ConnectionLost(error),
+        Ok(Error::InvalidCertificate(cause)) => {
+            HandshakeError::InvalidCertificate { cause, server_name: name.to_str().into_owned() }
         }
-        Error::AlertReceived(alert) => format!("remote error: tls: {}", describe_alert(*alert)),
-        Error::General(text) => text.clone(),
-        other => format!("tls: {other}"),
-    })
+        Ok(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => HandshakeError::NotTls,
+        Ok(Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13)) => {
+            HandshakeError::OldVersion { version: version(first) }
+        }
+        Ok(Error::AlertReceived(alert)) => HandshakeError::Refused(alert),
+        Ok(other) => HandshakeError::Other(other),
+    }
 }
 
-fn describe_certificate_error(error: &CertificateError, name: &ServerName<'_>) -> String {
+fn describe_io_error(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::io_error(error) }
+}
+
+fn describe_other_error(error: &Error) -> String {
+    match error {
+        Error::General(text) => text.clone(),
+        other => format!("tls: {other}"),
+    }
+}
+
+fn describe_certificate_error(error: &CertificateError, server_name: &str) -> String {
     use CertificateError::{
         BadSignature, Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet,
         NotValidYetContext, Other, UnknownIssuer,
@@ -65,7 +83,7 @@ fn describe_certificate_error(error: &CertificateError, name: &ServerName<'_>) -
             format!("{EXPIRED}: current time {} is before {}", date(*time), date(*not_before))
         }
         NotValidForName | NotValidForNameContext { .. } => {
-            format!("x509: certificate is not valid for {}", name.to_str())
+            format!("x509: certificate is not valid for {server_name}")
         }
         // `openssl req -x509 -CA` issues server certificates that are marked as a CA.
         Other(reason) if matches!(reason.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) => {

@@ -12,26 +12,94 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use url::{Position, Url};
 
-use crate::{TlsConnector, TrustedRoots, handshake};
+use crate::{ConnectError, TlsConnector, TrustedRoots, handshake};
 
 /// The size limit of a response, in bytes.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 const REDIRECTS_MAX: usize = 3;
 
+/// Why a URL is not acceptable. The message is worded to follow the name of the setting. It omits the URL, which may
+/// contain a password.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UrlError {
+    /// The string is not an absolute URL.
+    #[error("must be an http:// or https:// URL: {0}")]
+    Malformed(url::ParseError),
+    /// The string is neither an absolute nor a relative URL.
+    #[error("must be a URL: {0}")]
+    MalformedReference(url::ParseError),
+    /// The URL has a user name or a password.
+    #[error("must not contain credentials")]
+    Credentials,
+    /// HTTPS is required, and the URL has another scheme.
+    #[error("must be an https:// URL")]
+    NotHttps,
+    /// The scheme is neither HTTP nor HTTPS.
+    #[error("must be an http:// or https:// URL")]
+    UnsupportedScheme,
+}
+
+/// The CA certificates of a [`Client`] are missing or malformed. The message is worded to follow the name of the
+/// setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must contain CA certificates in PEM format")]
+pub struct InvalidCaError;
+
+/// A failed request, with its URL.
+#[derive(Debug, thiserror::Error)]
+#[error("{url}: {cause}")]
+pub struct FetchError {
+    /// The URL without its query string, which may contain a secret.
+    pub url: String,
+    /// Why the request failed.
+    pub cause: RequestError,
+}
+
+impl FetchError {
+    fn new(url: &Url, cause: impl Into<RequestError>) -> FetchError {
+        FetchError { url: url[..Position::AfterPath].to_owned(), cause: cause.into() }
+    }
+}
+
+/// Why a request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// The URL or the token cannot be sent in an HTTP request.
+    #[error(transparent)]
+    InvalidRequest(#[from] hyper::http::Error),
+    /// The server is unreachable, or the TLS handshake failed.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// No valid response header arrived.
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+    /// The response body is incomplete or too large.
+    #[error("could not read a response of up to {BODY_BYTES_MAX} bytes: {0}")]
+    Body(Box<dyn std::error::Error + Send + Sync>),
+    /// The status is neither 200 nor a redirect.
+    #[error("unexpected response code {0}")]
+    Status(u16),
+    /// The target of a redirect is not acceptable.
+    #[error("the redirect target {0}")]
+    InvalidRedirect(UrlError),
+    /// The redirect limit was exceeded.
+    #[error("more than {REDIRECTS_MAX} redirects")]
+    TooManyRedirects,
+}
+
 /// Parses the URL of an identity provider.
 ///
 /// # Errors
-/// The URL is not acceptable. The message gives the remedy, and is worded to follow the name of the setting. It omits
-/// the URL, which may contain a password.
-pub fn parse_url(text: &str, requires_https: bool) -> Result<Url, String> {
-    let url = Url::parse(text).map_err(|error| format!("must be an http:// or https:// URL: {error}"))?;
+/// The URL is not acceptable.
+pub fn parse_url(text: &str, requires_https: bool) -> Result<Url, UrlError> {
+    let url = Url::parse(text).map_err(UrlError::Malformed)?;
     match url.scheme() {
-        _ if !url.username().is_empty() || url.password().is_some() => Err("must not contain credentials".to_owned()),
+        _ if !url.username().is_empty() || url.password().is_some() => Err(UrlError::Credentials),
         "https" => Ok(url),
-        _ if requires_https => Err("must be an https:// URL".to_owned()),
+        _ if requires_https => Err(UrlError::NotHttps),
         "http" => Ok(url),
-        _ => Err("must be an http:// or https:// URL".to_owned()),
+        _ => Err(UrlError::UnsupportedScheme),
     }
 }
 
@@ -39,8 +107,8 @@ pub fn parse_url(text: &str, requires_https: bool) -> Result<Url, String> {
 ///
 /// # Errors
 /// As [`parse_url`].
-pub fn resolve_reference(base: &Url, reference: &str) -> Result<Url, String> {
-    let url = base.join(reference).map_err(|error| format!("must be a URL: {error}"))?;
+pub fn resolve_reference(base: &Url, reference: &str) -> Result<Url, UrlError> {
+    let url = base.join(reference).map_err(UrlError::MalformedReference)?;
     parse_url(url.as_str(), base.scheme() == "https")
 }
 
@@ -50,11 +118,6 @@ pub fn append_path(base: &Url, path: &str) -> Url {
     let mut url = base.clone();
     url.set_path(&format!("{}{path}", base.path().trim_end_matches('/')));
     url
-}
-
-/// Returns the URL without its query string, which may contain a secret.
-fn without_query_string(url: &Url) -> &str {
-    &url[..Position::AfterPath]
 }
 
 /// An HTTP/1.1 client that opens a connection for each request.
@@ -67,14 +130,14 @@ impl Client {
     /// Creates a client that trusts only the CAs in `ca_pem`, or the system's CAs if `ca_pem` is empty.
     ///
     /// # Errors
-    /// `ca_pem` is invalid. The message gives the remedy, and is worded to follow the name of the setting.
-    pub fn new(ca_pem: &str) -> Result<Client, String> {
+    /// `ca_pem` is invalid.
+    pub fn new(ca_pem: &str) -> Result<Client, InvalidCaError> {
         if ca_pem.is_empty() {
             return Ok(Client::with_tls(TlsConnector::default(), TlsOptions::default()));
         }
         let mut roots = TrustedRoots::none();
         if !ca_pem.contains("-----BEGIN CERTIFICATE-----") || roots.add_pem(ca_pem).is_err() {
-            return Err("must contain CA certificates in PEM format".to_owned());
+            return Err(InvalidCaError);
         }
         Ok(Client::with_tls(TlsConnector::trusting(roots), TlsOptions::default()))
     }
@@ -89,7 +152,7 @@ impl Client {
     ///
     /// # Errors
     /// The request fails, or its status is not 200.
-    pub async fn get(&self, env: &Env, url: &Url) -> Result<Bytes, String> {
+    pub async fn get(&self, env: &Env, url: &Url) -> Result<Bytes, FetchError> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let response = self.send(env, &url, None, None).await?;
@@ -97,13 +160,11 @@ impl Client {
             url = match (response.status().as_u16(), location) {
                 (200, _) => return Ok(response.body().clone()),
                 (301..=303 | 307 | 308, Some(location)) => resolve_reference(&url, location)
-                    .map_err(|why| format!("{}: the redirect target {why}", without_query_string(&url)))?,
-                (status, _) => {
-                    return Err(format!("{}: unexpected response code {status}", without_query_string(&url)));
-                }
+                    .map_err(|error| FetchError::new(&url, RequestError::InvalidRedirect(error)))?,
+                (status, _) => return Err(FetchError::new(&url, RequestError::Status(status))),
             };
         }
-        Err(format!("{}: more than {REDIRECTS_MAX} redirects", without_query_string(&url)))
+        Err(FetchError::new(&url, RequestError::TooManyRedirects))
     }
 
     /// Sends a GET request, or a POST request with a JSON `body`. Redirects are not followed.
@@ -116,7 +177,7 @@ impl Client {
         url: &Url,
         bearer_token: Option<&str>,
         body: Option<String>,
-    ) -> Result<Response<Bytes>, String> {
+    ) -> Result<Response<Bytes>, FetchError> {
         let mut request = Request::builder()
             .uri(&url[Position::BeforePath..Position::AfterQuery])
             .header(HOST, &url[Position::BeforeHost..Position::AfterPort])
@@ -128,16 +189,16 @@ impl Client {
         if body.is_some() {
             request = request.method(Method::POST).header(CONTENT_TYPE, "application/json");
         }
-        let failed = |why: String| format!("{}: {why}", without_query_string(url));
-        let request = request.body(Full::from(body.unwrap_or_default())).map_err(|error| failed(error.to_string()))?;
-        let stream = self.connect(env, url).await.map_err(failed)?;
-        exchange(stream, request).await.map_err(failed)
+        let request =
+            request.body(Full::from(body.unwrap_or_default())).map_err(|error| FetchError::new(url, error))?;
+        let stream = self.connect(env, url).await.map_err(|error| FetchError::new(url, error))?;
+        exchange(stream, request).await.map_err(|error| FetchError::new(url, error))
     }
 
-    async fn connect(&self, env: &Env, url: &Url) -> Result<Box<dyn Stream>, String> {
+    async fn connect(&self, env: &Env, url: &Url) -> Result<Box<dyn Stream>, ConnectError> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let port = url.port_or_known_default().unwrap_or_default();
-        let stream = connect_to_host(env, host, port).await.map_err(|error| error.to_string())?;
+        let stream = connect_to_host(env, host, port).await.map_err(ConnectError::Unreachable)?;
         if url.scheme() != "https" {
             return Ok(stream);
         }
@@ -145,14 +206,12 @@ impl Client {
     }
 }
 
-async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, String> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, RequestError> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // Dropping the `JoinSet` closes the connection, even after a timeout.
     let mut driver = tokio::task::JoinSet::new();
     driver.spawn(connection);
-    let (head, body) = sender.send_request(request).await.map_err(|error| error.to_string())?.into_parts();
-    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| format!("could not read a response of up to {BODY_BYTES_MAX} bytes: {error}"))?;
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(RequestError::Body)?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }

@@ -1,11 +1,12 @@
 //! Reads certificates and keys from PEM files. The files are never held open.
 
+use std::io;
 use std::sync::Arc;
 
 use agent_compat::{go, text};
 use agent_core::state::tables::UnixMs;
 use rustls::crypto::ring;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, Error, InconsistentKeys};
@@ -15,6 +16,50 @@ use super::certificate::Certificate;
 /// The error message for a key type that ring cannot sign with, including the remedy.
 pub(super) const UNSUPPORTED_KEY: &str =
     "the key type is not supported: use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
+
+/// Why certificates or a private key could not be read from PEM.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum PemError {
+    /// The file could not be read.
+    #[error("open {file}: {}", go::io_error(.cause))]
+    Unreadable { file: String, cause: io::Error },
+    /// The file has no certificate block.
+    #[error("{file} contains no certificate")]
+    NoCertificate { file: String },
+    /// A certificate block of the file is malformed.
+    #[error("could not read the certificates in {file}: {cause}")]
+    InvalidCertificate { file: String, cause: pem::Error },
+    /// The key block of the file is missing or malformed.
+    #[error("could not read the key in {file}: {cause}")]
+    InvalidKey { file: String, cause: pem::Error },
+    /// A chain or key that was given as a string is missing or malformed.
+    #[error("could not parse the issued certificate or its key")]
+    InvalidText,
+}
+
+/// Why a certificate cannot be presented with its private key.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum KeyError {
+    /// The key belongs to another certificate.
+    #[error("the key in {key_file} does not belong to the certificate in {cert_file}")]
+    Mismatch { cert_file: String, key_file: String },
+    /// The key type is unsupported, or the certificate is malformed.
+    #[error("could not use {cert_file} with {key_file}: {cause}")]
+    Unusable { cert_file: String, key_file: String, cause: String },
+}
+
+impl KeyError {
+    pub(super) fn new(error: Error, cert_file: &str, key_file: &str) -> KeyError {
+        let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
+        match error {
+            Error::InconsistentKeys(_) => KeyError::Mismatch { cert_file, key_file },
+            Error::General(cause) => KeyError::Unusable { cert_file, key_file, cause },
+            error => KeyError::Unusable { cert_file, key_file, cause: error.to_string() },
+        }
+    }
+}
 
 /// A certificate chain and private key to present to peers.
 #[derive(Debug)]
@@ -30,10 +75,10 @@ impl OwnCertificate {
     ///
     /// # Errors
     /// A file is unreadable or invalid.
-    pub fn read(certificate: &str, key: &str) -> Result<OwnCertificate, String> {
+    pub fn read(certificate: &str, key: &str) -> Result<OwnCertificate, PemError> {
         let chain = certificates(certificate)?;
         if chain.is_empty() {
-            return Err(format!("{certificate} contains no certificate"));
+            return Err(PemError::NoCertificate { file: certificate.to_owned() });
         }
         Ok(OwnCertificate { chain, key: private_key(key)? })
     }
@@ -63,12 +108,12 @@ impl OwnCertificate {
     ///
     /// # Errors
     /// The chain is empty, or either string is invalid.
-    pub fn of_pem(chain: &str, key: &str) -> Result<OwnCertificate, String> {
+    pub fn of_pem(chain: &str, key: &str) -> Result<OwnCertificate, PemError> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
         match (chain, key) {
             (Ok(chain), Ok(key)) if !chain.is_empty() => Ok(OwnCertificate { chain, key }),
-            _ => Err("could not parse the issued certificate or its key".to_owned()),
+            _ => Err(PemError::InvalidText),
         }
     }
 }
@@ -77,31 +122,20 @@ impl OwnCertificate {
 ///
 /// # Errors
 /// The file is unreadable or invalid.
-pub fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let pem = read(file)?;
     CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| format!("could not read the certificates in {file}: {error}"))
+        .map_err(|cause| PemError::InvalidCertificate { file: file.to_owned(), cause })
 }
 
-/// Explains why a certificate cannot be presented.
-pub(super) fn describe_key_error(error: &Error, cert_file: &str, key_file: &str) -> String {
-    match error {
-        Error::InconsistentKeys(_) => {
-            format!("the key in {key_file} does not belong to the certificate in {cert_file}")
-        }
-        Error::General(cause) => format!("could not use {cert_file} with {key_file}: {cause}"),
-        error => format!("could not use {cert_file} with {key_file}: {error}"),
-    }
-}
-
-fn private_key(file: &str) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|error| format!("could not read the key in {file}: {error}"))
+fn private_key(file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
+    PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|cause| PemError::InvalidKey { file: file.to_owned(), cause })
 }
 
 /// Reads a PEM file, removing any byte order mark and converting UTF-16 to UTF-8.
-fn read(file: &str) -> Result<Vec<u8>, String> {
-    let bytes = std::fs::read(file).map_err(|error| format!("open {file}: {}", go::io_error(&error)))?;
+fn read(file: &str) -> Result<Vec<u8>, PemError> {
+    let bytes = std::fs::read(file).map_err(|cause| PemError::Unreadable { file: file.to_owned(), cause })?;
     Ok(match text::decode(&bytes) {
         Ok(text) => text.into_owned().into_bytes(),
         // The text between PEM blocks may contain names in other encodings.

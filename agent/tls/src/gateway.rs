@@ -9,10 +9,9 @@ use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 
-use super::files::describe_key_error;
 use super::mesh::{provider, versions};
 use super::trusted_server::TrustedServer;
-use super::{OwnCertificate, TrustedRoots};
+use super::{ConfigError, KeyError, OwnCertificate, TrustedRoots};
 
 /// A certificate resolver that selects the first certificate that is valid for the client's SNI name. If no certificate
 /// matches, it selects the first certificate.
@@ -35,12 +34,13 @@ impl ResolvesServerCert for SniCertificateResolver {
 /// # Errors
 /// The certificate or the key is malformed, or the two do not match. The error contains no part of the key.
 pub fn certificate(chain: &str, key: &str) -> Result<OwnCertificate, String> {
-    let own = OwnCertificate::of_pem(chain, key).map_err(|_| "Certificate and PrivateKey must be valid PEM")?;
-    resolver(&own).map(|_| own)
+    let own = OwnCertificate::of_pem(chain, key).map_err(|_| ConfigError::GatewayPem.to_string())?;
+    resolver(&own).map_err(|error| error.to_string())?;
+    Ok(own)
 }
 
-fn resolver(own: &OwnCertificate) -> Result<Arc<SingleCertAndKey>, String> {
-    own.resolver().map_err(|error| describe_key_error(&error, "Certificate", "PrivateKey"))
+fn resolver(own: &OwnCertificate) -> Result<Arc<SingleCertAndKey>, KeyError> {
+    own.resolver().map_err(|error| KeyError::new(error, "Certificate", "PrivateKey"))
 }
 
 /// Builds the TLS configuration of a listener that offers the protocols in `alpn`.
@@ -54,7 +54,7 @@ pub fn server_config(
 ) -> Result<Arc<ServerConfig>, String> {
     let mut choices = Vec::new();
     for own in certificates {
-        choices.extend(own.chain.first().cloned().zip(Some(resolver(own)?)));
+        choices.extend(own.chain.first().cloned().zip(Some(resolver(own).map_err(|error| error.to_string())?)));
     }
     let builder = ServerConfig::builder_with_provider(provider(allowed)).with_protocol_versions(&versions(allowed));
     let builder = builder.map_err(|error| error.to_string())?.with_no_client_auth();
@@ -72,13 +72,13 @@ pub fn client_config(
     ca_pem: &str,
     own: Option<&OwnCertificate>,
     alpn: Option<&str>,
-) -> Result<Arc<ClientConfig>, String> {
+) -> Result<Arc<ClientConfig>, ConfigError> {
     let (mut roots, provider) = (TrustedRoots::none(), Arc::new(super::ciphers::provider()));
-    roots.add_pem(ca_pem).map_err(|error| format!("could not read CAFile: {error}"))?;
+    roots.add_pem(ca_pem).map_err(ConfigError::GatewayRoots)?;
     let algorithms = provider.signature_verification_algorithms;
     let verifier = Arc::new(TrustedServer { roots: Arc::new(roots), verifies_name: true, algorithms });
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
+    let builder = builder?.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match own {
         Some(own) => builder.with_client_cert_resolver(resolver(own)?),
         None => builder.with_no_client_auth(),

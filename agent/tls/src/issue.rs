@@ -1,6 +1,7 @@
 //! Creates CAs and signs certificates. Callers are responsible for authorization.
 
 pub(crate) mod der;
+mod error;
 pub mod mesh;
 pub mod supplied;
 
@@ -21,6 +22,7 @@ use rustls::{CertificateError, Error, RootCertStore};
 use time::OffsetDateTime;
 
 use self::der::Tag;
+pub use self::error::{IssueError, ParseError};
 use super::certificate::Certificate;
 use super::keys::{PublicKey, key_pair};
 
@@ -63,16 +65,16 @@ impl NewKey {
     ///
     /// # Errors
     /// The system random number generator failed.
-    pub fn generate() -> Result<NewKey, String> {
-        KeyPair::generate().map(NewKey).map_err(rcgen_error_message)
+    pub fn generate() -> Result<NewKey, IssueError> {
+        KeyPair::generate().map(NewKey).map_err(IssueError::Rcgen)
     }
 
     /// Parses a PEM private key.
     ///
     /// # Errors
     /// The text is not a valid key.
-    pub fn of_pem(text: &str) -> Result<NewKey, String> {
-        KeyPair::from_pem(text).map(NewKey).map_err(rcgen_error_message)
+    pub fn of_pem(text: &str) -> Result<NewKey, IssueError> {
+        KeyPair::from_pem(text).map(NewKey).map_err(IssueError::Rcgen)
     }
 
     /// Returns the private key as PEM. The result is secret.
@@ -89,8 +91,8 @@ impl NewKey {
     ///
     /// # Errors
     /// The system random number generator failed.
-    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, String> {
-        self.0.sign(message).map_err(rcgen_error_message)
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IssueError> {
+        self.0.sign(message).map_err(IssueError::Rcgen)
     }
 }
 
@@ -98,7 +100,7 @@ impl NewKey {
 ///
 /// # Errors
 /// A domain is invalid.
-pub fn create_ca(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, String> {
+pub fn create_ca(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, IssueError> {
     create_ca_with_uri(name, None, domains, validity)
 }
 
@@ -111,10 +113,10 @@ pub fn create_ca_with_uri(
     uri: Option<&str>,
     domains: &[String],
     validity: Validity,
-) -> Result<CertificateWithKey, String> {
+) -> Result<CertificateWithKey, IssueError> {
     let mut wanted = params(name, validity)?;
     if let Some(uri) = uri {
-        wanted.subject_alt_names.push(SanType::URI(uri.try_into().map_err(|_| format!("{uri:?} is not a valid URI"))?));
+        wanted.subject_alt_names.push(uri_name(uri)?);
     }
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -122,8 +124,8 @@ pub fn create_ca_with_uri(
         let permitted_subtrees = domains.iter().cloned().map(GeneralSubtree::DnsName).collect();
         wanted.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     }
-    let key = KeyPair::generate().map_err(rcgen_error_message)?;
-    let certificate = wanted.self_signed(&key).map_err(rcgen_error_message)?;
+    let key = KeyPair::generate().map_err(IssueError::Rcgen)?;
+    let certificate = wanted.self_signed(&key).map_err(IssueError::Rcgen)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
@@ -140,12 +142,10 @@ impl SigningCa {
     ///
     /// # Errors
     /// The certificate or the key is invalid.
-    pub fn read(certificate: &[u8], key: &[u8]) -> Result<SigningCa, String> {
-        let found = CertificateDer::from_pem_slice(certificate);
-        let certificate = found.map_err(|error| format!("the CA file contains no certificate: {error}"))?;
-        let found = PrivateKeyDer::from_pem_slice(key);
-        let key = key_pair(&found.map_err(|error| format!("the CA key file contains no private key: {error}"))?)?;
-        let fields = Certificate::read(&certificate).ok_or("the CA file contains no valid X.509 certificate")?;
+    pub fn read(certificate: &[u8], key: &[u8]) -> Result<SigningCa, ParseError> {
+        let certificate = CertificateDer::from_pem_slice(certificate).map_err(ParseError::CaCertificatePem)?;
+        let key = key_pair(&PrivateKeyDer::from_pem_slice(key).map_err(ParseError::CaKeyPem)?)?;
+        let fields = Certificate::read(&certificate).ok_or(ParseError::CaCertificate)?;
         let mut issuer = CertificateParams::default();
         if let Some(id) = fields.key_id {
             issuer.key_identifier_method = KeyIdMethod::PreSpecified(id);
@@ -157,8 +157,8 @@ impl SigningCa {
     ///
     /// # Errors
     /// A name is invalid or not permitted for this CA, or the CA's key does not match its certificate.
-    pub fn issue(&self, names: &Names, validity: Validity) -> Result<CertificateWithKey, String> {
-        let key = KeyPair::generate().map_err(rcgen_error_message)?;
+    pub fn issue(&self, names: &Names, validity: Validity) -> Result<CertificateWithKey, IssueError> {
+        let key = KeyPair::generate().map_err(IssueError::Rcgen)?;
         Ok(CertificateWithKey { certificate: self.certify(&key, names, validity)?, key: key.serialize_pem() })
     }
 
@@ -166,8 +166,8 @@ impl SigningCa {
     ///
     /// # Errors
     /// As [`SigningCa::issue`], or the key type is unsupported.
-    pub fn sign(&self, public_key: &[u8], names: &Names, validity: Validity) -> Result<String, String> {
-        let key = PublicKey::read(public_key).ok_or("could not issue the certificate: unsupported public key type")?;
+    pub fn sign(&self, public_key: &[u8], names: &Names, validity: Validity) -> Result<String, IssueError> {
+        let key = PublicKey::read(public_key).ok_or(IssueError::UnsupportedPublicKey)?;
         self.certify(&key, names, validity)
     }
 
@@ -175,7 +175,7 @@ impl SigningCa {
     ///
     /// # Errors
     /// The certificate cannot be signed.
-    pub fn cross_sign(&self, other: &SigningCa, validity: Validity) -> Result<String, String> {
+    pub fn cross_sign(&self, other: &SigningCa, validity: Validity) -> Result<String, IssueError> {
         let mut wanted = params("", validity)?;
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -183,7 +183,7 @@ impl SigningCa {
         Ok(pem(&self.sign_with_subject(&wanted, other.issuer.key(), Some(&other.subject))?))
     }
 
-    fn certify(&self, key: &impl PublicKeyData, names: &Names, validity: Validity) -> Result<String, String> {
+    fn certify(&self, key: &impl PublicKeyData, names: &Names, validity: Validity) -> Result<String, IssueError> {
         let mut wanted = leaf_params(names, validity)?;
         wanted.use_authority_key_identifier_extension = true;
         let certificate = self.sign_with_subject(&wanted, key, None)?;
@@ -197,29 +197,28 @@ impl SigningCa {
         wanted: &CertificateParams,
         key: &impl PublicKeyData,
         subject: Option<&[u8]>,
-    ) -> Result<CertificateDer<'static>, String> {
-        let draft = wanted.signed_by(key, &self.issuer).map_err(rcgen_error_message)?;
+    ) -> Result<CertificateDer<'static>, IssueError> {
+        let draft = wanted.signed_by(key, &self.issuer).map_err(IssueError::Rcgen)?;
         let signed = with_names(draft.der(), &self.subject, subject, self.issuer.key());
-        signed.map(CertificateDer::from).ok_or_else(|| "the certificate could not be signed".to_owned())
+        signed.map(CertificateDer::from).ok_or(IssueError::Signing)
     }
 
     /// Verifies a newly issued certificate as a peer that trusts this CA would.
-    fn check(&self, certificate: &CertificateDer<'_>, names: &Names, validity: Validity) -> Result<(), String> {
+    fn check(&self, certificate: &CertificateDer<'_>, names: &Names, validity: Validity) -> Result<(), IssueError> {
         let mut roots = RootCertStore::empty();
-        roots.add(self.certificate.clone()).map_err(|error| format!("the CA certificate is invalid: {error}"))?;
+        roots.add(self.certificate.clone()).map_err(IssueError::InvalidCa)?;
         let provider = Arc::new(ring::default_provider());
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let verifier = verifier.map_err(|error| error.to_string())?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(validity.from_ms));
         for name in &names.dns_names {
             let host = name.strip_prefix("*.").map_or_else(|| name.clone(), |parent| format!("any.{parent}"));
-            let server = ServerName::try_from(host).map_err(|_| format!("{name:?} is not a valid DNS name"))?;
+            let server = ServerName::try_from(host).map_err(|_| IssueError::InvalidDnsName { name: name.clone() })?;
             match verifier.verify_server_cert(certificate, &[], &server, &[], now) {
                 Ok(_) => {}
                 Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
-                    return Err("the CA's private key does not match the CA certificate".to_owned());
+                    return Err(IssueError::CaKeyMismatch);
                 }
-                Err(error) => return Err(format!("the CA cannot issue a valid certificate for {name:?}: {error}")),
+                Err(cause) => return Err(IssueError::NotPermitted { name: name.clone(), cause }),
             }
         }
         Ok(())
@@ -227,23 +226,27 @@ impl SigningCa {
 }
 
 /// Builds the parameters of a leaf certificate for server and client authentication.
-fn leaf_params(names: &Names, validity: Validity) -> Result<CertificateParams, String> {
+fn leaf_params(names: &Names, validity: Validity) -> Result<CertificateParams, IssueError> {
     let mut wanted = params(&names.common_name, validity)?;
     for name in &names.dns_names {
-        let name = name.as_str().try_into().map_err(|_| format!("{name:?} is not a valid DNS name"))?;
+        let name = name.as_str().try_into().map_err(|_| IssueError::InvalidDnsName { name: name.clone() })?;
         wanted.subject_alt_names.push(SanType::DnsName(name));
     }
     wanted.subject_alt_names.extend(names.addresses.iter().copied().map(SanType::IpAddress));
     for uri in &names.uris {
-        let uri = uri.as_str().try_into().map_err(|_| format!("{uri:?} is not a valid URI"))?;
-        wanted.subject_alt_names.push(SanType::URI(uri));
+        wanted.subject_alt_names.push(uri_name(uri)?);
     }
     wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     Ok(wanted)
 }
 
-fn params(common_name: &str, validity: Validity) -> Result<CertificateParams, String> {
+/// Converts a URI to a subject alternative name.
+fn uri_name(uri: &str) -> Result<SanType, IssueError> {
+    uri.try_into().map(SanType::URI).map_err(|_| IssueError::InvalidUri { uri: uri.to_owned() })
+}
+
+fn params(common_name: &str, validity: Validity) -> Result<CertificateParams, IssueError> {
     let mut wanted = CertificateParams::default();
     wanted.distinguished_name = DistinguishedName::new();
     wanted.distinguished_name.push(DnType::CommonName, common_name);
@@ -251,13 +254,9 @@ fn params(common_name: &str, validity: Validity) -> Result<CertificateParams, St
     Ok(wanted)
 }
 
-fn date(at_ms: UnixMs) -> Result<OffsetDateTime, String> {
-    let seconds = i64::try_from(at_ms / 1000).map_err(|error| error.to_string())?;
-    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| "the certificate's expiry date is out of range".to_owned())
-}
-
-fn rcgen_error_message(error: rcgen::Error) -> String {
-    format!("could not issue the certificate: {error}")
+fn date(at_ms: UnixMs) -> Result<OffsetDateTime, IssueError> {
+    let seconds = i64::try_from(at_ms / 1000).map_err(|_| IssueError::DateOutOfRange)?;
+    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| IssueError::DateOutOfRange)
 }
 
 /// Re-signs a certificate with the given issuer and subject names. rcgen cannot encode repeated or multi-valued name

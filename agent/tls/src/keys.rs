@@ -7,12 +7,12 @@ use rcgen::{
 use rustls::pki_types::{AlgorithmIdentifier, PrivateKeyDer, PrivatePkcs8KeyDer, alg_id};
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 
-use super::files::UNSUPPORTED_KEY;
+use crate::issue::ParseError;
 use crate::issue::der::{self, Tag};
 
 /// Reads a key in PKCS#8, PKCS#1 or SEC1 form. rcgen takes only PKCS#8, so the other forms are wrapped in PKCS#8 (RFC
 /// 5208).
-pub(super) fn key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, String> {
+pub(super) fn key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, ParseError> {
     let wrapped = |algorithm: AlgorithmIdentifier| {
         let fields = [
             der::encode(Tag::Integer, &[0]),
@@ -26,7 +26,7 @@ pub(super) fn key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, String> {
         PrivateKeyDer::Sec1(_) => wrapped(alg_id::ECDSA_P256).or_else(|_| wrapped(alg_id::ECDSA_P384)),
         key => KeyPair::try_from(key),
     };
-    pair.map_err(|_| format!("could not use the CA's key: {UNSUPPORTED_KEY}"))
+    pair.map_err(|_| ParseError::CaKeyType)
 }
 
 /// A public key for which a certificate is requested.

@@ -13,7 +13,7 @@ use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
 use super::clock::now;
 use super::sites::{AnyAgent, unverified_names, verified_leaf_names};
-use super::{OwnCertificate, TrustedRoots, validity_of};
+use super::{OwnCertificate, RootsError, TrustedRoots, VerifyError, validity_of};
 
 /// A service's mTLS configuration and trusted roots.
 pub struct MeshTls {
@@ -33,16 +33,15 @@ impl MeshRoots {
     ///
     /// # Errors
     /// A certificate is malformed.
-    pub fn new<'a>(roots: impl IntoIterator<Item = &'a str>) -> Result<MeshRoots, String> {
+    pub fn new<'a>(roots: impl IntoIterator<Item = &'a str>) -> Result<MeshRoots, RootsError> {
         let read = |pem: &str| {
-            let root = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string())?;
-            let (_, until_ms) =
-                validity_of(pem).ok_or("could not read the expiry date of a service mesh root certificate")?;
+            let root = CertificateDer::from_pem_slice(pem.as_bytes())?;
+            let (_, until_ms) = validity_of(pem).ok_or(RootsError::NoExpiry)?;
             let mut trusted = TrustedRoots::none();
-            trusted.add(&root).map_err(|error| error.to_string())?;
+            trusted.add(&root)?;
             Ok((trusted, until_ms))
         };
-        roots.into_iter().map(read).collect::<Result<_, String>>().map(MeshRoots)
+        roots.into_iter().map(read).collect::<Result<_, RootsError>>().map(MeshRoots)
     }
 
     /// Verifies a chain and returns the leaf's names.
@@ -52,11 +51,11 @@ impl MeshRoots {
     pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
         let now_ms = clock.wall_ms();
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
-        let mut verified = Err("every root certificate of the mesh has expired".to_owned());
+        let mut verified = Err(VerifyError::RootsExpired);
         for (root, _) in current {
             verified = verified.or_else(|_| verified_leaf_names(root, chain, now(clock)));
         }
-        verified
+        verified.map_err(|error| error.to_string())
     }
 }
 
@@ -71,8 +70,8 @@ impl MeshTls {
         roots: impl IntoIterator<Item = &'a str>,
         policy: &TlsPolicy,
     ) -> Result<MeshTls, String> {
-        let own = OwnCertificate::of_pem(chain, key)?;
-        let roots = MeshRoots::new(roots)?;
+        let own = OwnCertificate::of_pem(chain, key).map_err(|error| error.to_string())?;
+        let roots = MeshRoots::new(roots).map_err(|error| error.to_string())?;
         let incoming = incoming(&own, &policy.incoming).map_err(|error| error.to_string())?;
         let outgoing = outgoing(&own, &policy.outgoing).map_err(|error| error.to_string())?;
         Ok(MeshTls { incoming: Arc::new(incoming), outgoing: Arc::new(outgoing), roots })

@@ -14,23 +14,23 @@ use rustls::{CertificateError, ClientConfig, Error};
 use super::certificate::Certificate;
 use super::clock::TlsClock;
 use super::connector::handshake;
+use super::explain::HandshakeError;
 use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
 use super::trusted_server::TrustedServer;
 
 /// Why [`connect_with_pinned_ca`] failed.
-#[derive(Debug)]
-pub struct PinnedError {
-    /// The cause.
-    pub message: String,
-    /// Whether the server's certificate is not valid yet, as happens before the local clock is set.
-    pub is_clock_behind: bool,
-}
-
-impl From<String> for PinnedError {
-    fn from(message: String) -> Self {
-        PinnedError { message, is_clock_behind: false }
-    }
+#[derive(Debug, thiserror::Error)]
+pub enum PinnedError {
+    /// rustls rejects the client configuration.
+    #[error(transparent)]
+    Config(#[from] Error),
+    /// The server's certificate is not valid yet, as happens before the local clock is set.
+    #[error(transparent)]
+    ClockBehind(HandshakeError),
+    /// The handshake failed for another reason.
+    #[error(transparent)]
+    Handshake(HandshakeError),
 }
 
 /// Performs the TLS handshake with `server_name`, whose chain must include the CA with this digest.
@@ -51,18 +51,15 @@ pub async fn connect_with_pinned_ca(
     });
     let mut config = ClientConfig::builder_with_provider(provider)
         // Every server supports TLS 1.3, which satisfies any `tls_min_version` and `tls_cipher_suites`.
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| error.to_string())?
+        .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(verifier.clone())
         .with_no_client_auth();
     config.time_provider = Arc::new(TlsClock(clock));
     match handshake(Arc::new(config), stream, server_name, &TlsOptions::default()).await {
         Ok(stream) => Ok(Box::new(stream)),
-        Err(error) => Err(PinnedError {
-            message: error.into(),
-            is_clock_behind: verifier.is_clock_behind.load(Ordering::Relaxed),
-        }),
+        Err(error) if verifier.is_clock_behind.load(Ordering::Relaxed) => Err(PinnedError::ClockBehind(error)),
+        Err(error) => Err(PinnedError::Handshake(error)),
     }
 }
 

@@ -11,11 +11,10 @@ use rustls::{Error, ServerConfig};
 use tokio::sync::Mutex;
 
 use super::accepted::{InboundStream, PlainText};
-use super::files::describe_key_error;
 use super::trusted_client::TrustedClient;
-use super::{Defect, Expiry, IssuedCertificate, OwnCertificate, Protocols, TrustedRoots};
-
-const NO_CERTIFICATE: &str = "no TLS certificate is configured: set cert_file and key_file";
+use super::{
+    ConfigError, Defect, Expiry, IssuedCertificate, KeyError, MissingSetting, OwnCertificate, Protocols, TrustedRoots,
+};
 
 /// The TLS settings of a listening port. An empty string means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,7 +66,7 @@ impl PortTls {
     ///
     /// # Errors
     /// A file is unusable. The old configuration stays in use.
-    pub async fn load(&self, settings: &PortTlsSettings) -> Result<(), String> {
+    pub async fn load(&self, settings: &PortTlsSettings) -> Result<(), ConfigError> {
         let mut sources = self.sources.lock().await;
         let issued = sources.as_ref().and_then(|sources| sources.issued.clone());
         self.replace(&mut sources, Sources { settings: settings.clone(), issued }).await
@@ -77,7 +76,7 @@ impl PortTls {
     ///
     /// # Errors
     /// As [`PortTls::load`].
-    pub async fn check(&self, settings: &PortTlsSettings) -> Result<(), String> {
+    pub async fn check(&self, settings: &PortTlsSettings) -> Result<(), ConfigError> {
         let issued = self.sources.lock().await.as_ref().and_then(|sources| sources.issued.clone());
         self.build(Sources { settings: settings.clone(), issued }).await.map(drop)
     }
@@ -86,9 +85,9 @@ impl PortTls {
     ///
     /// # Errors
     /// As [`PortTls::load`].
-    pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), String> {
+    pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), ConfigError> {
         let mut sources = self.sources.lock().await;
-        let settings = sources.as_ref().ok_or("the HTTPS settings could not be loaded")?.settings.clone();
+        let settings = sources.as_ref().ok_or(ConfigError::PortNotLoaded)?.settings.clone();
         self.replace(&mut sources, Sources { settings, issued: Some(issued) }).await
     }
 
@@ -97,17 +96,17 @@ impl PortTls {
         self.in_use.load().as_ref().map(|in_use| in_use.expiry).unwrap_or_default()
     }
 
-    async fn replace(&self, sources: &mut Option<Sources>, changed: Sources) -> Result<(), String> {
+    async fn replace(&self, sources: &mut Option<Sources>, changed: Sources) -> Result<(), ConfigError> {
         self.in_use.store(self.build(changed.clone()).await?.map(Arc::new));
         *sources = Some(changed);
         Ok(())
     }
 
-    async fn build(&self, sources: Sources) -> Result<Option<ActivePortTls>, String> {
+    async fn build(&self, sources: Sources) -> Result<Option<ActivePortTls>, ConfigError> {
         let built = tokio::task::spawn_blocking(move || sources.build()).await;
-        match (built.map_err(|error| error.to_string())??, self.in_use.load().is_some()) {
-            (None, true) => Err(NO_CERTIFICATE.to_owned()),
-            (Some(ActivePortTls { defect: Some(defect), .. }), true) => Err(defect.to_string()),
+        match (built??, self.in_use.load().is_some()) {
+            (None, true) => Err(MissingSetting::PortCertificate.into()),
+            (Some(ActivePortTls { defect: Some(defect), .. }), true) => Err(ConfigError::Defect(defect)),
             (built, _) => Ok(built),
         }
     }
@@ -169,33 +168,33 @@ impl Listener for TlsListener {
 }
 
 /// Checks that the TLS files are usable and that the certificate is within its validity period. Blocks.
-pub(super) fn check_port_certificate(settings: &PortTlsSettings) -> Result<(), String> {
+pub(super) fn check_port_certificate(settings: &PortTlsSettings) -> Result<(), ConfigError> {
     let built = Sources { settings: settings.clone(), issued: None }.build()?;
-    built.and_then(|built| built.defect).map_or(Ok(()), |defect| Err(defect.to_string()))
+    built.and_then(|built| built.defect).map_or(Ok(()), |defect| Err(ConfigError::Defect(defect)))
 }
 
 impl Sources {
     /// Builds the port's TLS configuration from the files that the settings name. Returns `None` if there is no
     /// certificate.
-    fn build(&self) -> Result<Option<ActivePortTls>, String> {
+    fn build(&self) -> Result<Option<ActivePortTls>, ConfigError> {
         let PortTlsSettings { cert_file, key_file, ca_file, ca_path, verify_incoming, protocols, .. } = &self.settings;
         let own = match (cert_file.is_empty(), key_file.is_empty(), &self.issued) {
             (false, false, _) => OwnCertificate::read(cert_file, key_file)?,
             (true, true, Some(issued)) => OwnCertificate::of_pem(&issued.chain, &issued.key)?,
             (true, true, None) => return Ok(None),
-            _ => return Err(NO_CERTIFICATE.to_owned()),
+            _ => return Err(MissingSetting::PortCertificate.into()),
         };
         let mut expiry = Expiry { certificate_ms: own.until_ms(), ca_ms: None };
-        let builder = protocols.server().map_err(|error| error.to_string())?;
+        let builder = protocols.server()?;
         let builder = if *verify_incoming {
             let roots = TrustedRoots::read_cas(ca_file, ca_path)?;
-            let roots = roots.ok_or("verify_incoming needs a CA to verify clients: set ca_file or ca_path")?;
+            let roots = roots.ok_or(MissingSetting::ClientCa)?;
             expiry.ca_ms = roots.until_ms();
             builder.with_client_cert_verifier(Arc::new(TrustedClient::mandatory(Arc::new(roots))))
         } else {
             builder.with_no_client_auth()
         };
-        let resolver = own.resolver().map_err(|error| describe_key_error(&error, cert_file, key_file))?;
+        let resolver = own.resolver().map_err(|error| KeyError::new(error, cert_file, key_file))?;
         let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(resolver));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let defect = Defect::check_validity_period(&own, cert_file).filter(|_| !cert_file.is_empty());

@@ -6,6 +6,18 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, ClientConfig, ConfigBuilder, Error, ServerConfig, SupportedProtocolVersion, WantsVerifier};
 
+/// Why a list of cipher suites is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum CipherSuiteError {
+    /// A name is neither a supported suite nor a legacy suite.
+    #[error("unsupported cipher {name:?}: choose from {}", tls12_suite_names())]
+    Unknown { name: String },
+    /// The list contains only legacy suites.
+    #[error("none of the listed cipher suites is supported: add one of {}", tls12_suite_names())]
+    NoneSupported,
+}
+
 /// The allowed TLS versions and cipher suites, from `tls_min_version` and `tls_cipher_suites`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Protocols {
@@ -20,22 +32,19 @@ impl Protocols {
     ///
     /// # Errors
     /// A name is unknown, or the list contains only legacy suites.
-    pub fn parse_cipher_suites(list: &str) -> Result<Vec<CipherSuite>, String> {
-        let tls12 =
-            || ring::ALL_CIPHER_SUITES.iter().filter(|suite| suite.tls13().is_none()).map(|suite| suite.suite());
-        let remedy = || tls12().filter_map(|suite| suite.as_str()).collect::<Vec<_>>().join(", ");
+    pub fn parse_cipher_suites(list: &str) -> Result<Vec<CipherSuite>, CipherSuiteError> {
         let mut suites = Vec::new();
         for name in list.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             // Go also accepts the ChaCha20 suites without the hash suffix.
             let full = if name.ends_with("_POLY1305") { format!("{name}_SHA256") } else { name.to_owned() };
-            match tls12().find(|suite| suite.as_str() == Some(&full)) {
+            match tls12_suites().find(|suite| suite.as_str() == Some(&full)) {
                 Some(suite) => suites.push(suite),
                 None if is_legacy(name) => {}
-                None => return Err(format!("unsupported cipher {name:?}: choose from {}", remedy())),
+                None => return Err(CipherSuiteError::Unknown { name: name.to_owned() }),
             }
         }
         if suites.is_empty() && !list.trim().is_empty() {
-            return Err(format!("none of the listed cipher suites is supported: add one of {}", remedy()));
+            return Err(CipherSuiteError::NoneSupported);
         }
         Ok(suites)
     }
@@ -66,6 +75,14 @@ impl Protocols {
     }
 }
 
+fn tls12_suites() -> impl Iterator<Item = CipherSuite> {
+    ring::ALL_CIPHER_SUITES.iter().filter(|suite| suite.tls13().is_none()).map(|suite| suite.suite())
+}
+
+fn tls12_suite_names() -> String {
+    tls12_suites().filter_map(|suite| suite.as_str()).collect::<Vec<_>>().join(", ")
+}
+
 /// Whether a suite lacks forward secrecy or authenticated encryption.
 fn is_legacy(name: &str) -> bool {
     name.starts_with("TLS_") && ["TLS_RSA_WITH_", "_CBC_SHA", "_RC4_"].iter().any(|part| name.contains(part))
@@ -83,7 +100,7 @@ mod tests {
             Ok(vec![CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256])
         );
         for list in ["TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA", "AES", ","] {
-            assert!(parse(list).unwrap_err().contains("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"), "{list}");
+            assert!(parse(list).unwrap_err().to_string().contains("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"), "{list}");
         }
     }
 }

@@ -1,20 +1,50 @@
 //! The trust store: CAs and individually pinned certificates.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::{fs, io};
 
 use agent_compat::go;
 use agent_core::digest::Digest;
 use agent_core::state::tables::UnixMs;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{Error, RootCertStore};
 
 use super::certificate::{Certificate, may_sign};
-use super::files::certificates;
+use super::files::{PemError, certificates};
 use super::version1;
+
+/// Why CA certificates could not be loaded.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum RootsError {
+    /// The directory of CA files could not be listed.
+    #[error("lstat {directory}: {}", go::io_error(.cause))]
+    UnreadableDirectory { directory: String, cause: io::Error },
+    /// A file is unreadable, or is not valid PEM.
+    #[error("Error loading CA File: {0}")]
+    UnreadableFile(PemError),
+    /// A file has no certificate block.
+    #[error("Error loading CA File: Couldn't parse PEM in: {file}")]
+    NoCertificate { file: String },
+    /// A certificate in a file is invalid.
+    #[error("Error loading CA File: {file}: {cause}")]
+    InvalidFile { file: String, cause: Error },
+    /// No certificate is a CA or self-signed.
+    #[error("{path} contains only host certificates: specify the CA certificate instead")]
+    NoCa { path: String },
+    /// A string is not valid PEM.
+    #[error(transparent)]
+    InvalidPem(#[from] pem::Error),
+    /// A certificate in a string is invalid.
+    #[error(transparent)]
+    InvalidCertificate(#[from] Error),
+    /// A root certificate of the service mesh has no readable expiry date.
+    #[error("could not read the expiry date of a service mesh root certificate")]
+    NoExpiry,
+}
 
 /// A set of directly trusted certificates.
 #[derive(Clone, Debug)]
@@ -47,11 +77,11 @@ impl TrustedRoots {
     ///
     /// # Errors
     /// A file is unusable. The message matches Consul's.
-    pub fn read(file: &str, folder: &str) -> Result<Option<TrustedRoots>, String> {
+    pub fn read(file: &str, folder: &str) -> Result<Option<TrustedRoots>, RootsError> {
         let Some(found) = read_files(file, folder)? else { return Ok(None) };
         let mut trusted = TrustedRoots::none();
         for (file, certificate) in found {
-            trusted.add(&certificate).map_err(|error| format!("Error loading CA File: {file}: {error}"))?;
+            trusted.add(&certificate).map_err(|cause| RootsError::InvalidFile { file, cause })?;
         }
         Ok(Some(trusted))
     }
@@ -60,7 +90,7 @@ impl TrustedRoots {
     ///
     /// # Errors
     /// As [`TrustedRoots::read`]; or no certificate is a CA or self-signed.
-    pub fn read_cas(file: &str, folder: &str) -> Result<Option<TrustedRoots>, String> {
+    pub fn read_cas(file: &str, folder: &str) -> Result<Option<TrustedRoots>, RootsError> {
         let Some(found) = read_files(file, folder)? else { return Ok(None) };
         let (mut trusted, mut has_self_signed) = (TrustedRoots::none(), false);
         for (file, certificate) in found {
@@ -69,12 +99,12 @@ impl TrustedRoots {
                     has_self_signed |= read.subject == read.issuer;
                     trusted.pin(&certificate);
                 }
-                _ => trusted.add(&certificate).map_err(|error| format!("Error loading CA File: {file}: {error}"))?,
+                _ => trusted.add(&certificate).map_err(|cause| RootsError::InvalidFile { file, cause })?,
             }
         }
         if trusted.authorities.is_empty() && !has_self_signed {
-            let named = if file.is_empty() { folder } else { file };
-            return Err(format!("{named} contains only host certificates: specify the CA certificate instead"));
+            let path = if file.is_empty() { folder } else { file };
+            return Err(RootsError::NoCa { path: path.to_owned() });
         }
         Ok(Some(trusted))
     }
@@ -83,10 +113,9 @@ impl TrustedRoots {
     ///
     /// # Errors
     /// The string contains an invalid certificate.
-    pub fn add_pem(&mut self, authorities: &str) -> Result<(), String> {
+    pub fn add_pem(&mut self, authorities: &str) -> Result<(), RootsError> {
         for authority in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
-            let authority = authority.map_err(|error| error.to_string())?;
-            self.add(&authority).map_err(|error| error.to_string())?;
+            self.add(&authority?)?;
         }
         Ok(())
     }
@@ -142,11 +171,12 @@ impl TrustedRoots {
 
 /// Reads the certificates in `file`, or else the certificates in the directory `folder`, each with its file name.
 /// Returns `None` if both paths are empty.
-fn read_files(file: &str, folder: &str) -> Result<Option<Vec<(String, CertificateDer<'static>)>>, String> {
+fn read_files(file: &str, folder: &str) -> Result<Option<Vec<(String, CertificateDer<'static>)>>, RootsError> {
     let files: BTreeSet<String> = match (file, folder) {
         ("", "") => return Ok(None),
         ("", folder) => {
-            let entries = fs::read_dir(folder).map_err(|error| format!("lstat {folder}: {}", go::io_error(&error)))?;
+            let entries = fs::read_dir(folder)
+                .map_err(|cause| RootsError::UnreadableDirectory { directory: folder.to_owned(), cause })?;
             let paths = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file());
             paths.map(|path| path.to_string_lossy().into_owned()).collect()
         }
@@ -154,9 +184,9 @@ fn read_files(file: &str, folder: &str) -> Result<Option<Vec<(String, Certificat
     };
     let mut found = Vec::new();
     for file in files {
-        let read = certificates(&file).map_err(|error| format!("Error loading CA File: {error}"))?;
+        let read = certificates(&file).map_err(RootsError::UnreadableFile)?;
         if read.is_empty() {
-            return Err(format!("Error loading CA File: Couldn't parse PEM in: {file}"));
+            return Err(RootsError::NoCertificate { file });
         }
         found.extend(read.into_iter().map(|certificate| (file.clone(), certificate)));
     }

@@ -3,31 +3,54 @@
 
 use std::time::Duration;
 
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
 use super::certificate::validity_of;
+
+/// Why the signer of a message could not be identified.
+#[derive(Debug, thiserror::Error)]
+pub enum SignerError {
+    /// The certificate or the CA certificate is not valid PEM.
+    #[error(transparent)]
+    InvalidPem(pem::Error),
+    /// The certificate could not be parsed.
+    #[error("could not parse the certificate")]
+    Malformed,
+    /// The certificate could not be verified against the CA.
+    #[error("the certificate was not issued by this datacenter's CA: {0}")]
+    Untrusted(webpki::Error),
+    /// The certificate's key did not sign the message.
+    #[error("the request's signature does not match the certificate that was sent with the request")]
+    WrongSignature,
+}
 
 /// Returns the names in the certificate `pem`, after verifying that `authority` issued the certificate and that the
 /// certificate's key signed `message`. Both certificates are PEM.
 ///
 /// # Errors
 /// A certificate is malformed, or either verification fails.
-pub fn names_of_signer(authority: &str, pem: &str, message: &[u8], signature: &[u8]) -> Result<Vec<String>, String> {
-    let read = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| error.to_string());
+pub fn names_of_signer(
+    authority: &str,
+    pem: &str,
+    message: &[u8],
+    signature: &[u8],
+) -> Result<Vec<String>, SignerError> {
+    let read = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).map_err(SignerError::InvalidPem);
     let (authority, certificate) = (read(authority)?, read(pem)?);
-    let refused = |error: webpki::Error| format!("the certificate was not issued by this datacenter's CA: {error}");
-    let anchor = webpki::anchor_from_trusted_cert(&authority).map_err(refused)?;
-    let signer = EndEntityCert::try_from(&certificate).map_err(refused)?;
+    let anchor = webpki::anchor_from_trusted_cert(&authority).map_err(SignerError::Untrusted)?;
+    let signer = EndEntityCert::try_from(&certificate).map_err(SignerError::Untrusted)?;
     // Verify as of the start of the validity period, so that expiry is ignored.
-    let (began_ms, _) = validity_of(pem).ok_or("could not parse the certificate")?;
+    let (began_ms, _) = validity_of(pem).ok_or(SignerError::Malformed)?;
     let began = UnixTime::since_unix_epoch(Duration::from_millis(began_ms));
     let (algorithms, anchors) = (webpki::ALL_VERIFICATION_ALGS, [anchor]);
-    signer.verify_for_usage(algorithms, &anchors, &[], began, KeyUsage::client_auth(), None, None).map_err(refused)?;
-    signer.verify_signature(webpki::ring::ECDSA_P256_SHA256, message, signature).map_err(|_| {
-        "the request's signature does not match the certificate that was sent with the request".to_owned()
-    })?;
+    signer
+        .verify_for_usage(algorithms, &anchors, &[], began, KeyUsage::client_auth(), None, None)
+        .map_err(SignerError::Untrusted)?;
+    signer
+        .verify_signature(webpki::ring::ECDSA_P256_SHA256, message, signature)
+        .map_err(|_| SignerError::WrongSignature)?;
     Ok(signer.valid_dns_names().chain(signer.valid_uri_names()).map(str::to_owned).collect())
 }
 

@@ -17,7 +17,7 @@ use rustls::{ClientConfig, DistinguishedName, Error, ServerConfig, SupportedProt
 
 use super::clock::now;
 use super::signatures::verifies_signatures;
-use super::{OwnCertificate, TrustedRoots};
+use super::{ConfigError, OwnCertificate, RootsError, TrustedRoots};
 
 pub use undated::verify_ignoring_dates;
 
@@ -26,6 +26,29 @@ pub const SITE_PROTOCOL: &[u8] = b"lictor/2";
 
 /// The ALPN protocol of the WAN pool and of cluster peers.
 const POOL_PROTOCOL: &[u8] = b"lictor/1";
+
+/// Why the certificate chain of a datacenter or a mesh service was not accepted.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum VerifyError {
+    /// The chain is empty.
+    #[error("no certificate was presented")]
+    NoCertificate,
+    /// The leaf certificate could not be parsed.
+    #[error("the certificate is malformed")]
+    Malformed,
+    /// The names in the leaf certificate could not be parsed.
+    #[error(transparent)]
+    UnreadableNames(webpki::Error),
+    /// The chain does not lead to a trusted CA, or is not valid at this time.
+    #[error(transparent)]
+    Rejected(Error),
+    /// The trusted CA certificate is invalid, so no chain can be verified.
+    #[error(transparent)]
+    InvalidCa(Error),
+    /// The trusted roots have expired, so no chain can be verified.
+    #[error("every root certificate of the mesh has expired")]
+    RootsExpired,
+}
 
 /// A server's WAN certificate, and the CAs that it trusts without an invitation.
 #[derive(Debug)]
@@ -49,10 +72,10 @@ impl WanTls {
     ///
     /// # Errors
     /// The chain, the key or the CA is malformed.
-    pub fn from_pem(chain: &str, key: &str, ca: &str) -> Result<WanTls, String> {
+    pub fn from_pem(chain: &str, key: &str, ca: &str) -> Result<WanTls, ConfigError> {
         let mut roots = TrustedRoots::none();
         roots.add_pem(ca)?;
-        let ca = CertificateDer::from_pem_slice(ca.as_bytes()).map_err(|error| error.to_string())?;
+        let ca = CertificateDer::from_pem_slice(ca.as_bytes()).map_err(RootsError::InvalidPem)?;
         Ok(WanTls::new(OwnCertificate::of_pem(chain, key)?, roots, ca))
     }
 
@@ -121,7 +144,7 @@ impl WanTls {
     ///
     /// # Errors
     /// No trusted CA has signed the certificate, or the certificate has expired.
-    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
+    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, VerifyError> {
         verified_leaf_names(&self.roots, chain, now(clock))
     }
 }
@@ -163,9 +186,9 @@ pub fn verify_with_ca(
     authority: &CertificateDer<'_>,
     chain: &[CertificateDer<'_>],
     clock: &dyn Clock,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, VerifyError> {
     let mut roots = TrustedRoots::none();
-    roots.add(authority).map_err(|error| error.to_string())?;
+    roots.add(authority).map_err(VerifyError::InvalidCa)?;
     verified_leaf_names(&roots, chain, now(clock))
 }
 
@@ -173,15 +196,15 @@ pub(super) fn verified_leaf_names(
     roots: &TrustedRoots,
     chain: &[CertificateDer<'_>],
     now: UnixTime,
-) -> Result<Vec<String>, String> {
-    let (first, intermediates) = chain.split_first().ok_or("no certificate was presented")?;
-    roots.verify_server(first, intermediates, now).map_err(|error| error.to_string())?;
+) -> Result<Vec<String>, VerifyError> {
+    let (first, intermediates) = chain.split_first().ok_or(VerifyError::NoCertificate)?;
+    roots.verify_server(first, intermediates, now).map_err(VerifyError::Rejected)?;
     unverified_names(first)
 }
 
 /// The names in a certificate, unverified.
-pub(super) fn unverified_names(certificate: &CertificateDer<'_>) -> Result<Vec<String>, String> {
-    let read = webpki::EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
+pub(super) fn unverified_names(certificate: &CertificateDer<'_>) -> Result<Vec<String>, VerifyError> {
+    let read = webpki::EndEntityCert::try_from(certificate).map_err(VerifyError::UnreadableNames)?;
     Ok(read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect())
 }
 

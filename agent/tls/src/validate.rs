@@ -5,27 +5,27 @@
 
 use std::fs::File;
 
-use super::{AgentTlsSettings, PortTlsSettings, agents, port};
+use super::{AgentTlsSettings, ConfigError, PortTlsSettings, agents, port};
 
 /// Checks the certificate files and returns warnings. `https` is `None` when no port uses the HTTPS certificate. Blocks
 /// while reading the files.
 ///
 /// # Errors
 /// The agent would not start, or other agents would reject its certificate. The message names the cause and the remedy.
-pub fn validate(agent: &AgentTlsSettings, https: Option<&PortTlsSettings>) -> Result<Vec<String>, String> {
+pub fn validate(agent: &AgentTlsSettings, https: Option<&PortTlsSettings>) -> Result<Vec<String>, ConfigError> {
     let mut warnings = Vec::new();
     if are_readable(&agent.cert_file, [&agent.key_file, &agent.ca_file, &agent.ca_path]) {
         match agents::find_certificate_defect(agent) {
             Err(error) if agent.verifies() => return Err(error),
-            Err(error) => warnings.push(error),
-            Ok(Some(defect)) if defect.is_certain() => return Err(defect.to_string()),
+            Err(error) => warnings.push(error.to_string()),
+            Ok(Some(defect)) if defect.is_certain() => return Err(ConfigError::Defect(defect)),
             Ok(defect) => warnings.extend(defect.map(|defect| defect.to_string())),
         }
     }
     if let Some(https) =
         https.filter(|https| are_readable(&https.cert_file, [&https.key_file, &https.ca_file, &https.ca_path]))
     {
-        warnings.extend(port::check_port_certificate(https).err());
+        warnings.extend(port::check_port_certificate(https).err().map(|error| error.to_string()));
     }
     warnings.dedup();
     Ok(warnings)

@@ -1,12 +1,23 @@
 //! Parses, resolves and filters the addresses of other hosts.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use agent_compat::cidr::Cidr;
 use agent_runtime::env::Env;
 use rustls::pki_types::ServerName;
+
+use crate::AddressNotAllowed;
+
+/// Why a host name could not be resolved.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ResolveError {
+    #[error("could not resolve {name}: {cause}")]
+    Lookup { name: String, cause: io::Error },
+    #[error("{name} does not resolve to an IP address")]
+    NoAddress { name: String },
+}
 
 /// The address ranges in `serf_wan_allowed_cidrs`. An empty list allows every address.
 #[derive(Clone, Default)]
@@ -17,10 +28,10 @@ impl AllowList {
         self.0.is_empty()
     }
 
-    pub fn check(&self, address: SocketAddr) -> Result<(), String> {
+    pub fn check(&self, address: SocketAddr) -> Result<(), AddressNotAllowed> {
         match self.allows_all() || self.0.iter().any(|range| range.contains(address.ip())) {
             true => Ok(()),
-            false => Err(format!("{} is not in serf_wan_allowed_cidrs", address.ip())),
+            false => Err(AddressNotAllowed(address.ip())),
         }
     }
 }
@@ -54,15 +65,15 @@ impl HostPort {
     }
 
     /// Resolves the host. Returns the addresses in random order, which spreads the sites over the servers of a hub.
-    pub async fn resolve(&self, env: &Env) -> Result<Vec<SocketAddr>, String> {
+    pub async fn resolve(&self, env: &Env) -> Result<Vec<SocketAddr>, ResolveError> {
         if let Some(ip) = self.ip() {
             return Ok(vec![SocketAddr::new(ip, self.port)]);
         }
         let name = self.host.to_str();
         let found = env.network.look_up(&name, self.port).await;
-        let mut found = found.map_err(|error| format!("could not resolve {name}: {error}"))?;
+        let mut found = found.map_err(|cause| ResolveError::Lookup { name: name.to_string(), cause })?;
         found.sort_by_cached_key(|_| env.random.u64());
-        if found.is_empty() { Err(format!("{name} does not resolve to an IP address")) } else { Ok(found) }
+        if found.is_empty() { Err(ResolveError::NoAddress { name: name.into_owned() }) } else { Ok(found) }
     }
 }
 

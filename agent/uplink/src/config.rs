@@ -1,6 +1,5 @@
 //! The QUIC and TLS configurations: timeouts, windows and limits.
 
-use std::error::Error;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,6 +14,7 @@ use quinn::{
 use ring::{hkdf, hmac};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::EndpointError;
 use crate::address::AllowList;
 use crate::congestion::{MinimumWindowFactory, ResponseFlag};
 use crate::reset_key::ResetKey;
@@ -65,7 +65,7 @@ pub(crate) struct Config {
 }
 
 impl Config {
-    pub fn new(env: &Env, allowed: AllowList, path_mtu: Option<u16>, tls: &WanTls) -> Result<Config, Box<dyn Error>> {
+    pub fn new(env: &Env, allowed: AllowList, path_mtu: Option<u16>, tls: &WanTls) -> Result<Config, EndpointError> {
         let mut server = ServerConfig::new(Arc::new(QuicServerConfig::try_from(tls.incoming()?)?), token_key(env));
         server
             .transport_config(Arc::new(transport(path_mtu, idle_timeout(*KEEP_ALIVE_RANGE.end()))))
@@ -112,7 +112,11 @@ impl Config {
         client
     }
 
-    pub fn endpoint(&self, reset_key: &ResetKey, packet_bytes_max: Option<u16>) -> Result<EndpointConfig, String> {
+    pub fn endpoint(
+        &self,
+        reset_key: &ResetKey,
+        packet_bytes_max: Option<u16>,
+    ) -> Result<EndpointConfig, EndpointError> {
         let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
         let random = Arc::clone(&self.env.random);
         config.rng_seed(Some(random_bytes(&*random)));
@@ -121,7 +125,7 @@ impl Config {
         // than the packet that triggers it, so it cannot amplify traffic or loop.
         config.min_reset_interval(Duration::ZERO);
         if let Some(bytes) = packet_bytes_max {
-            config.max_udp_payload_size(bytes).map_err(|error| error.to_string())?;
+            config.max_udp_payload_size(bytes)?;
         }
         Ok(config)
     }

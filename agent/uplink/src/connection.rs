@@ -15,6 +15,7 @@ use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use crate::StreamError;
 use crate::address::AllowList;
 use crate::config::CONNECTION_WINDOW;
 
@@ -181,7 +182,7 @@ impl Uplink {
     ///
     /// # Errors
     /// The connection is closed.
-    pub async fn open(&self) -> Result<Box<dyn Stream>, String> {
+    pub async fn open(&self) -> Result<Box<dyn Stream>, StreamError> {
         self.stream(self.shared.connection.open_bi().await)
     }
 
@@ -189,14 +190,23 @@ impl Uplink {
     ///
     /// # Errors
     /// The connection is closed.
-    pub async fn accept_stream(&self) -> Result<Box<dyn Stream>, String> {
+    pub async fn accept_stream(&self) -> Result<Box<dyn Stream>, StreamError> {
         self.stream(self.shared.connection.accept_bi().await)
     }
 
-    fn stream(&self, halves: Result<(SendStream, RecvStream), ConnectionError>) -> Result<Box<dyn Stream>, String> {
-        let (tx, rx) = halves.map_err(|error| if self.is_site() { self.reason(&error) } else { error.to_string() })?;
+    fn stream(
+        &self,
+        halves: Result<(SendStream, RecvStream), ConnectionError>,
+    ) -> Result<Box<dyn Stream>, StreamError> {
+        let (tx, rx) = halves.map_err(|error| {
+            let reason = if self.is_site() { self.reason(&error) } else { error.to_string() };
+            match error {
+                ConnectionError::ApplicationClosed(_) => StreamError::ClosedByPeer { reason },
+                _ => StreamError::Disconnected { reason },
+            }
+        })?;
         if let Path::Udp(allowed) = &self.shared.path {
-            allowed.check(self.address()).inspect_err(|cause| self.close(cause))?;
+            allowed.check(self.address()).inspect_err(|cause| self.close(&cause.to_string()))?;
         }
         Ok(Box::new(tokio::io::join(rx, tx)))
     }

@@ -16,7 +16,7 @@ use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE};
 use crate::congestion::ResponseFlag;
 use crate::connection::{Path, Transport, Uplink};
 use crate::proxy::{Proxy, ProxySettings};
-use crate::tunnel;
+use crate::{ConnectError, tunnel};
 
 const DEFAULT_PORT: u16 = 8302;
 
@@ -51,20 +51,23 @@ impl Default for HubDialOptions {
     }
 }
 
-/// Why a hub could not be reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DialError {
-    /// The causes, sorted so that the same failure has the same message regardless of the order of the addresses.
-    causes: Vec<String>,
+/// Why a site could not connect to its hub.
+///
+/// `causes` has one message for each failed attempt. The messages are sorted, so that the same failure has the same
+/// text regardless of the order of the addresses.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum DialError {
+    /// The hub's address is malformed.
+    #[error("{address:?} is not a valid hub address: use HOST or HOST:PORT")]
+    InvalidAddress { address: String },
+    /// Every attempt failed, and at least one was rejected. See [`ConnectError::is_rejection`].
+    #[error("{}", .causes.join("; "))]
+    Rejected { causes: Vec<String> },
+    /// Every attempt failed, and none was rejected.
+    #[error("{}", .causes.join("; "))]
+    Unreachable { causes: Vec<String> },
 }
-
-impl fmt::Display for DialError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.causes.join("; "))
-    }
-}
-
-impl std::error::Error for DialError {}
 
 /// Opens connections from the UDP port on which the endpoint listens.
 #[derive(Clone)]
@@ -78,11 +81,11 @@ impl Dialer {
     ///
     /// # Errors
     /// The address is not allowed, or the handshake fails.
-    pub async fn dial(&self, to: SocketAddr) -> Result<Uplink, String> {
+    pub async fn dial(&self, to: SocketAddr) -> Result<Uplink, ConnectError> {
         self.config.allowed.check(to)?;
         // The server name is a placeholder: the caller verifies the certificate.
         let connecting = self.endpoint.connect_with(self.config.pool_client.clone(), to, "server");
-        let connection = connecting.map_err(|error| error.to_string())?.await.map_err(|error| error.to_string())?;
+        let connection = connecting?.await?;
         Ok(Uplink::new(connection, Path::Udp(self.config.allowed.clone())))
     }
 
@@ -91,12 +94,18 @@ impl Dialer {
     /// # Errors
     /// The address is malformed, or both transports fail.
     pub async fn dial_hub(&self, address: &str, options: &HubDialOptions) -> Result<Uplink, DialError> {
-        let hub = HostPort::parse(address, DEFAULT_PORT).ok_or_else(|| DialError {
-            causes: vec![format!("{address:?} is not a valid hub address: use HOST or HOST:PORT")],
-        })?;
+        let hub = HostPort::parse(address, DEFAULT_PORT)
+            .ok_or_else(|| DialError::InvalidAddress { address: address.to_owned() })?;
         let keep_alive = options.keep_alive.clamp(*KEEP_ALIVE_RANGE.start(), *KEEP_ALIVE_RANGE.end());
-        let mut attempt =
-            HubAttempt { dialer: self, hub, keep_alive, resolved: None, silent: Vec::new(), causes: Vec::new() };
+        let mut attempt = HubAttempt {
+            dialer: self,
+            hub,
+            keep_alive,
+            resolved: None,
+            silent: Vec::new(),
+            causes: Vec::new(),
+            is_rejected: false,
+        };
         let mut order = [(Transport::Quic, "QUIC"), (Transport::Tcp, "TCP")];
         order.sort_by_key(|(transport, _)| *transport != options.prefer);
         for (transport, name) in order {
@@ -112,8 +121,9 @@ impl Dialer {
                 Err(_) => attempt.causes.push(format!("{name} connection to {}: timed out", attempt.hub)),
             }
         }
-        attempt.causes.sort();
-        Err(DialError { causes: attempt.causes })
+        let HubAttempt { mut causes, is_rejected, .. } = attempt;
+        causes.sort();
+        Err(if is_rejected { DialError::Rejected { causes } } else { DialError::Unreachable { causes } })
     }
 }
 
@@ -126,11 +136,18 @@ struct HubAttempt<'a> {
     /// The addresses that did not respond over UDP.
     silent: Vec<SocketAddr>,
     causes: Vec<String>,
+    /// Whether any of the causes is a rejection.
+    is_rejected: bool,
 }
 
 impl HubAttempt<'_> {
-    fn record<T>(&mut self, result: Result<T, String>) -> Option<T> {
-        result.map_err(|cause| self.causes.push(cause)).ok()
+    fn record<T>(&mut self, result: Result<T, impl fmt::Display>) -> Option<T> {
+        result.map_err(|cause| self.causes.push(cause.to_string())).ok()
+    }
+
+    fn record_failed_connection(&mut self, context: &str, cause: &ConnectError) {
+        self.is_rejected |= cause.is_rejection();
+        self.causes.push(format!("{context}: {cause}"));
     }
 
     /// Returns the allowed addresses of the hub. Both transports share one DNS lookup.
@@ -142,7 +159,11 @@ impl HubAttempt<'_> {
         let found = self.hub.resolve(env).await;
         let mut addresses = self.record(found).unwrap_or_default();
         addresses.truncate(ADDRESSES_MAX);
-        addresses.retain(|address| self.record(allowed.check(*address)).is_some());
+        addresses.retain(|address| {
+            let is_allowed = self.record(allowed.check(*address)).is_some();
+            self.is_rejected |= !is_allowed;
+            is_allowed
+        });
         self.resolved.insert(addresses).clone()
     }
 
@@ -150,33 +171,32 @@ impl HubAttempt<'_> {
         for to in self.addresses().await {
             match self.quic_handshake(to, UDP_RESPONSE_TIMEOUT).await {
                 Ok(uplink) => return Some(uplink),
-                Err(cause) => self.causes.push(format!("QUIC connection to {to}: {cause}")),
+                Err(cause) => self.record_failed_connection(&format!("QUIC connection to {to}"), &cause),
             }
         }
         None
     }
 
-    async fn quic_handshake(&mut self, to: SocketAddr, silence: Duration) -> Result<Uplink, String> {
+    async fn quic_handshake(&mut self, to: SocketAddr, silence: Duration) -> Result<Uplink, ConnectError> {
         let (Dialer { endpoint, config }, responded) = (self.dialer, ResponseFlag::default());
         let client = config.site_over_udp(self.keep_alive, responded.clone());
-        let connecting = endpoint.connect_with(client, to, &self.hub.host.to_str());
-        let mut connecting = connecting.map_err(|error| error.to_string())?;
+        let mut connecting = endpoint.connect_with(client, to, &self.hub.host.to_str())?;
         let result = match timeout(silence, &mut connecting).await {
             Ok(result) => result,
             // UDP works, but the hub is busy or the path is slow. Keep waiting, because trying TCP would only add load.
             Err(_) if responded.is_set() => connecting.await,
             Err(_) => {
                 self.silent.push(to);
-                return Err("no response".to_owned());
+                return Err(ConnectError::NoResponse);
             }
         };
         let unknown_protocol = TransportErrorCode::crypto(AlertDescription::NoApplicationProtocol.into());
         match result {
             Ok(connection) => Ok(Uplink::new(connection, Path::Udp(config.allowed.clone()))),
             Err(ConnectionError::ConnectionClosed(close)) if close.error_code == unknown_protocol => {
-                Err("the server does not support site connections: upgrade the hub to 0.7 or later".to_owned())
+                Err(ConnectError::SitesUnsupported)
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -187,13 +207,13 @@ impl HubAttempt<'_> {
         for to in self.addresses().await {
             match self.dial_without_proxy(to).await {
                 Ok(uplink) => return Some(uplink),
-                Err(cause) => self.causes.push(format!("TCP connection to {to}: {cause}")),
+                Err(cause) => self.record_failed_connection(&format!("TCP connection to {to}"), &cause),
             }
         }
         None
     }
 
-    async fn dial_without_proxy(&mut self, to: SocketAddr) -> Result<Uplink, String> {
+    async fn dial_without_proxy(&mut self, to: SocketAddr) -> Result<Uplink, ConnectError> {
         if self.silent.contains(&to) {
             // Try UDP again if the hub accepts TCP: the first UDP packet may have been lost, or the hub may have
             // started since. Without a second attempt, an outage would leave many sites on TCP. The TCP probe is closed
@@ -221,20 +241,19 @@ impl HubAttempt<'_> {
             };
             match connecting.await {
                 Ok(uplink) => return Some(uplink),
-                Err(cause) => {
-                    self.causes.push(format!("TCP connection to {target} through proxy {to} failed: {cause}"))
-                }
+                Err(cause) => self
+                    .record_failed_connection(&format!("TCP connection to {target} through proxy {to} failed"), &cause),
             }
         }
         None
     }
 
-    async fn connect(&self, to: SocketAddr) -> Result<Box<dyn Stream>, String> {
+    async fn connect(&self, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
         let connected = timeout(TCP_RESPONSE_TIMEOUT, self.dialer.config.env.network.connect(to)).await;
-        connected.map_err(|_| "no response")?.map_err(|error| error.to_string())
+        connected.map_err(|_| ConnectError::NoResponse)?.map_err(ConnectError::Unreachable)
     }
 
-    async fn tunnel_handshake(&self, stream: Box<dyn Stream>, to: SocketAddr) -> Result<Uplink, String> {
+    async fn tunnel_handshake(&self, stream: Box<dyn Stream>, to: SocketAddr) -> Result<Uplink, ConnectError> {
         tunnel::connect(&self.dialer.config, stream, to, &self.hub.host, self.keep_alive).await
     }
 }

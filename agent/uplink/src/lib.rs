@@ -4,6 +4,7 @@
 //! quic.rs        the endpoint, which accepts connections on UDP and TCP
 //! dial.rs        opens connections, and falls back from UDP to TCP
 //! connection.rs  an open connection
+//! error.rs       the errors of endpoints, connections and streams
 //! silence.rs     detects a dead hub server
 //! config.rs      timeouts, windows and limits
 //! tunnel.rs      QUIC packets inside TLS over TCP
@@ -24,6 +25,7 @@ mod config;
 mod congestion;
 mod connection;
 mod dial;
+mod error;
 mod proxy;
 mod quic;
 pub mod reset_key;
@@ -35,5 +37,6 @@ mod tunnel;
 pub use config::{INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POOL_INITIAL_STREAM_LIMIT};
 pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, Dialer, HubDialOptions};
-pub use proxy::ProxySettings;
+pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};
+pub use proxy::{ProxyError, ProxySettings};
 pub use quic::{IncomingConnection, Quic};

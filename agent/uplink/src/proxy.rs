@@ -1,6 +1,6 @@
 //! HTTP CONNECT proxies, configured by `HTTPS_PROXY` and `NO_PROXY`.
 
-use std::fmt;
+use std::{fmt, io};
 
 use agent_compat::cidr::Cidr;
 use agent_compat::go::unescape_path;
@@ -13,12 +13,42 @@ use crate::address::HostPort;
 
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
 
+/// Why a proxy did not open a tunnel.
+#[derive(Debug, thiserror::Error)]
+pub enum ProxyError {
+    /// The request could not be sent.
+    #[error(transparent)]
+    Write(io::Error),
+    /// The connection closed or failed before the end of the response header.
+    #[error("could not read the proxy's response: {0}")]
+    Read(io::Error),
+    /// The response header is too large.
+    #[error("the proxy's response header exceeds {RESPONSE_BYTES_MAX} bytes")]
+    HeaderTooLarge,
+    /// The response has no HTTP status line.
+    #[error("the proxy's response is not HTTP")]
+    NotHttp,
+    /// The proxy requires other credentials.
+    #[error("the proxy responded with status 407: check the user and password in HTTPS_PROXY")]
+    Unauthorized,
+    /// The proxy responded with another error status.
+    #[error("the proxy responded with status {0}")]
+    Status(u16),
+}
+
+/// `HTTPS_PROXY` is malformed. The error never quotes the URL, which may contain a password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("HTTPS_PROXY {problem}: use http://[USER:PASSWORD@]HOST:PORT")]
+pub(crate) struct ProxyUrlError {
+    problem: &'static str,
+}
+
 /// The proxy for TCP connections to a hub. The default is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProxySettings {
     /// The proxy, or the error from parsing its URL. A malformed URL fails each connection that needs the proxy, so
     /// that the proxy is never bypassed.
-    proxy: Option<Result<Proxy, &'static str>>,
+    proxy: Option<Result<Proxy, ProxyUrlError>>,
     no_proxy: String,
 }
 
@@ -39,10 +69,10 @@ impl ProxySettings {
         ProxySettings { proxy: (!url.is_empty()).then(|| Proxy::parse(url)), no_proxy: no_proxy.to_owned() }
     }
 
-    pub(crate) fn proxy_for(&self, hub: &HostPort) -> Result<Option<&Proxy>, String> {
+    pub(crate) fn proxy_for(&self, hub: &HostPort) -> Result<Option<&Proxy>, ProxyUrlError> {
         let is_exempt = self.no_proxy.split(',').any(|entry| matches(entry.trim(), hub));
         let proxy = self.proxy.as_ref().filter(|_| !is_exempt).map(Result::as_ref).transpose();
-        proxy.map_err(|cause| format!("HTTPS_PROXY {cause}: use http://[USER:PASSWORD@]HOST:PORT"))
+        proxy.map_err(|error| *error)
     }
 }
 
@@ -71,42 +101,43 @@ impl fmt::Debug for Proxy {
 }
 
 impl Proxy {
-    /// Parses a proxy URL. The error never quotes the URL, which may contain a password.
-    fn parse(url: &str) -> Result<Proxy, &'static str> {
+    fn parse(url: &str) -> Result<Proxy, ProxyUrlError> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         if !scheme.eq_ignore_ascii_case("http") {
-            return Err("has an unsupported scheme");
+            return Err(ProxyUrlError { problem: "has an unsupported scheme" });
         }
         let (credentials, host) = match rest.rsplit_once('@') {
             Some((user, host)) => {
                 let (name, password) = user.split_once(':').unwrap_or((user, ""));
-                let decoded = unescape_path(&format!("{name}:{password}")).ok_or("has invalid percent-encoding")?;
+                let decoded = unescape_path(&format!("{name}:{password}"))
+                    .ok_or(ProxyUrlError { problem: "has invalid percent-encoding" })?;
                 (Some(STANDARD.encode(decoded)), host)
             }
             None => (None, rest),
         };
-        let address = HostPort::parse(host.trim_end_matches('/'), 80).ok_or("has an invalid host or port")?;
+        let address = HostPort::parse(host.trim_end_matches('/'), 80)
+            .ok_or(ProxyUrlError { problem: "has an invalid host or port" })?;
         Ok(Proxy { address, credentials })
     }
 
     /// Turns a connection to the proxy into a connection to `target`.
-    pub async fn request_tunnel(&self, stream: &mut Box<dyn Stream>, target: &HostPort) -> Result<(), String> {
+    pub async fn request_tunnel(&self, stream: &mut Box<dyn Stream>, target: &HostPort) -> Result<(), ProxyError> {
         let authorization = self.credentials.as_ref().map(|basic| format!("Proxy-Authorization: Basic {basic}\r\n"));
         let request =
             format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", authorization.unwrap_or_default());
-        stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
+        stream.write_all(request.as_bytes()).await.map_err(ProxyError::Write)?;
         // Read byte by byte, because any bytes after the header belong to TLS.
         let mut head = Vec::new();
         while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
             if head.len() == RESPONSE_BYTES_MAX {
-                return Err(format!("the proxy's response header exceeds {RESPONSE_BYTES_MAX} bytes"));
+                return Err(ProxyError::HeaderTooLarge);
             }
-            head.push(stream.read_u8().await.map_err(|error| format!("could not read the proxy's response: {error}"))?);
+            head.push(stream.read_u8().await.map_err(ProxyError::Read)?);
         }
-        match status(&head).ok_or("the proxy's response is not HTTP")? {
+        match status(&head).ok_or(ProxyError::NotHttp)? {
             200..300 => Ok(()),
-            407 => Err("the proxy responded with status 407: check the user and password in HTTPS_PROXY".to_owned()),
-            status => Err(format!("the proxy responded with status {status}")),
+            407 => Err(ProxyError::Unauthorized),
+            status => Err(ProxyError::Status(status)),
         }
     }
 }

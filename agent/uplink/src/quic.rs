@@ -21,7 +21,7 @@ use crate::config::{Config, PENDING_MAX};
 use crate::connection::{Path, Uplink};
 use crate::dial::Dialer;
 use crate::reset_key::ResetKey;
-use crate::tunnel;
+use crate::{ConnectError, EndpointError, tunnel};
 
 /// The timeout of an incoming handshake. Without it, a stalled handshake would last for the idle timeout of 15 minutes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,14 +54,14 @@ impl Quic {
         allowed: &[Cidr],
         tls: &WanTls,
         reset_key: &ResetKey,
-    ) -> Result<Quic, String> {
-        let QuicSocket { socket, path_mtu } = env.network.quic_socket(address).map_err(|error| error.to_string())?;
-        let config = Config::new(env, AllowList(allowed.into()), path_mtu, tls).map_err(|error| error.to_string())?;
+    ) -> Result<Quic, EndpointError> {
+        let QuicSocket { socket, path_mtu } = env.network.quic_socket(address)?;
+        let config = Config::new(env, AllowList(allowed.into()), path_mtu, tls)?;
         let (settings, server) = (config.endpoint(reset_key, path_mtu)?, Some(config.server.clone()));
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
         let (tcp_tx, tcp_rx) = mpsc::channel(PENDING_MAX);
         Ok(Quic {
-            endpoint: endpoint.map_err(|error| error.to_string())?,
+            endpoint: endpoint?,
             config: Arc::new(config),
             tcp_listeners: JoinSet::new(),
             tcp_tx,
@@ -107,9 +107,9 @@ impl Quic {
     ///
     /// # Errors
     /// The certificate is unusable.
-    pub fn renew(&mut self, tls: &WanTls) -> Result<(), String> {
+    pub fn renew(&mut self, tls: &WanTls) -> Result<(), EndpointError> {
         let Config { env, allowed, path_mtu, .. } = &*self.config;
-        self.config = Arc::new(Config::new(env, allowed.clone(), *path_mtu, tls).map_err(|error| error.to_string())?);
+        self.config = Arc::new(Config::new(env, allowed.clone(), *path_mtu, tls)?);
         self.endpoint.set_server_config(Some(self.config.server.clone()));
         Ok(())
     }
@@ -174,13 +174,12 @@ impl IncomingConnection {
     ///
     /// # Errors
     /// The handshake fails or times out.
-    pub async fn accept(self) -> Result<Uplink, String> {
+    pub async fn accept(self) -> Result<Uplink, ConnectError> {
         let IncomingConnection { attempt, address, config } = self;
         let handshake = async {
             match attempt {
                 Attempt::Udp(incoming) => {
-                    let connecting = incoming.accept().map_err(|error| error.to_string())?;
-                    let connection = connecting.await.map_err(|error| error.to_string())?;
+                    let connection = incoming.accept()?.await?;
                     Ok(Uplink::new(connection, Path::Udp(config.allowed.clone())))
                 }
                 Attempt::Tcp(stream) => tunnel::accept(&config, stream, address).await,
@@ -188,6 +187,6 @@ impl IncomingConnection {
         };
         // Box the handshake, so that a task that continues to serve the connection does not keep the handshake's
         // memory.
-        timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| "the TLS handshake timed out")?
+        timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| ConnectError::HandshakeTimeout)?
     }
 }

@@ -2,13 +2,25 @@
 //! servers would otherwise wait for the idle timeout.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use agent_runtime::env::Env;
 use agent_runtime::mirrored;
 
 /// The secret from which reset tokens are derived.
 pub type ResetKey = [u8; 32];
+
+/// Why the reset key could not be loaded.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum ResetKeyError {
+    /// The stored key could not be read.
+    #[error("could not read {}: {cause}", .path.display())]
+    Read { path: PathBuf, cause: io::Error },
+    /// A new key could not be stored.
+    #[error("could not write {}: {cause}", .path.display())]
+    Write { path: PathBuf, cause: io::Error },
+}
 
 pub(crate) fn generate(env: &Env) -> ResetKey {
     let mut key = ResetKey::default();
@@ -20,17 +32,17 @@ pub(crate) fn generate(env: &Env) -> ResetKey {
 ///
 /// # Errors
 /// The file cannot be read or written.
-pub fn load(data_dir: Option<&Path>, env: &Env) -> Result<ResetKey, String> {
+pub fn load(data_dir: Option<&Path>, env: &Env) -> Result<ResetKey, ResetKeyError> {
     let mut key = generate(env);
     let Some(path) = data_dir.map(|directory| directory.join("tls").join("links.key")) else { return Ok(key) };
     match mirrored::read(&path) {
         Ok(stored) if stored.len() == key.len() => key.copy_from_slice(&stored),
-        Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
-            return Err(format!("could not read {}: {error}", path.display()));
+        Err(cause) if !matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
+            return Err(ResetKeyError::Read { path, cause });
         }
         // A missing or damaged key is replaced.
         Ok(_) | Err(_) => {
-            mirrored::write(&path, &key).map_err(|error| format!("could not write {}: {error}", path.display()))?;
+            mirrored::write(&path, &key).map_err(|cause| ResetKeyError::Write { path, cause })?;
         }
     }
     Ok(key)
@@ -46,11 +58,11 @@ mod tests {
     async fn the_reset_key_persists_across_loads_and_is_replaced_if_damaged() {
         let (directory, env) = (tempfile::tempdir().expect("a directory"), Env::real());
         let first = load(Some(directory.path()), &env).expect("a new one");
-        assert_eq!(load(Some(directory.path()), &env), Ok(first));
+        assert_eq!(load(Some(directory.path()), &env).unwrap(), first);
         fs::write(directory.path().join("tls/links.key"), "short").expect("it is there");
         let second = load(Some(directory.path()), &env).expect("a new one");
         assert_ne!(second, first);
-        assert_eq!(load(Some(directory.path()), &env), Ok(second));
-        assert_ne!(load(None, &env), load(None, &env), "nothing is stored without a directory");
+        assert_eq!(load(Some(directory.path()), &env).unwrap(), second);
+        assert_ne!(load(None, &env).unwrap(), load(None, &env).unwrap(), "nothing is stored without a directory");
     }
 }

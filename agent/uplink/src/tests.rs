@@ -260,7 +260,7 @@ async fn proxy_failures_are_explained() {
         let proxy = options.proxy.proxy_for(&target).unwrap().unwrap();
         let mut stream = Env::real().network.connect(proxy.address.to_string().parse().unwrap()).await.unwrap();
         let error = proxy.request_tunnel(&mut stream, &target).await.unwrap_err();
-        assert!(error.contains(expected), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
@@ -276,6 +276,7 @@ async fn allowed_cidrs_apply_to_both_transports_and_both_directions() {
     }
     for proxy in [ProxySettings::default(), ProxySettings::new(&address, "")] {
         let result = endpoint(&others).dialer().dial_hub(&address, &HubDialOptions { proxy, ..options }).await;
+        assert!(matches!(result, Err(DialError::Rejected { .. })));
         assert_eq!(result.err().unwrap().to_string(), "127.0.0.1 is not in serf_wan_allowed_cidrs");
     }
 }
@@ -291,7 +292,7 @@ async fn an_invalid_packet_length_ends_the_tunnel() {
             assert!(stream.read_u8().await.is_err());
         };
         let ((), accepted) = tokio::join!(site, async { hub.next().await.unwrap().accept().await });
-        assert_eq!(accepted.err().unwrap(), "the TCP connection closed during the handshake");
+        assert_eq!(accepted.err().unwrap().to_string(), "the TCP connection closed during the handshake");
     }
 }
 

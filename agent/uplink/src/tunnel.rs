@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::Config;
 use crate::connection::{CLOSE_CODE, Path, Shared, Uplink};
-use crate::reset_key;
+use crate::{ConnectError, EndpointError, reset_key};
 
 /// The maximum packet size. It is the lowest value that QUIC allows, because each endpoint allocates a buffer for 32
 /// packets.
@@ -39,8 +39,6 @@ const QUEUE_PACKETS: usize = 13;
 /// still delivered.
 const LINGER: Duration = Duration::from_millis(250);
 
-const HANDSHAKE_INTERRUPTED: &str = "the TCP connection closed during the handshake";
-
 /// Performs the outer TLS handshake and the inner QUIC handshake as a site.
 pub(crate) async fn connect(
     config: &Config,
@@ -48,30 +46,22 @@ pub(crate) async fn connect(
     to: SocketAddr,
     name: &ServerName<'static>,
     keep_alive: Duration,
-) -> Result<Uplink, String> {
-    let stream = config.tunnel_connector.connect(name.clone(), stream).await.map_err(handshake_error)?;
+) -> Result<Uplink, ConnectError> {
+    let stream = config.tunnel_connector.connect(name.clone(), stream).await.map_err(ConnectError::TunnelHandshake)?;
     let tunnel = Tunnel::start(config, Box::new(stream), to, None)?;
     let connecting = tunnel.endpoint.connect_with(config.site_over_tcp(keep_alive), to, &name.to_str());
-    tunnel.establish(connecting.map_err(|error| error.to_string())?).await
+    tunnel.establish(connecting?).await
 }
 
 /// Performs the outer TLS handshake and the inner QUIC handshake as a hub.
-pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: SocketAddr) -> Result<Uplink, String> {
-    let stream = config.tunnel_acceptor.accept(stream).await.map_err(handshake_error)?;
+pub(crate) async fn accept(config: &Config, stream: Box<dyn Stream>, from: SocketAddr) -> Result<Uplink, ConnectError> {
+    let stream = config.tunnel_acceptor.accept(stream).await.map_err(ConnectError::TunnelHandshake)?;
     let mut server = config.server.clone();
     server.max_incoming(1);
     let tunnel = Tunnel::start(config, Box::new(stream), from, Some(server))?;
-    let connecting = tunnel.endpoint.accept().await.ok_or(HANDSHAKE_INTERRUPTED)?.accept();
-    let uplink = tunnel.establish(connecting.map_err(|error| error.to_string())?).await?;
-    if uplink.is_site() {
-        Ok(uplink)
-    } else {
-        Err("rejected a WAN connection over TCP: only sites can use TCP; federated datacenters must use UDP".to_owned())
-    }
-}
-
-fn handshake_error(error: io::Error) -> String {
-    format!("the TLS handshake failed: {error}")
+    let connecting = tunnel.endpoint.accept().await.ok_or(ConnectError::TunnelClosed)?.accept();
+    let uplink = tunnel.establish(connecting?).await?;
+    if uplink.is_site() { Ok(uplink) } else { Err(ConnectError::TcpOnlyForSites) }
 }
 
 /// A tunnel during the QUIC handshake. Dropping the tunnel closes the TCP connection.
@@ -86,7 +76,7 @@ impl Tunnel {
         stream: Box<dyn Stream>,
         remote: SocketAddr,
         server: Option<ServerConfig>,
-    ) -> Result<Tunnel, String> {
+    ) -> Result<Tunnel, EndpointError> {
         let (inbound_tx, inbound_rx) = mpsc::channel(QUEUE_PACKETS);
         let (outbound_tx, outbound_rx) = mpsc::channel(QUEUE_PACKETS);
         let socket = Arc::new(Socket { remote, rx: Mutex::new(inbound_rx), tx: outbound_tx });
@@ -94,8 +84,7 @@ impl Tunnel {
         // Use a new reset key. With the UDP endpoint's key, this endpoint would reveal the reset tokens of the UDP
         // endpoint's connections.
         let settings = config.endpoint(&reset_key::generate(&config.env), Some(bytes_max))?;
-        let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
-        let endpoint = endpoint.map_err(|error| error.to_string())?;
+        let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime))?;
         let copying = async move {
             let (reader, writer) = tokio::io::split(stream);
             let Err(error) = tokio::select! {
@@ -110,13 +99,13 @@ impl Tunnel {
         Ok(Tunnel { endpoint, established_tx })
     }
 
-    async fn establish(self, connecting: Connecting) -> Result<Uplink, String> {
+    async fn establish(self, connecting: Connecting) -> Result<Uplink, ConnectError> {
         let uplink = match connecting.await {
             Ok(connection) => Uplink::new(connection, Path::Tcp),
-            Err(ConnectionError::LocallyClosed) => return Err(HANDSHAKE_INTERRUPTED.to_owned()),
-            Err(error) => return Err(error.to_string()),
+            Err(ConnectionError::LocallyClosed) => return Err(ConnectError::TunnelClosed),
+            Err(error) => return Err(error.into()),
         };
-        self.established_tx.send(uplink.downgrade()).map_err(|_| HANDSHAKE_INTERRUPTED)?;
+        self.established_tx.send(uplink.downgrade()).map_err(|_| ConnectError::TunnelClosed)?;
         Ok(uplink)
     }
 }

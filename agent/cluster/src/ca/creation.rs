@@ -3,7 +3,7 @@
 use agent_core::ca::enrollment::{AgentCa, store_initial_ca};
 use agent_core::ca::renewal::CLOCK_SET_FROM_MS;
 use agent_core::state::State;
-use agent_tls::issue::{self, Validity};
+use agent_tls::issue::{self, IssueError, Validity};
 
 use crate::{Server, ServerError};
 
@@ -19,8 +19,8 @@ const BACKDATE_MS: u64 = 2 * YEAR_MS;
 #[derive(Debug, thiserror::Error)]
 pub enum CreationError {
     /// The key or certificate could not be generated.
-    #[error("{0}")]
-    Certificate(String),
+    #[error(transparent)]
+    Certificate(IssueError),
     /// The CA could not be stored.
     #[error(transparent)]
     Server(#[from] ServerError),

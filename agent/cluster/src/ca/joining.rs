@@ -65,7 +65,7 @@ pub async fn redeem_invitation(
     invitation: &Invitation,
     on_early_clock: OnEarlyClock,
 ) -> Result<Credentials, String> {
-    let key = NewKey::generate()?;
+    let key = NewKey::generate().map_err(|error| error.to_string())?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
@@ -80,7 +80,7 @@ pub async fn redeem_invitation(
         match request_from_any(env, applicant, servers.clone(), Trust::PinnedCa(invitation.authority), &key, &request)
             .await
         {
-            Err(PinnedError { message, is_clock_behind: true }) if on_early_clock == OnEarlyClock::Wait => {
+            Err(RequestError { message, is_clock_behind: true }) if on_early_clock == OnEarlyClock::Wait => {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(
                         error = message,
@@ -106,7 +106,7 @@ pub async fn request_auto_encrypt(
     token: String,
     https: Option<AlternativeNames>,
 ) -> Result<Credentials, String> {
-    let key = NewKey::generate()?;
+    let key = NewKey::generate().map_err(|error| error.to_string())?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
@@ -140,7 +140,10 @@ pub async fn renew(
     servers: impl IntoIterator<Item = SocketAddr>,
     held: &IssuedCertificate,
 ) -> Result<Credentials, String> {
-    let (key, old_key) = (NewKey::generate()?, NewKey::of_pem(&held.key)?);
+    let (key, old_key) = (
+        NewKey::generate().map_err(|error| error.to_string())?,
+        NewKey::of_pem(&held.key).map_err(|error| error.to_string())?,
+    );
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
@@ -148,7 +151,7 @@ pub async fn renew(
         invitation: None,
         renewal: Some(RenewalCredential {
             certificate: held.chain.clone(),
-            signature: STANDARD.encode(old_key.sign(&key.public())?),
+            signature: STANDARD.encode(old_key.sign(&key.public()).map_err(|error| error.to_string())?),
         }),
         ..EnrollRequest::default()
     };
@@ -158,6 +161,25 @@ pub async fn renew(
         .map_err(|error| error.message)
 }
 
+/// Why a certificate request failed.
+struct RequestError {
+    message: String,
+    /// Whether a server's certificate is not valid yet, as happens before the local clock is set.
+    is_clock_behind: bool,
+}
+
+impl From<String> for RequestError {
+    fn from(message: String) -> Self {
+        RequestError { message, is_clock_behind: false }
+    }
+}
+
+impl From<PinnedError> for RequestError {
+    fn from(error: PinnedError) -> Self {
+        RequestError { message: error.to_string(), is_clock_behind: matches!(error, PinnedError::ClockBehind(_)) }
+    }
+}
+
 async fn request_from_any(
     env: &Env,
     applicant: &Enrollee,
@@ -165,17 +187,24 @@ async fn request_from_any(
     trust: Trust<'_>,
     key: &NewKey,
     request: &EnrollRequest,
-) -> Result<Credentials, PinnedError> {
+) -> Result<Credentials, RequestError> {
     let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
     let (mut reasons, mut is_clock_behind) = (Vec::new(), false);
     for server in servers {
         let connecting = async {
             let authority = match trust {
-                Trust::Configured(tls) => return Ok(tls.connect_anonymously(&*env.network, server).await?),
+                Trust::Configured(tls) => {
+                    return Ok(tls
+                        .connect_anonymously(&*env.network, server)
+                        .await
+                        .map_err(|error| error.to_string())?);
+                }
                 Trust::PinnedCa(authority) => authority,
             };
             let stream = env.network.connect(server).await.map_err(|error| error.to_string())?;
-            connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone()).await
+            connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone())
+                .await
+                .map_err(RequestError::from)
         };
         let stream = timeout(CONNECT_TIMEOUT, connecting)
             .await
@@ -196,7 +225,7 @@ async fn request_from_any(
     }
     match reasons.is_empty() {
         true => Err("no known servers".to_owned().into()),
-        false => Err(PinnedError {
+        false => Err(RequestError {
             message: format!("no server responded to the certificate request: {}", reasons.join("; ")),
             is_clock_behind,
         }),

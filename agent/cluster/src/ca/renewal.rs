@@ -11,7 +11,7 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::ca::renewal::ValidityPeriod;
 use agent_core::leader::reconcile::Presence;
 use agent_runtime::env::Env;
-use agent_tls::{AgentTls, IssuedCertificate, PortTls, validity_of};
+use agent_tls::{AgentTls, ConfigError, IssuedCertificate, PortTls, validity_of};
 
 use super::RenewalTimer;
 use super::certificate_file::CertificateFile;
@@ -166,7 +166,7 @@ async fn install(deps: &Deps, issued: &Credentials) {
     }
 }
 
-fn log_install_error(installed: Result<(), String>) {
+fn log_install_error(installed: Result<(), ConfigError>) {
     if let Err(error) = installed {
         tracing::error!(%error, "could not load this agent's new certificate");
     }

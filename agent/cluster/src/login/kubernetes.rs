@@ -75,7 +75,7 @@ impl Reviewer {
     /// Sends a request to the API server. The body of an error response is dropped, because it may repeat a token.
     async fn call(&self, env: &Env, path: &str, body: Option<String>) -> Result<Bytes, Failure> {
         let response = self.client.send(env, &append_path(&self.url, path), Some(&self.token), body).await;
-        let response = response.map_err(Failure::Unavailable)?;
+        let response = response.map_err(|error| Failure::Unavailable(error.to_string()))?;
         let status = response.status().as_u16();
         let remedy = match status {
             200 | 201 => return Ok(response.into_body()),

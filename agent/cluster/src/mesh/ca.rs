@@ -134,7 +134,7 @@ impl MeshCa<'_> {
             ca.leaf_template(self.server.datacenter, service, now_ms)?;
         let _permit = self.limits.admit(&ca.config, self.server.env.now())?;
         let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())
-            .map_err(RootError::Unusable)?;
+            .map_err(|error| RootError::Unusable(error.to_string()))?;
         // An ingress gateway presents its leaf certificate to clients outside the mesh, which verify a DNS name.
         let ingress = self.server.read(|state| Entry::find(state, gateway::INGRESS, service));
         let ingress = ingress.filter(|entry| entry.name.eq_ignore_ascii_case(service));
@@ -142,8 +142,9 @@ impl MeshCa<'_> {
             ingress.map_or_else(Vec::new, |entry| gateway::certificate_names(&entry, self.server.datacenter));
         let names = Names { common_name, dns_names, uris: vec![uri.clone()], ..Names::default() };
         let (from_ms, until_ms) = (valid_ms.start, valid_ms.end);
-        let certificate =
-            signer.sign(public_key, &names, Validity { from_ms, until_ms }).map_err(CaError::InvalidRequest)?;
+        let certificate = signer
+            .sign(public_key, &names, Validity { from_ms, until_ms })
+            .map_err(|error| CaError::InvalidRequest(error.to_string()))?;
         let chain = format!("{certificate}{}", root.cross_signed);
         Ok(SignedLeaf { chain, uri, from_ms, until_ms, ca_index: stored.modify_index, signed_ms: now_ms })
     }

@@ -4,7 +4,7 @@ use agent_core::mesh::authority::{MeshCaRecord, Root};
 use agent_core::mesh::rotation::{RootError, RootSource, RootTemplate, check_validity};
 use agent_core::state::tables::UnixMs;
 use agent_tls::issue::mesh::{check_root, create_mesh_root, cross_sign_root};
-use agent_tls::issue::{CertificateWithKey, Validity};
+use agent_tls::issue::{CertificateWithKey, IssueError, Validity};
 use agent_tls::validity_of;
 use serde_json::{Map, Value};
 
@@ -17,8 +17,8 @@ pub(super) fn new_root(
 ) -> Result<Root, RootError> {
     let RootTemplate { serial, common_name, valid_ms, cross_signer } = ca.root_template(config, now_ms);
     let validity = Validity { from_ms: valid_ms.start, until_ms: valid_ms.end };
-    let generate =
-        |key| create_mesh_root(&common_name, &ca.trust_domain, serial, key, validity).map_err(RootError::Unusable);
+    let unusable = |error: IssueError| RootError::Unusable(error.to_string());
+    let generate = |key| create_mesh_root(&common_name, &ca.trust_domain, serial, key, validity).map_err(unusable);
     let issued = match source {
         RootSource::Generated => generate(None)?,
         RootSource::Key(key) => generate(Some(key))?,
@@ -29,14 +29,14 @@ pub(super) fn new_root(
     let (from_ms, until_ms) = validity_of(&issued.certificate)
         .ok_or_else(|| RootError::Unusable("RootCert is not a valid PEM certificate".to_owned()))?;
     check_validity(from_ms..until_ms, now_ms)?;
-    check_root(&issued, Validity { from_ms: now_ms, until_ms }).map_err(RootError::Unusable)?;
+    check_root(&issued, Validity { from_ms: now_ms, until_ms }).map_err(unusable)?;
     let cross_signed = cross_signer.map(|previous| {
         let previous =
             CertificateWithKey { certificate: previous.certificate.clone(), key: previous.private_key.clone() };
         cross_sign_root(&previous, &issued, &ca.trust_domain, Validity { until_ms, ..validity })
     });
     Ok(Root {
-        cross_signed: cross_signed.transpose().map_err(RootError::Unusable)?.unwrap_or_default(),
+        cross_signed: cross_signed.transpose().map_err(unusable)?.unwrap_or_default(),
         certificate: issued.certificate,
         private_key: issued.key,
         serial,

@@ -294,7 +294,7 @@ impl Pool {
 
     /// Opens a connection.
     pub(super) async fn dial(&self, to: SocketAddr) -> Result<Box<dyn Stream>, String> {
-        self.identity.tls.connect(&*self.env.network, to).await
+        self.identity.tls.connect(&*self.env.network, to).await.map_err(|error| error.to_string())
     }
 
     /// This agent's handshake message.

@@ -118,7 +118,7 @@ impl Connector {
     async fn start(wan: &Arc<Wan>, deps: Deps) -> Result<Connector, String> {
         let mut certificates = deps.tls.changes();
         let tls = loop {
-            match deps.tls.for_wan().await? {
+            match deps.tls.for_wan().await.map_err(|error| error.to_string())? {
                 Some(tls) => break Arc::new(tls),
                 None => certificates.next().await,
             }
@@ -126,7 +126,7 @@ impl Connector {
         let settings = &wan.settings;
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
         let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
-        let key = key.await.map_err(|error| error.to_string())??;
+        let key = key.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         let quic = Quic::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| format!("could not listen for WAN connections on {}: {error}", settings.bind))?;
         tracing::info!(address = %settings.bind, "Started WAN server");
@@ -301,14 +301,14 @@ impl Connector {
     /// Uses the current certificate for new connections.
     async fn reload_certificate(&mut self) {
         let renewed = match self.links.deps.tls.for_wan().await {
-            Ok(Some(tls)) => self.quic.renew(&tls).map(|()| {
+            Ok(Some(tls)) => self.quic.renew(&tls).map_err(|error| error.to_string()).map(|()| {
                 self.tls = Arc::new(tls);
                 self.schedule.retry_now();
                 self.links.deps.fleet.set_dialer(self.quic.dialer(), Arc::clone(&self.tls));
                 self.links.peers.set_dialer(self.quic.dialer(), Arc::clone(&self.tls));
             }),
             Ok(None) => Ok(()),
-            Err(error) => Err(error),
+            Err(error) => Err(error.to_string()),
         };
         if let Err(error) = renewed {
             tracing::error!(%error, "could not load the new WAN certificate; still using the previous one");

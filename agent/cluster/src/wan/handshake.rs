@@ -101,7 +101,8 @@ where
     let (resolved, reasons) = resolve(&*links.env.network, &[address.to_owned()], PORT).await;
     let mut failure = E::from(reasons.into_iter().next().unwrap_or_default());
     for address in resolved {
-        let dialed = timeout(DIAL_TIMEOUT, dialer.dial(address)).await;
+        let dialed =
+            timeout(DIAL_TIMEOUT, dialer.dial(address)).await.map(|dialed| dialed.map_err(|error| error.to_string()));
         match dialed.unwrap_or_else(|_| Err("the connection attempt timed out".to_owned())) {
             Ok(uplink) => match handshake(uplink.clone()).await {
                 Ok(remote) => return Ok((remote, uplink)),
@@ -153,7 +154,7 @@ pub(super) async fn initiate(
         }),
     };
     let request = async {
-        let mut stream = uplink.open().await?;
+        let mut stream = uplink.open().await.map_err(|error| error.to_string())?;
         let envelope = Envelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(handshake)) };
         write(&mut stream, &envelope, &links.view().encode(None)).await.map_err(|error| error.to_string())?;
         read(&mut stream).await.map_err(|error| error.to_string())
@@ -218,7 +219,7 @@ pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) ->
 }
 
 async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
-    let mut stream = uplink.accept_stream().await?;
+    let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
     let trusted = identify(&uplink.chain, tls, links);
     let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_BYTES_MAX };
     let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;

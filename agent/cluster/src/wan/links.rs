@@ -41,7 +41,7 @@ impl Path {
         if request.is_client_request() {
             self.uplink.record_request();
         }
-        let mut stream = self.uplink.open().await?;
+        let mut stream = self.uplink.open().await.map_err(|error| error.to_string())?;
         let envelope = Envelope { through: self.behind.clone(), asks: request };
         write(&mut stream, &envelope, payload).await.map_err(|error| error.to_string())?;
         Ok(stream)

@@ -300,7 +300,7 @@ async fn send_peer_handshake(
         server_name: links.identity.server_name(),
         about: local_peer_info(links),
     };
-    let mut stream = uplink.open().await?;
+    let mut stream = uplink.open().await.map_err(|error| error.to_string())?;
     let envelope = Envelope { through: Vec::new(), asks: WanRequest::Peer(Box::new(who)) };
     write(&mut stream, &envelope, &[]).await.map_err(|error| error.to_string())?;
     let answer = read_up_to(&mut stream, PEER_HANDSHAKE_BYTES_MAX).await.map_err(|error| error.to_string())?;

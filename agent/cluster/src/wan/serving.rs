@@ -43,7 +43,7 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
     loop {
         let stream = match uplink.accept_stream().await {
             Ok(stream) => stream,
-            Err(why) => return why,
+            Err(error) => return error.to_string(),
         };
         while streams.try_join_next().is_some() {}
         let (links, asked_by, peer) = (Arc::clone(&links), uplink.clone(), peer.clone());
@@ -145,7 +145,7 @@ async fn read_and_dispatch(
     if let Some((next, rest)) = through.split_first() {
         log_relay(next, &asks, &payload);
         let passed = match links.link(next).filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(&through)) {
-            Some(uplink) => uplink.open().await,
+            Some(uplink) => uplink.open().await.map_err(|error| error.to_string()),
             None => Err(format!("could not forward the request: no WAN connection from {} to {next}", links.me().name)),
         };
         return match passed {

@@ -39,12 +39,13 @@ fn server_from_names(names: &[String], ours: &Identity) -> Result<VerifiedServer
 /// datacenter. The CA of an admitted datacenter is trusted only for that datacenter.
 pub(super) fn identify(chain: &[CertificateDer<'_>], tls: &WanTls, links: &Links) -> Result<VerifiedServer, String> {
     let (ours, clock) = (&links.identity, &*links.env.clock);
-    let by_ours = tls.names(chain, clock).and_then(|names| server_from_names(&names, ours));
+    let by_ours =
+        tls.names(chain, clock).map_err(|error| error.to_string()).and_then(|names| server_from_names(&names, ours));
     let Err(why) = by_ours else { return by_ours };
     for (datacenter, authority) in (links.deps.sites)() {
         let Ok(authority) = STANDARD.decode(authority) else { continue };
-        let proven = verify_with_ca(&authority.into(), chain, clock).and_then(|names| server_from_names(&names, ours));
-        if let Ok(proven) = proven
+        let proven = verify_with_ca(&authority.into(), chain, clock).map(|names| server_from_names(&names, ours));
+        if let Ok(Ok(proven)) = proven
             && proven.datacenter == datacenter
         {
             return Ok(proven);
@@ -61,7 +62,7 @@ pub(super) fn verify_peer_server(
     server_name: &str,
     clock: &dyn Clock,
 ) -> Result<(), String> {
-    let names = verify_with_ca(&CertificateDer::from(authority), chain, clock)?;
+    let names = verify_with_ca(&CertificateDer::from(authority), chain, clock).map_err(|error| error.to_string())?;
     let below = format!(".{server_name}");
     let wildcard = server_name.replacen("server.", "*.", 1);
     let is_it = |name: &String| {
@@ -83,7 +84,10 @@ pub(super) fn identify_by_digest(
 ) -> Result<VerifiedServer, String> {
     let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
     let sent = sent.ok_or("the server's certificate is not signed by the CA in the invitation")?;
-    server_from_names(&verify_with_ca(sent, chain, &*links.env.clock)?, &links.identity)
+    server_from_names(
+        &verify_with_ca(sent, chain, &*links.env.clock).map_err(|error| error.to_string())?,
+        &links.identity,
+    )
 }
 
 /// Verifies that `ca` has issued a server certificate for `datacenter`. Returns the certificate's validity period
@@ -94,7 +98,8 @@ pub(super) fn verify_pinned(
     datacenter: &str,
     ours: &Identity,
 ) -> Result<std::ops::Range<u64>, String> {
-    let (names, validity) = verify_ignoring_dates(&CertificateDer::from(ca), chain)?;
+    let (names, validity) =
+        verify_ignoring_dates(&CertificateDer::from(ca), chain).map_err(|error| error.to_string())?;
     match Principal::of(names.iter().map(|name| Name::from(&**name)), &ours.domain, datacenter) {
         Principal::Server { datacenter: named, .. } if named.eq_ignore_ascii_case(datacenter) => Ok(validity),
         other => Err(format!("the certificate identifies {other}; expected a server of the remote datacenter")),

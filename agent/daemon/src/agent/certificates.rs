@@ -9,7 +9,7 @@ use agent_cluster::gossip;
 use agent_core::ca::invitation::Invitation;
 use agent_raft::recover::Survivor;
 use agent_runtime::env::Env;
-use agent_tls::{AgentTls, AgentTlsSettings, PortTls, PortTlsSettings};
+use agent_tls::{AgentTls, AgentTlsSettings, ConfigError, PortTls, PortTlsSettings};
 
 use super::disks::Disks;
 use super::{Agent, AgentError, Settings};
@@ -98,7 +98,7 @@ pub(super) async fn load_agent_tls(settings: &Settings, env: &Env) -> Result<Arc
         }
         opened => opened,
     };
-    opened.map(Arc::new).map_err(AgentError::Tls)
+    opened.map(Arc::new).map_err(|error| AgentError::Tls(error.to_string()))
 }
 
 /// Loads the certificates for HTTPS and encrypted DNS. If they are unusable, the agent still starts, but those ports
@@ -133,7 +133,7 @@ impl Agent {
         &self,
         agents: &AgentTlsSettings,
         https: &PortTlsSettings,
-    ) -> Result<(), String> {
+    ) -> Result<(), ConfigError> {
         if self.has_tls_port() {
             self.api.https_tls.check(https).await?;
         }
@@ -154,9 +154,9 @@ impl Agent {
             agent_endpoints::ca::server::prepare(server, tls).await?;
         }
         if self.has_tls_port() {
-            self.api.https_tls.load(https).await?;
+            self.api.https_tls.load(https).await.map_err(|error| error.to_string())?;
         }
-        tls.load(agents).await
+        tls.load(agents).await.map_err(|error| error.to_string())
     }
 
     fn has_tls_port(&self) -> bool {

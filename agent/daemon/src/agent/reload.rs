@@ -54,7 +54,9 @@ impl Agent {
             fleet,
             shared,
         } = new;
-        self.check_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
+        self.check_certificates(&agent_tls, &https_tls)
+            .await
+            .map_err(|error| ReloadError::Certificates(error.to_string()))?;
         self.api.access.reload(tokens);
         let mut definitions = definitions;
         assign_registration_token(&self.api.access, &mut definitions);

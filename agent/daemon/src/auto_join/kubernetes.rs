@@ -83,7 +83,8 @@ fn warn_of_invalid_port(pod: &Value, query: &PodQuery) {
 /// Sends one request. Follows no redirects, and sends credentials only over TLS.
 async fn get(server: &ApiServer, url: &Url) -> Result<Value, String> {
     let token = server.token.as_deref().filter(|_| url.scheme() == "https");
-    let (head, body) = server.client.send(&Env::real(), url, token, None).await?.into_parts();
+    let (head, body) =
+        server.client.send(&Env::real(), url, token, None).await.map_err(|error| error.to_string())?.into_parts();
     let response: Value = serde_json::from_slice(&body).unwrap_or_default();
     if !head.status.is_success() {
         let message: String = response["message"].as_str().unwrap_or_default().chars().take(300).collect();

@@ -76,7 +76,8 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     warnings.extend(crate::plugin_updates::validate::warnings(&config));
     warnings.extend(crate::plugin_updates::validate::undeclared_plugin_warnings(&config, &definitions));
     warnings.extend(
-        agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls)).map_err(invalid)?,
+        agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls))
+            .map_err(|error| invalid(error.to_string()))?,
     );
     let mut errors = super::plugin::check_configs::errors(&config, &definitions, &mut warnings);
     errors.extend(config.shared.reference_errors(&definitions));

@@ -73,8 +73,9 @@ fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
         .filter(|port| *port > 0)
         .and_then(|port| u16::try_from(port).inspect_err(|_| report("extra_tcp_port", "must be at most 65535")).ok());
     let next_ca = document.text("wan.next_ca_file").filter(|file| !file.is_empty()).and_then(|file| {
-        let certificates =
-            agent_tls::files::certificates(file).inspect_err(|error| report("next_ca_file", error)).ok()?;
+        let certificates = agent_tls::files::certificates(file)
+            .inspect_err(|error| report("next_ca_file", &error.to_string()))
+            .ok()?;
         if !matches!(&certificates[..], [only] if agent_tls::may_sign(only)) {
             report("next_ca_file", &format!("{file} must contain exactly one CA certificate in PEM format"));
         }

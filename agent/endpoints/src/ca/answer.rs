@@ -51,7 +51,8 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
     let authority = api.store.read(|state| issuer(state, &request)).ok_or("this datacenter has no built-in CA")?;
     let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
 
-    let signer = SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
+    let signer = SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())
+        .map_err(|error| error.to_string())?;
     let mut names = names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
     let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
     match credential {
@@ -72,7 +73,7 @@ pub async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, String> 
         }
     }
     let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
-    let certificate = signer.sign(&public_key, &names, validity)?;
+    let certificate = signer.sign(&public_key, &names, validity).map_err(|error| error.to_string())?;
     tracing::info!(node = request.node, server = request.server, ?credential, "issued a certificate");
     let answer = EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain };
     serde_json::to_vec(&answer).map_err(|error| error.to_string())
@@ -177,7 +178,8 @@ fn is_invited_client(
     let signature = STANDARD
         .decode(&renewed.signature)
         .map_err(|error| format!("could not decode the signature in the renewal request: {error}"))?;
-    let names = names_of_signer(authority, &renewed.certificate, public_key, &signature)?;
+    let names =
+        names_of_signer(authority, &renewed.certificate, public_key, &signature).map_err(|error| error.to_string())?;
     let (datacenter, domain) = (&api.identity.datacenter, &api.identity.domain);
     let owner = Principal::of(names.iter().map(|name| Name::from(&**name)), domain, datacenter);
     if owner != (Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: Some(node.to_owned()) }) {
@@ -208,8 +210,10 @@ async fn sign_for_https(
         let root = mesh.active().ok_or("the mesh CA has no active root certificate")?;
         // A replaced root stays trusted for one leaf TTL.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
-        let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
-        return Ok(signer.sign(public_key, &names, validity(now_ms, lifetime))? + root.cross_signed.as_str());
+        let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())
+            .map_err(|error| error.to_string())?;
+        return Ok(signer.sign(public_key, &names, validity(now_ms, lifetime)).map_err(|error| error.to_string())?
+            + root.cross_signed.as_str());
     }
-    agent_ca.sign(public_key, &names, validity(now_ms, lifetime))
+    agent_ca.sign(public_key, &names, validity(now_ms, lifetime)).map_err(|error| error.to_string())
 }

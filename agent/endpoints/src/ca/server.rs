@@ -85,7 +85,7 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa
 pub async fn prepare(api: &ServerApi, tls: &AgentTls) -> Result<(), String> {
     let authority =
         agent_ca(api.server()).await.map_err(|error| format!("could not create the built-in CA: {error}"))?;
-    issue_own_certificate(api, tls, &authority).await
+    issue_own_certificate(api, tls, &authority).await.map_err(|error| error.to_string())
 }
 
 /// Creates the built-in CA when the TLS settings need it. Returns once the CA is needed and exists.
@@ -114,7 +114,22 @@ async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
     }
 }
 
-async fn issue_own_certificate(api: &ServerApi, tls: &AgentTls, authority: &AgentCa) -> Result<(), String> {
+/// Why a server could not issue or install its own certificate.
+#[derive(Debug, thiserror::Error)]
+enum OwnCertificateError {
+    #[error(transparent)]
+    Ca(#[from] issue::ParseError),
+    #[error(transparent)]
+    Issue(#[from] issue::IssueError),
+    #[error(transparent)]
+    Install(#[from] agent_tls::ConfigError),
+}
+
+async fn issue_own_certificate(
+    api: &ServerApi,
+    tls: &AgentTls,
+    authority: &AgentCa,
+) -> Result<(), OwnCertificateError> {
     let signer = issue::SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let identity = &api.identity;
     let names = names(&identity.node_name, true, &identity.datacenter, &identity.domain);

@@ -37,7 +37,7 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (after, wait) = parse_wait(api, request)?;
     let leaf = issuer::leaf(api, &api.leaves, request.authorizer.token(), service, after, wait).await?;
     let signed = &leaf.signed;
-    let marks = certificate_ids(&signed.chain).map_err(ApiError::internal)?;
+    let marks = certificate_ids(&signed.chain).map_err(|error| ApiError::internal(error.to_string()))?;
     let view = json!({
         "SerialNumber": marks.serial, "CertPEM": signed.chain, "PrivateKeyPEM": leaf.key, "Service": service,
         "ServiceURI": signed.uri, "ValidAfter": time(signed.from_ms), "ValidBefore": time(signed.until_ms),

@@ -35,7 +35,7 @@ pub(super) async fn open(
         None => session(stream).await,
         Some((connector, options)) => {
             let handshake = connector.connect(stream, host_of(address), options, &[b"h2"]);
-            session(handshake.await.map_err(OpenError::Tls)?).await
+            session(handshake.await.map_err(|error| OpenError::Tls(error.to_string()))?).await
         }
     }
 }

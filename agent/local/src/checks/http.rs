@@ -139,7 +139,11 @@ async fn send_hop(
     let stream: Box<dyn Stream> = match hop.url.scheme.as_str() {
         "https" => {
             let bare = host.trim_start_matches('[').trim_end_matches(']');
-            Box::new(tls.connect(stream, bare, request.tls_options, &[b"http/1.1"]).await?)
+            Box::new(
+                tls.connect(stream, bare, request.tls_options, &[b"http/1.1"])
+                    .await
+                    .map_err(|error| error.to_string())?,
+            )
         }
         _ => Box::new(stream),
     };

@@ -19,7 +19,7 @@ pub(super) async fn probe(address: &str, tls: Option<(&TlsConnector, &TlsOptions
         let handshake = connector.connect(stream, host_of(address), options, &[]);
         match timeout_at(deadline, handshake).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => return critical_outcome(error),
+            Ok(Err(error)) => return critical_outcome(error.to_string()),
             Err(_) => return critical_outcome("tls: handshake timed out".to_owned()),
         }
     }

@@ -244,7 +244,7 @@ impl Plugins {
         let settings = HostSettings {
             cache: self.options.cache.clone(),
             memory_bytes_max: self.options.memory_bytes_max,
-            http_tls: TlsConnector::default().client_config().await?,
+            http_tls: TlsConnector::default().client_config().await.map_err(|error| error.to_string())?,
             log: Arc::new(TracingPluginLog),
             lookup: Arc::new(SystemLookup),
         };

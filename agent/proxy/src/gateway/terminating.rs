@@ -250,14 +250,14 @@ impl ExternalService {
         let Some(config) = tls else { return Ok(stream) };
         let options = TlsOptions { server_name: self.link.sni.clone(), skip_verify: false };
         let secured = timeout(HANDSHAKE_TIMEOUT, handshake(config, stream, &instance.host, &options)).await;
-        Ok(Box::new(secured.map_err(|_| "the TLS handshake timed out")?.map_err(String::from)?))
+        Ok(Box::new(secured.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?))
     }
 
     async fn tls_config(&self) -> Result<Arc<ClientConfig>, String> {
         let is_http2 = Protocol::parse(&self.link.protocol) == Some(Protocol::Http2);
         let build = |pems: &[String]| {
             let own = if let [_, chain, key] = pems { Some(certificate(chain, key)?) } else { None };
-            client_config(&pems[0], own.as_ref(), is_http2.then_some("h2"))
+            client_config(&pems[0], own.as_ref(), is_http2.then_some("h2")).map_err(|error| error.to_string())
         };
         self.tls.get(self.read(), build).await
     }

@@ -122,7 +122,7 @@ impl Provider {
 async fn fetch(env: &Env, source: &RemoteJwks) -> Result<KeySet, String> {
     let url = parse_url(&source.uri, false).map_err(|why| format!("the URI {why}"))?;
     let client = Client::new(&source.ca_pem).map_err(|why| format!("TrustedCA {why}"))?;
-    let response = client.send(env, &url, None, None).await?;
+    let response = client.send(env, &url, None, None).await.map_err(|error| error.to_string())?;
     if response.status() != StatusCode::OK {
         return Err(format!("the server responded with status {}", response.status()));
     }

@@ -12,14 +12,14 @@ use rustls::{ClientConfig, Error, ServerConfig};
 
 use super::{AgentTlsSettings, CaCoverage, ClientAuthRequirement, IssuedCertificate};
 use crate::clock::TlsClock;
-use crate::files::{certificates, describe_key_error};
+use crate::files::certificates;
 use crate::sites::verify_with_ca;
 use crate::trusted_client::TrustedClient;
 use crate::trusted_server::TrustedServer;
-use crate::{Defect, Expiry, OwnCertificate, TlsConnector, TrustedRoots, WanTls};
-
-pub(super) const NO_SERVER_CA: &str =
-    "verify_outgoing needs a CA to verify servers: set ca_file or ca_path, or join with an invitation";
+use crate::{
+    ConfigError, Defect, Expiry, KeyError, MissingSetting, OwnCertificate, RootsError, TlsConnector, TrustedRoots,
+    WanTls,
+};
 
 /// The sources of certificates. Files take precedence.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +62,7 @@ pub(super) struct ActiveTls {
 }
 
 impl Sources {
-    pub fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, String> {
+    pub fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, ConfigError> {
         let AgentTlsSettings { cert_file, ca_file, .. } = &self.settings;
         if cert_file.is_empty() || ca_file.is_empty() {
             return Ok(None);
@@ -71,10 +71,12 @@ impl Sources {
         let signer = certificates(ca_file)?
             .into_iter()
             .find(|authority| verify_with_ca(authority, &own, &*self.clock.0).is_ok());
-        signer.map(Some).ok_or_else(|| format!("no CA in {ca_file} has signed the certificate in {cert_file}"))
+        signer
+            .map(Some)
+            .ok_or_else(|| ConfigError::UnknownIssuer { ca_file: ca_file.clone(), cert_file: cert_file.clone() })
     }
 
-    pub fn for_wan(&self) -> Result<Option<WanTls>, String> {
+    pub fn for_wan(&self) -> Result<Option<WanTls>, ConfigError> {
         let AgentTlsSettings { cert_file, key_file, ca_file, ca_path, .. } = &self.settings;
         let own = match (&self.issued, cert_file.is_empty()) {
             (_, false) => OwnCertificate::read(cert_file, key_file)?,
@@ -86,22 +88,22 @@ impl Sources {
         if let Some(issued) = &self.issued {
             roots.add_pem(&issued.authority)?;
             let issued = CertificateDer::from_pem_slice(issued.authority.as_bytes());
-            authority = authority.or(Some(issued.map_err(|error| error.to_string())?));
+            authority = authority.or(Some(issued.map_err(RootsError::InvalidPem)?));
         }
-        let authority = authority.ok_or("WAN federation requires this datacenter's CA certificate: set ca_file")?;
+        let authority = authority.ok_or(MissingSetting::WanCa)?;
         Ok(Some(WanTls::new(own, roots, authority)))
     }
 
     /// Reads the files that the settings name, and builds the configurations.
-    pub fn build(self) -> Result<ActiveTls, String> {
+    pub fn build(self) -> Result<ActiveTls, ConfigError> {
         let settings = &self.settings;
         let (own, roots) = (self.own_certificate()?, self.roots()?);
         // A server without TLS files starts, but rejects every agent until the server has a certificate.
         let awaits_ca = settings.is_server && !settings.has_files();
         if settings.verify_incoming && (roots.is_none() || own.is_none()) && !awaits_ca {
-            return Err("verify_incoming needs ca_file (or ca_path), cert_file and key_file".to_owned());
+            return Err(MissingSetting::IncomingRpcFiles.into());
         }
-        let unusable = |error: Error| describe_key_error(&error, &settings.cert_file, &settings.key_file);
+        let unusable = |error: Error| KeyError::new(error, &settings.cert_file, &settings.key_file);
         let client = |own, roots| self.build_client_config(own, roots).map_err(unusable);
         let holders = self.issued.as_ref().map(|issued| issued.holders);
         let is_required =
@@ -110,7 +112,7 @@ impl Sources {
             Some(roots) if is_required => Outgoing::Required(client(own.as_ref(), roots)?),
             Some(roots) if holders.is_some() => Outgoing::Preferred(client(own.as_ref(), roots)?),
             None if is_required && awaits_ca => Outgoing::Blocked,
-            None if is_required => return Err(NO_SERVER_CA.to_owned()),
+            None if is_required => return Err(MissingSetting::ServerCa.into()),
             _ => Outgoing::Plain,
         };
         let anonymous =
@@ -150,19 +152,19 @@ impl Sources {
         self.settings.verify_server_name || self.settings.ca_file.is_empty() && self.settings.ca_path.is_empty()
     }
 
-    fn own_certificate(&self) -> Result<Option<OwnCertificate>, String> {
+    fn own_certificate(&self) -> Result<Option<OwnCertificate>, ConfigError> {
         let AgentTlsSettings { cert_file, key_file, .. } = &self.settings;
         match (cert_file.is_empty(), key_file.is_empty()) {
             (true, true) => {
-                self.issued.as_ref().map(|issued| OwnCertificate::of_pem(&issued.chain, &issued.key)).transpose()
+                Ok(self.issued.as_ref().map(|issued| OwnCertificate::of_pem(&issued.chain, &issued.key)).transpose()?)
             }
-            (false, false) => OwnCertificate::read(cert_file, key_file).map(Some),
-            (true, false) => Err("key_file is set, but cert_file is not: set both".to_owned()),
-            (false, true) => Err("cert_file is set, but key_file is not: set both".to_owned()),
+            (false, false) => Ok(Some(OwnCertificate::read(cert_file, key_file)?)),
+            (true, false) => Err(MissingSetting::CertFile.into()),
+            (false, true) => Err(MissingSetting::KeyFile.into()),
         }
     }
 
-    fn roots(&self) -> Result<Option<Arc<TrustedRoots>>, String> {
+    fn roots(&self) -> Result<Option<Arc<TrustedRoots>>, ConfigError> {
         let mut roots = TrustedRoots::read_cas(&self.settings.ca_file, &self.settings.ca_path)?;
         if let Some(issued) = &self.issued {
             roots.get_or_insert_with(TrustedRoots::none).add_pem(&issued.authority)?;

@@ -1,11 +1,13 @@
 //! Service mesh certificates: root CAs, cross-signing, and private keys in Consul's encoding.
 
-use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, KeyUsagePurpose, SanType, SerialNumber};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, KeyUsagePurpose, SerialNumber};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{CertificateWithKey, Names, NewKey, SigningCa, Validity, key_pair, params, rcgen_error_message};
+use super::{
+    CertificateWithKey, IssueError, Names, NewKey, ParseError, SigningCa, Validity, key_pair, params, uri_name,
+};
 use crate::certificate::Certificate;
 use crate::issue::der::{self, Tag};
 
@@ -30,14 +32,14 @@ pub fn create_mesh_root(
     serial: u64,
     key: Option<&str>,
     validity: Validity,
-) -> Result<CertificateWithKey, String> {
+) -> Result<CertificateWithKey, IssueError> {
     let key = match key {
         Some(pem) => read_key(pem)?,
-        None => KeyPair::generate().map_err(rcgen_error_message)?,
+        None => KeyPair::generate().map_err(IssueError::Rcgen)?,
     };
     let mut wanted = with_mesh_ca_params(params(name, validity)?, trust_domain)?;
     wanted.serial_number = Some(SerialNumber::from(serial));
-    let certificate = wanted.self_signed(&key).map_err(rcgen_error_message)?;
+    let certificate = wanted.self_signed(&key).map_err(IssueError::Rcgen)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
@@ -51,9 +53,9 @@ pub fn cross_sign_root(
     next: &CertificateWithKey,
     trust_domain: &str,
     validity: Validity,
-) -> Result<String, String> {
+) -> Result<String, IssueError> {
     let next_certificate = certificate(&next.certificate)?;
-    let known = Certificate::read(&next_certificate).ok_or("could not parse the new root certificate")?;
+    let known = Certificate::read(&next_certificate).ok_or(ParseError::MeshRoot)?;
     let mut wanted = with_mesh_ca_params(params("", validity)?, trust_domain)?;
     if let Some(id) = known.key_id {
         wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(id);
@@ -68,28 +70,25 @@ pub fn cross_sign_root(
 ///
 /// # Errors
 /// Issuing a test certificate failed.
-pub fn check_root(root: &CertificateWithKey, validity: Validity) -> Result<(), String> {
+pub fn check_root(root: &CertificateWithKey, validity: Validity) -> Result<(), IssueError> {
     let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes())?;
     let name = "web.consul".to_owned();
     signer.issue(&Names { common_name: name.clone(), dns_names: vec![name], ..Names::default() }, validity).map(drop)
 }
 
-fn with_mesh_ca_params(mut wanted: CertificateParams, trust_domain: &str) -> Result<CertificateParams, String> {
+fn with_mesh_ca_params(mut wanted: CertificateParams, trust_domain: &str) -> Result<CertificateParams, IssueError> {
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let uri = format!("spiffe://{trust_domain}");
-    wanted.subject_alt_names =
-        vec![SanType::URI(uri.as_str().try_into().map_err(|_| format!("{uri:?} is not a valid URI"))?)];
+    wanted.subject_alt_names = vec![uri_name(&format!("spiffe://{trust_domain}"))?];
     Ok(wanted)
 }
 
-fn read_key(pem: &str) -> Result<KeyPair, String> {
-    let found = PrivateKeyDer::from_pem_slice(pem.as_bytes());
-    key_pair(&found.map_err(|error| format!("PrivateKey contains no PEM-encoded key: {error}"))?)
+fn read_key(pem: &str) -> Result<KeyPair, ParseError> {
+    key_pair(&PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(ParseError::MeshKeyPem)?)
 }
 
-fn certificate(pem: &str) -> Result<CertificateDer<'static>, String> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| format!("no PEM-encoded certificate found: {error}"))
+fn certificate(pem: &str) -> Result<CertificateDer<'static>, ParseError> {
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(ParseError::MeshCertificatePem)
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -100,7 +99,7 @@ fn hex(bytes: &[u8]) -> String {
 ///
 /// # Errors
 /// The string contains no certificate.
-pub fn certificate_ids(pem: &str) -> Result<CertificateIds, String> {
+pub fn certificate_ids(pem: &str) -> Result<CertificateIds, ParseError> {
     let certificate = certificate(pem)?;
     let serial = || {
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).ok()?;
@@ -169,12 +168,12 @@ mod tests {
         let leaf = signer.issue(&names, TEN_DAY_VALIDITY).unwrap();
         let key = NewKey::of_pem(&leaf.key).unwrap();
         let of = |root: &str| names_of_signer(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
-        assert_eq!(of(&new.certificate), Ok(names.uris.clone()));
+        assert_eq!(of(&new.certificate).unwrap(), names.uris);
         assert!(of(&old.certificate).is_err(), "the chain is missing");
         // The cross-signed new root is an intermediate of the old root.
         assert_eq!(
-            names_of_signer(&vouched, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap()),
-            Ok(names.uris)
+            names_of_signer(&vouched, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap()).unwrap(),
+            names.uris
         );
         assert_eq!(certificate_ids(&vouched).unwrap().key_id, certificate_ids(&new.certificate).unwrap().key_id);
         assert_eq!(certificate_ids(&new.certificate).unwrap().serial, "02");

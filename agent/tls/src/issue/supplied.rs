@@ -6,8 +6,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, alg_id};
 
 use super::der::{self, Tag};
-use super::{Names, NewKey, Validity, leaf_params, rcgen_error_message};
-use crate::files::UNSUPPORTED_KEY;
+use super::{IssueError, Names, NewKey, ParseError, Validity, leaf_params};
 use crate::keys::key_pair;
 
 /// Generates an Ed25519 key, as PEM. The encoding is PKCS#8 version 1, because OpenSSL cannot read version 2, which
@@ -15,9 +14,9 @@ use crate::keys::key_pair;
 ///
 /// # Errors
 /// The system random number generator failed.
-pub fn ed25519_key() -> Result<String, String> {
+pub fn ed25519_key() -> Result<String, IssueError> {
     let mut seed = [0; 32];
-    SystemRandom::new().fill(&mut seed).map_err(|_| "the system's random number generator failed")?;
+    SystemRandom::new().fill(&mut seed).map_err(|_| IssueError::Random)?;
     let fields = [
         der::encode(Tag::Integer, &[0]),
         der::encode(Tag::Sequence, alg_id::ED25519.as_ref()),
@@ -30,9 +29,9 @@ pub fn ed25519_key() -> Result<String, String> {
 ///
 /// # Errors
 /// The text has no key of a supported type.
-pub fn read_key(pem: &str) -> Result<NewKey, String> {
-    let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "the text contains no PEM private key")?;
-    let pair: KeyPair = key_pair(&der).map_err(|_| format!("could not use the key: {UNSUPPORTED_KEY}"))?;
+pub fn read_key(pem: &str) -> Result<NewKey, ParseError> {
+    let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| ParseError::SuppliedKeyPem)?;
+    let pair: KeyPair = key_pair(&der).map_err(|_| ParseError::SuppliedKeyType)?;
     Ok(NewKey(pair))
 }
 
@@ -40,11 +39,11 @@ pub fn read_key(pem: &str) -> Result<NewKey, String> {
 ///
 /// # Errors
 /// A name or a date is invalid.
-pub fn self_signed(key: &NewKey, names: &Names, validity: Validity, is_ca: bool) -> Result<String, String> {
+pub fn self_signed(key: &NewKey, names: &Names, validity: Validity, is_ca: bool) -> Result<String, IssueError> {
     let mut wanted = leaf_params(names, validity)?;
     if is_ca {
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         wanted.key_usages.push(KeyUsagePurpose::KeyCertSign);
     }
-    Ok(wanted.self_signed(&key.0).map_err(rcgen_error_message)?.pem())
+    Ok(wanted.self_signed(&key.0).map_err(IssueError::Rcgen)?.pem())
 }

@@ -55,7 +55,10 @@ async fn serve(tls: &Arc<PortTls>, settings: &PortTlsSettings) -> std::net::Sock
 /// Sends `hello` and returns the response.
 async fn echo(address: std::net::SocketAddr, client: &TlsConnector) -> Result<String, String> {
     let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-    let mut session = client.connect(stream, "localhost", &TlsOptions::default(), &[b"http/1.1"]).await?;
+    let mut session = client
+        .connect(stream, "localhost", &TlsOptions::default(), &[b"http/1.1"])
+        .await
+        .map_err(|error| error.to_string())?;
     session.write_all(b"hello").await.map_err(|error| error.to_string())?;
     let mut read = [0; 5];
     session.read_exact(&mut read).await.map_err(|error| error.to_string())?;
@@ -126,7 +129,7 @@ async fn a_failed_reload_names_the_file_and_keeps_the_old_configuration() {
             "verify_incoming needs a CA to verify clients: set ca_file or ca_path".to_owned(),
         ),
     ] {
-        assert_eq!(PortTls::load(&tls, &settings).await, Err(reason));
+        assert_eq!(PortTls::load(&tls, &settings).await.unwrap_err().to_string(), reason);
         assert_eq!(echo(address, &client(&files, false)).await.as_deref(), Ok("hello"));
     }
 }
@@ -147,6 +150,11 @@ async fn pem_files_are_read_with_any_encoding_and_line_ending() {
         format!("{certificate}\n{}", files.ca.certificate).into_bytes(),
     ] {
         fs::write(files.path("leaf.pem"), &saved).expect("the folder is there");
-        assert_eq!(PortTls::default().load(&settings(&files)).await, Ok(()), "{:?}", String::from_utf8_lossy(&saved));
+        assert_eq!(
+            PortTls::default().load(&settings(&files)).await.map_err(|error| error.to_string()),
+            Ok(()),
+            "{:?}",
+            String::from_utf8_lossy(&saved)
+        );
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::extensions::ParsedExtension;
 
-use super::verified_leaf_names;
+use super::{VerifyError, verified_leaf_names};
 use crate::certificate::Certificate;
 use crate::{TrustedRoots, version1};
 
@@ -23,14 +23,14 @@ const CHAIN_MAX: usize = 8;
 pub fn verify_ignoring_dates(
     ca: &CertificateDer<'_>,
     chain: &[CertificateDer<'_>],
-) -> Result<(Vec<String>, Range<u64>), String> {
+) -> Result<(Vec<String>, Range<u64>), VerifyError> {
     let chain = &chain[..chain.len().min(CHAIN_MAX)];
-    let (leaf, intermediates) = chain.split_first().ok_or("no certificate was presented")?;
-    let leaf = Certificate::read(leaf).ok_or("the certificate is malformed")?;
+    let (leaf, intermediates) = chain.split_first().ok_or(VerifyError::NoCertificate)?;
+    let leaf = Certificate::read(leaf).ok_or(VerifyError::Malformed)?;
     let validity = leaf.from_ms..leaf.until_ms;
     let at = |ms| UnixTime::since_unix_epoch(Duration::from_millis(ms));
     let mut roots = TrustedRoots::none();
-    roots.add(ca).map_err(|error| error.to_string())?;
+    roots.add(ca).map_err(VerifyError::InvalidCa)?;
     let names = verified_leaf_names(&roots, chain, at(validity.start)).or_else(|error| {
         // webpki needs a time at which the whole path is valid. If such a time exists, the path is also valid at the
         // latest start of its validity periods.

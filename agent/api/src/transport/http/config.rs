@@ -106,10 +106,13 @@ impl TlsConfig {
     pub(super) fn connector(&self) -> Result<TlsConnector, String> {
         let identity = match (self.client_cert.is_empty(), self.client_key.is_empty()) {
             (true, true) => None,
-            (false, false) => Some(OwnCertificate::read(&self.client_cert, &self.client_key)?),
+            (false, false) => {
+                Some(OwnCertificate::read(&self.client_cert, &self.client_key).map_err(|error| error.to_string())?)
+            }
             (true, false) | (false, true) => return Err("both client cert and client key must be provided".to_owned()),
         };
-        let connector = TrustedRoots::read(&self.ca_file, &self.ca_path)?
+        let connector = TrustedRoots::read(&self.ca_file, &self.ca_path)
+            .map_err(|error| error.to_string())?
             .map_or_else(TlsConnector::default, TlsConnector::trusting);
         Ok(match identity {
             None => connector,

@@ -63,7 +63,9 @@ impl HttpTransport {
         let connector = tokio::task::spawn_blocking(move || files.connector()).await;
         let connector = connector.unwrap_or_else(|error| Err(error.to_string())).map_err(Error::Config)?;
         let tls = match config.address.https {
-            true => Some(Arc::new(connector.config(&config.tls.options()).await.map_err(Error::Config)?)),
+            true => Some(Arc::new(
+                connector.config(&config.tls.options()).await.map_err(|error| Error::Config(error.to_string()))?,
+            )),
             false => None,
         };
         Ok(HttpTransport { config, tls, headers: HeaderMap::new() })

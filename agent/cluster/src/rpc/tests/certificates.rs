@@ -155,7 +155,7 @@ async fn reloading_invalid_files_keeps_the_current_certificates() {
         ),
     ];
     for (settings, reason) in cases {
-        let refused = server.load(&settings).await.expect_err(reason);
+        let refused = server.load(&settings).await.expect_err(reason).to_string();
         assert!(refused.contains(reason), "{refused}");
         assert!(ask(&pool, address).await.is_ok());
     }

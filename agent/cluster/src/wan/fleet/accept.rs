@@ -56,7 +56,7 @@ enum AdmitError {
 /// Why the connection must be closed.
 pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanTls) -> Result<AcceptedSite, String> {
     let receiving = async {
-        let mut stream = uplink.accept_stream().await?;
+        let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
         let message = read_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
         Ok::<_, String>((split_message::<Hello>(&message)?.0, stream))
     };

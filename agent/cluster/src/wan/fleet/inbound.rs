@@ -99,7 +99,7 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: RemoteEnd
             },
             stream = uplink.accept_stream() => match stream {
                 Ok(stream) => stream,
-                Err(reason) => return reason,
+                Err(error) => return error.to_string(),
             },
         };
         // A site may reset a stream while its write is still running, so the stream limit does not bound the tasks.

@@ -204,7 +204,9 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
     let identity = PeerIdentity { datacenter: "dc1".into(), node: "caller".into(), cluster: Arc::new(|| None), tls };
     let (env, pool) = (Env::real(), Pool::new(Env::real(), identity));
     let result = match name {
-        "Enrol" => enroll(pool.tls().connect(&*env.network, to).await?, "".into()).await.map(drop),
+        "Enrol" => enroll(pool.tls().connect(&*env.network, to).await.map_err(|error| error.to_string())?, "".into())
+            .await
+            .map(drop),
         // The pool sends `Hello` first, and sends the request only if `Hello` is accepted.
         "Hello" => pool.call(to, Lane::Requests, &Head::Http(http_head()), "".into()).await.map(drop),
         "Tunnel.Datacenter" => pool.tunnel(to, &TunnelTarget::Datacenter("nowhere".into()), &proxy()).await.map(drop),

@@ -105,7 +105,7 @@ async fn load(component: Vec<u8>) -> Result<Plugin, String> {
     let settings = HostSettings {
         cache: None,
         memory_bytes_max: MEMORY_BYTES_MAX,
-        http_tls: TlsConnector::default().client_config().await?,
+        http_tls: TlsConnector::default().client_config().await.map_err(|error| error.to_string())?,
         log: Arc::new(StderrPluginLog),
         lookup: Arc::new(SystemLookup),
     };

@@ -87,7 +87,11 @@ fn lock(status: &Mutex<Status>) -> MutexGuard<'_, Status> {
     status.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn spawn_sites(count: usize, invitation: &Invitation, status: &Arc<Mutex<Status>>) -> Result<(), String> {
+fn spawn_sites(
+    count: usize,
+    invitation: &Invitation,
+    status: &Arc<Mutex<Status>>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (env, mut endpoints) = (Env::real(), Vec::new());
     for number in 0..count {
         let name = format!("shop-{number}");
@@ -115,12 +119,12 @@ fn spawn_sites(count: usize, invitation: &Invitation, status: &Arc<Mutex<Status>
     Ok(())
 }
 
-fn certificate(site: &str, now_ms: u64) -> Result<WanTls, String> {
+fn certificate(site: &str, now_ms: u64) -> Result<WanTls, Box<dyn Error + Send + Sync>> {
     let validity = Validity { from_ms: now_ms, until_ms: now_ms + 86_400_000 };
     let (ca, name) = (create_ca(site, &[], validity)?, format!("server.{site}.consul"));
     let names = Names { common_name: name.clone(), dns_names: vec![name], ..Names::default() };
     let leaf = SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes())?.issue(&names, validity)?;
-    WanTls::from_pem(&leaf.certificate, &leaf.key, &ca.certificate)
+    Ok(WanTls::from_pem(&leaf.certificate, &leaf.key, &ca.certificate)?)
 }
 
 struct Site {

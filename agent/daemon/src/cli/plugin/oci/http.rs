@@ -70,8 +70,10 @@ pub(super) struct Http {
 impl Http {
     /// Creates a client that trusts the CAs in `ca_file`, or the system's CAs if `ca_file` is empty.
     pub(super) async fn new(ca_file: &str, allows_plain_http: bool) -> Result<Http, String> {
-        let connector = TrustedRoots::read(ca_file, "")?.map_or_else(TlsConnector::default, TlsConnector::trusting);
-        Ok(Http { tls: connector.client_config().await?, allows_plain_http })
+        let connector = TrustedRoots::read(ca_file, "")
+            .map_err(|error| error.to_string())?
+            .map_or_else(TlsConnector::default, TlsConnector::trusting);
+        Ok(Http { tls: connector.client_config().await.map_err(|error| error.to_string())?, allows_plain_http })
     }
 
     /// Sends a request and follows redirects. `authorization` is dropped at the first redirect to another origin.
@@ -113,10 +115,7 @@ impl Http {
             return Ok(Box::new(stream));
         }
         let session = handshake(Arc::clone(&self.tls), stream, host, &Default::default()).await.map_err(|error| {
-            format!(
-                "{}. Use -ca-file for a private CA, or -plain-http for a registry without HTTPS",
-                String::from(error)
-            )
+            format!("{error}. Use -ca-file for a private CA, or -plain-http for a registry without HTTPS")
         })?;
         Ok(Box::new(session))
     }
