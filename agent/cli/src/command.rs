@@ -67,8 +67,8 @@ pub struct Failure {
 
 impl Failure {
     /// A failure with exit code 1.
-    pub fn new(message: impl Into<String>) -> Self {
-        Failure { message: message.into(), code: 1 }
+    pub fn new(message: impl std::fmt::Display) -> Self {
+        Failure { message: message.to_string(), code: 1 }
     }
 }
 

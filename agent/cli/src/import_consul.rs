@@ -72,7 +72,7 @@ fn load(file: impl std::io::Read) -> Result<ConsulState, String> {
     if archive.is_ours() {
         return Err("this is a lictor snapshot, not a Consul snapshot: use `lictor snapshot restore`".to_owned());
     }
-    read(&archive.state?)
+    read(&archive.state?).map_err(|error| error.to_string())
 }
 
 fn summary(saved: &ConsulState) -> String {

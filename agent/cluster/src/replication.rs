@@ -172,7 +172,7 @@ impl ReplicatedData {
             ReplicatedData::Keys(rule) => {
                 let mut news = serde_json::from_slice::<KeyChanges>(news).map_err(|_| DECODE_ERROR)?;
                 news.is_partial = is_partial;
-                rule.plan(news, state)
+                rule.plan(news, state).map_err(|error| error.to_string())
             }
             // The commands for plugins depend on downloads: see `plugins`.
             ReplicatedData::Plugins(_) => Ok(Vec::new()),

@@ -14,6 +14,14 @@ const PREFIX: &str = "sha256:";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Digest([u8; 32]);
 
+/// A string is not a digest.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{shown:?} is not a digest: expected \"sha256:\" followed by 64 hexadecimal digits")]
+pub struct InvalidDigest {
+    /// The start of the string.
+    shown: String,
+}
+
 impl Digest {
     /// Hashes a byte slice.
     pub fn of(bytes: &[u8]) -> Digest {
@@ -38,14 +46,13 @@ impl Digest {
     ///
     /// # Errors
     /// The text is not a digest. The message describes the expected format.
-    pub fn parse(text: &str) -> Result<Digest, String> {
+    pub fn parse(text: &str) -> Result<Digest, InvalidDigest> {
         let text = text.trim();
         let digits = text.strip_prefix(PREFIX).unwrap_or(text).as_bytes();
         let mut bytes = [0; 32];
         let well_formed = digits.len() == 2 * bytes.len() && digits.iter().all(u8::is_ascii_hexdigit);
         if !well_formed {
-            let shown: String = text.chars().take(80).collect();
-            return Err(format!("{shown:?} is not a digest: expected \"sha256:\" followed by 64 hexadecimal digits"));
+            return Err(InvalidDigest { shown: text.chars().take(80).collect() });
         }
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
             *byte = nibble(pair[0]) << 4 | nibble(pair[1]);

@@ -58,7 +58,7 @@ struct View {
     ttl: String,
 }
 
-fn bad_invitation_request(cause: String) -> ApiError {
+fn bad_invitation_request(cause: impl std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("Bad request: {cause}"))
 }
 

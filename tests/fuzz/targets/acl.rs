@@ -14,7 +14,7 @@ const KEY: &str = "-----BEGIN PUBLIC KEY-----\nMFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQ
 
 fuzz_target!(|text: &str| {
     if let Err(refused) = parse(text, Notation::Current) {
-        assert!(!refused.is_empty());
+        assert!(!refused.to_string().is_empty());
     }
     if let Ok(translated) = translate(text) {
         assert_eq!(parse(&translated, Notation::Current), parse(text, Notation::Legacy));

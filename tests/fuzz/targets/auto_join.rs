@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     if let Some(Err(error)) = Provider::parse(&String::from_utf8_lossy(bytes)) {
-        assert!(error.starts_with("provider="));
+        assert!(error.to_string().starts_with("provider="));
     }
     if let Ok(list) = serde_json::from_slice(bytes) {
         assert!(pods::addresses(&list, false).all(|address| !address.is_empty()));

@@ -5,6 +5,6 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     if let Err(refused) = agent_core::consul_snapshot::read(bytes) {
-        assert!(!refused.is_empty());
+        assert!(!refused.to_string().is_empty());
     }
 });

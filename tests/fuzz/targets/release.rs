@@ -12,7 +12,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!(Release::decode(&release.encode().unwrap()), Ok(release));
     }
     if let Ok(state) = SavedState::decode(bytes) {
-        assert_eq!(SavedState::decode(&state.encode()), Ok(state));
+        assert_eq!(SavedState::decode(&state.encode()).unwrap(), state);
     }
     let text = String::from_utf8_lossy(bytes);
     if let Ok(reference) = Reference::parse(&text) {

@@ -10,7 +10,7 @@ fuzz_target!(|texts: (&str, &str)| {
     match (Schema::parse(schema), serde_json::from_str(config)) {
         (Err(refused), _) => assert!(!refused.to_string().is_empty()),
         (Ok(schema), Ok(config)) => {
-            if let Err(messages) = schema.check(&config) {
+            if let Err(messages) = schema.check(&config).map_err(|violations| violations.messages) {
                 assert!(!messages.is_empty() && messages.iter().all(|message| !message.is_empty()));
             }
         }

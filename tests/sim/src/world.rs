@@ -235,9 +235,8 @@ impl World {
             oracle.record_violation(verdict);
         }
         catalog::read(&self.scene, &mut client).await;
-        oracle.record_violation(agent_core::state::invariants::check(
-            &agent.server().expect("it is one").store.snapshot(),
-        ));
+        let state = agent.server().expect("it is one").store.snapshot();
+        oracle.record_violation(agent_core::state::invariants::check(&state).map_err(|error| error.to_string()));
     }
 }
 

@@ -106,7 +106,7 @@ async fn expand_providers(entries: &[String], discover: Discover) -> Vec<String>
                 continue;
             }
             Some(Ok(provider)) => discover(provider).await,
-            Some(Err(error)) => Err(error),
+            Some(Err(error)) => Err(error.to_string()),
         };
         let provider = provider_name(entry).unwrap_or_default();
         match found {

@@ -68,7 +68,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut stop = std::pin::pin!(stop);
     let mut look = tokio::time::interval(AUTOPILOT_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut warned = String::new();
+    let mut warned = None;
     let mut warned_of_old = BTreeSet::new();
     let mut told = deps.identity.clone();
     let mut counted_term = 0;
@@ -140,7 +140,11 @@ async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
 }
 
 /// Bootstraps a cluster once the expected number of servers is present. All servers must agree on that number.
-async fn maybe_bootstrap(deps: &Deps, candidates: &[autopilot::Candidate], warned: &mut String) {
+async fn maybe_bootstrap(
+    deps: &Deps,
+    candidates: &[autopilot::Candidate],
+    warned: &mut Option<autopilot::BootstrapConflict>,
+) {
     if deps.expect < 2 || !deps.consensus.servers().is_empty() {
         return;
     }
@@ -156,10 +160,10 @@ async fn maybe_bootstrap(deps: &Deps, candidates: &[autopilot::Candidate], warne
                 Err(error) => tracing::warn!(error = %error, "could not bootstrap the Raft cluster"),
             }
         }
-        Err(why) if why == *warned => {}
-        Err(why) => {
-            tracing::warn!("{why}");
-            *warned = why;
+        Err(conflict) if warned.as_ref() == Some(&conflict) => {}
+        Err(conflict) => {
+            tracing::warn!("{conflict}");
+            *warned = Some(conflict);
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::acl::kubernetes::{ApiServer, REVIEW_PATH, ServiceAccount, review_request};
+use agent_core::acl::kubernetes::{ApiServer, REVIEW_PATH, ReviewError, ServiceAccount, review_request};
 use agent_runtime::env::Env;
 use agent_tls::fetch::{Client, append_path, parse_url};
 use bytes::Bytes;
@@ -67,9 +67,10 @@ impl Reviewer {
     async fn look_up(&self, env: &Env, token: &str) -> Result<ServiceAccount, Failure> {
         let _slot = self.slots.acquire().await;
         let review = self.call(env, REVIEW_PATH, Some(review_request(token))).await?;
-        let account = ServiceAccount::from_review(&review).map_err(Failure::Rejected)?;
+        let rejected = |error: ReviewError| Failure::Rejected(error.to_string());
+        let account = ServiceAccount::from_review(&review).map_err(rejected)?;
         let object = self.call(env, &account.path(), None).await?;
-        account.with_annotations(&object).map_err(Failure::Rejected)
+        account.with_annotations(&object).map_err(rejected)
     }
 
     /// Sends a request to the API server. The body of an error response is dropped, because it may repeat a token.

@@ -37,7 +37,9 @@ impl Verifier {
                 KeySource::Static(_) => Ok(Verifier::StaticKeys),
                 KeySource::Remote(remote) => Ok(Verifier::Issuer(Arc::new(Issuer::new(remote)?))),
             },
-            KUBERNETES => Ok(Verifier::Kubernetes(Arc::new(Reviewer::new(ApiServer::from_settings(settings)?)?))),
+            KUBERNETES => Ok(Verifier::Kubernetes(Arc::new(Reviewer::new(
+                ApiServer::from_settings(settings).map_err(|error| error.to_string())?,
+            )?))),
             _ => Err(format!("auth methods of type {kind:?} are not supported")),
         }
     }

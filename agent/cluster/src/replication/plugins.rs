@@ -78,7 +78,7 @@ pub(super) async fn copy(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(),
 }
 
 async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersion) -> Result<(), CopyError> {
-    let digest = Digest::parse(&remote.digest).map_err(CopyError::Rejected)?;
+    let digest = Digest::parse(&remote.digest).map_err(|error| CopyError::Rejected(error.to_string()))?;
     let signature = Signature::from_base64(&remote.key, &remote.signature);
     if signature::check(&digest, signature.as_ref(), &deps.plugin_trust).is_err() {
         return Err(CopyError::Rejected("the file has no valid signature by a key in plugin_trust".to_owned()));

@@ -133,7 +133,7 @@ impl Connector {
         let links = Links::new(wan, deps);
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
         for text in settings.join.iter().filter(|text| Invitation::for_site(text).is_none()) {
-            schedule.add(text, Origin::Configured)?;
+            schedule.add(text, Origin::Configured).map_err(|error| error.to_string())?;
         }
         links.peers.set_dialer(quic.dialer(), Arc::clone(&tls));
         links.deps.fleet.set_dialer(quic.dialer(), Arc::clone(&tls));
@@ -282,7 +282,7 @@ impl Connector {
     }
 
     fn join(&mut self, Join { address, reply }: Join) {
-        match self.schedule.add(&address, Origin::Operator) {
+        match self.schedule.add(&address, Origin::Operator).map_err(|error| error.to_string()) {
             Ok(addresses) if addresses.iter().any(|address| self.schedule.is_connected(address)) => {
                 _ = reply.send(Ok(()))
             }

@@ -24,25 +24,40 @@ pub struct ApiServer {
     pub token: String,
 }
 
+/// Why the settings of a Kubernetes auth method are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApiServerError {
+    /// A setting is unknown.
+    #[error("{0}")]
+    UnknownSetting(String),
+    /// A setting has the wrong type.
+    #[error("error decoding config: {0} must be a string")]
+    NotAString(&'static str),
+    /// A required setting is missing or empty.
+    #[error("Config.{0} is required")]
+    Missing(&'static str),
+    /// The reviewer's token is malformed.
+    #[error("Config.ServiceAccountJWT is not a valid JWT: {0}")]
+    MalformedToken(String),
+}
+
 impl ApiServer {
     /// Reads the settings of an auth method.
     ///
     /// # Errors
     /// A setting is unknown, missing or malformed.
-    pub fn from_settings(settings: &Map<String, Value>) -> Result<ApiServer, String> {
-        reject_unknown(settings, &SETTINGS)?;
-        let string = |name: &str| match settings.get(name) {
+    pub fn from_settings(settings: &Map<String, Value>) -> Result<ApiServer, ApiServerError> {
+        reject_unknown(settings, &SETTINGS).map_err(ApiServerError::UnknownSetting)?;
+        let string = |name: &'static str| match settings.get(name) {
             None | Some(Value::Null) => Ok(""),
-            Some(value) => {
-                value.as_str().map(str::trim).ok_or_else(|| format!("error decoding config: {name} must be a string"))
-            }
+            Some(value) => value.as_str().map(str::trim).ok_or(ApiServerError::NotAString(name)),
         };
-        let required = |name: &str| match string(name)? {
-            "" => Err(format!("Config.{name} is required")),
+        let required = |name: &'static str| match string(name)? {
+            "" => Err(ApiServerError::Missing(name)),
             value => Ok(value),
         };
         let (host, token) = (required("Host")?, required("ServiceAccountJWT")?);
-        Jwt::parse(token).map_err(|why| format!("Config.ServiceAccountJWT is not a valid JWT: {why}"))?;
+        Jwt::parse(token).map_err(ApiServerError::MalformedToken)?;
         let url = if host.contains("://") { host.to_owned() } else { format!("https://{host}") };
         Ok(ApiServer { url, ca_pem: string("CACert")?.to_owned(), token: token.to_owned() })
     }
@@ -65,16 +80,33 @@ pub struct ServiceAccount {
     pub uid: String,
 }
 
+/// Why the API server's responses do not identify a service account.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReviewError {
+    /// The response to the token review is malformed.
+    #[error("lookup failed: the token review is not JSON")]
+    Malformed,
+    /// The API server rejected the token.
+    #[error("lookup failed: service account jwt not valid")]
+    InvalidToken,
+    /// The token belongs to another kind of user.
+    #[error("lookup failed: the token does not belong to a service account")]
+    NotAServiceAccount,
+    /// The account object is not the account that was reviewed.
+    #[error("lookup failed: the service account has another UID than the token")]
+    UidMismatch,
+}
+
 impl ServiceAccount {
     /// Reads the response to a token review.
     ///
     /// # Errors
     /// The token is invalid, or belongs to something other than a service account.
-    pub fn from_review(json: &[u8]) -> Result<ServiceAccount, String> {
-        let review: Value = serde_json::from_slice(json).map_err(|_| "lookup failed: the token review is not JSON")?;
+    pub fn from_review(json: &[u8]) -> Result<ServiceAccount, ReviewError> {
+        let review: Value = serde_json::from_slice(json).map_err(|_| ReviewError::Malformed)?;
         let status = &review["status"];
         if status["authenticated"] != true || status["error"].as_str().is_some_and(|error| !error.is_empty()) {
-            return Err("lookup failed: service account jwt not valid".to_owned());
+            return Err(ReviewError::InvalidToken);
         }
         let user = |field: &str| status["user"][field].as_str().unwrap_or_default();
         let names = user("username").strip_prefix("system:serviceaccount:").and_then(|names| names.split_once(':'));
@@ -82,7 +114,7 @@ impl ServiceAccount {
             Some((namespace, name)) if is_object_name(namespace) && is_object_name(name) => {
                 Ok(ServiceAccount { namespace: namespace.to_owned(), name: name.to_owned(), uid: user("uid").into() })
             }
-            _ => Err("lookup failed: the token does not belong to a service account".to_owned()),
+            _ => Err(ReviewError::NotAServiceAccount),
         }
     }
 
@@ -96,10 +128,10 @@ impl ServiceAccount {
     ///
     /// # Errors
     /// The object is not the account that was reviewed.
-    pub fn with_annotations(self, json: &[u8]) -> Result<ServiceAccount, String> {
+    pub fn with_annotations(self, json: &[u8]) -> Result<ServiceAccount, ReviewError> {
         let object: Value = serde_json::from_slice(json).unwrap_or_default();
         if object["metadata"]["uid"] != self.uid {
-            return Err("lookup failed: the service account has another UID than the token".to_owned());
+            return Err(ReviewError::UidMismatch);
         }
         match object["metadata"]["annotations"][NAME_ANNOTATION].as_str() {
             None | Some("") => Ok(self),

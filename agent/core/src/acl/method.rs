@@ -16,18 +16,25 @@ pub const KUBERNETES: &str = "kubernetes";
 /// The supported auth method types.
 pub const TYPES: [&str; 2] = [JWT, KUBERNETES];
 
+/// A setting of an auth method appears in two spellings.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("error decoding config: {name} is set twice")]
+pub struct DuplicateSetting {
+    name: String,
+}
+
 /// Gives settings their documented spelling, because Consul ignores the letter case of their names.
 ///
 /// # Errors
 /// A setting appears in two spellings.
-pub fn canonical_settings(settings: Map<String, Value>) -> Result<Map<String, Value>, String> {
+pub fn canonical_settings(settings: Map<String, Value>) -> Result<Map<String, Value>, DuplicateSetting> {
     let mut canonical = Map::new();
     for (name, value) in settings {
         let known =
             jwt::SETTINGS.into_iter().chain(kubernetes::SETTINGS).find(|known| known.eq_ignore_ascii_case(&name));
         let name = known.map_or(name, str::to_owned);
         if canonical.insert(name.clone(), value).is_some() {
-            return Err(format!("error decoding config: {name} is set twice"));
+            return Err(DuplicateSetting { name });
         }
     }
     Ok(canonical)

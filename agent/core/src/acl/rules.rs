@@ -38,6 +38,35 @@ pub enum Kind {
     Peering,
 }
 
+/// Why ACL rules are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum RulesError {
+    /// The text is neither HCL nor JSON.
+    #[error("Failed to parse ACL rules: {0}")]
+    Syntax(hcl::ParseError),
+    /// A resource that has names is not written as a block.
+    #[error("Failed to parse ACL rules: {resource} needs a block, such as {resource} \"name\" {{ policy = \"read\" }}")]
+    MissingBlock { resource: String },
+    /// The policy of a resource without names is invalid.
+    #[error("Invalid {resource} policy: {value}: use {}", allowed_grants(*.kind))]
+    InvalidPolicy { kind: Kind, resource: String, value: Value },
+    /// The policy in a named block is missing or invalid.
+    #[error("Invalid {resource} policy: {value} for {name:?}: use {}", allowed_grants(*.kind))]
+    InvalidBlockPolicy { kind: Kind, resource: String, name: String, value: Value },
+    /// The rules contain a restriction that would not be enforced.
+    #[error("Invalid ACL rules: {word:?} is not supported here. Check its spelling and nesting.")]
+    Unenforced { word: String },
+}
+
+/// Lists the valid policies of a resource type, for error messages.
+fn allowed_grants(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Key => r#""read", "list", "write" or "deny""#,
+        _ => r#""read", "write" or "deny""#,
+    }
+}
+
 impl Kind {
     /// Whether rules of this kind apply to names or prefixes, rather than to the resource as a whole.
     #[must_use]
@@ -151,7 +180,7 @@ pub enum Notation {
 ///
 /// # Errors
 /// The rules are invalid. The message names the resource.
-pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, String> {
+pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, RulesError> {
     rules_of(&document(text)?, notation)
 }
 
@@ -159,11 +188,10 @@ pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, String> {
 ///
 /// # Errors
 /// As [`parse`], or the rules contain a restriction that would not be enforced.
-pub fn validate(text: &str, notation: Notation) -> Result<(), String> {
+pub fn validate(text: &str, notation: Notation) -> Result<(), RulesError> {
     let document = document(text)?;
     rules_of(&document, notation)?;
-    let unenforced =
-        |word: &str| Err(format!("Invalid ACL rules: {word:?} is not supported here. Check its spelling and nesting."));
+    let unenforced = |word: &str| Err(RulesError::Unenforced { word: word.to_owned() });
     for (word, value) in &document {
         match resource(word, notation) {
             None if denies(value) => return unenforced(word),
@@ -199,8 +227,8 @@ fn denies(value: &Value) -> bool {
     }
 }
 
-fn document(text: &str) -> Result<Map<String, Value>, String> {
-    hcl::parse_with_repeats(text).map_err(|error| format!("Failed to parse ACL rules: {error}"))
+fn document(text: &str) -> Result<Map<String, Value>, RulesError> {
+    hcl::parse_with_repeats(text).map_err(RulesError::Syntax)
 }
 
 /// The kind that a top-level keyword names, and whether its rules apply to prefixes.
@@ -213,23 +241,27 @@ fn resource(word: &str, notation: Notation) -> Option<(Kind, bool)> {
     (found.0 != Kind::Intention).then_some(found)
 }
 
-fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rule>, String> {
+fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rule>, RulesError> {
     let mut rules = Vec::new();
     for (word, value) in document {
         let Some((kind, is_prefix)) = resource(word, notation) else { continue };
-        let allowed = match kind {
-            Kind::Key => r#""read", "list", "write" or "deny""#,
-            _ => r#""read", "write" or "deny""#,
-        };
         if !kind.has_names() {
             let grant = grant_of(document, word, kind);
-            let grant = grant.map_err(|value| format!("Invalid {word} policy: {value}: use {allowed}"))?;
+            let grant = grant.map_err(|value| RulesError::InvalidPolicy {
+                kind,
+                resource: word.clone(),
+                value: value.clone(),
+            })?;
             rules.extend(grant.map(|grant| Rule::exact(kind, "", grant)).filter(|rule| !rules.contains(rule)));
             continue;
         }
         for (name, settings) in named_blocks(word, value)? {
-            let wrong =
-                |what: &str, value: &Value| format!("Invalid {what} policy: {value} for {name:?}: use {allowed}");
+            let wrong = |resource: &str, value: &Value| RulesError::InvalidBlockPolicy {
+                kind,
+                resource: resource.to_owned(),
+                name: name.to_owned(),
+                value: value.clone(),
+            };
             let grant = grant_of(settings, "policy", kind).map_err(|value| wrong(word, value))?;
             let grant = grant.ok_or_else(|| wrong(word, &"".into()))?;
             rules.push(Rule { kind, name: name.to_owned(), is_prefix, grant });
@@ -266,9 +298,8 @@ fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result
 
 /// Returns a resource's blocks with their names. An unnamed block gets the empty name, which as a prefix matches
 /// everything.
-fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, String> {
-    let wrong =
-        || format!("Failed to parse ACL rules: {word} needs a block, such as {word} \"name\" {{ policy = \"read\" }}");
+fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, RulesError> {
+    let wrong = || RulesError::MissingBlock { resource: word.to_owned() };
     let mut found = Vec::new();
     for block in items(value) {
         let block = block.as_object().ok_or_else(wrong)?;
@@ -322,7 +353,7 @@ pub fn write(rules: &[Rule]) -> String {
 ///
 /// # Errors
 /// As [`parse`].
-pub fn translate(text: &str) -> Result<String, String> {
+pub fn translate(text: &str) -> Result<String, RulesError> {
     parse(text, Notation::Legacy).map(|rules| write(&rules))
 }
 
@@ -330,7 +361,7 @@ pub fn translate(text: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Vec<Rule>, String> {
+    fn read(text: &str) -> Result<Vec<Rule>, RulesError> {
         parse(text, Notation::Current)
     }
 
@@ -365,7 +396,7 @@ mod tests {
             ("agent = \"read\"", "agent needs a block, such as agent \"name\" { policy = \"read\" }"),
         ] {
             let reason = read(text).expect_err(text);
-            assert!(reason.contains(part), "{text}: {reason}");
+            assert!(reason.to_string().contains(part), "{text}: {reason}");
         }
     }
 
@@ -399,7 +430,7 @@ mod tests {
             (r#"key "a" { policy = "write" sentinel { code = "main = false" } }"#, "sentinel"),
         ] {
             let error = validate(text, Notation::Current).expect_err(text);
-            assert!(error.contains(&format!("{named:?}")), "{error}");
+            assert!(error.to_string().contains(&format!("{named:?}")), "{error}");
         }
         assert_eq!(validate(r#"namespace_prefix "" { acl = "write" }"#, Notation::Current), Ok(()));
     }

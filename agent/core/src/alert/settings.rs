@@ -59,18 +59,25 @@ impl Default for Sources {
     }
 }
 
+/// The valid entries of the `sources` setting.
+const SOURCE_NAMES: [&str; 4] = ["checks", "offline-sites", "unhealthy-sites", "rollouts"];
+
+/// The `sources` setting is empty or has an unknown name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("sources must list one or more of {}", SOURCE_NAMES.join(", "))]
+pub struct InvalidSources;
+
 impl Sources {
     /// Reads the `sources` setting.
     ///
     /// # Errors
     /// The list is empty or has an unknown name.
-    pub fn parse(names: &[String]) -> Result<Sources, String> {
-        const NAMES: [&str; 4] = ["checks", "offline-sites", "unhealthy-sites", "rollouts"];
-        if names.is_empty() || names.iter().any(|name| !NAMES.contains(&name.as_str())) {
-            return Err(format!("sources must list one or more of {}", NAMES.join(", ")));
+    pub fn parse(names: &[String]) -> Result<Sources, InvalidSources> {
+        if names.is_empty() || names.iter().any(|name| !SOURCE_NAMES.contains(&name.as_str())) {
+            return Err(InvalidSources);
         }
         let [checks, offline_sites, unhealthy_sites, rollouts] =
-            NAMES.map(|known| names.iter().any(|name| name == known));
+            SOURCE_NAMES.map(|known| names.iter().any(|name| name == known));
         Ok(Sources { checks, offline_sites, unhealthy_sites, rollouts })
     }
 

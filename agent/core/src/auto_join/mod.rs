@@ -59,57 +59,95 @@ pub fn provider_name(entry: &str) -> Option<&str> {
     value.split(|c: char| !c.is_ascii_alphanumeric()).next()
 }
 
+/// Why an auto-join entry is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum ProviderError {
+    /// The provider is not supported.
+    #[error("provider={provider} is not supported: use provider=k8s, provider=mdns, host names or IP addresses")]
+    Unsupported { provider: String },
+    /// The arguments of a supported provider are invalid.
+    #[error("provider={provider}: {cause}")]
+    Arguments { provider: String, cause: ArgumentError },
+}
+
+/// Why a provider's arguments are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum ArgumentError {
+    /// The entry is not a list of pairs.
+    #[error("expected key=value pairs; put a value that contains spaces in double quotes")]
+    Syntax,
+    /// The quotation marks of a value are wrong.
+    #[error("the value of {key} is not quoted correctly")]
+    Quoting { key: String },
+    /// An argument is repeated.
+    #[error("{key} is given twice")]
+    Duplicate { key: String },
+    /// The provider has no such argument.
+    #[error("unknown argument {key:?}")]
+    Unknown { key: String },
+    /// A value is not a Boolean.
+    #[error("{key} must be true or false")]
+    NotABoolean { key: String },
+    /// The timeout is not a duration.
+    #[error("timeout: {0}")]
+    Timeout(duration::DurationError),
+    /// An argument violates a rule of the provider.
+    #[error("{rule}")]
+    Invalid { rule: &'static str },
+}
+
 impl Provider {
     /// Parses a join entry. `None` for an address or a host name.
-    pub fn parse(entry: &str) -> Option<Result<Provider, String>> {
+    pub fn parse(entry: &str) -> Option<Result<Provider, ProviderError>> {
         let name = provider_name(entry)?;
         let parse = match name {
             "mdns" => mdns,
             "k8s" => kubernetes,
-            _ => {
-                let remedy = "use provider=k8s, provider=mdns, host names or IP addresses";
-                return Some(Err(format!("provider={name} is not supported: {remedy}")));
-            }
+            _ => return Some(Err(ProviderError::Unsupported { provider: name.to_owned() })),
         };
         let provider = Arguments::parse(entry).and_then(|mut arguments| {
             arguments.take("provider");
             let provider = parse(&mut arguments)?;
             match arguments.0.keys().next() {
-                Some(unknown) => Err(format!("unknown argument {unknown:?}")),
+                Some(unknown) => Err(ArgumentError::Unknown { key: unknown.clone() }),
                 None => Ok(provider),
             }
         });
-        Some(provider.map_err(|error| format!("provider={name}: {error}")))
+        Some(provider.map_err(|cause| ProviderError::Arguments { provider: name.to_owned(), cause }))
     }
 }
 
-fn mdns(arguments: &mut Arguments) -> Result<Provider, String> {
+fn mdns(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
     let (service, domain) = (arguments.take("service"), arguments.take_or("domain", "local"));
     if service.is_empty() {
-        return Err("service is required, such as service=_lictor._tcp".to_owned());
+        return Err(ArgumentError::Invalid { rule: "service is required, such as service=_lictor._tcp" });
     }
     let name = format!("{}.{}", service.trim_matches('.'), domain.trim_matches('.'));
     if name.len() > 253 || !name.split('.').all(|label| is_label(label, "-_")) {
-        return Err("service and domain must form a DNS name of letters, digits, dashes and underscores".to_owned());
+        return Err(ArgumentError::Invalid {
+            rule: "service and domain must form a DNS name of letters, digits, dashes and underscores",
+        });
     }
     let timeout = match arguments.take("timeout").as_str() {
         "" => MDNS_TIMEOUT_DEFAULT,
-        text => Duration::from_millis(duration::parse_ms(text).map_err(|error| format!("timeout: {error}"))?),
+        text => Duration::from_millis(duration::parse_ms(text).map_err(ArgumentError::Timeout)?),
     };
     if timeout.is_zero() || timeout > MDNS_TIMEOUT_MAX {
-        return Err("timeout must be from 1ms to 1m".to_owned());
+        return Err(ArgumentError::Invalid { rule: "timeout must be from 1ms to 1m" });
     }
     let (v4, v6) = (arguments.take_bool("v4", true)?, arguments.take_bool("v6", true)?);
     if !v4 && !v6 {
-        return Err("v4 and v6 are both false: enable one of them".to_owned());
+        return Err(ArgumentError::Invalid { rule: "v4 and v6 are both false: enable one of them" });
     }
     Ok(Provider::Mdns(MdnsQuery { name: name + ".", timeout, v4, v6 }))
 }
 
-fn kubernetes(arguments: &mut Arguments) -> Result<Provider, String> {
+fn kubernetes(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
     let namespace = arguments.take_or("namespace", "default");
     if !is_label(&namespace, "-") {
-        return Err("namespace must have at most 63 letters, digits and dashes".to_owned());
+        return Err(ArgumentError::Invalid { rule: "namespace must have at most 63 letters, digits and dashes" });
     }
     Ok(Provider::Kubernetes(PodQuery {
         kubeconfig: arguments.take("kubeconfig"),
@@ -128,18 +166,15 @@ fn is_label(text: &str, punctuation: &str) -> bool {
 struct Arguments(BTreeMap<String, String>);
 
 impl Arguments {
-    fn parse(entry: &str) -> Result<Arguments, String> {
+    fn parse(entry: &str) -> Result<Arguments, ArgumentError> {
         let mut pairs = BTreeMap::new();
         let mut rest = entry.trim();
         while !rest.is_empty() {
             let pair = rest.split_once('=').map(|(key, after)| (key.trim_end(), after.trim_start()));
-            let (key, after) = pair
-                .filter(|(key, _)| is_label(key, "-_"))
-                .ok_or("expected key=value pairs; put a value that contains spaces in double quotes")?;
-            let (value, after) =
-                split_value(after).ok_or_else(|| format!("the value of {key} is not quoted correctly"))?;
+            let (key, after) = pair.filter(|(key, _)| is_label(key, "-_")).ok_or(ArgumentError::Syntax)?;
+            let (value, after) = split_value(after).ok_or_else(|| ArgumentError::Quoting { key: key.to_owned() })?;
             if pairs.insert(key.to_owned(), value).is_some() {
-                return Err(format!("{key} is given twice"));
+                return Err(ArgumentError::Duplicate { key: key.to_owned() });
             }
             rest = after.trim_start();
         }
@@ -154,10 +189,10 @@ impl Arguments {
         self.0.remove(key).filter(|value| !value.is_empty()).unwrap_or_else(|| default.to_owned())
     }
 
-    fn take_bool(&mut self, key: &str, default: bool) -> Result<bool, String> {
+    fn take_bool(&mut self, key: &str, default: bool) -> Result<bool, ArgumentError> {
         match self.take(key).as_str() {
             "" => Ok(default),
-            text => go::parse_bool(text).ok_or_else(|| format!("{key} must be true or false")),
+            text => go::parse_bool(text).ok_or_else(|| ArgumentError::NotABoolean { key: key.to_owned() }),
         }
     }
 }
@@ -218,7 +253,7 @@ mod tests {
             ("provider=mdns service=a v4=false v6=false", "both false"),
         ] {
             let error = Provider::parse(entry).unwrap().unwrap_err();
-            assert!(error.contains(expected) && !error.contains("hunter2"), "{entry}: {error}");
+            assert!(error.to_string().contains(expected) && !error.to_string().contains("hunter2"), "{entry}: {error}");
         }
     }
 }

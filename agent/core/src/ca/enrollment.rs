@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use datacenters::{
     AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, trust_datacenter, trust_inviter,
 };
-pub use names::{AlternativeNames, check_node_name};
+pub use names::{AlternativeNames, NameError, check_node_name};
 
 use crate::digest::Digest;
 use crate::peering::PEER_PREFIX;

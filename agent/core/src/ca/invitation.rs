@@ -52,11 +52,22 @@ impl ServerEndpoint {
     }
 }
 
+/// Why the public addresses of a datacenter are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressError {
+    /// An address is not a host with an optional port.
+    #[error("{0:?} must be a reachable host name or IP address, with an optional port")]
+    Invalid(String),
+    /// There are too many addresses.
+    #[error("an invitation can list at most {ADDRESSES_MAX} addresses")]
+    TooMany,
+}
+
 /// Validates the public addresses of a datacenter.
 ///
 /// # Errors
 /// There are too many addresses, or an address is not a host with an optional port.
-pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
+pub fn check_addresses(addresses: &[String]) -> Result<(), AddressError> {
     let is_valid = |address: &&String| {
         let (host, port) = address.split_once(':').unwrap_or((address, "1"));
         if host == "0.0.0.0" || *address == "::" {
@@ -68,33 +79,44 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), String> {
             || address.parse::<IpAddr>().is_ok()
     };
     match addresses.iter().find(|address| !is_valid(address)) {
-        Some(address) => Err(format!("{address:?} must be a reachable host name or IP address, with an optional port")),
-        None if addresses.len() > ADDRESSES_MAX => {
-            Err(format!("an invitation can list at most {ADDRESSES_MAX} addresses"))
-        }
+        Some(address) => Err(AddressError::Invalid(address.clone())),
+        None if addresses.len() > ADDRESSES_MAX => Err(AddressError::TooMany),
         None => Ok(()),
     }
+}
+
+/// Why a datacenter cannot be a site of a hub.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum SiteError {
+    /// The datacenter has the same name as the hub.
+    #[error("the site and its hub are both named {hub}: set the site's -datacenter to a different name")]
+    SameName { hub: String },
+    /// The hub is the primary datacenter of the site.
+    #[error(
+        "a site cannot use its hub as the primary datacenter for ACL tokens: remove primary_datacenter = {hub:?} \
+         from the site's configuration"
+    )]
+    HubIsPrimary { hub: String },
+    /// The datacenter's name is not a valid site name.
+    #[error("{}", crate::fleet::admission::Rejection::Malformed)]
+    InvalidName,
 }
 
 /// Checks that `datacenter` can be a site of `hub`.
 ///
 /// # Errors
 /// The datacenter cannot be a site of `hub`. The message names the setting to change.
-pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), String> {
+pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), SiteError> {
     if hub.eq_ignore_ascii_case(datacenter) {
-        return Err(format!(
-            "the site and its hub are both named {hub}: set the site's -datacenter to a different name"
-        ));
+        return Err(SiteError::SameName { hub: hub.to_owned() });
     }
     if hub.eq_ignore_ascii_case(primary_datacenter) {
-        return Err(format!(
-            "a site cannot use its hub as the primary datacenter for ACL tokens: remove primary_datacenter = \
-             {hub:?} from the site's configuration"
-        ));
+        return Err(SiteError::HubIsPrimary { hub: hub.to_owned() });
     }
     match crate::fleet::is_name(&datacenter.to_ascii_lowercase()) {
         true => Ok(()),
-        false => Err(crate::fleet::admission::Rejection::Malformed.to_string()),
+        false => Err(SiteError::InvalidName),
     }
 }
 
@@ -141,6 +163,20 @@ impl fmt::Display for Invitation {
     }
 }
 
+/// Why a line is not a valid invitation.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvitationError {
+    /// The line does not start with [`PREFIX`].
+    #[error("an invitation must start with {PREFIX}")]
+    MissingPrefix,
+    /// The line is truncated or corrupted.
+    #[error("the invitation is truncated or corrupted: copy the whole line that `lictor invite` printed")]
+    Corrupted,
+    /// The invitation has a newer format.
+    #[error("the invitation was created by a newer lictor version: upgrade this agent first")]
+    NewerVersion,
+}
+
 impl Invitation {
     /// Parses a join address as a site invitation. Returns `None` if the address is anything else.
     pub fn for_site(text: &str) -> Option<Invitation> {
@@ -159,27 +195,24 @@ impl Invitation {
     ///
     /// # Errors
     /// The line is not a valid invitation. The message includes the remedy.
-    pub fn parse(line: &str) -> Result<Invitation, String> {
+    pub fn parse(line: &str) -> Result<Invitation, InvitationError> {
         let line: String =
             line.chars().filter(|letter| !letter.is_whitespace() && !"\"'`“”‘’".contains(*letter)).collect();
-        let incomplete = "the invitation is truncated or corrupted: copy the whole line that `lictor invite` printed";
-        let digits = line.strip_prefix(PREFIX).ok_or_else(|| format!("an invitation must start with {PREFIX}"))?;
-        let bytes = URL_SAFE_NO_PAD.decode(digits).map_err(|_| incomplete)?;
+        let digits = line.strip_prefix(PREFIX).ok_or(InvitationError::MissingPrefix)?;
+        let bytes = URL_SAFE_NO_PAD.decode(digits).map_err(|_| InvitationError::Corrupted)?;
         match bytes.split_first() {
             Some((&version @ 1..=VERSION, rest)) if rest.len() > CHECKSUM_BYTES => {
                 let (check, body) = rest.split_at(CHECKSUM_BYTES);
                 if Digest::of(body).as_bytes()[..CHECKSUM_BYTES] != *check {
-                    return Err(incomplete.to_owned());
+                    return Err(InvitationError::Corrupted);
                 }
-                let (invitation, rest) = postcard::take_from_bytes(body).map_err(|_| incomplete)?;
+                let (invitation, rest) = postcard::take_from_bytes(body).map_err(|_| InvitationError::Corrupted)?;
                 let appended = if version == 1 { Ok(Default::default()) } else { postcard::from_bytes(rest) };
-                let (is_site, addresses) = appended.map_err(|_| incomplete)?;
+                let (is_site, addresses) = appended.map_err(|_| InvitationError::Corrupted)?;
                 Ok(Invitation { is_site, addresses, ..invitation })
             }
-            Some((&version, _)) if version > VERSION => {
-                Err("the invitation was created by a newer lictor version: upgrade this agent first".to_owned())
-            }
-            _ => Err(incomplete.to_owned()),
+            Some((&version, _)) if version > VERSION => Err(InvitationError::NewerVersion),
+            _ => Err(InvitationError::Corrupted),
         }
     }
 }
@@ -222,11 +255,11 @@ mod tests {
         assert_eq!(Invitation::parse(&format!("{first}\r\n   {second}\n")), Ok(invitation()));
         for length in PREFIX.len()..line.len() {
             let refused = Invitation::parse(&line[..length]).unwrap_err();
-            assert!(refused.contains("truncated"), "{length}: {refused}");
+            assert!(refused.to_string().contains("truncated"), "{length}: {refused}");
         }
         assert_eq!(Invitation::parse(&format!("\"{line}\"")), Ok(invitation()));
         assert!(looks_like_invitation(&format!("KEY='{}", &line[3..])) && !looks_like_invitation("my-invitation:8301"));
-        assert!(Invitation::parse("10.0.0.1").unwrap_err().contains("must start with"));
+        assert!(Invitation::parse("10.0.0.1").unwrap_err().to_string().contains("must start with"));
     }
 
     #[test]
@@ -243,7 +276,7 @@ mod tests {
     #[test]
     fn an_invitation_in_a_newer_format_is_reported_as_newer() {
         let line = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([VERSION + 1, 1, 2, 3]));
-        assert!(Invitation::parse(&line).unwrap_err().contains("newer lictor"));
+        assert!(Invitation::parse(&line).unwrap_err().to_string().contains("newer lictor"));
     }
 
     proptest! {

@@ -96,19 +96,31 @@ mod kind {
     pub const PEERING: [u8; 3] = [35, 38, 40];
 }
 
+/// Why the state in a Consul snapshot cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum ReadError {
+    /// The data does not start with the header of a snapshot.
+    #[error("not a valid Consul snapshot: the index header is missing")]
+    MissingHeader,
+    /// A record cannot be decoded. Records are numbered from 1.
+    #[error("record {number} of the snapshot is corrupt or truncated")]
+    CorruptRecord { number: usize },
+}
+
 /// Parses the state in a snapshot.
 ///
 /// # Errors
 /// The snapshot is corrupt. The message names the location.
-pub fn read(state: &[u8]) -> Result<ConsulState, String> {
+pub fn read(state: &[u8]) -> Result<ConsulState, ReadError> {
     let mut reader = Reader::new(state);
     let head = reader.item().filter(|head| head.get("LastIndex").is_some());
-    head.ok_or("not a valid Consul snapshot: the index header is missing")?;
+    head.ok_or(ReadError::MissingHeader)?;
     let mut saved = ConsulState::default();
     let mut ca_records = Vec::new();
     let mut number = 1_usize;
     while let Some(kind) = reader.byte() {
-        let record = reader.item().ok_or_else(|| format!("record {number} of the snapshot is corrupt or truncated"))?;
+        let record = reader.item().ok_or(ReadError::CorruptRecord { number })?;
         match kind {
             kind::CA_ROOT | kind::CA_PROVIDER | kind::CA_CONFIG => ca_records.push((kind, record)),
             _ => saved.import_record(kind, &record),
@@ -344,7 +356,10 @@ mod tests {
         assert_eq!(saved.keys, [Key { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
         assert_eq!((saved.queries.len(), saved.skipped["sessions"].len()), (1, 1));
         assert!(saved.registrations.iter().any(|found| found["Service"]["Port"] == 5432));
-        assert!(read(&SMALL_SNAPSHOT[..SMALL_SNAPSHOT.len() - 1]).is_err_and(|reason| reason.contains("truncated")));
+        assert!(
+            read(&SMALL_SNAPSHOT[..SMALL_SNAPSHOT.len() - 1])
+                .is_err_and(|reason| reason.to_string().contains("truncated"))
+        );
         assert!(read(b"hello").is_err());
     }
 

@@ -16,12 +16,29 @@ const ID_INFIX: &str = ":check:";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckTemplate(CheckSpec);
 
+/// Why a check definition cannot be used for discovered services.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckTemplateError {
+    /// The type of check has no target, or runs a command.
+    #[error("set one of http, tcp, udp, grpc, h2ping or plugin")]
+    UnsupportedType,
+    /// The config of a plugin check is not JSON.
+    #[error("invalid config: {0}")]
+    InvalidConfig(serde_json::Error),
+    /// A variable has no closing brace.
+    #[error("a variable has no closing brace: write ${{address}} or ${{port}}")]
+    UnclosedVariable,
+    /// A variable is unknown.
+    #[error("unknown variable ${{{0}}}: use ${{address}} or ${{port}}")]
+    UnknownVariable(String),
+}
+
 impl CheckTemplate {
     /// Validates a check definition.
     ///
     /// # Errors
     /// The type of check is not supported, or a variable is unknown.
-    pub fn new(spec: CheckSpec) -> Result<CheckTemplate, String> {
+    pub fn new(spec: CheckSpec) -> Result<CheckTemplate, CheckTemplateError> {
         substitute(&spec.kind, "192.0.2.1", 1)?;
         Ok(CheckTemplate(spec))
     }
@@ -60,7 +77,7 @@ pub(super) fn is_unchanged(known: &CheckSpec, wanted: &CheckSpec) -> bool {
     *known == CheckSpec { initial_status: known.initial_status, output_bytes_max, ..wanted.clone() }
 }
 
-fn substitute(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, String> {
+fn substitute(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, CheckTemplateError> {
     let mut kind = kind.clone();
     match &mut kind {
         CheckKind::Http { url: target, .. }
@@ -69,7 +86,7 @@ fn substitute(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, S
         | CheckKind::H2ping { address: target, .. }
         | CheckKind::Grpc { target, .. } => *target = substitute_text(target, address, port)?,
         CheckKind::Plugin { config, .. } => {
-            let mut value = serde_json::from_str(config).map_err(|error| format!("invalid config: {error}"))?;
+            let mut value = serde_json::from_str(config).map_err(CheckTemplateError::InvalidConfig)?;
             substitute_json(&mut value, address, port)?;
             *config = value.to_string();
         }
@@ -78,12 +95,12 @@ fn substitute(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, S
         | CheckKind::Docker { .. }
         | CheckKind::Ttl { .. }
         | CheckKind::Alias { .. }
-        | CheckKind::Fixed => return Err("set one of http, tcp, udp, grpc, h2ping or plugin".to_owned()),
+        | CheckKind::Fixed => return Err(CheckTemplateError::UnsupportedType),
     }
     Ok(kind)
 }
 
-fn substitute_json(value: &mut Value, address: &str, port: u16) -> Result<(), String> {
+fn substitute_json(value: &mut Value, address: &str, port: u16) -> Result<(), CheckTemplateError> {
     match value {
         Value::String(text) if text == "${port}" => *value = port.into(),
         Value::String(text) => *text = substitute_text(text, address, port)?,
@@ -96,7 +113,7 @@ fn substitute_json(value: &mut Value, address: &str, port: u16) -> Result<(), St
 
 /// Substitutes the address and port in a string. References to secrets are kept, because they are resolved each time
 /// the check runs.
-fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, String> {
+fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, CheckTemplateError> {
     let substitute = |part| match part {
         Part::Text(text) => substitute_variables(text, address, port),
         Part::Reference(name) => Ok(reference::format_reference(name)),
@@ -104,7 +121,7 @@ fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, S
     reference::parts(template).into_iter().map(substitute).collect()
 }
 
-fn substitute_variables(template: &str, address: &str, port: u16) -> Result<String, String> {
+fn substitute_variables(template: &str, address: &str, port: u16) -> Result<String, CheckTemplateError> {
     // An IPv6 address needs brackets before a port and in a URL.
     let template = match address.contains(':') {
         true => template.replace("${address}:", "[${address}]:").replace("//${address}", "//[${address}]"),
@@ -117,9 +134,7 @@ fn substitute_variables(template: &str, address: &str, port: u16) -> Result<Stri
         _ => None,
     };
     fill(&template, value).map_err(|fault| match fault {
-        InterpolationError::Open { .. } => "a variable has no closing brace: write ${address} or ${port}".to_owned(),
-        InterpolationError::Unknown { variable, .. } => {
-            format!("unknown variable ${{{variable}}}: use ${{address}} or ${{port}}")
-        }
+        InterpolationError::Open { .. } => CheckTemplateError::UnclosedVariable,
+        InterpolationError::Unknown { variable, .. } => CheckTemplateError::UnknownVariable(variable),
     })
 }

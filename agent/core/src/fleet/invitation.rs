@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::{Labels, PinnedCa, check_labels, decode, encode, is_name_byte, load, new_record, store};
+use super::{LabelError, Labels, PinnedCa, check_labels, decode, encode, is_name_byte, load, new_record, store};
 use crate::ca::enrollment::{INVITATION_RETENTION_MS, Record};
 use crate::digest::Digest;
 use crate::state::State;
@@ -36,23 +36,38 @@ pub struct SiteInvitation {
     pub approve: bool,
 }
 
+/// Why a new site invitation is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidInvitation {
+    /// The number of uses is out of range.
+    #[error("Uses must be from 1 to {USES_MAX}")]
+    Uses,
+    /// The pattern for site names is invalid.
+    #[error(
+        "Names must be a pattern such as shop-*. It may contain lowercase letters, digits, dashes, underscores \
+         and the wildcards * and ?"
+    )]
+    Names,
+    /// The labels are invalid.
+    #[error(transparent)]
+    Labels(LabelError),
+}
+
 impl SiteInvitation {
     /// Validates a new invitation.
     ///
     /// # Errors
     /// A field is invalid. The message names the field.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), InvalidInvitation> {
         if !(1..=USES_MAX).contains(&self.uses) {
-            return Err(format!("Uses must be from 1 to {USES_MAX}"));
+            return Err(InvalidInvitation::Uses);
         }
         if !(1..=128).contains(&self.names.len())
             || !self.names.bytes().all(|byte| is_name_byte(byte) || b"*?".contains(&byte))
         {
-            return Err("Names must be a pattern such as shop-*. It may contain lowercase letters, digits, dashes, \
-             underscores and the wildcards * and ?"
-                .into());
+            return Err(InvalidInvitation::Names);
         }
-        check_labels(&self.labels)
+        check_labels(&self.labels).map_err(InvalidInvitation::Labels)
     }
 
     /// Stores a new invitation.

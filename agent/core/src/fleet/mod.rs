@@ -54,31 +54,45 @@ fn is_name_byte(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte)
 }
 
+/// Why labels or a selector are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum LabelError {
+    /// A label uses the key that is reserved for the site's name.
+    #[error("the label {NAME_LABEL:?} is reserved for the site's name: choose another key")]
+    ReservedKey,
+    /// There are too many labels.
+    #[error("at most {LABELS_MAX} labels are allowed")]
+    TooMany,
+    /// A key is invalid.
+    #[error("label key {key:?} must have 1 to 63 lowercase letters, digits, dashes or underscores")]
+    InvalidKey { key: String },
+    /// A value is invalid.
+    #[error("label {key} needs a value of 1 to {LABEL_VALUE_BYTES_MAX} bytes without commas or control characters")]
+    InvalidValue { key: String },
+}
+
 /// Validates labels before they are stored.
 ///
 /// # Errors
 /// There are too many labels, or a key or value is invalid.
-pub fn check_labels(labels: &Labels) -> Result<(), String> {
+pub fn check_labels(labels: &Labels) -> Result<(), LabelError> {
     if labels.contains_key(NAME_LABEL) {
-        return Err(format!("the label {NAME_LABEL:?} is reserved for the site's name: choose another key"));
+        return Err(LabelError::ReservedKey);
     }
     check_selector(labels)
 }
 
-fn check_selector(labels: &Labels) -> Result<(), String> {
+fn check_selector(labels: &Labels) -> Result<(), LabelError> {
     if labels.len() > LABELS_MAX {
-        return Err(format!("at most {LABELS_MAX} labels are allowed"));
+        return Err(LabelError::TooMany);
     }
     for (key, value) in labels {
         if !is_name(key) {
-            return Err(format!(
-                "label key {key:?} must have 1 to 63 lowercase letters, digits, dashes or underscores"
-            ));
+            return Err(LabelError::InvalidKey { key: key.clone() });
         }
         if !(1..=LABEL_VALUE_BYTES_MAX).contains(&value.len()) || value.contains(|c: char| c.is_control() || c == ',') {
-            return Err(format!(
-                "label {key} needs a value of 1 to {LABEL_VALUE_BYTES_MAX} bytes without commas or control characters"
-            ));
+            return Err(LabelError::InvalidValue { key: key.clone() });
         }
     }
     Ok(())

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::registry::Site;
 use super::wire::{Caller, RuleSet};
-use super::{Labels, check_selector, is_name, is_name_byte, load, new_record, selects, store};
-use crate::acl::rules::{Grant, Kind, Notation, Rule, parse, validate};
+use super::{LabelError, Labels, check_selector, is_name, is_name_byte, load, new_record, selects, store};
+use crate::acl::rules::{Grant, Kind, Notation, Rule, RulesError, parse, validate};
 use crate::acl::{Permissions, ResolvedToken};
 use crate::ca::enrollment::Record;
 use crate::digest::Digest;
@@ -39,8 +39,50 @@ pub struct SitePolicy {
     pub rules: String,
 }
 
+/// Why a site policy is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum PolicyError {
+    /// The policy's name is invalid.
+    #[error("a policy name must have 1 to 63 lowercase letters, digits, dashes or underscores")]
+    InvalidName,
+    /// The `From` or `To` selector is invalid.
+    #[error("{field}: {cause}")]
+    Selector { field: &'static str, cause: LabelError },
+    /// The policy exceeds the size limit.
+    #[error(
+        "Rules and Services exceed {RULES_BYTES_MAX} bytes in total: combine similar rules by using a prefix or \
+         the {PLACEHOLDER} variable"
+    )]
+    TooLarge,
+    /// An entry of `Services` is not an exact name.
+    #[error("Services must list exact service names: to match several services, add a service_prefix rule to Rules")]
+    InexactService,
+    /// `Rules` does not contain valid ACL rules.
+    #[error(transparent)]
+    Rules(#[from] RulesError),
+    /// The policy has no rules.
+    #[error("the policy has no rules for keys, nodes or services: set Rules or Services")]
+    Empty,
+    /// A rule grants a permission that sites cannot have.
+    #[error(
+        "{}:{} is not supported in Rules. A site policy can grant only key access, node:read and service:read",
+         .kind.word(), .grant.word()
+    )]
+    UnsupportedRule { kind: Kind, grant: Grant },
+    /// The name in a rule has an unknown variable.
+    #[error("{name:?} in Rules has an unknown variable: only {PLACEHOLDER} is supported")]
+    UnknownVariable { name: String },
+    /// A prefix would also match other sites' names.
+    #[error(
+        "the prefix {prefix:?} in Rules would also match sites with longer names (shop-1 would match shop-10): \
+         add a slash or a dot after {PLACEHOLDER}"
+    )]
+    AmbiguousPrefix { prefix: String },
+}
+
 impl SitePolicy {
-    fn compile(&self) -> Result<Vec<Rule>, String> {
+    fn compile(&self) -> Result<Vec<Rule>, RulesError> {
         let mut rules = parse(&self.rules, Notation::Current)?;
         for service in &self.services {
             let names = [service.clone(), format!("{service}-sidecar-proxy")];
@@ -51,32 +93,25 @@ impl SitePolicy {
         Ok(rules)
     }
 
-    fn check(&self) -> Result<(), String> {
-        check_selector(&self.from).map_err(|error| format!("From: {error}"))?;
-        check_selector(&self.to).map_err(|error| format!("To: {error}"))?;
+    fn check(&self) -> Result<(), PolicyError> {
+        check_selector(&self.from).map_err(|cause| PolicyError::Selector { field: "From", cause })?;
+        check_selector(&self.to).map_err(|cause| PolicyError::Selector { field: "To", cause })?;
         if self.rules.len() + self.services.iter().map(String::len).sum::<usize>() > RULES_BYTES_MAX {
-            return Err(format!(
-                "Rules and Services exceed {RULES_BYTES_MAX} bytes in total: combine similar rules by using a \
-                 prefix or the {PLACEHOLDER} variable"
-            ));
+            return Err(PolicyError::TooLarge);
         }
         if self.services.iter().any(|name| name.is_empty() || name.contains(['*', ','])) {
-            return Err(
-                "Services must list exact service names: to match several services, add a service_prefix rule \
-                 to Rules"
-                    .to_owned(),
-            );
+            return Err(PolicyError::InexactService);
         }
         validate(&self.rules, Notation::Current)?;
         let rules = self.compile()?;
         if rules.is_empty() {
-            return Err("the policy has no rules for keys, nodes or services: set Rules or Services".to_owned());
+            return Err(PolicyError::Empty);
         }
         rules.iter().try_for_each(check_rule)
     }
 }
 
-fn check_rule(rule: &Rule) -> Result<(), String> {
+fn check_rule(rule: &Rule) -> Result<(), PolicyError> {
     let is_supported = match rule.kind {
         Kind::Key => true,
         // A service rule implies an intention rule.
@@ -84,21 +119,15 @@ fn check_rule(rule: &Rule) -> Result<(), String> {
         _ => false,
     };
     if !is_supported {
-        let (kind, grant) = (rule.kind.word(), rule.grant.word());
-        return Err(format!(
-            "{kind}:{grant} is not supported in Rules. A site policy can grant only key access, node:read and \
-             service:read"
-        ));
+        return Err(PolicyError::UnsupportedRule { kind: rule.kind, grant: rule.grant });
     }
     if ["${", "$site"].iter().any(|start| rule.name.replace(PLACEHOLDER, "").contains(start)) {
-        return Err(format!("{:?} in Rules has an unknown variable: only {PLACEHOLDER} is supported", rule.name));
+        return Err(PolicyError::UnknownVariable { name: rule.name.clone() });
     }
     match rule.name.rsplit_once(PLACEHOLDER) {
-        Some((_, rest)) if rule.is_prefix && rest.bytes().all(is_name_byte) => Err(format!(
-            "the prefix {:?} in Rules would also match sites with longer names (shop-1 would match shop-10): \
-             add a slash or a dot after {PLACEHOLDER}",
-            rule.name
-        )),
+        Some((_, rest)) if rule.is_prefix && rest.bytes().all(is_name_byte) => {
+            Err(PolicyError::AmbiguousPrefix { prefix: rule.name.clone() })
+        }
         _ => Ok(()),
     }
 }
@@ -122,9 +151,9 @@ pub fn list(state: &State) -> BTreeMap<String, SitePolicy> {
 ///
 /// # Errors
 /// A field is invalid. The message names the field.
-pub fn write(state: &State, name: &str, policy: SitePolicy) -> Result<DocumentOp, String> {
+pub fn write(state: &State, name: &str, policy: SitePolicy) -> Result<DocumentOp, PolicyError> {
     if !is_name(name) {
-        return Err("a policy name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
+        return Err(PolicyError::InvalidName);
     }
     policy.check()?;
     let mut record = load_stored_policies(state);

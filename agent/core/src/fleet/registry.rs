@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::wire::ServerInfo;
-use super::{Labels, PinnedCa, check_labels, decode, encode, load, new_record};
+use super::{LabelError, Labels, PinnedCa, check_labels, decode, encode, load, new_record};
 use crate::ca::enrollment::{Record, distrust_datacenter};
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
@@ -98,6 +98,9 @@ pub enum ChangeError {
     /// The device has since been admitted under another name.
     #[error("this device's key is already registered as site {0}: remove that site first")]
     KeyInUse(String),
+    /// The labels are invalid.
+    #[error(transparent)]
+    InvalidLabels(LabelError),
     /// The input is invalid.
     #[error("{0}")]
     Invalid(String),
@@ -271,7 +274,7 @@ pub fn relabel(state: &State, name: &str, changes: &Labels) -> Result<DocumentOp
     }
     site.labels.extend(changes.clone());
     site.labels.retain(|_, value| !value.is_empty());
-    check_labels(&site.labels).map_err(ChangeError::Invalid)?;
+    check_labels(&site.labels).map_err(ChangeError::InvalidLabels)?;
     Ok(save(name, &record))
 }
 

@@ -179,7 +179,7 @@ fn site_policies_with_unsafe_rules_are_rejected() {
         ("", "has no rules"),
     ] {
         let result = policy::write(&hub(1), "p", SitePolicy { rules: rules.into(), ..SitePolicy::default() });
-        assert!(result.as_ref().is_err_and(|found| found.contains(error)), "{rules}: {result:?}");
+        assert!(result.as_ref().is_err_and(|found| found.to_string().contains(error)), "{rules}: {result:?}");
     }
 }
 

@@ -248,25 +248,36 @@ pub fn failure_tolerance(voters: usize, healthy: usize) -> usize {
     healthy.saturating_sub(voters / 2 + 1)
 }
 
+/// A conflict between the servers' settings that prevents bootstrapping.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum BootstrapConflict {
+    /// A server has a different `bootstrap_expect`.
+    #[error("member {member} has a conflicting expect value {expect}: give all servers the same bootstrap_expect")]
+    Expect { member: String, expect: usize },
+    /// A server has `bootstrap` enabled.
+    #[error(
+        "member {member} has bootstrap mode enabled, which conflicts with bootstrap_expect: remove \
+         bootstrap_expect from this server"
+    )]
+    BootstrapMode { member: String },
+}
+
 /// Returns the servers that form a new cluster, once enough servers are alive and have the same `bootstrap_expect`.
 /// Returns `None` if a cluster already exists, because that cluster's leader will add the servers.
 ///
 /// # Errors
 /// The servers' settings conflict, so waiting will not help. The message is meant for the log.
-pub fn bootstrap_servers(expect: usize, candidates: &[Candidate]) -> Result<Option<Vec<GossipServer>>, String> {
+pub fn bootstrap_servers(
+    expect: usize,
+    candidates: &[Candidate],
+) -> Result<Option<Vec<GossipServer>>, BootstrapConflict> {
     let living = || candidates.iter().filter(|candidate| candidate.server.presence == Presence::Alive);
     if let Some(other) = living().find(|candidate| candidate.expect != 0 && candidate.expect != expect) {
-        return Err(format!(
-            "member {} has a conflicting expect value {}: give all servers the same bootstrap_expect",
-            other.server.name, other.expect
-        ));
+        return Err(BootstrapConflict::Expect { member: other.server.name.clone(), expect: other.expect });
     }
     if let Some(alone) = living().find(|candidate| candidate.bootstrap) {
-        return Err(format!(
-            "member {} has bootstrap mode enabled, which conflicts with bootstrap_expect: remove \
-             bootstrap_expect from this server",
-            alone.server.name
-        ));
+        return Err(BootstrapConflict::BootstrapMode { member: alone.server.name.clone() });
     }
     if living().any(|candidate| candidate.cluster.is_some()) {
         return Ok(None);

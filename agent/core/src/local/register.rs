@@ -215,7 +215,7 @@ impl Local {
         let Some(schema) = known else { return Ok(()) };
         let wrong = |mistakes| Refusal::PluginConfig { plugin: plugin.to_owned(), mistakes };
         let config = serde_json::from_str(config).map_err(|error| wrong(vec![error.to_string()]))?;
-        schema.check(&config).map_err(wrong)
+        schema.check(&config).map_err(|violations| wrong(violations.messages))
     }
 
     pub(super) fn put_service(

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::secret::reference::REFERENCES_MAX;
 
-pub use ports::PortRanges;
-pub use users::Users;
+pub use ports::{InvalidPortRange, PortRanges};
+pub use users::{Users, UsersError};
 
 /// The request header that tells an agent's API that an HTTP check sent the request on behalf of another party.
 pub const HEADER: &str = "X-Lictor-Origin";

@@ -6,17 +6,24 @@ use std::ops::RangeInclusive;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortRanges(Vec<RangeInclusive<u16>>);
 
+/// An entry is neither a port nor a range of ports.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{entry:?} is not a port, such as 9102, or a range, such as \"9000-9100\"")]
+pub struct InvalidPortRange {
+    entry: String,
+}
+
 impl PortRanges {
     /// Reads entries such as `9102` and `9000-9100`.
     ///
     /// # Errors
     /// Names the first invalid entry.
-    pub fn parse(entries: &[String]) -> Result<PortRanges, String> {
+    pub fn parse(entries: &[String]) -> Result<PortRanges, InvalidPortRange> {
         let range = |entry: &String| {
             let (first, last) = entry.split_once('-').unwrap_or((entry, entry));
             match (first.trim().parse(), last.trim().parse()) {
                 (Ok(first), Ok(last)) if 0 < first && first <= last => Ok(first..=last),
-                _ => Err(format!("{entry:?} is not a port, such as 9102, or a range, such as \"9000-9100\"")),
+                _ => Err(InvalidPortRange { entry: entry.clone() }),
             }
         };
         entries.iter().map(range).collect::<Result<_, _>>().map(PortRanges)

@@ -20,12 +20,24 @@ const DISCOVER: &str = "discover";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users(BTreeSet<String>);
 
+/// Why a `usable_by` setting is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum UsersError {
+    /// The setting of a plugin lists the hub.
+    #[error("usable_by cannot list the hub for a plugin: use fleet.usable_plugins")]
+    HubForPlugin,
+    /// An entry is neither a service nor one of the allowed words.
+    #[error("usable_by: {entry:?} must be service:NAME with an exact name, or {}", .words.join(", "))]
+    InvalidEntry { entry: String, words: &'static [&'static str] },
+}
+
 impl Users {
     /// Parses the `usable_by` setting of a `plugin` block.
     ///
     /// # Errors
     /// Names the first invalid entry.
-    pub fn of_plugin(entries: Vec<String>) -> Result<Users, String> {
+    pub fn of_plugin(entries: Vec<String>) -> Result<Users, UsersError> {
         Users::parse(entries, &[API])
     }
 
@@ -33,21 +45,17 @@ impl Users {
     ///
     /// # Errors
     /// Names the first invalid entry.
-    pub fn of_secret(entries: Vec<String>) -> Result<Users, String> {
+    pub fn of_secret(entries: Vec<String>) -> Result<Users, UsersError> {
         Users::parse(entries, &[API, HUB, DISCOVER])
     }
 
-    fn parse(entries: Vec<String>, words: &[&str]) -> Result<Users, String> {
+    fn parse(entries: Vec<String>, words: &'static [&'static str]) -> Result<Users, UsersError> {
         let is_service =
             |entry: &str| entry.strip_prefix(SERVICE).is_some_and(|name| !name.is_empty() && !name.contains('*'));
         match entries.iter().find(|entry| !words.contains(&entry.as_str()) && !is_service(entry)) {
             None => Ok(Users(entries.into_iter().collect())),
-            Some(entry) if entry == HUB => {
-                Err("usable_by cannot list the hub for a plugin: use fleet.usable_plugins".to_owned())
-            }
-            Some(entry) => {
-                Err(format!("usable_by: {entry:?} must be service:NAME with an exact name, or {}", words.join(", ")))
-            }
+            Some(entry) if entry == HUB => Err(UsersError::HubForPlugin),
+            Some(entry) => Err(UsersError::InvalidEntry { entry: entry.clone(), words }),
         }
     }
 

@@ -20,19 +20,31 @@ pub struct Reference {
     pub digest: Option<Digest>,
 }
 
+/// The syntax of a reference, for error messages.
+const SYNTAX: &str = "HOST[:PORT]/REPOSITORY[:TAG][@sha256:DIGEST]";
+
+/// Why an OCI reference is invalid. The message does not quote the input, which may contain a password by mistake.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum ReferenceError {
+    /// The reference exceeds the length limit.
+    #[error("invalid OCI reference: the reference is longer than {REFERENCE_BYTES_MAX} bytes. The format is {SYNTAX}")]
+    TooLong,
+    /// A part of the reference is missing or malformed.
+    #[error("invalid OCI reference: {cause}. The format is {SYNTAX}")]
+    Malformed { cause: &'static str },
+}
+
 impl Reference {
     /// Parses a reference, with or without the prefix `oci://`. There is no default registry.
     ///
     /// # Errors
-    /// The reference is invalid. The message names the invalid part, but does not quote the input, which may contain a
-    /// password by mistake.
-    pub fn parse(text: &str) -> Result<Reference, String> {
-        let invalid = |cause: &str| {
-            format!("invalid OCI reference: {cause}. The format is HOST[:PORT]/REPOSITORY[:TAG][@sha256:DIGEST]")
-        };
+    /// The reference is invalid.
+    pub fn parse(text: &str) -> Result<Reference, ReferenceError> {
+        let invalid = |cause| ReferenceError::Malformed { cause };
         let text = text.strip_prefix("oci://").unwrap_or(text);
         if text.len() > REFERENCE_BYTES_MAX {
-            return Err(invalid(&format!("the reference is longer than {REFERENCE_BYTES_MAX} bytes")));
+            return Err(ReferenceError::TooLong);
         }
         if text.contains("://") {
             return Err(invalid("remove the URL scheme, and use -plain-http for a registry without HTTPS"));
@@ -163,7 +175,7 @@ mod tests {
             ("example.com/ping@sha256:12", "the digest must"),
         ] {
             let error = Reference::parse(text).unwrap_err();
-            assert!(error.contains(cause) && !error.contains("secret"), "{text}: {error}");
+            assert!(error.to_string().contains(cause) && !error.to_string().contains("secret"), "{text}: {error}");
         }
     }
 

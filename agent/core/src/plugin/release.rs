@@ -158,16 +158,48 @@ pub enum VariantError {
     Untrusted(SignatureError),
 }
 
+/// Why a release file cannot be encoded or decoded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum ReleaseError {
+    /// The file does not start like a release.
+    #[error("the file is not a plugin release")]
+    NotARelease,
+    /// The manifest cannot be decoded.
+    #[error("the release manifest is damaged: {0}")]
+    DamagedManifest(postcard::Error),
+    /// A variant's code is truncated or does not match its digest.
+    #[error("the variant {0} in the release is damaged")]
+    DamagedVariant(Box<Variant>),
+    /// There are too many variants, or a variant exceeds a limit.
+    #[error(
+        "the release must have at most {VARIANTS_MAX} variants, each with a valid target name and at most \
+         {FILE_BYTES_MAX} bytes"
+    )]
+    InvalidVariants,
+    /// A field of the manifest is too long or contains control characters.
+    #[error("the release's {field} must be one line of at most {max} bytes")]
+    InvalidField { field: &'static str, max: usize },
+    /// The variants together exceed the size limit.
+    #[error(
+        "the compressed variants have {code_bytes} bytes, but a release is limited to {} MiB: select fewer \
+         variants with -target", FILE_BYTES_MAX >> 20
+    )]
+    TooLarge { code_bytes: usize },
+    /// The manifest cannot be encoded.
+    #[error(transparent)]
+    Encoding(postcard::Error),
+}
+
 impl Manifest {
     /// Decodes the start of a release file. Also returns the byte range of each variant's code in the file.
     ///
     /// # Errors
     /// The bytes are not the start of a release file, or the manifest exceeds a limit.
-    pub fn decode(start: &[u8]) -> Result<(Manifest, Vec<Range<u64>>), String> {
+    pub fn decode(start: &[u8]) -> Result<(Manifest, Vec<Range<u64>>), ReleaseError> {
         let start = &start[..start.len().min(MANIFEST_BYTES_MAX as usize)];
-        let encoded = start.strip_prefix(MAGIC).ok_or("the file is not a plugin release")?;
-        let (manifest, rest) = postcard::take_from_bytes::<Manifest>(encoded)
-            .map_err(|error| format!("the release manifest is damaged: {error}"))?;
+        let encoded = start.strip_prefix(MAGIC).ok_or(ReleaseError::NotARelease)?;
+        let (manifest, rest) = postcard::take_from_bytes::<Manifest>(encoded).map_err(ReleaseError::DamagedManifest)?;
         manifest.check_limits()?;
         let mut offset = (start.len() - rest.len()) as u64;
         let mut range = |variant: &Variant| {
@@ -178,14 +210,11 @@ impl Manifest {
         Ok((manifest, ranges))
     }
 
-    fn check_limits(&self) -> Result<(), String> {
+    fn check_limits(&self) -> Result<(), ReleaseError> {
         let is_line = |text: &str, max: usize| text.len() <= max && !text.chars().any(char::is_control);
         let is_valid = |variant: &Variant| is_line(&variant.target, TARGET_BYTES_MAX) && variant.size <= FILE_BYTES_MAX;
         if self.variants.len() > VARIANTS_MAX || !self.variants.iter().all(is_valid) {
-            return Err(format!(
-                "the release must have at most {VARIANTS_MAX} variants, each with a valid target name and at most \
-                 {FILE_BYTES_MAX} bytes"
-            ));
+            return Err(ReleaseError::InvalidVariants);
         }
         for (field, text, max) in [
             ("name", &self.name, NAME_BYTES_MAX),
@@ -193,7 +222,7 @@ impl Manifest {
             ("summary", &self.summary, SUMMARY_BYTES_MAX),
         ] {
             if !is_line(text, max) {
-                return Err(format!("the release's {field} must be one line of at most {max} bytes"));
+                return Err(ReleaseError::InvalidField { field, max });
             }
         }
         Ok(())
@@ -299,17 +328,13 @@ impl Release {
     ///
     /// # Errors
     /// The release exceeds a limit.
-    pub fn encode(&self) -> Result<Vec<u8>, String> {
+    pub fn encode(&self) -> Result<Vec<u8>, ReleaseError> {
         let code_bytes: usize = self.code.iter().map(Vec::len).sum();
         if code_bytes as u64 + MANIFEST_BYTES_MAX > FILE_BYTES_MAX {
-            return Err(format!(
-                "the compressed variants have {code_bytes} bytes, but a release is limited to {} MiB: select fewer \
-                 variants with -target",
-                FILE_BYTES_MAX >> 20
-            ));
+            return Err(ReleaseError::TooLarge { code_bytes });
         }
         self.manifest.check_limits()?;
-        let mut file = postcard::to_extend(&self.manifest, MAGIC.to_vec()).map_err(|error| error.to_string())?;
+        let mut file = postcard::to_extend(&self.manifest, MAGIC.to_vec()).map_err(ReleaseError::Encoding)?;
         self.code.iter().for_each(|code| file.extend_from_slice(code));
         Ok(file)
     }
@@ -318,12 +343,12 @@ impl Release {
     ///
     /// # Errors
     /// The file is not a release, or is damaged.
-    pub fn decode(file: &[u8]) -> Result<Release, String> {
+    pub fn decode(file: &[u8]) -> Result<Release, ReleaseError> {
         let (manifest, ranges) = Manifest::decode(file)?;
         let read = |(variant, range): (&Variant, Range<u64>)| {
             let code = file.get(range.start as usize..range.end as usize);
             let code = code.filter(|code| Digest::of(code) == variant.digest);
-            code.map(<[u8]>::to_vec).ok_or_else(|| format!("the variant {variant} in the release is damaged"))
+            code.map(<[u8]>::to_vec).ok_or_else(|| ReleaseError::DamagedVariant(Box::new(variant.clone())))
         };
         let code = manifest.variants.iter().zip(ranges).map(read).collect::<Result<_, _>>()?;
         Ok(Release { manifest, code })

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::state::plugin::{PLUGINS_MAX, check_name};
+use crate::state::plugin::{InvalidPluginName, PLUGINS_MAX, check_name};
 use crate::state::tables::UnixMs;
 
 /// The maximum length of each string in a report, in bytes.
@@ -129,19 +129,33 @@ struct Entry {
 #[derive(Debug, Default)]
 pub struct Reports(BTreeMap<String, Entry>);
 
+/// Why a node's report was not stored.
+#[derive(Debug, thiserror::Error)]
+pub enum ReportError {
+    /// The report lists too many plugins.
+    #[error("a report can list at most {PLUGINS_MAX} plugins")]
+    TooManyPlugins,
+    /// A plugin name is invalid.
+    #[error(transparent)]
+    PluginName(#[from] InvalidPluginName),
+    /// The report cannot be encoded.
+    #[error(transparent)]
+    Encoding(#[from] serde_json::Error),
+}
+
 impl Reports {
     /// Stores a node's report. Returns the report's index, which depends only on the report's content and is never
     /// zero.
     ///
     /// # Errors
     /// The report has too many plugins or an invalid plugin name.
-    pub fn store(&mut self, node: &str, report: Report, now_ms: UnixMs) -> Result<u64, String> {
+    pub fn store(&mut self, node: &str, report: Report, now_ms: UnixMs) -> Result<u64, ReportError> {
         if report.len() > PLUGINS_MAX {
-            return Err(format!("a report can list at most {PLUGINS_MAX} plugins"));
+            return Err(ReportError::TooManyPlugins);
         }
         report.keys().try_for_each(|name| check_name(name))?;
         let report: Report = report.into_iter().map(|(name, status)| (name, status.sanitized())).collect();
-        let digest = Digest::of(&serde_json::to_vec(&report).map_err(|error| error.to_string())?);
+        let digest = Digest::of(&serde_json::to_vec(&report)?);
         let index = digest.as_bytes()[..6].iter().fold(1, |index, byte| index << 8 | u64::from(*byte));
         let entry = self.0.entry(node.to_owned()).or_default();
         *entry = Entry { report, index, queries: entry.queries, last_request_ms: now_ms };

@@ -127,6 +127,17 @@ pub struct SavedState {
     pub previous: Option<Digest>,
 }
 
+/// Why a state file cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum SavedStateError {
+    /// The file has a format that this version does not read.
+    #[error("the file has format {0}, but this version reads format {FORMAT}")]
+    UnknownFormat(u32),
+    /// The file is not the expected JSON.
+    #[error("the file is damaged: {0}")]
+    Damaged(serde_json::Error),
+}
+
 impl SavedState {
     /// The state of a plugin that has never run.
     pub fn new(origin: &str) -> SavedState {
@@ -144,11 +155,11 @@ impl SavedState {
     ///
     /// # Errors
     /// The file is damaged, or has a newer format.
-    pub fn decode(bytes: &[u8]) -> Result<SavedState, String> {
+    pub fn decode(bytes: &[u8]) -> Result<SavedState, SavedStateError> {
         match serde_json::from_slice::<SavedState>(bytes) {
             Ok(state) if state.format == FORMAT => Ok(state),
-            Ok(state) => Err(format!("the file has format {}, but this version reads format {FORMAT}", state.format)),
-            Err(error) => Err(format!("the file is damaged: {error}")),
+            Ok(state) => Err(SavedStateError::UnknownFormat(state.format)),
+            Err(error) => Err(SavedStateError::Damaged(error)),
         }
     }
 
@@ -224,6 +235,6 @@ mod tests {
     #[test]
     fn a_state_file_with_a_newer_format_is_rejected() {
         let newer = SavedState { format: FORMAT + 1, ..SavedState::new("a") };
-        assert!(SavedState::decode(&newer.encode()).unwrap_err().contains("has format 2"));
+        assert!(SavedState::decode(&newer.encode()).unwrap_err().to_string().contains("has format 2"));
     }
 }

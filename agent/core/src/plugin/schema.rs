@@ -35,11 +35,21 @@ impl Schema {
         parse::parse(text).map(|root| Schema { root })
     }
 
-    /// Validates a config. Each message gives the field's JSON pointer, the violation and the allowed values. Returns
-    /// at most [`MESSAGES_MAX`] messages.
-    pub fn check(&self, value: &Value) -> Result<(), Vec<String>> {
+    /// Validates a config.
+    ///
+    /// # Errors
+    /// The config violates the schema.
+    pub fn check(&self, value: &Value) -> Result<(), Violations> {
         check::check(&self.root, value)
     }
+}
+
+/// The ways in which a config violates a schema. The message joins them with semicolons.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .messages.join("; "))]
+pub struct Violations {
+    /// At most [`MESSAGES_MAX`] messages. Each gives the field's JSON pointer, the violation and the allowed values.
+    pub messages: Vec<String>,
 }
 
 /// An error in a schema.

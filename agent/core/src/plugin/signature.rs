@@ -98,6 +98,11 @@ pub fn check(digest: &Digest, signature: Option<&Signature>, trusted: &[PublicKe
 /// An Ed25519 private key.
 pub struct SigningKey(Ed25519KeyPair);
 
+/// The input is not an Ed25519 key in PKCS#8 format.
+#[derive(Debug, thiserror::Error)]
+#[error("not an ed25519 key in PKCS#8 format: {0}")]
+pub struct InvalidSigningKey(ring::error::KeyRejected);
+
 impl SigningKey {
     /// Derives a key from a secret, random 32-byte seed. Also returns the key's PKCS#8 encoding (RFC 8410).
     pub fn from_seed(seed: &[u8; 32]) -> (SigningKey, Vec<u8>) {
@@ -109,9 +114,9 @@ impl SigningKey {
     ///
     /// # Errors
     /// The input is not an Ed25519 key.
-    pub fn from_pkcs8(der: &[u8]) -> Result<SigningKey, String> {
+    pub fn from_pkcs8(der: &[u8]) -> Result<SigningKey, InvalidSigningKey> {
         let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der);
-        pair.map(SigningKey).map_err(|error| format!("not an ed25519 key in PKCS#8 format: {error}"))
+        pair.map(SigningKey).map_err(InvalidSigningKey)
     }
 
     /// Returns the public key.

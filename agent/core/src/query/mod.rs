@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::state::State;
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Collection, Document, Index, Status};
+pub use template::TemplateError;
 
 /// A prepared query. The fields are in Consul's order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +106,41 @@ pub const HIDDEN: &str = "<hidden>";
 /// The index key of the catch-all template. User-defined names cannot contain NUL.
 const CATCH_ALL_NAME: &str = "\0";
 
+/// A template was requested by its ID.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("prepared query templates can only be resolved up by name, not by ID")]
+pub struct TemplateById;
+
+/// Why a prepared query is invalid. The messages match Consul's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum QueryError {
+    /// A query without a name has no session.
+    #[error("Invalid prepared query: Must be bound to a session")]
+    MissingSession,
+    /// The token is the placeholder [`HIDDEN`].
+    #[error(
+        "Invalid prepared query: Bad Token '{HIDDEN}', it looks like a query definition with a redacted token was \
+         submitted"
+    )]
+    RedactedToken,
+    /// The query names no service.
+    #[error("Invalid prepared query: Must provide a Service name to query")]
+    MissingService,
+    /// `NearestN` is negative.
+    #[error("Invalid prepared query: Bad NearestN '{0}', must be >= 0")]
+    NegativeNearestN(i64),
+    /// The DNS TTL is negative.
+    #[error("Invalid prepared query: DNS TTL '{ttl_ns}', must be >=0")]
+    NegativeTtl { ttl_ns: i64 },
+    /// The DNS TTL is not a duration.
+    #[error("Invalid prepared query: Bad DNS TTL '{ttl}': {cause}")]
+    MalformedTtl { ttl: String, cause: duration::DurationError },
+    /// The template is invalid.
+    #[error("failed compiling template: {0}")]
+    Template(TemplateError),
+}
+
 impl Query {
     /// Decodes a document. Returns `None` if this version cannot parse it.
     fn read(document: &Document) -> Option<Query> {
@@ -147,10 +183,10 @@ impl Query {
     ///
     /// # Errors
     /// The ID belongs to a template, which can be resolved only by name.
-    pub fn find(state: &State, asked: &str) -> Result<Option<Query>, &'static str> {
+    pub fn find(state: &State, asked: &str) -> Result<Option<Query>, TemplateById> {
         if let Some(query) = Query::by_id(state, asked) {
             return match query.is_template() {
-                true => Err("prepared query templates can only be resolved up by name, not by ID"),
+                true => Err(TemplateById),
                 false => Ok(Some(query)),
             };
         }
@@ -178,30 +214,28 @@ impl Query {
     ///
     /// # Errors
     /// Describes the invalid field.
-    pub fn check(&self) -> Result<(), String> {
-        let invalid = |why: String| Err(format!("Invalid prepared query: {why}"));
+    pub fn check(&self) -> Result<(), QueryError> {
         let service = &self.service;
         if self.name.is_empty() && self.session.is_empty() && !self.is_template() {
-            return invalid("Must be bound to a session".to_owned());
+            return Err(QueryError::MissingSession);
         }
         if self.token == HIDDEN {
-            let why = "it looks like a query definition with a redacted token was submitted";
-            return invalid(format!("Bad Token '{HIDDEN}', {why}"));
+            return Err(QueryError::RedactedToken);
         }
         if service.service.is_empty() {
-            return invalid("Must provide a Service name to query".to_owned());
+            return Err(QueryError::MissingService);
         }
         if service.failover.nearest_n < 0 {
-            return invalid(format!("Bad NearestN '{}', must be >= 0", service.failover.nearest_n));
+            return Err(QueryError::NegativeNearestN(service.failover.nearest_n));
         }
         match duration::parse(&self.dns.ttl) {
             _ if self.dns.ttl.is_empty() => {}
             Ok(0..) => {}
-            Ok(ttl_ns) => return invalid(format!("DNS TTL '{ttl_ns}', must be >=0")),
-            Err(error) => return invalid(format!("Bad DNS TTL '{}': {error}", self.dns.ttl)),
+            Ok(ttl_ns) => return Err(QueryError::NegativeTtl { ttl_ns }),
+            Err(cause) => return Err(QueryError::MalformedTtl { ttl: self.dns.ttl.clone(), cause }),
         }
         match self.is_template() {
-            true => template::check(self).map_err(|why| format!("failed compiling template: {why}")),
+            true => template::check(self).map_err(QueryError::Template),
             false => Ok(()),
         }
     }

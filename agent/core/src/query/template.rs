@@ -9,8 +9,8 @@ use crate::interpolation::{InterpolationError, fill};
 /// The largest compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
-fn pattern(text: &str) -> Result<Regex, String> {
-    go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text).map_err(|error| error.to_string())
+fn pattern(text: &str) -> Result<Regex, go::RegexError> {
+    go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text)
 }
 
 /// Returns the strings that may contain variables, each with its field path.
@@ -43,20 +43,38 @@ fn value<'a>(variable: &str, asked: &'a str, prefix: &str, found: Option<&Captur
     }
 }
 
+/// Why a query template is invalid. The messages match Consul's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum TemplateError {
+    /// The type of template is unknown.
+    #[error("Bad Template.Type '{0}'")]
+    UnknownType(String),
+    /// The regular expression is invalid.
+    #[error("Bad Regexp: {0}")]
+    Regexp(go::RegexError),
+    /// An interpolation has no closing brace.
+    #[error("Bad format '{text}' in Service.{field}: {cause}")]
+    Format { field: String, text: String, cause: InterpolationError },
+    /// An interpolation uses an unknown variable.
+    #[error("Bad evaluation for '{text}' in Service.{field}: {cause}")]
+    Evaluation { field: String, text: String, cause: InterpolationError },
+}
+
 /// Validates a template, with Consul's error messages.
 ///
 /// # Errors
 /// The type, the regular expression or an interpolation is invalid.
-pub(super) fn check(query: &Query) -> Result<(), String> {
+pub(super) fn check(query: &Query) -> Result<(), TemplateError> {
     let template = &query.template;
     if template.kind != "name_prefix_match" {
-        return Err(format!("Bad Template.Type '{}'", template.kind));
+        return Err(TemplateError::UnknownType(template.kind.clone()));
     }
-    pattern(&template.regexp).map_err(|why| format!("Bad Regexp: {why}"))?;
-    for (place, text) in interpolated_fields(&mut query.service.clone()) {
-        fill(text, |variable| value(variable, "", "", None)).map_err(|fault| match fault {
-            InterpolationError::Open { .. } => format!("Bad format '{text}' in Service.{place}: {fault}"),
-            InterpolationError::Unknown { .. } => format!("Bad evaluation for '{text}' in Service.{place}: {fault}"),
+    pattern(&template.regexp).map_err(TemplateError::Regexp)?;
+    for (field, text) in interpolated_fields(&mut query.service.clone()) {
+        fill(text, |variable| value(variable, "", "", None)).map_err(|cause| match cause {
+            InterpolationError::Open { .. } => TemplateError::Format { field, text: text.clone(), cause },
+            InterpolationError::Unknown { .. } => TemplateError::Evaluation { field, text: text.clone(), cause },
         })?;
     }
     Ok(())

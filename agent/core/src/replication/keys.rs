@@ -64,6 +64,14 @@ impl KeyChanges {
     }
 }
 
+/// The source datacenter sent a value that is not valid Base64.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("could not decode the value of {key}: {cause}")]
+pub struct MalformedValue {
+    key: String,
+    cause: base64::DecodeError,
+}
+
 impl Rule {
     /// Returns the local key prefix.
     #[must_use]
@@ -98,14 +106,12 @@ impl Rule {
     ///
     /// # Errors
     /// A value is not valid Base64.
-    pub fn plan(&self, news: KeyChanges, state: &State) -> Result<Vec<Command>, String> {
+    pub fn plan(&self, news: KeyChanges, state: &State) -> Result<Vec<Command>, MalformedValue> {
         let mut ops = Vec::new();
         let mut there = BTreeSet::new();
         for Entry { key, flags, value } in news.changed {
             let Some(here) = self.local_key(&key) else { continue };
-            let value = STANDARD
-                .decode(value.unwrap_or_default())
-                .map_err(|error| format!("could not decode the value of {key}: {error}"))?;
+            let value = STANDARD.decode(value.unwrap_or_default()).map_err(|cause| MalformedValue { key, cause })?;
             let known = state.kv_get_ref(&here).value;
             if known.is_none_or(|known| known.flags != flags || known.value[..] != value[..]) {
                 ops.push(KvOp::Set(KvWrite { key: here.clone(), value: Arc::from(value), flags }));
@@ -131,24 +137,35 @@ impl Rule {
     }
 }
 
+/// Why a `replicate` block is invalid. Positions start at 0.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum RuleError {
+    /// The source datacenter is missing or is the local datacenter.
+    #[error("replicate[{position}].datacenter: must name the source datacenter, which cannot be the local one")]
+    InvalidSource { position: usize },
+    /// The destination overlaps the destination of an earlier block.
+    #[error(
+        "replicate[{position}]: destination {destination:?} overlaps destination {earlier_destination:?} of \
+         replicate[{earlier_position}]. Use separate prefixes"
+    )]
+    Overlap { position: usize, destination: String, earlier_position: usize, earlier_destination: String },
+}
+
 /// Rejects rules with overlapping destinations, or with the local datacenter as their source.
 ///
 /// # Errors
 /// Names the invalid rule and the remedy.
-pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), String> {
-    for (place, rule) in rules.iter().enumerate() {
+pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), RuleError> {
+    for (position, rule) in rules.iter().enumerate() {
         if rule.datacenter.is_empty() || rule.datacenter.eq_ignore_ascii_case(datacenter) {
-            return Err(format!(
-                "replicate[{place}].datacenter: must name the source datacenter, which cannot be the local one"
-            ));
+            return Err(RuleError::InvalidSource { position });
         }
-        for (before, other) in rules[..place].iter().enumerate() {
+        for (earlier_position, other) in rules[..position].iter().enumerate() {
             let (one, other) = (rule.destination(), other.destination());
             if one.starts_with(other) || other.starts_with(one) {
-                return Err(format!(
-                    "replicate[{place}]: destination {one:?} overlaps destination {other:?} of \
-                     replicate[{before}]. Use separate prefixes"
-                ));
+                let (destination, earlier_destination) = (one.to_owned(), other.to_owned());
+                return Err(RuleError::Overlap { position, destination, earlier_position, earlier_destination });
             }
         }
     }
@@ -247,7 +264,7 @@ mod tests {
             (vec![rule()], "DC1", "replicate[0].datacenter: must name the source"),
             (vec![rule(), below], "dc2", "replicate[1]: "),
         ] {
-            assert!(check(&rules, datacenter).is_err_and(|said| said.starts_with(why)));
+            assert!(check(&rules, datacenter).is_err_and(|said| said.to_string().starts_with(why)));
         }
     }
 }

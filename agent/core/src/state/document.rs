@@ -20,7 +20,7 @@ pub use content::Content;
 
 use super::QueryResult;
 use super::command::{Refusal, Reply};
-use super::invariants::{ensure, indexes_in_order};
+use super::invariants::{InvariantViolation, ensure, indexes_in_order};
 use super::tables::{Index, Record, State, UnixMs};
 use super::write::Write;
 use crate::level::{ACLS, ALERTS, FLEET, Level, MESH, ROLLOUTS, SNAPSHOTS, TLS};
@@ -514,7 +514,7 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
 }
 
 /// Checks the invariants of the document table.
-pub(super) fn invariants(state: &State) -> Result<(), String> {
+pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
     let Documents { records, names, expiries, indexes, permissions_index } = &state.documents;
     for (key, document) in records {
         ensure(*key == document.key(), || format!("{document:?} is stored as {key:?}"))?;

@@ -4,11 +4,16 @@
 
 use super::tables::{INVARIANTS, Index, State};
 
+/// A violated invariant. The message describes the violation and the offending record.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvariantViolation(String);
+
 /// Checks all invariants of a state.
 ///
 /// # Errors
-/// An invariant is violated. The message describes the first violation and the offending record.
-pub fn check(state: &State) -> Result<(), String> {
+/// The first violated invariant.
+pub fn check(state: &State) -> Result<(), InvariantViolation> {
     for invariants in INVARIANTS {
         invariants(state)?;
     }
@@ -16,8 +21,8 @@ pub fn check(state: &State) -> Result<(), String> {
 }
 
 /// Fails with the message from `rule` unless `holds` is true.
-pub(super) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(rule()) }
+pub(super) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), InvariantViolation> {
+    if holds { Ok(()) } else { Err(InvariantViolation(rule())) }
 }
 
 /// Checks that no record of a table changed before it was created or after the table's latest change.
@@ -25,7 +30,7 @@ pub(super) fn indexes_in_order(
     table: &str,
     records: impl Iterator<Item = (Index, Index)>,
     newest: Index,
-) -> Result<(), String> {
+) -> Result<(), InvariantViolation> {
     for (create_index, modify_index) in records {
         let ordered = 0 < create_index && create_index <= modify_index && modify_index <= newest;
         ensure(ordered, || {
@@ -36,7 +41,7 @@ pub(super) fn indexes_in_order(
 }
 
 /// Checks that no table's index is greater than the state's index.
-fn no_index_from_the_future(state: &State) -> Result<(), String> {
+fn no_index_from_the_future(state: &State) -> Result<(), InvariantViolation> {
     let tables = &state.indexes;
     let newest = [
         tables.nodes,

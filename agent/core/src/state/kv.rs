@@ -19,7 +19,7 @@ pub use records::{KvEntry, KvOp, KvWrite};
 
 use super::QueryResult;
 use super::command::{Refusal, Reply};
-use super::invariants::{ensure, indexes_in_order};
+use super::invariants::{InvariantViolation, ensure, indexes_in_order};
 use super::tables::{Index, SessionId, State, UnixMs};
 use super::write::Write;
 use crate::watch::Topic;
@@ -336,7 +336,7 @@ fn is_lock_delay_active(until_ms: u64, now_ms: u64) -> bool {
 }
 
 /// Checks the invariants of the KV tables.
-pub(super) fn invariants(state: &State) -> Result<(), String> {
+pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
     let mut held = 0;
     for (key, entry) in state.kv.iter() {
         ensure(!state.tombstones.contains_key(key), || format!("key {key:?} has a tombstone"))?;

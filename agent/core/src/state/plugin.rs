@@ -19,7 +19,7 @@ pub use files::PluginFile;
 
 use super::QueryResult;
 use super::command::{KvOp, KvWrite, Refusal};
-use super::invariants::{ensure, indexes_in_order};
+use super::invariants::{InvariantViolation, ensure, indexes_in_order};
 use super::tables::{Index, State};
 use super::write::Write;
 use crate::digest::Digest;
@@ -61,17 +61,24 @@ pub fn key(name: &str) -> String {
     format!("{KEY_PREFIX}{name}")
 }
 
+/// A string is not a valid plugin name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{shown:?} is not a plugin name: use 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and -")]
+pub struct InvalidPluginName {
+    /// The start of the string.
+    shown: String,
+}
+
 /// Validates a plugin name: 1 to 64 characters of `a-z`, `0-9` and `-`, as specified in `wit/about.wit`.
 ///
 /// # Errors
 /// The name is invalid. The message states the rule.
-pub fn check_name(name: &str) -> Result<(), String> {
+pub fn check_name(name: &str) -> Result<(), InvalidPluginName> {
     let plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(plain) {
         return Ok(());
     }
-    let shown: String = name.chars().take(NAME_BYTES_MAX + 1).collect();
-    Err(format!("{shown:?} is not a plugin name: use 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and -"))
+    Err(InvalidPluginName { shown: name.chars().take(NAME_BYTES_MAX + 1).collect() })
 }
 
 /// A published version of a plugin.
@@ -191,7 +198,7 @@ impl Write<'_> {
         version: &PluginVersion,
         cas: Option<Index>,
     ) -> Result<bool, Refusal> {
-        check_name(name).map_err(Refusal::Other)?;
+        check_name(name).map_err(|error| Refusal::Other(error.to_string()))?;
         check_texts(version)?;
         let before = self.state.plugins.get(name).cloned();
         let seen = before.as_ref().map_or(0, |plugin| plugin.modify_index);
@@ -282,7 +289,7 @@ fn check_texts(version: &PluginVersion) -> Result<(), Refusal> {
 }
 
 /// Checks the invariants of the plugin store.
-pub(super) fn invariants(state: &State) -> Result<(), String> {
+pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
     ensure(state.plugins.len() <= PLUGINS_MAX, || format!("{} plugins", state.plugins.len()))?;
     for (name, plugin) in &state.plugins {
         let count = plugin.versions.len();

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::QueryResult;
 use super::command::Refusal;
-use super::invariants::{ensure, indexes_in_order};
+use super::invariants::{InvariantViolation, ensure, indexes_in_order};
 use super::tables::{CheckId, Collection, Index, NodeName, State, Status, fold};
 use super::write::Write;
 use crate::query::of_session;
@@ -189,7 +189,7 @@ impl Write<'_> {
 }
 
 /// Checks the invariants of the session tables.
-pub(super) fn invariants(state: &State) -> Result<(), String> {
+pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
     for (id, session) in &state.sessions {
         let node = fold(&session.node);
         ensure(*id == session.id, || format!("session {:?} is stored under the wrong ID {id:?}", session.id))?;

@@ -7,7 +7,7 @@
 use std::io::{self, Read, Write};
 
 use super::stored::{DecodeError, from_postcard, size_of_postcard, to_postcard};
-use super::tables::{Record, Restore, State};
+use super::tables::{Record, RecordError, Restore, State};
 
 /// The version byte in front of every snapshot.
 pub const SNAPSHOT_VERSION: u8 = 1;
@@ -106,7 +106,7 @@ pub fn memory_estimate_of(state: &State) -> u64 {
 
 pub(super) fn read_records(
     from: &mut impl Read,
-    mut each: impl FnMut(Record) -> Result<(), String>,
+    mut each: impl FnMut(Record) -> Result<(), RecordError>,
 ) -> Result<u64, DecodeError> {
     let mut version = [0];
     from.read_exact(&mut version).map_err(|_| DecodeError::Empty { what: DATA_KIND })?;
@@ -120,7 +120,7 @@ pub(super) fn read_records(
         match from_postcard(DATA_KIND, &frame)? {
             Record::End { records } if records == count => return Ok(count),
             Record::End { records } => return Err(malformed(format!("found {count} records, expected {records}"))),
-            record => each(record).map_err(malformed)?,
+            record => each(record).map_err(|error| malformed(error.to_string()))?,
         }
         count += 1;
     }

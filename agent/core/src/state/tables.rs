@@ -15,6 +15,7 @@ pub use super::catalog::{
 };
 use super::catalog::{HealthInstance, NodeTable, ServiceTags};
 pub use super::document::{Collection, Document, DocumentIndexes, DocumentOp, Documents};
+use super::invariants::InvariantViolation;
 pub use super::kv::KvEntry;
 use super::kv::{Directories, Keys};
 pub use super::plugin::{Plugin, PluginFile, PluginIndexes, PluginVersion};
@@ -133,7 +134,7 @@ pub struct State {
 }
 
 /// The invariant checks of each record family.
-pub(super) const INVARIANTS: [fn(&State) -> Result<(), String>; 6] = [
+pub(super) const INVARIANTS: [fn(&State) -> Result<(), InvariantViolation>; 6] = [
     catalog::invariants::check,
     kv::invariants,
     session::invariants,
@@ -229,12 +230,23 @@ pub(super) struct Restore {
     pub plugin_file: Option<Digest>,
 }
 
+/// Why a record is not valid at its position in a snapshot.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RecordError {
+    /// A chunk does not follow the record of its plugin file.
+    #[error("the snapshot is corrupt: it contains an incomplete plugin file")]
+    ChunkWithoutFile,
+    /// The end record is not expected here.
+    #[error("the snapshot is corrupt: it has unexpected data at the end")]
+    UnexpectedEnd,
+}
+
 impl Restore {
     /// Inserts a record and updates the derived tables.
     ///
     /// # Errors
     /// The record is not valid at this position.
-    pub fn record(&mut self, record: Record) -> Result<(), String> {
+    pub fn record(&mut self, record: Record) -> Result<(), RecordError> {
         let state = &mut self.state;
         match record {
             Record::Start { index, indexes } => {
@@ -269,7 +281,7 @@ impl Restore {
             Record::Document(document) => state.documents.restore(document),
             Record::DocumentIndexes(collection, indexes) => state.documents.set_indexes(collection, indexes),
             Record::RestoreChunk { piece, until_ms } => state.restore_staged_chunk(piece, until_ms),
-            Record::End { .. } => return Err("the snapshot is corrupt: it has unexpected data at the end".to_string()),
+            Record::End { .. } => return Err(RecordError::UnexpectedEnd),
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use super::pool::IsExcluded;
 use super::redial::{DELAY_MIN, RedialBackoff};
 use crate::Instant;
 use crate::backoff::jittered;
-use crate::ca::invitation::{self, Invitation};
+use crate::ca::invitation::{self, Invitation, InvitationError};
 use crate::split_mix::SplitMix64;
 
 /// The number of servers to connect to in one remote datacenter.
@@ -95,7 +95,7 @@ impl DialSchedule {
     ///
     /// # Errors
     /// The invitation is malformed.
-    pub fn add(&mut self, text: &str, origin: Origin) -> Result<Vec<String>, String> {
+    pub fn add(&mut self, text: &str, origin: Origin) -> Result<Vec<String>, InvitationError> {
         let is_invitation = invitation::looks_like_invitation(text);
         let invitation = is_invitation.then(|| Invitation::parse(text)).transpose()?;
         let addresses = invitation.as_ref().map_or_else(|| vec![text.to_owned()], Invitation::wan_addresses);

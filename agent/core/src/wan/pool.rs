@@ -234,7 +234,7 @@ impl Pool {
         now: Instant,
         input: Input,
         is_excluded: IsExcluded<'_>,
-    ) -> (Vec<Output>, Result<(), String>) {
+    ) -> (Vec<Output>, Result<(), foca::Error>) {
         if self.has_left {
             return (Vec::new(), Ok(()));
         }
@@ -264,7 +264,7 @@ impl Pool {
         for (after, timer) in effects.timers {
             self.timers.entry(now + after).or_default().push(timer);
         }
-        (effects.outputs, result.map_err(|error| error.to_string()))
+        (effects.outputs, result)
     }
 
     fn handle(&mut self, input: Input, is_excluded: IsExcluded<'_>, effects: &mut Effects) -> Result<(), foca::Error> {

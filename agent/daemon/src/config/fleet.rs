@@ -50,7 +50,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
     }
     let mut plugins = |key: &str| {
         let names = document.list(&format!("fleet.{key}"));
-        names.iter().filter_map(|name| check_name(name).err()).for_each(|error| report(key, &error));
+        names.iter().filter_map(|name| check_name(name).err()).for_each(|error| report(key, &error.to_string()));
         names.into_iter().collect()
     };
     let (usable_plugins, replaceable_plugins) = (plugins("usable_plugins"), plugins("replaceable_plugins"));

@@ -68,8 +68,8 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    fn new(message: impl Into<String>) -> Self {
-        ConfigError { message: message.into(), hints: Vec::new() }
+    fn new(message: impl std::fmt::Display) -> Self {
+        ConfigError { message: message.to_string(), hints: Vec::new() }
     }
 
     /// The message for the operator: Consul's text, followed by any hints.

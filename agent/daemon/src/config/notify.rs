@@ -38,7 +38,7 @@ fn declarations(blocks: &[Value], plugins: &PluginDeclarations) -> Result<Notifi
         }
         for (name, body) in named {
             let explain = |reason: &str| format!("notify {name:?}: {reason}");
-            check_name(name).map_err(|reason| explain(&reason.replace("plugin name", "notifier name")))?;
+            check_name(name).map_err(|reason| explain(&reason.to_string().replace("plugin name", "notifier name")))?;
             let is_repeated = body.as_array().is_some_and(|bodies| bodies.len() > 1);
             if is_repeated || declared.contains_key(name) {
                 return Err(explain("declared twice: give each notify block its own name"));
@@ -79,7 +79,7 @@ fn settings(body: &Value, plugins: &PluginDeclarations) -> Result<NotifierSettin
     };
     let sources = match fields.get("sources") {
         None => Sources::default(),
-        Some(_) => Sources::parse(&fields.strings("sources").map_err(describe)?)?,
+        Some(_) => Sources::parse(&fields.strings("sources").map_err(describe)?).map_err(|error| error.to_string())?,
     };
     if !sources.checks && !filter.is_empty() {
         return Err("filter selects health checks only: add \"checks\" to sources, or remove filter".to_owned());

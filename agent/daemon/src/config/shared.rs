@@ -87,5 +87,5 @@ fn secret(name: &str, block: &Value) -> Result<SecretFile, String> {
     if !path.is_absolute() {
         return Err("file must be the absolute path of the file that contains the secret".to_owned());
     }
-    Ok(SecretFile { path, usable_by: Users::of_secret(usable_by)? })
+    Ok(SecretFile { path, usable_by: Users::of_secret(usable_by).map_err(|error| error.to_string())? })
 }

@@ -69,7 +69,7 @@ fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) ->
     // Check the names only with `auto_encrypt.tls`. Servers often share a config file with their clients, but never
     // request these names.
     if reader.document.bool("auto_encrypt.tls") == Some(true) {
-        reader.mistakes.extend(names.check(datacenter, domain).err());
+        reader.mistakes.extend(names.check(datacenter, domain).err().map(|error| error.to_string()));
     }
     names
 }

@@ -26,15 +26,18 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
     let primary = reader.document.text("primary_datacenter").unwrap_or_default();
     for line in join.iter().filter(|address| invitation::looks_like_invitation(address)) {
-        let checked = Invitation::parse(line).and_then(|invitation| match invitation.is_site {
-            true if reader.document.int("ports.serf_wan").is_some_and(|port| port <= 0) => {
+        let checked = match Invitation::parse(line) {
+            Err(error) => Err(error.to_string()),
+            Ok(invitation) if !invitation.is_site => Ok(()),
+            Ok(_) if reader.document.int("ports.serf_wan").is_some_and(|port| port <= 0) => {
                 Err("joining as a site requires the WAN port, but ports.serf_wan disables it: remove that setting \
                      to use the default port"
                     .to_owned())
             }
-            true => check_site_of(&invitation.datacenter, datacenter, primary),
-            false => Ok(()),
-        });
+            Ok(invitation) => {
+                check_site_of(&invitation.datacenter, datacenter, primary).map_err(|error| error.to_string())
+            }
+        };
         if let Err(mistake) = checked {
             reader.mistakes.push(format!("retry_join_wan: {mistake}"));
         }
@@ -62,11 +65,11 @@ fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
     }
     let addresses = document.list("wan.addresses");
     if let Err(error) = check_addresses(&addresses) {
-        report("addresses", &error);
+        report("addresses", &error.to_string());
     }
     let hub_policy = document.text("wan.hub_policy").map(|text| {
         let rules = validate(text, Notation::Current).and_then(|()| parse(text, Notation::Current));
-        rules.inspect_err(|error| report("hub_policy", error)).unwrap_or_default()
+        rules.inspect_err(|error| report("hub_policy", &error.to_string())).unwrap_or_default()
     });
     let extra_tcp_port = document
         .int("wan.extra_tcp_port")
@@ -95,7 +98,7 @@ fn replicate(reader: &mut Reader<'_>) -> Vec<Rule> {
     }
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
     if let Err(mistake) = check(&rules, datacenter) {
-        reader.mistakes.push(mistake);
+        reader.mistakes.push(mistake.to_string());
     }
     rules
 }

@@ -111,7 +111,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 }
 
 fn rules(rules: &str) -> Result<Response, ApiError> {
-    let translated = translated(rules).map_err(|error| bad_request(error.replace("ACL rules", "rules")))?;
+    let translated = translated(rules).map_err(|error| bad_request(error.to_string().replace("ACL rules", "rules")))?;
     Ok(Response::text(StatusCode::OK, translated))
 }
 

@@ -90,7 +90,7 @@ fn issuer(state: &State, request: &EnrollRequest) -> Option<agent_core::ca::enro
 /// Rejects roles and names that the requesting agent may not have. This runs before an invitation is redeemed.
 fn check_request(api: &ServerApi, request: &EnrollRequest) -> Result<(), String> {
     let EnrollRequest { node, server, invitation, https, .. } = request;
-    check_node_name(node)?;
+    check_node_name(node).map_err(|error| error.to_string())?;
     // Servers renew their certificates themselves.
     if *server && invitation.is_none() {
         return Err("a server certificate requires an invitation: run `lictor invite -server`".to_owned());
@@ -100,7 +100,8 @@ fn check_request(api: &ServerApi, request: &EnrollRequest) -> Result<(), String>
             "the node name {node} belongs to a server, so a client agent cannot use that name: choose another node name"
         ));
     }
-    https.as_ref().map_or(Ok(()), |names| names.check(&api.identity.datacenter, &api.identity.domain))
+    let Some(names) = https else { return Ok(()) };
+    names.check(&api.identity.datacenter, &api.identity.domain).map_err(|error| error.to_string())
 }
 
 async fn authorize(

@@ -45,7 +45,7 @@ pub struct Summary {
 /// # Errors
 /// The first invalid field.
 pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Summary, String> {
-    check_nodes(&definition.nodes)?;
+    check_nodes(&definition.nodes).map_err(|error| error.to_string())?;
     let body = std::slice::from_ref(&definition.body);
     let (name, checks, warnings) = match kind {
         ItemKind::Template => return check_template(&definition.body),
@@ -146,7 +146,7 @@ fn check_destination(destination: &str) -> Result<(), String> {
 /// # Errors
 /// The first invalid field.
 pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Result<(), String> {
-    check_nodes(&definition.nodes)?;
+    check_nodes(&definition.nodes).map_err(|error| error.to_string())?;
     if name.contains("--") {
         return Err("the name must not contain \"--\", which the names of releases use".to_owned());
     }
@@ -163,7 +163,7 @@ pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Resu
 /// # Errors
 /// The rules are invalid.
 pub fn check_policy(policy: &PolicyItem) -> Result<(), String> {
-    rules::validate(&policy.rules, Notation::Current)
+    rules::validate(&policy.rules, Notation::Current).map_err(|error| error.to_string())
 }
 
 /// Validates a plugin file and its signature. `component` is set if the file is the release of that component.
@@ -178,7 +178,7 @@ pub fn check_plugin_file(
 ) -> Result<(), String> {
     let is_component = matches!(content, [0, b'a', b's', b'm', _, _, 1, 0, ..]);
     match component {
-        Some(digest) if Release::decode(content)?.manifest().component != digest => {
+        Some(digest) if Release::decode(content).map_err(|error| error.to_string())?.manifest().component != digest => {
             return Err("the release belongs to another version of the plugin: delete the release, or run `lictor \
                 plugin sign -release` again"
                 .to_owned());

@@ -39,7 +39,7 @@ fn certificate_text(certificate: &[u8]) -> String {
     agent_tls::pem::encode("CERTIFICATE", certificate)
 }
 
-fn peering_error(why: impl Into<String>) -> ApiError {
+fn peering_error(why: impl std::fmt::Display) -> ApiError {
     ApiError::bad_request(why)
 }
 

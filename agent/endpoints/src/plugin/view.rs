@@ -151,7 +151,7 @@ impl VersionView {
     /// The digest or signature is invalid.
     pub fn record(&self) -> Result<PluginVersion, String> {
         Ok(PluginVersion {
-            digest: Digest::parse(&self.digest)?,
+            digest: Digest::parse(&self.digest).map_err(|error| error.to_string())?,
             version: self.version.clone(),
             summary: self.summary.clone(),
             size: self.size,
@@ -167,7 +167,7 @@ impl Publication {
     /// # Errors
     /// The digest or signature is invalid.
     pub fn record(self) -> Result<PluginVersion, String> {
-        let digest = Digest::parse(&self.digest)?;
+        let digest = Digest::parse(&self.digest).map_err(|error| error.to_string())?;
         let signature = signature(&self.key, &self.signature)?;
         let Publication { version, summary, .. } = self;
         Ok(PluginVersion { digest, version, summary, size: 0, signature, publish_index: 0 })

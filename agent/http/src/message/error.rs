@@ -17,12 +17,12 @@ pub struct ApiError {
 
 impl ApiError {
     /// Creates an error with this status and message.
-    pub fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        ApiError { status, text: text.into() }
+    pub fn new(status: StatusCode, text: impl std::fmt::Display) -> Self {
+        ApiError { status, text: text.to_string() }
     }
 
     /// 400: the request is invalid.
-    pub fn bad_request(text: impl Into<String>) -> Self {
+    pub fn bad_request(text: impl std::fmt::Display) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
@@ -32,7 +32,7 @@ impl ApiError {
     }
 
     /// 404: not found.
-    pub fn not_found(text: impl Into<String>) -> Self {
+    pub fn not_found(text: impl std::fmt::Display) -> Self {
         Self::new(StatusCode::NOT_FOUND, text)
     }
 
@@ -46,7 +46,7 @@ impl ApiError {
     }
 
     /// 500: Consul's status for most rejected requests.
-    pub fn internal(text: impl Into<String>) -> Self {
+    pub fn internal(text: impl std::fmt::Display) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
 

@@ -149,7 +149,7 @@ fn check(block: &Value) -> Result<CheckTemplate, DecodeError> {
     if let CheckKind::Http { disable_redirects, .. } = &mut spec.kind {
         *disable_redirects = fields.flag("disable_redirects")?.unwrap_or(true);
     }
-    CheckTemplate::new(spec).map_err(invalid)
+    CheckTemplate::new(spec).map_err(|error| invalid(error.to_string()))
 }
 
 fn duration(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, DecodeError> {

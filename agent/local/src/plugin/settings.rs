@@ -102,7 +102,7 @@ pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, Strin
     let mut declared = PluginDeclarations::new();
     for (name, block) in written.iter().filter_map(Value::as_object).flatten() {
         let explain = |reason: &str| format!("plugin {name:?}: {reason}");
-        check_name(name).map_err(|reason| explain(&reason))?;
+        check_name(name).map_err(|error| explain(&error.to_string()))?;
         let settings = settings(block).map_err(|reason| explain(&reason))?;
         if declared.insert(name.clone(), settings).is_some() {
             return Err(explain("declared twice"));
@@ -132,7 +132,7 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
         _ if is_bundled => return Err("bundled = true cannot be combined with path or digest".to_owned()),
         (path, digest) if path.is_empty() && digest.is_empty() => Origin::Published,
         (path, digest) if digest.is_empty() => Origin::File(path.into()),
-        (path, digest) if path.is_empty() => Origin::Digest(Digest::parse(&digest)?),
+        (path, digest) if path.is_empty() => Origin::Digest(Digest::parse(&digest).map_err(|error| error.to_string())?),
         _ => {
             return Err("path and digest can't both be set: use path for a local file, or digest for a published one"
                 .to_owned());
@@ -148,7 +148,9 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
     let none = Value::Null;
     let grants = grants(fields.get("allow").unwrap_or(&none))?;
     let limits = limits(fields.get("limits").unwrap_or(&none))?;
-    let users = |_| Users::of_plugin(fields.strings("usable_by").map_err(decode_error_message)?);
+    let users = |_| {
+        Users::of_plugin(fields.strings("usable_by").map_err(decode_error_message)?).map_err(|error| error.to_string())
+    };
     let usable_by = fields.get("usable_by").map(users).transpose()?;
     Ok(PluginSettings { origin, grants, limits, trials, usable_by })
 }

@@ -308,7 +308,7 @@ impl LoadedVersion {
             return verdict.clone();
         }
         let verdict = match serde_json::from_str(config) {
-            Ok(value) => self.schema.check(&value).map_err(|mistakes| format!("config: {}", mistakes.join("; "))),
+            Ok(value) => self.schema.check(&value).map_err(|violations| format!("config: {violations}")),
             Err(error) => Err(format!("the plugin's config is not JSON: {error}")),
         };
         if verdicts.len() >= VALIDATION_CACHE_MAX {

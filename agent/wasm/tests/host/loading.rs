@@ -12,7 +12,7 @@ async fn a_loaded_plugin_exposes_its_description() {
     let said = plugin.description();
     assert_eq!((said.name.as_str(), said.version.as_str(), plugin.world()), ("hostile", "1.2.3", World::HealthCheck));
     let wrong = said.schema.check(&serde_json::json!({"do": 1})).unwrap_err();
-    assert_eq!(wrong, ["/do: must be a string, not an integer"]);
+    assert_eq!(wrong.messages, ["/do: must be a string, not an integer"]);
     assert_eq!(said.wants.directories, ["/"]);
 }
 

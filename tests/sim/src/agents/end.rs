@@ -38,7 +38,8 @@ impl World {
             self.check_host_state(host);
             let Some(store) = host.life.as_ref().and_then(AgentProcess::store) else { continue };
             let state = store.snapshot();
-            self.scene.record_violation(agent_core::state::invariants::check(&state));
+            self.scene
+                .record_violation(agent_core::state::invariants::check(&state).map_err(|error| error.to_string()));
             let missing = self.describe_missing_record(&state);
             self.scene.record_violation(missing.map_or(Ok(()), |what| Err(format!("{what}, on {}", host.name))));
         }

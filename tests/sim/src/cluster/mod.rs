@@ -335,7 +335,7 @@ async fn converge(scene: &ClientContext) {
         }
         let state = life.store.snapshot();
         check_state_digest(scene, &id, &state);
-        scene.record_violation(agent_core::state::invariants::check(&state));
+        scene.record_violation(agent_core::state::invariants::check(&state).map_err(|error| error.to_string()));
         let missing = {
             let checks = scene.checks();
             let records = checks.durability.records_with_prefix("ledger/");

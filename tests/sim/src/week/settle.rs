@@ -86,7 +86,7 @@ impl Week {
             let Some(store) = host.life.as_ref().and_then(|life| life.store()) else { continue };
             let state = store.snapshot();
             verdicts.push(self.prefixes.record_digest(&host.name, state.index, digest(&state)));
-            verdicts.push(agent_core::state::invariants::check(&state));
+            verdicts.push(agent_core::state::invariants::check(&state).map_err(|error| error.to_string()));
         }
         verdicts.into_iter().for_each(|verdict| self.record_violation(verdict));
     }

@@ -305,7 +305,8 @@ impl Fleet {
     /// Stores an invitation and waits for the connection.
     pub(in crate::wan) async fn join(&self, invitation: &Invitation) -> Result<(), String> {
         let name = &invitation.datacenter;
-        check_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)?;
+        check_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)
+            .map_err(|error| error.to_string())?;
         if self.site(name).is_some() {
             return Err(format!("cannot join {name} as a site: {name} is already a site of this datacenter"));
         }

@@ -24,29 +24,44 @@ pub struct AlternativeNames {
     pub addresses: Vec<IpAddr>,
 }
 
+/// Why a certificate cannot be issued for the requested names.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameError {
+    /// The alternative names exceed a limit.
+    #[error(
+        "auto_encrypt.dns_san and ip_san are too long: remove some entries (the limits are {NAMES_MAX} entries in \
+         total and {DNS_BYTES_MAX} bytes for all DNS names together)"
+    )]
+    TooLong,
+    /// A DNS name is malformed.
+    #[error("auto_encrypt.dns_san: {0:?} is not a valid DNS name")]
+    InvalidDnsName(String),
+    /// A DNS name identifies another agent.
+    #[error("auto_encrypt.dns_san: {0:?} is reserved to identify agents; remove it from the list")]
+    ReservedDnsName(String),
+    /// The node name is empty, too long, or contains control characters.
+    #[error("the node name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")]
+    InvalidNodeName,
+}
+
 impl AlternativeNames {
     /// Checks that a client of this datacenter may have these names.
     ///
     /// # Errors
     /// There are too many names, or a name is malformed or identifies another agent.
-    pub fn check(&self, datacenter: &str, domain: &str) -> Result<(), String> {
+    pub fn check(&self, datacenter: &str, domain: &str) -> Result<(), NameError> {
         let bytes: usize = self.dns_names.iter().map(String::len).sum();
         if self.dns_names.len() + self.addresses.len() > NAMES_MAX || bytes > DNS_BYTES_MAX {
-            return Err(format!(
-                "auto_encrypt.dns_san and ip_san are too long: remove some entries (the limits are {NAMES_MAX} \
-                 entries in total and {DNS_BYTES_MAX} bytes for all DNS names together)"
-            ));
+            return Err(NameError::TooLong);
         }
         let own_role = Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: None };
         for name in &self.dns_names {
             if !name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label) {
-                return Err(format!("auto_encrypt.dns_san: {name:?} is not a valid DNS name"));
+                return Err(NameError::InvalidDnsName(name.clone()));
             }
             let named = Principal::of([Name::Dns(name)], domain, datacenter);
             if named != Principal::Anonymous && named != own_role {
-                return Err(format!(
-                    "auto_encrypt.dns_san: {name:?} is reserved to identify agents; remove it from the list"
-                ));
+                return Err(NameError::ReservedDnsName(name.clone()));
             }
         }
         Ok(())
@@ -57,10 +72,10 @@ impl AlternativeNames {
 ///
 /// # Errors
 /// The name is empty, too long, or contains control characters.
-pub fn check_node_name(node: &str) -> Result<(), String> {
+pub fn check_node_name(node: &str) -> Result<(), NameError> {
     match (1..=NAME_BYTES_MAX).contains(&node.len()) && !node.contains(char::is_control) {
         true => Ok(()),
-        false => Err(format!("the node name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")),
+        false => Err(NameError::InvalidNodeName),
     }
 }
 

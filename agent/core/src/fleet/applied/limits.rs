@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use super::definitions::KINDS;
 use super::{NamedDefinition, plan};
 use crate::acl::record::Record;
-use crate::acl::rules::{Notation, Rule, validate};
+use crate::acl::rules::{Notation, Rule, RulesError, validate};
 use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Bundle, ItemKind, Items, PolicyItem};
@@ -26,6 +26,13 @@ pub type DefinitionValidator = Arc<dyn Fn(&NamedDefinition, &HubPermissions) -> 
 #[derive(Clone, Default)]
 pub struct HubPermissions(Option<Arc<Permissions>>);
 
+/// `wan.hub_policy` does not grant a permission to the hub.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the site's wan.hub_policy does not grant {needed}")]
+pub struct MissingPermission {
+    needed: String,
+}
+
 impl HubPermissions {
     /// Creates the permissions from the rules in `wan.hub_policy`. `None` allows everything.
     pub fn new(rules: Option<&[Rule]>) -> HubPermissions {
@@ -36,10 +43,10 @@ impl HubPermissions {
     ///
     /// # Errors
     /// The policy does not grant the permission.
-    pub fn require(&self, access: Access, resource: Resource<'_>, needed: &str) -> Result<(), String> {
+    pub fn require(&self, access: Access, resource: Resource<'_>, needed: &str) -> Result<(), MissingPermission> {
         match self.0.as_ref().is_none_or(|permissions| permissions.allows(access, resource)) {
             true => Ok(()),
-            false => Err(format!("the site's wan.hub_policy does not grant {needed}")),
+            false => Err(MissingPermission { needed: needed.to_owned() }),
         }
     }
 
@@ -47,7 +54,12 @@ impl HubPermissions {
     ///
     /// # Errors
     /// The policy does not grant the permission, or excludes some names.
-    pub fn require_all(&self, access: Access, resource: fn(&str) -> Resource<'_>, needed: &str) -> Result<(), String> {
+    pub fn require_all(
+        &self,
+        access: Access,
+        resource: fn(&str) -> Resource<'_>,
+        needed: &str,
+    ) -> Result<(), MissingPermission> {
         // Two samples per rule are enough: a rule applies to its own name, or to longer names that no other rule
         // matches.
         let names = self.0.iter().flat_map(|permissions| permissions.rules()).map(|rule| rule.name);
@@ -56,7 +68,7 @@ impl HubPermissions {
     }
 
     /// Requires the permission to write or delete an item. [`DefinitionValidator`] covers services, checks and templates.
-    pub(super) fn require_item(&self, kind: ItemKind, name: &str) -> Result<(), String> {
+    pub(super) fn require_item(&self, kind: ItemKind, name: &str) -> Result<(), MissingPermission> {
         match kind {
             ItemKind::Prefix => self.require(Access::Write, Resource::KeyPrefix(name), "write on all keys below it"),
             ItemKind::Key => self.require(Access::Write, Resource::Key(name), "write on this key"),
@@ -68,6 +80,45 @@ impl HubPermissions {
             ItemKind::Service | ItemKind::Check | ItemKind::Template => Ok(()),
         }
     }
+}
+
+/// Why a site does not accept an item.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum RejectionCause {
+    /// The hub is not authorized to write the item.
+    #[error(transparent)]
+    Permission(#[from] MissingPermission),
+    /// The value of a key is too large.
+    #[error("the value exceeds the site's limits.kv_max_value_size of {max} bytes")]
+    ValueTooLarge { max: u64 },
+    /// An ACL policy has the name of one of the site's own policies.
+    #[error("the site has its own ACL policy with this name: rename one of the two policies")]
+    PolicyNameTaken,
+    /// The rules of an ACL policy are invalid.
+    #[error(transparent)]
+    Rules(#[from] RulesError),
+    /// The site does not trust a plugin file.
+    #[error("{}", signature_error_message(*.0))]
+    UntrustedPlugin(SignatureError),
+    /// The content is missing or invalid.
+    #[error(transparent)]
+    Content(#[from] ContentError),
+    /// The [`DefinitionValidator`] rejected a definition with this message.
+    #[error("{0}")]
+    Definition(String),
+}
+
+/// An item that a site does not accept.
+#[derive(Debug, thiserror::Error)]
+#[error("{} {name:?}: {cause}", .kind.name())]
+pub struct RejectedItem {
+    /// The kind of the item.
+    pub kind: ItemKind,
+    /// The name of the item.
+    pub name: String,
+    /// Why the site does not accept the item.
+    pub cause: RejectionCause,
 }
 
 /// The settings of a site that decide whether it accepts a bundle.
@@ -104,10 +155,10 @@ impl SiteLimits {
     ///
     /// # Errors
     /// The first item that the site does not accept, and why.
-    pub fn check(&self, state: &State, bundle: &Bundle) -> Result<(), String> {
+    pub fn check(&self, state: &State, bundle: &Bundle) -> Result<(), RejectedItem> {
         bundle.items.iter().try_for_each(|((kind, name), content)| {
             let checked = self.check_item(state, &bundle.items, (*kind, name), content);
-            checked.map_err(|cause| format!("{} {name:?}: {cause}", kind.name()))
+            checked.map_err(|cause| RejectedItem { kind: *kind, name: name.clone(), cause })
         })
     }
 
@@ -117,33 +168,32 @@ impl SiteLimits {
         items: &Items,
         (kind, name): (ItemKind, &str),
         content: &BlobRef,
-    ) -> Result<(), String> {
+    ) -> Result<(), RejectionCause> {
         self.permissions.require_item(kind, name)?;
         match kind {
-            ItemKind::Key if content.size > self.kv_value_bytes_max => Err(format!(
-                "the value exceeds the site's limits.kv_max_value_size of {} bytes",
-                self.kv_value_bytes_max
-            )),
+            ItemKind::Key if content.size > self.kv_value_bytes_max => {
+                Err(RejectionCause::ValueTooLarge { max: self.kv_value_bytes_max })
+            }
             ItemKind::Prefix | ItemKind::Key | ItemKind::PluginSignature => Ok(()),
             ItemKind::Policy => check_policy(state, name, &decode(state, content)?),
             ItemKind::PluginFile => {
                 let signature = signature_of(state, items, name)?;
                 signature::check(&content.digest, signature.as_ref(), &self.plugin_trust)
-                    .map_err(signature_error_message)
+                    .map_err(RejectionCause::UntrustedPlugin)
             }
             ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => {
                 let named = NamedDefinition { kind, name: name.to_owned(), definition: decode(state, content)? };
-                (self.definitions)(&named, &self.permissions)
+                (self.definitions)(&named, &self.permissions).map_err(RejectionCause::Definition)
             }
         }
     }
 }
 
-fn check_policy(state: &State, name: &str, policy: &PolicyItem) -> Result<(), String> {
+fn check_policy(state: &State, name: &str, policy: &PolicyItem) -> Result<(), RejectionCause> {
     if Record::named(state, Collection::AclPolicy, name).is_some_and(|found| found.id != plan::policy_id(name)) {
-        return Err("the site has its own ACL policy with this name: rename one of the two policies".to_owned());
+        return Err(RejectionCause::PolicyNameTaken);
     }
-    validate(&policy.rules, Notation::Current)
+    Ok(validate(&policy.rules, Notation::Current)?)
 }
 
 fn signature_error_message(error: SignatureError) -> String {
@@ -155,15 +205,29 @@ fn signature_error_message(error: SignatureError) -> String {
     format!("{cause}: run `lictor plugin sign` with a key that the site trusts")
 }
 
+/// Why the content of an item cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ContentError {
+    /// The site has not stored the blob.
+    #[error("the content has not been transferred")]
+    Missing,
+    /// The content is not the JSON that this kind of item requires.
+    #[error("could not decode the content: {0}")]
+    Malformed(serde_json::Error),
+    /// The signature of a plugin file is missing or malformed.
+    #[error("the signature file is invalid")]
+    InvalidSignature,
+}
+
 /// Decodes the content of an item.
-pub(super) fn decode<T: DeserializeOwned>(state: &State, content: &BlobRef) -> Result<T, String> {
-    let bytes = state.blob(content).ok_or("the content has not been transferred")?;
-    serde_json::from_slice(&bytes).map_err(|error| format!("could not decode the content: {error}"))
+pub(super) fn decode<T: DeserializeOwned>(state: &State, content: &BlobRef) -> Result<T, ContentError> {
+    let bytes = state.blob(content).ok_or(ContentError::Missing)?;
+    serde_json::from_slice(&bytes).map_err(ContentError::Malformed)
 }
 
 /// The signature of a plugin file, if the bundle has one.
-pub(super) fn signature_of(state: &State, items: &Items, name: &str) -> Result<Option<Signature>, String> {
+pub(super) fn signature_of(state: &State, items: &Items, name: &str) -> Result<Option<Signature>, ContentError> {
     let Some(content) = items.get(&(ItemKind::PluginSignature, name.to_owned())) else { return Ok(None) };
     let signature = state.blob(content).and_then(|bytes| Signature::from_file(str::from_utf8(&bytes).ok()?));
-    signature.map(Some).ok_or_else(|| "the signature file is invalid".to_owned())
+    signature.map(Some).ok_or(ContentError::InvalidSignature)
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::limits::{HubPermissions, decode, signature_of};
+use super::limits::{ContentError, HubPermissions, decode, signature_of};
 use super::{AppliedBundleRecord, HEAD_ID, ITEM_PREFIX, PREVIOUS_ID, PreviousBlobs, item_id, plugin_store_name};
 use crate::acl::record::Record;
 use crate::digest::Digest;
@@ -31,7 +31,12 @@ pub fn policy_id(name: &str) -> String {
 ///
 /// # Errors
 /// The content of an item is missing or invalid.
-pub fn apply(state: &State, hub: &str, bundle: &Bundle, allowed: &HubPermissions) -> Result<Option<Command>, String> {
+pub fn apply(
+    state: &State,
+    hub: &str,
+    bundle: &Bundle,
+    allowed: &HubPermissions,
+) -> Result<Option<Command>, ContentError> {
     let before = state.applied_bundle();
     let mut ops = Vec::new();
     for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
@@ -146,7 +151,7 @@ fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)>
     stored.collect()
 }
 
-fn change_plugins(state: &State, before: &Items, items: &Items) -> Result<Vec<BundleOp>, String> {
+fn change_plugins(state: &State, before: &Items, items: &Items) -> Result<Vec<BundleOp>, ContentError> {
     let wanted = stored_plugins(items);
     let removed = stored_plugins(before).into_keys().filter(|name| !wanted.contains_key(name));
     let mut ops: Vec<BundleOp> = removed.map(BundleOp::RemovePlugin).collect();

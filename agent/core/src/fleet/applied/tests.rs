@@ -201,10 +201,10 @@ fn a_bundle_that_violates_the_site_limits_is_rejected() {
     for (limits, item, expected) in cases {
         let bundle = store(&mut site, 1, &[(Key, "a/1", b"1"), item]);
         let error = limits.check(&site.state, &bundle).unwrap_err();
-        assert!(error.contains(expected), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
     let allowed = store(&mut site, 1, &[(Prefix, "a/y/", b""), (Key, "a/1", b"1")]);
-    assert_eq!(limits(keys_only).check(&site.state, &allowed), Ok(()));
+    limits(keys_only).check(&site.state, &allowed).unwrap();
 }
 
 #[test]

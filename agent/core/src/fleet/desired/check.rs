@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::limits::{ASSIGNMENTS_MAX, MANIFEST_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX, Usage, check_item, cost};
 use super::{Assignment, ItemKind, Revision, Tier};
 use crate::fleet::blob::BlobRef;
-use crate::fleet::{Labels, check_selector, is_name};
+use crate::fleet::{LabelError, Labels, check_selector, is_name};
 
 /// The labels of each site, by name.
 pub type Sites = BTreeMap<String, Labels>;
@@ -71,34 +71,52 @@ fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
         .chain(unsorted.then(|| "the assignments must be unique, and sorted by tier and name".to_owned()))
 }
 
+/// Why the name or a selector of an assignment is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AssignmentError {
+    /// The name is invalid.
+    #[error("the name must have 1 to 63 lowercase letters, digits, dashes or underscores")]
+    InvalidName,
+    /// A `site` block has a selector.
+    #[error("a site block cannot have a selector")]
+    SelectorInSiteBlock,
+    /// The `sites` selector is invalid.
+    #[error("sites: {0}")]
+    Sites(LabelError),
+    /// The `nodes` selector of a definition is invalid.
+    #[error("nodes: {0}")]
+    Nodes(LabelError),
+}
+
 /// Validates the name and the selector of an assignment.
 ///
 /// # Errors
 /// The name or the selector is invalid.
-pub fn check_name_and_selector(assignment: &Assignment) -> Result<(), String> {
+pub fn check_name_and_selector(assignment: &Assignment) -> Result<(), AssignmentError> {
     if !is_name(&assignment.name) {
-        return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
+        return Err(AssignmentError::InvalidName);
     }
     if assignment.tier == Tier::Site && !assignment.sites.is_empty() {
-        return Err("a site block cannot have a selector".to_owned());
+        return Err(AssignmentError::SelectorInSiteBlock);
     }
-    check_selector(&assignment.sites).map_err(|reason| format!("sites: {reason}"))
+    check_selector(&assignment.sites).map_err(AssignmentError::Sites)
 }
 
 /// Validates the `nodes` selector of a definition. Its keys are node metadata, which may have uppercase letters.
 ///
 /// # Errors
 /// A key or pattern is invalid.
-pub fn check_nodes(nodes: &Labels) -> Result<(), String> {
+pub fn check_nodes(nodes: &Labels) -> Result<(), AssignmentError> {
     let lowercase = nodes.iter().map(|(key, pattern)| (key.to_ascii_lowercase(), pattern.clone())).collect();
-    check_selector(&lowercase).map_err(|reason| format!("nodes: {reason}"))
+    check_selector(&lowercase).map_err(AssignmentError::Nodes)
 }
 
 fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> {
     let violation = |reason: String| Violation::new(Some(position), format!("{}: {reason}", assignment.title()));
     let named = |kind| assignment.items.iter().filter(move |item| item.kind == kind).map(|item| item.name.as_str());
     let prefixes: BTreeSet<&str> = named(ItemKind::Prefix).collect();
-    let mut violations: Vec<_> = check_name_and_selector(assignment).err().into_iter().map(violation).collect();
+    let mut violations: Vec<_> =
+        check_name_and_selector(assignment).err().into_iter().map(|error| violation(error.to_string())).collect();
     if named(ItemKind::Plugin).count() > PLUGINS_MAX || named(ItemKind::PluginFile).count() > 2 * PLUGINS_MAX {
         violations.push(violation(format!("at most {PLUGINS_MAX} plugins are allowed")));
     }
@@ -110,7 +128,7 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
     let mut seen = BTreeSet::new();
     for item in &assignment.items {
         let reason = match check_item(item.kind, &item.name, item.content.size) {
-            Err(reason) => reason,
+            Err(error) => error.to_string(),
             Ok(()) if !seen.insert((item.kind, &item.name)) => "the item is defined twice".to_owned(),
             Ok(()) if item.kind == ItemKind::Key && !has_prefix(&item.name) => {
                 "the key is not below a prefix of this assignment".to_owned()

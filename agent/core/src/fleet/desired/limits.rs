@@ -7,7 +7,7 @@ use super::{ItemKind, Items};
 use crate::fleet::blob::{BLOB_BYTES_MAX, BlobRef};
 use crate::fleet::is_name;
 use crate::state::kv::VALUE_BYTES_MAX;
-use crate::state::plugin::check_name;
+use crate::state::plugin::{InvalidPluginName, check_name};
 
 /// The KV prefix of lictor's own keys, such as plugin versions and reload locks.
 pub const RESERVED_PREFIX: &str = "lictor/";
@@ -56,52 +56,95 @@ pub fn bytes_max(kind: ItemKind) -> u64 {
     }
 }
 
+/// Why the name or size of an item is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum ItemError {
+    /// The name is empty, too long, or contains control characters.
+    #[error("the name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")]
+    MalformedName,
+    /// The name violates a rule for this kind of item.
+    #[error("{rule}")]
+    InvalidName { rule: &'static str },
+    /// The name is not a valid plugin name.
+    #[error(transparent)]
+    PluginName(#[from] InvalidPluginName),
+    /// The key or prefix is below [`RESERVED_PREFIX`].
+    #[error("the prefix {RESERVED_PREFIX} is reserved for lictor's own keys: choose another prefix")]
+    ReservedPrefix,
+    /// The content exceeds the limit for this kind of item.
+    #[error("the content has {size} bytes, but the limit is {max}")]
+    TooLarge { size: u64, max: u64 },
+}
+
 /// Validates the name and size of an item.
 ///
 /// # Errors
 /// The rule that the item violates.
-pub fn check_item(kind: ItemKind, name: &str, size: u64) -> Result<(), String> {
+pub fn check_item(kind: ItemKind, name: &str, size: u64) -> Result<(), ItemError> {
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
-        return Err(format!("the name must have 1 to {NAME_BYTES_MAX} bytes and no control characters"));
+        return Err(ItemError::MalformedName);
     }
     match kind {
-        ItemKind::Prefix => check_key(name.strip_suffix('/').ok_or("a prefix must end with a slash")?)?,
+        ItemKind::Prefix => {
+            check_key(name.strip_suffix('/').ok_or(ItemError::InvalidName { rule: "a prefix must end with a slash" })?)?
+        }
         ItemKind::Key => check_key(name)?,
         ItemKind::Policy if name == "global-management" => {
-            return Err("the built-in policy cannot be changed: choose another name".to_owned());
+            return Err(ItemError::InvalidName { rule: "the built-in policy cannot be changed: choose another name" });
         }
         ItemKind::Policy if !is_name(name) => {
-            return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
+            return Err(ItemError::InvalidName {
+                rule: "the name must have 1 to 63 lowercase letters, digits, dashes or underscores",
+            });
         }
         ItemKind::PluginFile | ItemKind::PluginSignature | ItemKind::Plugin => check_name(name)?,
         ItemKind::Template if !name.starts_with('/') || name.split('/').any(|part| part == "..") => {
-            return Err("destination must be an absolute path without \"..\"".to_owned());
+            return Err(ItemError::InvalidName { rule: "destination must be an absolute path without \"..\"" });
         }
         ItemKind::Policy | ItemKind::Service | ItemKind::Check | ItemKind::Template => {}
     }
     match bytes_max(kind) {
-        max if size > max => Err(format!("the content has {size} bytes, but the limit is {max}")),
+        max if size > max => Err(ItemError::TooLarge { size, max }),
         _ => Ok(()),
     }
 }
 
-fn check_key(key: &str) -> Result<(), String> {
+fn check_key(key: &str) -> Result<(), ItemError> {
     if key.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err("no part of the name between slashes may be empty, \".\" or \"..\"".to_owned());
+        return Err(ItemError::InvalidName {
+            rule: "no part of the name between slashes may be empty, \".\" or \"..\"",
+        });
     }
     if format!("{key}/").starts_with(RESERVED_PREFIX) {
-        return Err(format!("the prefix {RESERVED_PREFIX} is reserved for lictor's own keys: choose another prefix"));
+        return Err(ItemError::ReservedPrefix);
     }
     Ok(())
+}
+
+/// Why the items of a site are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum BundleError {
+    /// An item is invalid.
+    #[error("{} {name:?}: {cause}", .kind.name())]
+    Item { kind: ItemKind, name: String, cause: ItemError },
+    /// The items together exceed a limit.
+    #[error("{used} {unit} exceed the limit of {max} for one site")]
+    TooLarge { used: u64, max: u64, unit: &'static str },
 }
 
 /// Validates all items of a site, and their total size.
 ///
 /// # Errors
 /// The first rule that the items violate.
-pub fn check_bundle(items: &Items) -> Result<(), String> {
+pub fn check_bundle(items: &Items) -> Result<(), BundleError> {
     for ((kind, name), content) in items {
-        check_item(*kind, name, content.size).map_err(|reason| format!("{} {name:?}: {reason}", kind.name()))?;
+        check_item(*kind, name, content.size).map_err(|cause| BundleError::Item {
+            kind: *kind,
+            name: name.clone(),
+            cause,
+        })?;
     }
     Usage::of(items).check()
 }
@@ -129,14 +172,14 @@ impl Usage {
         self.items = self.items + u64::from(new.is_some()) - u64::from(old.is_some());
     }
 
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), BundleError> {
         let totals = [
             (self.items, BUNDLE_ITEMS_MAX, "items"),
             (self.bytes, BUNDLE_BYTES_MAX, "bytes of keys, policies and definitions"),
             (self.plugin_bytes, BUNDLE_PLUGIN_BYTES_MAX, "bytes of plugin files"),
         ];
         match totals.into_iter().find(|(used, max, _)| used > max) {
-            Some((used, max, unit)) => Err(format!("{used} {unit} exceed the limit of {max} for one site")),
+            Some((used, max, unit)) => Err(BundleError::TooLarge { used, max, unit }),
             None => Ok(()),
         }
     }

@@ -14,7 +14,7 @@ pub mod store;
 mod tests;
 
 pub use bundle::{Bundle, Definition, Item, ItemKind, Items, PolicyItem};
-pub use limits::{check_bundle, check_item};
+pub use limits::{BundleError, ItemError, check_bundle, check_item};
 pub use revision::{Assignment, Revision, RevisionHeader, Tier};
 
 /// The number of a revision. Revision 0 is empty, and is not stored.

@@ -223,10 +223,13 @@ fn a_leader_ignores_servers_of_another_cluster() {
 #[test]
 fn conflicting_bootstrap_settings_are_an_error() {
     assert!(
-        bootstrap_servers(3, &[candidate(1, 3), candidate(2, 5)]).unwrap_err().contains("s2 has a conflicting expect")
+        bootstrap_servers(3, &[candidate(1, 3), candidate(2, 5)])
+            .unwrap_err()
+            .to_string()
+            .contains("s2 has a conflicting expect")
     );
     let alone = Candidate { bootstrap: true, ..candidate(2, 0) };
-    assert!(bootstrap_servers(3, &[candidate(1, 3), alone]).unwrap_err().contains("s2 has bootstrap mode"));
+    assert!(bootstrap_servers(3, &[candidate(1, 3), alone]).unwrap_err().to_string().contains("s2 has bootstrap mode"));
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn a_truncated_or_modified_file_is_rejected() {
     let mut file = release(&[(48, "aarch64")], &key(1)).encode().unwrap();
     assert!((0..file.len()).all(|length| Release::decode(&file[..length]).is_err()));
     *file.last_mut().unwrap() ^= 1;
-    assert_eq!(Release::decode(&file), Err("the variant aarch64/48.1 in the release is damaged".to_owned()));
+    assert_eq!(Release::decode(&file).unwrap_err().to_string(), "the variant aarch64/48.1 in the release is damaged");
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
     }
     assert_eq!(Release::decode(&release.encode().unwrap()), Ok(release.clone()));
     release.add(engine(1), "large", vec![0; FILE_BYTES_MAX as usize], &key(1));
-    assert!(release.encode().unwrap_err().contains("select fewer variants with -target"));
+    assert!(release.encode().unwrap_err().to_string().contains("select fewer variants with -target"));
 }
 
 #[test]

@@ -1,16 +1,16 @@
 //! Validates a value against a schema and describes each violation.
 
-use super::{Bound, MESSAGES_MAX, Rule, Type, child_pointer};
+use super::{Bound, MESSAGES_MAX, Rule, Type, Violations, child_pointer};
 use serde_json::{Map, Number, Value};
 use std::cmp::Ordering;
 
 /// The maximum number of characters of a value or a list of choices in a message.
 const MESSAGE_VALUE_CHARS_MAX: usize = 120;
 
-pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Vec<String>> {
+pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Violations> {
     let mut messages = Vec::new();
     check_rule(root, "", value, &mut messages);
-    if messages.is_empty() { Ok(()) } else { Err(messages) }
+    if messages.is_empty() { Ok(()) } else { Err(Violations { messages }) }
 }
 
 fn push_violation(messages: &mut Vec<String>, at: &str, what: String) {

@@ -55,7 +55,7 @@ fn each_keyword_is_enforced() {
         (json!(true), json!(1), None),
     ] {
         let schema = parse_schema(of(property.clone()));
-        let said = schema.check(&json!({"a": value})).err().unwrap_or_default();
+        let said = schema.check(&json!({"a": value})).err().map(|violations| violations.messages).unwrap_or_default();
         assert_eq!(said, message.map(str::to_owned).into_iter().collect::<Vec<_>>(), "{property} {value}");
     }
 }
@@ -93,7 +93,7 @@ fn annotations_are_skipped_and_invalid_keywords_are_reported_with_a_pointer() {
 fn an_empty_schema_accepts_any_object() {
     let any = Schema::parse("  ").unwrap();
     assert_eq!(any.check(&json!({"whatever": [1]})), Ok(()));
-    assert_eq!(any.check(&json!(1)), Err(vec!["the config: must be an object, not an integer".to_owned()]));
+    assert_eq!(any.check(&json!(1)).unwrap_err().messages, ["the config: must be an object, not an integer"]);
 }
 
 #[test]
@@ -115,5 +115,5 @@ fn schema_size_and_validation_messages_are_bounded() {
 
     let strings = parse_schema(json!({"additionalProperties": {"type": "string"}}));
     let wrong: serde_json::Map<_, _> = (0..100).map(|i| (format!("f{i}"), json!(i))).collect();
-    assert_eq!(strings.check(&Value::Object(wrong)).unwrap_err().len(), MESSAGES_MAX);
+    assert_eq!(strings.check(&Value::Object(wrong)).unwrap_err().messages.len(), MESSAGES_MAX);
 }

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{CheckState, HealthInstance, NodeRecord, NodeTable, fold_name as fold};
-use crate::state::invariants::{ensure, indexes_in_order};
+use crate::state::invariants::{InvariantViolation, ensure, indexes_in_order};
 use crate::state::tables::{Service, State, Status};
 
 /// Checks the tables of the catalog.
-pub fn check(state: &State) -> Result<(), String> {
+pub fn check(state: &State) -> Result<(), InvariantViolation> {
     nodes(state)?;
     services(state)?;
     checks(state)?;
@@ -22,7 +22,7 @@ pub fn check(state: &State) -> Result<(), String> {
     indexes_in_order("checks", checks, tables.checks)
 }
 
-fn nodes(state: &State) -> Result<(), String> {
+fn nodes(state: &State) -> Result<(), InvariantViolation> {
     for (name, node) in &state.nodes {
         ensure(*name == fold(&node.name), || format!("node {:?} is stored as {name:?}", node.name))?;
         ensure(state.node_indexes.contains_key(name), || format!("node {name:?} has no index"))?;
@@ -34,12 +34,12 @@ fn nodes(state: &State) -> Result<(), String> {
     ensure(state.node_indexes.len() == state.nodes.len(), || "node_indexes lists removed nodes".to_string())
 }
 
-fn check_table_order<T: NodeRecord>(name: &str, table: &NodeTable<T>) -> Result<(), String> {
+fn check_table_order<T: NodeRecord>(name: &str, table: &NodeTable<T>) -> Result<(), InvariantViolation> {
     let keys = table.iter().map(|record| (fold(record.key().0), record.key().1));
     ensure(keys.is_sorted_by(|a, b| a < b), || format!("the {name} are not ordered by folded node name and ID"))
 }
 
-fn services(state: &State) -> Result<(), String> {
+fn services(state: &State) -> Result<(), InvariantViolation> {
     check_table_order("services", &state.services)?;
     for service in state.services.values() {
         let key = service.key();
@@ -54,7 +54,7 @@ fn services(state: &State) -> Result<(), String> {
     ensure(state.service_indexes.keys().eq(&names), || "service_indexes does not match the services".to_string())
 }
 
-fn checks(state: &State) -> Result<(), String> {
+fn checks(state: &State) -> Result<(), InvariantViolation> {
     check_table_order("checks", &state.checks)?;
     for check in state.checks.values() {
         let key = check.key();
@@ -73,7 +73,7 @@ fn checks(state: &State) -> Result<(), String> {
 }
 
 /// Checks that each derived index equals the result of scanning the tables. Assumes that every instance has a node.
-fn derived_indexes(state: &State) -> Result<(), String> {
+fn derived_indexes(state: &State) -> Result<(), InvariantViolation> {
     let mut instances: BTreeMap<String, Vec<HealthInstance>> = BTreeMap::new();
     let mut tags: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for service in state.services.values() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{CHUNK_BYTES, FILE_BYTES_MAX, Plugin, PluginIndexes, PluginVersion, STORE_BYTES_MAX, UPLOADS_MAX};
 use crate::digest::Digest;
 use crate::state::command::Refusal;
-use crate::state::tables::{Chunk, Index, Record, Restore, State};
+use crate::state::tables::{Chunk, Index, Record, RecordError, Restore, State};
 use crate::state::write::Write;
 
 /// A complete or partially uploaded plugin file. Chunks are shared between clones of the state.
@@ -76,9 +76,9 @@ impl Restore {
     }
 
     /// Appends a chunk to the file being restored.
-    pub(in crate::state) fn add_plugin_chunk(&mut self, bytes: Arc<[u8]>) -> Result<(), String> {
+    pub(in crate::state) fn add_plugin_chunk(&mut self, bytes: Arc<[u8]>) -> Result<(), RecordError> {
         let file = self.plugin_file.and_then(|digest| self.state.plugin_files.get_mut(&digest));
-        Arc::make_mut(file.ok_or("the snapshot is corrupt: it contains an incomplete plugin file")?).chunks.push(bytes);
+        Arc::make_mut(file.ok_or(RecordError::ChunkWithoutFile)?).chunks.push(bytes);
         Ok(())
     }
 }

@@ -115,6 +115,6 @@ fn a_failed_operator_join_and_the_servers_own_address_are_not_retried() {
         let mut schedule = schedule_dialing_hub(origin, 0);
         schedule.record_outcome(at(0), "hub", outcome);
         assert!(schedule.entries.is_empty());
-        assert!(schedule.add("lictor-invitation:x", origin).unwrap_err().contains("truncated"));
+        assert!(schedule.add("lictor-invitation:x", origin).unwrap_err().to_string().contains("truncated"));
     }
 }

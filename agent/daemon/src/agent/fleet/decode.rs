@@ -48,16 +48,23 @@ pub(super) fn decode(
             // Only the node knows which service name `service_id` belongs to, so the hub needs permission for all
             // services.
             match spec.service_id.is_empty() {
-                true => hub.require_all(Access::Write, |name| Resource::Node(name), "write on all nodes")?,
-                false => hub.require_all(Access::Write, |name| Resource::Service(name), "write on all services")?,
+                true => hub
+                    .require_all(Access::Write, |name| Resource::Node(name), "write on all nodes")
+                    .map_err(|error| error.to_string())?,
+                false => hub
+                    .require_all(Access::Write, |name| Resource::Service(name), "write on all services")
+                    .map_err(|error| error.to_string())?,
             }
             restrict_check(spec, limits).map(DecodedDefinition::Check)
         }
         ItemKind::Template => {
             // A template reads with the agent's token, and the template's errors can quote the data that it read.
-            hub.require_all(Access::Read, |name| Resource::Key(name), "read on all keys")?;
-            hub.require_all(Access::Read, |name| Resource::Node(name), "read on all nodes")?;
-            hub.require_all(Access::Read, |name| Resource::Service(name), "read on all services")?;
+            hub.require_all(Access::Read, |name| Resource::Key(name), "read on all keys")
+                .map_err(|error| error.to_string())?;
+            hub.require_all(Access::Read, |name| Resource::Node(name), "read on all nodes")
+                .map_err(|error| error.to_string())?;
+            hub.require_all(Access::Read, |name| Resource::Service(name), "read on all services")
+                .map_err(|error| error.to_string())?;
             let decoded = of_agent([("template".to_owned(), body.clone())].into_iter().collect())?.templates.pop();
             restrict_template(decoded.ok_or("the definition is empty")?, limits)
                 .map(Box::new)
@@ -89,7 +96,8 @@ fn restrict_service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermission
         return Err("a proxy or sidecar needs fleet.allow_proxies = true at the site".to_owned());
     }
     for name in [Some(service.name.clone()), service.proxy_destination()].into_iter().flatten() {
-        hub.require(Access::Write, Resource::Service(&name), &format!("write on the service {name:?}"))?;
+        hub.require(Access::Write, Resource::Service(&name), &format!("write on the service {name:?}"))
+            .map_err(|error| error.to_string())?;
     }
     let checks = checks.into_iter().map(|spec| restrict_check(spec, limits)).collect::<Result<_, _>>()?;
     Ok(ServiceSpec { service, checks, token, origin })

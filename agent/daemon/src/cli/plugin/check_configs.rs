@@ -25,10 +25,10 @@ pub fn errors(config: &Config, definitions: &Definitions, warnings: &mut Vec<Str
     {
         let Some(schema) = schema(config, name, &settings.origin) else { continue };
         for run in runs.iter().filter(|run| run.plugin == name) {
-            if let Err(mistakes) = schema.check(&serde_json::from_str(run.config).unwrap_or_default()) {
-                let (check, mistakes) = (run.check, mistakes.join("; "));
+            if let Err(violations) = schema.check(&serde_json::from_str(run.config).unwrap_or_default()) {
+                let check = run.check;
                 let message =
-                    format!("check {check:?}: config does not match the schema of plugin {name:?}: {mistakes}");
+                    format!("check {check:?}: config does not match the schema of plugin {name:?}: {violations}");
                 match settings.origin {
                     Origin::Published => warnings.push(format!("{message} (checked against the bundled version)")),
                     _ => errors.push(message),

@@ -77,7 +77,7 @@ fn labels(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
     let mut labels = match &package.release {
         // The release's manifest has the labels, so the push needs no plugin compiler.
         Some(file) => {
-            let manifest = Release::decode(&file.bytes)?.manifest().clone();
+            let manifest = Release::decode(&file.bytes).map_err(|error| error.to_string())?.manifest().clone();
             [manifest.name, manifest.version, manifest.summary]
         }
         None if Host::is_compiled(&package.plugin.bytes) => Default::default(),
@@ -135,11 +135,11 @@ impl ReleasePush<'_> {
                 .eprint_line("Replacing this version's precompiled variants on the servers, because they are damaged");
             return Ok(file);
         };
-        let mut release = Release::decode(&file.bytes)?;
+        let mut release = Release::decode(&file.bytes).map_err(|error| error.to_string())?;
         let count = release.manifest().variants.len();
         release.inherit(earlier);
         match self.key {
-            Some(key) => Ok(SignedFile::new(release.encode()?, Some(key))),
+            Some(key) => Ok(SignedFile::new(release.encode().map_err(|error| error.to_string())?, Some(key))),
             None if release.manifest().variants.len() == count => Ok(file),
             None => Err("the local .release file lacks precompiled variants that are already published, and agents \
                 may need them: push with -key to keep them, or add them to the file with `lictor plugin sign \

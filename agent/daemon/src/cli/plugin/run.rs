@@ -70,7 +70,7 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     let plugin = client.wait_for(super::load(component)).map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
     let judged = serde_json::from_str(&config)
         .map_err(|error| vec![format!("invalid JSON: {error}")])
-        .and_then(|value| plugin.description().schema.check(&value));
+        .and_then(|value| plugin.description().schema.check(&value).map_err(|violations| violations.messages));
     judged.map_err(|mistakes| Failure::new(format!("-config: {}", mistakes.join("\n         "))))?;
     let world = match call.flags.last("kind") {
         None => plugin.world(),

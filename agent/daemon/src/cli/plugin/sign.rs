@@ -107,5 +107,5 @@ pub(super) fn read_key(path: &str) -> Result<SigningKey, Failure> {
     let text = read(path, KEY_BYTES_MAX)?;
     let key = PrivatePkcs8KeyDer::from_pem_slice(&text);
     let key = key.map_err(|_| failed("not a PEM private key; create a key with `lictor plugin keygen`".to_owned()))?;
-    SigningKey::from_pkcs8(key.secret_pkcs8_der()).map_err(failed)
+    SigningKey::from_pkcs8(key.secret_pkcs8_der()).map_err(|error| failed(error.to_string()))
 }

@@ -44,7 +44,7 @@ async fn own_datacenter_info(api: &ServerApi) -> Result<DatacenterInfo, ApiError
     })
 }
 
-fn conflict(message: String) -> ApiError {
+fn conflict(message: impl std::fmt::Display) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, message)
 }
 

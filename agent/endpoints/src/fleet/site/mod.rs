@@ -46,7 +46,7 @@ pub(crate) const ROUTES: &[Route] = &[
 fn api_error(error: ChangeError) -> ApiError {
     let status = match error {
         ChangeError::Unknown(_) => StatusCode::NOT_FOUND,
-        ChangeError::Invalid(_) => StatusCode::BAD_REQUEST,
+        ChangeError::Invalid(_) | ChangeError::InvalidLabels(_) => StatusCode::BAD_REQUEST,
         _ => StatusCode::CONFLICT,
     };
     ApiError::new(status, error.to_string())

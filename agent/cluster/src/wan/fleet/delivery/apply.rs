@@ -165,7 +165,7 @@ impl Fleet {
     /// uplink.
     async fn apply_offer(&self, offer: &Arc<Offer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let bundle = &offer.bundle;
-        check_bundle(&bundle.items).map_err(ApplyError::Rejected)?;
+        check_bundle(&bundle.items).map_err(|error| ApplyError::Rejected(error.to_string()))?;
         if !self.deps.levels.has_reached(ROLLOUTS) {
             self.deps.levels.try_reach_level(ROLLOUTS).await?;
         }
@@ -178,13 +178,16 @@ impl Fleet {
         let (state, checked, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         compute(bundle_work_bytes(bundle), move || site.check(&state, &checked.bundle))
             .await
-            .map_err(ApplyError::Rejected)?;
+            .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
 
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied();
         let planning = move || plan::apply(&state, &planned.hub, &planned.bundle, &site.permissions);
-        let Some(command) = compute(bundle_work_bytes(bundle), planning).await.map_err(ApplyError::Rejected)? else {
+        let Some(command) = compute(bundle_work_bytes(bundle), planning)
+            .await
+            .map_err(|error| ApplyError::Rejected(error.to_string()))?
+        else {
             return Ok(());
         };
         if !self.is_offered(offer) {

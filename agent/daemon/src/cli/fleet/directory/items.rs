@@ -96,7 +96,7 @@ impl<'a> Draft<'a> {
     }
 
     fn insert(&mut self, kind: ItemKind, name: &str, content: BlobRef, line: usize) -> Result<(), LineError> {
-        check_item(kind, name, content.size).map_err(|reason| error(line, reason))?;
+        check_item(kind, name, content.size).map_err(|reason| error(line, reason.to_string()))?;
         match self.items.insert((kind, name.to_owned()), (content, line)) {
             Some((_, first)) => Err(error(line, format!("{name:?} is already defined in line {first}"))),
             None => Ok(()),

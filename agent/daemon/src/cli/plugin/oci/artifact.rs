@@ -153,11 +153,12 @@ pub(super) async fn download(registry: &mut Registry, digest: &Digest) -> Result
     let Some(release_digest) = annotations.get(RELEASE_ANNOTATION) else {
         return Ok(Package { plugin, release: None });
     };
-    let release = download_artifact(registry, &Digest::parse(release_digest)?, &RELEASE).await;
+    let release =
+        download_artifact(registry, &Digest::parse(release_digest).map_err(|error| error.to_string())?, &RELEASE).await;
     let (release, _) = release.map_err(|error| {
         format!("{error}. If this registry is a mirror, also copy the artifact with the plugin's precompiled variants")
     })?;
-    if Release::decode(&release.bytes)?.manifest().component != plugin.digest {
+    if Release::decode(&release.bytes).map_err(|error| error.to_string())?.manifest().component != plugin.digest {
         return Err(
             "the precompiled variants were built from a different .wasm file: publish the plugin again".to_owned()
         );
@@ -200,7 +201,7 @@ async fn download_artifact(
 }
 
 async fn download_blob(registry: &mut Registry, blob: &Descriptor, bytes_max: u64) -> Result<Vec<u8>, String> {
-    let digest = Digest::parse(&blob.digest)?;
+    let digest = Digest::parse(&blob.digest).map_err(|error| error.to_string())?;
     if blob.size > bytes_max {
         return Err(format!("blob {digest} has {} bytes, but the limit is {bytes_max}", blob.size));
     }
