@@ -3,6 +3,7 @@
 //! The output depends only on the source code and the flags, so packages that contain the output are reproducible.
 
 mod commands;
+mod definitions;
 mod man;
 mod metrics;
 mod routes;
@@ -52,7 +53,7 @@ pub const COMMANDS: &[Command] = &[
         name: "docs reference",
         synopsis: "Write the reference manual as Markdown",
         arguments: "DIRECTORY",
-        about: "Writes settings.md, commands.md, http-api.md and metrics.md.",
+        about: "Writes settings.md, definitions.md, commands.md, http-api.md and metrics.md.",
         examples: &["docs reference docs/reference"],
         http: Http::No,
         run: Some(|run| write_files(run, &reference())),
@@ -82,9 +83,10 @@ fn write_man_pages(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// The pages of `docs/reference`.
-fn reference() -> [(&'static str, String); 4] {
+fn reference() -> [(&'static str, String); 5] {
     let pages = [
         ("settings.md", settings::page()),
+        ("definitions.md", definitions::page()),
         ("commands.md", commands::page(&all_commands())),
         ("http-api.md", routes::page()),
         ("metrics.md", metrics::page()),

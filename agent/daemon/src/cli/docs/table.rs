@@ -4,7 +4,7 @@
 //! cells of a row. The tests of each page compare its table with the code.
 
 /// The sections of a description table: each title with its rows.
-fn sections<const N: usize>(table: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = [&str; N]>)> {
+pub(super) fn sections<const N: usize>(table: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = [&str; N]>)> {
     table.split("\n# ").skip(1).filter_map(|section| section.split_once('\n')).map(|(title, body)| {
         let rows = body.lines().filter(|line| !line.is_empty()).map(|line| {
             let mut cells = line.splitn(N, '|').map(str::trim);

@@ -1,0 +1,118 @@
+//! `definitions.md`: every field of service and check definitions.
+//!
+//! The tests compare the fields in `definitions.txt` with the fields that the decoder accepts.
+
+use super::table;
+
+const TABLE: &str = include_str!("definitions.txt");
+
+const INTRODUCTION: &str = "\
+# Service and check definitions
+
+These fields define [services and health checks](../services.md) in configuration files, in the files of
+`lictor services register`, and in `PUT /v1/agent/service/register` and `PUT /v1/agent/check/register`. Field names
+match regardless of case and underscores, so both spellings work everywhere. An unknown field is an error, except that
+the API ignores it if its value is empty.
+
+A dotted name is a field in a block: write `weights.passing` as `weights { passing = 10 }`. A duration is a string such
+as `\"30s\"`. A check needs one of the [types](#check-types) `http`, `tcp`, `udp`, `grpc`, `h2ping`, `ttl`, `args`,
+`plugin`, `alias_service` or `alias_node`.
+";
+
+pub(super) fn page() -> String {
+    let tables = table::render(TABLE, ["Field", "In the API", "Type", "Default", "Description"], cells);
+    format!("{INTRODUCTION}{tables}")
+}
+
+fn cells([names, kind, default, about]: [&str; 4]) -> [String; 5] {
+    let (in_files, in_api) = names.split_once(' ').unwrap_or((names, names));
+    let default = if default.is_empty() { "none" } else { default };
+    [format!("`{in_files}`"), format!("`{in_api}`"), kind.to_owned(), default.to_owned(), about.to_owned()]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::fs;
+    use std::path::Path;
+
+    use agent_api::definition::{DecodeError, Defaults, decode_check, decode_services};
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Decodes a definition that contains the given block.
+    type Decoder = fn(Value, &Defaults) -> Result<(), DecodeError>;
+
+    /// Each block with its section in the table, and the prefix of its fields in that section.
+    const BLOCKS: [(&str, &str, Decoder); 11] = [
+        ("Service", "", |block, defaults| decode_services(&block, defaults).map(drop)),
+        ("Service", "Ports.", |block, defaults| service("Ports", &json!([block]), defaults)),
+        ("Service", "TaggedAddresses.NAME.", |block, defaults| {
+            service("TaggedAddresses", &json!({"wan": block}), defaults)
+        }),
+        ("Service", "Weights.", |block, defaults| service("Weights", &block, defaults)),
+        // `Connect` ignores unknown fields, so only a field that it reads can cause an error.
+        ("Service", "Connect.", |block, defaults| match service("Connect", &block, defaults) {
+            Ok(()) => Err(DecodeError::UnknownKey(block.to_string())),
+            error => error,
+        }),
+        ("Check", "", |block, defaults| decode_check(&block, defaults).map(drop)),
+        ("Check", "", |block, defaults| service("Check", &block, defaults)),
+        ("Proxy", "", |block, defaults| service("Proxy", &block, defaults)),
+        ("Proxy", "MeshGateway.", |block, defaults| service("Proxy", &json!({"MeshGateway": block}), defaults)),
+        ("Upstream", "", |block, defaults| service("Proxy", &json!({"Upstreams": [block]}), defaults)),
+        ("Upstream", "MeshGateway.", |block, defaults| {
+            service("Proxy", &json!({"Upstreams": [{"MeshGateway": block}]}), defaults)
+        }),
+    ];
+
+    /// Decodes a service that has a name and one further field.
+    fn service(field: &str, value: &Value, defaults: &Defaults) -> Result<(), DecodeError> {
+        decode_services(&json!({"Name": "web", field: value}), defaults).map(drop)
+    }
+
+    /// Every quoted word in the decoder's source code that could be a field name. The decoder's lists are private.
+    fn candidate_names() -> BTreeSet<String> {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/src/definition");
+        let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let sources = paths.filter(|path| !path.to_string_lossy().ends_with("tests.rs"));
+        let code: String = sources.map(|path| fs::read_to_string(path).unwrap()).collect();
+        let is_name = |text: &&str| text.starts_with(char::is_uppercase) && text.chars().all(char::is_alphanumeric);
+        code.split('"').filter(is_name).map(str::to_owned).collect()
+    }
+
+    /// Whether a file or a request may contain the field. An error about the field's value counts as acceptance.
+    fn accepts(decode: Decoder, name: &str) -> bool {
+        [Defaults::file(), Defaults::http()].iter().any(|defaults| {
+            let result = decode(json!({name: 1}), defaults);
+            !matches!(result, Err(DecodeError::UnknownKey(_) | DecodeError::UnknownField(_)))
+        })
+    }
+
+    #[test]
+    fn the_table_describes_exactly_the_fields_that_the_decoder_accepts() {
+        let candidates = candidate_names();
+        let mut accepted = BTreeSet::new();
+        for (section, prefix, decode) in BLOCKS {
+            let names = candidates.iter().filter(|name| accepts(decode, name));
+            accepted.extend(names.map(|name| format!("{section}: {prefix}{name}")));
+        }
+        let mut described = BTreeSet::new();
+        for (title, rows) in table::sections(TABLE) {
+            let section = title.trim_end_matches(" types");
+            described.extend(rows.map(|[names, _]| format!("{section}: {}", names.split_once(' ').unwrap().1)));
+        }
+        let differing: Vec<_> = accepted.symmetric_difference(&described).collect();
+        assert!(differing.is_empty(), "update definitions.txt: {differing:?}");
+    }
+
+    #[test]
+    fn every_row_has_two_spellings_of_one_field_a_type_and_a_description() {
+        for [names, kind, _, about] in table::rows(TABLE) {
+            let (in_files, in_api) = names.split_once(' ').unwrap();
+            assert!(in_files.replace('_', "").eq_ignore_ascii_case(in_api), "{names} are different fields");
+            assert!(!kind.is_empty() && about.ends_with('.'), "{names} has no type or no description");
+        }
+    }
+}
