@@ -37,6 +37,7 @@ pages! {
     access: "docs/access.md", "agent_with_acls; signed_jwt";
     alerts: "docs/alerts.md", "";
     backup: "docs/backup.md", "running_agent -dev";
+    caching: "docs/caching.md", "running_agent -dev";
     certificates: "docs/certificates.md", "";
     clusters: "docs/clusters.md", "";
     desired_state: "docs/desired-state.md", "";
