@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::entry::{Entry, items, text_in};
+use super::block::Field;
+use super::entry::{Entry, text_in};
+use super::kinds::{ProxyDefaults, ServiceDefaults, ServiceResolver, ServiceRouter, ServiceSplit, ServiceSplitter};
 use super::namespaced::DEFAULT;
 use super::overrides::Overrides;
 use super::routing::HeaderChanges;
@@ -76,8 +78,12 @@ impl TargetKey {
 
 /// The name of a service's protocol, from `service-defaults` or else `proxy-defaults`.
 pub(super) fn protocol(find: &EntryLookup<'_>, service: &str) -> String {
-    let own = find("service-defaults", service).map(|entry| entry.text("Protocol").to_lowercase());
-    let global = || Some(text_in(find("proxy-defaults", "global")?.members.get("Config")?, "protocol").to_lowercase());
+    let own =
+        find("service-defaults", service).map(|entry| ServiceDefaults::of(&entry.members).protocol.to_lowercase());
+    let global = || {
+        let entry = find("proxy-defaults", "global")?;
+        Some(text_in(ProxyDefaults::of(&entry.members).config, "protocol").to_lowercase())
+    };
     let is_set = |protocol: &String| !protocol.is_empty();
     own.filter(is_set).or_else(global).filter(is_set).unwrap_or_else(|| "tcp".to_owned())
 }
@@ -180,15 +186,14 @@ impl Compiler<'_> {
             return self.splitter(service, &mut Vec::new());
         };
         let mut routes = Vec::new();
-        for route in router.list_of("Routes") {
-            let to = route.get("Destination").unwrap_or(&Value::Null);
-            let (wanted, subset) = (text_in(to, "Service"), text_in(to, "ServiceSubset"));
+        for route in ServiceRouter::of(&router.members).routes {
+            let (wanted, subset) = (route.destination.service, route.destination.subset);
             let wanted = if wanted.is_empty() { service } else { wanted };
             let next = match subset {
                 "" => self.splitter(wanted, &mut Vec::new())?,
                 subset => self.resolver(self.target(wanted, subset))?,
             };
-            routes.push(Route { definition: route.clone(), next_node: next });
+            routes.push(Route { definition: route.json.clone(), next_node: next });
         }
         // Requests that match no route go to the service itself.
         let rest = json!({
@@ -221,20 +226,19 @@ impl Compiler<'_> {
         };
         above.push(service.to_owned());
         let mut shares = Vec::new();
-        for split in splitter.list_of("Splits") {
-            let weight = split.get("Weight").and_then(Value::as_f64).unwrap_or(0.0);
-            let (wanted, subset) = (text_in(split, "Service"), text_in(split, "ServiceSubset"));
+        for split in ServiceSplitter::of(&splitter.members).splits {
+            let ServiceSplit { weight, service: wanted, subset, .. } = split;
             let wanted = if wanted.is_empty() { service } else { wanted };
             if wanted == service || !subset.is_empty() {
                 let next_node = self.resolver(self.target(wanted, subset))?;
-                shares.push(Split { definition: split_headers(split, &Value::Null), weight, next_node });
+                shares.push(Split { definition: split_headers(&split, &ServiceSplit::default()), weight, next_node });
                 continue;
             }
             if above.iter().any(|one| one == wanted) {
                 return Err(format!("detected circular reference: [{} -> {wanted}]", above.join(" -> ")));
             }
             for inner in self.flatten_splits(wanted, above)? {
-                let definition = split_headers(&inner.definition, split);
+                let definition = split_headers(&ServiceSplit::decode(&inner.definition), &split);
                 shares.push(Split { definition, weight: (weight * inner.weight).round() / 100.0, ..inner });
             }
         }
@@ -252,23 +256,24 @@ impl Compiler<'_> {
             let resolver = (self.find)("service-resolver", &target.service);
             let Some(entry) = &resolver else { break Ok((target, None)) };
             let mut next = target.clone();
-            if let Some(redirect) = entry.members.get("Redirect") {
-                let (service, datacenter) = (text_in(redirect, "Service"), text_in(redirect, "Datacenter"));
+            let ServiceResolver { redirect, default_subset, .. } = ServiceResolver::of(&entry.members);
+            if let Some(redirect) = redirect {
+                let (service, datacenter) = (redirect.service, redirect.datacenter);
                 if !service.is_empty() && service != next.service {
                     next = TargetKey { service: service.to_owned(), subset: String::new(), ..next };
                 }
-                if !text_in(redirect, "ServiceSubset").is_empty() {
-                    text_in(redirect, "ServiceSubset").clone_into(&mut next.subset);
+                if !redirect.subset.is_empty() {
+                    redirect.subset.clone_into(&mut next.subset);
                 }
                 if !datacenter.is_empty() {
                     datacenter.clone_into(&mut next.datacenter);
                 }
-                if !text_in(redirect, "Peer").is_empty() {
-                    next = next.for_peer(text_in(redirect, "Peer"));
+                if !redirect.peer.is_empty() {
+                    next = next.for_peer(redirect.peer);
                 }
             }
             if next == target && next.subset.is_empty() && next.peer.is_empty() {
-                entry.text("DefaultSubset").clone_into(&mut next.subset);
+                default_subset.clone_into(&mut next.subset);
             }
             if next == target {
                 break Ok((target, resolver));
@@ -283,36 +288,35 @@ impl Compiler<'_> {
     }
 
     fn resolver(&mut self, target: TargetKey) -> Result<String, String> {
-        let (target, resolver) = self.follow_redirects(target)?;
+        let (target, entry) = self.follow_redirects(target)?;
         self.check_protocol(&target)?;
-        let id = self.add_target(&target, resolver.as_ref())?;
-        let said = resolver.as_ref().map_or("", |resolver| resolver.text("ConnectTimeout"));
+        let resolver = resolver_fields(entry.as_ref());
+        let id = self.add_target(&target, &resolver)?;
+        let said = resolver.connect_timeout.0;
         let mut timeout = if said.is_empty() { CONNECT_TIMEOUT } else { said };
         let wanted = &*self.question.connect_timeout;
         if !wanted.is_empty() && wanted != timeout {
             timeout = wanted;
             self.changed.connect_timeout = wanted.to_owned();
         }
-        let targets = resolver.as_ref().map_or(Ok(Vec::new()), |resolver| self.failover(&target, resolver))?;
-        let load_balancer = resolver.as_ref().and_then(|entry| entry.members.get("LoadBalancer")).cloned();
+        let targets = self.failover(&target, &resolver)?;
+        let load_balancer = resolver.load_balancer.clone();
         let resolver = Resolver {
             connect_timeout: timeout.to_owned(),
-            request_timeout: resolver.as_ref().map_or("", |entry| entry.text("RequestTimeout")).to_owned(),
-            default: resolver.is_none(),
+            request_timeout: resolver.request_timeout.0.to_owned(),
+            default: entry.is_none(),
             target: id.clone(),
             failover: (!targets.is_empty()).then_some(Failover { targets }),
         };
-        Ok(self.add(Node::Resolver { name: id, resolver, load_balancer: load_balancer.unwrap_or_default() }))
+        Ok(self.add(Node::Resolver { name: id, resolver, load_balancer }))
     }
 
     /// Returns the failover targets, which are tried when `target` has no instance.
-    fn failover(&mut self, target: &TargetKey, resolver: &Entry) -> Result<Vec<String>, String> {
-        let failover = resolver.members.get("Failover");
-        let Some(to) = failover.and_then(|failover| failover.get(&target.subset).or_else(|| failover.get("*"))) else {
+    fn failover(&mut self, target: &TargetKey, resolver: &ServiceResolver<'_>) -> Result<Vec<String>, String> {
+        let Some(to) = resolver.failover.get(&*target.subset).or_else(|| resolver.failover.get("*")) else {
             return Ok(Vec::new());
         };
-        let other = |part: &Value, datacenter: &str| {
-            let (service, subset) = (text_in(part, "Service"), text_in(part, "ServiceSubset"));
+        let other = |service: &str, subset: &str, datacenter: &str| {
             let own = if service.is_empty() || service == target.service { &*target.subset } else { "" };
             let or = |text: &str, otherwise: &str| if text.is_empty() { otherwise.to_owned() } else { text.to_owned() };
             TargetKey {
@@ -322,39 +326,40 @@ impl Compiler<'_> {
                 peer: String::new(),
             }
         };
-        let datacenters = items(to.get("Datacenters"));
+        let datacenters = to.datacenters.iter().map(|datacenter| datacenter.unwrap_or_default());
         let mut others: Vec<TargetKey> =
-            datacenters.iter().map(|datacenter| other(to, datacenter.as_str().unwrap_or_default())).collect();
-        others.extend(items(to.get("Targets")).iter().map(|part| {
-            let other = other(part, text_in(part, "Datacenter"));
-            if text_in(part, "Peer").is_empty() { other } else { other.for_peer(text_in(part, "Peer")) }
+            datacenters.map(|datacenter| other(to.service, to.subset, datacenter)).collect();
+        others.extend(to.targets.iter().map(|part| {
+            let other = other(part.service, part.subset, part.datacenter);
+            if part.peer.is_empty() { other } else { other.for_peer(part.peer) }
         }));
         if others.is_empty() {
-            others.push(other(to, ""));
+            others.push(other(to.service, to.subset, ""));
         }
         let mut ids = Vec::new();
         for other in others {
             let (other, resolver) = self.follow_redirects(other)?;
             self.check_protocol(&other)?;
             if other != *target {
-                ids.push(self.add_target(&other, resolver.as_ref())?);
+                ids.push(self.add_target(&other, &resolver_fields(resolver.as_ref()))?);
             }
         }
         Ok(ids)
     }
 
     /// Adds a target to the chain and returns its ID.
-    fn add_target(&mut self, target: &TargetKey, resolver: Option<&Entry>) -> Result<String, String> {
-        let subsets = resolver.and_then(|resolver| resolver.members.get("Subsets"));
-        let subset = subsets.and_then(|subsets| subsets.get(&target.subset));
+    fn add_target(&mut self, target: &TargetKey, resolver: &ServiceResolver<'_>) -> Result<String, String> {
+        let subset = resolver.subsets.get(&*target.subset);
         if !target.subset.is_empty() && subset.is_none() {
             return Err(format!("service {:?} does not have a subset named {:?}", target.service, target.subset));
         }
         let id = target.id();
         let name = format!("{id}.internal.{}", self.question.trust_domain);
         let defaults = (self.find)("service-defaults", &target.service).filter(|_| target.peer.is_empty());
-        let external = defaults.as_ref().map_or("", |defaults| defaults.text("ExternalSNI"));
-        let subset = subset.unwrap_or(&Value::Null);
+        let defaults = defaults.as_ref().map(|entry| ServiceDefaults::of(&entry.members)).unwrap_or_default();
+        let external = defaults.external_sni;
+        let subset =
+            subset.map(|subset| Subset { filter: subset.filter.to_owned(), only_passing: subset.only_passing });
         let compiled = Target {
             id: id.clone(),
             service: target.service.clone(),
@@ -362,11 +367,8 @@ impl Compiler<'_> {
             namespace: DEFAULT.to_owned(),
             datacenter: target.datacenter.clone(),
             peer: target.peer.clone(),
-            mesh_gateway: self.gateway(target, defaults.as_ref()),
-            subset: Subset {
-                filter: text_in(subset, "Filter").to_owned(),
-                only_passing: subset["OnlyPassing"] == true,
-            },
+            mesh_gateway: self.gateway(target, &defaults),
+            subset: subset.unwrap_or_default(),
             external: !external.is_empty(),
             sni: if external.is_empty() { name.clone() } else { external.to_owned() },
             name,
@@ -376,35 +378,42 @@ impl Compiler<'_> {
     }
 
     /// Returns the mesh gateway setting for a target. The setting is empty unless the target is in a remote datacenter.
-    fn gateway(&mut self, target: &TargetKey, defaults: Option<&Entry>) -> MeshGateway {
+    fn gateway(&mut self, target: &TargetKey, defaults: &ServiceDefaults<'_>) -> MeshGateway {
         if target.datacenter == self.question.here || !target.peer.is_empty() {
             return MeshGateway::default();
         }
         let global = (self.find)("proxy-defaults", "global");
-        let mode = |entry: Option<&Entry>| {
-            let gateway = entry.and_then(|entry| entry.members.get("MeshGateway"));
-            gateway.map_or("", |gateway| text_in(gateway, "Mode")).to_owned()
+        let said = match (defaults.mesh_gateway.mode, &global) {
+            ("", Some(global)) => ProxyDefaults::of(&global.members).mesh_gateway.mode,
+            (own, _) => own,
         };
-        let said =
-            [mode(defaults), mode(global.as_ref())].into_iter().find(|mode| !mode.is_empty()).unwrap_or_default();
         let wanted = &self.question.mesh_gateway;
         if !wanted.is_empty() && *wanted != said {
             self.changed.mesh_gateway.clone_from(wanted);
             return MeshGateway { mode: wanted.clone() };
         }
-        MeshGateway { mode: said }
+        MeshGateway { mode: said.to_owned() }
     }
 }
 
+/// Decodes a `service-resolver` entry. A missing entry has empty fields.
+fn resolver_fields(entry: Option<&Entry>) -> ServiceResolver<'_> {
+    entry.map(|entry| ServiceResolver::of(&entry.members)).unwrap_or_default()
+}
+
 /// Combines the header changes of a nested split (`inner`) with the changes of the split that leads to it (`outer`).
-fn split_headers(inner: &Value, outer: &Value) -> Value {
-    let combined = ["RequestHeaders", "ResponseHeaders"].into_iter().filter_map(|field| {
-        let changes = match (HeaderChanges::read(&inner[field]), HeaderChanges::read(&outer[field])) {
+fn split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Value {
+    let blocks = [
+        ("RequestHeaders", inner.request_headers, outer.request_headers),
+        ("ResponseHeaders", inner.response_headers, outer.response_headers),
+    ];
+    let combined = blocks.into_iter().filter_map(|(field, inner, outer)| {
+        let changes = match (HeaderChanges::read(inner), HeaderChanges::read(outer)) {
             (Ok(inner), Ok(outer)) => inner.merge_with_outer(&outer).view(),
             // An earlier version stored an invalid header block. The block stays in the chain, so that proxies reject
             // the requests.
-            (Err(_), _) => inner[field].clone(),
-            (_, Err(_)) => outer[field].clone(),
+            (Err(_), _) => inner.clone(),
+            (_, Err(_)) => outer.clone(),
         };
         (!changes.is_null()).then(|| (field.to_owned(), changes))
     });

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::kinds::KINDS;
+use super::kinds::{KINDS, Mesh};
 use super::namespaced::{DEFAULT, NamespacedName};
 use super::normalization::Normalization;
 use super::{gateway, jwt_provider, shape};
@@ -56,7 +56,7 @@ fn stored_name<'a>(kind: &str, name: &'a str) -> &'a str {
 #[must_use]
 pub fn field_order(kind: &str) -> Vec<&'static str> {
     let own = KINDS.iter().find(|(known, _)| *known == kind).map_or(&[][..], |(_, members)| members);
-    let own = own.iter().map(|shape::FieldShape(name, ..)| *name);
+    let own = own.iter().map(|field| field.name);
     ["Kind", "Name"].into_iter().chain(own).chain(["Meta", "CreateIndex", "ModifyIndex"]).collect()
 }
 
@@ -174,7 +174,7 @@ impl Entry {
         match self.kind {
             gateway::API | gateway::HTTP_ROUTE | gateway::TCP_ROUTE | jwt_provider::KIND => level::GATEWAYS,
             gateway::INLINE_CERTIFICATE | gateway::FILE_CERTIFICATE => level::GATEWAYS,
-            "mesh" if self.members.get("HTTP").is_some_and(restricts) => level::GATEWAYS,
+            "mesh" if restricts(Mesh::of(&self.members).http) => level::GATEWAYS,
             _ => level::MESH,
         }
     }
@@ -225,6 +225,11 @@ impl Entry {
 /// Returns the items of an optional list.
 pub(super) fn items(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+/// Returns the objects in an optional list, for editing. Null items are skipped.
+pub(super) fn objects_mut(list: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
+    list.and_then(Value::as_array_mut).into_iter().flatten().filter(|item| item.is_object())
 }
 
 /// Returns a string field of an object, or an empty string if it is missing.

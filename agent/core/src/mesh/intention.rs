@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::access::canonical_permissions;
 use super::entry::{Entry, text_in};
+use super::kinds::{IntentionSource, IntentionsEntry};
 use super::namespaced::{DEFAULT, NamespacedName};
 use super::shape::select;
 use super::unsupported;
@@ -65,33 +66,29 @@ fn is_same(one: &str, other: &str) -> bool {
 }
 
 impl Intention {
-    pub(super) fn of(entry: &Entry, source: &Value) -> Intention {
-        let text = |member: &str| text_in(source, member).to_owned();
+    pub(super) fn of(entry: &Entry, source: &IntentionSource<'_>) -> Intention {
         let foreign = unsupported::foreign_source(source);
         let http =
-            [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !select(source, "Permissions").is_empty())];
+            [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !select(source.permissions, "").is_empty())];
         let condition = foreign.or(http.into_iter().find_map(|(field, is_set)| is_set.then_some(field)));
         // Native applications evaluate the action themselves, so the API must not report a conditional `allow`.
-        let action = match text_in(source, "Action") {
+        let action = match source.action {
             "allow" if foreign.is_some() => "deny",
             "allow" if condition.is_some() => "",
             action => action,
         };
         Intention {
-            id: text("LegacyID"),
-            source: NamespacedName::new(text_in(source, "Namespace"), text_in(source, "Name")),
-            peer: text("Peer"),
+            id: source.id.to_owned(),
+            source: NamespacedName::new(source.namespace, source.name),
+            peer: source.peer.to_owned(),
             destination: NamespacedName::of_entry(&entry.name),
             action: action.to_owned(),
             condition,
             permissions: canonical_permissions(source).unwrap_or_default(),
-            description: text("Description"),
-            meta: source
-                .get("LegacyMeta")
-                .and_then(|meta| serde_json::from_value(meta.clone()).ok())
-                .unwrap_or_default(),
-            created_at: text("LegacyCreateTime"),
-            updated_at: text("LegacyUpdateTime"),
+            description: source.description.to_owned(),
+            meta: serde_json::from_value(source.meta.clone()).unwrap_or_default(),
+            created_at: source.created_at.to_owned(),
+            updated_at: source.updated_at.to_owned(),
             create_index: entry.create_index,
             modify_index: entry.modify_index,
         }
@@ -162,7 +159,7 @@ impl Intention {
 
     /// Returns the intentions in an entry.
     fn intentions_in_entry(entry: &Entry) -> impl Iterator<Item = Intention> {
-        entry.list_of("Sources").iter().map(|source| Intention::of(entry, source))
+        IntentionsEntry::of(&entry.members).sources.into_iter().map(|source| Intention::of(entry, &source))
     }
 
     /// Lists all intentions, highest precedence first.
@@ -330,9 +327,10 @@ pub fn decide(
 
 /// Returns the entry's matching intention with the highest precedence. At equal precedence, a deny wins.
 fn best_match(entry: &Entry, source: &NamespacedName, peer: &str) -> Option<Intention> {
+    let sources = IntentionsEntry::of(&entry.members).sources;
     // The members of a sameness group are unknown, so any peer may be a member.
-    let matches_peer = |one: &&Value| is_same(text_in(one, "Peer"), peer) || !text_in(one, "SamenessGroup").is_empty();
-    let candidates = entry.list_of("Sources").iter().filter(matches_peer).map(|one| Intention::of(entry, one));
+    let of_peer = sources.iter().filter(|one| is_same(one.peer, peer) || !one.sameness_group.is_empty());
+    let candidates = of_peer.map(|one| Intention::of(entry, one));
     candidates.filter(|one| one.source.covers(source)).max_by_key(|one| (one.precedence(), one.action != "allow"))
 }
 
@@ -341,28 +339,28 @@ fn best_match(entry: &Entry, source: &NamespacedName, peer: &str) -> Option<Inte
 /// # Errors
 /// A source is invalid, or the entry has no sources. The message describes the first problem.
 pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
-    let sources = entry.list_of("Sources");
+    let sources = IntentionsEntry::of(&entry.members).sources;
     if sources.is_empty() {
         return Err("At least one source is required: list the services to allow or deny in Sources".to_owned());
     }
     let (mut checked, mut seen) = (Vec::new(), std::collections::BTreeSet::new());
     for (place, source) in sources.iter().enumerate() {
-        if !matches!(text_in(source, "Type"), "" | "consul") {
+        if !matches!(source.source_type, "" | "consul") {
             return Err(format!("Sources[{place}].Type must be set to 'consul'"));
         }
-        let permissions = select(source, "Permissions");
-        let action = text_in(source, "Action");
+        let permissions = select(source.permissions, "");
+        let action = source.action;
         if !permissions.is_empty() && !action.is_empty() {
             return Err(format!("Sources[{place}].Action must be omitted if Permissions are specified"));
         }
-        let names = ["Namespace", "Name", "Peer"].map(|member| text_in(source, member).to_lowercase());
+        let names = [source.namespace, source.name, source.peer].map(str::to_lowercase);
         if !seen.insert(names) {
-            return Err(format!("Sources[{place}] defines {:?} more than once", text_in(source, "Name")));
+            return Err(format!("Sources[{place}] defines {:?} more than once", source.name));
         }
         let action = if permissions.is_empty() { action } else { "deny" };
         let one = Intention { action: action.to_owned(), ..Intention::of(entry, source) };
         one.check().map_err(|wrong| format!("Sources[{place}]: {wrong}"))?;
-        let mut source = source.clone();
+        let mut source = source.json.clone();
         source["Precedence"] = one.precedence().into();
         source["Type"] = "consul".into();
         checked.push(source);

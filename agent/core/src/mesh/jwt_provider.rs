@@ -9,7 +9,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::entry::{Entry, items, text_in};
+use super::entry::{Entry, items};
+use super::kinds::{JsonWebKeySet, JwtLocation, JwtProvider, LocalKeySet, NamedLocation, RemoteKeySet};
 use super::routing::RequestHead;
 use crate::acl::jwt::Jwt;
 pub use crate::acl::key_set::KeySet;
@@ -80,25 +81,24 @@ pub(super) struct VerifiedToken {
 
 impl Provider {
     pub fn read(entry: &Entry) -> Result<Provider, String> {
-        let fields = Value::Object(entry.members.clone());
-        let mut locations: Vec<Location> =
-            entry.list_of("Locations").iter().map(Location::read).collect::<Result<_, _>>()?;
+        let fields = JwtProvider::of(&entry.members);
+        let mut locations: Vec<Location> = fields.locations.iter().map(Location::read).collect::<Result<_, _>>()?;
         if locations.is_empty() {
             let (name, prefix) = ("authorization".to_owned(), "Bearer ".to_owned());
             locations.push(Location::Header { name, prefix, is_forwarded: false });
             locations.push(Location::Query("access_token".to_owned()));
         }
-        let forwarding = fields.get("Forwarding");
-        let payload_header = forwarding.map(|fields| header_name(fields, "HeaderName", "Forwarding")).transpose()?;
-        let skew_s = fields.get("ClockSkewSeconds").map_or(Some(DEFAULT_CLOCK_SKEW_S), Value::as_u64);
+        let forwarding = fields.forwarding.as_ref();
+        let payload_header = forwarding.map(|to| header_name(to.header_name, "Forwarding.HeaderName")).transpose()?;
+        let skew_s = fields.clock_skew_s.map_or(Some(DEFAULT_CLOCK_SKEW_S), |seconds| u64::try_from(seconds).ok());
         Ok(Provider {
-            issuer: entry.text("Issuer").to_owned(),
-            audiences: entry.list_of("Audiences").iter().filter_map(Value::as_str).map(str::to_owned).collect(),
-            keys: Keys::read(&entry.name, &fields["JSONWebKeySet"])?,
+            issuer: fields.issuer.to_owned(),
+            audiences: fields.audiences.into_iter().flatten().map(str::to_owned).collect(),
+            keys: Keys::read(&entry.name, &fields.key_set)?,
             locations,
             skew_s: skew_s.ok_or("ClockSkewSeconds must not be negative")?,
             payload_header,
-            pads_payload: fields["Forwarding"]["PadForwardPayloadHeader"] == true,
+            pads_payload: forwarding.is_some_and(|to| to.pads_payload),
         })
     }
 
@@ -174,28 +174,27 @@ pub(super) fn claim_includes(claim: &Value, wanted: &str) -> bool {
     claim == wanted || items(Some(claim)).iter().any(|item| item == wanted)
 }
 
-fn header_name(fields: &Value, field: &str, parent: &str) -> Result<String, String> {
-    let name = text_in(fields, field);
+fn header_name(name: &str, field: &str) -> Result<String, String> {
     match !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
         true => Ok(name.to_ascii_lowercase()),
-        false => Err(format!("{parent}.{field} must be a valid HTTP header name")),
+        false => Err(format!("{field} must be a valid HTTP header name")),
     }
 }
 
 impl Location {
-    fn read(fields: &Value) -> Result<Location, String> {
-        let name = |fields: &Value| match text_in(fields, "Name") {
+    fn read(fields: &JwtLocation<'_>) -> Result<Location, String> {
+        let name = |location: &NamedLocation<'_>| match location.name {
             "" => Err("each item of Locations must have a Name".to_owned()),
             name => Ok(name.to_owned()),
         };
-        match ["Header", "QueryParam", "Cookie"].map(|field| fields.get(field)) {
-            [Some(header), None, None] => Ok(Location::Header {
-                name: header_name(header, "Name", "Locations.Header")?,
-                prefix: text_in(header, "ValuePrefix").to_owned(),
-                is_forwarded: header["Forward"] == true,
+        match (&fields.header, &fields.query, &fields.cookie) {
+            (Some(header), None, None) => Ok(Location::Header {
+                name: header_name(header.name, "Locations.Header.Name")?,
+                prefix: header.value_prefix.to_owned(),
+                is_forwarded: header.forward,
             }),
-            [None, Some(parameter), None] => name(parameter).map(Location::Query),
-            [None, None, Some(cookie)] => name(cookie).map(Location::Cookie),
+            (None, Some(parameter), None) => name(parameter).map(Location::Query),
+            (None, None, Some(cookie)) => name(cookie).map(Location::Cookie),
             _ => Err("each item of Locations must set exactly one of Header, QueryParam and Cookie".to_owned()),
         }
     }
@@ -223,16 +222,16 @@ impl Location {
 }
 
 impl Keys {
-    fn read(provider: &str, fields: &Value) -> Result<Keys, String> {
-        match (fields.get("Local"), fields.get("Remote")) {
+    fn read(provider: &str, fields: &JsonWebKeySet<'_>) -> Result<Keys, String> {
+        match (&fields.local, &fields.remote) {
             (Some(local), None) => Keys::local(local).map_err(|why| format!("JSONWebKeySet.Local{why}")),
             (None, Some(remote)) => Keys::remote(provider, remote).map_err(|why| format!("JSONWebKeySet.Remote{why}")),
             _ => Err("JSONWebKeySet must set exactly one of Local and Remote".to_owned()),
         }
     }
 
-    fn local(fields: &Value) -> Result<Keys, String> {
-        match (text_in(fields, "JWKS"), text_in(fields, "Filename")) {
+    fn local(fields: &LocalKeySet<'_>) -> Result<Keys, String> {
+        match (fields.jwks, fields.filename) {
             ("", "") => Err(" must set JWKS".to_owned()),
             ("", _) => Ok(Keys::Unsupported("JSONWebKeySet.Local.Filename")),
             (encoded, "") => {
@@ -247,31 +246,32 @@ impl Keys {
         }
     }
 
-    fn remote(provider: &str, fields: &Value) -> Result<Keys, String> {
-        let uri = text_in(fields, "URI");
+    fn remote(provider: &str, fields: &RemoteKeySet<'_>) -> Result<Keys, String> {
+        let uri = fields.uri;
         if !uri.starts_with("https://") && !uri.starts_with("http://") {
             return Err(".URI must be an https or http URL".to_owned());
         }
-        let certificates = &fields["JWKSCluster"]["TLSCertificates"];
-        let trusted = &certificates["TrustedCA"];
-        let ca_pem = match text_in(trusted, "InlineString") {
-            "" => String::from_utf8(STANDARD.decode(text_in(trusted, "InlineBytes")).unwrap_or_default()),
+        let certificates = &fields.cluster.certificates;
+        let trusted = &certificates.trusted_ca;
+        let ca_pem = match trusted.inline_string {
+            "" => String::from_utf8(STANDARD.decode(trusted.inline_bytes).unwrap_or_default()),
             pem => Ok(pem.to_owned()),
         };
         let ca_pem = ca_pem.unwrap_or_default();
         // Falling back to the system's CAs would trust more CAs than the entry specifies.
-        if ca_pem.is_empty() && !super::shape::select(certificates, "*.*").is_empty() {
+        if ca_pem.is_empty() && !super::shape::select(certificates.json, "*.*").is_empty() {
             return Ok(Keys::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without inline CAs"));
         }
         if !ca_pem.is_empty() && !ca_pem.contains("-----BEGIN CERTIFICATE-----") {
             return Err(".JWKSCluster.TLSCertificates.TrustedCA must be in PEM format".to_owned());
         }
-        let cache_ns = duration::parse(text_in(fields, "CacheDuration")).ok().and_then(|ns| u64::try_from(ns).ok());
+        let cache_ns = duration::parse(fields.cache_duration.0).ok().and_then(|ns| u64::try_from(ns).ok());
+        let timeout_ms = fields.timeout_ms.and_then(|ms| u64::try_from(ms).ok());
         Ok(Keys::Remote(RemoteJwks {
             provider: provider.to_owned(),
             uri: uri.to_owned(),
             cache: cache_ns.map_or(DEFAULT_CACHE, Duration::from_nanos).max(CACHE_MIN),
-            timeout: fields["RequestTimeoutMs"].as_u64().map_or(DEFAULT_TIMEOUT, Duration::from_millis),
+            timeout: timeout_ms.map_or(DEFAULT_TIMEOUT, Duration::from_millis),
             ca_pem,
         }))
     }

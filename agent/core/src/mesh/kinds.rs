@@ -1,362 +1,349 @@
-//! The kinds of config entries and their fields, as named in the API of Consul 1.8 and later.
+//! The kinds of config entries and their fields, as named in the API of Consul 1.8 and later. The fields of the
+//! gateways' kinds are in [`super::gateway::shapes`].
 //!
-//! Fields that only Envoy implements are stored and returned unchanged. [`super::report`] names them.
+//! Fields that only Envoy implements are stored and returned unchanged. [`super::report`] warns about them.
 
-use super::gateway::shapes::{API_GATEWAY, CERTIFICATE, HTTP_ROUTE, TCP_ROUTE};
-use super::shape::FieldVisibility::{Always, IfSet};
-use super::shape::Shape::{Any, Duration, Flag, Integer, List, Map, Number, Object, Text};
-use super::shape::{FieldShape, Shape};
+use std::collections::BTreeMap;
 
-pub(super) const TEXTS: Shape = List(&Text);
+use serde_json::Value;
 
-const MESH_GATEWAY: Shape = Object(&[FieldShape("Mode", Text, IfSet)]);
-
-const EXPOSE: Shape = Object(&[
-    FieldShape("Checks", Flag, IfSet),
-    FieldShape(
-        "Paths",
-        List(&Object(&[
-            FieldShape("ListenerPort", Integer, IfSet),
-            FieldShape("Path", Text, IfSet),
-            FieldShape("LocalPathPort", Integer, IfSet),
-            FieldShape("Protocol", Text, IfSet),
-            FieldShape("ParsedFromCheck", Flag, Always),
-        ])),
-        IfSet,
-    ),
-]);
-
-const SERVICE_DEFAULTS: &[FieldShape] = &[
-    FieldShape("Protocol", Text, Always),
-    FieldShape("Mode", Text, IfSet),
-    FieldShape("TransparentProxy", Any, IfSet),
-    FieldShape("MutualTLSMode", Text, IfSet),
-    FieldShape("MeshGateway", MESH_GATEWAY, Always),
-    FieldShape("Expose", EXPOSE, Always),
-    FieldShape("ExternalSNI", Text, IfSet),
-    FieldShape("UpstreamConfig", Any, IfSet),
-    FieldShape("Destination", Any, IfSet),
-    FieldShape("MaxInboundConnections", Integer, IfSet),
-    FieldShape("LocalConnectTimeoutMs", Integer, IfSet),
-    FieldShape("LocalRequestTimeoutMs", Integer, IfSet),
-    FieldShape("BalanceInboundConnections", Text, IfSet),
-    FieldShape("RateLimits", Any, IfSet),
-    FieldShape("EnvoyExtensions", Any, IfSet),
-];
-
-const PROXY_DEFAULTS: &[FieldShape] = &[
-    FieldShape("Config", Any, IfSet),
-    FieldShape("Mode", Text, IfSet),
-    FieldShape("TransparentProxy", Any, IfSet),
-    FieldShape("MutualTLSMode", Text, IfSet),
-    FieldShape("MeshGateway", MESH_GATEWAY, Always),
-    FieldShape("Expose", EXPOSE, Always),
-    FieldShape("AccessLogs", Any, IfSet),
-    FieldShape("EnvoyExtensions", Any, IfSet),
-    FieldShape("FailoverPolicy", Any, IfSet),
-    FieldShape("PrioritizeByLocality", Any, IfSet),
-];
-
-pub(super) const HEADER_MATCH: Shape = Object(&[
-    FieldShape("Name", Text, Always),
-    FieldShape("Present", Flag, IfSet),
-    FieldShape("Exact", Text, IfSet),
-    FieldShape("Prefix", Text, IfSet),
-    FieldShape("Suffix", Text, IfSet),
-    FieldShape("Contains", Text, IfSet),
-    FieldShape("Regex", Text, IfSet),
-    FieldShape("IgnoreCase", Flag, IfSet),
-    FieldShape("Invert", Flag, IfSet),
-]);
-
-const ROUTE_MATCH: Shape = Object(&[FieldShape(
-    "HTTP",
-    Object(&[
-        FieldShape("PathExact", Text, IfSet),
-        FieldShape("PathPrefix", Text, IfSet),
-        FieldShape("PathRegex", Text, IfSet),
-        FieldShape("CaseInsensitive", Flag, IfSet),
-        FieldShape("Header", List(&HEADER_MATCH), IfSet),
-        FieldShape(
-            "QueryParam",
-            List(&Object(&[
-                FieldShape("Name", Text, Always),
-                FieldShape("Present", Flag, IfSet),
-                FieldShape("Exact", Text, IfSet),
-                FieldShape("Regex", Text, IfSet),
-            ])),
-            IfSet,
-        ),
-        FieldShape("Methods", TEXTS, IfSet),
-    ]),
-    IfSet,
-)]);
-
-const ROUTE_DESTINATION: Shape = Object(&[
-    FieldShape("Service", Text, IfSet),
-    FieldShape("ServiceSubset", Text, IfSet),
-    FieldShape("Namespace", Text, IfSet),
-    FieldShape("Partition", Text, IfSet),
-    FieldShape("PrefixRewrite", Text, IfSet),
-    FieldShape("RequestTimeout", Duration, IfSet),
-    FieldShape("IdleTimeout", Duration, IfSet),
-    FieldShape("NumRetries", Integer, IfSet),
-    FieldShape("RetryOnConnectFailure", Flag, IfSet),
-    FieldShape("RetryOn", TEXTS, IfSet),
-    FieldShape("RetryOnStatusCodes", List(&Integer), IfSet),
-    FieldShape("RequestHeaders", Any, IfSet),
-    FieldShape("ResponseHeaders", Any, IfSet),
-]);
-
-const SERVICE_ROUTER: &[FieldShape] = &[FieldShape(
-    "Routes",
-    List(&Object(&[FieldShape("Match", ROUTE_MATCH, IfSet), FieldShape("Destination", ROUTE_DESTINATION, IfSet)])),
-    Always,
-)];
-
-const SERVICE_SPLITTER: &[FieldShape] = &[FieldShape(
-    "Splits",
-    List(&Object(&[
-        FieldShape("Weight", Number, Always),
-        FieldShape("Service", Text, IfSet),
-        FieldShape("ServiceSubset", Text, IfSet),
-        FieldShape("Namespace", Text, IfSet),
-        FieldShape("Partition", Text, IfSet),
-        FieldShape("RequestHeaders", Any, IfSet),
-        FieldShape("ResponseHeaders", Any, IfSet),
-    ])),
-    Always,
-)];
-
-const SERVICE_RESOLVER: &[FieldShape] = &[
-    FieldShape("DefaultSubset", Text, IfSet),
-    FieldShape(
-        "Subsets",
-        Map(&Object(&[FieldShape("Filter", Text, IfSet), FieldShape("OnlyPassing", Flag, IfSet)])),
-        IfSet,
-    ),
-    FieldShape(
-        "Redirect",
-        Object(&[
-            FieldShape("Service", Text, IfSet),
-            FieldShape("ServiceSubset", Text, IfSet),
-            FieldShape("Namespace", Text, IfSet),
-            FieldShape("Partition", Text, IfSet),
-            FieldShape("Datacenter", Text, IfSet),
-            FieldShape("Peer", Text, IfSet),
-            FieldShape("SamenessGroup", Text, IfSet),
-        ]),
-        IfSet,
-    ),
-    FieldShape(
-        "Failover",
-        Map(&Object(&[
-            FieldShape("Service", Text, IfSet),
-            FieldShape("ServiceSubset", Text, IfSet),
-            FieldShape("Namespace", Text, IfSet),
-            FieldShape("Datacenters", TEXTS, IfSet),
-            FieldShape(
-                "Targets",
-                List(&Object(&[
-                    FieldShape("Service", Text, IfSet),
-                    FieldShape("ServiceSubset", Text, IfSet),
-                    FieldShape("Namespace", Text, IfSet),
-                    FieldShape("Partition", Text, IfSet),
-                    FieldShape("Datacenter", Text, IfSet),
-                    FieldShape("Peer", Text, IfSet),
-                ])),
-                IfSet,
-            ),
-            FieldShape("Policy", Any, IfSet),
-            FieldShape("SamenessGroup", Text, IfSet),
-        ])),
-        IfSet,
-    ),
-    FieldShape("ConnectTimeout", Duration, IfSet),
-    FieldShape("RequestTimeout", Duration, IfSet),
-    FieldShape("LoadBalancer", Any, IfSet),
-    FieldShape("PrioritizeByLocality", Any, IfSet),
-];
-
-const SERVICE_INTENTIONS: &[FieldShape] = &[
-    FieldShape(
-        "Sources",
-        List(&Object(&[
-            FieldShape("Name", Text, Always),
-            FieldShape("Namespace", Text, IfSet),
-            FieldShape("Partition", Text, IfSet),
-            FieldShape("Peer", Text, IfSet),
-            FieldShape("SamenessGroup", Text, IfSet),
-            FieldShape("Action", Text, IfSet),
-            FieldShape("Permissions", Any, IfSet),
-            FieldShape("Precedence", Integer, Always),
-            FieldShape("LegacyID", Text, IfSet),
-            FieldShape("Type", Text, Always),
-            FieldShape("Description", Text, IfSet),
-            FieldShape("LegacyMeta", Any, IfSet),
-            FieldShape("LegacyCreateTime", Text, IfSet),
-            FieldShape("LegacyUpdateTime", Text, IfSet),
-        ])),
-        Always,
-    ),
-    FieldShape("JWT", Any, IfSet),
-];
-
-const INGRESS_GATEWAY: &[FieldShape] = &[
-    FieldShape("TLS", Any, IfSet),
-    FieldShape(
-        "Listeners",
-        List(&Object(&[
-            FieldShape("Port", Integer, Always),
-            FieldShape("Protocol", Text, Always),
-            FieldShape("TLS", Any, IfSet),
-            FieldShape(
-                "Services",
-                List(&Object(&[
-                    FieldShape("Name", Text, Always),
-                    FieldShape("Hosts", TEXTS, Always),
-                    FieldShape("Namespace", Text, IfSet),
-                    FieldShape("Partition", Text, IfSet),
-                    FieldShape("TLS", Any, IfSet),
-                    FieldShape("RequestHeaders", Any, IfSet),
-                    FieldShape("ResponseHeaders", Any, IfSet),
-                    FieldShape("MaxConnections", Integer, IfSet),
-                    FieldShape("MaxPendingRequests", Integer, IfSet),
-                    FieldShape("MaxConcurrentRequests", Integer, IfSet),
-                    FieldShape("PassiveHealthCheck", Any, IfSet),
-                ])),
-                Always,
-            ),
-        ])),
-        Always,
-    ),
-    FieldShape("Defaults", Any, IfSet),
-];
-
-const TERMINATING_GATEWAY: &[FieldShape] = &[FieldShape(
-    "Services",
-    List(&Object(&[
-        FieldShape("Name", Text, IfSet),
-        FieldShape("Namespace", Text, IfSet),
-        FieldShape("CAFile", Text, IfSet),
-        FieldShape("CertFile", Text, IfSet),
-        FieldShape("KeyFile", Text, IfSet),
-        FieldShape("SNI", Text, IfSet),
-        FieldShape("DisableAutoHostRewrite", Flag, IfSet),
-    ])),
-    IfSet,
-)];
-
-const EXPORTED_SERVICES: &[FieldShape] = &[FieldShape(
-    "Services",
-    List(&Object(&[
-        FieldShape("Name", Text, Always),
-        FieldShape("Namespace", Text, IfSet),
-        FieldShape(
-            "Consumers",
-            List(&Object(&[
-                FieldShape("Peer", Text, IfSet),
-                FieldShape("Partition", Text, IfSet),
-                FieldShape("SamenessGroup", Text, IfSet),
-            ])),
-            Always,
-        ),
-    ])),
-    Always,
-)];
-
-const MESH: &[FieldShape] = &[
-    FieldShape("TransparentProxy", Any, IfSet),
-    FieldShape("AllowEnablingPermissiveMutualTLS", Flag, IfSet),
-    FieldShape("TLS", Any, IfSet),
-    FieldShape("HTTP", Any, IfSet),
-    FieldShape("Peering", Any, IfSet),
-    FieldShape("ValidateClusters", Flag, IfSet),
-];
-
-const JWKS_CERTIFICATES: Shape = Object(&[
-    FieldShape("CaCertificateProviderInstance", Any, IfSet),
-    FieldShape(
-        "TrustedCA",
-        Object(&[
-            FieldShape("Filename", Text, IfSet),
-            FieldShape("EnvironmentVariable", Text, IfSet),
-            FieldShape("InlineString", Text, IfSet),
-            FieldShape("InlineBytes", Text, IfSet),
-        ]),
-        IfSet,
-    ),
-]);
-
-const REMOTE_JWKS: Shape = Object(&[
-    FieldShape("URI", Text, IfSet),
-    FieldShape("RequestTimeoutMs", Integer, IfSet),
-    FieldShape("CacheDuration", Duration, IfSet),
-    FieldShape("FetchAsynchronously", Flag, IfSet),
-    FieldShape("UseSNI", Flag, IfSet),
-    FieldShape("RetryPolicy", Any, IfSet),
-    FieldShape(
-        "JWKSCluster",
-        Object(&[
-            FieldShape("DiscoveryType", Text, IfSet),
-            FieldShape("ConnectTimeout", Duration, IfSet),
-            FieldShape("TLSCertificates", JWKS_CERTIFICATES, IfSet),
-        ]),
-        IfSet,
-    ),
-]);
-
-const JWT_LOCATION: Shape = Object(&[
-    FieldShape(
-        "Header",
-        Object(&[
-            FieldShape("Name", Text, IfSet),
-            FieldShape("ValuePrefix", Text, IfSet),
-            FieldShape("Forward", Flag, IfSet),
-        ]),
-        IfSet,
-    ),
-    FieldShape("QueryParam", Object(&[FieldShape("Name", Text, IfSet)]), IfSet),
-    FieldShape("Cookie", Object(&[FieldShape("Name", Text, IfSet)]), IfSet),
-]);
-
-const JWT_PROVIDER: &[FieldShape] = &[
-    FieldShape(
-        "JSONWebKeySet",
-        Object(&[
-            FieldShape("Local", Object(&[FieldShape("JWKS", Text, IfSet), FieldShape("Filename", Text, IfSet)]), IfSet),
-            FieldShape("Remote", REMOTE_JWKS, IfSet),
-        ]),
-        IfSet,
-    ),
-    FieldShape("Issuer", Text, IfSet),
-    FieldShape("Audiences", TEXTS, IfSet),
-    FieldShape("Locations", List(&JWT_LOCATION), IfSet),
-    FieldShape(
-        "Forwarding",
-        Object(&[FieldShape("HeaderName", Text, IfSet), FieldShape("PadForwardPayloadHeader", Flag, IfSet)]),
-        IfSet,
-    ),
-    FieldShape("ClockSkewSeconds", Integer, IfSet),
-    FieldShape("CacheConfig", Any, IfSet),
-];
+use super::block::{DurationText, Texts, WithJson, blocks};
+use super::gateway::shapes::{ApiGateway, CertificateEntry, HttpRoute, IngressGateway, TcpRoute, TerminatingGateway};
+use super::shape::FieldShape;
 
 /// The config entry kinds, by name, each with the fields that are specific to that kind.
 pub(super) const KINDS: &[(&str, &[FieldShape])] = &[
-    ("api-gateway", API_GATEWAY),
-    ("exported-services", EXPORTED_SERVICES),
-    ("file-system-certificate", CERTIFICATE),
-    ("http-route", HTTP_ROUTE),
-    ("ingress-gateway", INGRESS_GATEWAY),
-    ("inline-certificate", CERTIFICATE),
-    ("jwt-provider", JWT_PROVIDER),
-    ("mesh", MESH),
-    ("proxy-defaults", PROXY_DEFAULTS),
-    ("service-defaults", SERVICE_DEFAULTS),
-    ("service-intentions", SERVICE_INTENTIONS),
-    ("service-resolver", SERVICE_RESOLVER),
-    ("service-router", SERVICE_ROUTER),
-    ("service-splitter", SERVICE_SPLITTER),
-    ("tcp-route", TCP_ROUTE),
-    ("terminating-gateway", TERMINATING_GATEWAY),
+    ("api-gateway", ApiGateway::FIELDS),
+    ("exported-services", ExportedServices::FIELDS),
+    ("file-system-certificate", CertificateEntry::FIELDS),
+    ("http-route", HttpRoute::FIELDS),
+    ("ingress-gateway", IngressGateway::FIELDS),
+    ("inline-certificate", CertificateEntry::FIELDS),
+    ("jwt-provider", JwtProvider::FIELDS),
+    ("mesh", Mesh::FIELDS),
+    ("proxy-defaults", ProxyDefaults::FIELDS),
+    ("service-defaults", ServiceDefaults::FIELDS),
+    ("service-intentions", IntentionsEntry::FIELDS),
+    ("service-resolver", ServiceResolver::FIELDS),
+    ("service-router", ServiceRouter::FIELDS),
+    ("service-splitter", ServiceSplitter::FIELDS),
+    ("tcp-route", TcpRoute::FIELDS),
+    ("terminating-gateway", TerminatingGateway::FIELDS),
 ];
+
+/// The paths that take effect in the `UpstreamConfig` of `service-defaults`.
+const UPSTREAM_CONFIG: &str = "Overrides.Name|Peer Defaults|Overrides.Protocol|ConnectTimeoutMs
+    Defaults|Overrides.Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
+    Defaults|Overrides.PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx
+    Defaults|Overrides.PassiveHealthCheck.MaxEjectionPercent|BaseEjectionTime";
+
+/// The paths that take effect in the `Config` of `proxy-defaults`.
+const PROXY_CONFIG: &str = "Protocol|MaxInboundConnections|HandshakeTimeoutMs
+    LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
+
+blocks! {
+    /// A `service-defaults` entry. [`super::proxy_policy::ProxySettings`] reads the settings of proxies.
+    struct ServiceDefaults<'a> {
+        "Protocol" as protocol: &'a str, Always, Applied;
+        "Mode": &str, IfSet, Ignored;
+        "TransparentProxy": &Value, IfSet, Ignored;
+        "MutualTLSMode": &str, IfSet, Ignored;
+        "MeshGateway" as mesh_gateway: MeshGatewayConfig<'a>, Always, Ignored;
+        "Expose": Expose, Always, Applied;
+        "ExternalSNI" as external_sni: &'a str, IfSet, Ignored;
+        "UpstreamConfig": &Value, IfSet, Only(UPSTREAM_CONFIG);
+        "Destination": &Value, IfSet, Ignored;
+        "MaxInboundConnections": i64, IfSet, Applied;
+        "LocalConnectTimeoutMs": i64, IfSet, Applied;
+        "LocalRequestTimeoutMs": i64, IfSet, Applied;
+        "BalanceInboundConnections": &str, IfSet, Ignored;
+        "RateLimits": &Value, IfSet, Ignored;
+        "EnvoyExtensions": &Value, IfSet, Ignored;
+    }
+
+    /// The `proxy-defaults` entry. [`super::proxy_policy::ProxySettings`] reads the settings of proxies.
+    struct ProxyDefaults<'a> {
+        "Config" as config: &'a Value, IfSet, Only(PROXY_CONFIG);
+        "Mode": &str, IfSet, Ignored;
+        "TransparentProxy": &Value, IfSet, Ignored;
+        "MutualTLSMode": &str, IfSet, Ignored;
+        "MeshGateway" as mesh_gateway: MeshGatewayConfig<'a>, Always, Ignored;
+        "Expose": Expose, Always, Applied;
+        "AccessLogs": &Value, IfSet, Only("Enabled");
+        "EnvoyExtensions": &Value, IfSet, Ignored;
+        "FailoverPolicy": &Value, IfSet, Ignored;
+        "PrioritizeByLocality": &Value, IfSet, Ignored;
+    }
+
+    struct MeshGatewayConfig<'a> {
+        "Mode" as mode: &'a str, IfSet, Ignored;
+    }
+
+    struct Expose {
+        "Checks": bool, IfSet, Ignored;
+        "Paths": Vec<ExposePath>, IfSet, Applied;
+    }
+
+    struct ExposePath {
+        "ListenerPort": i64, IfSet, Applied;
+        "Path": &str, IfSet, Applied;
+        "LocalPathPort": i64, IfSet, Applied;
+        "Protocol": &str, IfSet, Applied;
+        "ParsedFromCheck": bool, Always, Informational;
+    }
+
+    /// A `service-router` entry.
+    struct ServiceRouter<'a> {
+        "Routes" as routes: Vec<WithJson<'a, ServiceRoute<'a>>>, Always, Applied;
+    }
+
+    struct ServiceRoute<'a> {
+        "Match" as conditions: RouteMatch<'a>, IfSet, Applied;
+        "Destination" as destination: RouteDestination<'a>, IfSet, Applied;
+    }
+
+    struct RouteMatch<'a> {
+        "HTTP" as http: WithJson<'a, HttpMatch<'a>>, IfSet, Applied;
+    }
+
+    struct HttpMatch<'a> {
+        "PathExact" as path_exact: &'a str, IfSet, Applied;
+        "PathPrefix" as path_prefix: &'a str, IfSet, Applied;
+        "PathRegex" as path_regex: &'a str, IfSet, Applied;
+        "CaseInsensitive" as case_insensitive: bool, IfSet, Applied;
+        "Header" as headers: Vec<HeaderCondition<'a>>, IfSet, Applied;
+        "QueryParam" as query: Vec<QueryCondition<'a>>, IfSet, Applied;
+        "Methods" as methods: Texts<'a>, IfSet, Applied;
+    }
+
+    struct HeaderCondition<'a> {
+        "Name" as name: &'a str, Always, Applied;
+        "Present" as present: bool, IfSet, Applied;
+        "Exact" as exact: &'a str, IfSet, Applied;
+        "Prefix" as prefix: &'a str, IfSet, Applied;
+        "Suffix" as suffix: &'a str, IfSet, Applied;
+        "Contains" as contains: &'a str, IfSet, Applied;
+        "Regex" as regex: &'a str, IfSet, Applied;
+        "IgnoreCase" as ignore_case: bool, IfSet, Applied;
+        "Invert" as invert: bool, IfSet, Applied;
+    }
+
+    struct QueryCondition<'a> {
+        "Name" as name: &'a str, Always, Applied;
+        "Present" as present: bool, IfSet, Applied;
+        "Exact" as exact: &'a str, IfSet, Applied;
+        "Regex" as regex: &'a str, IfSet, Applied;
+    }
+
+    struct RouteDestination<'a> {
+        "Service" as service: &'a str, IfSet, Applied;
+        "ServiceSubset" as subset: &'a str, IfSet, Applied;
+        "Namespace": &str, IfSet, Checked;
+        "Partition": &str, IfSet, Checked;
+        "PrefixRewrite" as prefix_rewrite: &'a str, IfSet, Applied;
+        "RequestTimeout" as request_timeout: DurationText<'a>, IfSet, Applied;
+        "IdleTimeout" as idle_timeout: DurationText<'a>, IfSet, Applied;
+        "NumRetries" as retries: i64, IfSet, Applied;
+        "RetryOnConnectFailure" as retry_on_connect_failure: bool, IfSet, Applied;
+        "RetryOn" as retry_on: Texts<'a>, IfSet, Applied;
+        "RetryOnStatusCodes" as retry_on_statuses: Vec<i64>, IfSet, Applied;
+        "RequestHeaders" as request_headers: &'a Value, IfSet, Applied;
+        "ResponseHeaders" as response_headers: &'a Value, IfSet, Applied;
+    }
+
+    /// The content of a `RequestHeaders` or `ResponseHeaders` field, and a header filter of an `http-route` entry.
+    struct HeaderModifiers<'a> {
+        "Add" as add: BTreeMap<&'a str, &'a str>, IfSet, Applied;
+        "Set" as set: BTreeMap<&'a str, &'a str>, IfSet, Applied;
+        "Remove" as remove: Texts<'a>, IfSet, Applied;
+    }
+
+    /// A `service-splitter` entry.
+    struct ServiceSplitter<'a> {
+        "Splits" as splits: Vec<ServiceSplit<'a>>, Always, Applied;
+    }
+
+    struct ServiceSplit<'a> {
+        "Weight" as weight: f64, Always, Applied;
+        "Service" as service: &'a str, IfSet, Applied;
+        "ServiceSubset" as subset: &'a str, IfSet, Applied;
+        "Namespace": &str, IfSet, Checked;
+        "Partition": &str, IfSet, Checked;
+        "RequestHeaders" as request_headers: &'a Value, IfSet, Applied;
+        "ResponseHeaders" as response_headers: &'a Value, IfSet, Applied;
+    }
+
+    /// A `service-resolver` entry.
+    struct ServiceResolver<'a> {
+        "DefaultSubset" as default_subset: &'a str, IfSet, Applied;
+        "Subsets" as subsets: BTreeMap<&'a str, ResolverSubset<'a>>, IfSet, Applied;
+        "Redirect" as redirect: Option<WithJson<'a, Redirect<'a>>>, IfSet, Applied;
+        "Failover" as failover: BTreeMap<&'a str, ResolverFailover<'a>>, IfSet, Applied;
+        "ConnectTimeout" as connect_timeout: DurationText<'a>, IfSet, Applied;
+        "RequestTimeout" as request_timeout: DurationText<'a>, IfSet, Applied;
+        "LoadBalancer" as load_balancer: &'a Value, IfSet, Only("Policy|LeastRequestConfig|HashPolicies");
+        "PrioritizeByLocality": &Value, IfSet, Ignored;
+    }
+
+    struct ResolverSubset<'a> {
+        "Filter" as filter: &'a str, IfSet, Applied;
+        "OnlyPassing" as only_passing: bool, IfSet, Applied;
+    }
+
+    struct Redirect<'a> {
+        "Service" as service: &'a str, IfSet, Applied;
+        "ServiceSubset" as subset: &'a str, IfSet, Applied;
+        "Namespace": &str, IfSet, Checked;
+        "Partition": &str, IfSet, Checked;
+        "Datacenter" as datacenter: &'a str, IfSet, Applied;
+        "Peer" as peer: &'a str, IfSet, Applied;
+        "SamenessGroup": &str, IfSet, Checked;
+    }
+
+    struct ResolverFailover<'a> {
+        "Service" as service: &'a str, IfSet, Applied;
+        "ServiceSubset" as subset: &'a str, IfSet, Applied;
+        "Namespace" as namespace: &'a str, IfSet, Ignored;
+        "Datacenters" as datacenters: Texts<'a>, IfSet, Applied;
+        "Targets" as targets: Vec<FailoverTarget<'a>>, IfSet, Applied;
+        "Policy": &Value, IfSet, Ignored;
+        "SamenessGroup" as sameness_group: &'a str, IfSet, Ignored;
+    }
+
+    struct FailoverTarget<'a> {
+        "Service" as service: &'a str, IfSet, Applied;
+        "ServiceSubset" as subset: &'a str, IfSet, Applied;
+        "Namespace": &str, IfSet, Checked;
+        "Partition": &str, IfSet, Checked;
+        "Datacenter" as datacenter: &'a str, IfSet, Applied;
+        "Peer" as peer: &'a str, IfSet, Applied;
+    }
+
+    /// A `service-intentions` entry.
+    struct IntentionsEntry<'a> {
+        "Sources" as sources: Vec<WithJson<'a, IntentionSource<'a>>>, Always, Applied;
+        "JWT": &Value, IfSet, Applied;
+    }
+
+    struct IntentionSource<'a> {
+        "Name" as name: &'a str, Always, Applied;
+        "Namespace" as namespace: &'a str, IfSet, Applied;
+        "Partition" as partition: &'a str, IfSet, Checked;
+        "Peer" as peer: &'a str, IfSet, Applied;
+        "SamenessGroup" as sameness_group: &'a str, IfSet, Checked;
+        "Action" as action: &'a str, IfSet, Applied;
+        "Permissions" as permissions: &'a Value, IfSet, Applied;
+        "Precedence": i64, Always, Informational;
+        "LegacyID" as id: &'a str, IfSet, Informational;
+        "Type" as source_type: &'a str, Always, Checked;
+        "Description" as description: &'a str, IfSet, Informational;
+        "LegacyMeta" as meta: &'a Value, IfSet, Informational;
+        "LegacyCreateTime" as created_at: &'a str, IfSet, Informational;
+        "LegacyUpdateTime" as updated_at: &'a str, IfSet, Informational;
+    }
+
+    /// The `exported-services` entry.
+    struct ExportedServices<'a> {
+        "Services" as services: Vec<ExportedService<'a>>, Always, Applied;
+    }
+
+    struct ExportedService<'a> {
+        "Name" as name: &'a str, Always, Applied;
+        "Namespace": &str, IfSet, Ignored;
+        "Consumers" as consumers: Vec<Consumer<'a>>, Always, Applied;
+    }
+
+    struct Consumer<'a> {
+        "Peer" as peer: &'a str, IfSet, Applied;
+        "Partition" as partition: &'a str, IfSet, Ignored;
+        "SamenessGroup" as sameness_group: &'a str, IfSet, Ignored;
+    }
+
+    /// The `mesh` entry.
+    struct Mesh<'a> {
+        "TransparentProxy": &Value, IfSet, Ignored;
+        "AllowEnablingPermissiveMutualTLS": bool, IfSet, Ignored;
+        "TLS" as tls: &'a Value, IfSet, Applied;
+        "HTTP" as http: &'a Value, IfSet, Applied;
+        "Peering": &Value, IfSet, Ignored;
+        "ValidateClusters": bool, IfSet, Ignored;
+    }
+
+    /// A `jwt-provider` entry.
+    struct JwtProvider<'a> {
+        "JSONWebKeySet" as key_set: JsonWebKeySet<'a>, IfSet, Applied;
+        "Issuer" as issuer: &'a str, IfSet, Applied;
+        "Audiences" as audiences: Texts<'a>, IfSet, Applied;
+        "Locations" as locations: Vec<JwtLocation<'a>>, IfSet, Applied;
+        "Forwarding" as forwarding: Option<JwtForwarding<'a>>, IfSet, Applied;
+        "ClockSkewSeconds" as clock_skew_s: Option<i64>, IfSet, Applied;
+        "CacheConfig": &Value, IfSet, Ignored;
+    }
+
+    struct JsonWebKeySet<'a> {
+        "Local" as local: Option<LocalKeySet<'a>>, IfSet, Applied;
+        "Remote" as remote: Option<RemoteKeySet<'a>>, IfSet, Applied;
+    }
+
+    struct LocalKeySet<'a> {
+        "JWKS" as jwks: &'a str, IfSet, Applied;
+        "Filename" as filename: &'a str, IfSet, Checked;
+    }
+
+    struct RemoteKeySet<'a> {
+        "URI" as uri: &'a str, IfSet, Applied;
+        "RequestTimeoutMs" as timeout_ms: Option<i64>, IfSet, Applied;
+        "CacheDuration" as cache_duration: DurationText<'a>, IfSet, Applied;
+        "FetchAsynchronously": bool, IfSet, Informational;
+        "UseSNI": bool, IfSet, Informational;
+        "RetryPolicy": &Value, IfSet, Ignored;
+        "JWKSCluster" as cluster: JwksCluster<'a>, IfSet, Applied;
+    }
+
+    struct JwksCluster<'a> {
+        "DiscoveryType": &str, IfSet, Ignored;
+        "ConnectTimeout": DurationText<'a>, IfSet, Ignored;
+        "TLSCertificates" as certificates: WithJson<'a, JwksCertificates<'a>>, IfSet, Applied;
+    }
+
+    struct JwksCertificates<'a> {
+        "CaCertificateProviderInstance": &Value, IfSet, Checked;
+        "TrustedCA" as trusted_ca: TrustedCa<'a>, IfSet, Applied;
+    }
+
+    struct TrustedCa<'a> {
+        "Filename": &str, IfSet, Checked;
+        "EnvironmentVariable": &str, IfSet, Checked;
+        "InlineString" as inline_string: &'a str, IfSet, Applied;
+        "InlineBytes" as inline_bytes: &'a str, IfSet, Applied;
+    }
+
+    struct JwtLocation<'a> {
+        "Header" as header: Option<JwtHeader<'a>>, IfSet, Applied;
+        "QueryParam" as query: Option<NamedLocation<'a>>, IfSet, Applied;
+        "Cookie" as cookie: Option<NamedLocation<'a>>, IfSet, Applied;
+    }
+
+    struct JwtHeader<'a> {
+        "Name" as name: &'a str, IfSet, Applied;
+        "ValuePrefix" as value_prefix: &'a str, IfSet, Applied;
+        "Forward" as forward: bool, IfSet, Applied;
+    }
+
+    struct NamedLocation<'a> {
+        "Name" as name: &'a str, IfSet, Applied;
+    }
+
+    struct JwtForwarding<'a> {
+        "HeaderName" as header_name: &'a str, IfSet, Applied;
+        "PadForwardPayloadHeader" as pads_payload: bool, IfSet, Applied;
+    }
+}
+
+impl<'a> QueryCondition<'a> {
+    /// Converts to the type of a header's condition, which has all the fields of a query parameter's condition.
+    pub fn as_header_condition(&self) -> HeaderCondition<'a> {
+        let QueryCondition { name, present, exact, regex } = *self;
+        HeaderCondition { name, present, exact, regex, ..HeaderCondition::default() }
+    }
+}

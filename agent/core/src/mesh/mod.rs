@@ -17,6 +17,7 @@
 pub mod access;
 pub mod authority;
 pub mod authorization;
+mod block;
 pub mod ca_config;
 pub mod chain;
 pub mod entry;

@@ -7,21 +7,27 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
-use super::shape::FieldVisibility::IfSet;
-use super::shape::Shape::{Flag, Object, Text};
-use super::shape::{self, FieldShape};
+use super::block::blocks;
+use super::shape;
 
-const NORMALIZATION: &[FieldShape] = &[
-    FieldShape("InsecureDisablePathNormalization", Flag, IfSet),
-    FieldShape("MergeSlashes", Flag, IfSet),
-    FieldShape("PathWithEscapedSlashesAction", Text, IfSet),
-    FieldShape("HeadersWithUnderscoresAction", Text, IfSet),
-];
+blocks! {
+    /// The content of the `HTTP` field of the `mesh` entry.
+    struct MeshHttp<'a> {
+        "SanitizeXForwardedClientCert" as sanitize_client_cert: bool, IfSet, Applied;
+        "Incoming" as incoming: IncomingHttp<'a>, IfSet, Applied;
+    }
 
-const HTTP: &[FieldShape] = &[
-    FieldShape("SanitizeXForwardedClientCert", Flag, IfSet),
-    FieldShape("Incoming", Object(&[FieldShape("RequestNormalization", Object(NORMALIZATION), IfSet)]), IfSet),
-];
+    struct IncomingHttp<'a> {
+        "RequestNormalization" as normalization: RequestNormalization<'a>, IfSet, Applied;
+    }
+
+    struct RequestNormalization<'a> {
+        "InsecureDisablePathNormalization" as keeps_path: bool, IfSet, Applied;
+        "MergeSlashes" as merges_slashes: bool, IfSet, Applied;
+        "PathWithEscapedSlashesAction" as escaped_slashes: &'a str, IfSet, Applied;
+        "HeadersWithUnderscoresAction" as underscores: &'a str, IfSet, Applied;
+    }
+}
 
 /// How a proxy rewrites or rejects a request before it matches the request against any rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,31 +89,35 @@ impl Normalization {
 
     /// Reads the `HTTP` field.
     pub(super) fn parse(http: &Value) -> Result<Normalization, String> {
-        let http = Value::Object(shape::read(http, HTTP).map_err(|why| format!("HTTP: {why}"))?);
-        let fields = &http["Incoming"]["RequestNormalization"];
-        let unknown = |field: &str, known: &str| {
-            format!("HTTP.Incoming.RequestNormalization.{field} has the unknown value {}: use {known}", fields[field])
+        let http = shape::read(http, MeshHttp::FIELDS).map_err(|why| format!("HTTP: {why}"))?;
+        let http = MeshHttp::of(&http);
+        let fields = http.incoming.normalization;
+        let unknown = |field: &str, value: &str, known: &str| {
+            let value = Value::from(value);
+            format!("HTTP.Incoming.RequestNormalization.{field} has the unknown value {value}: use {known}")
         };
-        let escaped_slashes = match fields["PathWithEscapedSlashesAction"].as_str() {
-            None | Some("IMPLEMENTATION_SPECIFIC_DEFAULT" | "KEEP_UNCHANGED") => EscapedSlashes::Keep,
-            Some("REJECT_REQUEST") => EscapedSlashes::Reject,
-            Some("UNESCAPE_AND_REDIRECT") => EscapedSlashes::Redirect,
-            Some("UNESCAPE_AND_FORWARD") => EscapedSlashes::Unescape,
-            Some(_) => {
+        let escaped_slashes = match fields.escaped_slashes {
+            "" | "IMPLEMENTATION_SPECIFIC_DEFAULT" | "KEEP_UNCHANGED" => EscapedSlashes::Keep,
+            "REJECT_REQUEST" => EscapedSlashes::Reject,
+            "UNESCAPE_AND_REDIRECT" => EscapedSlashes::Redirect,
+            "UNESCAPE_AND_FORWARD" => EscapedSlashes::Unescape,
+            other => {
                 let known = "KEEP_UNCHANGED, REJECT_REQUEST, UNESCAPE_AND_REDIRECT or UNESCAPE_AND_FORWARD";
-                return Err(unknown("PathWithEscapedSlashesAction", known));
+                return Err(unknown("PathWithEscapedSlashesAction", other, known));
             }
         };
-        let underscores = match fields["HeadersWithUnderscoresAction"].as_str() {
-            None | Some("ALLOW") => HeaderAction::Keep,
-            Some("DROP_HEADER") => HeaderAction::Drop,
-            Some("REJECT_REQUEST") => HeaderAction::Reject,
-            Some(_) => return Err(unknown("HeadersWithUnderscoresAction", "ALLOW, DROP_HEADER or REJECT_REQUEST")),
+        let underscores = match fields.underscores {
+            "" | "ALLOW" => HeaderAction::Keep,
+            "DROP_HEADER" => HeaderAction::Drop,
+            "REJECT_REQUEST" => HeaderAction::Reject,
+            other => {
+                return Err(unknown("HeadersWithUnderscoresAction", other, "ALLOW, DROP_HEADER or REJECT_REQUEST"));
+            }
         };
         Ok(Normalization {
-            sanitize_client_cert: http["SanitizeXForwardedClientCert"] == true,
-            keeps_path: fields["InsecureDisablePathNormalization"] == true,
-            merges_slashes: fields["MergeSlashes"] == true,
+            sanitize_client_cert: http.sanitize_client_cert,
+            keeps_path: fields.keeps_path,
+            merges_slashes: fields.merges_slashes,
             escaped_slashes,
             underscores,
         })

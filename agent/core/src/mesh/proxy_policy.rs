@@ -4,19 +4,25 @@
 
 use serde_json::Value;
 
+use super::block::{Texts, blocks};
 use super::normalization::Normalization;
 use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag, text};
-use super::shape::FieldVisibility::IfSet;
-use super::shape::Shape::{List, Object, Text};
-use super::shape::{self, FieldShape, Shape, select};
+use super::shape::{self, select};
 
-const DIRECTION: Shape = Object(&[
-    FieldShape("TLSMinVersion", Text, IfSet),
-    FieldShape("TLSMaxVersion", Text, IfSet),
-    FieldShape("CipherSuites", List(&Text), IfSet),
-]);
+blocks! {
+    /// The content of the `TLS` field of the `mesh` entry.
+    struct MeshTls<'a> {
+        "Incoming" as incoming: TlsConfig<'a>, IfSet, Applied;
+        "Outgoing" as outgoing: TlsConfig<'a>, IfSet, Applied;
+    }
 
-const TLS: &[FieldShape] = &[FieldShape("Incoming", DIRECTION, IfSet), FieldShape("Outgoing", DIRECTION, IfSet)];
+    /// The TLS versions and cipher suites as they are written.
+    struct TlsConfig<'a> {
+        "TLSMinVersion" as min_version: &'a str, IfSet, Applied;
+        "TLSMaxVersion" as max_version: &'a str, IfSet, Applied;
+        "CipherSuites" as cipher_suites: Texts<'a>, IfSet, Applied;
+    }
+}
 
 /// The TLS 1.2 cipher suites that work with leaf certificates, whose keys are ECDSA.
 const CIPHER_SUITES: [&str; 3] = [
@@ -51,41 +57,44 @@ impl TlsPolicy {
     /// # Errors
     /// The field is malformed, or no connection could satisfy it.
     pub fn read(tls: &Value) -> Result<TlsPolicy, String> {
-        let tls = Value::Object(shape::read(tls, TLS).map_err(|why| format!("TLS: {why}"))?);
-        let read =
-            |direction: &str| TlsParameters::read(&tls[direction]).map_err(|why| format!("TLS.{direction}.{why}"));
-        Ok(TlsPolicy { incoming: read("Incoming")?, outgoing: read("Outgoing")? })
+        let fields = shape::read(tls, MeshTls::FIELDS).map_err(|why| format!("TLS: {why}"))?;
+        let MeshTls { incoming, outgoing } = MeshTls::of(&fields);
+        Ok(TlsPolicy {
+            incoming: TlsParameters::read(&incoming).map_err(|why| format!("TLS.Incoming.{why}"))?,
+            outgoing: TlsParameters::read(&outgoing).map_err(|why| format!("TLS.Outgoing.{why}"))?,
+        })
     }
 }
 
 impl TlsParameters {
     /// Reads the parameters for a leaf certificate of the mesh.
-    pub(super) fn read(fields: &Value) -> Result<TlsParameters, String> {
+    pub(super) fn read(fields: &TlsConfig<'_>) -> Result<TlsParameters, String> {
         TlsParameters::read_with_suites(fields, &CIPHER_SUITES)
     }
 
     /// Reads the parameters for a certificate whose key may be ECDSA or RSA.
-    pub(super) fn read_for_any_key_type(fields: &Value) -> Result<TlsParameters, String> {
+    pub(super) fn read_for_any_key_type(fields: &TlsConfig<'_>) -> Result<TlsParameters, String> {
         let rsa = CIPHER_SUITES.map(|name| name.replace("ECDSA", "RSA"));
         let usable: Vec<&str> = CIPHER_SUITES.into_iter().chain(rsa.iter().map(String::as_str)).collect();
         TlsParameters::read_with_suites(fields, &usable)
     }
 
-    fn read_with_suites(fields: &Value, usable: &[&str]) -> Result<TlsParameters, String> {
-        let minor_version = |field: &str, automatic: u8| match fields[field].as_str() {
-            None | Some("TLS_AUTO") => Ok(automatic),
-            Some("TLSv1_0") => Ok(0),
-            Some("TLSv1_1") => Ok(1),
-            Some("TLSv1_2") => Ok(2),
-            Some("TLSv1_3") => Ok(3),
-            Some(other) => Err(format!("{field}: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3")),
+    fn read_with_suites(fields: &TlsConfig<'_>, usable: &[&str]) -> Result<TlsParameters, String> {
+        let minor_version = |field: &str, version: &str, automatic: u8| match version {
+            "" | "TLS_AUTO" => Ok(automatic),
+            "TLSv1_0" => Ok(0),
+            "TLSv1_1" => Ok(1),
+            "TLSv1_2" => Ok(2),
+            "TLSv1_3" => Ok(3),
+            other => Err(format!("{field}: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3")),
         };
-        let allowed = minor_version("TLSMinVersion", 2)?..=minor_version("TLSMaxVersion", 3)?;
+        let lowest = minor_version("TLSMinVersion", fields.min_version, 2)?;
+        let allowed = lowest..=minor_version("TLSMaxVersion", fields.max_version, 3)?;
         let (tls12, tls13) = (allowed.contains(&2), allowed.contains(&3));
         if !tls12 && !tls13 {
             return Err("TLSMaxVersion must be TLSv1_2 or later and must not be lower than TLSMinVersion".to_owned());
         }
-        let names = select(fields, "CipherSuites").into_iter().filter_map(Value::as_str);
+        let names = fields.cipher_suites.iter().flatten().copied().filter(|name| !name.is_empty());
         let cipher_suites: Vec<String> = names.map(str::to_owned).collect();
         let is_usable = cipher_suites.iter().any(|name| usable.contains(&name.as_str()));
         if tls12 && !cipher_suites.is_empty() && !is_usable {

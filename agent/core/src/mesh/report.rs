@@ -1,7 +1,7 @@
 //! Reports every part of a stored config entry that does not behave as written.
 //!
-//! `EFFECTIVE_FIELDS` lists the fields that take effect. Every other field is reported, so a new or misspelled field inside a
-//! free-form block cannot go unnoticed.
+//! The schema of each kind states the [`Effect`] of its fields. Every field that is not stated to take effect is
+//! reported, so a new or misspelled field inside a free-form block cannot go unnoticed.
 
 use std::collections::BTreeSet;
 
@@ -9,56 +9,14 @@ use serde_json::{Value, json};
 
 use super::access::{JwtRequirement, Permission};
 use super::chain::{EntryLookup, protocol};
-use super::entry::{Entry, text_in};
+use super::entry::Entry;
+use super::gateway::shapes::TerminatingGateway;
 use super::intention::{self, ALL};
 use super::jwt_provider::{self, Provider};
-use super::shape::{is_same_field_name, select};
+use super::kinds::{IntentionsEntry, KINDS};
+use super::shape::{Effect, Shape, is_same_field_name, select};
 use super::{gateway, rules, unlikely_values, unsupported};
 use crate::state::State;
-
-/// The field paths that take effect, by kind. A path covers all fields below it. `*` matches any field, and `a|b`
-/// matches the field `a` or `b`.
-const EFFECTIVE_FIELDS: [(&str, &str); 16] = [
-    ("api-gateway", "*"),
-    ("exported-services", "Services.Name Services.Consumers.Peer"),
-    ("file-system-certificate", "*"),
-    ("http-route", "*"),
-    (
-        "ingress-gateway",
-        "TLS Listeners Defaults.MaxConnections|MaxPendingRequests|MaxConcurrentRequests|PassiveHealthCheck",
-    ),
-    ("inline-certificate", "*"),
-    (
-        "jwt-provider",
-        "Issuer|Audiences|Locations|Forwarding|ClockSkewSeconds JSONWebKeySet.Local
-        JSONWebKeySet.Remote.URI|RequestTimeoutMs|CacheDuration|FetchAsynchronously|UseSNI
-        JSONWebKeySet.Remote.JWKSCluster.TLSCertificates",
-    ),
-    ("mesh", "TLS|HTTP"),
-    (
-        "proxy-defaults",
-        "Expose.Paths AccessLogs.Enabled Config.Protocol|MaxInboundConnections|HandshakeTimeoutMs
-        Config.LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs",
-    ),
-    (
-        "service-defaults",
-        "Protocol|MaxInboundConnections|LocalConnectTimeoutMs|LocalRequestTimeoutMs Expose.Paths
-        UpstreamConfig.Overrides.Name|Peer UpstreamConfig.Defaults|Overrides.Protocol|ConnectTimeoutMs
-        UpstreamConfig.Defaults|Overrides.Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
-        UpstreamConfig.Defaults|Overrides.PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx
-        UpstreamConfig.Defaults|Overrides.PassiveHealthCheck.MaxEjectionPercent|BaseEjectionTime",
-    ),
-    ("service-intentions", "*"),
-    (
-        "service-resolver",
-        "DefaultSubset|Subsets|Redirect|ConnectTimeout|RequestTimeout
-        Failover.*.Service|ServiceSubset|Datacenters|Targets LoadBalancer.Policy|LeastRequestConfig|HashPolicies",
-    ),
-    ("service-router", "*"),
-    ("service-splitter", "*"),
-    ("tcp-route", "*"),
-    ("terminating-gateway", "*"),
-];
 
 /// The field paths that take effect in the `Config` of a registered proxy or gateway.
 const PROXY_CONFIG: &str = "BindAddress|BindPort|Protocol|MaxInboundConnections|HandshakeTimeoutMs
@@ -189,10 +147,35 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The paths of the fields that are set but not listed in [`EFFECTIVE_FIELDS`].
+/// Returns the paths below a value that cause no warning, in the syntax of [`Effect::Only`]. Returns `None` if no field
+/// below the value causes a warning.
+fn effective_paths(shape: &Shape) -> Option<Vec<String>> {
+    let below = |name: &str, paths: Vec<String>| paths.iter().map(|path| format!("{name}.{path}")).collect::<Vec<_>>();
+    let fields = match shape {
+        Shape::Object(fields) => fields,
+        Shape::List(item) => return effective_paths(item),
+        Shape::Map(item) => return effective_paths(item).map(|paths| below("*", paths)),
+        Shape::Text | Shape::Flag | Shape::Integer | Shape::Number | Shape::Duration | Shape::Any => return None,
+    };
+    let (mut paths, mut has_ineffective_field) = (Vec::new(), false);
+    for field in *fields {
+        let inner = match field.effect {
+            Effect::Applied => effective_paths(&field.shape),
+            Effect::Only(listed) => Some(listed.split_whitespace().map(str::to_owned).collect()),
+            Effect::Checked | Effect::Informational => None,
+            Effect::Ignored => Some(Vec::new()),
+        };
+        has_ineffective_field |= inner.is_some();
+        paths.extend(inner.map_or_else(|| vec![field.name.to_owned()], |inner| below(field.name, inner)));
+    }
+    has_ineffective_field.then_some(paths)
+}
+
+/// The paths of the fields that are set but have no effect.
 fn ineffective_fields(entry: &Entry) -> BTreeSet<String> {
-    let listed = EFFECTIVE_FIELDS.iter().find(|(kind, _)| *kind == entry.kind).map_or("", |(_, paths)| paths);
-    let patterns: Vec<&str> = listed.split_whitespace().chain(["Meta"]).collect();
+    let fields = KINDS.iter().find(|(kind, _)| *kind == entry.kind).map_or(&[][..], |(_, fields)| fields);
+    let Some(effective) = effective_paths(&Shape::Object(fields)) else { return BTreeSet::new() };
+    let patterns: Vec<&str> = effective.iter().map(String::as_str).chain(["Meta"]).collect();
     let mut found = BTreeSet::new();
     for (name, value) in &entry.members {
         collect_ineffective_fields(name, value, "", &patterns, &mut found);
@@ -253,12 +236,13 @@ fn denying_sources(entry: &Entry) -> Vec<String> {
     if let Err(why) = JwtRequirement::of_entry(entry) {
         return vec![format!("this entry denies all connections to {:?}, because it is invalid: {why}", entry.name)];
     }
-    let denied = entry.list_of("Sources").iter().filter_map(|source| {
+    let sources = IntentionsEntry::of(&entry.members).sources;
+    let denied = sources.iter().filter_map(|source| {
         let why = match unsupported::foreign_source(source) {
             Some(field) => format!("{field} is not supported: remove the field"),
             None => format!("the source is invalid: {}", Permission::of_source(source).err()?),
         };
-        Some(format!("this entry denies all connections from {:?}, because {why}", text_in(source, "Name")))
+        Some(format!("this entry denies all connections from {:?}, because {why}", source.name))
     });
     denied.collect()
 }
@@ -298,24 +282,19 @@ fn unusable_provider(entry: &Entry) -> Option<String> {
 }
 
 fn unused_tls_settings(entry: &Entry) -> impl Iterator<Item = String> {
-    let plaintext =
-        entry.list_of("Services").iter().filter(|one| one.get("SNI").is_some() && one.get("CAFile").is_none());
-    plaintext.map(|one| format!("SNI has no effect for service {}: set CAFile to connect with TLS", one["Name"]))
+    let services = TerminatingGateway::of(&entry.members).services.into_iter();
+    let plaintext = services.filter(|one| !one.sni.is_empty() && one.ca_file.is_empty());
+    let names = plaintext.map(|one| Value::from(Some(one.name).filter(|name| !name.is_empty())));
+    names.map(|name| format!("SNI has no effect for service {name}: set CAFile to connect with TLS"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::kinds::KINDS;
 
     fn entry(kind: &str, mut fields: Value) -> Entry {
         (fields["Kind"], fields["Name"]) = (kind.into(), "web".into());
         Entry::read(&fields).expect("a well-formed entry")
-    }
-
-    #[test]
-    fn every_kind_lists_its_effective_fields() {
-        assert_eq!(KINDS.iter().map(|kind| kind.0).collect::<Vec<_>>(), EFFECTIVE_FIELDS.map(|kind| kind.0));
     }
 
     #[test]

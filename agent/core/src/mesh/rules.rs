@@ -5,8 +5,13 @@ use std::collections::BTreeSet;
 use agent_compat::duration;
 use serde_json::Value;
 
-use super::entry::{Entry, items, text_in};
+use super::entry::{Entry, objects_mut};
+use super::gateway::shapes::{IngressGateway, LinkedService, TerminatingGateway};
 use super::jwt_provider::{self, Provider};
+use super::kinds::{
+    ExportedServices, HeaderCondition, QueryCondition, ServiceDefaults, ServiceResolver, ServiceRoute, ServiceRouter,
+    ServiceSplit, ServiceSplitter,
+};
 use super::routing::{HeaderChanges, RequestMatch, RoutePolicy};
 use super::{gateway, intention, unsupported};
 use crate::filter::{Family, Filter};
@@ -28,7 +33,7 @@ pub fn check(entry: &mut Entry) -> Result<(), String> {
     unsupported::check(entry)?;
     match entry.kind {
         "service-defaults" => {
-            let protocol = entry.text("Protocol").to_lowercase();
+            let protocol = ServiceDefaults::of(&entry.members).protocol.to_lowercase();
             entry.members.insert("Protocol".to_owned(), protocol.into());
             Ok(())
         }
@@ -52,98 +57,82 @@ pub fn check(entry: &mut Entry) -> Result<(), String> {
 
 /// Rejects a route or a split that proxies could not apply.
 pub(super) fn check_routing(entry: &Entry) -> Result<(), String> {
-    for (place, route) in entry.list_of("Routes").iter().enumerate() {
-        RequestMatch::read(&route["Match"]["HTTP"]).map_err(|why| format!("Routes[{place}].Match.HTTP: {why}"))?;
-        RoutePolicy::read(&route["Destination"]).map_err(|why| format!("Routes[{place}].Destination: {why}"))?;
+    for (place, route) in ServiceRouter::of(&entry.members).routes.iter().enumerate() {
+        RequestMatch::read(route.conditions.http.json).map_err(|why| format!("Routes[{place}].Match.HTTP: {why}"))?;
+        RoutePolicy::new(&route.destination).map_err(|why| format!("Routes[{place}].Destination: {why}"))?;
     }
-    for (place, split) in entry.list_of("Splits").iter().enumerate() {
-        for field in ["RequestHeaders", "ResponseHeaders"] {
-            HeaderChanges::read(&split[field]).map_err(|why| format!("Splits[{place}].{field}: {why}"))?;
+    for (place, split) in ServiceSplitter::of(&entry.members).splits.iter().enumerate() {
+        for (field, block) in [("RequestHeaders", split.request_headers), ("ResponseHeaders", split.response_headers)] {
+            HeaderChanges::read(block).map_err(|why| format!("Splits[{place}].{field}: {why}"))?;
         }
     }
     Ok(())
 }
 
-fn count_set_fields(object: &Value, members: &[&str]) -> usize {
-    members.iter().filter(|member| object.get(**member).is_some()).count()
+fn count_set(values: &[&str]) -> usize {
+    values.iter().filter(|value| !value.is_empty()).count()
 }
 
 fn check_router(entry: &mut Entry) -> Result<(), String> {
-    for (place, route) in
-        entry.members.get_mut("Routes").and_then(Value::as_array_mut).into_iter().flatten().enumerate()
-    {
-        let wrong = |why: String| Err(format!("Route[{place}] {why}"));
-        let http = route.get_mut("Match").and_then(|found| found.get_mut("HTTP"));
-        let mut names_path = false;
-        if let Some(http) = http {
-            if count_set_fields(http, &["PathExact", "PathPrefix", "PathRegex"]) > 1 {
-                return wrong("should only contain at most one of PathExact, PathPrefix, or PathRegex".to_owned());
-            }
-            for path in ["PathExact", "PathPrefix"] {
-                let text = text_in(http, path);
-                names_path |= !text.is_empty();
-                if !text.is_empty() && !text.starts_with('/') {
-                    return wrong(format!("{path} doesn't start with '/': {text:?}"));
-                }
-            }
-            for (list, ways, words) in [
-                (
-                    "Header",
-                    &["Present", "Exact", "Prefix", "Suffix", "Contains", "Regex"][..],
-                    "Present, Exact, Prefix, Suffix, or Regex",
-                ),
-                ("QueryParam", &["Present", "Exact", "Regex"], "Present, Exact, or Regex"),
-            ] {
-                for (at, one) in items(http.get(list)).iter().enumerate() {
-                    if text_in(one, "Name").is_empty() {
-                        return wrong(format!("{list}[{at}] missing required Name field"));
-                    }
-                    if count_set_fields(one, ways) != 1 {
-                        return wrong(format!("{list}[{at}] should only contain one of {words}"));
-                    }
-                }
-            }
-            let mut seen = BTreeSet::new();
-            for method in http.get_mut("Methods").and_then(Value::as_array_mut).into_iter().flatten() {
-                let name = method.as_str().unwrap_or_default().to_uppercase();
-                if !seen.insert(name.clone()) {
-                    return wrong(format!("Methods contains {name:?} more than once"));
-                }
-                *method = name.into();
-            }
+    for route in objects_mut(entry.members.get_mut("Routes")) {
+        for method in route.pointer_mut("/Match/HTTP/Methods").and_then(Value::as_array_mut).into_iter().flatten() {
+            *method = method.as_str().unwrap_or_default().to_uppercase().into();
         }
-        let rewrites = route.get("Destination").is_some_and(|to| !text_in(to, "PrefixRewrite").is_empty());
-        if rewrites && !names_path {
-            return wrong(
-                "cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix".to_owned(),
-            );
-        }
+    }
+    for (place, route) in ServiceRouter::of(&entry.members).routes.iter().enumerate() {
+        check_route(route).map_err(|why| format!("Route[{place}] {why}"))?;
     }
     Ok(())
 }
 
-/// Returns the service that part of an entry refers to. The default is the service that the entry is named after.
-fn service_of<'a>(part: &'a Value, entry: &'a Entry) -> &'a str {
-    match text_in(part, "Service") {
-        "" => &entry.name,
-        service => service,
+fn check_route(route: &ServiceRoute<'_>) -> Result<(), String> {
+    let http = &route.conditions.http;
+    if count_set(&[http.path_exact, http.path_prefix, http.path_regex]) > 1 {
+        return Err("should only contain at most one of PathExact, PathPrefix, or PathRegex".to_owned());
     }
+    for (field, path) in [("PathExact", http.path_exact), ("PathPrefix", http.path_prefix)] {
+        if !path.is_empty() && !path.starts_with('/') {
+            return Err(format!("{field} doesn't start with '/': {path:?}"));
+        }
+    }
+    let query: Vec<_> = http.query.iter().map(QueryCondition::as_header_condition).collect();
+    for (list, conditions, choices) in [
+        ("Header", &http.headers, "Present, Exact, Prefix, Suffix, or Regex"),
+        ("QueryParam", &query, "Present, Exact, or Regex"),
+    ] {
+        for (at, condition) in conditions.iter().enumerate() {
+            let HeaderCondition { name, present, exact, prefix, suffix, contains, regex, .. } = *condition;
+            if name.is_empty() {
+                return Err(format!("{list}[{at}] missing required Name field"));
+            }
+            if usize::from(present) + count_set(&[exact, prefix, suffix, contains, regex]) != 1 {
+                return Err(format!("{list}[{at}] should only contain one of {choices}"));
+            }
+        }
+    }
+    let mut seen = BTreeSet::new();
+    if let Some(method) = http.methods.iter().flatten().find(|method| !seen.insert(**method)) {
+        return Err(format!("Methods contains {method:?} more than once"));
+    }
+    if !route.destination.prefix_rewrite.is_empty() && count_set(&[http.path_exact, http.path_prefix]) == 0 {
+        return Err("cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix".to_owned());
+    }
+    Ok(())
 }
 
-fn check_splitter(entry: &mut Entry) -> Result<(), String> {
-    let splits = entry.list_of("Splits");
+fn check_splitter(entry: &Entry) -> Result<(), String> {
+    let splits = ServiceSplitter::of(&entry.members).splits;
     if splits.is_empty() {
         return Err("no splits configured".to_owned());
     }
     let (mut seen, mut sum) = (BTreeSet::new(), 0.0);
-    for split in splits {
-        let (service, subset) = (service_of(split, entry), text_in(split, "ServiceSubset"));
+    for ServiceSplit { service, subset, weight, .. } in splits {
+        let service = if service.is_empty() { &entry.name } else { service };
         if !seen.insert((service, subset)) {
             return Err(format!(
                 "split destination occurs more than once: service={service:?}, subset={subset:?}, namespace=\"\""
             ));
         }
-        let weight = split.get("Weight").and_then(Value::as_f64).unwrap_or(0.0);
         if weight < 0.0 {
             return Err(format!("the weight of service={service:?}, subset={subset:?} must not be negative"));
         }
@@ -165,9 +154,9 @@ fn is_label(name: &str) -> bool {
         && bytes.first().zip(bytes.last()).is_some_and(|(first, last)| is_letter(*first) && is_letter(*last))
 }
 
-fn check_resolver(entry: &mut Entry) -> Result<(), String> {
-    let subsets = entry.members.get("Subsets").and_then(Value::as_object);
-    for (name, subset) in subsets.into_iter().flatten() {
+fn check_resolver(entry: &Entry) -> Result<(), String> {
+    let resolver = ServiceResolver::of(&entry.members);
+    for (name, subset) in &resolver.subsets {
         if name.is_empty() {
             return Err("Subset defined with empty name".to_owned());
         }
@@ -176,55 +165,54 @@ fn check_resolver(entry: &mut Entry) -> Result<(), String> {
                 "Subset {name:?} is invalid: must be 63 characters or fewer, begin or end with lower case alphanumeric characters, and contain lower case alphanumeric characters or '-' in between"
             ));
         }
-        Filter::compile(Family::Health, text_in(subset, "Filter"))
+        Filter::compile(Family::Health, subset.filter)
             .map_err(|error| format!("Filter for subset {name:?} is not a valid expression: {error}"))?;
     }
-    let is_subset = |name: &str| name.is_empty() || subsets.is_some_and(|subsets| subsets.contains_key(name));
-    let default = entry.text("DefaultSubset");
+    let is_subset = |name: &str| name.is_empty() || resolver.subsets.contains_key(name);
+    let default = resolver.default_subset;
     if !is_subset(default) {
         return Err(format!("DefaultSubset {default:?} is not a valid subset"));
     }
-    let failover = entry.members.get("Failover").and_then(Value::as_object).filter(|failover| !failover.is_empty());
-    if let Some(redirect) = entry.members.get("Redirect") {
-        if failover.is_some() {
+    if let Some(redirect) = &resolver.redirect {
+        if !resolver.failover.is_empty() {
             return Err("Redirect and Failover cannot both be set".to_owned());
         }
-        if redirect.as_object().is_none_or(serde_json::Map::is_empty) {
+        if redirect.json.as_object().is_none_or(serde_json::Map::is_empty) {
             return Err("Redirect is empty".to_owned());
         }
-        if text_in(redirect, "Service").is_empty() {
-            if !text_in(redirect, "ServiceSubset").is_empty() {
+        if redirect.service.is_empty() {
+            if !redirect.subset.is_empty() {
                 return Err("Redirect.ServiceSubset defined without Redirect.Service".to_owned());
             }
-            if text_in(redirect, "Datacenter").is_empty() && text_in(redirect, "Peer").is_empty() {
+            if redirect.datacenter.is_empty() && redirect.peer.is_empty() {
                 return Err("Redirect needs a Service, a Datacenter or a Peer".to_owned());
             }
         }
     }
-    for (subset, to) in failover.into_iter().flatten() {
+    for (&subset, to) in &resolver.failover {
         if subset != "*" && !is_subset(subset) {
             return Err(format!("Bad Failover[{subset:?}]: not a valid subset"));
         }
-        if count_set_fields(to, &["Service", "ServiceSubset", "Namespace", "Datacenters", "Targets", "SamenessGroup"])
-            == 0
-        {
+        let has_list = !to.datacenters.is_empty() || !to.targets.is_empty();
+        if !has_list && count_set(&[to.service, to.subset, to.namespace, to.sameness_group]) == 0 {
             return Err(format!(
                 "Bad Failover[{subset:?}] one of Service, ServiceSubset, Namespace, or Datacenters is required"
             ));
         }
-        let own = text_in(to, "ServiceSubset");
-        if service_of(to, entry) == entry.name && !is_subset(own) {
+        let own = to.subset;
+        if (to.service.is_empty() || to.service == entry.name) && !is_subset(own) {
             return Err(format!(
                 "Bad Failover[{subset:?}].ServiceSubset {own:?} is not a valid subset of {:?}",
                 entry.name
             ));
         }
-        if items(to.get("Datacenters")).iter().any(|datacenter| datacenter.as_str() == Some("")) {
+        if to.datacenters.contains(&Some("")) {
             return Err(format!("Bad Failover[{subset:?}].Datacenters: found empty datacenter"));
         }
     }
-    for member in ["ConnectTimeout", "RequestTimeout"] {
-        let text = entry.text(member);
+    for (member, text) in
+        [("ConnectTimeout", resolver.connect_timeout.0), ("RequestTimeout", resolver.request_timeout.0)]
+    {
         if duration::parse(text).is_ok_and(|nanoseconds| nanoseconds < 0) {
             return Err(format!("Bad {member} '{text}', must be >= 0"));
         }
@@ -233,26 +221,23 @@ fn check_resolver(entry: &mut Entry) -> Result<(), String> {
 }
 
 fn check_ingress_gateway(entry: &mut Entry) -> Result<(), String> {
+    for listener in objects_mut(entry.members.get_mut("Listeners")) {
+        gateway::normalize_protocol(listener);
+    }
     let mut ports = BTreeSet::new();
-    for listener in entry.members.get_mut("Listeners").and_then(Value::as_array_mut).into_iter().flatten() {
-        if !listener.is_object() {
+    for listener in IngressGateway::of(&entry.members).listeners {
+        if !listener.json.is_object() {
             return Err("each item of Listeners must be an object".to_owned());
         }
-        let port = listener.get("Port").and_then(Value::as_i64).unwrap_or(0);
+        let (port, protocol, services) = (listener.port, listener.protocol, &listener.services);
         if !ports.insert(port) {
             return Err(format!("port {port} declared on two listeners"));
         }
-        let protocol = match text_in(listener, "Protocol").to_lowercase() {
-            empty if empty.is_empty() => "tcp".to_owned(),
-            protocol => protocol,
-        };
-        if !["tcp", "http", "http2", "grpc"].contains(&protocol.as_str()) {
+        if !["tcp", "http", "http2", "grpc"].contains(&protocol) {
             return Err(format!(
                 "protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{protocol}' is an unsupported protocol"
             ));
         }
-        listener["Protocol"] = protocol.as_str().into();
-        let services = items(listener.get("Services"));
         if services.is_empty() {
             return Err(format!("No service declared for listener with port {port}"));
         }
@@ -262,7 +247,7 @@ fn check_ingress_gateway(entry: &mut Entry) -> Result<(), String> {
             ));
         }
         for service in services {
-            let name = text_in(service, "Name");
+            let name = service.name;
             if name.is_empty() {
                 return Err(format!("Service name cannot be blank (listener on port {port})"));
             }
@@ -271,7 +256,7 @@ fn check_ingress_gateway(entry: &mut Entry) -> Result<(), String> {
                     "Wildcard service name is only valid for protocol = 'http' (listener on port {port})"
                 ));
             }
-            if name == "*" && !items(service.get("Hosts")).is_empty() {
+            if name == "*" && !service.hosts.is_empty() {
                 return Err(format!(
                     "Associating hosts to a wildcard service is not supported (listener on port {port})"
                 ));
@@ -281,10 +266,9 @@ fn check_ingress_gateway(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-fn check_terminating_gateway(entry: &mut Entry) -> Result<(), String> {
+fn check_terminating_gateway(entry: &Entry) -> Result<(), String> {
     let mut seen = BTreeSet::new();
-    for service in entry.list_of("Services") {
-        let name = text_in(service, "Name");
+    for LinkedService { name, ca_file, cert_file, key_file, .. } in TerminatingGateway::of(&entry.members).services {
         if name.is_empty() {
             return Err("Service name cannot be blank.".to_owned());
         }
@@ -292,9 +276,7 @@ fn check_terminating_gateway(entry: &mut Entry) -> Result<(), String> {
             return Err(format!("Service {name:?} was specified more than once"));
         }
         // `CAFile` alone is valid: the gateway then presents no client certificate.
-        if count_set_fields(service, &["CertFile", "KeyFile"]) > 0
-            && count_set_fields(service, &["CAFile", "CertFile", "KeyFile"]) < 3
-        {
+        if count_set(&[cert_file, key_file]) > 0 && count_set(&[ca_file, cert_file, key_file]) < 3 {
             return Err(format!(
                 "Service {name:?} must have a CertFile, CAFile, and KeyFile specified for TLS origination"
             ));
@@ -303,16 +285,16 @@ fn check_terminating_gateway(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-fn check_exported_services(entry: &mut Entry) -> Result<(), String> {
-    for (place, service) in entry.list_of("Services").iter().enumerate() {
-        if text_in(service, "Name").is_empty() {
+fn check_exported_services(entry: &Entry) -> Result<(), String> {
+    for (place, service) in ExportedServices::of(&entry.members).services.iter().enumerate() {
+        if service.name.is_empty() {
             return Err(format!("Services[{place}]: service name cannot be empty"));
         }
-        let consumers = items(service.get("Consumers"));
+        let consumers = &service.consumers;
         if consumers.is_empty() {
             return Err(format!("Services[{place}]: must have at least one consumer"));
         }
-        if consumers.iter().any(|consumer| count_set_fields(consumer, &["Peer", "Partition", "SamenessGroup"]) != 1) {
+        if consumers.iter().any(|one| count_set(&[one.peer, one.partition, one.sameness_group]) != 1) {
             return Err(format!("Services[{place}]: each consumer must name one peer in its Peer field"));
         }
     }

@@ -29,8 +29,31 @@ pub(super) enum Shape {
     Object(&'static [FieldShape]),
 }
 
-/// The schema of a field: its name, its type, and whether the decoded result includes the field when it is empty.
-pub(super) struct FieldShape(pub &'static str, pub Shape, pub FieldVisibility);
+/// The schema of a field. [`super::block::blocks!`] generates these values.
+pub(super) struct FieldShape {
+    /// The name in Consul's API.
+    pub name: &'static str,
+    pub shape: Shape,
+    pub visibility: FieldVisibility,
+    pub effect: Effect,
+}
+
+/// Whether a field takes effect. [`super::report`] warns about a field that is set but has no effect.
+#[derive(Clone, Copy)]
+pub(super) enum Effect {
+    /// The field takes effect. The fields of a nested object state their own effects.
+    Applied,
+    /// Only these paths inside a free-form field take effect. Whitespace separates the paths, and a path covers all
+    /// fields below it. `*` matches any field, and `a|b` matches the field `a` or `b`.
+    Only(&'static str),
+    /// The field is not implemented, and has its own rule in place of the general warning. For example, the rule
+    /// rejects the entry or denies connections.
+    Checked,
+    /// The field is metadata, or proxies need no such setting. It causes no warning.
+    Informational,
+    /// The field has no effect, and causes a warning.
+    Ignored,
+}
 
 /// When a field is included in the result.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -119,8 +142,8 @@ fn is_unset(value: &Value) -> bool {
 impl Reader {
     fn object(&mut self, value: &Value, members: &'static [FieldShape], path: &str) -> Map<String, Value> {
         let mut found = Map::new();
-        for FieldShape(name, shape, shown) in members {
-            if *shown == FieldVisibility::Always {
+        for FieldShape { name, shape, visibility, .. } in members {
+            if *visibility == FieldVisibility::Always {
                 found.insert((*name).to_owned(), zero_value(shape));
             }
         }
@@ -137,8 +160,8 @@ impl Reader {
             }
         };
         for (written, value) in object {
-            let Some(FieldShape(name, shape, _)) =
-                members.iter().find(|FieldShape(name, ..)| is_same_field_name(written, name))
+            let Some(FieldShape { name, shape, .. }) =
+                members.iter().find(|field| is_same_field_name(written, field.name))
             else {
                 self.unknown.push(format!("invalid config key {:?}", child_path(path, written)));
                 continue;
@@ -290,19 +313,33 @@ fn duration(value: &Value) -> Result<Value, String> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use serde_json::json;
 
-    use super::FieldVisibility::{Always, IfSet};
     use super::*;
+    use crate::mesh::block::{DurationText, blocks};
 
-    const MEMBERS: &[FieldShape] = &[
-        FieldShape("Name", Shape::Text, Always),
-        FieldShape("ConnectTimeout", Shape::Duration, IfSet),
-        FieldShape("Weight", Shape::Number, Always),
-        FieldShape("Paths", Shape::List(&Shape::Object(&[FieldShape("LocalPort", Shape::Integer, Always)])), IfSet),
-        FieldShape("Subsets", Shape::Map(&Shape::Object(&[FieldShape("OnlyPassing", Shape::Flag, IfSet)])), IfSet),
-        FieldShape("Config", Shape::Any, IfSet),
-    ];
+    blocks! {
+        struct Example {
+            "Name": &str, Always, Applied;
+            "ConnectTimeout": DurationText<'_>, IfSet, Applied;
+            "Weight": f64, Always, Applied;
+            "Paths": Vec<Path>, IfSet, Applied;
+            "Subsets": BTreeMap<&str, Subset>, IfSet, Applied;
+            "Config": &Value, IfSet, Applied;
+        }
+
+        struct Path {
+            "LocalPort": i64, Always, Applied;
+        }
+
+        struct Subset {
+            "OnlyPassing": bool, IfSet, Applied;
+        }
+    }
+
+    const MEMBERS: &[FieldShape] = Example::FIELDS;
 
     #[test]
     fn values_are_decoded_leniently() {

@@ -7,7 +7,8 @@
 use serde_json::Value;
 
 use super::chain::EntryLookup;
-use super::entry::{Entry, text_in};
+use super::entry::Entry;
+use super::kinds::{IntentionSource, Mesh};
 use super::normalization::Normalization;
 use super::proxy_policy::{TlsPolicy, parse_count};
 use super::shape::select;
@@ -61,8 +62,9 @@ pub fn check(entry: &Entry) -> Result<(), String> {
     match entry.kind {
         "exported-services" => reject("Services.Namespace", &["default", "*"], use_default),
         "mesh" => {
-            entry.members.get("TLS").map(TlsPolicy::read).transpose()?;
-            entry.members.get("HTTP").map(Normalization::parse).transpose().map(drop)
+            let Mesh { tls, http } = Mesh::of(&entry.members);
+            TlsPolicy::read(tls)?;
+            Normalization::parse(http).map(drop)
         }
         _ => entry.members.get("EnvoyExtensions").map_or(Ok(()), check_extensions),
     }
@@ -86,10 +88,10 @@ pub fn check_extensions(extensions: &Value) -> Result<(), String> {
 }
 
 /// Returns the field by which an intention names a source that lictor cannot identify, such as `Partition`.
-pub(super) fn foreign_source(source: &Value) -> Option<&'static str> {
+pub(super) fn foreign_source(source: &IntentionSource<'_>) -> Option<&'static str> {
     let fields = [
-        ("Partition", !matches!(text_in(source, "Partition"), "" | "default")),
-        ("SamenessGroup", !text_in(source, "SamenessGroup").is_empty()),
+        ("Partition", !matches!(source.partition, "" | "default")),
+        ("SamenessGroup", !source.sameness_group.is_empty()),
     ];
     fields.into_iter().find_map(|(field, is_set)| is_set.then_some(field))
 }

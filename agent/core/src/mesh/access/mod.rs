@@ -10,12 +10,11 @@ pub(super) mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::Value;
-
 use super::chain::EntryLookup;
-use super::entry::{Entry, text_in};
+use super::entry::Entry;
 use super::intention::{self, Decision, Intention};
 use super::jwt_provider::{self, Provider, RemoteJwks};
+use super::kinds::{IntentionSource, IntentionsEntry};
 use super::namespaced::NamespacedName;
 use super::unsupported;
 
@@ -133,7 +132,11 @@ impl EntryRules {
         let jwt = JwtRequirement::of_entry(entry).map(|jwt| jwt.map(Arc::new));
         EntryRules {
             jwt: jwt.map_err(|why| format!("Denied because {} is invalid: {why}", Entry::id(entry.kind, &entry.name))),
-            sources: entry.list_of("Sources").iter().map(|source| Source::read(entry, source)).collect(),
+            sources: IntentionsEntry::of(&entry.members)
+                .sources
+                .iter()
+                .map(|source| Source::read(entry, source))
+                .collect(),
         }
     }
 
@@ -163,7 +166,7 @@ impl EntryRules {
 }
 
 impl Source {
-    fn read(entry: &Entry, fields: &Value) -> Source {
+    fn read(entry: &Entry, fields: &IntentionSource<'_>) -> Source {
         let intention = Intention::of(entry, fields);
         let rule = match (unsupported::foreign_source(fields), Permission::of_source(fields)) {
             (Some(field), _) => {
@@ -171,9 +174,9 @@ impl Source {
             }
             (None, Err(why)) => Rule::Deny(format!("Denied because the intention is invalid: {why}")),
             (None, Ok(permissions)) if !permissions.is_empty() => Rule::Permissions(permissions.into()),
-            (None, Ok(_)) if text_in(fields, "Action") == "allow" => Rule::Allow,
+            (None, Ok(_)) if fields.action == "allow" => Rule::Allow,
             (None, Ok(_)) => Rule::Deny(format!("Matched intention: {}", intention.line())),
         };
-        Source { intention, matches_any_peer: !text_in(fields, "SamenessGroup").is_empty(), rule }
+        Source { intention, matches_any_peer: !fields.sameness_group.is_empty(), rule }
     }
 }

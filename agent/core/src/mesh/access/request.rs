@@ -7,32 +7,47 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::Providers;
-use crate::mesh::entry::{Entry, items, text_in};
+use crate::mesh::block::{Field, Texts, WithJson, blocks};
+use crate::mesh::entry::Entry;
 use crate::mesh::jwt_provider::{KeyLookup, VerifiedToken, claim_includes};
-use crate::mesh::kinds::{HEADER_MATCH, TEXTS};
+use crate::mesh::kinds::{HeaderCondition, IntentionSource};
 use crate::mesh::normalization::{decode_path, lenient_reading};
 use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch, TextMatch};
-use crate::mesh::shape::FieldVisibility::IfSet;
-use crate::mesh::shape::Shape::{List, Object, Text};
-use crate::mesh::shape::{self, FieldShape, Shape};
+use crate::mesh::shape;
 use crate::state::tables::UnixMs;
 
-const CLAIM: Shape = Object(&[FieldShape("Path", TEXTS, IfSet), FieldShape("Value", Text, IfSet)]);
+blocks! {
+    /// One item of the free-form `Permissions` field of an intention source.
+    struct IntentionPermission<'a> {
+        "Action" as action: &'a str, IfSet, Applied;
+        "HTTP" as http: WithJson<'a, PermissionHttp<'a>>, IfSet, Applied;
+        "JWT" as jwt: IntentionJwt<'a>, IfSet, Applied;
+    }
 
-const PROVIDER: Shape = Object(&[FieldShape("Name", Text, IfSet), FieldShape("VerifyClaims", List(&CLAIM), IfSet)]);
+    /// The subset of a route's conditions that a permission can use.
+    struct PermissionHttp<'a> {
+        "PathExact" as path_exact: &'a str, IfSet, Applied;
+        "PathPrefix" as path_prefix: &'a str, IfSet, Applied;
+        "PathRegex": &str, IfSet, Applied;
+        "Header": Vec<HeaderCondition<'a>>, IfSet, Applied;
+        "Methods": Texts<'a>, IfSet, Applied;
+    }
 
-const JWT: &[FieldShape] = &[FieldShape("Providers", List(&PROVIDER), IfSet)];
+    /// The content of the `JWT` field of a permission or of a `service-intentions` entry.
+    struct IntentionJwt<'a> {
+        "Providers" as providers: Vec<IntentionProvider<'a>>, IfSet, Applied;
+    }
 
-const HTTP: Shape = Object(&[
-    FieldShape("PathExact", Text, IfSet),
-    FieldShape("PathPrefix", Text, IfSet),
-    FieldShape("PathRegex", Text, IfSet),
-    FieldShape("Header", List(&HEADER_MATCH), IfSet),
-    FieldShape("Methods", TEXTS, IfSet),
-]);
+    struct IntentionProvider<'a> {
+        "Name" as name: &'a str, IfSet, Applied;
+        "VerifyClaims" as claims: Vec<RequiredClaim<'a>>, IfSet, Applied;
+    }
 
-const PERMISSION: &[FieldShape] =
-    &[FieldShape("Action", Text, IfSet), FieldShape("HTTP", HTTP, IfSet), FieldShape("JWT", Object(JWT), IfSet)];
+    struct RequiredClaim<'a> {
+        "Path" as path: Texts<'a>, IfSet, Applied;
+        "Value" as value: &'a str, IfSet, Applied;
+    }
+}
 
 /// Why a request is not forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,33 +88,37 @@ struct ProviderClaims {
 
 /// Returns the permissions of an intention source with the field names of the API. The stored permissions keep the
 /// spelling in which they were written.
-pub(in crate::mesh) fn canonical_permissions(source: &Value) -> Result<Vec<Value>, String> {
+pub(in crate::mesh) fn canonical_permissions(source: &IntentionSource<'_>) -> Result<Vec<Value>, String> {
     let read = |(place, written)| {
-        shape::read(written, PERMISSION).map(Value::Object).map_err(|why| format!("Permissions[{place}]: {why}"))
+        shape::read(written, IntentionPermission::FIELDS)
+            .map(Value::Object)
+            .map_err(|why| format!("Permissions[{place}]: {why}"))
     };
-    shape::select(source, "Permissions").into_iter().enumerate().map(read).collect()
+    shape::select(source.permissions, "").into_iter().enumerate().map(read).collect()
 }
 
 impl Permission {
     /// Reads the permissions of an intention source. The list may be empty.
-    pub fn of_source(source: &Value) -> Result<Vec<Permission>, String> {
+    pub fn of_source(source: &IntentionSource<'_>) -> Result<Vec<Permission>, String> {
         let written = canonical_permissions(source)?;
-        if !written.is_empty() && !text_in(source, "Action").is_empty() {
+        if !written.is_empty() && !source.action.is_empty() {
             return Err("Action must be omitted if Permissions are specified".to_owned());
         }
-        let read = |(place, fields)| Permission::read(fields).map_err(|why| format!("Permissions[{place}].{why}"));
+        let read = |(place, fields)| {
+            Permission::read(&Field::decode(fields)).map_err(|why| format!("Permissions[{place}].{why}"))
+        };
         written.iter().enumerate().map(read).collect()
     }
 
-    fn read(fields: &Value) -> Result<Permission, String> {
-        let allows = match text_in(fields, "Action") {
+    fn read(fields: &IntentionPermission<'_>) -> Result<Permission, String> {
+        let allows = match fields.action {
             "allow" => true,
             "deny" => false,
             _ => return Err("Action must be allow or deny".to_owned()),
         };
         // Reject a path that no request can match, because a deny with that path would have no effect.
-        for field in ["PathExact", "PathPrefix"] {
-            let Some(path) = fields["HTTP"][field].as_str() else { continue };
+        let paths = [("PathExact", fields.http.path_exact), ("PathPrefix", fields.http.path_prefix)];
+        for (field, path) in paths.into_iter().filter(|(_, path)| !path.is_empty()) {
             if !path.starts_with('/') {
                 return Err(format!("HTTP.{field} must start with a slash"));
             }
@@ -107,7 +126,7 @@ impl Permission {
                 return Err(format!("HTTP.{field} must not contain a query: only the path is matched"));
             }
         }
-        let http = RequestMatch::read(&fields["HTTP"]).map_err(|why| format!("HTTP: {why}"))?;
+        let http = RequestMatch::read(fields.http.json).map_err(|why| format!("HTTP: {why}"))?;
         let http = RequestMatch { splits_header_values: !allows, ..http };
         let decoded = match &http.path {
             Some(TextMatch::Exact(path)) if path.contains('%') => Some(TextMatch::Exact(decode_path(path).into())),
@@ -115,30 +134,30 @@ impl Permission {
             _ => None,
         };
         let decoded = decoded.map(|path| RequestMatch { path: Some(path), ..http.clone() });
-        Ok(Permission { allows, http, decoded, jwt: JwtRequirement::read(&fields["JWT"])? })
+        Ok(Permission { allows, http, decoded, jwt: JwtRequirement::read(&fields.jwt)? })
     }
 }
 
 impl JwtRequirement {
     /// Reads the `JWT` field of a `service-intentions` entry.
     pub fn of_entry(entry: &Entry) -> Result<Option<JwtRequirement>, String> {
-        let Some(written) = entry.members.get("JWT") else { return Ok(None) };
-        JwtRequirement::read(&Value::Object(shape::read(written, JWT).map_err(|why| format!("JWT: {why}"))?))
+        let written = entry.members.get("JWT").unwrap_or_default();
+        let fields = shape::read(written, IntentionJwt::FIELDS).map_err(|why| format!("JWT: {why}"))?;
+        JwtRequirement::read(&IntentionJwt::of(&fields))
     }
 
-    fn read(fields: &Value) -> Result<Option<JwtRequirement>, String> {
-        let claim = |claim: &Value| {
-            let path: Vec<String> =
-                items(claim.get("Path")).iter().map(|key| key.as_str().unwrap_or_default().to_owned()).collect();
+    fn read(fields: &IntentionJwt<'_>) -> Result<Option<JwtRequirement>, String> {
+        let claim = |claim: &RequiredClaim<'_>| {
+            let path: Vec<String> = claim.path.iter().map(|key| key.unwrap_or_default().to_owned()).collect();
             match path.is_empty() {
                 true => Err("JWT.Providers.VerifyClaims.Path must name a claim".to_owned()),
-                false => Ok((path, text_in(claim, "Value").to_owned())),
+                false => Ok((path, claim.value.to_owned())),
             }
         };
         let mut providers = Vec::new();
-        for provider in items(fields.get("Providers")) {
-            let claims = items(provider.get("VerifyClaims")).iter().map(claim).collect::<Result<_, _>>()?;
-            match text_in(provider, "Name") {
+        for provider in &fields.providers {
+            let claims = provider.claims.iter().map(claim).collect::<Result<_, _>>()?;
+            match provider.name {
                 "" => return Err("JWT.Providers.Name must name a jwt-provider entry".to_owned()),
                 name => providers.push(ProviderClaims { provider: name.to_lowercase(), claims }),
             }

@@ -2,61 +2,68 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::http_route::{self, NO_JWT, service_name};
-use super::{API, FILE_CERTIFICATE, HTTP_ROUTE, INLINE_CERTIFICATE, TCP_ROUTE};
+use super::route::Route;
+use super::shapes::{ApiGateway, ApiListener, ApiTls, CertificateEntry, Reference, TcpService};
+use super::{API, FILE_CERTIFICATE, INLINE_CERTIFICATE, TCP_ROUTE};
 use super::{Backend, Certificate, Listener, ListenerTls, Routes, VirtualHosts};
-use super::{check_tenancy, list, port, protocol, texts};
+use super::{check_tenancy, normalize_protocol, port, protocol};
+use crate::mesh::block::Field;
 use crate::mesh::chain::EntryLookup;
-use crate::mesh::entry::{Entry, text_in};
-use crate::mesh::proxy_policy::TlsParameters;
-use crate::mesh::routing::host_name;
+use crate::mesh::entry::{Entry, objects_mut, text_in};
+use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
 use crate::mesh::shape::select;
 use crate::state::State;
 
 pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
     entry.members.remove("Status");
-    let listeners = entry.members.get_mut("Listeners").and_then(Value::as_array_mut);
-    let listeners = listeners.ok_or("Listeners must contain at least one listener")?;
+    for listener in objects_mut(entry.members.get_mut("Listeners")) {
+        normalize_protocol(listener);
+        set_default_kind(listener.pointer_mut("/TLS/Certificates"), INLINE_CERTIFICATE);
+    }
+    let listeners = ApiGateway::of(&entry.members).listeners;
+    if listeners.is_empty() {
+        return Err("Listeners must contain at least one listener".to_owned());
+    }
     let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
-    for (place, listener) in listeners.iter_mut().enumerate() {
+    for (place, listener) in listeners.iter().enumerate() {
         let at = |why: String| format!("Listeners[{place}].{why}");
         check_listener(listener).map_err(at)?;
-        if !names.insert(text_in(listener, "Name").to_owned()) {
+        if !names.insert(listener.name) {
             return Err(at("Name is already used by another listener".to_owned()));
         }
-        if !ports.insert(port(listener).map_err(at)?) {
+        if !ports.insert(port(listener.port).map_err(at)?) {
             return Err(at("Port is already used by another listener".to_owned()));
         }
     }
     Ok(())
 }
 
-fn check_listener(listener: &mut Value) -> Result<(), String> {
-    if text_in(listener, "Name").is_empty() {
+fn check_listener(listener: &ApiListener<'_>) -> Result<(), String> {
+    if listener.name.is_empty() {
         return Err("Name is required".to_owned());
     }
-    listener["Protocol"] = match text_in(listener, "Protocol").to_lowercase().as_str() {
-        "" | "tcp" => "tcp".into(),
-        "http" => "http".into(),
-        _ => return Err("Protocol must be http or tcp".to_owned()),
-    };
-    match text_in(listener, "Hostname") {
+    if !matches!(listener.protocol, "http" | "tcp") {
+        return Err("Protocol must be http or tcp".to_owned());
+    }
+    match listener.hostname {
         "" => {}
-        _ if listener["Protocol"] == "tcp" => return Err("Hostname requires the protocol http".to_owned()),
+        _ if listener.protocol == "tcp" => return Err("Hostname requires the protocol http".to_owned()),
         host => check_host(host).map_err(|why| format!("Hostname {why}"))?,
     }
-    if let Some(policy) = ["Default", "Override"].into_iter().find(|one| !select(&listener[one], "*.*").is_empty()) {
-        return Err(format!("{policy}.{NO_JWT}"));
+    for (field, policy) in [("Default", listener.default_policy), ("Override", listener.override_policy)] {
+        if !select(policy, "*.*").is_empty() {
+            return Err(format!("{field}.{NO_JWT}"));
+        }
     }
-    let references = listener.get_mut("TLS").and_then(|tls| tls.get_mut("Certificates"));
-    check_references(references, &[INLINE_CERTIFICATE, FILE_CERTIFICATE])
+    check_references(&listener.tls.certificates, &[INLINE_CERTIFICATE, FILE_CERTIFICATE])
         .map_err(|why| format!("TLS.Certificates{why}"))?;
-    if list(&listener["TLS"], "Certificates").is_empty() && !select(listener, "TLS.*").is_empty() {
+    if listener.tls.certificates.is_empty() && !select(listener.tls.json, "*").is_empty() {
         return Err("TLS.Certificates is required if TLS has other fields".to_owned());
     }
-    tls_parameters(listener).map(drop)
+    tls_parameters(&listener.tls).map(drop)
 }
 
 fn check_host(host: &str) -> Result<(), String> {
@@ -69,17 +76,21 @@ fn check_host(host: &str) -> Result<(), String> {
     }
 }
 
-/// Validates references to other entries. The first of `kinds` is the default.
-fn check_references(references: Option<&mut Value>, kinds: &[&str]) -> Result<(), String> {
-    for (place, reference) in references.and_then(Value::as_array_mut).into_iter().flatten().enumerate() {
-        if text_in(reference, "Name").is_empty() {
+/// Sets the `Kind` of each reference that has none.
+fn set_default_kind(references: Option<&mut Value>, kind: &str) {
+    for reference in objects_mut(references).filter(|reference| text_in(reference, "Kind").is_empty()) {
+        reference["Kind"] = kind.into();
+    }
+}
+
+/// Validates references to other entries, which must have one of `kinds`.
+fn check_references(references: &[Reference<'_>], kinds: &[&str]) -> Result<(), String> {
+    for (place, reference) in references.iter().enumerate() {
+        if reference.name.is_empty() {
             return Err(format!("[{place}].Name is required"));
         }
-        check_tenancy(reference).map_err(|why| format!("[{place}].{why}"))?;
-        if text_in(reference, "Kind").is_empty() {
-            reference["Kind"] = kinds[0].into();
-        }
-        if !kinds.contains(&text_in(reference, "Kind")) {
+        check_tenancy(reference.namespace, reference.partition).map_err(|why| format!("[{place}].{why}"))?;
+        if !kinds.contains(&reference.kind) {
             return Err(format!("[{place}].Kind must be {}", kinds.join(" or ")));
         }
     }
@@ -88,19 +99,26 @@ fn check_references(references: Option<&mut Value>, kinds: &[&str]) -> Result<()
 
 pub(super) fn check_route(entry: &mut Entry) -> Result<(), String> {
     entry.members.remove("Status");
-    check_references(entry.members.get_mut("Parents"), &[API]).map_err(|why| format!("Parents{why}"))?;
-    let route = entry.view();
-    texts(&route, "Hostnames").try_for_each(check_host).map_err(|why| format!("Hostnames: {why}"))?;
-    match list(&route, "Services") {
-        [] => http_route::rules(&route).map(drop),
-        [service] => service_name(service).map(drop).map_err(|why| format!("Services[0].{why}")),
+    set_default_kind(entry.members.get_mut("Parents"), API);
+    let view = entry.view();
+    let route = Route::of(&view);
+    check_references(&route.parents, &[API]).map_err(|why| format!("Parents{why}"))?;
+    route.hostnames.into_iter().flatten().try_for_each(check_host).map_err(|why| format!("Hostnames: {why}"))?;
+    match &route.tcp_services[..] {
+        [] => http_route::rules(&route.rules).map(drop),
+        [service] => tcp_backend(service).map(drop).map_err(|why| format!("Services[0].{why}")),
         _ => Err("Services must name only one service: use a service-resolver for failover".to_owned()),
     }
 }
 
+fn tcp_backend(service: &TcpService<'_>) -> Result<Backend, String> {
+    Ok(Backend { service: service_name(service.name, service.namespace, service.partition)?, ..Backend::default() })
+}
+
 /// Reads a certificate entry. An error never contains the private key.
 pub(super) fn certificate(entry: &Value) -> Result<Certificate, String> {
-    let [chain, key] = ["Certificate", "PrivateKey"].map(|field| text_in(entry, field).to_owned());
+    let CertificateEntry { chain, key } = CertificateEntry::decode(entry);
+    let (chain, key) = (chain.to_owned(), key.to_owned());
     if entry["Kind"] == FILE_CERTIFICATE {
         return match [&chain, &key].iter().all(|path| !path.is_empty() && !path.contains(char::is_control)) {
             true => Ok(Certificate::Files { chain, key }),
@@ -117,62 +135,25 @@ pub(super) fn certificate(entry: &Value) -> Result<Certificate, String> {
     }
 }
 
-fn tls_parameters(listener: &Value) -> Result<TlsParameters, String> {
-    let tls = &listener["TLS"];
-    let fields = json!({
-        "TLSMinVersion": tls["MinVersion"], "TLSMaxVersion": tls["MaxVersion"], "CipherSuites": tls["CipherSuites"],
-    });
+fn tls_parameters(tls: &ApiTls<'_>) -> Result<TlsParameters, String> {
+    let ApiTls { min_version, max_version, .. } = *tls;
+    let fields = TlsConfig { min_version, max_version, cipher_suites: tls.cipher_suites.clone() };
     TlsParameters::read_for_any_key_type(&fields).map_err(|why| format!("TLS.{}", why.replace("TLSM", "M")))
 }
 
 /// Returns the TLS settings of a listener. A missing certificate is an error, so that the listener stays closed instead
 /// of falling back to plaintext.
-fn tls(listener: &Value, find: &dyn Fn(&str, &str) -> Option<Value>) -> Result<Option<ListenerTls>, String> {
-    let load = |reference: &Value| {
-        let (kind, name) = (text_in(reference, "Kind"), text_in(reference, "Name"));
+fn tls(listener: &ApiListener<'_>, find: &dyn Fn(&str, &str) -> Option<Value>) -> Result<Option<ListenerTls>, String> {
+    let load = |&Reference { kind, name, .. }: &Reference<'_>| {
         certificate(&find(kind, name).ok_or_else(|| format!("the {kind} entry {name:?} does not exist"))?)
     };
-    let certificates: Vec<_> = list(&listener["TLS"], "Certificates").iter().map(load).collect::<Result<_, _>>()?;
-    let parameters = tls_parameters(listener)?;
+    let certificates: Vec<_> = listener.tls.certificates.iter().map(load).collect::<Result<_, _>>()?;
+    let parameters = tls_parameters(&listener.tls)?;
     Ok((!certificates.is_empty()).then_some(ListenerTls { parameters, certificates }))
 }
 
-/// Whether `parent`, an item of a route's `Parents`, selects this listener of the gateway.
-fn parent_selects_listener(parent: &Value, route: &Value, gateway: &Value, listener: &Value) -> bool {
-    let (section, kind) = (text_in(parent, "SectionName"), text_in(route, "Kind"));
-    text_in(parent, "Name").eq_ignore_ascii_case(text_in(gateway, "Name"))
-        && (section.is_empty() || section == text_in(listener, "Name"))
-        && kind == if listener["Protocol"] == "http" { HTTP_ROUTE } else { TCP_ROUTE }
-        && !hosts(route, listener).is_empty()
-}
-
-pub(super) fn is_bound(route: &Value, gateway: &Value, listener: &Value) -> bool {
-    list(route, "Parents").iter().any(|parent| parent_selects_listener(parent, route, gateway, listener))
-}
-
-/// The host patterns that both a route and a listener cover.
-pub(super) fn hosts(route: &Value, listener: &Value) -> Vec<String> {
-    let own = Some(host_name(text_in(listener, "Hostname"))).filter(|host| !host.is_empty());
-    let own = own.unwrap_or_else(|| "*".to_owned());
-    if list(route, "Hostnames").is_empty() {
-        return vec![own];
-    }
-    let covers =
-        |pattern: &str, host: &str| pattern.strip_prefix('*').map_or(pattern == host, |end| host.ends_with(end));
-    let narrower = |host: String| match covers(&own, &host) {
-        true => Some(host),
-        false => covers(&host, &own).then(|| own.clone()),
-    };
-    texts(route, "Hostnames").map(host_name).filter_map(narrower).collect()
-}
-
-/// The names of the services of a route.
-pub(super) fn services(route: &Value) -> impl Iterator<Item = &str> {
-    select(route, "Rules.Services.Name").into_iter().chain(select(route, "Services.Name")).filter_map(Value::as_str)
-}
-
-fn closed_listener_message(listener: &Value, why: &str) -> String {
-    format!("listener {:?} stays closed: {why}", text_in(listener, "Name"))
+fn closed_listener_message(listener: &ApiListener<'_>, why: &str) -> String {
+    format!("listener {:?} stays closed: {why}", listener.name)
 }
 
 /// Compiles the listeners of an API gateway. An `Err` item says why that listener stays closed. `entries` has the
@@ -181,27 +162,27 @@ pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listen
     let find = |kind: &str, name: &str| {
         entries.iter().find(|one| one["Kind"] == kind && text_in(one, "Name").eq_ignore_ascii_case(name)).cloned()
     };
-    let compile = |fields: &Value| -> Result<Listener, String> {
-        let bound: Vec<&Value> = entries.iter().filter(|route| is_bound(route, gateway, fields)).collect();
-        Ok(Listener { port: port(fields)?, tls: tls(fields, &find)?, routes: routes(fields, &bound)? })
+    let (name, all_routes) = (text_in(gateway, "Name"), Vec::from_iter(entries.iter().map(Route::of)));
+    let compile = |fields: &ApiListener<'_>| -> Result<Listener, String> {
+        let bound: Vec<&Route<'_>> = all_routes.iter().filter(|route| route.is_bound(name, fields)).collect();
+        Ok(Listener { port: port(fields.port)?, tls: tls(fields, &find)?, routes: routes(fields, &bound)? })
     };
-    list(gateway, "Listeners")
-        .iter()
-        .map(|fields| compile(fields).map_err(|why| closed_listener_message(fields, &why)))
-        .collect()
+    let listeners = ApiGateway::decode(gateway).listeners;
+    listeners.iter().map(|fields| compile(fields).map_err(|why| closed_listener_message(fields, &why))).collect()
 }
 
-fn routes(listener: &Value, bound: &[&Value]) -> Result<Routes, String> {
-    if listener["Protocol"] != "http" {
+fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, String> {
+    if listener.protocol != "http" {
         // The oldest route keeps the listener when a second route names it.
-        let oldest = bound.iter().min_by_key(|route| route["CreateIndex"].as_u64());
-        let service = oldest.and_then(|route| list(route, "Services").first()).ok_or("no tcp-route names it")?;
-        return Ok(Routes::Tcp(Box::new(Backend { service: service_name(service)?, ..Backend::default() })));
+        let oldest = bound.iter().min_by_key(|route| route.create_index);
+        let service = oldest.and_then(|route| route.tcp_services.first()).ok_or("no tcp-route names it")?;
+        return Ok(Routes::Tcp(Box::new(tcp_backend(service)?)));
     }
     let mut virtual_hosts = VirtualHosts::default();
     for route in bound {
-        let rules = http_route::rules(route).map_err(|why| format!("http-route {}: {why}", route["Name"]))?;
-        for host in hosts(route, listener) {
+        let name = Value::from(route.name);
+        let rules = http_route::rules(&route.rules).map_err(|why| format!("http-route {name}: {why}"))?;
+        for host in route.hosts(listener) {
             rules.iter().for_each(|rule| virtual_hosts.add(&host, rule.clone()));
         }
     }
@@ -210,40 +191,40 @@ fn routes(listener: &Value, bound: &[&Value]) -> Result<Routes, String> {
 
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let find = |kind: &str, name: &str| find(kind, name).as_ref().map(Entry::view);
-    let problem = |listener: &Value| tls(listener, &find).err().map(|why| closed_listener_message(listener, &why));
-    entry.list_of("Listeners").iter().filter_map(problem).collect()
+    let problem = |one: &ApiListener<'_>| tls(one, &find).err().map(|why| closed_listener_message(one, &why));
+    ApiGateway::of(&entry.members).listeners.iter().filter_map(problem).collect()
 }
 
 pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let (route, mut problems) = (entry.view(), Vec::new());
-    if list(&route, "Parents").is_empty() {
+    let (view, mut problems) = (entry.view(), Vec::new());
+    let route = Route::of(&view);
+    if route.parents.is_empty() {
         problems.push("the route has no effect: name an api-gateway in Parents".to_owned());
     }
-    for (place, parent) in list(&route, "Parents").iter().enumerate() {
-        let gateway = find(API, text_in(parent, "Name")).as_ref().map(Entry::view);
-        let why = why_unbound(parent, &route, gateway.as_ref());
+    for (place, parent) in route.parents.iter().enumerate() {
+        let why = why_unbound(parent, &route, find(API, parent.name).as_ref());
         problems.extend(why.map(|why| format!("Parents[{place}] has no effect: {why}")));
     }
-    if entry.kind == HTTP_ROUTE {
-        let names: BTreeSet<&str> = services(&route).collect();
+    if route.is_http {
+        let names: BTreeSet<&str> = route.services().collect();
         problems.extend(names.into_iter().filter_map(|service| protocol_problem(find, service)));
     }
     problems
 }
 
 /// Returns the reason why a parent of a route selects no listener; `None` if the parent selects a listener.
-fn why_unbound(parent: &Value, route: &Value, gateway: Option<&Value>) -> Option<String> {
-    let (name, section) = (text_in(parent, "Name"), text_in(parent, "SectionName"));
+fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry>) -> Option<String> {
+    let Reference { name, section, .. } = *parent;
     let Some(gateway) = gateway else { return Some(format!("the api-gateway entry {name:?} does not exist")) };
-    let mut listeners: Vec<&Value> = list(gateway, "Listeners").iter().collect();
-    if listeners.iter().any(|listener| parent_selects_listener(parent, route, gateway, listener)) {
+    let mut listeners = ApiGateway::of(&gateway.members).listeners;
+    if listeners.iter().any(|listener| route.parent_selects(parent, &gateway.name, listener)) {
         return None;
     }
-    listeners.retain(|listener| section.is_empty() || section == text_in(listener, "Name"));
-    let protocol = if route["Kind"] == HTTP_ROUTE { "http" } else { "tcp" };
+    listeners.retain(|listener| section.is_empty() || section == listener.name);
+    let protocol = if route.is_http { "http" } else { "tcp" };
     let missing = if listeners.is_empty() {
         format!("the name {section:?}")
-    } else if listeners.iter().all(|listener| listener["Protocol"] != protocol) {
+    } else if listeners.iter().all(|listener| listener.protocol != protocol) {
         format!("the protocol {protocol}")
     } else {
         "a Hostname that overlaps the route's Hostnames".to_owned()
@@ -253,17 +234,17 @@ fn why_unbound(parent: &Value, route: &Value, gateway: Option<&Value>) -> Option
 
 /// Reports the listeners at which an older `tcp-route` applies instead of `entry`.
 pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<String> {
-    let (route, mut warnings) = (entry.view(), Vec::new());
+    let (view, others, mut warnings) = (entry.view(), Vec::from_iter(state.entries_of(TCP_ROUTE)), Vec::new());
+    let route = Route::of(&view);
     for gateway in state.entries_of(API) {
-        for listener in list(&gateway, "Listeners").iter().filter(|listener| is_bound(&route, &gateway, listener)) {
-            let bound = state.entries_of(TCP_ROUTE).filter(|other| is_bound(other, &gateway, listener));
-            let oldest = bound.min_by_key(|other| other["CreateIndex"].as_u64());
-            warnings.extend(oldest.filter(|oldest| !text_in(oldest, "Name").eq_ignore_ascii_case(&entry.name)).map(
-                |oldest| {
-                    let (listener, oldest) = (&listener["Name"], &oldest["Name"]);
-                    format!("the route has no effect at the listener {listener}: the older tcp-route {oldest} applies")
-                },
-            ));
+        let name = text_in(&gateway, "Name");
+        for listener in ApiGateway::decode(&gateway).listeners.iter().filter(|one| route.is_bound(name, one)) {
+            let bound = others.iter().map(Route::of).filter(|other| other.is_bound(name, listener));
+            let oldest = bound.min_by_key(|other| other.create_index);
+            warnings.extend(oldest.filter(|oldest| !oldest.name.eq_ignore_ascii_case(&entry.name)).map(|oldest| {
+                let [listener, oldest] = [listener.name, oldest.name].map(Value::from);
+                format!("the route has no effect at the listener {listener}: the older tcp-route {oldest} applies")
+            }));
         }
     }
     warnings

@@ -5,8 +5,11 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{API, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING, api, check_tenancy, list, port, protocol, texts};
+use super::route::Route;
+use super::shapes::{ApiGateway, IngressGateway, IngressListener, LinkedService, TerminatingGateway};
+use super::{API, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING, check_tenancy, port, protocol};
 use crate::leader::reconcile::SERVER_SERVICE;
+use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, text_in};
 use crate::mesh::intention::ALL;
 use crate::state::State;
@@ -42,17 +45,63 @@ pub struct Link {
     pub indexes: [Index; 2],
 }
 
-/// Returns the item of `Services` that names a service, or else the wildcard item.
-fn item_for<'a>(parent: &'a Value, service: &str) -> Option<&'a Value> {
-    let named =
-        |name: &str| list(parent, "Services").iter().find(|one| text_in(one, "Name").eq_ignore_ascii_case(name));
-    named(service).or_else(|| named(ALL)).filter(|item| check_tenancy(item).is_ok())
+/// The `Services` of one ingress listener, or of a terminating gateway.
+struct ServiceList {
+    is_terminating: bool,
+    items: Vec<ListedService>,
 }
 
-/// Returns the objects that have a `Services` list: the listeners of an ingress gateway, or the entry itself for a
-/// terminating gateway.
-fn service_lists(gateway: &Value) -> &[Value] {
-    if gateway["Kind"] == TERMINATING { std::slice::from_ref(gateway) } else { list(gateway, "Listeners") }
+struct ListedService {
+    /// The link as it is written. Its service may be the wildcard.
+    link: Link,
+    /// Whether the service is in the default namespace and partition.
+    is_local: bool,
+}
+
+impl ServiceList {
+    /// Returns the lists of an ingress or terminating gateway.
+    fn of_gateway(gateway: &Value) -> Vec<ServiceList> {
+        if gateway["Kind"] == TERMINATING {
+            let items = TerminatingGateway::decode(gateway).services.iter().map(ListedService::terminating).collect();
+            return vec![ServiceList { is_terminating: true, items }];
+        }
+        let listeners = IngressGateway::decode(gateway).listeners;
+        listeners.iter().map(|one| ServiceList { is_terminating: false, items: ListedService::ingress(one) }).collect()
+    }
+
+    /// Returns the link that names a service, or else the wildcard's link.
+    fn link_for(&self, service: &str) -> Option<&Link> {
+        let named = |name: &str| self.items.iter().find(|item| item.link.service.eq_ignore_ascii_case(name));
+        named(service).or_else(|| named(ALL)).filter(|item| item.is_local).map(|item| &item.link)
+    }
+}
+
+impl ListedService {
+    fn terminating(service: &LinkedService<'_>) -> ListedService {
+        let link = Link {
+            service: service.name.to_owned(),
+            ca_file: service.ca_file.to_owned(),
+            cert_file: service.cert_file.to_owned(),
+            key_file: service.key_file.to_owned(),
+            sni: service.sni.to_owned(),
+            ..Link::default()
+        };
+        ListedService { link, is_local: check_tenancy(service.namespace, "").is_ok() }
+    }
+
+    fn ingress(listener: &IngressListener<'_>) -> Vec<ListedService> {
+        let services = listener.services.iter().map(|service| {
+            let link = Link {
+                service: service.name.to_owned(),
+                port: port(listener.port).unwrap_or(0),
+                protocol: listener.protocol.to_owned(),
+                hosts: service.hosts.iter().flatten().copied().map(str::to_owned).collect(),
+                ..Link::default()
+            };
+            ListedService { link, is_local: check_tenancy(service.namespace, service.partition).is_ok() }
+        });
+        services.collect()
+    }
 }
 
 impl State {
@@ -82,54 +131,43 @@ impl State {
 
     fn listed_links(&self, gateway: &Value) -> Vec<Link> {
         let mut links = Vec::new();
-        for parent in service_lists(gateway) {
-            let listed = list(parent, "Services").iter().map(|item| text_in(item, "Name"));
-            let mut names: Vec<&str> = listed.collect();
+        for list in &ServiceList::of_gateway(gateway) {
+            let mut names: Vec<&str> = list.items.iter().map(|item| item.link.service.as_str()).collect();
             if names.contains(&ALL) {
                 let registered = self.service_tags.values().map(|service| service.name.as_str());
                 names.extend(registered.chain(self.speakers.keys().map(|(service, ..)| service.as_str())));
             }
             let mut seen = BTreeSet::from([fold(ALL)]);
             names.retain(|name| seen.insert(fold(name)));
-            links.extend(names.into_iter().filter_map(|service| self.link(parent, service)));
+            links.extend(names.into_iter().filter_map(|service| self.link(list, service)));
         }
         links
     }
 
-    fn link(&self, parent: &Value, service: &str) -> Option<Link> {
-        let item = item_for(parent, service)?;
-        let (from_wildcard, wanted) = (item["Name"] == ALL, text_in(parent, "Protocol"));
-        let is_covered = || match parent["Kind"] == TERMINATING {
+    fn link(&self, list: &ServiceList, service: &str) -> Option<Link> {
+        let written = list.link_for(service)?;
+        let from_wildcard = written.service == ALL;
+        let is_covered = || match list.is_terminating {
             true => self.is_external(service),
             false => {
                 (self.has_mesh_instance(service) || !self.gateways_of(TERMINATING, service).is_empty())
-                    && protocol(&|kind, name| Entry::find(self, kind, name), service) == wanted
+                    && protocol(&|kind, name| Entry::find(self, kind, name), service) == written.protocol
             }
         };
-        let text = |field: &str| text_in(item, field).to_owned();
-        (!from_wildcard || is_covered()).then(|| Link {
-            service: service.to_owned(),
-            port: port(parent).unwrap_or(0),
-            protocol: wanted.to_owned(),
-            hosts: texts(item, "Hosts").map(str::to_owned).collect(),
-            ca_file: text("CAFile"),
-            cert_file: text("CertFile"),
-            key_file: text("KeyFile"),
-            sni: text("SNI"),
-            from_wildcard,
-            ..Link::default()
-        })
+        (!from_wildcard || is_covered()).then(|| Link { service: service.to_owned(), from_wildcard, ..written.clone() })
     }
 
     fn route_links(&self, gateway: &Value) -> Vec<Link> {
+        let (name, listeners) = (text_in(gateway, "Name"), ApiGateway::decode(gateway).listeners);
         let mut links = Vec::new();
-        for route in self.routes() {
-            for listener in list(gateway, "Listeners").iter().filter(|one| api::is_bound(&route, gateway, one)) {
-                links.extend(api::services(&route).map(|service| Link {
+        for view in self.routes() {
+            let route = Route::of(&view);
+            for listener in listeners.iter().filter(|listener| route.is_bound(name, listener)) {
+                links.extend(route.services().map(|service| Link {
                     service: service.to_owned(),
-                    port: port(listener).unwrap_or(0),
-                    protocol: text_in(listener, "Protocol").to_owned(),
-                    hosts: api::hosts(&route, listener),
+                    port: port(listener.port).unwrap_or(0),
+                    protocol: listener.protocol.to_owned(),
+                    hosts: route.hosts(listener),
                     ..Link::default()
                 }));
             }
@@ -163,7 +201,8 @@ impl State {
     /// Returns the lowercase names of the ingress or terminating gateways of a service.
     #[must_use]
     pub fn gateways_of(&self, kind: &str, service: &str) -> BTreeSet<ServiceName> {
-        let serves = |gateway: &Value| service_lists(gateway).iter().any(|one| self.link(one, service).is_some());
+        let serves =
+            |gateway: &Value| ServiceList::of_gateway(gateway).iter().any(|one| self.link(one, service).is_some());
         self.entries_of(kind).filter(serves).map(|gateway| fold(text_in(&gateway, "Name"))).collect()
     }
 

@@ -9,6 +9,7 @@ mod http_route;
 mod ingress;
 mod links;
 mod listener;
+mod route;
 pub(super) mod shapes;
 mod snapshot;
 #[cfg(test)]
@@ -17,7 +18,7 @@ mod tests;
 use serde_json::Value;
 
 use super::chain::{EntryLookup, protocol};
-use super::entry::{Entry, items, text_in};
+use super::entry::{Entry, text_in};
 
 pub(super) use api::shadowed_listeners;
 pub use links::Link;
@@ -64,27 +65,28 @@ pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
 /// Returns the DNS names for the leaf certificate of an ingress gateway. The list is empty unless a listener uses TLS.
 #[must_use]
 pub fn certificate_names(entry: &Entry, datacenter: &str) -> Vec<String> {
-    ingress::certificate_names(&entry.view(), datacenter)
+    ingress::certificate_names(&shapes::IngressGateway::of(&entry.members), datacenter)
 }
 
-fn list<'a>(fields: &'a Value, name: &str) -> &'a [Value] {
-    items(fields.get(name))
+/// Converts the `Protocol` of a listener to lowercase. The default is `tcp`.
+pub(super) fn normalize_protocol(listener: &mut Value) {
+    listener["Protocol"] = match text_in(listener, "Protocol") {
+        "" => "tcp".into(),
+        protocol => protocol.to_lowercase().into(),
+    };
 }
 
-fn texts<'a>(fields: &'a Value, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    list(fields, name).iter().filter_map(Value::as_str)
-}
-
-fn port(listener: &Value) -> Result<u16, String> {
-    let port = listener["Port"].as_u64().and_then(|port| u16::try_from(port).ok());
+fn port(number: i64) -> Result<u16, String> {
+    let port = u16::try_from(number).ok();
     port.filter(|port| *port > 0).ok_or_else(|| "Port must be between 1 and 65535".to_owned())
 }
 
 /// Rejects a reference to another namespace or partition, because its traffic must not reach the local service with the
 /// same name.
-fn check_tenancy(reference: &Value) -> Result<(), String> {
-    match ["Namespace", "Partition"].into_iter().find(|field| !matches!(text_in(reference, field), "" | "default")) {
-        Some(field) => Err(format!("{field} is not supported: remove the field or use \"default\"")),
+fn check_tenancy(namespace: &str, partition: &str) -> Result<(), String> {
+    let fields = [("Namespace", namespace), ("Partition", partition)];
+    match fields.into_iter().find(|(_, value)| !matches!(*value, "" | "default")) {
+        Some((field, _)) => Err(format!("{field} is not supported: remove the field or use \"default\"")),
         None => Ok(()),
     }
 }

@@ -1,127 +1,187 @@
-//! The fields of the API gateway's config entries.
+//! The fields of the gateways' config entries.
 
-use crate::mesh::kinds::TEXTS;
-use crate::mesh::shape::FieldVisibility::{Always, IfSet};
-use crate::mesh::shape::Shape::{Any, Duration, Flag, Integer, List, Map, Object, Text};
-use crate::mesh::shape::{FieldShape, Shape};
+use serde_json::Value;
 
-const REFERENCES: Shape = List(&Object(&[
-    FieldShape("Kind", Text, Always),
-    FieldShape("Name", Text, Always),
-    FieldShape("SectionName", Text, IfSet),
-    FieldShape("Namespace", Text, IfSet),
-    FieldShape("Partition", Text, IfSet),
-]));
+use crate::mesh::block::{DurationText, Texts, WithJson, blocks};
+use crate::mesh::kinds::HeaderModifiers;
 
-/// The `Status` field, which is accepted because clients send it back with an entry that they have read. It is not
-/// stored.
-const STATUS: FieldShape = FieldShape("Status", Any, IfSet);
+/// The paths that take effect in the `Defaults` of an ingress gateway.
+const INGRESS_DEFAULTS: &str = "MaxConnections|MaxPendingRequests|MaxConcurrentRequests|PassiveHealthCheck";
 
-const LISTENER_TLS: Shape = Object(&[
-    FieldShape("Certificates", REFERENCES, IfSet),
-    FieldShape("MaxVersion", Text, IfSet),
-    FieldShape("MinVersion", Text, IfSet),
-    FieldShape("CipherSuites", TEXTS, IfSet),
-]);
+blocks! {
+    /// An `ingress-gateway` entry.
+    struct IngressGateway<'a> {
+        "TLS" as tls: &'a Value, IfSet, Applied;
+        "Listeners" as listeners: Vec<WithJson<'a, IngressListener<'a>>>, Always, Applied;
+        "Defaults" as defaults: &'a Value, IfSet, Only(INGRESS_DEFAULTS);
+    }
 
-pub const API_GATEWAY: &[FieldShape] = &[
-    FieldShape(
-        "Listeners",
-        List(&Object(&[
-            FieldShape("Name", Text, Always),
-            FieldShape("Hostname", Text, IfSet),
-            FieldShape("Port", Integer, Always),
-            FieldShape("Protocol", Text, Always),
-            FieldShape("TLS", LISTENER_TLS, IfSet),
-            FieldShape("Override", Any, IfSet),
-            FieldShape("Default", Any, IfSet),
-        ])),
-        Always,
-    ),
-    STATUS,
-];
+    struct IngressListener<'a> {
+        "Port" as port: i64, Always, Applied;
+        "Protocol" as protocol: &'a str, Always, Applied;
+        "TLS" as tls: &'a Value, IfSet, Applied;
+        "Services" as services: Vec<WithJson<'a, IngressService<'a>>>, Always, Applied;
+    }
 
-const HEADER_FILTERS: Shape = List(&Object(&[
-    FieldShape("Add", Map(&Text), IfSet),
-    FieldShape("Remove", TEXTS, IfSet),
-    FieldShape("Set", Map(&Text), IfSet),
-]));
+    struct IngressService<'a> {
+        "Name" as name: &'a str, Always, Applied;
+        "Hosts" as hosts: Texts<'a>, Always, Applied;
+        "Namespace" as namespace: &'a str, IfSet, Checked;
+        "Partition" as partition: &'a str, IfSet, Checked;
+        "TLS" as tls: &'a Value, IfSet, Checked;
+        "RequestHeaders" as request_headers: &'a Value, IfSet, Applied;
+        "ResponseHeaders" as response_headers: &'a Value, IfSet, Applied;
+        "MaxConnections": i64, IfSet, Applied;
+        "MaxPendingRequests": i64, IfSet, Applied;
+        "MaxConcurrentRequests": i64, IfSet, Applied;
+        "PassiveHealthCheck": &Value, IfSet, Applied;
+    }
 
-const FILTERS: Shape = Object(&[
-    FieldShape("Headers", HEADER_FILTERS, IfSet),
-    FieldShape("URLRewrite", Object(&[FieldShape("Path", Text, IfSet)]), IfSet),
-    FieldShape(
-        "RetryFilter",
-        Object(&[
-            FieldShape("NumRetries", Integer, IfSet),
-            FieldShape("RetryOn", TEXTS, IfSet),
-            FieldShape("RetryOnStatusCodes", List(&Integer), IfSet),
-            FieldShape("RetryOnConnectFailure", Flag, IfSet),
-            FieldShape("RetryOnConnectionFailure", Flag, IfSet),
-        ]),
-        IfSet,
-    ),
-    FieldShape(
-        "TimeoutFilter",
-        Object(&[FieldShape("RequestTimeout", Duration, IfSet), FieldShape("IdleTimeout", Duration, IfSet)]),
-        IfSet,
-    ),
-    FieldShape("JWT", Any, IfSet),
-]);
+    /// The content of the `TLS` field of an ingress gateway or of its listener.
+    struct IngressTls<'a> {
+        "Enabled" as enabled: bool, IfSet, Applied;
+        "TLSMinVersion" as min_version: &'a str, IfSet, Applied;
+        "TLSMaxVersion" as max_version: &'a str, IfSet, Applied;
+        "CipherSuites" as cipher_suites: Texts<'a>, IfSet, Applied;
+        "SDS" as sds: &'a Value, IfSet, Checked;
+    }
 
-const RESPONSE_FILTERS: Shape = Object(&[FieldShape("Headers", HEADER_FILTERS, IfSet)]);
+    /// A `terminating-gateway` entry.
+    struct TerminatingGateway<'a> {
+        "Services" as services: Vec<LinkedService<'a>>, IfSet, Applied;
+    }
 
-const CONDITIONS: Shape = List(&Object(&[
-    FieldShape("Match", Text, Always),
-    FieldShape("Name", Text, Always),
-    FieldShape("Value", Text, IfSet),
-]));
+    struct LinkedService<'a> {
+        "Name" as name: &'a str, IfSet, Applied;
+        "Namespace" as namespace: &'a str, IfSet, Checked;
+        "CAFile" as ca_file: &'a str, IfSet, Applied;
+        "CertFile" as cert_file: &'a str, IfSet, Applied;
+        "KeyFile" as key_file: &'a str, IfSet, Applied;
+        "SNI" as sni: &'a str, IfSet, Applied;
+        "DisableAutoHostRewrite": bool, IfSet, Informational;
+    }
 
-const MATCH: Shape = Object(&[
-    FieldShape("Headers", CONDITIONS, IfSet),
-    FieldShape("Method", Text, IfSet),
-    FieldShape("Path", Object(&[FieldShape("Match", Text, IfSet), FieldShape("Value", Text, IfSet)]), IfSet),
-    FieldShape("Query", CONDITIONS, IfSet),
-]);
+    /// An `api-gateway` entry. Here and in routes, `Status` is accepted because clients send it back with an entry that
+    /// they have read. It is not stored.
+    struct ApiGateway<'a> {
+        "Listeners" as listeners: Vec<ApiListener<'a>>, Always, Applied;
+        "Status": &Value, IfSet, Informational;
+    }
 
-const HTTP_SERVICE: Shape = Object(&[
-    FieldShape("Name", Text, Always),
-    FieldShape("Weight", Integer, IfSet),
-    FieldShape("Filters", FILTERS, IfSet),
-    FieldShape("ResponseFilters", RESPONSE_FILTERS, IfSet),
-    FieldShape("Namespace", Text, IfSet),
-    FieldShape("Partition", Text, IfSet),
-]);
+    struct ApiListener<'a> {
+        "Name" as name: &'a str, Always, Applied;
+        "Hostname" as hostname: &'a str, IfSet, Applied;
+        "Port" as port: i64, Always, Applied;
+        "Protocol" as protocol: &'a str, Always, Applied;
+        "TLS" as tls: WithJson<'a, ApiTls<'a>>, IfSet, Applied;
+        "Override" as override_policy: &'a Value, IfSet, Checked;
+        "Default" as default_policy: &'a Value, IfSet, Checked;
+    }
 
-pub const HTTP_ROUTE: &[FieldShape] = &[
-    FieldShape("Parents", REFERENCES, Always),
-    FieldShape(
-        "Rules",
-        List(&Object(&[
-            FieldShape("Filters", FILTERS, IfSet),
-            FieldShape("ResponseFilters", RESPONSE_FILTERS, IfSet),
-            FieldShape("Matches", List(&MATCH), IfSet),
-            FieldShape("Services", List(&HTTP_SERVICE), Always),
-        ])),
-        Always,
-    ),
-    FieldShape("Hostnames", TEXTS, IfSet),
-    STATUS,
-];
+    struct ApiTls<'a> {
+        "Certificates" as certificates: Vec<Reference<'a>>, IfSet, Applied;
+        "MaxVersion" as max_version: &'a str, IfSet, Applied;
+        "MinVersion" as min_version: &'a str, IfSet, Applied;
+        "CipherSuites" as cipher_suites: Texts<'a>, IfSet, Applied;
+    }
 
-pub const TCP_ROUTE: &[FieldShape] = &[
-    FieldShape("Parents", REFERENCES, Always),
-    FieldShape(
-        "Services",
-        List(&Object(&[
-            FieldShape("Name", Text, Always),
-            FieldShape("Namespace", Text, IfSet),
-            FieldShape("Partition", Text, IfSet),
-        ])),
-        Always,
-    ),
-    STATUS,
-];
+    /// A reference to another config entry.
+    struct Reference<'a> {
+        "Kind" as kind: &'a str, Always, Applied;
+        "Name" as name: &'a str, Always, Applied;
+        "SectionName" as section: &'a str, IfSet, Applied;
+        "Namespace" as namespace: &'a str, IfSet, Checked;
+        "Partition" as partition: &'a str, IfSet, Checked;
+    }
 
-pub const CERTIFICATE: &[FieldShape] =
-    &[FieldShape("Certificate", Text, Always), FieldShape("PrivateKey", Text, Always)];
+    /// An `http-route` entry.
+    struct HttpRoute<'a> {
+        "Parents" as parents: Vec<Reference<'a>>, Always, Applied;
+        "Rules" as rules: Vec<HttpRule<'a>>, Always, Applied;
+        "Hostnames" as hostnames: Texts<'a>, IfSet, Applied;
+        "Status": &Value, IfSet, Informational;
+    }
+
+    struct HttpRule<'a> {
+        "Filters" as filters: Filters<'a>, IfSet, Applied;
+        "ResponseFilters" as response_filters: ResponseFilters<'a>, IfSet, Applied;
+        "Matches" as matches: Vec<RuleMatch<'a>>, IfSet, Applied;
+        "Services" as services: Vec<HttpService<'a>>, Always, Applied;
+    }
+
+    struct HttpService<'a> {
+        "Name" as name: &'a str, Always, Applied;
+        "Weight" as weight: Option<i64>, IfSet, Applied;
+        "Filters" as filters: Filters<'a>, IfSet, Applied;
+        "ResponseFilters" as response_filters: ResponseFilters<'a>, IfSet, Applied;
+        "Namespace" as namespace: &'a str, IfSet, Checked;
+        "Partition" as partition: &'a str, IfSet, Checked;
+    }
+
+    struct Filters<'a> {
+        "Headers" as headers: Vec<WithJson<'a, HeaderModifiers<'a>>>, IfSet, Applied;
+        "URLRewrite" as rewrite: Option<UrlRewrite<'a>>, IfSet, Applied;
+        "RetryFilter" as retry: Option<RetryFilter<'a>>, IfSet, Applied;
+        "TimeoutFilter" as timeout: Option<TimeoutFilter<'a>>, IfSet, Applied;
+        "JWT" as jwt: &'a Value, IfSet, Checked;
+    }
+
+    struct ResponseFilters<'a> {
+        "Headers" as headers: Vec<WithJson<'a, HeaderModifiers<'a>>>, IfSet, Applied;
+    }
+
+    struct UrlRewrite<'a> {
+        "Path" as path: &'a str, IfSet, Applied;
+    }
+
+    struct RetryFilter<'a> {
+        "NumRetries" as retries: i64, IfSet, Applied;
+        "RetryOn" as retry_on: Texts<'a>, IfSet, Applied;
+        "RetryOnStatusCodes" as statuses: Vec<i64>, IfSet, Applied;
+        "RetryOnConnectFailure" as on_connect_failure: bool, IfSet, Applied;
+        "RetryOnConnectionFailure" as on_connection_failure: bool, IfSet, Applied;
+    }
+
+    struct TimeoutFilter<'a> {
+        "RequestTimeout" as request: DurationText<'a>, IfSet, Applied;
+        "IdleTimeout" as idle: DurationText<'a>, IfSet, Applied;
+    }
+
+    struct RuleMatch<'a> {
+        "Headers" as headers: Vec<NamedCondition<'a>>, IfSet, Applied;
+        "Method" as method: &'a str, IfSet, Applied;
+        "Path" as path: PathCondition<'a>, IfSet, Applied;
+        "Query" as query: Vec<NamedCondition<'a>>, IfSet, Applied;
+    }
+
+    /// A condition on a header or a query parameter.
+    struct NamedCondition<'a> {
+        "Match" as comparison: &'a str, Always, Applied;
+        "Name" as name: &'a str, Always, Applied;
+        "Value" as value: &'a str, IfSet, Applied;
+    }
+
+    struct PathCondition<'a> {
+        "Match" as comparison: &'a str, IfSet, Applied;
+        "Value" as value: &'a str, IfSet, Applied;
+    }
+
+    /// A `tcp-route` entry.
+    struct TcpRoute<'a> {
+        "Parents" as parents: Vec<Reference<'a>>, Always, Applied;
+        "Services" as services: Vec<TcpService<'a>>, Always, Applied;
+        "Status": &Value, IfSet, Informational;
+    }
+
+    struct TcpService<'a> {
+        "Name" as name: &'a str, Always, Applied;
+        "Namespace" as namespace: &'a str, IfSet, Checked;
+        "Partition" as partition: &'a str, IfSet, Checked;
+    }
+
+    /// An `inline-certificate` or `file-system-certificate` entry.
+    struct CertificateEntry<'a> {
+        "Certificate" as chain: &'a str, Always, Applied;
+        "PrivateKey" as key: &'a str, Always, Applied;
+    }
+}

@@ -3,10 +3,12 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{API, INGRESS, Link, Listener, TERMINATING, api, ingress, list, protocol};
+use super::route::Route;
+use super::shapes::{ApiGateway, IngressGateway};
+use super::{API, INGRESS, Link, Listener, TERMINATING, api, ingress, protocol};
+use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, text_in};
 use crate::mesh::normalization::Normalization;
-use crate::mesh::shape::select;
 use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
 use crate::watch::Topic;
@@ -30,7 +32,7 @@ impl Snapshot {
     #[must_use]
     pub fn listeners(&self) -> Vec<Result<Listener, String>> {
         match text_in(&self.gateway, "Kind") {
-            INGRESS => ingress::listeners(&self.gateway, &self.links),
+            INGRESS => ingress::listeners(&IngressGateway::decode(&self.gateway), &self.links),
             API => api::listeners(&self.gateway, &self.entries),
             _ => Vec::new(),
         }
@@ -46,7 +48,11 @@ impl Snapshot {
     /// gateway needs a new certificate.
     #[must_use]
     pub fn certificate_names(&self) -> Vec<String> {
-        if self.gateway["Kind"] == INGRESS { ingress::certificate_names(&self.gateway, "") } else { Vec::new() }
+        if self.gateway["Kind"] == INGRESS {
+            ingress::certificate_names(&IngressGateway::decode(&self.gateway), "")
+        } else {
+            Vec::new()
+        }
     }
 }
 
@@ -58,11 +64,13 @@ impl State {
         let gateway = self.gateway_entry(kind, name).as_ref().map(Entry::view).unwrap_or_default();
         let mut entries = Vec::new();
         if kind == API {
-            let listeners = list(&gateway, "Listeners");
-            entries
-                .extend(self.routes().filter(|route| listeners.iter().any(|one| api::is_bound(route, &gateway, one))));
-            let references = select(&gateway, "Listeners.TLS.Certificates").into_iter();
-            entries.extend(references.filter_map(|one| view(text_in(one, "Kind"), text_in(one, "Name"))));
+            let (name, listeners) = (text_in(&gateway, "Name"), ApiGateway::decode(&gateway).listeners);
+            entries.extend(self.routes().filter(|view| {
+                let route = Route::of(view);
+                listeners.iter().any(|listener| route.is_bound(name, listener))
+            }));
+            let references = listeners.iter().flat_map(|listener| &listener.tls.certificates);
+            entries.extend(references.filter_map(|one| view(one.kind, one.name)));
         }
         let index = match self.has_wildcard(kind, name) {
             true => self.gateway_links_index(),

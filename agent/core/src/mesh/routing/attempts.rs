@@ -90,6 +90,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::mesh::block::Field;
 
     const UNAVAILABLE: Outcome = Outcome::Response { status: 503, grpc_status: None, rate_limited: false };
 
@@ -121,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_retry_prefers_another_instance_until_the_retries_are_used_up() {
-        let policy = RetryPolicy::read(&json!({"NumRetries": 2, "RetryOnStatusCodes": [503]}));
+        let policy = RetryPolicy::new(&Field::decode(&json!({"NumRetries": 2, "RetryOnStatusCodes": [503]})));
         let mut history = AttemptHistory::default();
         for (id, remaining) in [(1, vec![2]), (2, vec![1, 2])] {
             assert!(matches!(history.step(Some(key(id)), UNAVAILABLE, &policy, 0), AfterAttempt::Retry(_)));
@@ -132,7 +133,7 @@ mod tests {
 
     #[test]
     fn a_retry_after_all_instances_were_unreachable_tries_them_again() {
-        let policy = RetryPolicy::read(&json!({"RetryOnConnectFailure": true}));
+        let policy = RetryPolicy::new(&Field::decode(&json!({"RetryOnConnectFailure": true})));
         let mut history = AttemptHistory::default();
         [1, 2].into_iter().for_each(|id| history.exclude(key(id)));
         assert!(usable_instances(&history, 0).is_empty());

@@ -1,15 +1,11 @@
 //! Changes to the headers of a request or a response.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value, json};
 
-use crate::mesh::shape::FieldVisibility::IfSet;
-use crate::mesh::shape::{self, FieldShape, Shape};
-
-const MODIFIERS: &[FieldShape] = &[
-    FieldShape("Add", Shape::Map(&Shape::Text), IfSet),
-    FieldShape("Set", Shape::Map(&Shape::Text), IfSet),
-    FieldShape("Remove", Shape::List(&Shape::Text), IfSet),
-];
+use crate::mesh::kinds::HeaderModifiers;
+use crate::mesh::shape;
 
 /// Headers that delimit messages or describe one connection. Only the proxy may set them.
 const RESERVED_HEADERS: [&str; 5] = ["connection", "content-length", "te", "transfer-encoding", "upgrade"];
@@ -31,14 +27,13 @@ impl HeaderChanges {
     /// # Errors
     /// A field is unknown, or a header is invalid or reserved.
     pub fn read(block: &Value) -> Result<HeaderChanges, String> {
-        let fields = Value::Object(shape::read(block, MODIFIERS)?);
-        let pairs = |field: &str| -> Result<Vec<(String, String)>, String> {
-            let pairs = fields[field].as_object().into_iter().flatten();
-            pairs.map(|(name, value)| Ok((header_name(name)?, header_value(name, value)?))).collect()
+        let fields = shape::read(block, HeaderModifiers::FIELDS)?;
+        let HeaderModifiers { add, set, remove } = HeaderModifiers::of(&fields);
+        let pairs = |pairs: BTreeMap<&str, &str>| -> Result<Vec<(String, String)>, String> {
+            pairs.into_iter().map(|(name, value)| Ok((header_name(name)?, header_value(name, value)?))).collect()
         };
-        let removed = fields["Remove"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let remove = removed.map(header_name).collect::<Result<_, _>>()?;
-        Ok(HeaderChanges { add: pairs("Add")?, set: pairs("Set")?, remove })
+        let remove = remove.into_iter().flatten().map(header_name).collect::<Result<_, _>>()?;
+        Ok(HeaderChanges { add: pairs(add)?, set: pairs(set)?, remove })
     }
 
     /// Merges these changes of an inner splitter with the changes of the `outer` splitter. The inner splitter's value
@@ -80,8 +75,7 @@ fn header_name(name: &str) -> Result<String, String> {
     }
 }
 
-fn header_value(name: &str, value: &Value) -> Result<String, String> {
-    let value = value.as_str().unwrap_or_default();
+fn header_value(name: &str, value: &str) -> Result<String, String> {
     match value.contains(|one: char| one.is_control() && one != '\t') {
         true => Err(format!("the value of header {name:?} must not contain control characters")),
         false => Ok(value.to_owned()),

@@ -5,35 +5,11 @@ use std::borrow::Cow;
 use regex::{Regex, RegexBuilder};
 use serde_json::Value;
 
-use crate::mesh::entry::{items, text_in};
-use crate::mesh::shape::FieldVisibility::IfSet;
-use crate::mesh::shape::Shape::{Flag, List, Object, Text};
-use crate::mesh::shape::{self, FieldShape};
+use crate::mesh::kinds::{HeaderCondition, HttpMatch, QueryCondition};
+use crate::mesh::shape;
 
 /// The maximum size of one compiled regular expression, in bytes.
 const REGEX_BYTES_MAX: usize = 1 << 20;
-
-const CONDITION: &[FieldShape] = &[
-    FieldShape("Name", Text, IfSet),
-    FieldShape("Present", Flag, IfSet),
-    FieldShape("Exact", Text, IfSet),
-    FieldShape("Prefix", Text, IfSet),
-    FieldShape("Suffix", Text, IfSet),
-    FieldShape("Contains", Text, IfSet),
-    FieldShape("Regex", Text, IfSet),
-    FieldShape("IgnoreCase", Flag, IfSet),
-    FieldShape("Invert", Flag, IfSet),
-];
-
-const HTTP: &[FieldShape] = &[
-    FieldShape("PathExact", Text, IfSet),
-    FieldShape("PathPrefix", Text, IfSet),
-    FieldShape("PathRegex", Text, IfSet),
-    FieldShape("CaseInsensitive", Flag, IfSet),
-    FieldShape("Header", List(&Object(CONDITION)), IfSet),
-    FieldShape("QueryParam", List(&Object(CONDITION)), IfSet),
-    FieldShape("Methods", List(&Text), IfSet),
-];
 
 /// A request without its body.
 pub trait RequestHead {
@@ -105,17 +81,16 @@ impl TextMatch {
         }
     }
 
-    /// Reads the condition from the fields whose names start with `prefix`, such as `PathExact`. At most one of those
-    /// fields may be set.
-    fn read(fields: &Value, prefix: &str) -> Result<Option<TextMatch>, String> {
-        let given = |name: &str| fields[format!("{prefix}{name}")].as_str().map(str::to_owned);
+    /// Compiles the comparison of a condition, which may set at most one kind of comparison.
+    fn read(fields: &HeaderCondition<'_>) -> Result<Option<TextMatch>, String> {
+        let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let conditions = [
-            (fields["Present"] == true).then_some(TextMatch::Present),
-            given("Exact").map(TextMatch::Exact),
-            given("Prefix").map(TextMatch::Prefix),
-            given("Suffix").map(TextMatch::Suffix),
-            given("Contains").map(TextMatch::Contains),
-            given("Regex").map(|pattern| TextMatch::regex(&pattern)).transpose()?,
+            fields.present.then_some(TextMatch::Present),
+            given(fields.exact).map(TextMatch::Exact),
+            given(fields.prefix).map(TextMatch::Prefix),
+            given(fields.suffix).map(TextMatch::Suffix),
+            given(fields.contains).map(TextMatch::Contains),
+            given(fields.regex).map(|pattern| TextMatch::regex(&pattern)).transpose()?,
         ];
         let mut conditions = conditions.into_iter().flatten();
         match (conditions.next(), conditions.next()) {
@@ -139,17 +114,17 @@ pub struct HeaderMatch {
 }
 
 impl HeaderMatch {
-    fn read(fields: &Value) -> Result<HeaderMatch, String> {
-        let name = text_in(fields, "Name");
+    fn read(fields: &HeaderCondition<'_>) -> Result<HeaderMatch, String> {
+        let HeaderCondition { name, ignore_case, invert, .. } = *fields;
         if name.is_empty() {
             return Err("Name is required".to_owned());
         }
-        let value = TextMatch::read(fields, "")?;
+        let value = TextMatch::read(fields)?;
         Ok(HeaderMatch {
             name: name.to_owned(),
             value: value.ok_or("set one of Present, Exact, Prefix, Suffix, Contains or Regex")?,
-            ignore_case: fields["IgnoreCase"] == true,
-            invert: fields["Invert"] == true,
+            ignore_case,
+            invert,
         })
     }
 
@@ -200,21 +175,24 @@ impl RequestMatch {
     /// # Errors
     /// A field is unknown or invalid.
     pub fn read(http: &Value) -> Result<RequestMatch, String> {
-        let fields = Value::Object(shape::read(http, HTTP)?);
-        let conditions = |list: &str| -> Result<Vec<HeaderMatch>, String> {
-            let each = items(fields.get(list)).iter().enumerate();
-            each.map(|(index, one)| HeaderMatch::read(one).map_err(|why| format!("{list}[{index}]: {why}"))).collect()
+        let fields = shape::read(http, HttpMatch::FIELDS)?;
+        let http = HttpMatch::of(&fields);
+        let conditions = |field: &str, list: &[HeaderCondition<'_>]| -> Result<Vec<HeaderMatch>, String> {
+            let each = list.iter().enumerate();
+            each.map(|(index, one)| HeaderMatch::read(one).map_err(|why| format!("{field}[{index}]: {why}"))).collect()
         };
-        let mut headers = conditions("Header")?;
+        let mut headers = conditions("Header", &http.headers)?;
         headers.iter_mut().for_each(|header| header.name.make_ascii_lowercase());
-        let methods = items(fields.get("Methods")).iter().filter_map(Value::as_str);
+        let (exact, prefix, regex) = (http.path_exact, http.path_prefix, http.path_regex);
+        let path = HeaderCondition { exact, prefix, regex, ..HeaderCondition::default() };
+        let query: Vec<_> = http.query.iter().map(QueryCondition::as_header_condition).collect();
         Ok(RequestMatch {
-            path: TextMatch::read(&fields, "Path").map_err(|why| format!("Path: {why}"))?,
-            ignore_path_case: fields["CaseInsensitive"] == true,
-            methods: methods.map(str::to_owned).collect(),
+            path: TextMatch::read(&path).map_err(|why| format!("Path: {why}"))?,
+            ignore_path_case: http.case_insensitive,
+            methods: http.methods.into_iter().flatten().map(str::to_owned).collect(),
             headers,
             splits_header_values: false,
-            query: conditions("QueryParam")?,
+            query: conditions("QueryParam", &query)?,
         })
     }
 

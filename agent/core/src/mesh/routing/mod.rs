@@ -79,6 +79,11 @@ pub(super) fn duration_at(value: &Value, path: &str) -> Option<Duration> {
     u64::try_from(found).ok().filter(|found| *found > 0).map(|found| Duration::from_nanos(found).min(DURATION_MAX))
 }
 
+/// Parses a duration in Go's format; `None` unless the duration is positive.
+fn parse_duration(text: &str) -> Option<Duration> {
+    duration_at(&text.into(), "")
+}
+
 /// Returns the duration at a dotted field path, written as a positive number of milliseconds.
 pub(super) fn milliseconds(value: &Value, path: &str) -> Option<Duration> {
     number(value, path).map(|ms| Duration::from_millis(ms as u64).min(DURATION_MAX))

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
-use super::{HeaderChanges, duration_at, flag, number, text};
+use super::{HeaderChanges, parse_duration};
 use crate::backoff::Backoff;
-use crate::mesh::proxy_policy::parse_count;
-use crate::mesh::shape::select;
+use crate::mesh::kinds::RouteDestination;
 
 /// The maximum number of retries of one request, regardless of the configuration.
 const RETRIES_MAX: usize = 16;
@@ -34,24 +31,24 @@ pub struct RoutePolicy {
 }
 
 impl RoutePolicy {
-    /// Reads the `Destination` of a route.
+    /// Compiles the `Destination` of a route.
     ///
     /// # Errors
     /// The rewrite or a header change is invalid.
-    pub fn read(destination: &Value) -> Result<RoutePolicy, String> {
-        let headers = |field: &str| HeaderChanges::read(&destination[field]).map_err(|why| format!("{field}: {why}"));
-        let rewrite = text(destination, "PrefixRewrite");
+    pub(in crate::mesh) fn new(destination: &RouteDestination<'_>) -> Result<RoutePolicy, String> {
+        let headers = |field: &str, block| HeaderChanges::read(block).map_err(|why| format!("{field}: {why}"));
+        let rewrite = destination.prefix_rewrite;
         let is_path = |byte: u8| byte.is_ascii_graphic() && !b"?#".contains(&byte);
         if !rewrite.is_empty() && (!rewrite.starts_with('/') || !rewrite.bytes().all(is_path)) {
             return Err(format!("PrefixRewrite {rewrite:?} must be a percent-encoded path that starts with '/'"));
         }
         Ok(RoutePolicy {
             prefix_rewrite: (!rewrite.is_empty()).then(|| rewrite.to_owned()),
-            request_timeout: duration_at(destination, "RequestTimeout"),
-            idle_timeout: duration_at(destination, "IdleTimeout"),
-            retry: RetryPolicy::read(destination),
-            request_headers: headers("RequestHeaders")?,
-            response_headers: headers("ResponseHeaders")?,
+            request_timeout: parse_duration(destination.request_timeout.0),
+            idle_timeout: parse_duration(destination.idle_timeout.0),
+            retry: RetryPolicy::new(destination),
+            request_headers: headers("RequestHeaders", destination.request_headers)?,
+            response_headers: headers("ResponseHeaders", destination.response_headers)?,
         })
     }
 }
@@ -103,15 +100,14 @@ pub struct RetryPolicy {
 
 impl RetryPolicy {
     /// Reads `NumRetries`, which defaults to 1, and the `RetryOn` fields.
-    #[must_use]
-    pub fn read(fields: &Value) -> RetryPolicy {
-        let named = select(fields, "RetryOn").into_iter().filter_map(Value::as_str);
-        let connect = flag(fields, "RetryOnConnectFailure").then_some("connect-failure");
-        let statuses = select(fields, "RetryOnStatusCodes").into_iter().filter_map(parse_count);
+    pub(super) fn new(fields: &RouteDestination<'_>) -> RetryPolicy {
+        let named = fields.retry_on.iter().flatten().copied().filter(|name| !name.is_empty());
+        let connect = fields.retry_on_connect_failure.then_some("connect-failure");
+        let statuses = fields.retry_on_statuses.iter().filter_map(|status| u16::try_from(*status).ok());
         RetryPolicy {
-            retries: number(fields, "NumRetries").unwrap_or(1),
+            retries: usize::try_from(fields.retries.max(1)).unwrap_or(usize::MAX),
             conditions: named.chain(connect).map(str::to_owned).collect(),
-            statuses: statuses.filter_map(|status| u16::try_from(status).ok()).collect(),
+            statuses: statuses.filter(|status| *status > 0).collect(),
         }
     }
 

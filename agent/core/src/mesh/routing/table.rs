@@ -5,8 +5,10 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::balancer::fraction;
-use super::{HeaderChanges, LoadBalancer, Protocol, RequestHead, RequestMatch, RoutePolicy, duration_at};
+use super::{HeaderChanges, LoadBalancer, Protocol, RequestHead, RequestMatch, RoutePolicy, parse_duration};
+use crate::mesh::block::Field;
 use crate::mesh::chain::{Chain, Destination, Node, Split};
+use crate::mesh::kinds::{ServiceRoute, ServiceSplit};
 
 /// The routes of one upstream.
 #[derive(Clone, Debug, Default)]
@@ -69,10 +71,13 @@ impl RouteTable {
     /// Flattens a chain.
     #[must_use]
     pub fn compile(chain: &Chain) -> RouteTable {
-        let route = |definition: &Value, next: &str| Route {
-            conditions: RequestMatch::read(&definition["Match"]["HTTP"]),
-            policy: RoutePolicy::read(&definition["Destination"]),
-            shares: shares(chain, next),
+        let route = |definition: &Value, next: &str| {
+            let ServiceRoute { conditions, destination } = ServiceRoute::decode(definition);
+            Route {
+                conditions: RequestMatch::read(conditions.http.json),
+                policy: RoutePolicy::new(&destination),
+                shares: shares(chain, next),
+            }
         };
         let routes = match chain.nodes.get(&chain.start_node) {
             Some(Node::Router { routes, .. }) => {
@@ -132,8 +137,10 @@ impl RouteTable {
 /// The alternatives behind a splitter or a resolver. A chain has no nested splitters.
 fn shares(chain: &Chain, id: &str) -> Vec<Share> {
     let share = |weight, definition: &Value, id: &str| {
-        let read = |field: &str| HeaderChanges::read(&definition[field]).map_err(|why| format!("{field}: {why}"));
-        let headers = read("RequestHeaders").and_then(|request| Ok([request, read("ResponseHeaders")?]));
+        let split = ServiceSplit::decode(definition);
+        let read = |field: &str, block| HeaderChanges::read(block).map_err(|why| format!("{field}: {why}"));
+        let headers = read("RequestHeaders", split.request_headers)
+            .and_then(|request| Ok([request, read("ResponseHeaders", split.response_headers)?]));
         Some(Share { weight, headers, resolution: resolution(chain, id)? })
     };
     let of_split = |split: &Split| share(split.weight, &split.definition, &split.next_node);
@@ -147,11 +154,10 @@ fn resolution(chain: &Chain, id: &str) -> Option<Resolution> {
     let Node::Resolver { resolver, load_balancer, .. } = chain.nodes.get(id)? else { return None };
     let failover = resolver.failover.iter().flat_map(|failover| &failover.targets);
     let targets = std::iter::once(&resolver.target).chain(failover);
-    let duration = |text: &str| duration_at(&text.into(), "");
     Some(Resolution {
         destinations: targets.filter_map(|id| chain.targets.keys().position(|known| known == id)).collect(),
-        connect_timeout: duration(&resolver.connect_timeout),
-        request_timeout: duration(&resolver.request_timeout),
+        connect_timeout: parse_duration(&resolver.connect_timeout),
+        request_timeout: parse_duration(&resolver.request_timeout),
         balancer: LoadBalancer::read(load_balancer),
     })
 }

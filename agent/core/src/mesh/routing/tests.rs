@@ -7,6 +7,7 @@ use serde_json::json;
 use super::*;
 use crate::Instant;
 use crate::mesh::Entry;
+use crate::mesh::block::Field;
 use crate::mesh::chain::{ChainRequest, compile};
 
 struct Request(&'static str, &'static str, &'static [(&'static str, &'static str)]);
@@ -123,7 +124,7 @@ fn a_request_is_retried_only_on_the_configured_conditions() {
         (json!({"RetryOn": ["gateway-error"]}), [true, true, false, true, false]),
         (json!({"RetryOn": ["unavailable"], "RetryOnStatusCodes": [500]}), [false, false, true, false, true]),
     ] {
-        let policy = RetryPolicy::read(&fields);
+        let policy = RetryPolicy::new(&Field::decode(&fields));
         assert_eq!(outcomes.map(|outcome| policy.allows(outcome, 0)), expected, "{fields}");
         assert!(outcomes.iter().all(|outcome| !policy.allows(*outcome, 1)));
     }

@@ -89,7 +89,7 @@ fn entry(kind: &str, field: &str, value: &Value) -> Entry {
 fn collect(shape: &Shape, fields: &mut BTreeSet<&'static str>) {
     match shape {
         Shape::Object(members) => {
-            for FieldShape(name, shape, _) in *members {
+            for FieldShape { name, shape, .. } in *members {
                 fields.insert(name);
                 collect(shape, fields);
             }
