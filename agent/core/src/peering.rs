@@ -22,7 +22,7 @@ use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Default as ByDefault, ResolvedToken};
 use crate::digest::Digest;
 use crate::leader::reconcile::SERVER_SERVICE;
-use crate::mesh::Entry;
+use crate::mesh::{self, Entry};
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
@@ -34,7 +34,7 @@ pub const PEER_PREFIX: &str = "peer/";
 pub const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
 
 /// The kind and name of the config entry that lists the exported services.
-const EXPORTS: (&str, &str) = ("exported-services", "default");
+const EXPORTS: (mesh::Kind, &str) = (mesh::Kind::ExportedServices, "default");
 
 /// The stored fields of a peering.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use agent_api::{BlockingQuery, Rejection};
+use agent_core::mesh::Kind;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
 use agent_runtime::env::Env;
@@ -147,9 +148,9 @@ async fn publish(
     tx: watch::Sender<Option<Arc<Settings>>>,
     revoked: watch::Sender<bool>,
 ) {
-    let mut service_query = source.settings("service-defaults", &name);
+    let mut service_query = source.settings(Kind::ServiceDefaults, &name);
     let (mut proxy_query, mut mesh_query) =
-        (source.settings("proxy-defaults", "global"), source.settings("mesh", "global"));
+        (source.settings(Kind::ProxyDefaults, "global"), source.settings(Kind::Mesh, "global"));
     let name = format!("service-defaults of {name}");
     let (service, proxy, mesh) = tokio::join!(
         next_value(&mut service_query, &name),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use agent_api::health::{CheckStatus, ServiceEntry};
 use agent_api::{BlockingQuery, Call, Client, Error, RawResponse, Rejection, Response};
 use agent_compat::go::escape_path;
+use agent_core::mesh::Kind;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
@@ -30,7 +31,7 @@ impl ProxySource for HttpSource {
         self.0.request(Call::get("/v1/agent/connect/ca/roots"), decode_roots).watch()
     }
 
-    fn settings(&self, kind: &'static str, name: &str) -> BlockingQuery<ProxySettings> {
+    fn settings(&self, kind: Kind, name: &str) -> BlockingQuery<ProxySettings> {
         self.0.request(get(&format!("/v1/config/{kind}"), name), decode_settings).watch()
     }
 

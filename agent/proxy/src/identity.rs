@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use agent_core::mesh::Kind;
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::proxy_policy::ProxySettings;
@@ -87,7 +88,7 @@ fn services(names: &[String]) -> Vec<SpiffeId> {
 
 async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<Tls>>) {
     let (mut leaf_query, mut roots_query) = (source.leaf(&service), source.roots());
-    let mut mesh_query = source.settings("mesh", "global");
+    let mut mesh_query = source.settings(Kind::Mesh, "global");
     let leaf_name = format!("leaf certificate of {service}");
     let (mut leaf, mut roots, mut mesh) = tokio::join!(
         next_value(&mut leaf_query, &leaf_name),

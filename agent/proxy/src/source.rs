@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use agent_api::{BlockingQuery, Error};
+use agent_core::mesh::Kind;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
@@ -27,7 +28,7 @@ pub trait ProxySource: Send + Sync {
     fn roots(&self) -> BlockingQuery<Vec<String>>;
 
     /// Watches a config entry, which need not exist. Requires read access to the entry.
-    fn settings(&self, kind: &'static str, name: &str) -> BlockingQuery<ProxySettings>;
+    fn settings(&self, kind: Kind, name: &str) -> BlockingQuery<ProxySettings>;
 
     /// Watches a discovery chain. An empty `datacenter` is the local one. Requires `service:read`.
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain>;

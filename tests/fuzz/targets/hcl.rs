@@ -3,7 +3,7 @@
 
 use agent_core::mesh::access::ServiceIntentions;
 use agent_core::mesh::normalization::Normalization;
-use agent_core::mesh::{Entry, check, report};
+use agent_core::mesh::{Entry, Kind, check, report};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
@@ -12,7 +12,7 @@ fuzz_target!(|text: &str| {
         Ok(Err(refused)) => assert!(!refused.is_empty()),
         Ok(Ok(mut entry)) => {
             // Earlier lictor versions stored config entries that are now rejected.
-            let find = |kind: &str, _: &str| (kind == entry.kind).then(|| entry.clone());
+            let find = |kind: Kind, _: &str| (kind == entry.kind).then(|| entry.clone());
             assert!(report::warnings(&entry, &find).iter().all(|warning| !warning.contains('\n')));
             drop(ServiceIntentions::read(&find, "web"));
             assert!(check(&mut entry).err().is_none_or(|refused| !refused.is_empty()));

@@ -157,7 +157,7 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
     let failed = |error: String| Failure::new(format!("Error reading config entry {kind}/{name}: {error}"));
     let response = run.client()?.execute(Call::new("GET", path(&kind, &name))).map_err(failed)?;
     let found: Value = response.json().map_err(|error| failed(error.to_string()))?;
-    run.bytes(&json::encode(&OrderedJson(&found, &field_order(&kind)), true));
+    run.bytes(&json::encode(&OrderedJson(&found, &field_order(kind.parse().ok())), true));
     warn(run, &warnings_in(&response));
     Ok(())
 }
@@ -182,7 +182,7 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         Some(_) if run.flags.is_set("kind") || run.flags.is_set("name") => {
             return Err(Failure::new("Specify either -filename, or -kind and -name"));
         }
-        Some(file) => load(file).map(|(_, entry)| (entry.kind.to_owned(), entry.name))?,
+        Some(file) => load(file).map(|(_, entry)| (entry.kind.to_string(), entry.name))?,
     };
     let call = with_cas_index(run, Call::new("DELETE", path(&kind, &name)));
     let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));

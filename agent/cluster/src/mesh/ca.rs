@@ -6,7 +6,7 @@ use agent_core::mesh::authority::{MeshCaRecord, StoredCa, put};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
 use agent_core::mesh::rotation::{REPLACE_ROOT, RootError, RootSource, timestamp};
-use agent_core::mesh::{Entry, gateway};
+use agent_core::mesh::{Entry, Kind, gateway};
 use agent_core::state::State;
 use agent_core::state::document::Content;
 use agent_core::state::tables::{Collection, UnixMs};
@@ -136,7 +136,7 @@ impl MeshCa<'_> {
         let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())
             .map_err(|error| RootError::Unusable(error.to_string()))?;
         // An ingress gateway presents its leaf certificate to clients outside the mesh, which verify a DNS name.
-        let ingress = self.server.read(|state| Entry::find(state, gateway::INGRESS, service));
+        let ingress = self.server.read(|state| Entry::find(state, Kind::IngressGateway, service));
         let ingress = ingress.filter(|entry| entry.name.eq_ignore_ascii_case(service));
         let dns_names =
             ingress.map_or_else(Vec::new, |entry| gateway::certificate_names(&entry, self.server.datacenter));

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use agent_compat::go::format_time;
 use agent_core::level;
-use agent_core::mesh::gateway::INLINE_CERTIFICATE;
-use agent_core::mesh::{Entry, chain, check, intention, report};
+use agent_core::mesh::{Entry, Kind, chain, check, intention, report};
 use agent_core::state::Refusal;
 use agent_core::state::tables::Index;
 use agent_http::message::ApiError;
@@ -45,7 +44,7 @@ impl From<EntryError> for ApiError {
 /// # Errors
 /// See [`EntryError`].
 pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Result<bool, EntryError> {
-    if entry.kind == intention::KIND {
+    if entry.kind == Kind::ServiceIntentions {
         let before = server.read(|state| Entry::find(state, entry.kind, &entry.name));
         let now_ms = i64::try_from(server.env.clock.wall_ms()).unwrap_or(i64::MAX);
         let now = format_time(now_ms, "2006-01-02T15:04:05.999Z07:00");
@@ -73,7 +72,7 @@ async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerEr
 /// Returns a warning for each part of a config entry that does not behave as written.
 pub fn warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
     let mut warnings = server.read(|state| report::warnings_in_state(entry, state));
-    let validity = (entry.kind == INLINE_CERTIFICATE).then(|| agent_tls::validity_of(entry.text("Certificate")));
+    let validity = (entry.kind == Kind::InlineCertificate).then(|| agent_tls::validity_of(entry.text("Certificate")));
     if validity.flatten().is_some_and(|(from_ms, until_ms)| !(from_ms..until_ms).contains(&server.env.clock.wall_ms()))
     {
         warnings.push("Certificate has expired or is not valid yet, so clients reject it".to_owned());
@@ -85,12 +84,7 @@ pub fn warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
 ///
 /// # Errors
 /// See [`EntryError`].
-pub async fn delete(
-    server: Server<'_>,
-    kind: &'static str,
-    name: &str,
-    cas: Option<Index>,
-) -> Result<bool, EntryError> {
+pub async fn delete(server: Server<'_>, kind: Kind, name: &str, cas: Option<Index>) -> Result<bool, EntryError> {
     let entry = server.read(|state| Entry::find(state, kind, name)).unwrap_or_else(|| Entry::new(kind, name));
     check_chains(server, &entry, None)?;
     Ok(server.write_documents(vec![entry.delete(cas)]).await?)
@@ -106,12 +100,14 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
     let mut entries: Vec<Entry> = configured.iter().filter_map(read).collect();
     // All other entries depend on the protocol that the defaults set, and routers and splitters depend on resolvers.
     let rank = |entry: &Entry| chain::KINDS.iter().position(|kind| *kind == entry.kind);
-    entries.sort_by_key(|entry| (entry.level(), !entry.kind.ends_with("-defaults"), rank(entry)));
+    entries.sort_by_key(|entry| {
+        (entry.level(), !matches!(entry.kind, Kind::ProxyDefaults | Kind::ServiceDefaults), rank(entry))
+    });
     for entry in entries {
         server.levels.wait_for_level(entry.level()).await;
         while let Err(error) = create(server, &entry).await {
             if server.consensus.has_leader() {
-                tracing::warn!(kind = entry.kind, name = entry.name, %error, "could not write a config entry from config_entries.bootstrap");
+                tracing::warn!(kind = entry.kind.name(), name = entry.name, %error, "could not write a config entry from config_entries.bootstrap");
                 break;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -137,7 +133,7 @@ pub async fn report_stored(server: Server<'_>) {
 
 fn log_warnings(server: Server<'_>, entry: &Entry) {
     for problem in warnings(server, entry) {
-        tracing::warn!(kind = entry.kind, name = entry.name, "config entry: {problem}");
+        tracing::warn!(kind = entry.kind.name(), name = entry.name, "config entry: {problem}");
     }
 }
 

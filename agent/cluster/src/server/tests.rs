@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use agent_core::level::{LEVEL, raise_level_command};
-use agent_core::mesh::Entry;
+use agent_core::mesh::{Entry, Kind};
 use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::network::NoPeers;
 use agent_raft::{Config, Timing};
@@ -71,7 +71,7 @@ impl TestServer {
 #[tokio::test]
 async fn a_failed_check_and_set_returns_a_conflict_error() {
     let test = TestServer::start().await;
-    let create = || vec![Entry::new("service-defaults", "web").put(Some(0))];
+    let create = || vec![Entry::new(Kind::ServiceDefaults, "web").put(Some(0))];
     assert_eq!(test.server().update_documents(create()).await, Ok(()));
     assert_eq!(test.server().write_documents(create()).await, Ok(false));
     assert_eq!(test.server().update_documents(create()).await, Err(ServerError::Conflict));

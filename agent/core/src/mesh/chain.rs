@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use super::Kind;
 use super::block::Field;
 use super::entry::{Entry, text_in};
 use super::kinds::{ProxyDefaults, ServiceDefaults, ServiceResolver, ServiceRouter, ServiceSplit, ServiceSplitter};
@@ -26,11 +27,11 @@ pub use graph::{Chain, Failover, MeshGateway, Node, Resolver, Route, Split, Subs
 const CONNECT_TIMEOUT: &str = "5s";
 
 /// The kinds of config entries that affect a chain.
-pub const KINDS: [&str; 5] =
-    ["proxy-defaults", "service-defaults", "service-resolver", "service-router", "service-splitter"];
+pub const KINDS: [Kind; 5] =
+    [Kind::ProxyDefaults, Kind::ServiceDefaults, Kind::ServiceResolver, Kind::ServiceRouter, Kind::ServiceSplitter];
 
 /// Looks up a config entry by kind and name.
-pub type EntryLookup<'a> = dyn Fn(&str, &str) -> Option<Entry> + 'a;
+pub type EntryLookup<'a> = dyn Fn(Kind, &str) -> Option<Entry> + 'a;
 
 /// The parameters of a compilation.
 #[derive(Clone, Debug, Default)]
@@ -79,9 +80,9 @@ impl TargetKey {
 /// The name of a service's protocol, from `service-defaults` or else `proxy-defaults`.
 pub(super) fn protocol(find: &EntryLookup<'_>, service: &str) -> String {
     let own =
-        find("service-defaults", service).map(|entry| ServiceDefaults::of(&entry.members).protocol.to_lowercase());
+        find(Kind::ServiceDefaults, service).map(|entry| ServiceDefaults::of(&entry.members).protocol.to_lowercase());
     let global = || {
-        let entry = find("proxy-defaults", "global")?;
+        let entry = find(Kind::ProxyDefaults, "global")?;
         Some(text_in(ProxyDefaults::of(&entry.members).config, "protocol").to_lowercase())
     };
     let is_set = |protocol: &String| !protocol.is_empty();
@@ -108,7 +109,7 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
     }
     let service = question.service;
     let is_readable = ["http", "http2", "grpc"].contains(&compiler.protocol.as_str());
-    let splits = ["service-router", "service-splitter"].iter().any(|kind| find(kind, service).is_some());
+    let splits = [Kind::ServiceRouter, Kind::ServiceSplitter].into_iter().any(|kind| find(kind, service).is_some());
     if splits && !is_readable && question.protocol.is_empty() {
         return Err(format!(
             "discovery chain {service:?} uses a protocol {:?} that does not permit advanced routing or splitting behavior",
@@ -182,7 +183,7 @@ impl Compiler<'_> {
     }
 
     fn router(&mut self, service: &str) -> Result<String, String> {
-        let Some(router) = (self.find)("service-router", service) else {
+        let Some(router) = (self.find)(Kind::ServiceRouter, service) else {
             return self.splitter(service, &mut Vec::new());
         };
         let mut routes = Vec::new();
@@ -211,7 +212,7 @@ impl Compiler<'_> {
     }
 
     fn splitter(&mut self, service: &str, above: &mut Vec<String>) -> Result<String, String> {
-        if (self.find)("service-splitter", service).is_none() {
+        if (self.find)(Kind::ServiceSplitter, service).is_none() {
             return self.resolver(self.target(service, ""));
         }
         let splits = self.flatten_splits(service, above)?;
@@ -220,7 +221,7 @@ impl Compiler<'_> {
 
     /// Returns a splitter's splits, with nested splitters flattened.
     fn flatten_splits(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, String> {
-        let Some(splitter) = (self.find)("service-splitter", service) else {
+        let Some(splitter) = (self.find)(Kind::ServiceSplitter, service) else {
             let next_node = self.resolver(self.target(service, ""))?;
             return Ok(vec![Split { definition: Value::Null, weight: 100.0, next_node }]);
         };
@@ -253,7 +254,7 @@ impl Compiler<'_> {
             if !target.peer.is_empty() {
                 break Ok((target, None));
             }
-            let resolver = (self.find)("service-resolver", &target.service);
+            let resolver = (self.find)(Kind::ServiceResolver, &target.service);
             let Some(entry) = &resolver else { break Ok((target, None)) };
             let mut next = target.clone();
             let ServiceResolver { redirect, default_subset, .. } = ServiceResolver::of(&entry.members);
@@ -355,7 +356,7 @@ impl Compiler<'_> {
         }
         let id = target.id();
         let name = format!("{id}.internal.{}", self.question.trust_domain);
-        let defaults = (self.find)("service-defaults", &target.service).filter(|_| target.peer.is_empty());
+        let defaults = (self.find)(Kind::ServiceDefaults, &target.service).filter(|_| target.peer.is_empty());
         let defaults = defaults.as_ref().map(|entry| ServiceDefaults::of(&entry.members)).unwrap_or_default();
         let external = defaults.external_sni;
         let subset =
@@ -382,7 +383,7 @@ impl Compiler<'_> {
         if target.datacenter == self.question.here || !target.peer.is_empty() {
             return MeshGateway::default();
         }
-        let global = (self.find)("proxy-defaults", "global");
+        let global = (self.find)(Kind::ProxyDefaults, "global");
         let said = match (defaults.mesh_gateway.mode, &global) {
             ("", Some(global)) => ProxyDefaults::of(&global.members).mesh_gateway.mode,
             (own, _) => own,
@@ -425,15 +426,15 @@ fn split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Value {
 /// # Errors
 /// The first new compilation error.
 pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter: &str) -> Result<(), String> {
-    fn entries_by_id(entries: &[Entry]) -> BTreeMap<(&str, String), &Entry> {
+    fn entries_by_id(entries: &[Entry]) -> BTreeMap<(Kind, String), &Entry> {
         entries.iter().map(|entry| ((entry.kind, entry.name.to_lowercase()), entry)).collect()
     }
     let (before, after) = (entries_by_id(before), entries_by_id(after));
-    let holds = |book: &BTreeMap<(&str, String), &Entry>, service: &str| {
-        let find = |kind: &str, name: &str| book.get(&(kind, name.to_lowercase())).map(|entry| (*entry).clone());
+    let holds = |book: &BTreeMap<(Kind, String), &Entry>, service: &str| {
+        let find = |kind: Kind, name: &str| book.get(&(kind, name.to_lowercase())).map(|entry| (*entry).clone());
         compile(&find, &ChainRequest { service, datacenter, here: datacenter, ..ChainRequest::default() })
     };
-    let services = after.iter().chain(&before).filter(|((kind, _), _)| *kind != "proxy-defaults");
+    let services = after.iter().chain(&before).filter(|((kind, _), _)| *kind != Kind::ProxyDefaults);
     let services: std::collections::BTreeSet<&str> = services.map(|(_, entry)| entry.name.as_str()).collect();
     // Check the changed service first, so that the error names that service if its own chain is broken.
     for service in [changed].into_iter().filter(|changed| services.contains(changed)).chain(services.iter().copied()) {

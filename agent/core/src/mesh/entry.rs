@@ -2,10 +2,10 @@
 
 use serde_json::{Map, Value};
 
-use super::kinds::{KINDS, Mesh};
+use super::kinds::Mesh;
 use super::namespaced::{DEFAULT, NamespacedName};
 use super::normalization::Normalization;
-use super::{gateway, jwt_provider, shape};
+use super::{Kind, shape};
 use crate::level::{self, Level};
 use crate::replication::records::SOURCE;
 use crate::state::State;
@@ -20,8 +20,8 @@ const COMMON: [&str; 6] = ["Kind", "Name", "Namespace", "Partition", "CreateInde
 /// A config entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
-    /// The kind, such as `service-defaults`.
-    pub kind: &'static str,
+    /// The kind.
+    pub kind: Kind,
     /// The service name, or `global`.
     pub name: String,
     /// The remaining fields, under the names of Consul's API.
@@ -34,36 +34,26 @@ pub struct Entry {
     pub modify_index: Index,
 }
 
-/// Looks up a kind by name.
-///
-/// # Errors
-/// The kind is unknown.
-pub fn kind(name: &str) -> Result<&'static str, String> {
-    let found = KINDS.iter().find(|(known, _)| *known == name);
-    found.map(|(known, _)| *known).ok_or_else(|| format!("invalid config entry kind: {name}"))
-}
-
 /// The name under which an entry is stored. Kinds with a single entry have a fixed name.
-fn stored_name<'a>(kind: &str, name: &'a str) -> &'a str {
+fn stored_name<'a>(kind: Kind, name: &'a str) -> &'a str {
     match kind {
-        "proxy-defaults" | "mesh" => GLOBAL,
-        "exported-services" => "default",
+        Kind::ProxyDefaults | Kind::Mesh => GLOBAL,
+        Kind::ExportedServices => "default",
         _ => name,
     }
 }
 
-/// Returns the fields of a kind in display order.
+/// Returns the fields of a kind in display order. Without a kind, returns only the fields that all kinds have.
 #[must_use]
-pub fn field_order(kind: &str) -> Vec<&'static str> {
-    let own = KINDS.iter().find(|(known, _)| *known == kind).map_or(&[][..], |(_, members)| members);
-    let own = own.iter().map(|field| field.name);
+pub fn field_order(kind: Option<Kind>) -> Vec<&'static str> {
+    let own = kind.into_iter().flat_map(Kind::fields).map(|field| field.name);
     ["Kind", "Name"].into_iter().chain(own).chain(["Meta", "CreateIndex", "ModifyIndex"]).collect()
 }
 
 impl Entry {
     /// An entry without fields.
     #[must_use]
-    pub fn new(kind: &'static str, name: &str) -> Entry {
+    pub fn new(kind: Kind, name: &str) -> Entry {
         Entry {
             kind,
             name: name.to_owned(),
@@ -97,7 +87,7 @@ impl Entry {
         let Some(Value::String(wanted)) = common.get("Kind") else {
             return Err("Payload does not contain a kind/Kind key at the top level".to_owned());
         };
-        let kind = kind(wanted)?;
+        let kind = wanted.parse::<Kind>().map_err(|error| error.to_string())?;
         for tenancy in ["Namespace", "Partition"] {
             if !matches!(text(tenancy), "" | "default") {
                 return Err(format!(
@@ -106,11 +96,10 @@ impl Entry {
                 ));
             }
         }
-        let (_, members) = KINDS.iter().find(|(known, _)| *known == kind).expect("the kind was already validated");
         // Only newer kinds have `Meta`, but it is accepted for all kinds.
         let meta = own.iter().find(|(name, _)| name.eq_ignore_ascii_case("meta")).map(|(name, _)| name.clone());
         let meta = meta.and_then(|name| own.remove(&name)).filter(|meta| !meta.is_null());
-        let mut members = shape::read(&own.into(), members)?;
+        let mut members = shape::read(&own.into(), kind.fields())?;
         if let Some(meta) = meta {
             members.insert("Meta".to_owned(), meta);
         }
@@ -125,14 +114,14 @@ impl Entry {
         let Some(Value::String(name)) = members.remove("Name") else { return None };
         let source = members.remove(SOURCE).and_then(|source| source.as_str().map(str::to_owned)).unwrap_or_default();
         let Document { create_index, modify_index, .. } = *document;
-        Some(Entry { members, source, create_index, modify_index, ..Entry::new(self::kind(kind).ok()?, &name) })
+        Some(Entry { members, source, create_index, modify_index, ..Entry::new(kind.parse().ok()?, &name) })
     }
 
     /// Returns the ID of the document that stores an entry. The entry's name is case-insensitive.
     #[must_use]
-    pub fn id(kind: &str, name: &str) -> String {
+    pub fn id(kind: Kind, name: &str) -> String {
         // Consul's clients address the `mesh` entry as `mesh/mesh`.
-        let name = if (kind, name) == ("mesh", "mesh") { GLOBAL } else { name };
+        let name = if (kind, name) == (Kind::Mesh, "mesh") { GLOBAL } else { name };
         format!("{kind}/{}", name.to_lowercase())
     }
 
@@ -155,13 +144,13 @@ impl Entry {
 
     /// Looks up an entry by kind and name.
     #[must_use]
-    pub fn find(state: &State, kind: &str, name: &str) -> Option<Entry> {
+    pub fn find(state: &State, kind: Kind, name: &str) -> Option<Entry> {
         state.document(Collection::ConfigEntry, &Entry::id(kind, name)).value.as_deref().and_then(Entry::of)
     }
 
     /// Lists the entries of one kind, or of all kinds, sorted by kind and name.
     #[must_use]
-    pub fn list(state: &State, kind: Option<&str>) -> Vec<Entry> {
+    pub fn list(state: &State, kind: Option<Kind>) -> Vec<Entry> {
         let all = state.document_list(Collection::ConfigEntry).value;
         let entries = all.iter().filter_map(|document| Entry::of(document));
         entries.filter(|entry| kind.is_none_or(|kind| entry.kind == kind)).collect()
@@ -172,9 +161,9 @@ impl Entry {
     pub fn level(&self) -> Level {
         let restricts = |http: &Value| Normalization::parse(http).is_ok_and(Normalization::restricts);
         match self.kind {
-            gateway::API | gateway::HTTP_ROUTE | gateway::TCP_ROUTE | jwt_provider::KIND => level::GATEWAYS,
-            gateway::INLINE_CERTIFICATE | gateway::FILE_CERTIFICATE => level::GATEWAYS,
-            "mesh" if restricts(Mesh::of(&self.members).http) => level::GATEWAYS,
+            Kind::ApiGateway | Kind::HttpRoute | Kind::TcpRoute | Kind::JwtProvider => level::GATEWAYS,
+            Kind::InlineCertificate | Kind::FileSystemCertificate => level::GATEWAYS,
+            Kind::Mesh if restricts(Mesh::of(&self.members).http) => level::GATEWAYS,
             _ => level::MESH,
         }
     }
@@ -183,7 +172,7 @@ impl Entry {
     #[must_use]
     pub fn redacted_view(&self) -> Value {
         let mut view = self.view();
-        if self.kind == gateway::INLINE_CERTIFICATE {
+        if self.kind == Kind::InlineCertificate {
             view["PrivateKey"] = "hidden".into();
         }
         view
@@ -193,7 +182,7 @@ impl Entry {
     #[must_use]
     pub fn view(&self) -> Value {
         let mut view = self.members.clone();
-        view.insert("Kind".to_owned(), self.kind.into());
+        view.insert("Kind".to_owned(), self.kind.name().into());
         let NamespacedName { namespace, name } = NamespacedName::of_entry(&self.name);
         view.insert("Name".to_owned(), name.into());
         if namespace != DEFAULT {

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::Kind;
 use super::access::{Access, ServiceIntentions};
 use super::authority::SpiffeId;
 use super::authorization::ConnectionPolicy;
-use super::entry::{self, Entry};
+use super::entry::Entry;
 use super::intention::Decision;
 use super::jwt_provider::RemoteJwks;
 use crate::fleet::policy::forbidden_sites;
@@ -71,9 +72,9 @@ impl InboundPolicy {
     #[must_use]
     pub fn of(state: &State, settings: &ConnectionPolicy, service: &str) -> InboundPolicy {
         let entries = RefCell::new(BTreeMap::new());
-        let find = |kind: &str, name: &str| {
+        let find = |kind: Kind, name: &str| {
             let entry = Entry::find(state, kind, name)?;
-            let copy = PolicyEntry { kind: kind.to_owned(), name: entry.name.clone(), fields: entry.members.clone() };
+            let copy = PolicyEntry { kind: kind.to_string(), name: entry.name.clone(), fields: entry.members.clone() };
             entries.borrow_mut().insert(Entry::id(kind, name), copy);
             Some(entry)
         };
@@ -125,9 +126,10 @@ impl InboundRules {
     /// Compiles the policy of a service.
     #[must_use]
     pub fn new(policy: &InboundPolicy, service: &str) -> InboundRules {
-        let find = |kind: &str, name: &str| {
-            let found = policy.entries.iter().find(|one| Entry::id(&one.kind, &one.name) == Entry::id(kind, name))?;
-            Some(Entry { members: found.fields.clone(), ..Entry::new(entry::kind(kind).ok()?, &found.name) })
+        let find = |kind: Kind, name: &str| {
+            let mut of_kind = policy.entries.iter().filter(|one| one.kind == kind.name());
+            let found = of_kind.find(|one| Entry::id(kind, &one.name) == Entry::id(kind, name))?;
+            Some(Entry { members: found.fields.clone(), ..Entry::new(kind, &found.name) })
         };
         let intentions = ServiceIntentions::read(&find, service);
         InboundRules {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use agent_compat::go::error_list;
 use serde_json::{Value, json};
 
+use super::Kind;
 use super::access::canonical_permissions;
 use super::entry::{Entry, text_in};
 use super::kinds::{IntentionSource, IntentionsEntry};
@@ -17,9 +18,6 @@ use super::unsupported;
 use crate::filter;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, Index};
-
-/// The kind of the config entries that store intentions.
-pub const KIND: &str = "service-intentions";
 
 /// The wildcard that matches every service.
 pub const ALL: &str = "*";
@@ -166,7 +164,7 @@ impl Intention {
     #[must_use]
     pub fn all(state: &State) -> Vec<Intention> {
         let mut all: Vec<Intention> =
-            Entry::list(state, Some(KIND)).iter().flat_map(Intention::intentions_in_entry).collect();
+            Entry::list(state, Some(Kind::ServiceIntentions)).iter().flat_map(Intention::intentions_in_entry).collect();
         all.sort_by_cached_key(|one| {
             (std::cmp::Reverse(one.precedence()), one.source.clone(), one.destination.clone())
         });
@@ -193,7 +191,7 @@ impl Intention {
         peer: &str,
         destination: &NamespacedName,
     ) -> Option<Intention> {
-        let entry = Entry::find(state, KIND, &destination.entry())?;
+        let entry = Entry::find(state, Kind::ServiceIntentions, &destination.entry())?;
         Intention::intentions_in_entry(&entry).find(|one| one.source.eq_ignore_case(source) && is_same(&one.peer, peer))
     }
 
@@ -218,9 +216,9 @@ impl Intention {
         let moved = before.filter(|before| !before.destination.eq_ignore_case(&self.destination));
         let mut ops: Vec<DocumentOp> = moved.into_iter().flat_map(|before| before.delete(state)).collect();
         let name = self.destination.entry();
-        let entry = Entry::find(state, KIND, &name);
+        let entry = Entry::find(state, Kind::ServiceIntentions, &name);
         let cas = entry.as_ref().map_or(0, |entry| entry.modify_index);
-        let mut entry = entry.unwrap_or_else(|| Entry::new(KIND, &name));
+        let mut entry = entry.unwrap_or_else(|| Entry::new(Kind::ServiceIntentions, &name));
         let mut sources = entry.list_of("Sources").to_vec();
         sources.retain(|source| text_in(source, "LegacyID") != self.id);
         sources.push(self.source());
@@ -232,7 +230,9 @@ impl Intention {
     /// The operations that delete the intention.
     #[must_use]
     pub fn delete(&self, state: &State) -> Vec<DocumentOp> {
-        let Some(mut entry) = Entry::find(state, KIND, &self.destination.entry()) else { return Vec::new() };
+        let Some(mut entry) = Entry::find(state, Kind::ServiceIntentions, &self.destination.entry()) else {
+            return Vec::new();
+        };
         let mut sources = entry.list_of("Sources").to_vec();
         sources.retain(|source| text_in(source, "LegacyID") != self.id);
         let cas = Some(entry.modify_index);
@@ -303,7 +303,7 @@ pub fn decide(
     destination: &NamespacedName,
     otherwise: bool,
 ) -> Decision {
-    let find = |kind: &str, name: &str| Entry::find(state, kind, name);
+    let find = |kind: Kind, name: &str| Entry::find(state, kind, name);
     let denied = |field: &str, place: &str| Decision {
         allowed: false,
         reason: format!("Denied because {place} uses {field}, which cannot be evaluated for a connection"),
@@ -311,10 +311,10 @@ pub fn decide(
     if let Some(reason) = unsupported::external_authorization(&find, &destination.name) {
         return Decision { allowed: false, reason };
     }
-    for entry in entry_names(destination).iter().filter_map(|name| find(KIND, name)) {
+    for entry in entry_names(destination).iter().filter_map(|name| find(Kind::ServiceIntentions, name)) {
         // A JWT requirement of the entry applies to every source, including sources that the entry does not list.
         if unsupported::requires_jwt(&entry) {
-            return denied("JWT", &Entry::id(KIND, &entry.name));
+            return denied("JWT", &Entry::id(Kind::ServiceIntentions, &entry.name));
         }
         let Some(one) = best_match(&entry, source, peer) else { continue };
         return match one.condition {
@@ -390,6 +390,8 @@ pub fn assign_source_ids(entry: &mut Entry, before: Option<&Entry>, now: &str, u
 mod tests {
     use super::*;
     use crate::state::{Command, Proposal, Reply, apply};
+
+    const KIND: Kind = Kind::ServiceIntentions;
 
     fn write(state: &mut State, ops: Vec<DocumentOp>) {
         let index = state.index + 1;

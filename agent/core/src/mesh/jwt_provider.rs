@@ -16,9 +16,6 @@ use crate::acl::jwt::Jwt;
 pub use crate::acl::key_set::KeySet;
 use crate::state::tables::UnixMs;
 
-/// The kind of the entry.
-pub const KIND: &str = "jwt-provider";
-
 const DEFAULT_CLOCK_SKEW_S: u64 = 30;
 const DEFAULT_CACHE: Duration = Duration::from_secs(300);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! The kinds of config entries and their fields, as named in the API of Consul 1.8 and later. The fields of the
+//! The fields of each kind of config entry, as named in the API of Consul 1.8 and later. The fields of the
 //! gateways' kinds are in [`super::gateway::shapes`].
 //!
 //! Fields that only Envoy implements are stored and returned unchanged. [`super::report`] warns about them.
@@ -8,28 +8,6 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::block::{DurationText, Texts, WithJson, blocks};
-use super::gateway::shapes::{ApiGateway, CertificateEntry, HttpRoute, IngressGateway, TcpRoute, TerminatingGateway};
-use super::shape::FieldShape;
-
-/// The config entry kinds, by name, each with the fields that are specific to that kind.
-pub(super) const KINDS: &[(&str, &[FieldShape])] = &[
-    ("api-gateway", ApiGateway::FIELDS),
-    ("exported-services", ExportedServices::FIELDS),
-    ("file-system-certificate", CertificateEntry::FIELDS),
-    ("http-route", HttpRoute::FIELDS),
-    ("ingress-gateway", IngressGateway::FIELDS),
-    ("inline-certificate", CertificateEntry::FIELDS),
-    ("jwt-provider", JwtProvider::FIELDS),
-    ("mesh", Mesh::FIELDS),
-    ("proxy-defaults", ProxyDefaults::FIELDS),
-    ("service-defaults", ServiceDefaults::FIELDS),
-    ("service-intentions", IntentionsEntry::FIELDS),
-    ("service-resolver", ServiceResolver::FIELDS),
-    ("service-router", ServiceRouter::FIELDS),
-    ("service-splitter", ServiceSplitter::FIELDS),
-    ("tcp-route", TcpRoute::FIELDS),
-    ("terminating-gateway", TerminatingGateway::FIELDS),
-];
 
 /// The paths that take effect in the `UpstreamConfig` of `service-defaults`.
 const UPSTREAM_CONFIG: &str = "Overrides.Name|Peer Defaults|Overrides.Protocol|ConnectTimeoutMs

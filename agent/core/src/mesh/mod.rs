@@ -25,6 +25,7 @@ pub mod gateway;
 pub mod inbound;
 pub mod intention;
 pub mod jwt_provider;
+mod kind;
 mod kinds;
 pub mod leaf;
 pub mod namespaced;
@@ -41,4 +42,5 @@ mod unlikely_values;
 pub mod unsupported;
 
 pub use entry::Entry;
+pub use kind::{Kind, UnknownKind};
 pub use rules::check;

@@ -1,8 +1,8 @@
 //! The ACL permissions required to read or change a config entry.
 
+use super::Kind;
 use super::entry::Entry;
 use super::namespaced::NamespacedName;
-use super::{gateway, intention, jwt_provider};
 use crate::acl::{Access, Resource};
 use crate::state::State;
 use crate::state::tables::fold;
@@ -21,7 +21,7 @@ const REFERENCES: [&str; 5] = [
 
 /// Whether a token may read the entry with this kind and name.
 #[must_use]
-pub fn may_read(allows: &PermissionCheck<'_>, kind: &str, name: &str) -> bool {
+pub fn may_read(allows: &PermissionCheck<'_>, kind: Kind, name: &str) -> bool {
     may_access(allows, Access::Read, kind, name)
 }
 
@@ -36,14 +36,16 @@ pub fn may_write(allows: &PermissionCheck<'_>, state: &State, entry: &Entry) -> 
         && referenced.all(|service| allows(Access::Read, Resource::Service(service)))
 }
 
-fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: &str, name: &str) -> bool {
+fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: Kind, name: &str) -> bool {
     let allows_name = |name: &str| match (kind, access) {
-        (intention::KIND, _) => allows(access, Resource::Intention(&NamespacedName::of_entry(name).name)),
-        ("proxy-defaults" | "mesh", Access::Read) => true,
-        ("proxy-defaults" | "mesh" | "exported-services", _)
-        | (gateway::HTTP_ROUTE | gateway::TCP_ROUTE | jwt_provider::KIND, _)
-        | (gateway::INLINE_CERTIFICATE | gateway::FILE_CERTIFICATE, _)
-        | (gateway::INGRESS | gateway::API | gateway::TERMINATING, Access::Write) => allows(access, Resource::Mesh),
+        (Kind::ServiceIntentions, _) => allows(access, Resource::Intention(&NamespacedName::of_entry(name).name)),
+        (Kind::ProxyDefaults | Kind::Mesh, Access::Read) => true,
+        (Kind::ProxyDefaults | Kind::Mesh | Kind::ExportedServices, _)
+        | (Kind::HttpRoute | Kind::TcpRoute | Kind::JwtProvider, _)
+        | (Kind::InlineCertificate | Kind::FileSystemCertificate, _)
+        | (Kind::IngressGateway | Kind::ApiGateway | Kind::TerminatingGateway, Access::Write) => {
+            allows(access, Resource::Mesh)
+        }
         _ => allows(access, Resource::Service(name)),
     };
     // Entry IDs fold Unicode case, while service names fold only ASCII: the Kelvin sign addresses the entry for "k".

@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::Kind;
 use super::access::{JwtRequirement, Permission};
 use super::chain::{EntryLookup, protocol};
 use super::entry::Entry;
 use super::gateway::shapes::TerminatingGateway;
-use super::intention::{self, ALL};
-use super::jwt_provider::{self, Provider};
-use super::kinds::{IntentionsEntry, KINDS};
+use super::intention::ALL;
+use super::jwt_provider::Provider;
+use super::kinds::IntentionsEntry;
 use super::shape::{Effect, Shape, is_same_field_name, select};
 use super::{gateway, rules, unlikely_values, unsupported};
 use crate::state::State;
@@ -69,9 +70,9 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
     warnings.extend(header_variables(entry));
     warnings.extend(unlikely_values::of_fields(&Value::Object(entry.members.clone())));
     match entry.kind {
-        intention::KIND => warnings.extend(denying_sources(entry)),
-        jwt_provider::KIND => warnings.extend(unusable_provider(entry)),
-        gateway::TERMINATING => warnings.extend(unused_tls_settings(entry)),
+        Kind::ServiceIntentions => warnings.extend(denying_sources(entry)),
+        Kind::JwtProvider => warnings.extend(unusable_provider(entry)),
+        Kind::TerminatingGateway => warnings.extend(unused_tls_settings(entry)),
         _ => {}
     }
     warnings.iter().map(|warning| one_line(warning)).collect()
@@ -93,22 +94,22 @@ pub fn warnings_in_state(entry: &Entry, state: &State) -> Vec<String> {
 
 /// Returns warnings about the entries that deleting an entry would break, each paired with the affected entry.
 #[must_use]
-pub fn of_deletion(kind: &str, name: &str, state: &State) -> Vec<(Entry, String)> {
-    let dependent_kinds: &[&str] = match kind {
-        gateway::INLINE_CERTIFICATE | gateway::FILE_CERTIFICATE => &[gateway::API],
-        gateway::API => &[gateway::HTTP_ROUTE, gateway::TCP_ROUTE],
-        jwt_provider::KIND => &[intention::KIND],
+pub fn of_deletion(kind: Kind, name: &str, state: &State) -> Vec<(Entry, String)> {
+    let dependent_kinds: &[Kind] = match kind {
+        Kind::InlineCertificate | Kind::FileSystemCertificate => &[Kind::ApiGateway],
+        Kind::ApiGateway => &[Kind::HttpRoute, Kind::TcpRoute],
+        Kind::JwtProvider => &[Kind::ServiceIntentions],
         _ => &[],
     };
-    let before = |kind: &str, name: &str| Entry::find(state, kind, name);
+    let before = |kind: Kind, name: &str| Entry::find(state, kind, name);
     let is_deleted = |entry: &Entry| Entry::id(entry.kind, &entry.name) == Entry::id(kind, name);
-    let after = |kind: &str, name: &str| before(kind, name).filter(|entry| !is_deleted(entry));
+    let after = |kind: Kind, name: &str| before(kind, name).filter(|entry| !is_deleted(entry));
     let mut added = Vec::new();
-    if let Some(deleted) = before(kind, name).filter(|entry| entry.kind == "service-defaults") {
+    if let Some(deleted) = before(kind, name).filter(|entry| entry.kind == Kind::ServiceDefaults) {
         let effects = unlikely_values::defaults_deletion_warnings(name, state, &after);
         added.extend(effects.iter().map(|warning| (deleted.clone(), one_line(warning))));
     }
-    for entry in dependent_kinds.iter().flat_map(|kind| Entry::list(state, Some(kind))) {
+    for entry in dependent_kinds.iter().flat_map(|kind| Entry::list(state, Some(*kind))) {
         let known = of_references(&entry, &before);
         let new = of_references(&entry, &after).into_iter().filter(|warning| !known.contains(warning));
         added.extend(new.map(|warning| (entry.clone(), warning)));
@@ -138,8 +139,11 @@ pub fn of_registration(service: &Value) -> Vec<String> {
 }
 
 fn of_references(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let found =
-        if entry.kind == intention::KIND { missing_prerequisites(entry, find) } else { gateway::problems(entry, find) };
+    let found = if entry.kind == Kind::ServiceIntentions {
+        missing_prerequisites(entry, find)
+    } else {
+        gateway::problems(entry, find)
+    };
     found.iter().map(|warning| one_line(warning)).collect()
 }
 
@@ -173,8 +177,7 @@ fn effective_paths(shape: &Shape) -> Option<Vec<String>> {
 
 /// The paths of the fields that are set but have no effect.
 fn ineffective_fields(entry: &Entry) -> BTreeSet<String> {
-    let fields = KINDS.iter().find(|(kind, _)| *kind == entry.kind).map_or(&[][..], |(_, fields)| fields);
-    let Some(effective) = effective_paths(&Shape::Object(fields)) else { return BTreeSet::new() };
+    let Some(effective) = effective_paths(&Shape::Object(entry.kind.fields())) else { return BTreeSet::new() };
     let patterns: Vec<&str> = effective.iter().map(String::as_str).chain(["Meta"]).collect();
     let mut found = BTreeSet::new();
     for (name, value) in &entry.members {
@@ -266,7 +269,7 @@ fn missing_prerequisites(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let paths = ["JWT.Providers.Name", "Sources.Permissions.JWT.Providers.Name"];
     let providers: BTreeSet<&str> =
         paths.iter().flat_map(|path| entry.select(path)).filter_map(Value::as_str).collect();
-    for provider in providers.into_iter().filter(|provider| find(jwt_provider::KIND, provider).is_none()) {
+    for provider in providers.into_iter().filter(|provider| find(Kind::JwtProvider, provider).is_none()) {
         warnings
             .push(format!("the jwt-provider entry {provider:?} does not exist, so proxies accept none of its JWTs"));
     }
@@ -342,10 +345,10 @@ mod tests {
     #[test]
     fn an_intention_that_denies_because_it_is_invalid_or_unsupported_is_reported() {
         let http = entry("service-defaults", json!({"Protocol": "http"}));
-        let with_http = |kind: &str, _: &str| (kind == http.kind).then(|| http.clone());
+        let with_http = |kind: Kind, _: &str| (kind == http.kind).then(|| http.clone());
         let permitting =
             |http: Value| json!({"Sources": {"Name": "a", "Permissions": {"Action": "allow", "HTTP": http}}});
-        let valid = entry(intention::KIND, permitting(json!({"PathPrefix": "/"})));
+        let valid = entry("service-intentions", permitting(json!({"PathPrefix": "/"})));
         assert_eq!(warnings(&valid, &with_http), Vec::<String>::new());
         assert!(warnings(&valid, &|_, _| None)[0].contains("set Protocol to http"));
         for (fields, expected) in [
@@ -354,7 +357,7 @@ mod tests {
             (json!({"JWT": {"Providers": {"Name": "idp"}}}), "the jwt-provider entry \"idp\" does not exist"),
             (json!({"Sources": {"Name": "a", "Partition": "b"}}), "Partition is not supported"),
         ] {
-            let found = warnings(&entry(intention::KIND, fields), &with_http);
+            let found = warnings(&entry("service-intentions", fields), &with_http);
             assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
         }
     }

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use agent_compat::duration;
 use serde_json::Value;
 
+use super::Kind;
 use super::entry::{Entry, objects_mut};
 use super::gateway::shapes::{IngressGateway, LinkedService, TerminatingGateway};
-use super::jwt_provider::{self, Provider};
+use super::jwt_provider::Provider;
 use super::kinds::{
     ExportedServices, HeaderCondition, QueryCondition, ServiceDefaults, ServiceResolver, ServiceRoute, ServiceRouter,
     ServiceSplit, ServiceSplitter,
@@ -32,24 +33,22 @@ pub fn check(entry: &mut Entry) -> Result<(), String> {
     }
     unsupported::check(entry)?;
     match entry.kind {
-        "service-defaults" => {
+        Kind::ServiceDefaults => {
             let protocol = ServiceDefaults::of(&entry.members).protocol.to_lowercase();
             entry.members.insert("Protocol".to_owned(), protocol.into());
             Ok(())
         }
-        "service-intentions" => intention::check_entry(entry),
-        "service-resolver" => check_resolver(entry),
-        "service-router" => check_router(entry),
-        "service-splitter" => check_splitter(entry),
-        "ingress-gateway" => check_ingress_gateway(entry),
-        "terminating-gateway" => check_terminating_gateway(entry),
-        "exported-services" => check_exported_services(entry),
-        jwt_provider::KIND => Provider::read(entry).map(drop),
-        gateway::API
-        | gateway::HTTP_ROUTE
-        | gateway::TCP_ROUTE
-        | gateway::INLINE_CERTIFICATE
-        | gateway::FILE_CERTIFICATE => gateway::check(entry),
+        Kind::ServiceIntentions => intention::check_entry(entry),
+        Kind::ServiceResolver => check_resolver(entry),
+        Kind::ServiceRouter => check_router(entry),
+        Kind::ServiceSplitter => check_splitter(entry),
+        Kind::IngressGateway => check_ingress_gateway(entry),
+        Kind::TerminatingGateway => check_terminating_gateway(entry),
+        Kind::ExportedServices => check_exported_services(entry),
+        Kind::JwtProvider => Provider::read(entry).map(drop),
+        Kind::ApiGateway | Kind::HttpRoute | Kind::TcpRoute | Kind::InlineCertificate | Kind::FileSystemCertificate => {
+            gateway::check(entry)
+        }
         _ => Ok(()),
     }?;
     check_routing(entry)

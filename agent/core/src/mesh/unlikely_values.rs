@@ -6,14 +6,15 @@ use std::time::Duration;
 use agent_compat::duration;
 use serde_json::Value;
 
+use super::Kind;
 use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, text_in};
-use super::gateway::{self, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING};
+use super::gateway;
 use super::normalization::requested_spelling;
 use super::proxy_policy::parse_count;
 use super::routing::{ExposedPath, Protocol, RetryPolicy, duration_at};
 use super::shape::select;
-use super::{intention, unsupported};
+use super::unsupported;
 use crate::state::State;
 
 const PROTOCOLS: [&str; 3] = ["Protocol", "Config.Protocol", "UpstreamConfig.*.Protocol"];
@@ -205,17 +206,19 @@ fn incomplete_blocks(fields: &Value) -> Vec<String> {
 
 /// Returns warnings about the effects of an entry on other entries.
 pub(super) fn conflicts(entry: &Entry, state: &State) -> Vec<String> {
-    let find = |kind: &str, name: &str| Entry::find(state, kind, name);
+    let find = |kind: Kind, name: &str| Entry::find(state, kind, name);
     let has_subsets = |resolver: &Entry| !resolver.select("Subsets.*").is_empty();
     match entry.kind {
-        "service-defaults" if is_tcp(&protocol(&find, &entry.name)) => http_dependents(&entry.name, state),
-        "service-resolver" if has_subsets(entry) && !state.gateways_of(TERMINATING, &entry.name).is_empty() => {
+        Kind::ServiceDefaults if is_tcp(&protocol(&find, &entry.name)) => http_dependents(&entry.name, state),
+        Kind::ServiceResolver
+            if has_subsets(entry) && !state.gateways_of(Kind::TerminatingGateway, &entry.name).is_empty() =>
+        {
             vec![unused_subsets(&entry.name)]
         }
-        TCP_ROUTE => gateway::shadowed_listeners(entry, state),
-        TERMINATING => {
+        Kind::TcpRoute => gateway::shadowed_listeners(entry, state),
+        Kind::TerminatingGateway => {
             let linked = entry.select("Services.Name").into_iter().filter_map(Value::as_str);
-            let resolvers = linked.filter_map(|name| find("service-resolver", name));
+            let resolvers = linked.filter_map(|name| find(Kind::ServiceResolver, name));
             resolvers.filter(has_subsets).map(|resolver| unused_subsets(&resolver.name)).collect()
         }
         _ => Vec::new(),
@@ -242,14 +245,14 @@ fn http_dependents(service: &str, state: &State) -> Vec<String> {
     let checks_requests =
         |entry: Entry| unsupported::requires_jwt(&entry) || !entry.select("Sources.Permissions").is_empty();
     let mut effects = Vec::new();
-    if Entry::find(state, intention::KIND, service).is_some_and(checks_requests) {
+    if Entry::find(state, Kind::ServiceIntentions, service).is_some_and(checks_requests) {
         effects.push("its intentions with Permissions or JWT deny all matching connections".to_owned());
     }
     let lists_service = |parent: &Value| {
         let mut names = select(parent, "Services.Name").into_iter().filter_map(Value::as_str);
         names.any(|name| name.eq_ignore_ascii_case(service))
     };
-    for (kind, field) in [(INGRESS, "Listeners"), (HTTP_ROUTE, "Rules")] {
+    for (kind, field) in [(Kind::IngressGateway, "Listeners"), (Kind::HttpRoute, "Rules")] {
         for other in state.entries_of(kind) {
             if select(&other, field).into_iter().any(|one| !is_tcp(text_in(one, "Protocol")) && lists_service(one)) {
                 effects.push(format!("the {kind} entry {:?} sends it HTTP/1.1", text_in(&other, "Name")));

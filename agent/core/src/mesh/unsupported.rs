@@ -6,6 +6,7 @@
 
 use serde_json::Value;
 
+use super::Kind;
 use super::chain::EntryLookup;
 use super::entry::Entry;
 use super::kinds::{IntentionSource, Mesh};
@@ -60,8 +61,8 @@ pub fn check(entry: &Entry) -> Result<(), String> {
         }
     }
     match entry.kind {
-        "exported-services" => reject("Services.Namespace", &["default", "*"], use_default),
-        "mesh" => {
+        Kind::ExportedServices => reject("Services.Namespace", &["default", "*"], use_default),
+        Kind::Mesh => {
             let Mesh { tls, http } = Mesh::of(&entry.members);
             TlsPolicy::read(tls)?;
             Normalization::parse(http).map(drop)
@@ -106,8 +107,10 @@ pub(super) fn requires_jwt(entry: &Entry) -> bool {
 pub(super) fn external_authorization(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     let delegates =
         |entry: &Entry| entry.select("EnvoyExtensions.Name").iter().any(|name| *name == EXTERNAL_AUTHORIZATION);
-    let entry =
-        [find("service-defaults", service), find("proxy-defaults", "global")].into_iter().flatten().find(delegates)?;
+    let entry = [find(Kind::ServiceDefaults, service), find(Kind::ProxyDefaults, "global")]
+        .into_iter()
+        .flatten()
+        .find(delegates)?;
     Some(format!("Denied because {} uses EnvoyExtensions, which is not supported", Entry::id(entry.kind, &entry.name)))
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
 use crate::acl::record::Record;
-use crate::mesh::gateway::INLINE_CERTIFICATE;
+use crate::mesh::Kind;
 use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, QueryResult, State};
@@ -52,8 +52,8 @@ pub fn record_changes_since(state: &State, collections: &[Collection], since: In
 
 /// Whether a document is replicated to other datacenters. Local tokens and the private keys of gateways are not.
 fn is_replicated(document: &Document) -> bool {
-    let has_key =
-        document.collection == Collection::ConfigEntry && document.id.split('/').next() == Some(INLINE_CERTIFICATE);
+    let has_key = document.collection == Collection::ConfigEntry
+        && document.id.split('/').next() == Some(Kind::InlineCertificate.name());
     !has_key && !is_local(&Record::of(document))
 }
 
@@ -252,7 +252,7 @@ mod tests {
         write(&mut primary, "web", "http2");
         let (index, _) = replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, index);
         assert_eq!(protocols(&other), ["db grpc ", "web http2 dc1"]);
-        primary.apply(Command::Documents(vec![Entry::new("service-defaults", "web").delete(None)]));
+        primary.apply(Command::Documents(vec![Entry::new(Kind::ServiceDefaults, "web").delete(None)]));
         replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, index);
         assert_eq!(protocols(&other), ["db grpc "]);
     }

@@ -147,7 +147,7 @@ mod tests {
         let found = entries(&document, &mut warnings).unwrap();
         let entry = Entry::read(&found[0]).expect("it is one");
         assert_eq!(
-            (found.len(), entry.kind, &entry.members["Config"]["protocol"]),
+            (found.len(), entry.kind.name(), &entry.members["Config"]["protocol"]),
             (1, "proxy-defaults", &"http".into())
         );
         assert_eq!(warnings, ["config_entries.bootstrap[1] is ignored: invalid config entry kind: odd"]);

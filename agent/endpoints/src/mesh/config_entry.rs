@@ -3,10 +3,8 @@
 use agent_cluster::ServerError;
 use agent_cluster::mesh::config_entry;
 use agent_core::filter::{Family, Filter, JsonRow};
-use agent_core::mesh::check;
-use agent_core::mesh::entry::{Entry, field_order, kind};
-use agent_core::mesh::gateway::INLINE_CERTIFICATE;
-use agent_core::mesh::report;
+use agent_core::mesh::entry::{Entry, field_order};
+use agent_core::mesh::{Kind, check, report};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -44,7 +42,7 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_write(api, request, &entry)?;
     let cas = uint(request, "cas")?;
     check(&mut entry).map_err(ApiError::internal)?;
-    if entry.kind == INLINE_CERTIFICATE {
+    if entry.kind == Kind::InlineCertificate {
         agent_tls::gateway::certificate(entry.text("Certificate"), entry.text("PrivateKey"))
             .map_err(ApiError::internal)?;
     }
@@ -70,14 +68,14 @@ fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response 
 
 /// Returns an entry as JSON. A private key is redacted unless the token is authorized to replace that key.
 fn view(token: &Authorizer, entry: &Entry) -> Value {
-    let has_key = entry.kind == INLINE_CERTIFICATE;
+    let has_key = entry.kind == Kind::InlineCertificate;
     if has_key && !token.allows(Access::Write, Resource::Mesh) { entry.redacted_view() } else { entry.view() }
 }
 
 async fn read_all(
     api: &ServerApi,
     options: &ReadOptions,
-    kind: Option<&str>,
+    kind: Option<Kind>,
 ) -> Result<ReadResult<Vec<Entry>>, ApiError> {
     let topics = || vec![Topic::documents(Collection::ConfigEntry)];
     let query = |state: &State| QueryResult {
@@ -106,7 +104,8 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     check_namespace(request)?;
     let options = ReadOptions::parse(api, request)?;
     let (wanted, name) = request.rest().split_once('/').unwrap_or((request.rest(), ""));
-    let kind = if wanted.is_empty() { None } else { Some(kind(wanted).map_err(ApiError::internal)?) };
+    let kind = (!wanted.is_empty()).then(|| wanted.parse::<Kind>()).transpose();
+    let kind = kind.map_err(|error| ApiError::internal(error.to_string()))?;
     let Some(kind) = kind.filter(|_| !name.is_empty()) else {
         let filter = list_filter(request, kind)?;
         let found = read_all(api, &options, kind).await?;
@@ -122,7 +121,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             found.json(api, request, &view(&request.authorizer, entry)),
         ),
         None => {
-            let why = format!("Config entry not found for {kind:?} / {name:?}");
+            let why = format!("Config entry not found for {:?} / {name:?}", kind.name());
             found.with_headers(Response::text(StatusCode::NOT_FOUND, why))
         }
     })
@@ -130,9 +129,9 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 /// Parses the `filter` parameter for a list of entries. The filter's selectors must start with fields of the listed
 /// `kind`.
-fn list_filter(request: &Request, kind: Option<&str>) -> Result<Filter, ApiError> {
+fn list_filter(request: &Request, kind: Option<Kind>) -> Result<Filter, ApiError> {
     let filter = crate::agent::service::filter(request, Family::ConfigEntries)?;
-    let known = field_order(kind.unwrap_or_default());
+    let known = field_order(kind);
     if let Some(unknown) = filter.fields().into_iter().find(|field| !known.contains(field)) {
         let why = format!("invalid filter: Selector {unknown:?} is not valid: use one of {}", known.join(", "));
         return Err(ApiError::bad_request(why));
@@ -145,7 +144,7 @@ pub(super) async fn read_entry(
     api: &ServerApi,
     token: &Authorizer,
     options: &ReadOptions,
-    kind: &str,
+    kind: Kind,
     name: &str,
 ) -> Result<ReadResult<Option<Entry>>, ApiError> {
     if !may_read(token, kind, name) {
@@ -169,7 +168,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let Some((wanted, name)) = request.rest().split_once('/').filter(|(_, name)| !name.is_empty()) else {
         return Err(ApiError::not_found("Must provide both a kind and name to delete"));
     };
-    let kind = kind(wanted).map_err(ApiError::bad_request)?;
+    let kind = wanted.parse::<Kind>().map_err(|error| ApiError::bad_request(error.to_string()))?;
     require_write(api, request, &Entry::new(kind, name))?;
     let cas = uint(request, "cas")?;
     let affected = api.server().read(|state| report::of_deletion(kind, name, state));

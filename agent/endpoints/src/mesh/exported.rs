@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_cluster::wan::PEER_PARAMETERS;
-use agent_core::mesh::Entry;
+use agent_core::mesh::{Entry, Kind};
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{QueryResult, State};
 use agent_core::wan::target::RemoteTarget;
@@ -24,7 +24,7 @@ pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/exported-services" => list
 const UNKNOWN_PEER_INDEX: Index = 1;
 
 fn exports_topic() -> Topic {
-    Topic::document(Collection::ConfigEntry, &Entry::id("exported-services", "default"))
+    Topic::document(Collection::ConfigEntry, &Entry::id(Kind::ExportedServices, "default"))
 }
 
 /// Lists the exported services with their consumers.

@@ -1,7 +1,8 @@
 //! The endpoints that list the services of a gateway, the gateways of a service, and a gateway's configuration.
 
 use agent_core::filter::Family;
-use agent_core::mesh::gateway::{self, Link};
+use agent_core::mesh::Kind;
+use agent_core::mesh::gateway::Link;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
@@ -28,13 +29,13 @@ async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
         return Err(ApiError::denied());
     }
     let query = |state: &State| {
-        let of_kind = |kind: &'static str| state.gateway_links(kind, name).into_iter().map(move |link| (kind, link));
-        let value: Vec<(&str, Link)> = gateway::KINDS.into_iter().flat_map(of_kind).collect();
+        let of_kind = |kind: Kind| state.gateway_links(kind, name).into_iter().map(move |link| (kind, link));
+        let value: Vec<(Kind, Link)> = Kind::GATEWAYS.into_iter().flat_map(of_kind).collect();
         QueryResult { index: state.gateway_links_index(), value }
     };
     let found = read(api, &options, Topic::gateway_links, query).await?;
     let visible = found.value.iter().filter(|(_, link)| may_read(request, link));
-    let views: Vec<Value> = visible.map(|(kind, link)| view(name, kind, link)).collect();
+    let views: Vec<Value> = visible.map(|(kind, link)| view(name, *kind, link)).collect();
     // Consul responds with null instead of an empty list.
     Ok(answer(api, request, &found, &Some(views).filter(|views| !views.is_empty())))
 }
@@ -43,7 +44,7 @@ fn may_read(request: &Request, link: &Link) -> bool {
     request.authorizer.allows(Access::Read, Resource::Service(&link.service))
 }
 
-fn view(gateway: &str, kind: &str, link: &Link) -> Value {
+fn view(gateway: &str, kind: Kind, link: &Link) -> Value {
     let mut view = json!({
         "Gateway": {"Name": gateway}, "Service": {"Name": link.service}, "GatewayKind": kind,
         "CreateIndex": link.indexes[0], "ModifyIndex": link.indexes[1],
@@ -84,15 +85,15 @@ async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let (kind, name) = request.rest().split_once('/').unwrap_or_default();
-    if !gateway::KINDS.contains(&kind) || name.is_empty() {
+    let Some(kind) = kind.parse().ok().filter(|kind| Kind::GATEWAYS.contains(kind) && !name.is_empty()) else {
         return Err(ApiError::bad_request("the path must end with the kind and the name of a gateway"));
-    }
+    };
     request.require(Access::Write, Resource::Service(name))?;
     let topics = || api.store.read(|state| state.gateway_topics(kind, name));
     let mut found = read(api, &options, topics, |state| state.gateway_snapshot(kind, name)).await?;
     // A terminating gateway needs each service's leaf certificate. A wildcard covers only the services to which the
     // token has the required access.
-    let access = if kind == gateway::TERMINATING { Access::Write } else { Access::Read };
+    let access = if kind == Kind::TerminatingGateway { Access::Write } else { Access::Read };
     let can_serve = |link: &Link| request.authorizer.allows(access, Resource::Service(&link.service));
     found.value.links.retain(|link| !link.from_wildcard || can_serve(link));
     Ok(found.json(api, request, &found.value))

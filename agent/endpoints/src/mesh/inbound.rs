@@ -1,8 +1,8 @@
 //! `/v1/internal/connect/policy`: everything that a proxy needs to authorize the callers of its service.
 
+use agent_core::mesh::Kind;
 use agent_core::mesh::authorization::ConnectionPolicy;
 use agent_core::mesh::inbound::InboundPolicy;
-use agent_core::mesh::intention;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
@@ -29,7 +29,7 @@ pub(super) async fn read_policy(
     service: &str,
 ) -> Result<ReadResult<InboundPolicy>, ApiError> {
     require(token, Access::Write, Resource::Service(service))?;
-    if !super::may_read(token, intention::KIND, service) {
+    if !super::may_read(token, Kind::ServiceIntentions, service) {
         return Err(ApiError::denied());
     }
     let found = read_index(api, options, InboundPolicy::topics, InboundPolicy::index).await?;

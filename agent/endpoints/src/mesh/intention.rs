@@ -3,9 +3,9 @@
 use agent_api::definition::{Fields, Source};
 use agent_core::digest::Digest;
 use agent_core::filter::{Family, Filter};
-use agent_core::mesh::Entry;
-use agent_core::mesh::intention::{Intention, KIND, decide};
+use agent_core::mesh::intention::{Intention, decide};
 use agent_core::mesh::namespaced::NamespacedName;
+use agent_core::mesh::{Entry, Kind};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -146,7 +146,7 @@ fn intention_from_body(request: &Request) -> Result<Intention, ApiError> {
 }
 
 fn require_intention_write(api: &ServerApi, request: &Request, destination: &NamespacedName) -> Result<(), ApiError> {
-    require_write(api, request, &Entry::new(KIND, &destination.entry()))
+    require_write(api, request, &Entry::new(Kind::ServiceIntentions, &destination.entry()))
 }
 
 /// Stores an intention, replacing `before`.

@@ -18,7 +18,7 @@ mod source;
 use std::sync::Arc;
 
 use agent_cluster::mesh::config_entry::{bootstrap, report_stored};
-use agent_core::mesh::{Entry, permission};
+use agent_core::mesh::{Entry, Kind, permission};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request};
 
@@ -51,7 +51,7 @@ pub async fn run(api: Arc<ServerApi>, bootstrap_entries: Vec<serde_json::Value>)
 }
 
 /// Whether a token may read a config entry.
-fn may_read(token: &Authorizer, kind: &str, name: &str) -> bool {
+fn may_read(token: &Authorizer, kind: Kind, name: &str) -> bool {
     permission::may_read(&|access, resource| token.allows(access, resource), kind, name)
 }
 

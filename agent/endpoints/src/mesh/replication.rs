@@ -1,10 +1,9 @@
 //! Replication of config entries and intentions from the primary datacenter.
 
 use agent_cluster::acl::TokenUse;
-use agent_core::mesh::entry::{Entry, kind};
-use agent_core::mesh::gateway::INLINE_CERTIFICATE;
-use agent_core::mesh::intention::{self, Intention};
+use agent_core::mesh::intention::Intention;
 use agent_core::mesh::namespaced::NamespacedName;
+use agent_core::mesh::{Entry, Kind};
 use agent_core::replication::records::CONFIG_ENTRY_COLLECTIONS;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{first_value, text_of};
@@ -40,7 +39,7 @@ pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<Strin
     let primary = api.replication.entries_from().filter(|_| !request.is_remote_origin)?;
     let changed = affected_entry(api, request);
     // Private keys are not replicated.
-    if changed.as_ref().is_some_and(|(kind, _)| *kind == INLINE_CERTIFICATE) {
+    if changed.as_ref().is_some_and(|(kind, _)| *kind == Kind::InlineCertificate) {
         return None;
     }
     let stored = changed.and_then(|(kind, name)| api.store.read(|state| Entry::find(state, kind, &name)));
@@ -61,11 +60,11 @@ fn creates_in_primary(api: &ServerApi, token: &str) -> bool {
 }
 
 /// Returns the kind and name of the entry that a request would change.
-fn affected_entry(api: &ServerApi, request: &Request) -> Option<(&'static str, String)> {
+fn affected_entry(api: &ServerApi, request: &Request) -> Option<(Kind, String)> {
     let body = || first_value(&request.body).unwrap_or_default();
     let Some(intention) = request.path.strip_prefix("/v1/connect/intentions") else {
         return match request.rest().split_once('/') {
-            Some((wanted, name)) => Some((kind(wanted).ok()?, name.to_owned())),
+            Some((wanted, name)) => Some((wanted.parse().ok()?, name.to_owned())),
             None => Entry::read(&body()).ok().map(|entry| (entry.kind, entry.name)),
         };
     };
@@ -74,7 +73,7 @@ fn affected_entry(api: &ServerApi, request: &Request) -> Option<(&'static str, S
         "" => destination_in_body(&body()),
         id => api.store.read(|state| Intention::by_id(state, id))?.destination,
     };
-    Some((intention::KIND, destination.entry()))
+    Some((Kind::ServiceIntentions, destination.entry()))
 }
 
 /// Returns the destination of a new intention.

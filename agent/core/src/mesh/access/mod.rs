@@ -10,10 +10,11 @@ pub(super) mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::Kind;
 use super::chain::EntryLookup;
 use super::entry::Entry;
 use super::intention::{self, Decision, Intention};
-use super::jwt_provider::{self, Provider, RemoteJwks};
+use super::jwt_provider::{Provider, RemoteJwks};
 use super::kinds::{IntentionSource, IntentionsEntry};
 use super::namespaced::NamespacedName;
 use super::unsupported;
@@ -68,12 +69,13 @@ impl ServiceIntentions {
     #[must_use]
     pub fn read(find: &EntryLookup<'_>, service: &str) -> ServiceIntentions {
         let destination = NamespacedName::new("", service);
-        let found = intention::entry_names(&destination).into_iter().filter_map(|name| find(intention::KIND, &name));
+        let found =
+            intention::entry_names(&destination).into_iter().filter_map(|name| find(Kind::ServiceIntentions, &name));
         let entries: Vec<EntryRules> = found.map(|entry| EntryRules::read(&entry)).collect();
         let mut providers = Providers::new();
         for name in entries.iter().flat_map(EntryRules::providers) {
             if !providers.contains_key(name)
-                && let Some(Ok(provider)) = find(jwt_provider::KIND, name).as_ref().map(Provider::read)
+                && let Some(Ok(provider)) = find(Kind::JwtProvider, name).as_ref().map(Provider::read)
             {
                 providers.insert(name.to_owned(), provider);
             }

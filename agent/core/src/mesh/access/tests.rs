@@ -62,7 +62,7 @@ fn status(state: &State, default: bool, request: &Request<'_>) -> u16 {
 }
 
 fn intentions(name: &str, sources: Value) -> Value {
-    json!({"Kind": intention::KIND, "Name": name, "Sources": sources})
+    json!({"Kind": Kind::ServiceIntentions, "Name": name, "Sources": sources})
 }
 
 fn key(seed: u8) -> Ed25519KeyPair {
@@ -71,7 +71,7 @@ fn key(seed: u8) -> Ed25519KeyPair {
 
 fn provider(mut fields: Value) -> Value {
     let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key(1).public_key())}]});
-    (fields["Kind"], fields["Name"]) = (jwt_provider::KIND.into(), "idp".into());
+    (fields["Kind"], fields["Name"]) = (Kind::JwtProvider.name().into(), "idp".into());
     fields["JSONWebKeySet"] = json!({"Local": {"JWKS": STANDARD.encode(keys.to_string())}});
     fields
 }
@@ -261,7 +261,7 @@ fn a_remote_key_set_is_not_fetched_if_its_trusted_ca_is_invalid_or_a_file() {
     let fetched = |trusted: Value| {
         let remote =
             json!({"URI": "https://idp.test/keys", "JWKSCluster": {"TLSCertificates": {"TrustedCA": trusted}}});
-        let provider = json!({"Kind": jwt_provider::KIND, "Name": "idp", "JSONWebKeySet": {"Remote": remote}});
+        let provider = json!({"Kind": Kind::JwtProvider, "Name": "idp", "JSONWebKeySet": {"Remote": remote}});
         let state = state_with_entries(&[provider, intentions_requiring_jwt(Value::Null)]);
         let intentions = ServiceIntentions::read(&|kind, name| Entry::find(&state, kind, name), "db");
         intentions.remote_jwks().into_iter().map(|remote| remote.ca_pem).collect::<Vec<_>>()

@@ -14,7 +14,7 @@ fn entries(written: &[Value]) -> Vec<Entry> {
 }
 
 fn chain(entries: &[Entry], service: &str) -> Result<Chain, String> {
-    let find = |kind: &str, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
+    let find = |kind: Kind, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
     compile(
         &find,
         &ChainRequest { service, datacenter: "dc1", here: "dc1", trust_domain: DOMAIN, ..ChainRequest::default() },

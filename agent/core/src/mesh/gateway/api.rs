@@ -7,9 +7,9 @@ use serde_json::Value;
 use super::http_route::{self, NO_JWT, service_name};
 use super::route::Route;
 use super::shapes::{ApiGateway, ApiListener, ApiTls, CertificateEntry, Reference, TcpService};
-use super::{API, FILE_CERTIFICATE, INLINE_CERTIFICATE, TCP_ROUTE};
 use super::{Backend, Certificate, Listener, ListenerTls, Routes, VirtualHosts};
 use super::{check_tenancy, normalize_protocol, port, protocol};
+use crate::mesh::Kind;
 use crate::mesh::block::Field;
 use crate::mesh::chain::EntryLookup;
 use crate::mesh::entry::{Entry, objects_mut, text_in};
@@ -21,7 +21,7 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
     entry.members.remove("Status");
     for listener in objects_mut(entry.members.get_mut("Listeners")) {
         normalize_protocol(listener);
-        set_default_kind(listener.pointer_mut("/TLS/Certificates"), INLINE_CERTIFICATE);
+        set_default_kind(listener.pointer_mut("/TLS/Certificates"), Kind::InlineCertificate);
     }
     let listeners = ApiGateway::of(&entry.members).listeners;
     if listeners.is_empty() {
@@ -58,7 +58,7 @@ fn check_listener(listener: &ApiListener<'_>) -> Result<(), String> {
             return Err(format!("{field}.{NO_JWT}"));
         }
     }
-    check_references(&listener.tls.certificates, &[INLINE_CERTIFICATE, FILE_CERTIFICATE])
+    check_references(&listener.tls.certificates, &[Kind::InlineCertificate, Kind::FileSystemCertificate])
         .map_err(|why| format!("TLS.Certificates{why}"))?;
     if listener.tls.certificates.is_empty() && !select(listener.tls.json, "*").is_empty() {
         return Err("TLS.Certificates is required if TLS has other fields".to_owned());
@@ -77,14 +77,15 @@ fn check_host(host: &str) -> Result<(), String> {
 }
 
 /// Sets the `Kind` of each reference that has none.
-fn set_default_kind(references: Option<&mut Value>, kind: &str) {
+fn set_default_kind(references: Option<&mut Value>, kind: Kind) {
     for reference in objects_mut(references).filter(|reference| text_in(reference, "Kind").is_empty()) {
-        reference["Kind"] = kind.into();
+        reference["Kind"] = kind.name().into();
     }
 }
 
 /// Validates references to other entries, which must have one of `kinds`.
-fn check_references(references: &[Reference<'_>], kinds: &[&str]) -> Result<(), String> {
+fn check_references(references: &[Reference<'_>], kinds: &[Kind]) -> Result<(), String> {
+    let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
     for (place, reference) in references.iter().enumerate() {
         if reference.name.is_empty() {
             return Err(format!("[{place}].Name is required"));
@@ -99,10 +100,10 @@ fn check_references(references: &[Reference<'_>], kinds: &[&str]) -> Result<(), 
 
 pub(super) fn check_route(entry: &mut Entry) -> Result<(), String> {
     entry.members.remove("Status");
-    set_default_kind(entry.members.get_mut("Parents"), API);
+    set_default_kind(entry.members.get_mut("Parents"), Kind::ApiGateway);
     let view = entry.view();
     let route = Route::of(&view);
-    check_references(&route.parents, &[API]).map_err(|why| format!("Parents{why}"))?;
+    check_references(&route.parents, &[Kind::ApiGateway]).map_err(|why| format!("Parents{why}"))?;
     route.hostnames.into_iter().flatten().try_for_each(check_host).map_err(|why| format!("Hostnames: {why}"))?;
     match &route.tcp_services[..] {
         [] => http_route::rules(&route.rules).map(drop),
@@ -119,7 +120,7 @@ fn tcp_backend(service: &TcpService<'_>) -> Result<Backend, String> {
 pub(super) fn certificate(entry: &Value) -> Result<Certificate, String> {
     let CertificateEntry { chain, key } = CertificateEntry::decode(entry);
     let (chain, key) = (chain.to_owned(), key.to_owned());
-    if entry["Kind"] == FILE_CERTIFICATE {
+    if entry["Kind"] == Kind::FileSystemCertificate.name() {
         return match [&chain, &key].iter().all(|path| !path.is_empty() && !path.contains(char::is_control)) {
             true => Ok(Certificate::Files { chain, key }),
             false => Err("Certificate and PrivateKey must be the paths of files".to_owned()),
@@ -190,7 +191,7 @@ fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, St
 }
 
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    let find = |kind: &str, name: &str| find(kind, name).as_ref().map(Entry::view);
+    let find = |kind: &str, name: &str| find(kind.parse().ok()?, name).as_ref().map(Entry::view);
     let problem = |one: &ApiListener<'_>| tls(one, &find).err().map(|why| closed_listener_message(one, &why));
     ApiGateway::of(&entry.members).listeners.iter().filter_map(problem).collect()
 }
@@ -202,7 +203,7 @@ pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<Strin
         problems.push("the route has no effect: name an api-gateway in Parents".to_owned());
     }
     for (place, parent) in route.parents.iter().enumerate() {
-        let why = why_unbound(parent, &route, find(API, parent.name).as_ref());
+        let why = why_unbound(parent, &route, find(Kind::ApiGateway, parent.name).as_ref());
         problems.extend(why.map(|why| format!("Parents[{place}] has no effect: {why}")));
     }
     if route.is_http {
@@ -234,9 +235,9 @@ fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry
 
 /// Reports the listeners at which an older `tcp-route` applies instead of `entry`.
 pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<String> {
-    let (view, others, mut warnings) = (entry.view(), Vec::from_iter(state.entries_of(TCP_ROUTE)), Vec::new());
+    let (view, others, mut warnings) = (entry.view(), Vec::from_iter(state.entries_of(Kind::TcpRoute)), Vec::new());
     let route = Route::of(&view);
-    for gateway in state.entries_of(API) {
+    for gateway in state.entries_of(Kind::ApiGateway) {
         let name = text_in(&gateway, "Name");
         for listener in ApiGateway::decode(&gateway).listeners.iter().filter(|one| route.is_bound(name, one)) {
             let bound = others.iter().map(Route::of).filter(|other| other.is_bound(name, listener));

@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use super::route::Route;
 use super::shapes::{ApiGateway, IngressGateway, IngressListener, LinkedService, TerminatingGateway};
-use super::{API, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING, check_tenancy, port, protocol};
+use super::{check_tenancy, port, protocol};
 use crate::leader::reconcile::SERVER_SERVICE;
+use crate::mesh::Kind;
 use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, text_in};
 use crate::mesh::intention::ALL;
@@ -61,7 +62,7 @@ struct ListedService {
 impl ServiceList {
     /// Returns the lists of an ingress or terminating gateway.
     fn of_gateway(gateway: &Value) -> Vec<ServiceList> {
-        if gateway["Kind"] == TERMINATING {
+        if gateway["Kind"] == Kind::TerminatingGateway.name() {
             let items = TerminatingGateway::decode(gateway).services.iter().map(ListedService::terminating).collect();
             return vec![ServiceList { is_terminating: true, items }];
         }
@@ -107,10 +108,10 @@ impl ListedService {
 impl State {
     /// Returns the services of a gateway, sorted by name and port. A blocking query watches [`Topic::gateway_links`].
     #[must_use]
-    pub fn gateway_links(&self, kind: &str, name: &str) -> Vec<Link> {
+    pub fn gateway_links(&self, kind: Kind, name: &str) -> Vec<Link> {
         let Some(entry) = self.gateway_entry(kind, name) else { return Vec::new() };
         let gateway = entry.view();
-        let mut links = if kind == API { self.route_links(&gateway) } else { self.listed_links(&gateway) };
+        let mut links = if kind == Kind::ApiGateway { self.route_links(&gateway) } else { self.listed_links(&gateway) };
         links.iter_mut().for_each(|link| link.indexes = [entry.create_index, entry.modify_index]);
         links.sort_by(|one, other| (&one.service, one.port).cmp(&(&other.service, other.port)));
         links.dedup();
@@ -119,7 +120,7 @@ impl State {
 
     /// Looks up a gateway's entry, if the entry's name matches `name` ignoring only ASCII case. Entry IDs fold Unicode
     /// case, while ACLs fold only ASCII, so a different name could otherwise address the same entry.
-    pub(super) fn gateway_entry(&self, kind: &str, name: &str) -> Option<Entry> {
+    pub(super) fn gateway_entry(&self, kind: Kind, name: &str) -> Option<Entry> {
         Entry::find(self, kind, name).filter(|entry| entry.name.eq_ignore_ascii_case(name))
     }
 
@@ -150,7 +151,7 @@ impl State {
         let is_covered = || match list.is_terminating {
             true => self.is_external(service),
             false => {
-                (self.has_mesh_instance(service) || !self.gateways_of(TERMINATING, service).is_empty())
+                (self.has_mesh_instance(service) || !self.gateways_of(Kind::TerminatingGateway, service).is_empty())
                     && protocol(&|kind, name| Entry::find(self, kind, name), service) == written.protocol
             }
         };
@@ -176,10 +177,10 @@ impl State {
     }
 
     pub(super) fn routes(&self) -> impl Iterator<Item = Value> {
-        [HTTP_ROUTE, TCP_ROUTE].into_iter().flat_map(|kind| self.entries_of(kind))
+        [Kind::HttpRoute, Kind::TcpRoute].into_iter().flat_map(|kind| self.entries_of(kind))
     }
 
-    pub(in crate::mesh) fn entries_of(&self, kind: &str) -> impl Iterator<Item = Value> {
+    pub(in crate::mesh) fn entries_of(&self, kind: Kind) -> impl Iterator<Item = Value> {
         let documents = self.documents_below(Collection::ConfigEntry, format!("{kind}/"));
         documents.filter_map(|(_, document)| Entry::of(document)).map(|entry| entry.view())
     }
@@ -200,7 +201,7 @@ impl State {
 
     /// Returns the lowercase names of the ingress or terminating gateways of a service.
     #[must_use]
-    pub fn gateways_of(&self, kind: &str, service: &str) -> BTreeSet<ServiceName> {
+    pub fn gateways_of(&self, kind: Kind, service: &str) -> BTreeSet<ServiceName> {
         let serves =
             |gateway: &Value| ServiceList::of_gateway(gateway).iter().any(|one| self.link(one, service).is_some());
         self.entries_of(kind).filter(serves).map(|gateway| fold(text_in(&gateway, "Name"))).collect()
@@ -209,7 +210,7 @@ impl State {
     /// Returns an index that is at least the index of the last change to an entry of `kind`; zero if no entry was ever
     /// written or deleted.
     #[must_use]
-    pub fn entries_index(&self, kind: &str) -> Index {
+    pub fn entries_index(&self, kind: Kind) -> Index {
         let documents = self.documents_below(Collection::ConfigEntry, format!("{kind}/"));
         let removed = self.documents_removed_index(Collection::ConfigEntry);
         documents.map(|(_, document)| document.modify_index).fold(removed, Index::max)
@@ -218,15 +219,15 @@ impl State {
     /// The instances of the ingress gateways of a service, with their health.
     #[must_use]
     pub fn ingress_instances(&self, service: &str) -> Vec<HealthInstance> {
-        let gateways = self.gateways_of(INGRESS, service);
+        let gateways = self.gateways_of(Kind::IngressGateway, service);
         let instances = gateways.iter().flat_map(|name| self.health_instances(name, &[]).value);
-        instances.filter(|one| one.service.kind == INGRESS).collect()
+        instances.filter(|one| one.service.kind == super::INGRESS).collect()
     }
 
     /// Returns the topics and the index for a blocking query on [`State::ingress_instances`].
     #[must_use]
     pub fn ingress_changes(&self, service: &str) -> (Vec<Topic>, Index) {
-        let gateways = self.gateways_of(INGRESS, service);
+        let gateways = self.gateways_of(Kind::IngressGateway, service);
         let index = gateways.iter().map(|name| self.service_index(name)).fold(self.gateway_links_index(), Index::max);
         (gateways.into_iter().map(Topic::Service).chain(Topic::gateway_links()).collect(), index)
     }

@@ -17,6 +17,7 @@ mod tests;
 
 use serde_json::Value;
 
+use super::Kind;
 use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, text_in};
 
@@ -25,29 +26,18 @@ pub use links::Link;
 pub use listener::{Backend, Certificate, Listener, ListenerTls, Routes, VirtualHosts};
 pub use snapshot::Snapshot;
 
-/// The kind of an ingress gateway's service and config entry.
-pub const INGRESS: &str = "ingress-gateway";
-/// The kind of an API gateway's service and config entry.
-pub const API: &str = "api-gateway";
-/// The kind of a terminating gateway's service and config entry.
-pub const TERMINATING: &str = "terminating-gateway";
-/// The kinds of gateways.
-pub const KINDS: [&str; 3] = [INGRESS, API, TERMINATING];
-
-/// The kind of the entries that route HTTP requests at an API gateway.
-pub const HTTP_ROUTE: &str = "http-route";
-/// The kind of the entries that route TCP connections at an API gateway.
-pub const TCP_ROUTE: &str = "tcp-route";
-/// The kind of the entries that contain a certificate and its private key.
-pub const INLINE_CERTIFICATE: &str = "inline-certificate";
-/// The kind of the entries that name the files of a certificate and its private key.
-pub const FILE_CERTIFICATE: &str = "file-system-certificate";
+/// The service kind of an ingress gateway.
+pub const INGRESS: &str = Kind::IngressGateway.name();
+/// The service kind of a terminating gateway.
+pub const TERMINATING: &str = Kind::TerminatingGateway.name();
+/// The service kinds of gateways.
+pub const KINDS: [&str; 3] = [INGRESS, Kind::ApiGateway.name(), TERMINATING];
 
 /// Validates an entry of one of the API gateway's kinds, and fills in its defaults.
 pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
     match entry.kind {
-        API => api::check(entry),
-        HTTP_ROUTE | TCP_ROUTE => api::check_route(entry),
+        Kind::ApiGateway => api::check(entry),
+        Kind::HttpRoute | Kind::TcpRoute => api::check_route(entry),
         _ => api::certificate(&entry.view()).map(drop),
     }
 }
@@ -55,9 +45,9 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
 /// Returns a warning for each part of an entry that a gateway does not serve, given the other entries.
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     match entry.kind {
-        INGRESS => ingress::problems(entry, find),
-        API => api::problems(entry, find),
-        HTTP_ROUTE | TCP_ROUTE => api::route_problems(entry, find),
+        Kind::IngressGateway => ingress::problems(entry, find),
+        Kind::ApiGateway => api::problems(entry, find),
+        Kind::HttpRoute | Kind::TcpRoute => api::route_problems(entry, find),
         _ => Vec::new(),
     }
 }

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::HTTP_ROUTE;
 use super::shapes::{ApiListener, HttpRoute, HttpRule, Reference, TcpRoute, TcpService};
+use crate::mesh::Kind;
 use crate::mesh::block::{Field, Texts};
 use crate::mesh::entry::text_in;
 use crate::mesh::routing::host_name;
@@ -26,7 +26,7 @@ impl<'a> Route<'a> {
     pub fn of(view: &'a Value) -> Route<'a> {
         let route =
             Route { name: text_in(view, "Name"), create_index: view["CreateIndex"].as_u64(), ..Route::default() };
-        if view["Kind"] == HTTP_ROUTE {
+        if view["Kind"] == Kind::HttpRoute.name() {
             let HttpRoute { parents, rules, hostnames } = HttpRoute::decode(view);
             Route { is_http: true, parents, rules, hostnames, ..route }
         } else {

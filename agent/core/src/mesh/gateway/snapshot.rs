@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use super::route::Route;
 use super::shapes::{ApiGateway, IngressGateway};
-use super::{API, INGRESS, Link, Listener, TERMINATING, api, ingress, protocol};
+use super::{Link, Listener, api, ingress, protocol};
+use crate::mesh::Kind;
 use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, text_in};
 use crate::mesh::normalization::Normalization;
@@ -31,9 +32,9 @@ impl Snapshot {
     /// Compiles the listeners of an ingress or API gateway. An `Err` item says why that listener stays closed.
     #[must_use]
     pub fn listeners(&self) -> Vec<Result<Listener, String>> {
-        match text_in(&self.gateway, "Kind") {
-            INGRESS => ingress::listeners(&IngressGateway::decode(&self.gateway), &self.links),
-            API => api::listeners(&self.gateway, &self.entries),
+        match text_in(&self.gateway, "Kind").parse() {
+            Ok(Kind::IngressGateway) => ingress::listeners(&IngressGateway::decode(&self.gateway), &self.links),
+            Ok(Kind::ApiGateway) => api::listeners(&self.gateway, &self.entries),
             _ => Vec::new(),
         }
     }
@@ -48,7 +49,7 @@ impl Snapshot {
     /// gateway needs a new certificate.
     #[must_use]
     pub fn certificate_names(&self) -> Vec<String> {
-        if self.gateway["Kind"] == INGRESS {
+        if self.gateway["Kind"] == Kind::IngressGateway.name() {
             ingress::certificate_names(&IngressGateway::decode(&self.gateway), "")
         } else {
             Vec::new()
@@ -59,25 +60,25 @@ impl Snapshot {
 impl State {
     /// Returns the configuration of a gateway. A blocking query watches [`State::gateway_topics`].
     #[must_use]
-    pub fn gateway_snapshot(&self, kind: &str, name: &str) -> QueryResult<Snapshot> {
-        let view = |kind: &str, name: &str| Entry::find(self, kind, name).as_ref().map(Entry::view);
+    pub fn gateway_snapshot(&self, kind: Kind, name: &str) -> QueryResult<Snapshot> {
+        let view = |kind: Kind, name: &str| Entry::find(self, kind, name).as_ref().map(Entry::view);
         let gateway = self.gateway_entry(kind, name).as_ref().map(Entry::view).unwrap_or_default();
         let mut entries = Vec::new();
-        if kind == API {
+        if kind == Kind::ApiGateway {
             let (name, listeners) = (text_in(&gateway, "Name"), ApiGateway::decode(&gateway).listeners);
             entries.extend(self.routes().filter(|view| {
                 let route = Route::of(view);
                 listeners.iter().any(|listener| route.is_bound(name, listener))
             }));
             let references = listeners.iter().flat_map(|listener| &listener.tls.certificates);
-            entries.extend(references.filter_map(|one| view(one.kind, one.name)));
+            entries.extend(references.filter_map(|one| view(one.kind.parse().ok()?, one.name)));
         }
         let index = match self.has_wildcard(kind, name) {
             true => self.gateway_links_index(),
             false => self.documents_changed(Collection::ConfigEntry),
         };
-        let (mesh, mut links) = (view("mesh", "global").unwrap_or_default(), self.gateway_links(kind, name));
-        for link in links.iter_mut().filter(|_| kind == TERMINATING) {
+        let (mesh, mut links) = (view(Kind::Mesh, "global").unwrap_or_default(), self.gateway_links(kind, name));
+        for link in links.iter_mut().filter(|_| kind == Kind::TerminatingGateway) {
             link.protocol = protocol(&|kind, name| Entry::find(self, kind, name), &link.service);
         }
         QueryResult { index, value: Snapshot { gateway, mesh, entries, links } }
@@ -86,14 +87,14 @@ impl State {
     /// Returns the topics that signal a change to a gateway's configuration. Only a gateway with a wildcard depends on
     /// the catalog.
     #[must_use]
-    pub fn gateway_topics(&self, kind: &str, name: &str) -> Vec<Topic> {
+    pub fn gateway_topics(&self, kind: Kind, name: &str) -> Vec<Topic> {
         match self.has_wildcard(kind, name) {
             true => Topic::gateway_links(),
             false => vec![Topic::documents(Collection::ConfigEntry)],
         }
     }
 
-    fn has_wildcard(&self, kind: &str, name: &str) -> bool {
+    fn has_wildcard(&self, kind: Kind, name: &str) -> bool {
         Entry::find(self, kind, name).is_some_and(|entry| {
             ["Services.Name", "Listeners.Services.Name"]
                 .iter()

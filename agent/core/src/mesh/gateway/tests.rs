@@ -26,7 +26,7 @@ fn state(entries: &[Value]) -> State {
 
 /// Returns the listeners of the gateway `gw`, after serializing and parsing its snapshot as if it were sent to an
 /// agent.
-fn listeners(kind: &str, entries: &[Value]) -> Vec<Result<Listener, String>> {
+fn listeners(kind: Kind, entries: &[Value]) -> Vec<Result<Listener, String>> {
     let sent = serde_json::to_vec(&state(entries).gateway_snapshot(kind, "gw").value).expect("plain data");
     serde_json::from_slice::<Snapshot>(&sent).expect("the same data").listeners()
 }
@@ -38,12 +38,12 @@ fn route(listener: &Result<Listener, String>, host: &str, line: &str, random: u6
     routed.map(|(backend, path)| format!("{}{}", backend.service, path.unwrap_or_default())).unwrap_or_default()
 }
 
-fn gateway(kind: &str, listeners: Value) -> Value {
+fn gateway(kind: Kind, listeners: Value) -> Value {
     json!({"Kind": kind, "Name": "gw", "Listeners": listeners})
 }
 
 fn http_route(name: &str, hosts: &[&str], rules: Value) -> Value {
-    json!({"Kind": HTTP_ROUTE, "Name": name, "Parents": {"Name": "gw"}, "Hostnames": hosts, "Rules": rules})
+    json!({"Kind": Kind::HttpRoute, "Name": name, "Parents": {"Name": "gw"}, "Hostnames": hosts, "Rules": rules})
 }
 
 fn rule(kind: &str, path: &str, service: &str) -> Value {
@@ -56,7 +56,10 @@ fn an_ingress_gateway_selects_the_most_specific_host() {
         {"Name": "any", "Hosts": ["*"]}, {"Name": "shop", "Hosts": ["*.shop.test"]},
         {"Name": "cart", "Hosts": ["Cart.shop.test:8080"]}, {"Name": "web"},
     ]);
-    let open = listeners(INGRESS, &[gateway(INGRESS, json!({"Port": 8080, "Protocol": "http", "Services": services}))]);
+    let open = listeners(
+        Kind::IngressGateway,
+        &[gateway(Kind::IngressGateway, json!({"Port": 8080, "Protocol": "http", "Services": services}))],
+    );
     for (host, expected) in [
         ("cart.SHOP.test.:80", "cart"),
         ("a.b.shop.test", "shop"),
@@ -77,25 +80,27 @@ fn an_invalid_or_unsupported_ingress_listener_stays_closed_and_is_reported() {
         (json!({"Enabled": true, "TLSMaxVersion": "TLSv1_0"}), json!({"Name": "web"}), "TLS.TLSMaxVersion"),
         (Value::Null, json!({"Name": "web", "Namespace": "team"}), "Namespace is not supported"),
     ] {
-        let entry = gateway(INGRESS, json!({"Port": 80, "TLS": tls, "Services": service}));
+        let entry = gateway(Kind::IngressGateway, json!({"Port": 80, "TLS": tls, "Services": service}));
         let warnings = report::warnings(&validated_entry(&entry).unwrap(), &|_, _| None);
         assert!(warnings.iter().any(|warning| warning.contains(expected)), "{warnings:?}");
-        assert!(listeners(INGRESS, &[entry])[0].is_err(), "{expected}");
+        assert!(listeners(Kind::IngressGateway, &[entry])[0].is_err(), "{expected}");
     }
 }
 
 #[test]
 fn a_listener_cannot_disable_the_tls_of_its_gateway() {
     let services = json!([{"Name": "web", "Hosts": ["Web.test:443", "*"]}]);
-    let mut entry =
-        gateway(INGRESS, json!({"Port": 443, "Protocol": "http", "TLS": {"Enabled": false}, "Services": services}));
+    let mut entry = gateway(
+        Kind::IngressGateway,
+        json!({"Port": 443, "Protocol": "http", "TLS": {"Enabled": false}, "Services": services}),
+    );
     assert_eq!(certificate_names(&validated_entry(&entry).unwrap(), "dc1"), Vec::<String>::new());
     entry["TLS"] = json!([{"enabled": true}]);
     assert_eq!(
         certificate_names(&validated_entry(&entry).unwrap(), "dc1"),
         ["*.ingress.consul", "*.ingress.dc1.consul", "web.test"]
     );
-    assert!(listeners(INGRESS, &[entry])[0].as_ref().unwrap().tls.is_some());
+    assert!(listeners(Kind::IngressGateway, &[entry])[0].as_ref().unwrap().tls.is_some());
 }
 
 #[test]
@@ -107,9 +112,9 @@ fn the_most_specific_rule_of_the_host_applies() {
     let weighted = json!({"Services": [{"Name": "blue", "Weight": 3}, {"Name": "green"}]});
     let rules = json!([weighted, rule("prefix", "/v", "prefix"), rule("exact", "/v1", "first"), by_header, rewriting]);
     let open = listeners(
-        API,
+        Kind::ApiGateway,
         &[
-            gateway(API, json!({"Name": "http", "Port": 80, "Protocol": "http", "Hostname": "*.test"})),
+            gateway(Kind::ApiGateway, json!({"Name": "http", "Port": 80, "Protocol": "http", "Hostname": "*.test"})),
             http_route("all", &[], rules),
             http_route("admin", &["admin.test", "admin.other"], rule("regex", "/[a-z]+", "admin")),
         ],
@@ -133,12 +138,16 @@ fn the_most_specific_rule_of_the_host_applies() {
 #[test]
 fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
     let jwt = json!({"JWT": {"Providers": [{"Name": "idp"}]}});
-    let listener = |field: &str, value: Value| gateway(API, json!({"Name": "a", "Port": 80, field: value}));
-    let inline = |chain: &str, key: &str| json!({"Kind": INLINE_CERTIFICATE, "Name": "c", "Certificate": chain, "PrivateKey": key});
+    let listener =
+        |field: &str, value: Value| gateway(Kind::ApiGateway, json!({"Name": "a", "Port": 80, field: value}));
+    let inline = |chain: &str, key: &str| {
+        let kind = Kind::InlineCertificate;
+        json!({"Kind": kind, "Name": "c", "Certificate": chain, "PrivateKey": key})
+    };
     for (entry, expected) in [
-        (gateway(API, json!([])), "Listeners must"),
-        (gateway(API, json!([null])), "Listeners[0].Name"),
-        (gateway(API, json!([{"Name": "a", "Port": 80}, {"Name": "b", "Port": 80}])), "Listeners[1].Port"),
+        (gateway(Kind::ApiGateway, json!([])), "Listeners must"),
+        (gateway(Kind::ApiGateway, json!([null])), "Listeners[0].Name"),
+        (gateway(Kind::ApiGateway, json!([{"Name": "a", "Port": 80}, {"Name": "b", "Port": 80}])), "Listeners[1].Port"),
         (listener("Protocol", json!("udp")), "Listeners[0].Protocol"),
         (listener("Override", jwt.clone()), "Listeners[0].Override.JWT"),
         (listener("TLS", json!({"MinVersion": "TLSv1_3"})), "Listeners[0].TLS.Certificates"),
@@ -150,7 +159,7 @@ fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
             http_route("r", &[], json!({"Services": {"Name": "web", "Partition": "p"}})),
             "Rules[0].Services[0]: Partition",
         ),
-        (json!({"Kind": TCP_ROUTE, "Name": "r", "Services": [{"Name": "a"}, {"Name": "b"}]}), "Services must"),
+        (json!({"Kind": Kind::TcpRoute, "Name": "r", "Services": [{"Name": "a"}, {"Name": "b"}]}), "Services must"),
         (inline(CHAIN, "hidden"), "PrivateKey must"),
         (inline(&format!("{CHAIN}{KEY}"), KEY), "Certificate must"),
     ] {
@@ -161,12 +170,14 @@ fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
 
 #[test]
 fn a_private_key_reaches_only_the_gateway_that_names_it() {
-    let certificate = json!({"Kind": INLINE_CERTIFICATE, "Name": "c", "Certificate": CHAIN, "PrivateKey": KEY});
-    let secured =
-        gateway(API, json!({"Name": "a", "Port": 443, "Protocol": "http", "TLS": {"Certificates": {"Name": "c"}}}));
-    assert!(listeners(API, std::slice::from_ref(&secured))[0].is_err(), "the certificate is missing");
+    let certificate = json!({"Kind": Kind::InlineCertificate, "Name": "c", "Certificate": CHAIN, "PrivateKey": KEY});
+    let secured = gateway(
+        Kind::ApiGateway,
+        json!({"Name": "a", "Port": 443, "Protocol": "http", "TLS": {"Certificates": {"Name": "c"}}}),
+    );
+    assert!(listeners(Kind::ApiGateway, std::slice::from_ref(&secured))[0].is_err(), "the certificate is missing");
     let state = state(&[certificate.clone(), secured]);
-    let has_key = |name| json!(state.gateway_snapshot(API, name).value).to_string().contains(KEY);
+    let has_key = |name| json!(state.gateway_snapshot(Kind::ApiGateway, name).value).to_string().contains(KEY);
     assert_eq!([has_key("gw"), has_key("other")], [true, false]);
     assert!(!validated_entry(&certificate).unwrap().redacted_view().to_string().contains(KEY));
 
@@ -181,14 +192,17 @@ fn a_private_key_reaches_only_the_gateway_that_names_it() {
     {
         secondary.apply(command);
     }
-    assert_eq!(Entry::list(&secondary.state, None).iter().map(|entry| entry.kind).collect::<Vec<_>>(), [API]);
+    assert_eq!(
+        Entry::list(&secondary.state, None).iter().map(|entry| entry.kind).collect::<Vec<_>>(),
+        [Kind::ApiGateway]
+    );
 }
 
 #[test]
 fn entries_that_an_older_agent_would_ignore_need_a_feature_level() {
     let mesh = |http: Value| json!({"Kind": "mesh", "HTTP": http});
     for (entry, level) in [
-        (gateway(INGRESS, Value::Null), crate::level::MESH),
+        (gateway(Kind::IngressGateway, Value::Null), crate::level::MESH),
         (mesh(json!({"Incoming": {"RequestNormalization": {"MergeSlashes": true}}})), crate::level::MESH),
         (mesh(json!({"SanitizeXForwardedClientCert": true})), crate::level::GATEWAYS),
         (http_route("r", &[], Value::Null), crate::level::GATEWAYS),

@@ -6,9 +6,9 @@ use serde_json::json;
 
 use super::*;
 use crate::Instant;
-use crate::mesh::Entry;
 use crate::mesh::block::Field;
 use crate::mesh::chain::{ChainRequest, compile};
+use crate::mesh::{Entry, Kind};
 
 struct Request(&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
@@ -34,7 +34,7 @@ fn table(entries: &[Value]) -> RouteTable {
     let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
     let entries: Vec<Entry> =
         entries.iter().chain([&defaults]).map(|one| Entry::read(one).expect("an entry")).collect();
-    let find = |kind: &str, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
+    let find = |kind: Kind, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
     let request = ChainRequest { service: "web", datacenter: "dc1", here: "dc1", ..ChainRequest::default() };
     let chain = compile(&find, &request).expect("a consistent chain");
     // Proxies on client agents receive the chain as JSON.

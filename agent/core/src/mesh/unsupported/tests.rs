@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::*;
-use crate::mesh::kinds::KINDS;
 use crate::mesh::shape::{FieldShape, Shape};
 
 /// Fields that take effect.
@@ -39,8 +38,8 @@ const OTHER_KINDS: &str =
 #[test]
 fn every_field_is_classified() {
     let mut fields = BTreeSet::new();
-    for (_, members) in KINDS.iter().filter(|(kind, _)| !OTHER_KINDS.split_whitespace().any(|other| other == *kind)) {
-        collect(&Shape::Object(members), &mut fields);
+    for kind in Kind::ALL.iter().filter(|kind| !OTHER_KINDS.split_whitespace().any(|other| other == kind.name())) {
+        collect(&Shape::Object(kind.fields()), &mut fields);
     }
     let classified = [IMPLEMENTED_FIELDS, INSPECTED_FIELDS, RELAXING_FIELDS, UNRESTRICTIVE_FIELDS]
         .into_iter()

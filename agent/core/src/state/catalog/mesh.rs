@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 
 use super::{HealthInstance, fold_name};
+use crate::mesh::Kind;
 use crate::mesh::gateway::TERMINATING;
 use crate::state::tables::{Collection, Index, Service, ServiceName, State};
 use crate::state::write::Write;
@@ -67,7 +68,7 @@ impl State {
     #[must_use]
     pub fn mesh_index(&self, service: &str) -> Index {
         let names = self.mesh_names(service);
-        let links = self.indexes.services.max(self.entries_index(TERMINATING)).max(1);
+        let links = self.indexes.services.max(self.entries_index(Kind::TerminatingGateway)).max(1);
         names.iter().map(|name| self.service_index(name)).fold(links, Index::max)
     }
 
@@ -78,7 +79,10 @@ impl State {
         let from = (service.clone(), String::new(), String::new());
         let speakers = self.speakers.range(from..).map(|(key, ())| key).take_while(|(of, ..)| *of == service);
         let instances = speakers.filter_map(|(_, node, id)| self.services.find(node, id));
-        instances.map(|instance| fold_name(&instance.name)).chain(self.gateways_of(TERMINATING, &service)).collect()
+        instances
+            .map(|instance| fold_name(&instance.name))
+            .chain(self.gateways_of(Kind::TerminatingGateway, &service))
+            .collect()
     }
 
     /// Returns a service's mesh-capable instances with their health, sorted by node and ID.

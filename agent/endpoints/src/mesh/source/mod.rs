@@ -14,6 +14,7 @@ use agent_api::{BlockingQuery, Error, Response};
 use agent_cluster::acl::TokenUse;
 use agent_cluster::mesh::LeafCertificates;
 use agent_cluster::rpc::frame::ProxyAddress;
+use agent_core::mesh::Kind;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
@@ -154,7 +155,7 @@ impl ProxySource for AgentSource {
         self.read_or_forward(self.forwarded.roots(), |server, _, index, wait| Box::pin(read_roots(server, index, wait)))
     }
 
-    fn settings(&self, kind: &'static str, name: &str) -> BlockingQuery<ProxySettings> {
+    fn settings(&self, kind: Kind, name: &str) -> BlockingQuery<ProxySettings> {
         self.watch(SettingsQuery { kind, name: name.to_owned() }, self.forwarded.settings(kind, name))
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_api::Response;
 use agent_core::filter::{Family, Filter};
+use agent_core::mesh::Kind;
 use agent_core::mesh::chain::{Chain, ChainRequest, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::namespaced::NamespacedName;
@@ -75,7 +76,7 @@ fn config_entries() -> Vec<Topic> {
 
 /// The in-process equivalent of `/v1/config/KIND/NAME`.
 pub(super) struct SettingsQuery {
-    pub kind: &'static str,
+    pub kind: Kind,
     pub name: String,
 }
 

@@ -89,7 +89,7 @@ async fn assert_same_result<T: PartialEq>(
 /// chain and the intentions of `db`, and how many instances the token sees.
 async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
     assert!(assert_same_result(source, |source| source.roots()).await.is_some());
-    for (kind, name) in [("service-defaults", "DB"), ("proxy-defaults", "global"), ("mesh", "global")] {
+    for (kind, name) in [(Kind::ServiceDefaults, "DB"), (Kind::ProxyDefaults, "global"), (Kind::Mesh, "global")] {
         assert_same_result(source, |source| source.settings(kind, name)).await;
     }
     for (filter, only_passing) in [("", true), ("Service.Port == 2", false), ("invalid ==", false)] {
