@@ -117,5 +117,11 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
 }
 
 fn configure(leaf: &LeafCertificate, roots: &[String], mesh: &ProxySettings) -> Tls {
-    MeshTls::new(&leaf.chain, &leaf.key, roots.iter().map(String::as_str), mesh.tls.as_ref()?).map(Arc::new)
+    MeshTls::new(
+        &leaf.chain,
+        &leaf.key,
+        roots.iter().map(String::as_str),
+        mesh.tls.as_ref().map_err(ToString::to_string)?,
+    )
+    .map(Arc::new)
 }

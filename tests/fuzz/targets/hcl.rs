@@ -9,13 +9,13 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|text: &str| {
     match agent_compat::hcl::parse(text).map(|written| Entry::read(&written)) {
         Err(refused) => assert!(!refused.to_string().is_empty()),
-        Ok(Err(refused)) => assert!(!refused.is_empty()),
+        Ok(Err(refused)) => assert!(!refused.to_string().is_empty()),
         Ok(Ok(mut entry)) => {
             // Earlier lictor versions stored config entries that are now rejected.
             let find = |kind: Kind, _: &str| (kind == entry.kind).then(|| entry.clone());
             assert!(report::warnings(&entry, &find).iter().all(|warning| !warning.contains('\n')));
             drop(ServiceIntentions::read(&find, "web"));
-            assert!(check(&mut entry).err().is_none_or(|refused| !refused.is_empty()));
+            assert!(check(&mut entry).err().is_none_or(|refused| !refused.to_string().is_empty()));
         }
     }
     let settings = Normalization::default();

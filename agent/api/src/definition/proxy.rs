@@ -107,7 +107,7 @@ impl Proxy {
     /// [`DecodeError`]: the value is malformed, or a restriction is not supported.
     pub fn decode(value: &Value, source: Source) -> Result<Proxy, DecodeError> {
         let fields = Fields::open(value, FIELDS, source, "structs.ConnectProxyConfig")?;
-        fields.get("EnvoyExtensions").map_or(Ok(()), check_extensions).map_err(invalid)?;
+        fields.get("EnvoyExtensions").map_or(Ok(()), check_extensions).map_err(|error| invalid(error.to_string()))?;
         let upstreams = fields.list("Upstreams", "structs.Upstreams")?;
         Ok(Proxy {
             destination_service_name: fields.string("DestinationServiceName")?,

@@ -114,7 +114,7 @@ fn load(file: &str) -> Result<(Value, Entry), Failure> {
     };
     let failed = |error: String| Failure::new(format!("Failed to decode config entry input: {error}"));
     let written = hcl::parse(&written).map_err(|error| failed(error.to_string()))?;
-    let entry = Entry::read(&written).map_err(failed)?;
+    let entry = Entry::read(&written).map_err(|error| failed(error.to_string()))?;
     Ok((written, entry))
 }
 

@@ -93,13 +93,17 @@ impl Issuer {
 
     async fn fetch(&self, env: &Env) -> Result<KeySet, String> {
         if !self.source.is_discovered {
-            return KeySet::parse(&self.client.get(env, &self.url).await.map_err(|error| error.to_string())?);
+            return KeySet::parse(&self.client.get(env, &self.url).await.map_err(|error| error.to_string())?)
+                .map_err(|error| error.to_string());
         }
         let document =
             self.client.get(env, &append_path(&self.url, Discovery::PATH)).await.map_err(|error| error.to_string())?;
-        let Discovery { issuer, jwks_uri } = Discovery::parse(&document, &self.source.url)?;
+        let Discovery { issuer, jwks_uri } =
+            Discovery::parse(&document, &self.source.url).map_err(|error| error.to_string())?;
         let url = resolve_reference(&self.url, &jwks_uri)
             .map_err(|why| format!("the discovery document's jwks_uri {why}"))?;
-        Ok(KeySet::parse(&self.client.get(env, &url).await.map_err(|error| error.to_string())?)?.issued_by(issuer))
+        Ok(KeySet::parse(&self.client.get(env, &url).await.map_err(|error| error.to_string())?)
+            .map_err(|error| error.to_string())?
+            .issued_by(issuer))
     }
 }

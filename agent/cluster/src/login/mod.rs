@@ -33,7 +33,7 @@ enum Verifier {
 impl Verifier {
     fn new(kind: &str, settings: &Map<String, Value>) -> Result<Verifier, String> {
         match kind {
-            JWT => match key_source(settings)? {
+            JWT => match key_source(settings).map_err(|error| error.to_string())? {
                 KeySource::Static(_) => Ok(Verifier::StaticKeys),
                 KeySource::Remote(remote) => Ok(Verifier::Issuer(Arc::new(Issuer::new(remote)?))),
             },
@@ -83,12 +83,14 @@ impl Authenticator {
         let none = Map::new();
         let settings = method.members.get("Config").and_then(Value::as_object).unwrap_or(&none);
         // A malformed token causes no request.
-        let parsed = Jwt::parse(token)?;
+        let parsed = Jwt::parse(token).map_err(|error| error.to_string())?;
         match self.verifier(store, method, settings)? {
-            Verifier::StaticKeys => jwt::verify(token, settings, env.clock.wall_ms()),
+            Verifier::StaticKeys => {
+                jwt::verify(token, settings, env.clock.wall_ms()).map_err(|error| error.to_string())
+            }
             Verifier::Issuer(issuer) => {
                 let keys = issuer.keys_for(env, &method.id, &parsed).await?;
-                parsed.verify(&keys, settings, env.clock.wall_ms())
+                parsed.verify(&keys, settings, env.clock.wall_ms()).map_err(|error| error.to_string())
             }
             Verifier::Kubernetes(reviewer) => {
                 let account = reviewer.review(env, &method.id, token).await?;

@@ -108,7 +108,7 @@ impl MeshCa<'_> {
     /// The settings are invalid or could not be stored.
     pub async fn configure(self, config: Map<String, Value>, cluster_id: Option<String>) -> Result<(), CaError> {
         let invalid = |error: RootError| CaError::Config(error.to_string());
-        ca_config::check(&config).map_err(CaError::Config)?;
+        ca_config::check(&config).map_err(|error| CaError::Config(error.to_string()))?;
         let StoredCa { mut content, modify_index, .. } = self.get_or_create().await?;
         let (ca, source) = (&mut content.known, RootSource::of(&config).map_err(invalid)?);
         if source != RootSource::Generated {

@@ -23,8 +23,8 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
     /// A discovery chain would no longer compile.
-    #[error("{0}")]
-    BrokenChain(String),
+    #[error(transparent)]
+    BrokenChain(chain::ChainError),
     /// The write failed.
     #[error(transparent)]
     Server(#[from] ServerError),
@@ -33,7 +33,7 @@ pub enum EntryError {
 impl From<EntryError> for ApiError {
     fn from(error: EntryError) -> ApiError {
         match error {
-            EntryError::BrokenChain(why) => ApiError::internal(why),
+            EntryError::BrokenChain(why) => ApiError::internal(why.to_string()),
             EntryError::Server(error) => error.into(),
         }
     }
@@ -96,7 +96,7 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
         return;
     }
     // Invalid entries were reported when the configuration was loaded.
-    let read = |written| Entry::read(written).and_then(|mut entry| check(&mut entry).map(|()| entry)).ok();
+    let read = |written| Entry::read(written).ok().and_then(|mut entry| check(&mut entry).is_ok().then_some(entry));
     let mut entries: Vec<Entry> = configured.iter().filter_map(read).collect();
     // All other entries depend on the protocol that the defaults set, and routers and splitters depend on resolvers.
     let rank = |entry: &Entry| chain::KINDS.iter().position(|kind| *kind == entry.kind);

@@ -1,5 +1,7 @@
 //! Verifies JSON Web Tokens against the public keys and the settings of an auth method.
 
+mod error;
+
 use std::collections::BTreeMap;
 
 use agent_compat::duration;
@@ -10,6 +12,8 @@ use serde_json::{Map, Value};
 use super::key_set::{KeySet, PublicKey};
 use super::login::Identity;
 use crate::state::tables::UnixMs;
+
+pub use error::{ClaimError, JwtError, SettingsError};
 
 /// The maximum token size in bytes.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
@@ -72,14 +76,14 @@ const DISCOVERY: [&str; 2] = ["OIDCDiscoveryURL", "OIDCDiscoveryCACert"];
 ///
 /// # Errors
 /// A setting is invalid. The message matches Consul's.
-pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, String> {
+pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, SettingsError> {
     reject_unknown(settings, &SETTINGS)?;
     check_types(settings)?;
     let is_set =
         |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), Some("")) && !value.is_null());
     let string = |name: &str| settings.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let pems = setting_strings(settings.get("JWTValidationPubKeys"));
-    let remote: Vec<[&str; 2]> = [JWKS, DISCOVERY].into_iter().filter(|[url, _]| is_set(url)).collect();
+    let remote: Vec<[&'static str; 2]> = [JWKS, DISCOVERY].into_iter().filter(|[url, _]| is_set(url)).collect();
     for name in ["ClockSkewLeeway", "ExpirationLeeway", "NotBeforeLeeway"] {
         leeway_s(settings, name, 0)?;
     }
@@ -88,39 +92,29 @@ pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, String> {
         [names @ [url, ca]] if pems.iter().all(String::is_empty) => {
             let [other_url, other_ca] = if names == JWKS { DISCOVERY } else { JWKS };
             if is_set(other_ca) {
-                return Err(format!("'{other_ca}' should not be set unless '{other_url}' is set: use '{ca}'"));
+                return Err(SettingsError::MisplacedCa { unused_ca: other_ca, unset_url: other_url, ca });
             }
             Ok(KeySource::Remote(RemoteKeys { url: string(url), ca_pem: string(ca), is_discovered: names != JWKS }))
         }
-        _ => {
-            let names = "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL'";
-            Err(format!("{names} must be set for type \"jwt\""))
-        }
+        _ => Err(SettingsError::KeySourceCount),
     }
 }
 
 /// Rejects a setting that is not in `known`, with Consul's error message.
-pub(super) fn reject_unknown(settings: &Map<String, Value>, known: &[&str]) -> Result<(), String> {
+pub(super) fn reject_unknown(settings: &Map<String, Value>, known: &[&str]) -> Result<(), SettingsError> {
     match settings.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(name) => Err(format!("error decoding config: 1 error(s) decoding:\n\n* '' has invalid keys: {name}")),
+        Some(name) => Err(SettingsError::Unknown(name.clone())),
         None => Ok(()),
     }
 }
 
-fn static_keys(pems: &[String]) -> Result<KeySet, String> {
-    let parse = |(position, pem): (usize, &String)| {
-        PublicKey::from_pem(pem).ok_or_else(|| {
-            format!(
-                "error parsing public key JWTValidationPubKeys[{position}]: data does not contain any valid RSA, \
-                 ECDSA, or ED25519 public keys"
-            )
-        })
-    };
+fn static_keys(pems: &[String]) -> Result<KeySet, SettingsError> {
+    let parse = |(position, pem): (usize, &String)| PublicKey::from_pem(pem).ok_or(SettingsError::InvalidKey(position));
     pems.iter().enumerate().map(parse).collect()
 }
 
 /// Rejects settings of the wrong type. Such a setting would otherwise be ignored, and its restriction not enforced.
-fn check_types(settings: &Map<String, Value>) -> Result<(), String> {
+fn check_types(settings: &Map<String, Value>) -> Result<(), SettingsError> {
     for (name, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
         let (is_valid, expected) = match name.as_str() {
             "BoundIssuer" | "JWKSURL" | "OIDCDiscoveryURL" => (value.is_string(), "a string"),
@@ -134,7 +128,7 @@ fn check_types(settings: &Map<String, Value>) -> Result<(), String> {
             _ => continue,
         };
         if !is_valid {
-            return Err(format!("error decoding config: {name} must be {expected}"));
+            return Err(SettingsError::WrongType { name: name.clone(), expected });
         }
     }
     Ok(())
@@ -178,32 +172,33 @@ impl<'a> Jwt<'a> {
     ///
     /// # Errors
     /// The token is malformed or too long. The error contains no part of the token.
-    pub fn parse(token: &'a str) -> Result<Jwt<'a>, String> {
-        let parse = |why: &str| format!("error parsing token: {why}");
+    pub fn parse(token: &'a str) -> Result<Jwt<'a>, JwtError> {
         if token.is_empty() {
-            return Err("missing jwt".to_owned());
+            return Err(JwtError::Missing);
         }
         if token.len() > TOKEN_BYTES_MAX {
-            return Err(parse(&format!("the token is longer than {TOKEN_BYTES_MAX} bytes")));
+            return Err(JwtError::TooLong(TOKEN_BYTES_MAX));
         }
         let [header, payload, signed] = token.split('.').collect::<Vec<_>>()[..] else {
-            return Err(parse("square/go-jose: compact JWS format must have three parts"));
+            return Err(JwtError::Malformed("square/go-jose: compact JWS format must have three parts"));
         };
         let object = |part: &str| -> Option<Map<String, Value>> {
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
         };
-        let header = object(header).ok_or_else(|| parse("the JWT header is not valid JSON"))?;
+        let header = object(header).ok_or(JwtError::Malformed("the JWT header is not valid JSON"))?;
         // RFC 7515, section 4.1.11: a critical extension must be understood, and this module implements no extensions.
         if header.contains_key("crit") {
-            return Err(parse("the JWT has a crit header, which is not supported"));
+            return Err(JwtError::Malformed("the JWT has a crit header, which is not supported"));
         }
         let field = |name: &str| header.get(name).and_then(Value::as_str).map(str::to_owned);
         Ok(Jwt {
             algorithm: field("alg").unwrap_or_default(),
-            claims: object(payload).ok_or_else(|| parse("the JWT claims are not valid JSON"))?,
+            claims: object(payload).ok_or(JwtError::Malformed("the JWT claims are not valid JSON"))?,
             key_id: field("kid"),
             message: &token[..token.len() - signed.len() - 1],
-            signature: URL_SAFE_NO_PAD.decode(signed).map_err(|_| parse("the JWT signature is not valid base64"))?,
+            signature: URL_SAFE_NO_PAD
+                .decode(signed)
+                .map_err(|_| JwtError::Malformed("the JWT signature is not valid base64"))?,
         })
     }
 
@@ -217,18 +212,18 @@ impl<'a> Jwt<'a> {
     ///
     /// # Errors
     /// The reason the token is rejected.
-    pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, String> {
+    pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, JwtError> {
         // Earlier versions stored auth methods without this check.
         check_types(settings)?;
         let (algorithm, supported) = (&self.algorithm, setting_strings(settings.get("JWTSupportedAlgs")));
         if !supported.is_empty() && !supported.contains(algorithm) {
-            return Err(format!("the token's signing algorithm {algorithm:?} is not listed in JWTSupportedAlgs"));
+            return Err(JwtError::UnlistedAlgorithm(algorithm.clone()));
         }
         if !self.is_signed_by(keys) {
-            return Err("no known key successfully validated the token signature".to_owned());
+            return Err(JwtError::BadSignature);
         }
         if keys.issuer().is_some_and(|issuer| self.claims.get("iss").and_then(Value::as_str) != Some(issuer)) {
-            return Err("error validating claims: invalid issuer (iss)".to_owned());
+            return Err(ClaimError::WrongIssuer.into());
         }
         check_claims(&self.claims, settings, now_ms / 1000)?;
         identity(&self.claims.clone().into(), settings)
@@ -239,7 +234,7 @@ impl<'a> Jwt<'a> {
 ///
 /// # Errors
 /// The reason the token is rejected.
-pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, String> {
+pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, JwtError> {
     let keys = setting_strings(settings.get("JWTValidationPubKeys"))
         .iter()
         .filter_map(|pem| PublicKey::from_pem(pem))
@@ -247,8 +242,7 @@ pub fn verify(token: &str, settings: &Map<String, Value>, now_ms: UnixMs) -> Res
     Jwt::parse(token)?.verify(&keys, settings, now_ms)
 }
 
-fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), String> {
-    let invalid = |what: &str| Err(format!("error validating claims: {what}"));
+fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), ClaimError> {
     for (name, value) in claims.iter().filter(|(_, value)| !value.is_null()) {
         let (is_valid, expected) = match name.as_str() {
             "iss" | "sub" | "jti" => (value.is_string(), "a string"),
@@ -257,29 +251,29 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
             _ => continue,
         };
         if !is_valid {
-            return invalid(&format!("{name} must be {expected}"));
+            return Err(ClaimError::WrongType { name: name.clone(), expected });
         }
     }
     let issuer = settings.get("BoundIssuer").and_then(Value::as_str).unwrap_or_default();
     if !issuer.is_empty() && claims.get("iss").and_then(Value::as_str) != Some(issuer) {
-        return invalid("invalid issuer (iss)");
+        return Err(ClaimError::WrongIssuer);
     }
     let (wanted, audiences) = (setting_strings(settings.get("BoundAudiences")), setting_strings(claims.get("aud")));
     if wanted.is_empty() && !audiences.is_empty() {
-        return invalid("audience claim found in JWT but no audiences are bound");
+        return Err(ClaimError::UnexpectedAudience);
     }
     if !wanted.is_empty() && !wanted.iter().any(|name| audiences.contains(name)) {
-        return invalid("invalid audience (aud)");
+        return Err(ClaimError::WrongAudience);
     }
-    check_times(claims, settings, now_s).or_else(|why| invalid(&why))
+    check_times(claims, settings, now_s)
 }
 
 /// Checks that a token is currently valid. A missing expiration time is derived from the start time, and vice versa.
-fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), String> {
+fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), ClaimError> {
     let time = |name: &str| claims.get(name).and_then(Value::as_f64).map_or(0, |seconds| seconds as u64);
     let (issued, from, until) = (time("iat"), time("nbf"), time("exp"));
     if issued.max(from).max(until) == 0 {
-        return Err("no issue time, notBefore, or expiration time encoded in token".to_owned());
+        return Err(ClaimError::NoTime);
     }
     let until = match until {
         0 => issued.max(from).saturating_add(leeway_s(settings, "ExpirationLeeway", DEFAULT_LIFETIME_S)?),
@@ -292,24 +286,24 @@ fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s
     };
     let skew = leeway_s(settings, "ClockSkewLeeway", DEFAULT_CLOCK_SKEW_S)?;
     let latest = now_s.saturating_add(skew);
-    let fault = match () {
-        () if latest < from => "token not valid yet (nbf)",
-        () if now_s > until.saturating_add(skew) => "token is expired (exp)",
-        () if latest < issued => "token issued in the future (iat)",
-        () => return Ok(()),
-    };
-    Err(format!("square/go-jose/jwt: validation failed, {fault}"))
+    match () {
+        () if latest < from => Err(ClaimError::NotYetValid),
+        () if now_s > until.saturating_add(skew) => Err(ClaimError::Expired),
+        () if latest < issued => Err(ClaimError::IssuedInFuture),
+        () => Ok(()),
+    }
 }
 
 /// Reads a leeway setting, written in nanoseconds or as a duration, and returns it in seconds. As in Consul, a missing
 /// or zero value selects the default, and a negative value means no leeway.
-fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u64, String> {
+fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u64, SettingsError> {
     let ns = match settings.get(name) {
         None | Some(Value::Null) => Some(0),
         Some(Value::String(text)) => text.parse().or_else(|_| duration::parse(text)).ok(),
         Some(number) => number.as_i64(),
     };
-    match ns.ok_or_else(|| format!("error decoding config: {name} must be a duration such as \"30s\""))? {
+    let expected = "a duration such as \"30s\"";
+    match ns.ok_or_else(|| SettingsError::WrongType { name: name.to_owned(), expected })? {
         0 => Ok(usual_s),
         ..0 => Ok(0),
         ns => Ok(ns.unsigned_abs() / duration::SECOND.unsigned_abs()),
@@ -318,7 +312,7 @@ fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u
 
 /// Builds an identity from the mapped claims. A claim of the wrong type is an error, because dropping the claim could
 /// satisfy a negative selector.
-fn identity(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, String> {
+fn identity(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, JwtError> {
     let claim = |path: &str| if path.starts_with('/') { claims.pointer(path) } else { claims.get(path) };
     let mapped = |setting: &str| {
         let mappings = settings.get(setting).and_then(Value::as_object).into_iter().flatten();
@@ -326,13 +320,14 @@ fn identity(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, S
             Some((path, name.as_str()?.to_owned(), claim(path).filter(|value| !value.is_null())?))
         })
     };
+    let wrong_type = |path: &str, expected| JwtError::Mapping { path: path.to_owned(), expected };
     let (mut values, mut lists) = (BTreeMap::new(), BTreeMap::new());
     for (path, name, value) in mapped("ClaimMappings") {
-        values.insert(name, text(value).ok_or_else(|| format!("error converting claim {path:?} to a string"))?);
+        values.insert(name, text(value).ok_or_else(|| wrong_type(path, "a string"))?);
     }
     for (path, name, value) in mapped("ListClaimMappings") {
         let list: Option<Vec<String>> = items(Some(value)).iter().map(text).collect();
-        lists.insert(name, list.ok_or_else(|| format!("error converting claim {path:?} to a list of strings"))?);
+        lists.insert(name, list.ok_or_else(|| wrong_type(path, "a list of strings"))?);
     }
     Ok(Identity { values, lists, service_account: None })
 }
@@ -407,7 +402,7 @@ mod tests {
         ] {
             let mut claims = claims.clone();
             claims[change] = value;
-            let refused = verify(&signed_jwt("ES256", &claims, sign), &settings, NOW_MS).expect_err(why);
+            let refused = verify(&signed_jwt("ES256", &claims, sign), &settings, NOW_MS).expect_err(why).to_string();
             assert!(refused.contains(why), "{refused}");
         }
         for (name, value) in [
@@ -419,28 +414,37 @@ mod tests {
         ] {
             let mut settings = settings.clone();
             settings.insert(name.to_owned(), value);
-            assert!(key_source(&settings).expect_err(name).contains(name));
-            assert!(verify(&signed_jwt("ES256", &claims, sign), &settings, NOW_MS).expect_err(name).contains(name));
+            assert!(key_source(&settings).expect_err(name).to_string().contains(name));
+            assert!(
+                verify(&signed_jwt("ES256", &claims, sign), &settings, NOW_MS)
+                    .expect_err(name)
+                    .to_string()
+                    .contains(name)
+            );
         }
         let header = encode(br#"{"alg": "ES256", "crit": ["x"], "x": 1}"#);
         let message = format!("{header}.{}", encode(claims.to_string().as_bytes()));
         let critical = format!("{message}.{}", encode(&sign(message.as_bytes())));
-        assert!(verify(&critical, &settings, NOW_MS).expect_err("the extension is unknown").contains("crit"));
+        assert!(
+            verify(&critical, &settings, NOW_MS).expect_err("the extension is unknown").to_string().contains("crit")
+        );
         let other = Ed25519KeyPair::from_pkcs8(Ed25519KeyPair::generate_pkcs8(&random).unwrap().as_ref()).unwrap();
         for token in [
             signed_jwt("ES256", &claims, |message| other.sign(message).as_ref().to_vec()),
             signed_jwt("none", &claims, |_| Vec::new()),
             signed_jwt("HS256", &claims, sign),
         ] {
-            let refused = verify(&token, &settings, NOW_MS).expect_err("nobody signed it");
+            let refused = verify(&token, &settings, NOW_MS).expect_err("nobody signed it").to_string();
             assert_eq!(refused, "no known key successfully validated the token signature");
         }
-        assert!(verify("a.b", &settings, NOW_MS).expect_err("nonsense").contains("three parts"));
+        assert!(verify("a.b", &settings, NOW_MS).expect_err("nonsense").to_string().contains("three parts"));
     }
 
     #[test]
     fn invalid_settings_are_rejected() {
-        let check = |settings: Value| key_source(settings.as_object().expect("an object")).expect_err("it is wrong");
+        let check = |settings: Value| {
+            key_source(settings.as_object().expect("an object")).expect_err("it is wrong").to_string()
+        };
         assert!(check(json!({})).starts_with("exactly one of"));
         assert!(check(json!({"JWTValidationPubKeys": ["x"]})).contains("JWTValidationPubKeys[0]"));
         assert!(check(json!({"Nope": 1})).ends_with("has invalid keys: Nope"));
@@ -483,7 +487,9 @@ mod tests {
             let judged = check_times(&claims, settings.as_object().expect("an object"), now_s);
             match fault {
                 "" => assert_eq!(judged, Ok(()), "{claims:?}"),
-                fault => assert!(judged.as_ref().is_err_and(|why| why.contains(fault)), "{claims:?}: {judged:?}"),
+                fault => {
+                    assert!(judged.as_ref().is_err_and(|why| why.to_string().contains(fault)), "{claims:?}: {judged:?}")
+                }
             }
         }
     }

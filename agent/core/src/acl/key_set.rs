@@ -132,20 +132,35 @@ impl FromIterator<PublicKey> for KeySet {
     }
 }
 
+/// Why a key set or a discovery document is unusable.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeySetError {
+    /// The document is not a JSON Web Key Set.
+    #[error("the key set must be a JSON object with a \"keys\" list")]
+    Malformed,
+    /// The key set has this many keys, which is more than [`KEYS_MAX`].
+    #[error("the key set has {0} keys, but the limit is {KEYS_MAX}")]
+    TooManyKeys(usize),
+    /// The document is not an OpenID Connect discovery document.
+    #[error("the discovery document must be a JSON object with \"issuer\" and \"jwks_uri\"")]
+    MalformedDiscovery,
+    /// The discovery document describes this other issuer.
+    #[error("the discovery document names the issuer {0:?}: set OIDCDiscoveryURL to that URL")]
+    WrongIssuer(String),
+}
+
 impl KeySet {
     /// Reads a JSON Web Key Set. As RFC 7517 requires, keys that are malformed, unsupported or not for signatures are
     /// skipped, so the result may be empty.
     ///
     /// # Errors
     /// The document is not a key set, or has more than [`KEYS_MAX`] keys.
-    pub fn parse(json: &[u8]) -> Result<KeySet, String> {
+    pub fn parse(json: &[u8]) -> Result<KeySet, KeySetError> {
         let keys = serde_json::from_slice::<Value>(json).ok().and_then(|mut set| set.get_mut("keys").map(Value::take));
         match keys {
-            Some(Value::Array(keys)) if keys.len() > KEYS_MAX => {
-                Err(format!("the key set has {} keys, but the limit is {KEYS_MAX}", keys.len()))
-            }
+            Some(Value::Array(keys)) if keys.len() > KEYS_MAX => Err(KeySetError::TooManyKeys(keys.len())),
             Some(Value::Array(keys)) => Ok(keys.into_iter().filter_map(PublicKey::from_jwk).collect()),
-            _ => Err("the key set must be a JSON object with a \"keys\" list".to_owned()),
+            _ => Err(KeySetError::Malformed),
         }
     }
 
@@ -195,14 +210,10 @@ impl Discovery {
     ///
     /// # Errors
     /// The document is malformed, or describes another issuer.
-    pub fn parse(json: &[u8], issuer_url: &str) -> Result<Discovery, String> {
-        let found: Discovery = serde_json::from_slice(json)
-            .map_err(|_| "the discovery document must be a JSON object with \"issuer\" and \"jwks_uri\"".to_owned())?;
+    pub fn parse(json: &[u8], issuer_url: &str) -> Result<Discovery, KeySetError> {
+        let found: Discovery = serde_json::from_slice(json).map_err(|_| KeySetError::MalformedDiscovery)?;
         if found.issuer.trim_end_matches('/') != issuer_url.trim_end_matches('/') {
-            let issuer: String = found.issuer.chars().take(200).collect();
-            return Err(format!(
-                "the discovery document names the issuer {issuer:?}: set OIDCDiscoveryURL to that URL"
-            ));
+            return Err(KeySetError::WrongIssuer(found.issuer.chars().take(200).collect()));
         }
         Ok(found)
     }
@@ -251,6 +262,6 @@ mod tests {
         assert!(KeySet::parse(br#"{"keys": []}"#).unwrap().is_empty());
         let document = br#"{"issuer": "https://a.example/", "jwks_uri": "https://a.example/keys"}"#;
         assert_eq!(Discovery::parse(document, "https://a.example").unwrap().issuer, "https://a.example/");
-        assert!(Discovery::parse(document, "https://b.example").unwrap_err().contains("names the issuer"));
+        assert!(Discovery::parse(document, "https://b.example").unwrap_err().to_string().contains("names the issuer"));
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::jwt::{Jwt, reject_unknown};
+use super::jwt::{Jwt, JwtError, SettingsError, reject_unknown};
 
 /// The settings of an auth method of type `kubernetes`.
 pub const SETTINGS: [&str; 3] = ["Host", "CACert", "ServiceAccountJWT"];
@@ -28,8 +28,8 @@ pub struct ApiServer {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiServerError {
     /// A setting is unknown.
-    #[error("{0}")]
-    UnknownSetting(String),
+    #[error(transparent)]
+    UnknownSetting(SettingsError),
     /// A setting has the wrong type.
     #[error("error decoding config: {0} must be a string")]
     NotAString(&'static str),
@@ -38,7 +38,7 @@ pub enum ApiServerError {
     Missing(&'static str),
     /// The reviewer's token is malformed.
     #[error("Config.ServiceAccountJWT is not a valid JWT: {0}")]
-    MalformedToken(String),
+    MalformedToken(JwtError),
 }
 
 impl ApiServer {

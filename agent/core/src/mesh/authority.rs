@@ -8,7 +8,7 @@ use agent_compat::go::unescape_path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
+use super::ca_config::{CaConfigError, ROOT_TTL_MS, root_ttl_ms};
 use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
@@ -131,19 +131,19 @@ impl MeshCaRecord {
 ///
 /// # Errors
 /// The value is too short, too long, or not a valid duration.
-pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
+pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, CaConfigError> {
     let Some(said) = config.get("LeafCertTTL").filter(|said| !said.is_null()) else { return Ok(LEAF_TTL_MS) };
     let parsed = match said {
         Value::String(text) => {
-            duration::parse(text).map_err(|_| format!("LeafCertTTL {text:?} is not a valid duration"))?
+            duration::parse(text).map_err(|_| CaConfigError::MalformedLeafTtl(format!("{text:?}")))?
         }
-        other => other.as_i64().ok_or_else(|| format!("LeafCertTTL {other} is not a valid duration"))?,
+        other => other.as_i64().ok_or_else(|| CaConfigError::MalformedLeafTtl(other.to_string()))?,
     };
     let ms = u64::try_from(parsed / 1_000_000).unwrap_or(0);
     match ms {
-        ..LEAF_TTL_MS_MIN => Err("leaf cert TTL must be greater or equal than 1h0m0s".to_owned()),
+        ..LEAF_TTL_MS_MIN => Err(CaConfigError::LeafTtlTooShort),
         LEAF_TTL_MS_MIN..=LEAF_TTL_MS_MAX => Ok(ms),
-        _ => Err("leaf cert TTL must be less than 8760h0m0s".to_owned()),
+        _ => Err(CaConfigError::LeafTtlTooLong),
     }
 }
 
@@ -228,7 +228,10 @@ mod tests {
     fn leaf_cert_ttl_is_bounded() {
         let of = |said: Value| leaf_ttl_ms(json!({"LeafCertTTL": said}).as_object().expect("an object"));
         assert_eq!(of(json!("48h")), Ok(48 * 3_600_000));
-        assert_eq!(of(json!("1m")), Err("leaf cert TTL must be greater or equal than 1h0m0s".to_owned()));
+        assert_eq!(
+            of(json!("1m")).map_err(|error| error.to_string()),
+            Err("leaf cert TTL must be greater or equal than 1h0m0s".to_owned())
+        );
         for wrong in [json!("9000h"), json!("soon"), json!([1])] {
             assert!(of(wrong).is_err());
         }

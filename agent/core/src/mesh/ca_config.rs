@@ -24,6 +24,35 @@ const NAMES: [&str; 12] = [
     "SkipValidate",
 ];
 
+/// Why the CA cannot honor its settings.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CaConfigError {
+    /// `LeafCertTTL` has this value, which is not a duration. A string is quoted.
+    #[error("LeafCertTTL {0} is not a valid duration")]
+    MalformedLeafTtl(String),
+    /// `LeafCertTTL` is below the minimum.
+    #[error("leaf cert TTL must be greater or equal than 1h0m0s")]
+    LeafTtlTooShort,
+    /// `LeafCertTTL` is above the maximum.
+    #[error("leaf cert TTL must be less than 8760h0m0s")]
+    LeafTtlTooLong,
+    /// `RootCertTTL` is malformed or too short.
+    #[error("RootCertTTL must be a duration at least as long as LeafCertTTL")]
+    InvalidRootTtl,
+    /// The named setting is negative or is not a number.
+    #[error("{0} must be a non-negative number")]
+    InvalidNumber(String),
+    /// The named setting is not a string.
+    #[error("{0} must be a PEM string")]
+    NotPem(&'static str),
+    /// The CA cannot generate a key of the requested type.
+    #[error("PrivateKeyType must be \"ec\": to use another key type, supply your own key in PrivateKey")]
+    UnsupportedKeyType,
+    /// The CA cannot generate a key of the requested size.
+    #[error("PrivateKeyBits must be 256: to use a larger key, supply your own key in PrivateKey")]
+    UnsupportedKeySize,
+}
+
 /// Returns the API name of a setting that is written in any spelling; `None` for an unknown setting.
 #[must_use]
 pub fn canonical_name(written: &str) -> Option<&'static str> {
@@ -35,7 +64,7 @@ pub fn canonical_name(written: &str) -> Option<&'static str> {
 ///
 /// # Errors
 /// A setting is invalid or unsupported. The message names the setting and the remedy.
-pub fn check(config: &Map<String, Value>) -> Result<(), String> {
+pub fn check(config: &Map<String, Value>) -> Result<(), CaConfigError> {
     leaf_ttl_ms(config)?;
     root_ttl_ms(config)?;
     number(config, "CSRMaxPerSecond")?;
@@ -43,18 +72,16 @@ pub fn check(config: &Map<String, Value>) -> Result<(), String> {
     if let Some(name) =
         ["RootCert", "PrivateKey"].iter().find(|name| get(config, name).is_some_and(|pem| !pem.is_string()))
     {
-        return Err(format!("{name} must be a PEM string"));
+        return Err(CaConfigError::NotPem(name));
     }
     if get(config, "PrivateKey").is_some() {
         return Ok(());
     }
     if get(config, "PrivateKeyType").is_some_and(|kind| kind != "ec") {
-        return Err(
-            "PrivateKeyType must be \"ec\": to use another key type, supply your own key in PrivateKey".to_owned()
-        );
+        return Err(CaConfigError::UnsupportedKeyType);
     }
     if number(config, "PrivateKeyBits")?.is_some_and(|bits| bits > 256.0) {
-        return Err("PrivateKeyBits must be 256: to use a larger key, supply your own key in PrivateKey".to_owned());
+        return Err(CaConfigError::UnsupportedKeySize);
     }
     Ok(())
 }
@@ -63,7 +90,7 @@ pub fn check(config: &Map<String, Value>) -> Result<(), String> {
 ///
 /// # Errors
 /// `RootCertTTL` is not a duration, or is shorter than the lifetime of a leaf certificate.
-pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
+pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, CaConfigError> {
     let ttl_ms = match get(config, "RootCertTTL") {
         None => Some(0),
         Some(Value::String(text)) => duration::parse_ms(text).ok(),
@@ -72,7 +99,7 @@ pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
     match ttl_ms {
         Some(0) => Ok(ROOT_TTL_MS),
         Some(ttl_ms) if ttl_ms >= leaf_ttl_ms(config)? => Ok(ttl_ms),
-        _ => Err("RootCertTTL must be a duration at least as long as LeafCertTTL".to_owned()),
+        _ => Err(CaConfigError::InvalidRootTtl),
     }
 }
 
@@ -80,11 +107,11 @@ pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, String> {
 ///
 /// # Errors
 /// The setting is negative or not a number.
-pub fn number(config: &Map<String, Value>, name: &str) -> Result<Option<f64>, String> {
+pub fn number(config: &Map<String, Value>, name: &str) -> Result<Option<f64>, CaConfigError> {
     let Some(value) = get(config, name) else { return Ok(None) };
     match value.as_f64().or_else(|| value.as_str()?.parse().ok()) {
         Some(number) if number >= 0.0 => Ok((number > 0.0).then_some(number)),
-        _ => Err(format!("{name} must be a non-negative number")),
+        _ => Err(CaConfigError::InvalidNumber(name.to_owned())),
     }
 }
 

@@ -4,6 +4,7 @@
 //! datacenter or peer. Nodes and targets have Consul's names and format.
 
 mod destination;
+mod error;
 mod graph;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
 
 pub use destination::Destination;
+pub use error::ChainError;
 pub use graph::{Chain, Failover, MeshGateway, Node, Resolver, Route, Split, Subset, Target};
 
 /// The default connect timeout.
@@ -93,7 +95,7 @@ pub(super) fn protocol(find: &EntryLookup<'_>, service: &str) -> String {
 ///
 /// # Errors
 /// The entries are inconsistent.
-pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Chain, String> {
+pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Chain, ChainError> {
     let mut compiler = Compiler {
         find,
         question,
@@ -111,10 +113,7 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
     let is_readable = ["http", "http2", "grpc"].contains(&compiler.protocol.as_str());
     let splits = [Kind::ServiceRouter, Kind::ServiceSplitter].into_iter().any(|kind| find(kind, service).is_some());
     if splits && !is_readable && question.protocol.is_empty() {
-        return Err(format!(
-            "discovery chain {service:?} uses a protocol {:?} that does not permit advanced routing or splitting behavior",
-            compiler.protocol
-        ));
+        return Err(ChainError::RoutingWithoutHttp { chain: service.to_owned(), protocol: compiler.protocol });
     }
     let start = match is_readable {
         true => compiler.router(service)?,
@@ -136,7 +135,7 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
 impl State {
     /// Compiles a chain from the stored config entries. A blocking query watches the topic of the `ConfigEntry`
     /// collection.
-    pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> QueryResult<Result<Chain, String>> {
+    pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> QueryResult<Result<Chain, ChainError>> {
         let value = compile(&|kind, name| Entry::find(self, kind, name), question);
         QueryResult { index: self.documents_changed(Collection::ConfigEntry).max(1), value }
     }
@@ -166,7 +165,7 @@ impl Compiler<'_> {
     }
 
     /// Rejects a target whose protocol differs from the chain's.
-    fn check_protocol(&self, target: &TargetKey) -> Result<(), String> {
+    fn check_protocol(&self, target: &TargetKey) -> Result<(), ChainError> {
         // Only the peer knows the protocol of its services.
         if !target.peer.is_empty() {
             return Ok(());
@@ -174,15 +173,17 @@ impl Compiler<'_> {
         let service = &target.service;
         let found = self.protocol_of(service);
         match self.question.protocol.is_empty() && found != self.protocol {
-            true => Err(format!(
-                "discovery chain {:?} uses inconsistent protocols; service {service:?} has {found:?} which is not {:?}",
-                self.question.service, self.protocol
-            )),
+            true => Err(ChainError::InconsistentProtocols {
+                chain: self.question.service.to_owned(),
+                service: service.clone(),
+                found,
+                expected: self.protocol.clone(),
+            }),
             false => Ok(()),
         }
     }
 
-    fn router(&mut self, service: &str) -> Result<String, String> {
+    fn router(&mut self, service: &str) -> Result<String, ChainError> {
         let Some(router) = (self.find)(Kind::ServiceRouter, service) else {
             return self.splitter(service, &mut Vec::new());
         };
@@ -211,7 +212,7 @@ impl Compiler<'_> {
         id
     }
 
-    fn splitter(&mut self, service: &str, above: &mut Vec<String>) -> Result<String, String> {
+    fn splitter(&mut self, service: &str, above: &mut Vec<String>) -> Result<String, ChainError> {
         if (self.find)(Kind::ServiceSplitter, service).is_none() {
             return self.resolver(self.target(service, ""));
         }
@@ -220,7 +221,7 @@ impl Compiler<'_> {
     }
 
     /// Returns a splitter's splits, with nested splitters flattened.
-    fn flatten_splits(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, String> {
+    fn flatten_splits(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, ChainError> {
         let Some(splitter) = (self.find)(Kind::ServiceSplitter, service) else {
             let next_node = self.resolver(self.target(service, ""))?;
             return Ok(vec![Split { definition: Value::Null, weight: 100.0, next_node }]);
@@ -236,7 +237,8 @@ impl Compiler<'_> {
                 continue;
             }
             if above.iter().any(|one| one == wanted) {
-                return Err(format!("detected circular reference: [{} -> {wanted}]", above.join(" -> ")));
+                above.push(wanted.to_owned());
+                return Err(ChainError::CircularSplit(above.clone()));
             }
             for inner in self.flatten_splits(wanted, above)? {
                 let definition = split_headers(&ServiceSplit::decode(&inner.definition), &split);
@@ -248,7 +250,7 @@ impl Compiler<'_> {
     }
 
     /// Follows all redirects, and returns the final target and its resolver entry.
-    fn follow_redirects(&self, mut target: TargetKey) -> Result<(TargetKey, Option<Entry>), String> {
+    fn follow_redirects(&self, mut target: TargetKey) -> Result<(TargetKey, Option<Entry>), ChainError> {
         let mut seen = vec![target.clone()];
         loop {
             if !target.peer.is_empty() {
@@ -280,15 +282,14 @@ impl Compiler<'_> {
                 break Ok((target, resolver));
             }
             if seen.contains(&next) {
-                let way: Vec<String> = seen.iter().chain([&next]).map(TargetKey::id).collect();
-                return Err(format!("detected circular resolver redirect: [{}]", way.join(" -> ")));
+                return Err(ChainError::CircularRedirect(seen.iter().chain([&next]).map(TargetKey::id).collect()));
             }
             seen.push(next.clone());
             target = next;
         }
     }
 
-    fn resolver(&mut self, target: TargetKey) -> Result<String, String> {
+    fn resolver(&mut self, target: TargetKey) -> Result<String, ChainError> {
         let (target, entry) = self.follow_redirects(target)?;
         self.check_protocol(&target)?;
         let resolver = resolver_fields(entry.as_ref());
@@ -313,7 +314,7 @@ impl Compiler<'_> {
     }
 
     /// Returns the failover targets, which are tried when `target` has no instance.
-    fn failover(&mut self, target: &TargetKey, resolver: &ServiceResolver<'_>) -> Result<Vec<String>, String> {
+    fn failover(&mut self, target: &TargetKey, resolver: &ServiceResolver<'_>) -> Result<Vec<String>, ChainError> {
         let Some(to) = resolver.failover.get(&*target.subset).or_else(|| resolver.failover.get("*")) else {
             return Ok(Vec::new());
         };
@@ -349,10 +350,10 @@ impl Compiler<'_> {
     }
 
     /// Adds a target to the chain and returns its ID.
-    fn add_target(&mut self, target: &TargetKey, resolver: &ServiceResolver<'_>) -> Result<String, String> {
+    fn add_target(&mut self, target: &TargetKey, resolver: &ServiceResolver<'_>) -> Result<String, ChainError> {
         let subset = resolver.subsets.get(&*target.subset);
         if !target.subset.is_empty() && subset.is_none() {
-            return Err(format!("service {:?} does not have a subset named {:?}", target.service, target.subset));
+            return Err(ChainError::UnknownSubset { service: target.service.clone(), subset: target.subset.clone() });
         }
         let id = target.id();
         let name = format!("{id}.internal.{}", self.question.trust_domain);
@@ -425,7 +426,7 @@ fn split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Value {
 ///
 /// # Errors
 /// The first new compilation error.
-pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter: &str) -> Result<(), String> {
+pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter: &str) -> Result<(), ChainError> {
     fn entries_by_id(entries: &[Entry]) -> BTreeMap<(Kind, String), &Entry> {
         entries.iter().map(|entry| ((entry.kind, entry.name.to_lowercase()), entry)).collect()
     }

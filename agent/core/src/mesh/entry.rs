@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use super::kinds::Mesh;
 use super::namespaced::{DEFAULT, NamespacedName};
 use super::normalization::Normalization;
-use super::{Kind, shape};
+use super::{Kind, ShapeError, UnknownKind, shape};
 use crate::level::{self, Level};
 use crate::replication::records::SOURCE;
 use crate::state::State;
@@ -32,6 +32,27 @@ pub struct Entry {
     pub create_index: Index,
     /// The Raft index of the last change.
     pub modify_index: Index,
+}
+
+/// Why a value is not a config entry.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum DecodeError {
+    /// The value is not an object.
+    #[error("'' expected a map, got 'slice'")]
+    NotAnObject,
+    /// `Kind` is missing or is not a string.
+    #[error("Payload does not contain a kind/Kind key at the top level")]
+    MissingKind,
+    /// `Kind` names no known kind.
+    #[error(transparent)]
+    UnknownKind(#[from] UnknownKind),
+    /// The entry belongs to another namespace or partition.
+    #[error("{field} {value:?} is not supported: remove the field or use \"default\"")]
+    Tenancy { field: &'static str, value: String },
+    /// The fields do not match the kind's schema.
+    #[error(transparent)]
+    Shape(#[from] ShapeError),
 }
 
 /// The name under which an entry is stored. Kinds with a single entry have a fixed name.
@@ -68,12 +89,12 @@ impl Entry {
     ///
     /// # Errors
     /// The entry is malformed. The messages match Consul's.
-    pub fn read(written: &Value) -> Result<Entry, String> {
+    pub fn read(written: &Value) -> Result<Entry, DecodeError> {
         let written = match written {
             Value::Array(blocks) if blocks.len() == 1 => &blocks[0],
             other => other,
         };
-        let Value::Object(written) = written else { return Err("'' expected a map, got 'slice'".to_owned()) };
+        let Value::Object(written) = written else { return Err(DecodeError::NotAnObject) };
         let mut own = Map::new();
         let mut common = Map::new();
         for (name, value) in written {
@@ -85,15 +106,12 @@ impl Entry {
         }
         let text = |name: &str| common.get(name).and_then(Value::as_str).unwrap_or_default();
         let Some(Value::String(wanted)) = common.get("Kind") else {
-            return Err("Payload does not contain a kind/Kind key at the top level".to_owned());
+            return Err(DecodeError::MissingKind);
         };
-        let kind = wanted.parse::<Kind>().map_err(|error| error.to_string())?;
+        let kind = wanted.parse::<Kind>()?;
         for tenancy in ["Namespace", "Partition"] {
             if !matches!(text(tenancy), "" | "default") {
-                return Err(format!(
-                    "{tenancy} {:?} is not supported: remove the field or use \"default\"",
-                    text(tenancy)
-                ));
+                return Err(DecodeError::Tenancy { field: tenancy, value: text(tenancy).to_owned() });
             }
         }
         // Only newer kinds have `Meta`, but it is accepted for all kinds.
@@ -260,7 +278,7 @@ mod tests {
                 "Namespace \"b\" is not supported: remove the field or use \"default\"",
             ),
         ] {
-            assert_eq!(Entry::read(&written), Err(why.to_owned()));
+            assert_eq!(Entry::read(&written).map_err(|error| error.to_string()), Err(why.to_owned()));
         }
     }
 }

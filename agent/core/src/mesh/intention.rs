@@ -15,6 +15,7 @@ use super::kinds::{IntentionSource, IntentionsEntry};
 use super::namespaced::{DEFAULT, NamespacedName};
 use super::shape::select;
 use super::unsupported;
+use super::validation::{ValidationError, invalid};
 use crate::filter;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, Index};
@@ -51,6 +52,17 @@ pub struct Intention {
     pub create_index: Index,
     /// The modify index of the containing entry.
     pub modify_index: Index,
+}
+
+/// Why an intention cannot be stored.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum IntentionError {
+    /// The intention is invalid. Each item describes one problem.
+    #[error("{}", error_list(.0))]
+    Invalid(Vec<String>),
+    /// The given intention already has the same source and destination.
+    #[error("duplicate intention found: {}", .0.line())]
+    Duplicate(Box<Intention>),
 }
 
 /// Returns an intention's precedence, as Consul computes it.
@@ -122,7 +134,7 @@ impl Intention {
     ///
     /// # Errors
     /// The intention is invalid. The message lists every problem found.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), IntentionError> {
         let mut wrong = Vec::new();
         for (side, NamespacedName { namespace, name }) in [("Source", &self.source), ("Destination", &self.destination)]
         {
@@ -144,7 +156,7 @@ impl Intention {
         if !["allow", "deny"].contains(&self.action.as_str()) {
             wrong.push("Action must be set to 'allow' or 'deny'".to_owned());
         }
-        if wrong.is_empty() { Ok(()) } else { Err(error_list(&wrong)) }
+        if wrong.is_empty() { Ok(()) } else { Err(IntentionError::Invalid(wrong)) }
     }
 
     /// Formats the intention on one line, as Consul does.
@@ -208,10 +220,10 @@ impl Intention {
     ///
     /// # Errors
     /// Another intention has the same source and destination.
-    pub fn write(&self, state: &State, before: Option<&Intention>) -> Result<Vec<DocumentOp>, String> {
+    pub fn write(&self, state: &State, before: Option<&Intention>) -> Result<Vec<DocumentOp>, IntentionError> {
         let other = Intention::exact_for_peer(state, &self.source, &self.peer, &self.destination);
         if let Some(other) = other.filter(|other| before.is_none_or(|before| before.id != other.id)) {
-            return Err(format!("duplicate intention found: {}", other.line()));
+            return Err(IntentionError::Duplicate(Box::new(other)));
         }
         let moved = before.filter(|before| !before.destination.eq_ignore_case(&self.destination));
         let mut ops: Vec<DocumentOp> = moved.into_iter().flat_map(|before| before.delete(state)).collect();
@@ -338,28 +350,28 @@ fn best_match(entry: &Entry, source: &NamespacedName, peer: &str) -> Option<Inte
 ///
 /// # Errors
 /// A source is invalid, or the entry has no sources. The message describes the first problem.
-pub(super) fn check_entry(entry: &mut Entry) -> Result<(), String> {
+pub(super) fn check_entry(entry: &mut Entry) -> Result<(), ValidationError> {
     let sources = IntentionsEntry::of(&entry.members).sources;
     if sources.is_empty() {
-        return Err("At least one source is required: list the services to allow or deny in Sources".to_owned());
+        return Err(invalid!("At least one source is required: list the services to allow or deny in Sources"));
     }
     let (mut checked, mut seen) = (Vec::new(), std::collections::BTreeSet::new());
     for (place, source) in sources.iter().enumerate() {
         if !matches!(source.source_type, "" | "consul") {
-            return Err(format!("Sources[{place}].Type must be set to 'consul'"));
+            return Err(invalid!("Sources[{place}].Type must be set to 'consul'"));
         }
         let permissions = select(source.permissions, "");
         let action = source.action;
         if !permissions.is_empty() && !action.is_empty() {
-            return Err(format!("Sources[{place}].Action must be omitted if Permissions are specified"));
+            return Err(invalid!("Sources[{place}].Action must be omitted if Permissions are specified"));
         }
         let names = [source.namespace, source.name, source.peer].map(str::to_lowercase);
         if !seen.insert(names) {
-            return Err(format!("Sources[{place}] defines {:?} more than once", source.name));
+            return Err(invalid!("Sources[{place}] defines {:?} more than once", source.name));
         }
         let action = if permissions.is_empty() { action } else { "deny" };
         let one = Intention { action: action.to_owned(), ..Intention::of(entry, source) };
-        one.check().map_err(|wrong| format!("Sources[{place}]: {wrong}"))?;
+        one.check().map_err(|wrong| invalid!("Sources[{place}]: {wrong}"))?;
         let mut source = source.json.clone();
         source["Precedence"] = one.precedence().into();
         source["Type"] = "consul".into();
@@ -482,7 +494,13 @@ mod tests {
         let matching = Intention::matching(&state, &parse_name("foo/bar"), false);
         let found: Vec<_> = matching.iter().map(|one| (one.destination.to_string(), one.precedence())).collect();
         assert_eq!(found, [("foo/bar".to_owned(), 8), ("foo/*".to_owned(), 6), ("*/*".to_owned(), 1)]);
-        assert!(intention("*/api", "db", "allow").check().expect_err("it is not exact").contains("wildcard namespace"));
+        assert!(
+            intention("*/api", "db", "allow")
+                .check()
+                .expect_err("it is not exact")
+                .to_string()
+                .contains("wildcard namespace")
+        );
     }
 
     #[test]
@@ -490,8 +508,10 @@ mod tests {
         let mut state = state(&[("web", "db", "allow"), ("api", "db", "allow")]);
         let before = Intention::exact(&state, &parse_name("web"), &parse_name("db")).expect("it is there");
         let twice = intention("api", "db", "deny");
-        let refused =
-            Intention { id: before.id.clone(), ..twice }.write(&state, Some(&before)).expect_err("there is one");
+        let refused = Intention { id: before.id.clone(), ..twice }
+            .write(&state, Some(&before))
+            .expect_err("there is one")
+            .to_string();
         assert!(refused.starts_with("duplicate intention found: ALLOW default/api => default/db"), "{refused}");
         let moved = Intention { destination: parse_name("log"), ..before.clone() };
         let ops = moved.write(&state, Some(&before)).expect("there is none");
@@ -519,7 +539,7 @@ mod tests {
         let source = &second.list_of("Sources")[0];
         let found = ["Name", "LegacyID", "LegacyCreateTime", "LegacyUpdateTime"].map(|member| text_in(source, member));
         assert_eq!((found, source["Precedence"].as_u64()), (["web", "new", "then", "now"], Some(9)));
-        assert!(written("maybe").expect_err("no action").contains("Sources[1]: 1 error occurred"));
+        assert!(written("maybe").expect_err("no action").to_string().contains("Sources[1]: 1 error occurred"));
     }
 
     /// Returns a state with an entry that was stored without validation, as an earlier version stored it.

@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::entry::{Entry, items};
 use super::kinds::{JsonWebKeySet, JwtLocation, JwtProvider, LocalKeySet, NamedLocation, RemoteKeySet};
 use super::routing::RequestHead;
+use super::validation::{ValidationError, Within, invalid};
 use crate::acl::jwt::Jwt;
 pub use crate::acl::key_set::KeySet;
 use crate::state::tables::UnixMs;
@@ -76,8 +77,35 @@ pub(super) struct VerifiedToken {
     pub consumed_header: Option<String>,
 }
 
+/// Why a proxy rejects the JWT of a request. The messages never contain the token.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum TokenRejection {
+    #[error("the request has no JWT")]
+    Missing,
+    #[error("the request has several different JWTs")]
+    Ambiguous,
+    #[error("the provider's key set could not be fetched")]
+    KeysUnavailable,
+    #[error("the provider uses {0}, which is not supported")]
+    UnsupportedKeys(&'static str),
+    #[error("the JWT is malformed")]
+    Malformed,
+    #[error("no key of the provider has signed the JWT")]
+    BadSignature,
+    #[error("the JWT has the wrong issuer")]
+    WrongIssuer,
+    #[error("the JWT has the wrong audience")]
+    WrongAudience,
+    #[error("a time in the JWT is not a number")]
+    MalformedTime,
+    #[error("the JWT has expired")]
+    Expired,
+    #[error("the JWT is not valid yet")]
+    NotYetValid,
+}
+
 impl Provider {
-    pub fn read(entry: &Entry) -> Result<Provider, String> {
+    pub fn read(entry: &Entry) -> Result<Provider, ValidationError> {
         let fields = JwtProvider::of(&entry.members);
         let mut locations: Vec<Location> = fields.locations.iter().map(Location::read).collect::<Result<_, _>>()?;
         if locations.is_empty() {
@@ -93,7 +121,7 @@ impl Provider {
             audiences: fields.audiences.into_iter().flatten().map(str::to_owned).collect(),
             keys: Keys::read(&entry.name, &fields.key_set)?,
             locations,
-            skew_s: skew_s.ok_or("ClockSkewSeconds must not be negative")?,
+            skew_s: skew_s.ok_or_else(|| invalid!("ClockSkewSeconds must not be negative"))?,
             payload_header,
             pads_payload: forwarding.is_some_and(|to| to.pads_payload),
         })
@@ -115,21 +143,21 @@ impl Provider {
         request: &dyn RequestHead,
         fetched: &KeyLookup<'_>,
         now_ms: UnixMs,
-    ) -> Result<VerifiedToken, String> {
+    ) -> Result<VerifiedToken, TokenRejection> {
         let mut found = self.locations.iter().filter_map(|location| Some((location, location.token(request)?)));
-        let (location, token) = found.next().ok_or("the request has no JWT")?;
+        let (location, token) = found.next().ok_or(TokenRejection::Missing)?;
         // Reject a second, different token, because the service could read that token although it was not verified.
         if found.any(|(_, other)| other != token) {
-            return Err("the request has several different JWTs".to_owned());
+            return Err(TokenRejection::Ambiguous);
         }
         let keys = match &self.keys {
             Keys::Inline(keys) => Arc::clone(keys),
-            Keys::Remote(remote) => fetched(&remote.provider).ok_or("the provider's key set could not be fetched")?,
-            Keys::Unsupported(field) => return Err(format!("the provider uses {field}, which is not supported")),
+            Keys::Remote(remote) => fetched(&remote.provider).ok_or(TokenRejection::KeysUnavailable)?,
+            Keys::Unsupported(field) => return Err(TokenRejection::UnsupportedKeys(field)),
         };
-        let jwt = Jwt::parse(&token).map_err(|_| "the JWT is malformed")?;
+        let jwt = Jwt::parse(&token).map_err(|_| TokenRejection::Malformed)?;
         if !jwt.is_signed_by(&keys) {
-            return Err("no key of the provider has signed the JWT".to_owned());
+            return Err(TokenRejection::BadSignature);
         }
         let claims = Value::Object(jwt.claims);
         self.check_claims(&claims, now_ms / 1000)?;
@@ -144,23 +172,23 @@ impl Provider {
         Ok(VerifiedToken { claims, payload, consumed_header })
     }
 
-    fn check_claims(&self, claims: &Value, now_s: u64) -> Result<(), &'static str> {
+    fn check_claims(&self, claims: &Value, now_s: u64) -> Result<(), TokenRejection> {
         if !self.issuer.is_empty() && claims["iss"] != self.issuer.as_str() {
-            return Err("the JWT has the wrong issuer");
+            return Err(TokenRejection::WrongIssuer);
         }
         if !self.audiences.is_empty() && !self.audiences.iter().any(|audience| claim_includes(&claims["aud"], audience))
         {
-            return Err("the JWT has the wrong audience");
+            return Err(TokenRejection::WrongAudience);
         }
         let time = |name: &str| {
-            let seconds = claims.get(name).map(|value| value.as_f64().ok_or("a time in the JWT is not a number"));
+            let seconds = claims.get(name).map(|value| value.as_f64().ok_or(TokenRejection::MalformedTime));
             seconds.transpose().map(|seconds| seconds.map(|seconds| seconds as u64))
         };
         if time("exp")?.is_some_and(|until| now_s > until.saturating_add(self.skew_s)) {
-            return Err("the JWT has expired");
+            return Err(TokenRejection::Expired);
         }
         if time("nbf")?.is_some_and(|from| now_s.saturating_add(self.skew_s) < from) {
-            return Err("the JWT is not valid yet");
+            return Err(TokenRejection::NotYetValid);
         }
         Ok(())
     }
@@ -171,17 +199,17 @@ pub(super) fn claim_includes(claim: &Value, wanted: &str) -> bool {
     claim == wanted || items(Some(claim)).iter().any(|item| item == wanted)
 }
 
-fn header_name(name: &str, field: &str) -> Result<String, String> {
+fn header_name(name: &str, field: &str) -> Result<String, ValidationError> {
     match !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
         true => Ok(name.to_ascii_lowercase()),
-        false => Err(format!("{field} must be a valid HTTP header name")),
+        false => Err(invalid!("{field} must be a valid HTTP header name")),
     }
 }
 
 impl Location {
-    fn read(fields: &JwtLocation<'_>) -> Result<Location, String> {
+    fn read(fields: &JwtLocation<'_>) -> Result<Location, ValidationError> {
         let name = |location: &NamedLocation<'_>| match location.name {
-            "" => Err("each item of Locations must have a Name".to_owned()),
+            "" => Err(invalid!("each item of Locations must have a Name")),
             name => Ok(name.to_owned()),
         };
         match (&fields.header, &fields.query, &fields.cookie) {
@@ -192,7 +220,7 @@ impl Location {
             }),
             (None, Some(parameter), None) => name(parameter).map(Location::Query),
             (None, None, Some(cookie)) => name(cookie).map(Location::Cookie),
-            _ => Err("each item of Locations must set exactly one of Header, QueryParam and Cookie".to_owned()),
+            _ => Err(invalid!("each item of Locations must set exactly one of Header, QueryParam and Cookie")),
         }
     }
 
@@ -219,34 +247,34 @@ impl Location {
 }
 
 impl Keys {
-    fn read(provider: &str, fields: &JsonWebKeySet<'_>) -> Result<Keys, String> {
+    fn read(provider: &str, fields: &JsonWebKeySet<'_>) -> Result<Keys, ValidationError> {
         match (&fields.local, &fields.remote) {
-            (Some(local), None) => Keys::local(local).map_err(|why| format!("JSONWebKeySet.Local{why}")),
-            (None, Some(remote)) => Keys::remote(provider, remote).map_err(|why| format!("JSONWebKeySet.Remote{why}")),
-            _ => Err("JSONWebKeySet must set exactly one of Local and Remote".to_owned()),
+            (Some(local), None) => Keys::local(local).within("JSONWebKeySet.Local"),
+            (None, Some(remote)) => Keys::remote(provider, remote).within("JSONWebKeySet.Remote"),
+            _ => Err(invalid!("JSONWebKeySet must set exactly one of Local and Remote")),
         }
     }
 
-    fn local(fields: &LocalKeySet<'_>) -> Result<Keys, String> {
+    fn local(fields: &LocalKeySet<'_>) -> Result<Keys, ValidationError> {
         match (fields.jwks, fields.filename) {
-            ("", "") => Err(" must set JWKS".to_owned()),
+            ("", "") => Err(invalid!(" must set JWKS")),
             ("", _) => Ok(Keys::Unsupported("JSONWebKeySet.Local.Filename")),
             (encoded, "") => {
                 let encoded: String = encoded.split_whitespace().collect();
-                let json = STANDARD.decode(encoded).map_err(|_| ".JWKS must be a key set in base64")?;
-                match KeySet::parse(&json).map_err(|why| format!(".JWKS: {why}"))? {
-                    keys if keys.is_empty() => Err(".JWKS has no RSA, P-256, P-384 or Ed25519 signing key".to_owned()),
+                let json = STANDARD.decode(encoded).map_err(|_| invalid!(".JWKS must be a key set in base64"))?;
+                match KeySet::parse(&json).map_err(|why| invalid!(".JWKS: {why}"))? {
+                    keys if keys.is_empty() => Err(invalid!(".JWKS has no RSA, P-256, P-384 or Ed25519 signing key")),
                     keys => Ok(Keys::Inline(Arc::new(keys))),
                 }
             }
-            _ => Err(" must not set both JWKS and Filename".to_owned()),
+            _ => Err(invalid!(" must not set both JWKS and Filename")),
         }
     }
 
-    fn remote(provider: &str, fields: &RemoteKeySet<'_>) -> Result<Keys, String> {
+    fn remote(provider: &str, fields: &RemoteKeySet<'_>) -> Result<Keys, ValidationError> {
         let uri = fields.uri;
         if !uri.starts_with("https://") && !uri.starts_with("http://") {
-            return Err(".URI must be an https or http URL".to_owned());
+            return Err(invalid!(".URI must be an https or http URL"));
         }
         let certificates = &fields.cluster.certificates;
         let trusted = &certificates.trusted_ca;
@@ -260,7 +288,7 @@ impl Keys {
             return Ok(Keys::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without inline CAs"));
         }
         if !ca_pem.is_empty() && !ca_pem.contains("-----BEGIN CERTIFICATE-----") {
-            return Err(".JWKSCluster.TLSCertificates.TrustedCA must be in PEM format".to_owned());
+            return Err(invalid!(".JWKSCluster.TLSCertificates.TrustedCA must be in PEM format"));
         }
         let cache_ns = duration::parse(fields.cache_duration.0).ok().and_then(|ns| u64::try_from(ns).ok());
         let timeout_ms = fields.timeout_ms.and_then(|ms| u64::try_from(ms).ok());

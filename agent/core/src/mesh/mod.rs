@@ -40,7 +40,10 @@ mod rules;
 mod shape;
 mod unlikely_values;
 pub mod unsupported;
+mod validation;
 
 pub use entry::Entry;
 pub use kind::{Kind, UnknownKind};
 pub use rules::check;
+pub use shape::ShapeError;
+pub use validation::ValidationError;

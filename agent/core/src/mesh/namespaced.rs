@@ -20,6 +20,11 @@ pub struct NamespacedName {
     pub name: String,
 }
 
+/// A service name with more than one `/`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is invalid: input can contain at most one '/'")]
+pub struct InvalidName(String);
+
 impl Default for NamespacedName {
     fn default() -> Self {
         NamespacedName::new("", "")
@@ -38,11 +43,11 @@ impl NamespacedName {
     ///
     /// # Errors
     /// The name contains more than one `/`.
-    pub fn parse(text: &str) -> Result<NamespacedName, String> {
+    pub fn parse(text: &str) -> Result<NamespacedName, InvalidName> {
         match text.split_once('/') {
             None => Ok(NamespacedName::new("", text)),
             Some((namespace, name)) if !name.contains('/') => Ok(NamespacedName::new(namespace, name)),
-            Some(_) => Err(format!("{text:?} is invalid: input can contain at most one '/'")),
+            Some(_) => Err(InvalidName(text.to_owned())),
         }
     }
 

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::block::blocks;
 use super::shape;
+use super::validation::{ValidationError, Within, invalid};
 
 blocks! {
     /// The content of the `HTTP` field of the `mesh` entry.
@@ -88,13 +89,13 @@ impl Normalization {
     }
 
     /// Reads the `HTTP` field.
-    pub(super) fn parse(http: &Value) -> Result<Normalization, String> {
-        let http = shape::read(http, MeshHttp::FIELDS).map_err(|why| format!("HTTP: {why}"))?;
+    pub(super) fn parse(http: &Value) -> Result<Normalization, ValidationError> {
+        let http = shape::read(http, MeshHttp::FIELDS).within("HTTP: ")?;
         let http = MeshHttp::of(&http);
         let fields = http.incoming.normalization;
         let unknown = |field: &str, value: &str, known: &str| {
             let value = Value::from(value);
-            format!("HTTP.Incoming.RequestNormalization.{field} has the unknown value {value}: use {known}")
+            invalid!("HTTP.Incoming.RequestNormalization.{field} has the unknown value {value}: use {known}")
         };
         let escaped_slashes = match fields.escaped_slashes {
             "" | "IMPLEMENTATION_SPECIFIC_DEFAULT" | "KEEP_UNCHANGED" => EscapedSlashes::Keep,

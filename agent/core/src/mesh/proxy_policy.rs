@@ -8,6 +8,7 @@ use super::block::{Texts, blocks};
 use super::normalization::Normalization;
 use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag, text};
 use super::shape::{self, select};
+use super::validation::{ValidationError, Within, invalid};
 
 blocks! {
     /// The content of the `TLS` field of the `mesh` entry.
@@ -56,49 +57,49 @@ impl TlsPolicy {
     ///
     /// # Errors
     /// The field is malformed, or no connection could satisfy it.
-    pub fn read(tls: &Value) -> Result<TlsPolicy, String> {
-        let fields = shape::read(tls, MeshTls::FIELDS).map_err(|why| format!("TLS: {why}"))?;
+    pub fn read(tls: &Value) -> Result<TlsPolicy, ValidationError> {
+        let fields = shape::read(tls, MeshTls::FIELDS).within("TLS: ")?;
         let MeshTls { incoming, outgoing } = MeshTls::of(&fields);
         Ok(TlsPolicy {
-            incoming: TlsParameters::read(&incoming).map_err(|why| format!("TLS.Incoming.{why}"))?,
-            outgoing: TlsParameters::read(&outgoing).map_err(|why| format!("TLS.Outgoing.{why}"))?,
+            incoming: TlsParameters::read(&incoming).within("TLS.Incoming.")?,
+            outgoing: TlsParameters::read(&outgoing).within("TLS.Outgoing.")?,
         })
     }
 }
 
 impl TlsParameters {
     /// Reads the parameters for a leaf certificate of the mesh.
-    pub(super) fn read(fields: &TlsConfig<'_>) -> Result<TlsParameters, String> {
+    pub(super) fn read(fields: &TlsConfig<'_>) -> Result<TlsParameters, ValidationError> {
         TlsParameters::read_with_suites(fields, &CIPHER_SUITES)
     }
 
     /// Reads the parameters for a certificate whose key may be ECDSA or RSA.
-    pub(super) fn read_for_any_key_type(fields: &TlsConfig<'_>) -> Result<TlsParameters, String> {
+    pub(super) fn read_for_any_key_type(fields: &TlsConfig<'_>) -> Result<TlsParameters, ValidationError> {
         let rsa = CIPHER_SUITES.map(|name| name.replace("ECDSA", "RSA"));
         let usable: Vec<&str> = CIPHER_SUITES.into_iter().chain(rsa.iter().map(String::as_str)).collect();
         TlsParameters::read_with_suites(fields, &usable)
     }
 
-    fn read_with_suites(fields: &TlsConfig<'_>, usable: &[&str]) -> Result<TlsParameters, String> {
+    fn read_with_suites(fields: &TlsConfig<'_>, usable: &[&str]) -> Result<TlsParameters, ValidationError> {
         let minor_version = |field: &str, version: &str, automatic: u8| match version {
             "" | "TLS_AUTO" => Ok(automatic),
             "TLSv1_0" => Ok(0),
             "TLSv1_1" => Ok(1),
             "TLSv1_2" => Ok(2),
             "TLSv1_3" => Ok(3),
-            other => Err(format!("{field}: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3")),
+            other => Err(invalid!("{field}: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3")),
         };
         let lowest = minor_version("TLSMinVersion", fields.min_version, 2)?;
         let allowed = lowest..=minor_version("TLSMaxVersion", fields.max_version, 3)?;
         let (tls12, tls13) = (allowed.contains(&2), allowed.contains(&3));
         if !tls12 && !tls13 {
-            return Err("TLSMaxVersion must be TLSv1_2 or later and must not be lower than TLSMinVersion".to_owned());
+            return Err(invalid!("TLSMaxVersion must be TLSv1_2 or later and must not be lower than TLSMinVersion"));
         }
         let names = fields.cipher_suites.iter().flatten().copied().filter(|name| !name.is_empty());
         let cipher_suites: Vec<String> = names.map(str::to_owned).collect();
         let is_usable = cipher_suites.iter().any(|name| usable.contains(&name.as_str()));
         if tls12 && !cipher_suites.is_empty() && !is_usable {
-            return Err(format!("CipherSuites must include one of {}", usable.join(", ")));
+            return Err(invalid!("CipherSuites must include one of {}", usable.join(", ")));
         }
         Ok(TlsParameters { tls12, tls13, cipher_suites })
     }
@@ -109,7 +110,7 @@ impl TlsParameters {
 pub struct ProxySettings {
     /// The TLS policy. An entry stored by an earlier version may have an invalid policy; the proxy then rejects
     /// connections.
-    pub tls: Result<TlsPolicy, String>,
+    pub tls: Result<TlsPolicy, ValidationError>,
     /// How requests are normalized.
     pub normalization: Normalization,
     /// The settings for inbound traffic.
@@ -193,7 +194,7 @@ mod tests {
             ("CipherSuites", json!(["TLS_RSA_WITH_AES_128_CBC_SHA"])),
             ("MinVersion", json!("TLSv1_3")),
         ] {
-            let error = TlsPolicy::read(&json!({"Outgoing": {field: value}})).expect_err(field);
+            let error = TlsPolicy::read(&json!({"Outgoing": {field: value}})).expect_err(field).to_string();
             assert!(error.contains(&format!("Outgoing.{field}")), "{error}");
         }
     }

@@ -60,7 +60,7 @@ const REASONS: [(&str, &str); 11] = [
 /// The warnings that depend only on the entry.
 #[must_use]
 pub fn of_entry(entry: &Entry) -> Vec<String> {
-    let mut warnings: Vec<String> = unsupported::check(entry).err().into_iter().collect();
+    let mut warnings: Vec<String> = unsupported::check(entry).err().iter().map(ToString::to_string).collect();
     warnings.extend(ineffective_fields(entry).iter().map(|path| {
         let known = REASONS.iter().find(|(name, _)| path.split('.').any(|field| is_same_field_name(field, name)));
         format!("{path} has no effect: {}", known.map_or(UNKNOWN, |(_, why)| why))
@@ -279,7 +279,7 @@ fn missing_prerequisites(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
 fn unusable_provider(entry: &Entry) -> Option<String> {
     let why = match Provider::read(entry) {
         Ok(provider) => format!("{} is not supported: put the content into the entry", provider.unsupported_field()?),
-        Err(why) => why,
+        Err(why) => why.to_string(),
     };
     Some(format!("proxies accept no JWT of this provider, because {why}"))
 }

@@ -14,6 +14,7 @@ use super::kinds::{
     ServiceSplit, ServiceSplitter,
 };
 use super::routing::{HeaderChanges, RequestMatch, RoutePolicy};
+use super::validation::{ValidationError, Within, invalid};
 use super::{gateway, intention, unsupported};
 use crate::filter::{Family, Filter};
 
@@ -24,12 +25,12 @@ const TOTAL_WEIGHT: f64 = 100.0;
 ///
 /// # Errors
 /// Names the invalid field.
-pub fn check(entry: &mut Entry) -> Result<(), String> {
+pub fn check(entry: &mut Entry) -> Result<(), ValidationError> {
     if entry.name.is_empty() {
-        return Err("Name is required".to_owned());
+        return Err(invalid!("Name is required"));
     }
     if entry.name.contains(char::is_control) {
-        return Err("Name must not contain control characters".to_owned());
+        return Err(invalid!("Name must not contain control characters"));
     }
     unsupported::check(entry)?;
     match entry.kind {
@@ -55,14 +56,14 @@ pub fn check(entry: &mut Entry) -> Result<(), String> {
 }
 
 /// Rejects a route or a split that proxies could not apply.
-pub(super) fn check_routing(entry: &Entry) -> Result<(), String> {
+pub(super) fn check_routing(entry: &Entry) -> Result<(), ValidationError> {
     for (place, route) in ServiceRouter::of(&entry.members).routes.iter().enumerate() {
-        RequestMatch::read(route.conditions.http.json).map_err(|why| format!("Routes[{place}].Match.HTTP: {why}"))?;
-        RoutePolicy::new(&route.destination).map_err(|why| format!("Routes[{place}].Destination: {why}"))?;
+        RequestMatch::read(route.conditions.http.json).within(format_args!("Routes[{place}].Match.HTTP: "))?;
+        RoutePolicy::new(&route.destination).within(format_args!("Routes[{place}].Destination: "))?;
     }
     for (place, split) in ServiceSplitter::of(&entry.members).splits.iter().enumerate() {
         for (field, block) in [("RequestHeaders", split.request_headers), ("ResponseHeaders", split.response_headers)] {
-            HeaderChanges::read(block).map_err(|why| format!("Splits[{place}].{field}: {why}"))?;
+            HeaderChanges::read(block).within(format_args!("Splits[{place}].{field}: "))?;
         }
     }
     Ok(())
@@ -72,26 +73,26 @@ fn count_set(values: &[&str]) -> usize {
     values.iter().filter(|value| !value.is_empty()).count()
 }
 
-fn check_router(entry: &mut Entry) -> Result<(), String> {
+fn check_router(entry: &mut Entry) -> Result<(), ValidationError> {
     for route in objects_mut(entry.members.get_mut("Routes")) {
         for method in route.pointer_mut("/Match/HTTP/Methods").and_then(Value::as_array_mut).into_iter().flatten() {
             *method = method.as_str().unwrap_or_default().to_uppercase().into();
         }
     }
     for (place, route) in ServiceRouter::of(&entry.members).routes.iter().enumerate() {
-        check_route(route).map_err(|why| format!("Route[{place}] {why}"))?;
+        check_route(route).within(format_args!("Route[{place}] "))?;
     }
     Ok(())
 }
 
-fn check_route(route: &ServiceRoute<'_>) -> Result<(), String> {
+fn check_route(route: &ServiceRoute<'_>) -> Result<(), ValidationError> {
     let http = &route.conditions.http;
     if count_set(&[http.path_exact, http.path_prefix, http.path_regex]) > 1 {
-        return Err("should only contain at most one of PathExact, PathPrefix, or PathRegex".to_owned());
+        return Err(invalid!("should only contain at most one of PathExact, PathPrefix, or PathRegex"));
     }
     for (field, path) in [("PathExact", http.path_exact), ("PathPrefix", http.path_prefix)] {
         if !path.is_empty() && !path.starts_with('/') {
-            return Err(format!("{field} doesn't start with '/': {path:?}"));
+            return Err(invalid!("{field} doesn't start with '/': {path:?}"));
         }
     }
     let query: Vec<_> = http.query.iter().map(QueryCondition::as_header_condition).collect();
@@ -102,45 +103,45 @@ fn check_route(route: &ServiceRoute<'_>) -> Result<(), String> {
         for (at, condition) in conditions.iter().enumerate() {
             let HeaderCondition { name, present, exact, prefix, suffix, contains, regex, .. } = *condition;
             if name.is_empty() {
-                return Err(format!("{list}[{at}] missing required Name field"));
+                return Err(invalid!("{list}[{at}] missing required Name field"));
             }
             if usize::from(present) + count_set(&[exact, prefix, suffix, contains, regex]) != 1 {
-                return Err(format!("{list}[{at}] should only contain one of {choices}"));
+                return Err(invalid!("{list}[{at}] should only contain one of {choices}"));
             }
         }
     }
     let mut seen = BTreeSet::new();
     if let Some(method) = http.methods.iter().flatten().find(|method| !seen.insert(**method)) {
-        return Err(format!("Methods contains {method:?} more than once"));
+        return Err(invalid!("Methods contains {method:?} more than once"));
     }
     if !route.destination.prefix_rewrite.is_empty() && count_set(&[http.path_exact, http.path_prefix]) == 0 {
-        return Err("cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix".to_owned());
+        return Err(invalid!("cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix"));
     }
     Ok(())
 }
 
-fn check_splitter(entry: &Entry) -> Result<(), String> {
+fn check_splitter(entry: &Entry) -> Result<(), ValidationError> {
     let splits = ServiceSplitter::of(&entry.members).splits;
     if splits.is_empty() {
-        return Err("no splits configured".to_owned());
+        return Err(invalid!("no splits configured"));
     }
     let (mut seen, mut sum) = (BTreeSet::new(), 0.0);
     for ServiceSplit { service, subset, weight, .. } in splits {
         let service = if service.is_empty() { &entry.name } else { service };
         if !seen.insert((service, subset)) {
-            return Err(format!(
+            return Err(invalid!(
                 "split destination occurs more than once: service={service:?}, subset={subset:?}, namespace=\"\""
             ));
         }
         if weight < 0.0 {
-            return Err(format!("the weight of service={service:?}, subset={subset:?} must not be negative"));
+            return Err(invalid!("the weight of service={service:?}, subset={subset:?} must not be negative"));
         }
         sum += weight;
     }
     // Rounding ignores differences below 0.01.
     match ((sum - TOTAL_WEIGHT) * 100.0).round() == 0.0 {
         true => Ok(()),
-        false => Err(format!("the sum of all split weights must be 100, not {sum:.6}")),
+        false => Err(invalid!("the sum of all split weights must be 100, not {sum:.6}")),
     }
 }
 
@@ -153,110 +154,110 @@ fn is_label(name: &str) -> bool {
         && bytes.first().zip(bytes.last()).is_some_and(|(first, last)| is_letter(*first) && is_letter(*last))
 }
 
-fn check_resolver(entry: &Entry) -> Result<(), String> {
+fn check_resolver(entry: &Entry) -> Result<(), ValidationError> {
     let resolver = ServiceResolver::of(&entry.members);
     for (name, subset) in &resolver.subsets {
         if name.is_empty() {
-            return Err("Subset defined with empty name".to_owned());
+            return Err(invalid!("Subset defined with empty name"));
         }
         if !is_label(name) {
-            return Err(format!(
+            return Err(invalid!(
                 "Subset {name:?} is invalid: must be 63 characters or fewer, begin or end with lower case alphanumeric characters, and contain lower case alphanumeric characters or '-' in between"
             ));
         }
         Filter::compile(Family::Health, subset.filter)
-            .map_err(|error| format!("Filter for subset {name:?} is not a valid expression: {error}"))?;
+            .map_err(|error| invalid!("Filter for subset {name:?} is not a valid expression: {error}"))?;
     }
     let is_subset = |name: &str| name.is_empty() || resolver.subsets.contains_key(name);
     let default = resolver.default_subset;
     if !is_subset(default) {
-        return Err(format!("DefaultSubset {default:?} is not a valid subset"));
+        return Err(invalid!("DefaultSubset {default:?} is not a valid subset"));
     }
     if let Some(redirect) = &resolver.redirect {
         if !resolver.failover.is_empty() {
-            return Err("Redirect and Failover cannot both be set".to_owned());
+            return Err(invalid!("Redirect and Failover cannot both be set"));
         }
         if redirect.json.as_object().is_none_or(serde_json::Map::is_empty) {
-            return Err("Redirect is empty".to_owned());
+            return Err(invalid!("Redirect is empty"));
         }
         if redirect.service.is_empty() {
             if !redirect.subset.is_empty() {
-                return Err("Redirect.ServiceSubset defined without Redirect.Service".to_owned());
+                return Err(invalid!("Redirect.ServiceSubset defined without Redirect.Service"));
             }
             if redirect.datacenter.is_empty() && redirect.peer.is_empty() {
-                return Err("Redirect needs a Service, a Datacenter or a Peer".to_owned());
+                return Err(invalid!("Redirect needs a Service, a Datacenter or a Peer"));
             }
         }
     }
     for (&subset, to) in &resolver.failover {
         if subset != "*" && !is_subset(subset) {
-            return Err(format!("Bad Failover[{subset:?}]: not a valid subset"));
+            return Err(invalid!("Bad Failover[{subset:?}]: not a valid subset"));
         }
         let has_list = !to.datacenters.is_empty() || !to.targets.is_empty();
         if !has_list && count_set(&[to.service, to.subset, to.namespace, to.sameness_group]) == 0 {
-            return Err(format!(
+            return Err(invalid!(
                 "Bad Failover[{subset:?}] one of Service, ServiceSubset, Namespace, or Datacenters is required"
             ));
         }
         let own = to.subset;
         if (to.service.is_empty() || to.service == entry.name) && !is_subset(own) {
-            return Err(format!(
+            return Err(invalid!(
                 "Bad Failover[{subset:?}].ServiceSubset {own:?} is not a valid subset of {:?}",
                 entry.name
             ));
         }
         if to.datacenters.contains(&Some("")) {
-            return Err(format!("Bad Failover[{subset:?}].Datacenters: found empty datacenter"));
+            return Err(invalid!("Bad Failover[{subset:?}].Datacenters: found empty datacenter"));
         }
     }
     for (member, text) in
         [("ConnectTimeout", resolver.connect_timeout.0), ("RequestTimeout", resolver.request_timeout.0)]
     {
         if duration::parse(text).is_ok_and(|nanoseconds| nanoseconds < 0) {
-            return Err(format!("Bad {member} '{text}', must be >= 0"));
+            return Err(invalid!("Bad {member} '{text}', must be >= 0"));
         }
     }
     Ok(())
 }
 
-fn check_ingress_gateway(entry: &mut Entry) -> Result<(), String> {
+fn check_ingress_gateway(entry: &mut Entry) -> Result<(), ValidationError> {
     for listener in objects_mut(entry.members.get_mut("Listeners")) {
         gateway::normalize_protocol(listener);
     }
     let mut ports = BTreeSet::new();
     for listener in IngressGateway::of(&entry.members).listeners {
         if !listener.json.is_object() {
-            return Err("each item of Listeners must be an object".to_owned());
+            return Err(invalid!("each item of Listeners must be an object"));
         }
         let (port, protocol, services) = (listener.port, listener.protocol, &listener.services);
         if !ports.insert(port) {
-            return Err(format!("port {port} declared on two listeners"));
+            return Err(invalid!("port {port} declared on two listeners"));
         }
         if !["tcp", "http", "http2", "grpc"].contains(&protocol) {
-            return Err(format!(
+            return Err(invalid!(
                 "protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{protocol}' is an unsupported protocol"
             ));
         }
         if services.is_empty() {
-            return Err(format!("No service declared for listener with port {port}"));
+            return Err(invalid!("No service declared for listener with port {port}"));
         }
         if services.len() > 1 && protocol == "tcp" {
-            return Err(format!(
+            return Err(invalid!(
                 "Multiple services per listener are only supported for protocol = 'http' (listener on port {port})"
             ));
         }
         for service in services {
             let name = service.name;
             if name.is_empty() {
-                return Err(format!("Service name cannot be blank (listener on port {port})"));
+                return Err(invalid!("Service name cannot be blank (listener on port {port})"));
             }
             if name == "*" && protocol == "tcp" {
-                return Err(format!(
+                return Err(invalid!(
                     "Wildcard service name is only valid for protocol = 'http' (listener on port {port})"
                 ));
             }
             if name == "*" && !service.hosts.is_empty() {
-                return Err(format!(
+                return Err(invalid!(
                     "Associating hosts to a wildcard service is not supported (listener on port {port})"
                 ));
             }
@@ -265,18 +266,18 @@ fn check_ingress_gateway(entry: &mut Entry) -> Result<(), String> {
     Ok(())
 }
 
-fn check_terminating_gateway(entry: &Entry) -> Result<(), String> {
+fn check_terminating_gateway(entry: &Entry) -> Result<(), ValidationError> {
     let mut seen = BTreeSet::new();
     for LinkedService { name, ca_file, cert_file, key_file, .. } in TerminatingGateway::of(&entry.members).services {
         if name.is_empty() {
-            return Err("Service name cannot be blank.".to_owned());
+            return Err(invalid!("Service name cannot be blank."));
         }
         if !seen.insert(name) {
-            return Err(format!("Service {name:?} was specified more than once"));
+            return Err(invalid!("Service {name:?} was specified more than once"));
         }
         // `CAFile` alone is valid: the gateway then presents no client certificate.
         if count_set(&[cert_file, key_file]) > 0 && count_set(&[ca_file, cert_file, key_file]) < 3 {
-            return Err(format!(
+            return Err(invalid!(
                 "Service {name:?} must have a CertFile, CAFile, and KeyFile specified for TLS origination"
             ));
         }
@@ -284,17 +285,17 @@ fn check_terminating_gateway(entry: &Entry) -> Result<(), String> {
     Ok(())
 }
 
-fn check_exported_services(entry: &Entry) -> Result<(), String> {
+fn check_exported_services(entry: &Entry) -> Result<(), ValidationError> {
     for (place, service) in ExportedServices::of(&entry.members).services.iter().enumerate() {
         if service.name.is_empty() {
-            return Err(format!("Services[{place}]: service name cannot be empty"));
+            return Err(invalid!("Services[{place}]: service name cannot be empty"));
         }
         let consumers = &service.consumers;
         if consumers.is_empty() {
-            return Err(format!("Services[{place}]: must have at least one consumer"));
+            return Err(invalid!("Services[{place}]: must have at least one consumer"));
         }
         if consumers.iter().any(|one| count_set(&[one.peer, one.partition, one.sameness_group]) != 1) {
-            return Err(format!("Services[{place}]: each consumer must name one peer in its Peer field"));
+            return Err(invalid!("Services[{place}]: each consumer must name one peer in its Peer field"));
         }
     }
     Ok(())
@@ -311,7 +312,8 @@ mod tests {
         let mut written = members;
         written["Kind"] = kind.into();
         written["Name"] = "db".into();
-        Entry::read(&written).and_then(|mut entry| check(&mut entry)).err().unwrap_or_default()
+        let mut entry = Entry::read(&written).expect("a well-formed entry");
+        check(&mut entry).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
     #[test]

@@ -64,21 +64,30 @@ pub(super) enum FieldVisibility {
     IfSet,
 }
 
+/// Why a value does not match a schema. The messages list the problems in Consul's format.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ShapeError {
+    /// Fields have the wrong type. Each item describes one field.
+    #[error("{} error(s) decoding:\n\n* {}", .0.len(), .0.join("\n* "))]
+    WrongTypes(Vec<String>),
+    /// Fields are not in the schema. Each item describes one field.
+    #[error("{}", error_list(.0))]
+    UnknownFields(Vec<String>),
+}
+
 /// Decodes a value.
 ///
 /// # Errors
-/// The value does not match the schema. The message lists the problems in Consul's format. Type errors take precedence
-/// over unknown fields.
-pub(super) fn read(value: &Value, members: &'static [FieldShape]) -> Result<Map<String, Value>, String> {
+/// The value does not match the schema. Type errors take precedence over unknown fields.
+pub(super) fn read(value: &Value, members: &'static [FieldShape]) -> Result<Map<String, Value>, ShapeError> {
     let mut reader = Reader::default();
     let found = reader.object(value, members, "");
     if !reader.mistakes.is_empty() {
-        let lines: String = reader.mistakes.iter().map(|mistake| format!("\n* {mistake}")).collect();
-        return Err(format!("{} error(s) decoding:\n{lines}", reader.mistakes.len()));
+        return Err(ShapeError::WrongTypes(reader.mistakes));
     }
     match reader.unknown.is_empty() {
         true => Ok(found),
-        false => Err(error_list(&reader.unknown)),
+        false => Err(ShapeError::UnknownFields(reader.unknown)),
     }
 }
 
@@ -358,7 +367,7 @@ mod tests {
 
     #[test]
     fn errors_include_the_field_path() {
-        let of = |value: Value| read(&value, MEMBERS).map(Value::from).expect_err("there is a mistake");
+        let of = |value: Value| read(&value, MEMBERS).map(Value::from).expect_err("there is a mistake").to_string();
         assert_eq!(
             of(json!({"Odd": 1, "Paths": [{"Odder": 2}]})),
             "2 errors occurred:\n\t* invalid config key \"Odd\"\n\t* invalid config key \"Paths[0].Odder\"\n\n"

@@ -13,6 +13,7 @@ use super::kinds::{IntentionSource, Mesh};
 use super::normalization::Normalization;
 use super::proxy_policy::{TlsPolicy, parse_count};
 use super::shape::select;
+use super::validation::{ValidationError, invalid};
 
 const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
 
@@ -39,12 +40,12 @@ const CONNECTION_LIMITS: [&str; 3] =
 ///
 /// # Errors
 /// Names the field and the remedy.
-pub fn check(entry: &Entry) -> Result<(), String> {
-    let reject = |path: &str, harmless: &[&str], remedy: &str| {
+pub fn check(entry: &Entry) -> Result<(), ValidationError> {
+    let reject = |path: &str, harmless: &[&str], remedy: &'static str| {
         let is_harmless = |value: &Value| value.as_str().is_some_and(|value| harmless.contains(&value));
         match entry.select(path).into_iter().all(is_harmless) {
             true => Ok(()),
-            false => Err(format!("{path} is not supported: {remedy}")),
+            false => Err(ValidationError::unsupported(path, remedy)),
         }
     };
     for (path, harmless, remedy) in REJECTED_FIELDS {
@@ -57,7 +58,7 @@ pub fn check(entry: &Entry) -> Result<(), String> {
     }
     for path in CONNECTION_LIMITS {
         if entry.select(path).into_iter().any(|limit| parse_count(limit).is_none()) {
-            return Err(format!("{path} must be a non-negative number"));
+            return Err(invalid!("{path} must be a non-negative number"));
         }
     }
     match entry.kind {
@@ -75,14 +76,14 @@ pub fn check(entry: &Entry) -> Result<(), String> {
 ///
 /// # Errors
 /// Names the extension and the remedy.
-pub fn check_extensions(extensions: &Value) -> Result<(), String> {
+pub fn check_extensions(extensions: &Value) -> Result<(), ValidationError> {
     for extension in select(extensions, "") {
         let name = select(extension, "Name").into_iter().find_map(Value::as_str).unwrap_or_default();
         if FILTERS.contains(&name) || !select(extension, "Required").is_empty() {
-            return Err(format!(
-                "EnvoyExtensions entry {name:?} is not supported: remove the extension and implement its \
-                 behavior in the service"
-            ));
+            return Err(ValidationError::Unsupported {
+                field: format!("EnvoyExtensions entry {name:?}"),
+                remedy: "remove the extension and implement its behavior in the service",
+            });
         }
     }
     Ok(())

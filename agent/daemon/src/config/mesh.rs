@@ -74,7 +74,8 @@ pub(super) fn initial_ca_config(
 pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result<Vec<Value>, ConfigError> {
     let mut found = Vec::new();
     for (place, written) in document.definitions(ENTRIES).into_iter().enumerate() {
-        match Entry::read(&written).and_then(|mut entry| check(&mut entry)) {
+        let entry = Entry::read(&written).map_err(|error| error.to_string());
+        match entry.and_then(|mut entry| check(&mut entry).map_err(|error| error.to_string())) {
             Ok(()) => found.push(written),
             Err(why) if document.bool("server") == Some(true) && is_restrictive_entry(&written) => {
                 return Err(ConfigError::new(format!("{ENTRIES}[{place}]: {why}")));

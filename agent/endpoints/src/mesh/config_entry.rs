@@ -38,10 +38,10 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
     let written = first_value(&request.body).map_err(undecoded)?;
-    let mut entry = Entry::read(&written).map_err(undecoded)?;
+    let mut entry = Entry::read(&written).map_err(|error| undecoded(error.to_string()))?;
     require_write(api, request, &entry)?;
     let cas = uint(request, "cas")?;
-    check(&mut entry).map_err(ApiError::internal)?;
+    check(&mut entry).map_err(|error| ApiError::internal(error.to_string()))?;
     if entry.kind == Kind::InlineCertificate {
         agent_tls::gateway::certificate(entry.text("Certificate"), entry.text("PrivateKey"))
             .map_err(ApiError::internal)?;

@@ -151,10 +151,11 @@ fn require_intention_write(api: &ServerApi, request: &Request, destination: &Nam
 
 /// Stores an intention, replacing `before`.
 async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) -> Result<(), ApiError> {
-    one.check().map_err(ApiError::internal)?;
+    one.check().map_err(|error| ApiError::internal(error.to_string()))?;
     one.updated_at = time(api.env.clock.wall_ms());
     one.created_at = before.map_or_else(|| one.updated_at.clone(), |before| before.created_at.clone());
-    let ops = api.store.read(|state| one.write(state, before)).map_err(ApiError::internal)?;
+    let ops =
+        api.store.read(|state| one.write(state, before)).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(api.server().update_documents(ops).await?)
 }
 
@@ -292,7 +293,8 @@ async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<
         _ => return Err(ApiError::internal("'by' parameter must be one of 'source' or 'destination'")),
     };
     parameter(request, "name")?;
-    let read_name = |name| Ok((name, NamespacedName::parse(name).map_err(ApiError::bad_request)?));
+    let read_name =
+        |name| Ok((name, NamespacedName::parse(name).map_err(|error| ApiError::bad_request(error.to_string()))?));
     let names: Vec<(&str, NamespacedName)> =
         request.parameters("name").map(read_name).collect::<Result<_, ApiError>>()?;
     for (_, service) in &names {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerTls, Routes, Snapshot};
+use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, Snapshot};
 use agent_core::mesh::normalization::{Normalization, has_dot_segment};
 use agent_core::mesh::routing::{InboundSettings, RequestHead};
 use agent_runtime::env::{BoxFuture, Stream};
@@ -105,7 +105,7 @@ impl Ingress {
     fn apply(&mut self, snapshot: &Snapshot) {
         self.request_certificate(snapshot.certificate_names());
         let name = &self.gateway.spec.name;
-        let report = |error: &String| tracing::warn!(gateway = name, "gateway configuration: {error}");
+        let report = |error: &ListenerError| tracing::warn!(gateway = name, "gateway configuration: {error}");
         let listeners: Vec<Listener> =
             snapshot.listeners().into_iter().filter_map(|listener| listener.inspect_err(report).ok()).collect();
         self.upstreams.update(listeners.iter().flat_map(|listener| listener.routes.backends()));

@@ -126,5 +126,5 @@ async fn fetch(env: &Env, source: &RemoteJwks) -> Result<KeySet, String> {
     if response.status() != StatusCode::OK {
         return Err(format!("the server responded with status {}", response.status()));
     }
-    KeySet::parse(response.body())
+    KeySet::parse(response.body()).map_err(|error| error.to_string())
 }

@@ -57,7 +57,7 @@ impl UpstreamClient {
         let (settings, random) = (settings.upstream(&self.upstream), &self.context.host.env.random);
         let selection = match routing.table.route_request(&Head(&head), random.u64()) {
             Ok(selection) => selection,
-            Err(error) => return reply(StatusCode::INTERNAL_SERVER_ERROR, &error),
+            Err(error) => return reply(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         };
         let Selection { policy, resolution, .. } = selection;
         let source = caller.address.map(|address| address.ip());

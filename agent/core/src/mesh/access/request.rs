@@ -9,11 +9,12 @@ use serde_json::Value;
 use super::Providers;
 use crate::mesh::block::{Field, Texts, WithJson, blocks};
 use crate::mesh::entry::Entry;
-use crate::mesh::jwt_provider::{KeyLookup, VerifiedToken, claim_includes};
+use crate::mesh::jwt_provider::{KeyLookup, TokenRejection, VerifiedToken, claim_includes};
 use crate::mesh::kinds::{HeaderCondition, IntentionSource};
 use crate::mesh::normalization::{decode_path, lenient_reading};
 use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch, TextMatch};
 use crate::mesh::shape;
+use crate::mesh::validation::{ValidationError, Within, invalid};
 use crate::state::tables::UnixMs;
 
 blocks! {
@@ -88,45 +89,44 @@ struct ProviderClaims {
 
 /// Returns the permissions of an intention source with the field names of the API. The stored permissions keep the
 /// spelling in which they were written.
-pub(in crate::mesh) fn canonical_permissions(source: &IntentionSource<'_>) -> Result<Vec<Value>, String> {
+pub(in crate::mesh) fn canonical_permissions(source: &IntentionSource<'_>) -> Result<Vec<Value>, ValidationError> {
     let read = |(place, written)| {
         shape::read(written, IntentionPermission::FIELDS)
             .map(Value::Object)
-            .map_err(|why| format!("Permissions[{place}]: {why}"))
+            .within(format_args!("Permissions[{place}]: "))
     };
     shape::select(source.permissions, "").into_iter().enumerate().map(read).collect()
 }
 
 impl Permission {
     /// Reads the permissions of an intention source. The list may be empty.
-    pub fn of_source(source: &IntentionSource<'_>) -> Result<Vec<Permission>, String> {
+    pub fn of_source(source: &IntentionSource<'_>) -> Result<Vec<Permission>, ValidationError> {
         let written = canonical_permissions(source)?;
         if !written.is_empty() && !source.action.is_empty() {
-            return Err("Action must be omitted if Permissions are specified".to_owned());
+            return Err(invalid!("Action must be omitted if Permissions are specified"));
         }
-        let read = |(place, fields)| {
-            Permission::read(&Field::decode(fields)).map_err(|why| format!("Permissions[{place}].{why}"))
-        };
+        let read =
+            |(place, fields)| Permission::read(&Field::decode(fields)).within(format_args!("Permissions[{place}]."));
         written.iter().enumerate().map(read).collect()
     }
 
-    fn read(fields: &IntentionPermission<'_>) -> Result<Permission, String> {
+    fn read(fields: &IntentionPermission<'_>) -> Result<Permission, ValidationError> {
         let allows = match fields.action {
             "allow" => true,
             "deny" => false,
-            _ => return Err("Action must be allow or deny".to_owned()),
+            _ => return Err(invalid!("Action must be allow or deny")),
         };
         // Reject a path that no request can match, because a deny with that path would have no effect.
         let paths = [("PathExact", fields.http.path_exact), ("PathPrefix", fields.http.path_prefix)];
         for (field, path) in paths.into_iter().filter(|(_, path)| !path.is_empty()) {
             if !path.starts_with('/') {
-                return Err(format!("HTTP.{field} must start with a slash"));
+                return Err(invalid!("HTTP.{field} must start with a slash"));
             }
             if !allows && path.contains('?') {
-                return Err(format!("HTTP.{field} must not contain a query: only the path is matched"));
+                return Err(invalid!("HTTP.{field} must not contain a query: only the path is matched"));
             }
         }
-        let http = RequestMatch::read(fields.http.json).map_err(|why| format!("HTTP: {why}"))?;
+        let http = RequestMatch::read(fields.http.json).within("HTTP: ")?;
         let http = RequestMatch { splits_header_values: !allows, ..http };
         let decoded = match &http.path {
             Some(TextMatch::Exact(path)) if path.contains('%') => Some(TextMatch::Exact(decode_path(path).into())),
@@ -140,17 +140,17 @@ impl Permission {
 
 impl JwtRequirement {
     /// Reads the `JWT` field of a `service-intentions` entry.
-    pub fn of_entry(entry: &Entry) -> Result<Option<JwtRequirement>, String> {
+    pub fn of_entry(entry: &Entry) -> Result<Option<JwtRequirement>, ValidationError> {
         let written = entry.members.get("JWT").unwrap_or_default();
-        let fields = shape::read(written, IntentionJwt::FIELDS).map_err(|why| format!("JWT: {why}"))?;
+        let fields = shape::read(written, IntentionJwt::FIELDS).within("JWT: ")?;
         JwtRequirement::read(&IntentionJwt::of(&fields))
     }
 
-    fn read(fields: &IntentionJwt<'_>) -> Result<Option<JwtRequirement>, String> {
+    fn read(fields: &IntentionJwt<'_>) -> Result<Option<JwtRequirement>, ValidationError> {
         let claim = |claim: &RequiredClaim<'_>| {
             let path: Vec<String> = claim.path.iter().map(|key| key.unwrap_or_default().to_owned()).collect();
             match path.is_empty() {
-                true => Err("JWT.Providers.VerifyClaims.Path must name a claim".to_owned()),
+                true => Err(invalid!("JWT.Providers.VerifyClaims.Path must name a claim")),
                 false => Ok((path, claim.value.to_owned())),
             }
         };
@@ -158,7 +158,7 @@ impl JwtRequirement {
         for provider in &fields.providers {
             let claims = provider.claims.iter().map(claim).collect::<Result<_, _>>()?;
             match provider.name {
-                "" => return Err("JWT.Providers.Name must name a jwt-provider entry".to_owned()),
+                "" => return Err(invalid!("JWT.Providers.Name must name a jwt-provider entry")),
                 name => providers.push(ProviderClaims { provider: name.to_lowercase(), claims }),
             }
         }
@@ -237,7 +237,7 @@ struct RequestTokens<'a> {
     request: &'a dyn RequestHead,
     keys: &'a KeyLookup<'a>,
     now_ms: UnixMs,
-    verified: BTreeMap<&'a str, Result<VerifiedToken, String>>,
+    verified: BTreeMap<&'a str, Result<VerifiedToken, TokenRejection>>,
 }
 
 impl RequestTokens<'_> {
@@ -253,7 +253,7 @@ impl RequestTokens<'_> {
             match &*token {
                 Ok(token) if claims.iter().all(|claim| has(token, claim)) => return Ok(()),
                 Ok(_) => denial = forbidden_denial("the JWT lacks a required claim".to_owned()),
-                Err(reason) if denial.status == 401 => denial.reason.clone_from(reason),
+                Err(reason) if denial.status == 401 => denial.reason = reason.to_string(),
                 Err(_) => {}
             }
         }

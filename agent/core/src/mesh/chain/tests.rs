@@ -19,6 +19,7 @@ fn chain(entries: &[Entry], service: &str) -> Result<Chain, String> {
         &find,
         &ChainRequest { service, datacenter: "dc1", here: "dc1", trust_domain: DOMAIN, ..ChainRequest::default() },
     )
+    .map_err(|error| error.to_string())
 }
 
 fn defaults(name: &str, protocol: &str) -> Value {
@@ -103,7 +104,7 @@ fn a_change_must_not_break_a_valid_chain() {
         (entries(&[defaults("db", "tcp"), splitter.clone()]), entries(&[defaults("db", "http"), splitter]));
     let why =
         "discovery chain \"db\" uses a protocol \"tcp\" that does not permit advanced routing or splitting behavior";
-    assert_eq!(check_change(&http, &tcp, "db", "dc1"), Err(why.to_owned()));
+    assert_eq!(check_change(&http, &tcp, "db", "dc1").map_err(|error| error.to_string()), Err(why.to_owned()));
     assert_eq!(check_change(&http[..1], &http, "db", "dc1"), Ok(()));
     // A chain that was already broken does not cause a rejection.
     assert_eq!(check_change(&tcp, &tcp, "db", "dc1"), Ok(()));

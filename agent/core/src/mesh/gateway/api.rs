@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::http_route::{self, NO_JWT, service_name};
 use super::route::Route;
 use super::shapes::{ApiGateway, ApiListener, ApiTls, CertificateEntry, Reference, TcpService};
-use super::{Backend, Certificate, Listener, ListenerTls, Routes, VirtualHosts};
+use super::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
 use super::{check_tenancy, normalize_protocol, port, protocol};
 use crate::mesh::Kind;
 use crate::mesh::block::Field;
@@ -15,9 +15,10 @@ use crate::mesh::chain::EntryLookup;
 use crate::mesh::entry::{Entry, objects_mut, text_in};
 use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
 use crate::mesh::shape::select;
+use crate::mesh::validation::{ValidationError, Within, invalid};
 use crate::state::State;
 
-pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
+pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
     entry.members.remove("Status");
     for listener in objects_mut(entry.members.get_mut("Listeners")) {
         normalize_protocol(listener);
@@ -25,54 +26,53 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
     }
     let listeners = ApiGateway::of(&entry.members).listeners;
     if listeners.is_empty() {
-        return Err("Listeners must contain at least one listener".to_owned());
+        return Err(invalid!("Listeners must contain at least one listener"));
     }
     let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
     for (place, listener) in listeners.iter().enumerate() {
-        let at = |why: String| format!("Listeners[{place}].{why}");
-        check_listener(listener).map_err(at)?;
+        check_listener(listener).within(format_args!("Listeners[{place}]."))?;
         if !names.insert(listener.name) {
-            return Err(at("Name is already used by another listener".to_owned()));
+            return Err(invalid!("Listeners[{place}].Name is already used by another listener"));
         }
-        if !ports.insert(port(listener.port).map_err(at)?) {
-            return Err(at("Port is already used by another listener".to_owned()));
+        if !ports.insert(port(listener.port).within(format_args!("Listeners[{place}]."))?) {
+            return Err(invalid!("Listeners[{place}].Port is already used by another listener"));
         }
     }
     Ok(())
 }
 
-fn check_listener(listener: &ApiListener<'_>) -> Result<(), String> {
+fn check_listener(listener: &ApiListener<'_>) -> Result<(), ValidationError> {
     if listener.name.is_empty() {
-        return Err("Name is required".to_owned());
+        return Err(invalid!("Name is required"));
     }
     if !matches!(listener.protocol, "http" | "tcp") {
-        return Err("Protocol must be http or tcp".to_owned());
+        return Err(invalid!("Protocol must be http or tcp"));
     }
     match listener.hostname {
         "" => {}
-        _ if listener.protocol == "tcp" => return Err("Hostname requires the protocol http".to_owned()),
-        host => check_host(host).map_err(|why| format!("Hostname {why}"))?,
+        _ if listener.protocol == "tcp" => return Err(invalid!("Hostname requires the protocol http")),
+        host => check_host(host).within("Hostname ")?,
     }
     for (field, policy) in [("Default", listener.default_policy), ("Override", listener.override_policy)] {
         if !select(policy, "*.*").is_empty() {
-            return Err(format!("{field}.{NO_JWT}"));
+            return Err(invalid!("{field}.{NO_JWT}"));
         }
     }
     check_references(&listener.tls.certificates, &[Kind::InlineCertificate, Kind::FileSystemCertificate])
-        .map_err(|why| format!("TLS.Certificates{why}"))?;
+        .within("TLS.Certificates")?;
     if listener.tls.certificates.is_empty() && !select(listener.tls.json, "*").is_empty() {
-        return Err("TLS.Certificates is required if TLS has other fields".to_owned());
+        return Err(invalid!("TLS.Certificates is required if TLS has other fields"));
     }
     tls_parameters(&listener.tls).map(drop)
 }
 
-fn check_host(host: &str) -> Result<(), String> {
+fn check_host(host: &str) -> Result<(), ValidationError> {
     let is_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
     };
     match host == "*" || is_name(host.strip_prefix("*.").unwrap_or(host)) {
         true => Ok(()),
-        false => Err(format!("{host:?} must be a DNS name without a port, and only its first label can be *")),
+        false => Err(invalid!("{host:?} must be a DNS name without a port, and only its first label can be *")),
     }
 }
 
@@ -84,105 +84,110 @@ fn set_default_kind(references: Option<&mut Value>, kind: Kind) {
 }
 
 /// Validates references to other entries, which must have one of `kinds`.
-fn check_references(references: &[Reference<'_>], kinds: &[Kind]) -> Result<(), String> {
+fn check_references(references: &[Reference<'_>], kinds: &[Kind]) -> Result<(), ValidationError> {
     let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
     for (place, reference) in references.iter().enumerate() {
         if reference.name.is_empty() {
-            return Err(format!("[{place}].Name is required"));
+            return Err(invalid!("[{place}].Name is required"));
         }
-        check_tenancy(reference.namespace, reference.partition).map_err(|why| format!("[{place}].{why}"))?;
+        check_tenancy(reference.namespace, reference.partition).within(format_args!("[{place}]."))?;
         if !kinds.contains(&reference.kind) {
-            return Err(format!("[{place}].Kind must be {}", kinds.join(" or ")));
+            return Err(invalid!("[{place}].Kind must be {}", kinds.join(" or ")));
         }
     }
     Ok(())
 }
 
-pub(super) fn check_route(entry: &mut Entry) -> Result<(), String> {
+pub(super) fn check_route(entry: &mut Entry) -> Result<(), ValidationError> {
     entry.members.remove("Status");
     set_default_kind(entry.members.get_mut("Parents"), Kind::ApiGateway);
     let view = entry.view();
     let route = Route::of(&view);
-    check_references(&route.parents, &[Kind::ApiGateway]).map_err(|why| format!("Parents{why}"))?;
-    route.hostnames.into_iter().flatten().try_for_each(check_host).map_err(|why| format!("Hostnames: {why}"))?;
+    check_references(&route.parents, &[Kind::ApiGateway]).within("Parents")?;
+    route.hostnames.into_iter().flatten().try_for_each(check_host).within("Hostnames: ")?;
     match &route.tcp_services[..] {
         [] => http_route::rules(&route.rules).map(drop),
-        [service] => tcp_backend(service).map(drop).map_err(|why| format!("Services[0].{why}")),
-        _ => Err("Services must name only one service: use a service-resolver for failover".to_owned()),
+        [service] => tcp_backend(service).map(drop).within("Services[0]."),
+        _ => Err(invalid!("Services must name only one service: use a service-resolver for failover")),
     }
 }
 
-fn tcp_backend(service: &TcpService<'_>) -> Result<Backend, String> {
+fn tcp_backend(service: &TcpService<'_>) -> Result<Backend, ValidationError> {
     Ok(Backend { service: service_name(service.name, service.namespace, service.partition)?, ..Backend::default() })
 }
 
 /// Reads a certificate entry. An error never contains the private key.
-pub(super) fn certificate(entry: &Value) -> Result<Certificate, String> {
+pub(super) fn certificate(entry: &Value) -> Result<Certificate, ValidationError> {
     let CertificateEntry { chain, key } = CertificateEntry::decode(entry);
     let (chain, key) = (chain.to_owned(), key.to_owned());
     if entry["Kind"] == Kind::FileSystemCertificate.name() {
         return match [&chain, &key].iter().all(|path| !path.is_empty() && !path.contains(char::is_control)) {
             true => Ok(Certificate::Files { chain, key }),
-            false => Err("Certificate and PrivateKey must be the paths of files".to_owned()),
+            false => Err(invalid!("Certificate and PrivateKey must be the paths of files")),
         };
     }
     // Unlike `PrivateKey`, `Certificate` is visible to every reader of the entry, so it must not contain a key.
     if !chain.contains("-----BEGIN CERTIFICATE-----") || chain.contains("PRIVATE KEY-----") {
-        return Err("Certificate must contain only certificates in PEM format".to_owned());
+        return Err(invalid!("Certificate must contain only certificates in PEM format"));
     }
     match key.contains("PRIVATE KEY-----") {
         true => Ok(Certificate::Inline { chain, key }),
-        false => Err("PrivateKey must be a private key in PEM format".to_owned()),
+        false => Err(invalid!("PrivateKey must be a private key in PEM format")),
     }
 }
 
-fn tls_parameters(tls: &ApiTls<'_>) -> Result<TlsParameters, String> {
+fn tls_parameters(tls: &ApiTls<'_>) -> Result<TlsParameters, ValidationError> {
     let ApiTls { min_version, max_version, .. } = *tls;
     let fields = TlsConfig { min_version, max_version, cipher_suites: tls.cipher_suites.clone() };
-    TlsParameters::read_for_any_key_type(&fields).map_err(|why| format!("TLS.{}", why.replace("TLSM", "M")))
+    TlsParameters::read_for_any_key_type(&fields)
+        .map_err(|why| invalid!("TLS.{}", why.to_string().replace("TLSM", "M")))
 }
 
 /// Returns the TLS settings of a listener. A missing certificate is an error, so that the listener stays closed instead
 /// of falling back to plaintext.
-fn tls(listener: &ApiListener<'_>, find: &dyn Fn(&str, &str) -> Option<Value>) -> Result<Option<ListenerTls>, String> {
+fn tls(
+    listener: &ApiListener<'_>,
+    find: &dyn Fn(&str, &str) -> Option<Value>,
+) -> Result<Option<ListenerTls>, ValidationError> {
     let load = |&Reference { kind, name, .. }: &Reference<'_>| {
-        certificate(&find(kind, name).ok_or_else(|| format!("the {kind} entry {name:?} does not exist"))?)
+        certificate(&find(kind, name).ok_or_else(|| invalid!("the {kind} entry {name:?} does not exist"))?)
     };
     let certificates: Vec<_> = listener.tls.certificates.iter().map(load).collect::<Result<_, _>>()?;
     let parameters = tls_parameters(&listener.tls)?;
     Ok((!certificates.is_empty()).then_some(ListenerTls { parameters, certificates }))
 }
 
-fn closed_listener_message(listener: &ApiListener<'_>, why: &str) -> String {
-    format!("listener {:?} stays closed: {why}", listener.name)
+fn listener_error(listener: &ApiListener<'_>, cause: ValidationError) -> ListenerError {
+    ListenerError::Api { name: listener.name.to_owned(), cause }
 }
 
 /// Compiles the listeners of an API gateway. An `Err` item says why that listener stays closed. `entries` has the
 /// gateway's routes and certificates.
-pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listener, String>> {
+pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listener, ListenerError>> {
     let find = |kind: &str, name: &str| {
         entries.iter().find(|one| one["Kind"] == kind && text_in(one, "Name").eq_ignore_ascii_case(name)).cloned()
     };
     let (name, all_routes) = (text_in(gateway, "Name"), Vec::from_iter(entries.iter().map(Route::of)));
-    let compile = |fields: &ApiListener<'_>| -> Result<Listener, String> {
+    let compile = |fields: &ApiListener<'_>| -> Result<Listener, ValidationError> {
         let bound: Vec<&Route<'_>> = all_routes.iter().filter(|route| route.is_bound(name, fields)).collect();
         Ok(Listener { port: port(fields.port)?, tls: tls(fields, &find)?, routes: routes(fields, &bound)? })
     };
     let listeners = ApiGateway::decode(gateway).listeners;
-    listeners.iter().map(|fields| compile(fields).map_err(|why| closed_listener_message(fields, &why))).collect()
+    listeners.iter().map(|fields| compile(fields).map_err(|why| listener_error(fields, why))).collect()
 }
 
-fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, String> {
+fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, ValidationError> {
     if listener.protocol != "http" {
         // The oldest route keeps the listener when a second route names it.
         let oldest = bound.iter().min_by_key(|route| route.create_index);
-        let service = oldest.and_then(|route| route.tcp_services.first()).ok_or("no tcp-route names it")?;
+        let service =
+            oldest.and_then(|route| route.tcp_services.first()).ok_or_else(|| invalid!("no tcp-route names it"))?;
         return Ok(Routes::Tcp(Box::new(tcp_backend(service)?)));
     }
     let mut virtual_hosts = VirtualHosts::default();
     for route in bound {
         let name = Value::from(route.name);
-        let rules = http_route::rules(&route.rules).map_err(|why| format!("http-route {name}: {why}"))?;
+        let rules = http_route::rules(&route.rules).within(format_args!("http-route {name}: "))?;
         for host in route.hosts(listener) {
             rules.iter().for_each(|rule| virtual_hosts.add(&host, rule.clone()));
         }
@@ -192,7 +197,7 @@ fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, St
 
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let find = |kind: &str, name: &str| find(kind.parse().ok()?, name).as_ref().map(Entry::view);
-    let problem = |one: &ApiListener<'_>| tls(one, &find).err().map(|why| closed_listener_message(one, &why));
+    let problem = |one: &ApiListener<'_>| tls(one, &find).err().map(|why| listener_error(one, why).to_string());
     ApiGateway::of(&entry.members).listeners.iter().filter_map(problem).collect()
 }
 

@@ -7,6 +7,7 @@ use crate::mesh::block::WithJson;
 use crate::mesh::kinds::{HeaderModifiers, RouteDestination};
 use crate::mesh::routing::{HeaderChanges, HeaderMatch, RequestMatch, RoutePolicy, TextMatch};
 use crate::mesh::shape::select;
+use crate::mesh::validation::{ValidationError, Within, invalid};
 
 const METHODS: [&str; 9] = ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "TRACE"];
 
@@ -14,47 +15,47 @@ pub(super) const NO_JWT: &str = "JWT is not supported at a gateway: require the 
 
 /// Compiles an `http-route` entry. Each item of a rule's `Matches` becomes one `Rule`, as does a rule without
 /// `Matches`.
-pub(super) fn rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>, String> {
+pub(super) fn rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>, ValidationError> {
     let mut rules = Vec::new();
     for (place, fields) in written.iter().enumerate() {
-        let at = |part: &str, index: usize, why: String| format!("Rules[{place}].{part}[{index}]: {why}");
         // Validate the rule's filters here, because the rule may have no services.
-        policy(fields, &HttpService::default()).map_err(|why| format!("Rules[{place}]: {why}"))?;
+        policy(fields, &HttpService::default()).within(format_args!("Rules[{place}]: "))?;
         let services = fields.services.iter().enumerate();
-        let backends = services.map(|(index, one)| backend(fields, one).map_err(|why| at("Services", index, why)));
+        let backends = services
+            .map(|(index, one)| backend(fields, one).within(format_args!("Rules[{place}].Services[{index}]: ")));
         let backends: Vec<Backend> = backends.collect::<Result<_, _>>()?;
         let (matches, any_request) = (&fields.matches, RuleMatch::default());
         for (index, one) in matches.iter().chain(matches.is_empty().then_some(&any_request)).enumerate() {
-            let conditions = conditions(one).map_err(|why| at("Matches", index, why))?;
+            let conditions = conditions(one).within(format_args!("Rules[{place}].Matches[{index}]: "))?;
             rules.push(Rule { conditions, backends: backends.clone() });
         }
     }
     Ok(rules)
 }
 
-pub(super) fn service_name(name: &str, namespace: &str, partition: &str) -> Result<String, String> {
+pub(super) fn service_name(name: &str, namespace: &str, partition: &str) -> Result<String, ValidationError> {
     check_tenancy(namespace, partition)?;
     match name {
-        "" | "*" => Err("Name must name one service".to_owned()),
+        "" | "*" => Err(invalid!("Name must name one service")),
         name => Ok(name.to_owned()),
     }
 }
 
-fn backend(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<Backend, String> {
+fn backend(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<Backend, ValidationError> {
     let weight = u32::try_from(service.weight.unwrap_or(1)).ok();
     Ok(Backend {
         service: service_name(service.name, service.namespace, service.partition)?,
         policy: policy(rule, service)?,
-        weight: weight.ok_or("Weight must be a positive 32-bit number")?,
+        weight: weight.ok_or_else(|| invalid!("Weight must be a positive 32-bit number"))?,
         ..Backend::default()
     })
 }
 
 /// Builds the route policy for one service of a rule. The service's filters override the rule's filters.
-fn policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy, String> {
+fn policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy, ValidationError> {
     let (inner, outer) = (&service.filters, &rule.filters);
     if [outer, inner].iter().any(|filters| !select(filters.jwt, "*").is_empty()) {
-        return Err(format!("Filters.{NO_JWT}"));
+        return Err(invalid!("Filters.{NO_JWT}"));
     }
     let (no_retry, no_timeout) = (RetryFilter::default(), TimeoutFilter::default());
     let retry = inner.retry.as_ref().or(outer.retry.as_ref()).unwrap_or(&no_retry);
@@ -69,7 +70,8 @@ fn policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy,
         retry_on_connect_failure: retry.on_connect_failure || retry.on_connection_failure,
         ..RouteDestination::default()
     };
-    let policy = RoutePolicy::new(&destination).map_err(|why| why.replace("PrefixRewrite", "URLRewrite.Path"))?;
+    let policy = RoutePolicy::new(&destination)
+        .map_err(|why| ValidationError::Invalid(why.to_string().replace("PrefixRewrite", "URLRewrite.Path")))?;
     let response_filters = [&rule.response_filters.headers[..], &service.response_filters.headers];
     Ok(RoutePolicy {
         request_headers: merge_headers("Filters", [&outer.headers, &inner.headers])?,
@@ -79,28 +81,32 @@ fn policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy,
 }
 
 /// Merges the header filters of a rule and of its service. A later filter's value for a header wins.
-fn merge_headers(field: &str, filters: [&[WithJson<'_, HeaderModifiers<'_>>]; 2]) -> Result<HeaderChanges, String> {
+fn merge_headers(
+    field: &str,
+    filters: [&[WithJson<'_, HeaderModifiers<'_>>]; 2],
+) -> Result<HeaderChanges, ValidationError> {
     filters.into_iter().flatten().try_fold(HeaderChanges::default(), |outer, block| {
-        let inner = HeaderChanges::read(block.json).map_err(|why| format!("{field}.Headers: {why}"))?;
+        let inner = HeaderChanges::read(block.json).within(format_args!("{field}.Headers: "))?;
         Ok(inner.merge_with_outer(&outer))
     })
 }
 
-fn conditions(fields: &RuleMatch<'_>) -> Result<RequestMatch, String> {
+fn conditions(fields: &RuleMatch<'_>) -> Result<RequestMatch, ValidationError> {
     let method = fields.method.to_uppercase();
     if !method.is_empty() && !METHODS.contains(&method.as_str()) {
-        return Err(format!("Method must be one of {}", METHODS.join(", ")));
+        return Err(invalid!("Method must be one of {}", METHODS.join(", ")));
     }
-    let named = |field: &str, list: &[NamedCondition<'_>], allowed: &[&str]| -> Result<Vec<HeaderMatch>, String> {
-        let read = |one: &NamedCondition<'_>| {
-            let (name, value) = (one.name.to_owned(), text_match(field, one.comparison, one.value, allowed)?);
-            match name.is_empty() {
-                true => Err(format!("{field}.Name is required")),
-                false => Ok(HeaderMatch { name, value, ignore_case: false, invert: false }),
-            }
+    let named =
+        |field: &str, list: &[NamedCondition<'_>], allowed: &[&str]| -> Result<Vec<HeaderMatch>, ValidationError> {
+            let read = |one: &NamedCondition<'_>| {
+                let (name, value) = (one.name.to_owned(), text_match(field, one.comparison, one.value, allowed)?);
+                match name.is_empty() {
+                    true => Err(invalid!("{field}.Name is required")),
+                    false => Ok(HeaderMatch { name, value, ignore_case: false, invert: false }),
+                }
+            };
+            list.iter().map(read).collect()
         };
-        list.iter().map(read).collect()
-    };
     let mut headers = named("Headers", &fields.headers, &["exact", "prefix", "suffix", "present", "regex"])?;
     headers.iter_mut().for_each(|header| header.name.make_ascii_lowercase());
     let path = match (fields.path.comparison, fields.path.value) {
@@ -108,7 +114,7 @@ fn conditions(fields: &RuleMatch<'_>) -> Result<RequestMatch, String> {
         (comparison, value) => Some(text_match("Path", comparison, value, &["exact", "prefix", "regex"])?),
     };
     if matches!(&path, Some(TextMatch::Exact(path) | TextMatch::Prefix(path)) if !path.starts_with('/')) {
-        return Err("Path.Value must start with a slash".to_owned());
+        return Err(invalid!("Path.Value must start with a slash"));
     }
     Ok(RequestMatch {
         path,
@@ -119,14 +125,14 @@ fn conditions(fields: &RuleMatch<'_>) -> Result<RequestMatch, String> {
     })
 }
 
-fn text_match(field: &str, comparison: &str, value: &str, allowed: &[&str]) -> Result<TextMatch, String> {
+fn text_match(field: &str, comparison: &str, value: &str, allowed: &[&str]) -> Result<TextMatch, ValidationError> {
     let (kind, value) = (comparison.to_lowercase(), value.to_owned());
     match kind.as_str() {
-        kind if !allowed.contains(&kind) => Err(format!("{field}.Match must be one of {}", allowed.join(", "))),
+        kind if !allowed.contains(&kind) => Err(invalid!("{field}.Match must be one of {}", allowed.join(", "))),
         "exact" => Ok(TextMatch::Exact(value)),
         "prefix" => Ok(TextMatch::Prefix(value)),
         "suffix" => Ok(TextMatch::Suffix(value)),
         "present" => Ok(TextMatch::Present),
-        _ => TextMatch::regex(&value).map_err(|why| format!("{field}.Value: {why}")),
+        _ => TextMatch::regex(&value).within(format_args!("{field}.Value: ")),
     }
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::listener::Rule;
 use super::shapes::{IngressGateway, IngressListener, IngressService, IngressTls};
-use super::{Backend, Certificate, Link, Listener, ListenerTls, Routes, VirtualHosts};
+use super::{Backend, Certificate, Link, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
 use super::{check_tenancy, port, protocol};
 use crate::mesh::block::WithJson;
 use crate::mesh::chain::EntryLookup;
@@ -18,20 +18,25 @@ use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
 use crate::mesh::routing::host_name;
 use crate::mesh::routing::{RoutePolicy, UpstreamSettings};
 use crate::mesh::shape::{self, select};
+use crate::mesh::validation::{ValidationError, Within, invalid};
 
-const NO_SDS: &str = "TLS.SDS is not supported: use an api-gateway entry with your own certificate";
+const SDS_REMEDY: &str = "use an api-gateway entry with your own certificate";
 
 /// Compiles the listeners of an ingress gateway. An `Err` item says why that listener stays closed. `links` has the
 /// services that the wildcards stand for.
-pub(super) fn listeners(gateway: &IngressGateway<'_>, links: &[Link]) -> Vec<Result<Listener, String>> {
+pub(super) fn listeners(gateway: &IngressGateway<'_>, links: &[Link]) -> Vec<Result<Listener, ListenerError>> {
     let compiled = gateway.listeners.iter().map(|fields| listener(gateway, fields, links)).enumerate();
-    compiled.map(|(place, one)| one.map_err(|why| format!("Listeners[{place}] stays closed: {why}"))).collect()
+    compiled.map(|(index, one)| one.map_err(|cause| ListenerError::Ingress { index, cause })).collect()
 }
 
-fn listener(gateway: &IngressGateway<'_>, fields: &IngressListener<'_>, links: &[Link]) -> Result<Listener, String> {
+fn listener(
+    gateway: &IngressGateway<'_>,
+    fields: &IngressListener<'_>,
+    links: &[Link],
+) -> Result<Listener, ValidationError> {
     let (port, tls, services) = (port(fields.port)?, tls(gateway, fields)?, &fields.services);
     if matches!(fields.protocol, "" | "tcp") {
-        let service = services.first().ok_or("Services is empty")?;
+        let service = services.first().ok_or_else(|| invalid!("Services is empty"))?;
         return Ok(Listener { port, tls, routes: Routes::Tcp(Box::new(backend(gateway, service)?)) });
     }
     let mut hosts = VirtualHosts::default();
@@ -56,10 +61,13 @@ fn default_host(service: &str) -> String {
     format!("{service}.ingress.*")
 }
 
-fn backend(gateway: &IngressGateway<'_>, service: &WithJson<'_, IngressService<'_>>) -> Result<Backend, String> {
+fn backend(
+    gateway: &IngressGateway<'_>,
+    service: &WithJson<'_, IngressService<'_>>,
+) -> Result<Backend, ValidationError> {
     check_tenancy(service.namespace, service.partition)?;
     if !select(service.tls, "SDS.*").is_empty() {
-        return Err(NO_SDS.to_owned());
+        return Err(ValidationError::unsupported("TLS.SDS", SDS_REMEDY));
     }
     // An ingress entry has the limits next to `PassiveHealthCheck`, but `UpstreamSettings` expects them in a `Limits`
     // block.
@@ -80,19 +88,19 @@ fn backend(gateway: &IngressGateway<'_>, service: &WithJson<'_, IngressService<'
 }
 
 /// Returns the TLS settings of a listener. They override the gateway's settings, but cannot disable TLS.
-fn tls(gateway: &IngressGateway<'_>, listener: &IngressListener<'_>) -> Result<Option<ListenerTls>, String> {
-    let read = |tls| shape::read(tls, IngressTls::FIELDS).map_err(|why| format!("TLS: {why}"));
+fn tls(gateway: &IngressGateway<'_>, listener: &IngressListener<'_>) -> Result<Option<ListenerTls>, ValidationError> {
+    let read = |tls| shape::read(tls, IngressTls::FIELDS).within("TLS: ");
     let mut fields = read(gateway.tls)?;
     fields.extend(read(listener.tls)?);
     let IngressTls { enabled, min_version, max_version, cipher_suites, sds } = IngressTls::of(&fields);
     if !select(sds, "*").is_empty() {
-        return Err(NO_SDS.to_owned());
+        return Err(ValidationError::unsupported("TLS.SDS", SDS_REMEDY));
     }
     if !enabled {
         return Ok(None);
     }
     let config = TlsConfig { min_version, max_version, cipher_suites };
-    let parameters = TlsParameters::read(&config).map_err(|why| format!("TLS.{why}"))?;
+    let parameters = TlsParameters::read(&config).within("TLS.")?;
     Ok(Some(ListenerTls { parameters, certificates: vec![Certificate::Mesh] }))
 }
 
@@ -112,7 +120,8 @@ pub(super) fn certificate_names(gateway: &IngressGateway<'_>, datacenter: &str) 
 
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let gateway = IngressGateway::of(&entry.members);
-    let mut problems: Vec<String> = listeners(&gateway, &[]).into_iter().filter_map(Result::err).collect();
+    let closed = listeners(&gateway, &[]).into_iter().filter_map(Result::err);
+    let mut problems: Vec<String> = closed.map(|error| error.to_string()).collect();
     for (place, listener) in gateway.listeners.iter().enumerate() {
         let (at, wanted) = (format!("Listeners[{place}]"), listener.protocol);
         let has_tls_settings = [gateway.tls, listener.tls].iter().any(|tls| !select(tls, "*").is_empty());

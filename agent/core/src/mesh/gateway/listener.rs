@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use crate::mesh::ValidationError;
 use crate::mesh::proxy_policy::TlsParameters;
 use crate::mesh::routing::{RequestHead, RequestMatch, RoutePolicy, TextMatch, UpstreamSettings, host_name};
 
@@ -14,6 +15,18 @@ pub struct Listener {
     pub tls: Option<ListenerTls>,
     /// The routes from the listener to services.
     pub routes: Routes,
+}
+
+/// Why a listener stays closed.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum ListenerError {
+    /// A listener of an ingress gateway cannot be served.
+    #[error("Listeners[{index}] stays closed: {cause}")]
+    Ingress { index: usize, cause: ValidationError },
+    /// A listener of an API gateway cannot be served.
+    #[error("listener {name:?} stays closed: {cause}")]
+    Api { name: String, cause: ValidationError },
 }
 
 /// The TLS settings of a listener.

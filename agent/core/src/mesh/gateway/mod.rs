@@ -20,10 +20,11 @@ use serde_json::Value;
 use super::Kind;
 use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, text_in};
+use super::validation::{ValidationError, invalid};
 
 pub(super) use api::shadowed_listeners;
 pub use links::Link;
-pub use listener::{Backend, Certificate, Listener, ListenerTls, Routes, VirtualHosts};
+pub use listener::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
 pub use snapshot::Snapshot;
 
 /// The service kind of an ingress gateway.
@@ -34,7 +35,7 @@ pub const TERMINATING: &str = Kind::TerminatingGateway.name();
 pub const KINDS: [&str; 3] = [INGRESS, Kind::ApiGateway.name(), TERMINATING];
 
 /// Validates an entry of one of the API gateway's kinds, and fills in its defaults.
-pub(super) fn check(entry: &mut Entry) -> Result<(), String> {
+pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
     match entry.kind {
         Kind::ApiGateway => api::check(entry),
         Kind::HttpRoute | Kind::TcpRoute => api::check_route(entry),
@@ -66,17 +67,17 @@ pub(super) fn normalize_protocol(listener: &mut Value) {
     };
 }
 
-fn port(number: i64) -> Result<u16, String> {
+fn port(number: i64) -> Result<u16, ValidationError> {
     let port = u16::try_from(number).ok();
-    port.filter(|port| *port > 0).ok_or_else(|| "Port must be between 1 and 65535".to_owned())
+    port.filter(|port| *port > 0).ok_or_else(|| invalid!("Port must be between 1 and 65535"))
 }
 
 /// Rejects a reference to another namespace or partition, because its traffic must not reach the local service with the
 /// same name.
-fn check_tenancy(namespace: &str, partition: &str) -> Result<(), String> {
+fn check_tenancy(namespace: &str, partition: &str) -> Result<(), ValidationError> {
     let fields = [("Namespace", namespace), ("Partition", partition)];
     match fields.into_iter().find(|(_, value)| !matches!(*value, "" | "default")) {
-        Some((field, _)) => Err(format!("{field} is not supported: remove the field or use \"default\"")),
+        Some((field, _)) => Err(ValidationError::unsupported(field, "remove the field or use \"default\"")),
         None => Ok(()),
     }
 }

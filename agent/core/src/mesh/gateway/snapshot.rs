@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::route::Route;
 use super::shapes::{ApiGateway, IngressGateway};
-use super::{Link, Listener, api, ingress, protocol};
+use super::{Link, Listener, ListenerError, api, ingress, protocol};
 use crate::mesh::Kind;
 use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, text_in};
@@ -31,7 +31,7 @@ pub struct Snapshot {
 impl Snapshot {
     /// Compiles the listeners of an ingress or API gateway. An `Err` item says why that listener stays closed.
     #[must_use]
-    pub fn listeners(&self) -> Vec<Result<Listener, String>> {
+    pub fn listeners(&self) -> Vec<Result<Listener, ListenerError>> {
         match text_in(&self.gateway, "Kind").parse() {
             Ok(Kind::IngressGateway) => ingress::listeners(&IngressGateway::decode(&self.gateway), &self.links),
             Ok(Kind::ApiGateway) => api::listeners(&self.gateway, &self.entries),

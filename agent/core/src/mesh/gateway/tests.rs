@@ -13,7 +13,8 @@ const CHAIN: &str = "-----BEGIN CERTIFICATE-----";
 const KEY: &str = "-----BEGIN PRIVATE KEY-----";
 
 fn validated_entry(written: &Value) -> Result<Entry, String> {
-    Entry::read(written).and_then(|mut entry| crate::mesh::check(&mut entry).map(|()| entry))
+    let mut entry = Entry::read(written).map_err(|error| error.to_string())?;
+    crate::mesh::check(&mut entry).map(|()| entry).map_err(|error| error.to_string())
 }
 
 fn state(entries: &[Value]) -> State {
@@ -26,13 +27,13 @@ fn state(entries: &[Value]) -> State {
 
 /// Returns the listeners of the gateway `gw`, after serializing and parsing its snapshot as if it were sent to an
 /// agent.
-fn listeners(kind: Kind, entries: &[Value]) -> Vec<Result<Listener, String>> {
+fn listeners(kind: Kind, entries: &[Value]) -> Vec<Result<Listener, ListenerError>> {
     let sent = serde_json::to_vec(&state(entries).gateway_snapshot(kind, "gw").value).expect("plain data");
     serde_json::from_slice::<Snapshot>(&sent).expect("the same data").listeners()
 }
 
 /// Routes a request, and returns the selected service and any rewritten path; empty if no rule matches.
-fn route(listener: &Result<Listener, String>, host: &str, line: &str, random: u64) -> String {
+fn route(listener: &Result<Listener, ListenerError>, host: &str, line: &str, random: u64) -> String {
     let Ok(Listener { routes: Routes::Http(hosts), .. }) = listener else { panic!("not an open HTTP listener") };
     let routed = hosts.route(&Request(line, &[("host", host), ("x-version", "2")]), random);
     routed.map(|(backend, path)| format!("{}{}", backend.service, path.unwrap_or_default())).unwrap_or_default()

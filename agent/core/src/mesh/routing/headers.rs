@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::mesh::kinds::HeaderModifiers;
 use crate::mesh::shape;
+use crate::mesh::validation::{ValidationError, invalid};
 
 /// Headers that delimit messages or describe one connection. Only the proxy may set them.
 const RESERVED_HEADERS: [&str; 5] = ["connection", "content-length", "te", "transfer-encoding", "upgrade"];
@@ -26,10 +27,10 @@ impl HeaderChanges {
     ///
     /// # Errors
     /// A field is unknown, or a header is invalid or reserved.
-    pub fn read(block: &Value) -> Result<HeaderChanges, String> {
+    pub fn read(block: &Value) -> Result<HeaderChanges, ValidationError> {
         let fields = shape::read(block, HeaderModifiers::FIELDS)?;
         let HeaderModifiers { add, set, remove } = HeaderModifiers::of(&fields);
-        let pairs = |pairs: BTreeMap<&str, &str>| -> Result<Vec<(String, String)>, String> {
+        let pairs = |pairs: BTreeMap<&str, &str>| -> Result<Vec<(String, String)>, ValidationError> {
             pairs.into_iter().map(|(name, value)| Ok((header_name(name)?, header_value(name, value)?))).collect()
         };
         let remove = remove.into_iter().flatten().map(header_name).collect::<Result<_, _>>()?;
@@ -63,21 +64,21 @@ impl HeaderChanges {
     }
 }
 
-fn header_name(name: &str) -> Result<String, String> {
+fn header_name(name: &str) -> Result<String, ValidationError> {
     let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     let lowercase = name.to_ascii_lowercase();
     if name.is_empty() || name.len() > 256 || !name.bytes().all(is_token) {
-        return Err(format!("{name:?} is not a valid header name"));
+        return Err(invalid!("{name:?} is not a valid header name"));
     }
     match RESERVED_HEADERS.contains(&lowercase.as_str()) {
-        true => Err(format!("header {name:?} cannot be changed, because the proxy sets it")),
+        true => Err(invalid!("header {name:?} cannot be changed, because the proxy sets it")),
         false => Ok(lowercase),
     }
 }
 
-fn header_value(name: &str, value: &str) -> Result<String, String> {
+fn header_value(name: &str, value: &str) -> Result<String, ValidationError> {
     match value.contains(|one: char| one.is_control() && one != '\t') {
-        true => Err(format!("the value of header {name:?} must not contain control characters")),
+        true => Err(invalid!("the value of header {name:?} must not contain control characters")),
         false => Ok(value.to_owned()),
     }
 }

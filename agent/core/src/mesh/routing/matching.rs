@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::mesh::kinds::{HeaderCondition, HttpMatch, QueryCondition};
 use crate::mesh::shape;
+use crate::mesh::validation::{ValidationError, Within, invalid};
 
 /// The maximum size of one compiled regular expression, in bytes.
 const REGEX_BYTES_MAX: usize = 1 << 20;
@@ -51,12 +52,12 @@ impl TextMatch {
     ///
     /// # Errors
     /// The expression is invalid or too large.
-    pub fn regex(pattern: &str) -> Result<TextMatch, String> {
+    pub fn regex(pattern: &str) -> Result<TextMatch, ValidationError> {
         let build = |pattern: &str| RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
         // Compile the pattern by itself first, to reject a pattern such as `a)|(b` that would close the anchoring
         // group.
         let anchored = build(pattern).and_then(|_| build(&format!("^(?:{pattern})$")));
-        anchored.map(TextMatch::Regex).map_err(|error| format!("invalid regular expression {pattern:?}: {error}"))
+        anchored.map(TextMatch::Regex).map_err(|cause| ValidationError::Regex { pattern: pattern.to_owned(), cause })
     }
 
     /// Whether a value satisfies the condition. `ignore_case` does not apply to regular expressions.
@@ -82,7 +83,7 @@ impl TextMatch {
     }
 
     /// Compiles the comparison of a condition, which may set at most one kind of comparison.
-    fn read(fields: &HeaderCondition<'_>) -> Result<Option<TextMatch>, String> {
+    fn read(fields: &HeaderCondition<'_>) -> Result<Option<TextMatch>, ValidationError> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let conditions = [
             fields.present.then_some(TextMatch::Present),
@@ -95,7 +96,7 @@ impl TextMatch {
         let mut conditions = conditions.into_iter().flatten();
         match (conditions.next(), conditions.next()) {
             (only, None) => Ok(only),
-            _ => Err("more than one kind of match is set: keep only one".to_owned()),
+            _ => Err(invalid!("more than one kind of match is set: keep only one")),
         }
     }
 }
@@ -114,15 +115,15 @@ pub struct HeaderMatch {
 }
 
 impl HeaderMatch {
-    fn read(fields: &HeaderCondition<'_>) -> Result<HeaderMatch, String> {
+    fn read(fields: &HeaderCondition<'_>) -> Result<HeaderMatch, ValidationError> {
         let HeaderCondition { name, ignore_case, invert, .. } = *fields;
         if name.is_empty() {
-            return Err("Name is required".to_owned());
+            return Err(invalid!("Name is required"));
         }
         let value = TextMatch::read(fields)?;
         Ok(HeaderMatch {
             name: name.to_owned(),
-            value: value.ok_or("set one of Present, Exact, Prefix, Suffix, Contains or Regex")?,
+            value: value.ok_or_else(|| invalid!("set one of Present, Exact, Prefix, Suffix, Contains or Regex"))?,
             ignore_case,
             invert,
         })
@@ -174,12 +175,12 @@ impl RequestMatch {
     ///
     /// # Errors
     /// A field is unknown or invalid.
-    pub fn read(http: &Value) -> Result<RequestMatch, String> {
+    pub fn read(http: &Value) -> Result<RequestMatch, ValidationError> {
         let fields = shape::read(http, HttpMatch::FIELDS)?;
         let http = HttpMatch::of(&fields);
-        let conditions = |field: &str, list: &[HeaderCondition<'_>]| -> Result<Vec<HeaderMatch>, String> {
+        let conditions = |field: &str, list: &[HeaderCondition<'_>]| -> Result<Vec<HeaderMatch>, ValidationError> {
             let each = list.iter().enumerate();
-            each.map(|(index, one)| HeaderMatch::read(one).map_err(|why| format!("{field}[{index}]: {why}"))).collect()
+            each.map(|(index, one)| HeaderMatch::read(one).within(format_args!("{field}[{index}]: "))).collect()
         };
         let mut headers = conditions("Header", &http.headers)?;
         headers.iter_mut().for_each(|header| header.name.make_ascii_lowercase());
@@ -187,7 +188,7 @@ impl RequestMatch {
         let path = HeaderCondition { exact, prefix, regex, ..HeaderCondition::default() };
         let query: Vec<_> = http.query.iter().map(QueryCondition::as_header_condition).collect();
         Ok(RequestMatch {
-            path: TextMatch::read(&path).map_err(|why| format!("Path: {why}"))?,
+            path: TextMatch::read(&path).within("Path: ")?,
             ignore_path_case: http.case_insensitive,
             methods: http.methods.into_iter().flatten().map(str::to_owned).collect(),
             headers,

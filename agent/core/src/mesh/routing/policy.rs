@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{HeaderChanges, parse_duration};
 use crate::backoff::Backoff;
 use crate::mesh::kinds::RouteDestination;
+use crate::mesh::validation::{ValidationError, Within, invalid};
 
 /// The maximum number of retries of one request, regardless of the configuration.
 const RETRIES_MAX: usize = 16;
@@ -35,12 +36,12 @@ impl RoutePolicy {
     ///
     /// # Errors
     /// The rewrite or a header change is invalid.
-    pub(in crate::mesh) fn new(destination: &RouteDestination<'_>) -> Result<RoutePolicy, String> {
-        let headers = |field: &str, block| HeaderChanges::read(block).map_err(|why| format!("{field}: {why}"));
+    pub(in crate::mesh) fn new(destination: &RouteDestination<'_>) -> Result<RoutePolicy, ValidationError> {
+        let headers = |field: &str, block| HeaderChanges::read(block).within(format_args!("{field}: "));
         let rewrite = destination.prefix_rewrite;
         let is_path = |byte: u8| byte.is_ascii_graphic() && !b"?#".contains(&byte);
         if !rewrite.is_empty() && (!rewrite.starts_with('/') || !rewrite.bytes().all(is_path)) {
-            return Err(format!("PrefixRewrite {rewrite:?} must be a percent-encoded path that starts with '/'"));
+            return Err(invalid!("PrefixRewrite {rewrite:?} must be a percent-encoded path that starts with '/'"));
         }
         Ok(RoutePolicy {
             prefix_rewrite: (!rewrite.is_empty()).then(|| rewrite.to_owned()),

@@ -9,6 +9,7 @@ use super::{HeaderChanges, LoadBalancer, Protocol, RequestHead, RequestMatch, Ro
 use crate::mesh::block::Field;
 use crate::mesh::chain::{Chain, Destination, Node, Split};
 use crate::mesh::kinds::{ServiceRoute, ServiceSplit};
+use crate::mesh::validation::{ValidationError, Within};
 
 /// The routes of one upstream.
 #[derive(Clone, Debug, Default)]
@@ -24,8 +25,8 @@ pub struct RouteTable {
 /// the part would send those requests to the wrong service.
 #[derive(Clone, Debug)]
 struct Route {
-    conditions: Result<RequestMatch, String>,
-    policy: Result<RoutePolicy, String>,
+    conditions: Result<RequestMatch, ValidationError>,
+    policy: Result<RoutePolicy, ValidationError>,
     shares: Vec<Share>,
 }
 
@@ -34,7 +35,7 @@ struct Route {
 pub struct Share {
     weight: f64,
     /// The splitter's changes to the request headers and to the response headers.
-    headers: Result<[HeaderChanges; 2], String>,
+    headers: Result<[HeaderChanges; 2], ValidationError>,
     /// The destinations that receive this share of the traffic.
     pub resolution: Resolution,
 }
@@ -65,6 +66,21 @@ pub struct Selection<'a> {
     pub response_headers: [&'a HeaderChanges; 2],
     /// The destinations to send the request to.
     pub resolution: &'a Resolution,
+}
+
+/// Why a request cannot be routed.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum RouteError {
+    /// The request reaches an invalid route.
+    #[error("Routes[{index}] of the service-router is invalid: {cause}")]
+    InvalidRoute { index: usize, cause: ValidationError },
+    /// The request reaches an invalid split.
+    #[error("the service-splitter is invalid: {0}")]
+    InvalidSplit(ValidationError),
+    /// No split has a destination and a positive weight.
+    #[error("the discovery chain has no destination")]
+    NoDestination,
 }
 
 impl RouteTable {
@@ -109,9 +125,9 @@ impl RouteTable {
     ///
     /// # Errors
     /// The request reaches an invalid route, which an earlier version may have stored.
-    pub fn route_request(&self, request: &dyn RequestHead, random: u64) -> Result<Selection<'_>, String> {
+    pub fn route_request(&self, request: &dyn RequestHead, random: u64) -> Result<Selection<'_>, RouteError> {
         for (index, route) in self.routes.iter().enumerate() {
-            let invalid = |why: &String| format!("Routes[{index}] of the service-router is invalid: {why}");
+            let invalid = |cause: &ValidationError| RouteError::InvalidRoute { index, cause: cause.clone() };
             let conditions = route.conditions.as_ref().map_err(invalid)?;
             // The last route is the catch-all and is not matched, so that it also accepts `OPTIONS *`, which has no
             // path.
@@ -121,7 +137,7 @@ impl RouteTable {
             let policy = route.policy.as_ref().map_err(invalid)?;
             let Some(share) = pick_share_by_weight(&route.shares, random) else { break };
             let [request_headers, response_headers] =
-                share.headers.as_ref().map_err(|why| format!("the service-splitter is invalid: {why}"))?;
+                share.headers.as_ref().map_err(|cause| RouteError::InvalidSplit(cause.clone()))?;
             return Ok(Selection {
                 policy,
                 path: policy.prefix_rewrite.as_ref().and_then(|prefix| conditions.rewrite(request.path(), prefix)),
@@ -130,7 +146,7 @@ impl RouteTable {
                 resolution: &share.resolution,
             });
         }
-        Err("the discovery chain has no destination".to_owned())
+        Err(RouteError::NoDestination)
     }
 }
 
@@ -138,7 +154,7 @@ impl RouteTable {
 fn shares(chain: &Chain, id: &str) -> Vec<Share> {
     let share = |weight, definition: &Value, id: &str| {
         let split = ServiceSplit::decode(definition);
-        let read = |field: &str, block| HeaderChanges::read(block).map_err(|why| format!("{field}: {why}"));
+        let read = |field: &str, block| HeaderChanges::read(block).within(format_args!("{field}: "));
         let headers = read("RequestHeaders", split.request_headers)
             .and_then(|request| Ok([request, read("ResponseHeaders", split.response_headers)?]));
         Some(Share { weight, headers, resolution: resolution(chain, id)? })

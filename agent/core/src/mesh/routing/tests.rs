@@ -108,7 +108,7 @@ fn an_invalid_stored_route_fails_the_requests_that_reach_it() {
     let routes = [json!({"PathExact": "/ok"}), json!({"PathRegex": "("})].map(|http| json!({"Match": {"HTTP": http}}));
     let table = table(&[json!({"Kind": "service-router", "Name": "web", "Routes": routes})]);
     assert!(table.route_request(&Request("GET", "/ok", &[]), 0).is_ok());
-    assert!(table.route_request(&Request("GET", "/", &[]), 0).unwrap_err().contains("Routes[1]"));
+    assert!(table.route_request(&Request("GET", "/", &[]), 0).unwrap_err().to_string().contains("Routes[1]"));
     assert!(HeaderChanges::read(&json!({"Set": {"Content-Length": "0"}})).is_err());
     assert!(HeaderChanges::read(&json!({"Add": {"a": "b\r\nc: d"}})).is_err());
 }

@@ -62,7 +62,7 @@ fn an_unenforceable_restriction_is_rejected_with_the_field_name() {
         ("service-resolver", "Failover", json!({"*": {"Targets": [{"Namespace": "team"}]}})),
         ("exported-services", "Services", json!([{"Name": "db", "Namespace": "team"}])),
     ] {
-        let error = check(&entry(kind, field, &value)).expect_err(field);
+        let error = check(&entry(kind, field, &value)).expect_err(field).to_string();
         assert!(error.starts_with(field), "{error}");
     }
 }

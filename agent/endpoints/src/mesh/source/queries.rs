@@ -143,7 +143,7 @@ impl Query for IntentionsQuery {
         token: &Authorizer,
         options: &ReadOptions,
     ) -> Result<ReadResult<()>, ApiError> {
-        let service = NamespacedName::parse(&self.0).map_err(ApiError::bad_request)?;
+        let service = NamespacedName::parse(&self.0).map_err(|error| ApiError::bad_request(error.to_string()))?;
         require(token, Access::Read, Resource::Intention(&service.name))?;
         let query = |state: &State| QueryResult { index: state.documents_changed(Collection::ConfigEntry), value: () };
         read(api, options, config_entries, query).await
