@@ -28,6 +28,36 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 /// The event actions that start, stop or rename a container.
 const CHANGE_ACTIONS: [&str; 6] = ["start", "die", "died", "rename", "destroy", "remove"];
 
+/// Why a request to the container engine failed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum EngineError {
+    /// The request could not be sent, or the engine did not respond.
+    #[error("{}: {cause}", .socket.display())]
+    Unreachable { socket: PathBuf, cause: Cause },
+    /// The engine responded with an error status. `message` is the engine's explanation, if it sent one.
+    #[error("{}", .message.clone().unwrap_or_else(|| format!("the container engine returned {status}")))]
+    Rejected { status: StatusCode, message: Option<String> },
+    /// The response body was interrupted or is too large.
+    #[error(transparent)]
+    UnreadableBody(Cause),
+    /// The response is not the expected JSON.
+    #[error("invalid response from the container engine: {0}")]
+    InvalidResponse(serde_json::Error),
+    /// An event is not JSON or is too large.
+    #[error("invalid event from the container engine: {0}")]
+    InvalidEvent(serde_json::Error),
+    /// The engine did not report how a command ended.
+    #[error("the container engine reported no exit code for the command")]
+    MissingExitCode,
+    /// The event stream ended.
+    #[error("the container engine closed the event stream")]
+    EventStreamClosed,
+}
+
+/// An I/O or HTTP error.
+type Cause = Box<dyn std::error::Error + Send + Sync>;
+
 /// A container engine client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Engine {
@@ -67,7 +97,7 @@ impl Engine {
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn running_container_ids(&self) -> Result<Vec<String>, String> {
+    pub async fn running_container_ids(&self) -> Result<Vec<String>, EngineError> {
         #[derive(Deserialize)]
         struct ListedContainer {
             #[serde(rename = "Id")]
@@ -81,7 +111,7 @@ impl Engine {
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn container(&self, id: &str) -> Result<Option<Container>, String> {
+    pub async fn container(&self, id: &str) -> Result<Option<Container>, EngineError> {
         let response = self.send_api_request(Method::GET, &format!("/containers/{id}/json"), None).await?;
         match response.status() {
             StatusCode::NOT_FOUND => Ok(None),
@@ -93,13 +123,13 @@ impl Engine {
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn changes(&self) -> Result<ContainerEvents, String> {
+    pub async fn changes(&self) -> Result<ContainerEvents, EngineError> {
         let filters = json!({"type": ["container"]}).to_string();
         let path = format!("/events?{}", encode_query(&[("filters".to_owned(), filters)]));
         let response = self.send_api_request(Method::GET, &path, None).await?;
         match response.status().is_success() {
             true => Ok(ContainerEvents { body: response.into_body(), read: Vec::new() }),
-            false => Err(engine_error_message(response).await),
+            false => Err(read_rejection(response).await),
         }
     }
 
@@ -112,7 +142,7 @@ impl Engine {
         container: &str,
         command: &[String],
         output_bytes_max: usize,
-    ) -> Result<ExecResult, String> {
+    ) -> Result<ExecResult, EngineError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct CreatedExec {
@@ -129,11 +159,11 @@ impl Engine {
         let how = json!({"Detach": false, "Tty": false});
         let started = self.send_api_request(Method::POST, &format!("/exec/{id}/start"), Some(how)).await?;
         if !started.status().is_success() {
-            return Err(engine_error_message(started).await);
+            return Err(read_rejection(started).await);
         }
         let output = read_exec_output(started.into_body(), output_bytes_max).await?;
         let ExecStatus { exit_code } = self.request_json(Method::GET, &format!("/exec/{id}/json"), None).await?;
-        Ok(ExecResult { output, code: exit_code.ok_or("the container engine reported no exit code for the command")? })
+        Ok(ExecResult { output, code: exit_code.ok_or(EngineError::MissingExitCode)? })
     }
 
     async fn request_json<T: for<'a> Deserialize<'a>>(
@@ -141,7 +171,7 @@ impl Engine {
         method: Method,
         path: &str,
         body: Option<Value>,
-    ) -> Result<T, String> {
+    ) -> Result<T, EngineError> {
         decode_response(self.send_api_request(method, path, body).await?).await
     }
 
@@ -150,49 +180,51 @@ impl Engine {
         method: Method,
         path: &str,
         body: Option<Value>,
-    ) -> Result<Response<Incoming>, String> {
-        let explain = |error: &dyn std::fmt::Display| format!("{}: {error}", self.socket.display());
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| explain(&error))?;
+    ) -> Result<Response<Incoming>, EngineError> {
+        let explain = |cause: Cause| EngineError::Unreachable { socket: self.socket.clone(), cause };
+        let stream = UnixStream::connect(&self.socket).await.map_err(|error| explain(error.into()))?;
         // Use the same stream type as the other clients, so that hyper's connection code is compiled only once.
         let stream: Box<dyn Stream> = Box::new(stream);
         let connected = http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = connected.map_err(|error| explain(&error))?;
+        let (mut sender, connection) = connected.map_err(|error| explain(error.into()))?;
         // The task ends when the response is complete or dropped.
         tokio::spawn(async move { drop(connection.await) });
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let request = hyper::Request::builder().method(method).uri(path).header(HOST, "localhost");
         let request = request.header(CONTENT_TYPE, "application/json").body(Full::new(Bytes::from(body)));
-        sender.send_request(request.map_err(|error| explain(&error))?).await.map_err(|error| explain(&error))
+        sender
+            .send_request(request.map_err(|error| explain(error.into()))?)
+            .await
+            .map_err(|error| explain(error.into()))
     }
 }
 
-async fn read_whole_body(response: Response<Incoming>) -> Result<Bytes, String> {
+async fn read_whole_body(response: Response<Incoming>) -> Result<Bytes, EngineError> {
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-    Ok(body.map_err(|error| error.to_string())?.to_bytes())
+    Ok(body.map_err(EngineError::UnreadableBody)?.to_bytes())
 }
 
-async fn decode_response<T: for<'a> Deserialize<'a>>(response: Response<Incoming>) -> Result<T, String> {
+async fn decode_response<T: for<'a> Deserialize<'a>>(response: Response<Incoming>) -> Result<T, EngineError> {
     if !response.status().is_success() {
-        return Err(engine_error_message(response).await);
+        return Err(read_rejection(response).await);
     }
-    serde_json::from_slice(&read_whole_body(response).await?)
-        .map_err(|error| format!("invalid response from the container engine: {error}"))
+    serde_json::from_slice(&read_whole_body(response).await?).map_err(EngineError::InvalidResponse)
 }
 
-/// Extracts the error message from a `{"message": "..."}` response.
-async fn engine_error_message(response: Response<Incoming>) -> String {
+/// Reads an error response, whose body is usually `{"message": "..."}`.
+async fn read_rejection(response: Response<Incoming>) -> EngineError {
     let status = response.status();
     let body = read_whole_body(response).await.unwrap_or_default();
     let message =
         serde_json::from_slice::<Value>(&body).ok().and_then(|body| Some(body["message"].as_str()?.to_owned()));
-    message.unwrap_or_else(|| format!("the container engine returned {status}"))
+    EngineError::Rejected { status, message }
 }
 
 /// Reads the tail of a command's output. Each chunk has an 8-byte header whose last 4 bytes are its length.
-async fn read_exec_output(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8>, String> {
+async fn read_exec_output(mut body: Incoming, bytes_max: usize) -> Result<Vec<u8>, EngineError> {
     let (mut output, mut read, mut left) = (Vec::new(), Vec::new(), 0);
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() else { continue };
+        let Ok(data) = frame.map_err(|error| EngineError::UnreadableBody(error.into()))?.into_data() else { continue };
         read.extend(data);
         loop {
             if left == 0 {
@@ -217,7 +249,7 @@ impl ContainerEvents {
     ///
     /// # Errors
     /// The event stream ended or contains an invalid event.
-    pub async fn next(&mut self) -> Result<String, String> {
+    pub async fn next(&mut self) -> Result<String, EngineError> {
         loop {
             if let Some(event) = self.event()? {
                 let (action, id) = (event["Action"].as_str(), event["Actor"]["ID"].as_str());
@@ -226,15 +258,15 @@ impl ContainerEvents {
                     _ => continue,
                 }
             }
-            let frame = self.body.frame().await.ok_or("the container engine closed the event stream")?;
-            if let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() {
+            let frame = self.body.frame().await.ok_or(EngineError::EventStreamClosed)?;
+            if let Ok(data) = frame.map_err(|error| EngineError::UnreadableBody(error.into()))?.into_data() {
                 self.read.extend(data);
             }
         }
     }
 
     /// Returns the next complete event in the buffer.
-    fn event(&mut self) -> Result<Option<Value>, String> {
+    fn event(&mut self) -> Result<Option<Value>, EngineError> {
         let mut events = serde_json::Deserializer::from_slice(&self.read).into_iter();
         match events.next() {
             Some(Ok(event)) => {
@@ -243,7 +275,7 @@ impl ContainerEvents {
                 Ok(Some(event))
             }
             Some(Err(error)) if error.is_eof() && self.read.len() <= EVENT_BYTES_MAX => Ok(None),
-            Some(Err(error)) => Err(format!("invalid event from the container engine: {error}")),
+            Some(Err(error)) => Err(EngineError::InvalidEvent(error)),
             None => Ok(None),
         }
     }

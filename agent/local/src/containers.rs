@@ -19,7 +19,7 @@ use agent_core::state::tables::{ServiceId, Status};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::container_engine::Engine;
+use crate::container_engine::{Engine, EngineError};
 use crate::sync::{LocalError, LocalHandle};
 
 /// The delay before the agent connects to the engine again.
@@ -55,7 +55,7 @@ impl ContainerWatcher {
         }
     }
 
-    async fn watch_until_disconnected(&self, is_lost: &mut bool) -> Result<Infallible, String> {
+    async fn watch_until_disconnected(&self, is_lost: &mut bool) -> Result<Infallible, EngineError> {
         // Subscribe before listing, so that no change is missed.
         let mut changes = self.engine.changes().await?;
         let running = self.engine.running_container_ids().await?;

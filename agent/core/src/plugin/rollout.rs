@@ -3,6 +3,8 @@
 //! A candidate is rejected if it fails to load, fails in the trial, or reports a worse check status than the active
 //! version in the same trial. The active version then stays. Versions are opaque values compared by equality.
 
+use std::fmt::Display;
+
 use crate::state::tables::Status;
 
 /// An event in a rollout.
@@ -171,7 +173,11 @@ impl<V: Clone + PartialEq> Rollout<V> {
 
 /// Returns the reason to reject a candidate after both versions have run the same check: the candidate failed where the
 /// active version did not, or reported a worse status. An `Err` argument is a run that returned no status.
-pub fn check_fault(check: &str, serving: Result<Status, String>, candidate: Result<Status, String>) -> Option<String> {
+pub fn check_fault<E: Display>(
+    check: &str,
+    serving: Result<Status, E>,
+    candidate: Result<Status, E>,
+) -> Option<String> {
     match (serving, candidate) {
         (Err(_), _) => None,
         (Ok(_), Err(reason)) => Some(format!("a trial run of check {check:?} failed: {reason}")),
@@ -187,10 +193,10 @@ pub fn check_fault(check: &str, serving: Result<Status, String>, candidate: Resu
 /// Returns the reason to reject a candidate after both versions have run the same discoverer. Each result is the number
 /// of services found. Discovery protocols lose packets, so the numbers may differ: a candidate is rejected only if it
 /// fails or finds nothing where the active version does not.
-pub fn discovery_fault(
+pub fn discovery_fault<E: Display>(
     block: &str,
-    serving: Result<usize, String>,
-    candidate: Result<usize, String>,
+    serving: Result<usize, E>,
+    candidate: Result<usize, E>,
 ) -> Option<String> {
     match (serving, candidate) {
         (Ok(_), Err(reason)) => Some(format!("a trial run of the discover block {block:?} failed: {reason}")),
@@ -202,7 +208,7 @@ pub fn discovery_fault(
 }
 
 /// The reason to reject a candidate after a dry run of the same notifier with both versions.
-pub fn notifier_fault(block: &str, serving: Result<(), String>, candidate: Result<(), String>) -> Option<String> {
+pub fn notifier_fault<E: Display>(block: &str, serving: Result<(), E>, candidate: Result<(), E>) -> Option<String> {
     serving
         .ok()
         .and(candidate.err())
@@ -227,7 +233,10 @@ mod tests {
         ] {
             assert_eq!(discovery_fault("lan", serving, candidate).is_some(), is_rejected);
         }
-        assert_eq!((notifier_fault("ops", Ok(()), Ok(())), notifier_fault("ops", failed(), failed())), (None, None));
+        assert_eq!(
+            (notifier_fault::<String>("ops", Ok(()), Ok(())), notifier_fault("ops", failed(), failed())),
+            (None, None)
+        );
         assert!(notifier_fault("ops", Ok(()), failed()).is_some());
     }
 

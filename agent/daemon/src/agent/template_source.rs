@@ -70,11 +70,12 @@ impl PluginRenderer for AgentRenderer {
             let catalog = Arc::new(AgentCatalog::new(self.api.client()));
             match self.plugins.active_version(&template.plugin) {
                 Ok((slot, serving)) => {
-                    serving
-                        .render(&slot, &template.subject, template.request.clone(), catalog, template.hides_values)
-                        .await
+                    let request = template.request.clone();
+                    let (files, reads) =
+                        serving.render(&slot, &template.subject, request, catalog, template.hides_values).await;
+                    (files.map_err(|error| error.to_string()), reads)
                 }
-                Err(reason) => (Err(reason), Vec::new()),
+                Err(error) => (Err(error.to_string()), Vec::new()),
             }
         })
     }

@@ -234,10 +234,11 @@ fn resources(reader: &mut Reader<'_>) -> Resources {
 
 fn memory_limit(reader: &mut Reader<'_>) -> Option<u64> {
     let size = reader.document.size("limits.memory")?;
-    let limit = settings::bytes(size, "limits.memory").and_then(|bytes| match bytes {
-        agent_core::pressure::LIMIT_BYTES_MIN.. => Ok(bytes),
-        _ => Err(format!("limits.memory: {size} is too low; an agent needs at least 16MiB")),
-    });
+    let limit =
+        settings::bytes(size, "limits.memory").map_err(|error| error.to_string()).and_then(|bytes| match bytes {
+            agent_core::pressure::LIMIT_BYTES_MIN.. => Ok(bytes),
+            _ => Err(format!("limits.memory: {size} is too low; an agent needs at least 16MiB")),
+        });
     limit.map_err(|mistake| reader.mistakes.push(mistake)).ok()
 }
 
@@ -304,13 +305,13 @@ fn plugins(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
     let document = reader.document;
     let mut mistakes = Vec::new();
     let declared = settings::parse_declarations(&document.definitions("plugins")).unwrap_or_else(|mistake| {
-        mistakes.push(mistake);
+        mistakes.push(mistake.to_string());
         PluginDeclarations::new()
     });
     let memory_bytes_max = match document.size("plugin_memory_max") {
         None => resources.plugin_memory_bytes_max,
         Some(size) => settings::bytes(size, "plugin_memory_max").unwrap_or_else(|mistake| {
-            mistakes.push(mistake);
+            mistakes.push(mistake.to_string());
             0
         }),
     };

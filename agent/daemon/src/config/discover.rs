@@ -8,7 +8,7 @@ use super::build::Reader;
 /// Reads the `discover` blocks. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> DiscoverDeclarations {
     settings::parse_discover_blocks(&reader.document.definitions("discover"), plugins).unwrap_or_else(|error| {
-        reader.mistakes.push(error);
+        reader.mistakes.push(error.to_string());
         DiscoverDeclarations::new()
     })
 }

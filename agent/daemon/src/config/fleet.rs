@@ -56,7 +56,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
     let (usable_plugins, replaceable_plugins) = (plugins("usable_plugins"), plugins("replaceable_plugins"));
     let plugin_allow = match &document.definitions("fleet.plugin_allow")[..] {
         [] => Ok(Grants::default()),
-        [block] => grants(block),
+        [block] => grants(block).map_err(|error| error.to_string()),
         _ => Err("only one block is allowed: merge them".to_owned()),
     };
     FleetLimits {

@@ -150,7 +150,7 @@ pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Resu
     if name.contains("--") {
         return Err("the name must not contain \"--\", which the names of releases use".to_owned());
     }
-    match settings::settings(&definition.body)?.origin {
+    match settings::settings(&definition.body).map_err(|error| error.to_string())?.origin {
         Origin::File(_) => Err("path is not allowed in a fleet: set source to a file in the fleet directory".into()),
         Origin::Digest(_) if has_file => Err("digest cannot be combined with source".to_owned()),
         Origin::Bundled if has_file => Err("bundled cannot be combined with source".to_owned()),
@@ -191,7 +191,8 @@ pub fn check_plugin_file(
         }
         Some(_) | None => {}
     }
-    let signature = signature.map(|text| parse_sig_file(&String::from_utf8_lossy(text))).transpose()?;
+    let signature = signature.map(|text| parse_sig_file(&String::from_utf8_lossy(text)));
+    let signature = signature.transpose().map_err(|error| error.to_string())?;
     signature::check(&Digest::of(content), signature.as_ref(), trusted).map_err(|error| signature_error_message(&error))
 }
 

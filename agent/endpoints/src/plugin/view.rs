@@ -178,5 +178,5 @@ fn signature(key: &str, signature: &str) -> Result<Option<Signature>, String> {
     if key.is_empty() && signature.is_empty() {
         return Ok(None);
     }
-    parse_signature(key, signature).map(Some)
+    parse_signature(key, signature).map(Some).map_err(|error| error.to_string())
 }

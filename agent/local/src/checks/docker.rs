@@ -23,7 +23,7 @@ pub(super) async fn probe(
             let status = status_of(i32::try_from(ran.code).ok());
             Outcome { status, output: String::from_utf8_lossy(&ran.output).into_owned() }
         }
-        Ok(Err(error)) => critical_outcome(error),
+        Ok(Err(error)) => critical_outcome(error.to_string()),
         Err(_) => critical_outcome(text::script_timeout_output(limit, "")),
     }
 }

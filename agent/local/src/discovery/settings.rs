@@ -47,31 +47,51 @@ pub struct DiscoverSettings {
 /// The `discover` blocks of an agent, by name.
 pub type DiscoverDeclarations = BTreeMap<String, DiscoverSettings>;
 
+/// Why the `discover` blocks of an agent are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum DeclarationError {
+    /// A block has no name.
+    #[error("a discover block needs a name, such as discover \"lan\" {{ plugin = \"mdns\" }}")]
+    MissingName,
+    /// The name of a block is invalid.
+    #[error("discover {name:?}: the name must have 1 to 64 lowercase letters, digits and hyphens")]
+    InvalidName { name: String },
+    /// The body of a block is invalid.
+    #[error("discover {name:?}: {cause}")]
+    InvalidSettings { name: String, cause: DecodeError },
+    /// Two blocks have the same name.
+    #[error("discover {name:?}: declared twice")]
+    DuplicateName { name: String },
+    /// There are too many blocks.
+    #[error("an agent can have at most {DISCOVERERS_MAX} discover blocks")]
+    TooMany,
+}
+
 /// Parses the `discover` blocks. Each block is an object that maps names to settings.
 ///
 /// # Errors
 /// The first invalid setting, with the names of its block and key.
-pub fn parse_discover_blocks(blocks: &[Value], plugins: &PluginDeclarations) -> Result<DiscoverDeclarations, String> {
+pub fn parse_discover_blocks(
+    blocks: &[Value],
+    plugins: &PluginDeclarations,
+) -> Result<DiscoverDeclarations, DeclarationError> {
     let mut declared = DiscoverDeclarations::new();
     for block in blocks {
         let is_named = |named: &&serde_json::Map<String, Value>| {
             !named.is_empty() && named.values().all(|body| body.is_object() || body.is_array())
         };
-        let named = block.as_object().filter(is_named);
-        let named = named.ok_or("a discover block needs a name, such as discover \"lan\" { plugin = \"mdns\" }")?;
-        for (name, body) in named {
-            let explain = |reason: &str| format!("discover {name:?}: {reason}");
-            if check_name(name).is_err() {
-                return Err(explain("the name must have 1 to 64 lowercase letters, digits and hyphens"));
-            }
-            let settings = settings(name, body, plugins).map_err(|error| explain(&error.to_string()))?;
+        for (name, body) in block.as_object().filter(is_named).ok_or(DeclarationError::MissingName)? {
+            check_name(name).map_err(|_| DeclarationError::InvalidName { name: name.clone() })?;
+            let settings = settings(name, body, plugins)
+                .map_err(|cause| DeclarationError::InvalidSettings { name: name.clone(), cause })?;
             if declared.insert(name.clone(), settings).is_some() {
-                return Err(explain("declared twice"));
+                return Err(DeclarationError::DuplicateName { name: name.clone() });
             }
         }
     }
     if declared.len() > DISCOVERERS_MAX {
-        return Err(format!("an agent can have at most {DISCOVERERS_MAX} discover blocks"));
+        return Err(DeclarationError::TooMany);
     }
     Ok(declared)
 }
@@ -182,7 +202,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<DiscoverDeclarations, String> {
+    fn read(text: &str) -> Result<DiscoverDeclarations, DeclarationError> {
         let plugins = crate::plugin::settings::parse_declarations(&[json!({"p": {}})]).unwrap();
         match &hcl::parse(text).unwrap()["discover"] {
             Value::Array(blocks) => parse_discover_blocks(blocks, &plugins),
@@ -235,7 +255,7 @@ mod tests {
             (r#"check { tcp = "x" interval = "1s" service_id = "web" }"#, "check: service_id is not supported"),
             (r#"check { plugin = "ping" interval = "1s" }"#, r#"plugin "ping" is not declared"#),
         ] {
-            let error = read(&format!(r#"discover "a" {{ plugin = "p" {body} }}"#)).unwrap_err();
+            let error = read(&format!(r#"discover "a" {{ plugin = "p" {body} }}"#)).unwrap_err().to_string();
             assert!(error.starts_with(r#"discover "a": "#) && error.contains(expected), "{body}: {error}");
         }
         for (text, expected) in [
@@ -244,7 +264,7 @@ mod tests {
             (r#"discover "a" {}"#, "plugin is required"),
             (r#"discover "a" { plugin = "p" } discover "a" { plugin = "p" }"#, "declared twice"),
         ] {
-            assert!(read(text).unwrap_err().contains(expected), "{text}");
+            assert!(read(text).unwrap_err().to_string().contains(expected), "{text}");
         }
     }
 }

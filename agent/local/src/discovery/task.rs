@@ -9,7 +9,7 @@ use agent_runtime::env::Env;
 use tokio::time::{sleep, timeout};
 
 use super::{DiscoverSettings, Discoverer, Status};
-use crate::plugin::Plugins;
+use crate::plugin::{Plugins, RunError};
 use crate::sync::LocalHandle;
 
 /// How long the first run waits for the plugin to load.
@@ -56,7 +56,7 @@ impl Task {
                     *interval
                 }
                 Err(error) => {
-                    self.record_failed_run(&error);
+                    self.record_failed_run(&error.to_string());
                     RETRY_MAX.min(*interval)
                 }
             };
@@ -68,7 +68,7 @@ impl Task {
         }
     }
 
-    async fn discover(&self) -> Result<Vec<DiscoveredService>, String> {
+    async fn discover(&self) -> Result<Vec<DiscoveredService>, RunError> {
         let (slot, version) = self.plugins.active_version(&self.discoverer.settings.plugin)?;
         version.discover(&slot, &self.discoverer.settings).await
     }

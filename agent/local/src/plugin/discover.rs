@@ -5,7 +5,7 @@ use agent_core::secret::Redactor;
 use agent_wasm::World;
 
 use super::redaction::RunSecrets;
-use super::{LoadedVersion, Slot};
+use super::{LoadedVersion, RunError, Slot};
 use crate::discovery::DiscoverSettings;
 
 impl LoadedVersion {
@@ -13,12 +13,12 @@ impl LoadedVersion {
     ///
     /// # Errors
     /// The plugin is not a discoverer, its config is invalid, or the run failed.
-    pub async fn discover(&self, slot: &Slot, block: &DiscoverSettings) -> Result<Vec<DiscoveredService>, String> {
+    pub async fn discover(&self, slot: &Slot, block: &DiscoverSettings) -> Result<Vec<DiscoveredService>, RunError> {
         self.can_run(slot, World::Discoverer, &block.config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let subject = format!("discover:{}", block.policy.name);
         let secrets = RunSecrets::new(Redactor::default(), grants, &block.config);
         let ran = secrets.run_with_redaction(self.plugin.discover(grants, limits, &subject, &block.config)).await;
-        ran.result.map_err(|failure| secrets.redact(failure))
+        ran.result.map_err(|failure| RunError::Failed(secrets.redact(failure)))
     }
 }

@@ -4,6 +4,7 @@
 
 mod catalog;
 mod discover;
+mod error;
 mod history;
 mod metrics;
 mod notify;
@@ -29,6 +30,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
 
 pub use catalog::AgentCatalog;
+pub use error::{ActivationError, RunError, UnavailableError};
 pub use history::Histories;
 pub use metrics::PluginMetric;
 pub use settings::PluginDeclarations;
@@ -178,14 +180,14 @@ impl Plugins {
         }
         let (slot, serving) = match self.active_version(run.plugin) {
             Ok(found) => found,
-            Err(reason) => return critical(reason),
+            Err(error) => return critical(error.to_string()),
         };
         let (result, metrics) = serving.run(&slot, run).await;
         self.histories.record(run, &metrics);
         self.measured.record_run(run.plugin, run.check, metrics);
         match result {
             Ok(outcome) => outcome,
-            Err(reason) => critical(reason),
+            Err(error) => critical(error.to_string()),
         }
     }
 
@@ -193,15 +195,13 @@ impl Plugins {
     ///
     /// # Errors
     /// The plugin is not declared or not loaded.
-    pub fn active_version(&self, name: &str) -> Result<(Arc<Slot>, Arc<LoadedVersion>), String> {
+    pub fn active_version(&self, name: &str) -> Result<(Arc<Slot>, Arc<LoadedVersion>), UnavailableError> {
         let Some(slot) = self.slots.load().get(name).cloned() else {
-            return Err(format!(
-                "plugin {name:?} is not declared on this agent: add a plugin block to its configuration"
-            ));
+            return Err(UnavailableError::NotDeclared { name: name.to_owned() });
         };
         match slot.active_version() {
             Some(serving) => Ok((slot, serving)),
-            None => Err(format!("plugin {name:?} is not loaded: {}", slot.why_not_loaded())),
+            None => Err(UnavailableError::NotLoaded { name: name.to_owned(), reason: slot.why_not_loaded() }),
         }
     }
 

@@ -8,7 +8,7 @@ use agent_runtime::env::BoxFuture;
 use agent_wasm::{FailureKind, Grants, World};
 
 use super::redaction::RunSecrets;
-use super::{LoadedVersion, Plugins, Slot};
+use super::{LoadedVersion, Plugins, RunError, Slot};
 
 impl LoadedVersion {
     /// Makes one delivery attempt with the grants of `slot`. `subject` names the notifier in log lines.
@@ -21,13 +21,13 @@ impl LoadedVersion {
         subject: &str,
         config: &str,
         notification: &Notification,
-    ) -> Result<(), String> {
+    ) -> Result<(), RunError> {
         self.can_run(slot, World::Notifier, config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let ran = secrets(slot, config)
             .run_with_redaction(self.plugin.notify(grants, limits, subject, config, notification))
             .await;
-        ran.result.map_err(|failure| failure.to_string())
+        ran.result.map_err(|failure| RunError::Failed(failure.to_string()))
     }
 
     /// Runs a notifier with only its environment variables granted, so that it cannot deliver `sample`.
@@ -40,15 +40,16 @@ impl LoadedVersion {
         name: &str,
         settings: &NotifierSettings,
         sample: &Notification,
-    ) -> Result<(), String> {
+    ) -> Result<(), RunError> {
         let config = settings.config.expose();
-        self.can_run(slot, World::Notifier, &config).map_err(|error| redact(slot, settings, &error))?;
+        self.can_run(slot, World::Notifier, &config)
+            .map_err(|error| error.redacted(|message| redact(slot, settings, message)))?;
         let grants = Grants { environment: slot.settings.grants.environment.clone(), ..Grants::default() };
         let run = self.plugin.notify(&grants, &slot.settings.limits, name, &config, sample);
         let ran = secrets(slot, &config).run_with_redaction(run).await;
         match ran.result.map_err(|failure| failure.kind) {
             Ok(()) | Err(FailureKind::Reported(_)) => Ok(()),
-            Err(kind) => Err(redact(slot, settings, &kind.to_string())),
+            Err(kind) => Err(RunError::Failed(redact(slot, settings, &kind.to_string()))),
         }
     }
 }
@@ -61,18 +62,19 @@ impl NotificationSender for Plugins {
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let (slot, version) = self.active_version(&settings.plugin)?;
+            let (slot, version) = self.active_version(&settings.plugin).map_err(|error| error.to_string())?;
             let sent = version.notify(&slot, name, &settings.config.expose(), notification).await;
-            sent.map_err(|error| redact(&slot, settings, &error))
+            sent.map_err(|error| redact(&slot, settings, &error.to_string()))
         })
     }
 
     fn problem(&self, settings: &NotifierSettings) -> Option<String> {
-        let usable = self.active_version(&settings.plugin).and_then(|(slot, version)| {
-            let accepted = version.can_run(&slot, World::Notifier, &settings.config.expose());
-            accepted.map_err(|error| redact(&slot, settings, &error))
-        });
-        usable.err()
+        let (slot, version) = match self.active_version(&settings.plugin) {
+            Ok(active) => active,
+            Err(error) => return Some(error.to_string()),
+        };
+        let error = version.can_run(&slot, World::Notifier, &settings.config.expose()).err()?;
+        Some(redact(&slot, settings, &error.to_string()))
     }
 }
 

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, Source, lacks_unit};
-use agent_core::digest::Digest;
-use agent_core::origin::{PluginAccess, Users};
-use agent_core::state::plugin::check_name;
+use agent_core::digest::{Digest, InvalidDigest};
+use agent_core::origin::{PluginAccess, Users, UsersError};
+use agent_core::state::plugin::{InvalidPluginName, check_name};
 pub use agent_wasm::Grants;
 use agent_wasm::{
-    DirectoryGrant, Hosts, Limits, NetworkGrant, UrlGrant, multicast_group, parse_environment_grant,
+    DirectoryGrant, GrantError, Hosts, Limits, NetworkGrant, UrlGrant, multicast_group, parse_environment_grant,
     parse_exact_path_grant,
 };
 use serde_json::Value;
@@ -94,27 +94,91 @@ impl PluginSettings {
 /// The plugins of one agent, by name.
 pub type PluginDeclarations = BTreeMap<String, PluginSettings>;
 
+/// Why the `plugin` blocks of an agent are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum DeclarationError {
+    /// A block has no name.
+    #[error("a plugin block needs a name, such as plugin \"redis\" {{ path = \"/etc/redis.wasm\" }}")]
+    MissingName,
+    /// The name of a block is not a valid plugin name.
+    #[error("plugin {name:?}: {cause}")]
+    InvalidName { name: String, cause: InvalidPluginName },
+    /// The body of a block is invalid.
+    #[error("plugin {name:?}: {cause}")]
+    InvalidSettings { name: String, cause: SettingsError },
+    /// Two blocks have the same name.
+    #[error("plugin {name:?}: declared twice")]
+    DuplicateName { name: String },
+    /// There are too many blocks.
+    #[error("more than {PLUGINS_MAX} plugins are declared: remove some plugin blocks")]
+    TooMany,
+}
+
+/// Why the body of a `plugin` block is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum SettingsError {
+    /// A key is unknown. `key` includes the name of its nested block, as in `allow.net`.
+    #[error("unknown key {key}; valid keys are {}", .valid_keys.join(", "))]
+    UnknownKey { key: String, valid_keys: &'static [&'static str] },
+    /// A value has the wrong type or format.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// A bundled plugin has a second source.
+    #[error("bundled = true cannot be combined with path or digest")]
+    BundledWithSource,
+    /// The block names both a local and a published file.
+    #[error("path and digest can't both be set: use path for a local file, or digest for a published one")]
+    PathWithDigest,
+    /// `digest` is malformed.
+    #[error(transparent)]
+    Digest(#[from] InvalidDigest),
+    /// `trials` exceeds its maximum.
+    #[error("trials is {0}; at most {TRIALS_MAX} are allowed")]
+    TooManyTrials(u32),
+    /// `usable_by` is invalid.
+    #[error(transparent)]
+    Users(#[from] UsersError),
+    /// A grant is invalid.
+    #[error(transparent)]
+    Grant(#[from] GrantError),
+    /// A size limit is malformed.
+    #[error(transparent)]
+    Size(#[from] InvalidSize),
+    /// A time limit has no unit.
+    #[error("limits.{key}: {value} has no unit: write \"{value}ms\" or \"{value}s\"")]
+    MissingUnit { key: String, value: Value },
+    /// A limit is out of range. Holds the message from [`Limits::check`].
+    #[error("{0}")]
+    LimitOutOfRange(String),
+}
+
+/// The value of a setting is not a size in bytes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{key}: {value} is not a size; use a number of bytes, or a string such as \"512KiB\" or \"16MiB\"")]
+pub struct InvalidSize {
+    key: String,
+    value: Value,
+}
+
 /// Parses the `plugin` blocks. Each block is an object that maps one or more names to their settings.
 ///
 /// # Errors
 /// A block is invalid. The message names the plugin and the key.
-pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, String> {
+pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, DeclarationError> {
     let mut declared = PluginDeclarations::new();
     for (name, block) in written.iter().filter_map(Value::as_object).flatten() {
-        let explain = |reason: &str| format!("plugin {name:?}: {reason}");
-        check_name(name).map_err(|error| explain(&error.to_string()))?;
-        let settings = settings(block).map_err(|reason| explain(&reason))?;
+        check_name(name).map_err(|cause| DeclarationError::InvalidName { name: name.clone(), cause })?;
+        let settings =
+            settings(block).map_err(|cause| DeclarationError::InvalidSettings { name: name.clone(), cause })?;
         if declared.insert(name.clone(), settings).is_some() {
-            return Err(explain("declared twice"));
+            return Err(DeclarationError::DuplicateName { name: name.clone() });
         }
     }
     match written.iter().find(|block| !block.is_object()) {
-        Some(_) => {
-            Err("a plugin block needs a name, such as plugin \"redis\" { path = \"/etc/redis.wasm\" }".to_owned())
-        }
-        None if declared.len() > PLUGINS_MAX => {
-            Err(format!("more than {PLUGINS_MAX} plugins are declared: remove some plugin blocks"))
-        }
+        Some(_) => Err(DeclarationError::MissingName),
+        None if declared.len() > PLUGINS_MAX => Err(DeclarationError::TooMany),
         None => Ok(declared),
     }
 }
@@ -123,35 +187,31 @@ pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, Strin
 ///
 /// # Errors
 /// The block is invalid. The message names the key.
-pub fn settings(block: &Value) -> Result<PluginSettings, String> {
+pub fn settings(block: &Value) -> Result<PluginSettings, SettingsError> {
     let fields = open(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
-    let text = |key| fields.string(key).map_err(decode_error_message);
-    let is_bundled = fields.flag("bundled").map_err(decode_error_message)? == Some(true);
-    let origin = match (text("path")?, text("digest")?) {
+    let is_bundled = fields.flag("bundled")? == Some(true);
+    let origin = match (fields.string("path")?, fields.string("digest")?) {
         (path, digest) if path.is_empty() && digest.is_empty() && is_bundled => Origin::Bundled,
-        _ if is_bundled => return Err("bundled = true cannot be combined with path or digest".to_owned()),
+        _ if is_bundled => return Err(SettingsError::BundledWithSource),
         (path, digest) if path.is_empty() && digest.is_empty() => Origin::Published,
         (path, digest) if digest.is_empty() => Origin::File(path.into()),
-        (path, digest) if path.is_empty() => Origin::Digest(Digest::parse(&digest).map_err(|error| error.to_string())?),
-        _ => {
-            return Err("path and digest can't both be set: use path for a local file, or digest for a published one"
-                .to_owned());
-        }
+        (path, digest) if path.is_empty() => Origin::Digest(Digest::parse(&digest)?),
+        _ => return Err(SettingsError::PathWithDigest),
     };
     let trials = match fields.get("trials") {
         None => TRIALS_DEFAULT,
-        Some(_) => fields.count("trials").map_err(decode_error_message)?,
+        Some(_) => fields.count("trials")?,
     };
     if trials > TRIALS_MAX {
-        return Err(format!("trials is {trials}; at most {TRIALS_MAX} are allowed"));
+        return Err(SettingsError::TooManyTrials(trials));
     }
     let none = Value::Null;
     let grants = grants(fields.get("allow").unwrap_or(&none))?;
     let limits = limits(fields.get("limits").unwrap_or(&none))?;
-    let users = |_| {
-        Users::of_plugin(fields.strings("usable_by").map_err(decode_error_message)?).map_err(|error| error.to_string())
+    let usable_by = match fields.get("usable_by") {
+        None => None,
+        Some(_) => Some(Users::of_plugin(fields.strings("usable_by")?)?),
     };
-    let usable_by = fields.get("usable_by").map(users).transpose()?;
     Ok(PluginSettings { origin, grants, limits, trials, usable_by })
 }
 
@@ -159,12 +219,12 @@ pub fn settings(block: &Value) -> Result<PluginSettings, String> {
 ///
 /// # Errors
 /// A key or a grant is invalid.
-pub fn grants(block: &Value) -> Result<Grants, String> {
+pub fn grants(block: &Value) -> Result<Grants, SettingsError> {
     let fields = open(block, GRANT_KEYS, "allow.")?;
-    let flag = |key| fields.flag(key).map(Option::unwrap_or_default).map_err(decode_error_message);
-    let list = |key| fields.strings(key).map_err(decode_error_message);
-    fn parse_each<T, E: ToString>(texts: Vec<String>, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
-        texts.iter().map(|text| parse(text).map_err(|error| error.to_string())).collect()
+    let flag = |key| fields.flag(key).map(Option::unwrap_or_default);
+    let list = |key| fields.strings(key);
+    fn parse_each<T>(texts: Vec<String>, parse: fn(&str) -> Result<T, GrantError>) -> Result<Vec<T>, GrantError> {
+        texts.iter().map(|text| parse(text)).collect()
     }
     Ok(Grants {
         network: parse_each(list("network")?, NetworkGrant::parse)?,
@@ -182,7 +242,7 @@ pub fn grants(block: &Value) -> Result<Grants, String> {
     })
 }
 
-fn limits(block: &Value) -> Result<Limits, String> {
+fn limits(block: &Value) -> Result<Limits, SettingsError> {
     let fields = open(block, &["memory", "cpu", "wall", "output", "files", "sockets"], "limits.")?;
     let default = Limits::default();
     let size = |key: &str, default: u64| fields.get(key).map_or(Ok(default), |value| bytes(value, key));
@@ -190,12 +250,9 @@ fn limits(block: &Value) -> Result<Limits, String> {
         None => Ok(default),
         // Never guess the unit of a limit.
         Some(value) if lacks_unit(value) => {
-            Err(format!("limits.{key}: {value} has no unit: write \"{value}ms\" or \"{value}s\""))
+            Err(SettingsError::MissingUnit { key: key.to_owned(), value: value.clone() })
         }
-        Some(_) => fields
-            .duration(key)
-            .map_err(decode_error_message)
-            .map(|ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0))),
+        Some(_) => Ok(Duration::from_nanos(u64::try_from(fields.duration(key)?).unwrap_or(0))),
     };
     let limits = Limits {
         memory_bytes: size("memory", default.memory_bytes)?,
@@ -205,37 +262,32 @@ fn limits(block: &Value) -> Result<Limits, String> {
         files_bytes: size("files", default.files_bytes)?,
         sockets: match fields.get("sockets") {
             None => default.sockets,
-            Some(_) => fields.count("sockets").map_err(decode_error_message)?,
+            Some(_) => fields.count("sockets")?,
         },
     };
-    limits.check()?;
+    limits.check().map_err(SettingsError::LimitOutOfRange)?;
     Ok(limits)
 }
 
 /// Returns the fields of a block, or of a list with one block. The error for an unknown key shows the key with `prefix`
 /// and lists the valid keys.
-fn open<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, String> {
+fn open<'a>(block: &'a Value, known: &'static [&'static str], prefix: &str) -> Result<Fields<'a>, SettingsError> {
     let block = match block {
         Value::Array(items) if items.len() == 1 => &items[0],
         other => other,
     };
     Fields::open(block, known, Source::File, "object").map_err(|error| match error {
-        DecodeError::UnknownKey(key) => format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")),
-        other => other.to_string(),
+        DecodeError::UnknownKey(key) => SettingsError::UnknownKey { key: format!("{prefix}{key}"), valid_keys: known },
+        other => other.into(),
     })
-}
-
-fn decode_error_message(error: DecodeError) -> String {
-    error.to_string()
 }
 
 /// Parses a size in bytes: a number, or a string with the unit B, KiB, MiB or GiB.
 ///
 /// # Errors
 /// The value is not a size. The message names `key` and gives an example.
-pub fn bytes(value: &Value, key: &str) -> Result<u64, String> {
-    let wrong =
-        || format!("{key}: {value} is not a size; use a number of bytes, or a string such as \"512KiB\" or \"16MiB\"");
+pub fn bytes(value: &Value, key: &str) -> Result<u64, InvalidSize> {
+    let wrong = || InvalidSize { key: key.to_owned(), value: value.clone() };
     if let Some(bytes) = value.as_u64() {
         return Ok(bytes);
     }
@@ -259,7 +311,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<PluginDeclarations, String> {
+    fn read(text: &str) -> Result<PluginDeclarations, DeclarationError> {
         let written = hcl::parse(text).unwrap();
         match &written["plugin"] {
             Value::Array(blocks) => parse_declarations(blocks),
@@ -314,7 +366,7 @@ mod tests {
             (r#"plugin "a" { trials = 1000 }"#, "trials is 1000; at most 100 are allowed"),
             (r#"plugin "a" {} plugin "a" {}"#, r#"plugin "a": declared twice"#),
         ] {
-            let error = read(block).unwrap_err();
+            let error = read(block).unwrap_err().to_string();
             assert!(error.contains(expected), "{block}: {error}");
         }
     }

@@ -20,9 +20,9 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::Run;
 use super::redaction::RunSecrets;
 use super::settings::{Origin, PluginSettings};
+use super::{ActivationError, Run, RunError};
 use crate::checks::secrets;
 
 /// The maximum number of config validation results cached per version. An agent with more distinct configs repeats some
@@ -143,7 +143,7 @@ impl Slot {
 
     /// Returns the digest of the desired version if that version is active, or else the reason that it is not active.
     /// Returns `None` while the version is being fetched, loaded or tested.
-    pub fn outcome(&self) -> Option<Result<Digest, String>> {
+    pub fn outcome(&self) -> Option<Result<Digest, ActivationError>> {
         let state = self.state();
         let wanted = match self.settings.origin {
             Origin::Digest(digest) | Origin::Hub { digest, .. } => Some(digest),
@@ -151,7 +151,8 @@ impl Slot {
         };
         let active = self.active_version().map(|active| active.digest).filter(|active| Some(*active) == wanted);
         let refused = state.refused.filter(|(version, _)| wanted.is_some_and(|wanted| wanted.to_string() == *version));
-        active.map(Ok).or(refused.map(|(_, reason)| reason).or(state.source_error).map(Err))
+        let rejection = refused.map(|(_, reason)| ActivationError::Rejected(reason));
+        active.map(Ok).or(rejection.or(state.source_error.map(ActivationError::UnreadableSource)).map(Err))
     }
 
     /// Resolves when [`Slot::outcome`] may differ from its value at the time of this call.
@@ -213,7 +214,7 @@ pub struct LoadedVersion {
 }
 
 /// The result of a check run: its outcome or an error, and its metrics.
-pub type CheckRun = (Result<Outcome, String>, Vec<Metric>);
+pub type CheckRun = (Result<Outcome, RunError>, Vec<Metric>);
 
 impl LoadedVersion {
     /// Creates a version with an empty validation cache.
@@ -231,7 +232,7 @@ impl LoadedVersion {
     pub async fn run(&self, slot: &Slot, run: &Run<'_>) -> CheckRun {
         let (values, redactor) = match secrets::read(run.permit).await {
             Ok(secrets) => secrets,
-            Err(reason) => return (Err(reason), Vec::new()),
+            Err(reason) => return (Err(RunError::NotStarted(reason)), Vec::new()),
         };
         let config = if values.is_empty() { Cow::from(run.config) } else { resolve_config(run.config, &values).into() };
         let mut grants = Cow::Borrowed(&slot.settings.grants);
@@ -239,8 +240,8 @@ impl LoadedVersion {
             grants.to_mut().closed_ports.extend(&run.permit.closed_ports);
         }
         let secrets = RunSecrets::new(redactor, &grants, &config);
-        if let Err(reason) = self.can_run(slot, World::HealthCheck, &config) {
-            return (Err(secrets.redact(reason)), Vec::new());
+        if let Err(error) = self.can_run(slot, World::HealthCheck, &config) {
+            return (Err(error.redacted(|message| secrets.redact(message))), Vec::new());
         }
         let limits = limits(&slot.settings.limits, run);
         let ran = secrets.run_with_redaction(self.plugin.check(&grants, &limits, run.check, &config)).await;
@@ -258,7 +259,7 @@ impl LoadedVersion {
                 }
                 (Ok(Outcome { status: found.status, output: secrets.redact(output) }), found.metrics)
             }
-            Err(failure) => (Err(secrets.redact(failure)), Vec::new()),
+            Err(failure) => (Err(RunError::Failed(secrets.redact(failure))), Vec::new()),
         }
     }
 
@@ -272,9 +273,9 @@ impl LoadedVersion {
         request: RenderRequest,
         catalog: Arc<dyn Catalog>,
         hides_values: bool,
-    ) -> (Result<Vec<File>, String>, Vec<Read>) {
-        if let Err(reason) = self.can_run(slot, World::TemplateRenderer, &request.config) {
-            return (Err(reason), Vec::new());
+    ) -> (Result<Vec<File>, RunError>, Vec<Read>) {
+        if let Err(error) = self.can_run(slot, World::TemplateRenderer, &request.config) {
+            return (Err(error), Vec::new());
         }
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let secrets = RunSecrets::new(Redactor::default(), grants, &request.config);
@@ -290,15 +291,16 @@ impl LoadedVersion {
             _ if hides_values => format!("{}{denied}", failure.kind),
             _ => secrets.redact(format!("{failure}{denied}")),
         };
-        (ran.result.map_err(explain), ran.reads.into_iter().collect())
+        (ran.result.map_err(explain).map_err(RunError::Failed), ran.reads.into_iter().collect())
     }
 
     /// Checks that the version is of the needed kind and that its schema accepts the config.
-    pub(super) fn can_run(&self, slot: &Slot, needed: World, config: &str) -> Result<(), String> {
+    pub(super) fn can_run(&self, slot: &Slot, needed: World, config: &str) -> Result<(), RunError> {
         if !self.plugin.supports(needed) {
-            return Err(format!("plugin {:?} is a {}, not a {}", slot.name, self.plugin.world().name(), needed.name()));
+            let (actual, needed) = (self.plugin.world().name(), needed.name());
+            return Err(RunError::NotStarted(format!("plugin {:?} is a {actual}, not a {needed}", slot.name)));
         }
-        self.validate_config(config)
+        self.validate_config(config).map_err(RunError::NotStarted)
     }
 
     /// Validates the config against the version's schema, and caches the result.

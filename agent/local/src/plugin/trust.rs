@@ -9,6 +9,20 @@ use base64::engine::general_purpose::STANDARD;
 /// The maximum size of a `.sig` file, in bytes.
 pub const SIG_FILE_BYTES_MAX: u64 = 1024;
 
+/// Why a string is not a public key, a signature or a `.sig` file.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FormatError {
+    /// The key is malformed. Holds up to 80 characters of the string.
+    #[error("{0:?} is not a public key: expected 32 bytes in base64, as printed by `lictor plugin keygen`")]
+    InvalidKey(String),
+    /// The signature is malformed.
+    #[error("the signature is not 64 bytes in base64")]
+    InvalidSignature,
+    /// The file does not consist of the format name, a key and a signature.
+    #[error("the file is not a plugin signature: the first word must be {SIG_FILE}")]
+    InvalidSigFile,
+}
+
 /// Encodes a public key in base64.
 pub fn key_text(key: &PublicKey) -> String {
     STANDARD.encode(key.0)
@@ -18,12 +32,9 @@ pub fn key_text(key: &PublicKey) -> String {
 ///
 /// # Errors
 /// The string is not 32 bytes in base64.
-pub fn parse_key(text: &str) -> Result<PublicKey, String> {
+pub fn parse_key(text: &str) -> Result<PublicKey, FormatError> {
     let bytes = STANDARD.decode(text.trim()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
-    let shown: String = text.chars().take(80).collect();
-    bytes.map(PublicKey).ok_or_else(|| {
-        format!("{shown:?} is not a public key: expected 32 bytes in base64, as printed by `lictor plugin keygen`")
-    })
+    bytes.map(PublicKey).ok_or_else(|| FormatError::InvalidKey(text.chars().take(80).collect()))
 }
 
 /// Encodes the 64 bytes of a signature in base64.
@@ -35,10 +46,10 @@ pub fn signature_text(signature: &Signature) -> String {
 ///
 /// # Errors
 /// The key or the signature is invalid.
-pub fn parse_signature(key: &str, signature: &str) -> Result<Signature, String> {
+pub fn parse_signature(key: &str, signature: &str) -> Result<Signature, FormatError> {
     let key = parse_key(key)?;
     let bytes = STANDARD.decode(signature.trim()).ok().and_then(|bytes| <[u8; 64]>::try_from(bytes).ok());
-    let bytes = bytes.ok_or("the signature is not 64 bytes in base64")?;
+    let bytes = bytes.ok_or(FormatError::InvalidSignature)?;
     Ok(Signature::new(key, &bytes))
 }
 
@@ -51,11 +62,11 @@ pub fn sig_file(signature: &Signature) -> String {
 ///
 /// # Errors
 /// The text is not a valid `.sig` file.
-pub fn parse_sig_file(text: &str) -> Result<Signature, String> {
+pub fn parse_sig_file(text: &str) -> Result<Signature, FormatError> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match words[..] {
         [SIG_FILE, key, signature] => parse_signature(key, signature),
-        _ => Err(format!("the file is not a plugin signature: the first word must be {SIG_FILE}")),
+        _ => Err(FormatError::InvalidSigFile),
     }
 }
 
@@ -97,7 +108,7 @@ mod tests {
             assert!(parse_sig_file(text).is_err(), "{text}");
         }
         for text in ["", "AAAA", "no base 64"] {
-            assert!(parse_key(text).unwrap_err().contains("is not a public key"));
+            assert!(parse_key(text).unwrap_err().to_string().contains("is not a public key"));
         }
     }
 }

@@ -34,7 +34,8 @@ pub(super) fn decode(
 ) -> Result<DecodedDefinition, String> {
     let body = Some(&named.definition.body).filter(|body| body.is_object()).ok_or("the definition is not a block")?;
     match named.kind {
-        ItemKind::Plugin => restrict_plugin(decode_plugin(body)?, limits).map(DecodedDefinition::Plugin),
+        ItemKind::Plugin => restrict_plugin(decode_plugin(body).map_err(|error| error.to_string())?, limits)
+            .map(DecodedDefinition::Plugin),
         ItemKind::Service => {
             let services = decode_services(body, &Defaults::file()).map_err(|error| error.to_string())?;
             services

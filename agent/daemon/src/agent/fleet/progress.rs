@@ -16,7 +16,7 @@ use agent_core::local::{Input, LocalView, Source};
 use agent_endpoints::Api;
 use agent_endpoints::fleet::restrictions::COMMAND_TIMEOUT_MAX;
 use agent_endpoints::own_api::OwnApi;
-use agent_local::plugin::Slot;
+use agent_local::plugin::{ActivationError, Slot};
 use agent_template::settings::{TemplateSettings, of_agent};
 use agent_template::{Receipts, Settings};
 use tokio::sync::watch;
@@ -33,7 +33,7 @@ const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant wri
 
 /// The result of loading each plugin's wanted version, by plugin name. `None` while the version is being loaded or
 /// tested.
-type PluginOutcomes = BTreeMap<String, Option<Result<Digest, String>>>;
+type PluginOutcomes = BTreeMap<String, Option<Result<Digest, ActivationError>>>;
 
 pub(super) async fn run(api: &Arc<Api>, mut plans: watch::Receiver<Arc<Plan>>, receipts: &Receipts) {
     let (mut templates, mut was_empty) = (None::<Templates>, true);

@@ -80,7 +80,7 @@ fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &Si
 /// Runs `plugin verify`.
 pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let path = single_argument(run, "FILE")?;
-    let keys: Result<Vec<_>, String> = run.flags.all("key").iter().map(|key| parse_key(key)).collect();
+    let keys: Result<Vec<_>, _> = run.flags.all("key").iter().map(|key| parse_key(key)).collect();
     let keys = keys.map_err(Failure::new)?;
     if keys.is_empty() {
         return Err(Failure::new("-key is missing: specify a trusted public key"));

@@ -193,7 +193,8 @@ async fn download_artifact(
     };
     download_blob(registry, &manifest.config, DOCUMENT_BYTES_MAX).await?;
     let mut file = SignedFile::new(download_blob(registry, layer, COMPONENT_BYTES_MAX).await?, None);
-    file.signature = layer.annotations.get(SIGNATURE_ANNOTATION).map(|text| parse_sig_file(text)).transpose()?;
+    let signature = layer.annotations.get(SIGNATURE_ANNOTATION).map(|text| parse_sig_file(text));
+    file.signature = signature.transpose().map_err(|error| error.to_string())?;
     if file.signature.is_some_and(|signature| !signature.verifies(&file.digest)) {
         return Err(format!("the signature of {} in the artifact is invalid: publish the plugin again", file.digest));
     }
