@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use agent_cluster::wan::{Fleet, LinkView};
+use agent_cluster::wan::LinkView;
+use agent_cluster::wan::fleet::Fleet;
 use agent_core::fleet::report::SiteState;
 use agent_core::leader::autopilot::Report;
 use agent_core::state::State;

@@ -11,6 +11,7 @@ use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::wan::Wan;
+use agent_cluster::wan::fleet::{Fleet, FleetDeps, FleetSettings};
 use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::Remote;
@@ -299,13 +300,17 @@ async fn server(
         proxies: Arc::default(),
     };
     let (wan, levels) = (Wan::disabled(Env::real()), Arc::new(FeatureLevels::new(Arc::clone(&store))));
-    let fleet = wan.attach_fleet(agent_cluster::wan::FleetDeps {
-        store: Arc::clone(&store),
-        consensus: consensus.clone(),
-        levels: Arc::clone(&levels),
-        metrics: Arc::clone(&agent.metrics),
-        access: Arc::clone(access),
-    });
+    let fleet = Fleet::attach(
+        &wan,
+        FleetSettings::default(),
+        FleetDeps {
+            store: Arc::clone(&store),
+            consensus: consensus.clone(),
+            levels: Arc::clone(&levels),
+            metrics: Arc::clone(&agent.metrics),
+            access: Arc::clone(access),
+        },
+    );
     let server = Arc::new(ServerApi {
         levels,
         agent,

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::{Notifiers, runner};
 use crate::leader::levels::FeatureLevels;
-use crate::wan::Fleet;
+use crate::wan::fleet::Fleet;
 use crate::{Server, ServerError};
 
 /// The delay after a failed read or write of the replicated state.

@@ -11,6 +11,7 @@ use agent_uplink::Uplink;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
+use super::Deps;
 use super::exchange::{Handshake, WanInvitation};
 use super::links::Links;
 use super::trust::{VerifiedServer, identify_by_digest};
@@ -50,7 +51,7 @@ async fn redeem(
     invitation: &WanInvitation,
     is_trusted: bool,
 ) -> Result<(), String> {
-    let server = links.deps.fleet.server();
+    let server = local_server(links);
     if name.eq_ignore_ascii_case(server.datacenter) {
         return Err(format!("both datacenters are named {name}: rename one of them"));
     }
@@ -87,7 +88,7 @@ async fn redeem(
 /// is open.
 pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacenter: Arc<str>, ca: Digest) {
     let Some(ca) = uplink.chain.iter().find(|certificate| Digest::of(certificate) == ca) else { return };
-    let (server, ca) = (links.deps.fleet.server(), STANDARD.encode(ca));
+    let (server, ca) = (local_server(&links), STANDARD.encode(ca));
     while let Some(op) = server.read(|state| trust_inviter(state, &datacenter, &ca)).filter(|_| !uplink.has_ended()) {
         match server.update_documents(vec![op]).await {
             Ok(()) => {
@@ -105,4 +106,10 @@ pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacent
         }
         tokio::time::sleep(CA_WRITE_RETRY_DELAY).await;
     }
+}
+
+/// Returns this server's access to the replicated state.
+fn local_server(links: &Links) -> crate::Server<'_> {
+    let Deps { store, consensus, levels, metrics, .. } = &links.deps;
+    crate::Server { datacenter: &links.identity.datacenter, env: &links.env, store, consensus, levels, metrics }
 }

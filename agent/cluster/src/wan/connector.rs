@@ -18,10 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::admission::store_inviter_ca;
-use super::fleet::Fleet;
 use super::handshake::{self, ConnectError, DIAL_TIMEOUT, InboundPeer, OutboundPeer};
 use super::links::{Direction, Links};
 use super::serving::serve;
+use super::site_connections::SiteConnections;
 use super::{Deps, Wan};
 use crate::gossip::{JoinError, roster};
 
@@ -77,21 +77,26 @@ struct Connector {
 }
 
 /// Opens the WAN port and maintains the connections until the future is dropped.
-pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Join>) -> Result<(), String> {
+pub(super) async fn run(
+    wan: &Arc<Wan>,
+    deps: Deps,
+    fleet: Arc<dyn SiteConnections>,
+    mut joins: mpsc::Receiver<Join>,
+) -> Result<(), String> {
     let mut certificates = deps.tls.changes();
-    let mut connector = Connector::start(wan, deps).await?;
+    let mut connector = Connector::start(wan, deps, Arc::clone(&fleet)).await?;
     let mut changed = connector.links.changed.subscribe();
     let mut sync_at = Instant::now() + SYNC_INTERVAL;
-    let (fleet, mut listens_on_tcp) = (Arc::clone(&connector.links.deps.fleet), false);
+    let (mut becomes_hub, mut listens_on_tcp) = (fleet.until_hub(), false);
     loop {
         while connector.tasks.try_join_next().is_some() {}
         let roster_version = connector.links.deps.gossip.roster().version;
         let next = connector.dial_due().map_or(sync_at, |due| due.min(sync_at));
         tokio::select! {
             biased;
-            () = fleet.until_hub(), if !listens_on_tcp => {
+            extra_port = &mut becomes_hub, if !listens_on_tcp => {
                 listens_on_tcp = true;
-                connector.listen_on_tcp(wan.settings.bind).await;
+                connector.listen_on_tcp(wan.settings.bind, extra_port).await;
             }
             Some(_) = connector.sites.join_next() => {}
             Some(Ok(result)) = connector.dials.join_next() => connector.finish_dial(result),
@@ -115,7 +120,7 @@ pub(super) async fn run(wan: &Arc<Wan>, deps: Deps, mut joins: mpsc::Receiver<Jo
 
 impl Connector {
     /// Waits for a certificate, and opens the port.
-    async fn start(wan: &Arc<Wan>, deps: Deps) -> Result<Connector, String> {
+    async fn start(wan: &Arc<Wan>, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Result<Connector, String> {
         let mut certificates = deps.tls.changes();
         let tls = loop {
             match deps.tls.for_wan().await.map_err(|error| error.to_string())? {
@@ -130,20 +135,20 @@ impl Connector {
         let quic = Quic::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| format!("could not listen for WAN connections on {}: {error}", settings.bind))?;
         tracing::info!(address = %settings.bind, "Started WAN server");
-        let links = Links::new(wan, deps);
+        let links = Links::new(wan, deps, fleet);
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
         for text in settings.join.iter().filter(|text| Invitation::for_site(text).is_none()) {
             schedule.add(text, Origin::Configured).map_err(|error| error.to_string())?;
         }
         links.peers.set_dialer(quic.dialer(), Arc::clone(&tls));
-        links.deps.fleet.set_dialer(quic.dialer(), Arc::clone(&tls));
+        links.fleet.set_dialer(quic.dialer(), Arc::clone(&tls));
         // `set` cannot fail, because only this function sets `links`.
         let _ = wan.links.set(Arc::downgrade(&links));
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&links).run_timers());
         tasks.spawn(Arc::clone(wan).enforce_exclusions(Arc::clone(&links)));
-        tasks.spawn(Fleet::run(Arc::clone(&links)));
+        tasks.spawn(Arc::clone(&links.fleet).run(Arc::clone(&links)));
         if settings.peering_enabled {
             tasks.spawn(super::peers::maintain_peer_connections(Arc::clone(&links)));
         }
@@ -164,8 +169,8 @@ impl Connector {
     }
 
     /// Listens on TCP, for sites whose uplinks block UDP. An unavailable port does not affect the other ports.
-    async fn listen_on_tcp(&mut self, bind: SocketAddr) {
-        let extra = self.links.deps.fleet.settings().extra_tcp_port.filter(|port| *port != bind.port());
+    async fn listen_on_tcp(&mut self, bind: SocketAddr, extra_port: Option<u16>) {
+        let extra = extra_port.filter(|port| *port != bind.port());
         for address in [bind].into_iter().chain(extra.map(|port| SocketAddr::new(bind.ip(), port))) {
             if let Err(error) = self.quic.listen_tcp(address).await {
                 tracing::error!(%address, %error, "could not listen for site connections over TCP");
@@ -227,7 +232,7 @@ impl Connector {
     /// Serves an inbound connection.
     fn serve_inbound(&mut self, peer: InboundPeer, uplink: Uplink) {
         match peer {
-            InboundPeer::Site(site) => _ = self.sites.spawn(site.serve_connection(Arc::clone(&self.links), uplink)),
+            InboundPeer::Site(serving) => _ = self.sites.spawn(serving),
             _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
             InboundPeer::Server(server, cluster) => {
                 self.serve_pool_connection(&server, uplink, Direction::Inbound(cluster))
@@ -250,7 +255,7 @@ impl Connector {
             self.tasks.spawn(Arc::clone(&self.links).poll_legacy(Arc::clone(&server.name), uplink.clone()));
         }
         if *server.datacenter == self.links.identity.datacenter {
-            self.tasks.spawn(Arc::clone(&self.links.deps.fleet).follow_sibling(uplink.clone()));
+            self.tasks.spawn(Arc::clone(&self.links.fleet).follow_sibling(uplink.clone()));
         }
         let (links, name) = (Arc::clone(&self.links), Arc::clone(&server.name));
         self.tasks.spawn(async move {
@@ -304,7 +309,7 @@ impl Connector {
             Ok(Some(tls)) => self.quic.renew(&tls).map_err(|error| error.to_string()).map(|()| {
                 self.tls = Arc::new(tls);
                 self.schedule.retry_now();
-                self.links.deps.fleet.set_dialer(self.quic.dialer(), Arc::clone(&self.tls));
+                self.links.fleet.set_dialer(self.quic.dialer(), Arc::clone(&self.tls));
                 self.links.peers.set_dialer(self.quic.dialer(), Arc::clone(&self.tls));
             }),
             Ok(None) => Ok(()),
@@ -348,7 +353,7 @@ async fn receive(
 }
 
 async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: Target) -> DialResult {
-    if links.deps.fleet.is_hub_target(&target.address, target.invitation.as_ref()) {
+    if links.fleet.is_hub_target(&target.address, target.invitation.as_ref()) {
         return (target.address, Err(ConnectError::Hub));
     }
     let initiate = async |uplink: Uplink| handshake::initiate(&links, &uplink, &tls, target.invitation.as_ref()).await;

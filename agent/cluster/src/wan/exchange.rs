@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_core::peering::PeerHandshake;
@@ -13,7 +14,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::fleet::SiblingRequest;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, open};
 use crate::rpc::{DnsHead, HttpHead};
 
@@ -66,6 +66,32 @@ impl WanRequest<'_> {
     pub fn is_client_request(&self) -> bool {
         matches!(self, WanRequest::Http(_) | WanRequest::Dns { .. } | WanRequest::Proxy(_))
     }
+}
+
+/// A request from another server of this datacenter. New variants must be appended at the end.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum SiblingRequest {
+    /// Streams this server's connections: first all current connections, then each change.
+    Subscribe,
+    /// Joins the rest of the stream to a new stream of the connection to this site or hub.
+    Relay(String),
+    /// Asks whether this server's connection to a site still works. A connection that does not work is closed.
+    Challenge(Challenge),
+    /// Streams the reports of sites: first all reports that this server has, then each new report.
+    Reports,
+    /// Requests a new report from a site that is connected to this server, and returns the report.
+    RefreshReport(String),
+}
+
+/// Describes a second connection from a site, so that the server with the first connection can check for a duplicate.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Challenge {
+    /// The name of the site.
+    pub site: String,
+    /// The ID of the process that opened the second connection.
+    pub instance: u64,
+    /// The source address of the second connection.
+    pub address: SocketAddr,
 }
 
 /// The identity of the server that opened a WAN connection.

@@ -22,6 +22,7 @@ use super::exchange::{
     Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal, split_message, write,
 };
 use super::links::Links;
+use super::site_connections::ServeSite;
 use super::trust::{VerifiedServer, identify, identify_by_digest};
 use crate::gossip::resolve;
 use crate::rpc::frame::ReplyHead;
@@ -134,7 +135,7 @@ pub(super) async fn initiate(
     tls: &WanTls,
     invitation: Option<&Invitation>,
 ) -> Result<OutboundPeer, ConnectError> {
-    if links.deps.fleet.is_hub_connection(uplink) {
+    if links.fleet.is_hub_connection(uplink) {
         return Err(ConnectError::Hub);
     }
     let trusted = identify(&uplink.chain, tls, links);
@@ -202,8 +203,8 @@ pub(super) enum InboundPeer {
     Server(Box<Server>, Option<u128>),
     /// A server of a cluster peer: the name and the ID of the peering.
     Peer(String, String),
-    /// A site.
-    Site(Box<super::fleet::AcceptedSite>),
+    /// A site, with the future that serves its connection.
+    Site(ServeSite),
 }
 
 /// Performs the handshake on an inbound connection.
@@ -212,7 +213,7 @@ pub(super) enum InboundPeer {
 /// Why the remote server was rejected.
 pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
     if uplink.is_site() {
-        return Ok(InboundPeer::Site(Box::new(super::fleet::handshake(links, uplink, tls).await?)));
+        return Ok(InboundPeer::Site(Arc::clone(&links.fleet).accept(links, uplink, tls).await?));
     }
     // Boxed, so that a site's handshake does not reserve memory for the future of `respond`.
     timeout(HANDSHAKE_TIMEOUT, Box::pin(respond(links, uplink, tls))).await.map_err(|_| timed_out())?

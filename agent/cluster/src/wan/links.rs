@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::cache::SharedRemoteCache;
 use super::exchange::{Envelope, WanRequest, write};
 use super::peers::Peers;
+use super::site_connections::SiteConnections;
 use super::{Deps, FailureView, Identity, LinkView, Wan};
 
 /// A server's name: `n1.dc1`.
@@ -71,6 +72,7 @@ pub(super) struct Links {
     pub env: Env,
     pub identity: Identity,
     pub deps: Deps,
+    pub fleet: Arc<dyn SiteConnections>,
     cache: Arc<SharedRemoteCache>,
     pool: Mutex<Pool>,
     /// When the pool's next tick is due.
@@ -87,11 +89,12 @@ pub(super) struct Links {
 }
 
 impl Links {
-    pub fn new(wan: &Wan, deps: Deps) -> Arc<Links> {
+    pub fn new(wan: &Wan, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Arc<Links> {
         Arc::new(Links {
             env: wan.env.clone(),
             identity: wan.identity.clone(),
             deps,
+            fleet,
             cache: Arc::clone(&wan.cache),
             pool: Mutex::new(Pool::new(wan.me(), wan.env.random.u64())),
             deadline: watch::Sender::default(),

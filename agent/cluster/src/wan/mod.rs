@@ -1,20 +1,21 @@
 //! WAN federation over QUIC. Servers are addressed by name, and only one side needs to accept inbound connections.
 //!
 //! ```text
-//! connector.rs    dials and accepts connections
-//! handshake.rs    the handshake
-//! admission.rs    redeems invitations, and stores the CAs that they introduce
-//! trust.rs        which CA is trusted for which datacenter
-//! links.rs        open connections and the WAN gossip pool
-//! views.rs        connections in the API and the metrics
-//! datacenters.rs  known, removed and converted datacenters
-//! exchange.rs     the wire format
-//! remote.rs       requests to a datacenter or a peer
-//! cache/          the last responses of other datacenters, also on disk
-//! failover.rs     prepared query failover
-//! serving.rs      serves or relays incoming requests
-//! fleet/          connections between a hub and its sites
-//! peers.rs        connections to cluster peers
+//! connector.rs         dials and accepts connections
+//! handshake.rs         the handshake
+//! admission.rs         redeems invitations, and stores the CAs that they introduce
+//! trust.rs             which CA is trusted for which datacenter
+//! links.rs             open connections and the WAN gossip pool
+//! views.rs             connections in the API and the metrics
+//! datacenters.rs       known, removed and converted datacenters
+//! exchange.rs          the wire format
+//! remote.rs            requests to a datacenter or a peer
+//! cache/               the last responses of other datacenters, also on disk
+//! failover.rs          prepared query failover
+//! serving.rs           serves or relays incoming requests
+//! site_connections.rs  the interface to `fleet/`
+//! fleet/               connections between a hub and its sites; no other file here imports it
+//! peers.rs             connections to cluster peers
 //! ```
 //!
 //! A request lists its whole route of at most four hops, so it cannot loop. Each gossip message has its own stream, so
@@ -31,13 +32,14 @@ mod connector;
 mod datacenters;
 pub mod exchange;
 mod failover;
-mod fleet;
+pub mod fleet;
 mod handshake;
 mod links;
 mod names;
 mod peers;
 mod remote;
 mod serving;
+mod site_connections;
 mod trust;
 mod views;
 
@@ -54,23 +56,26 @@ use agent_core::store::Store;
 use agent_core::wan::Server;
 use agent_core::wan::cache::RemoteCache;
 use agent_core::wan::pool::Status;
+use agent_raft::Consensus;
 use agent_runtime::env::Env;
+use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::client::StaleResponses;
 use crate::gossip::{GossipHandle, JoinError};
+use crate::leader::levels::FeatureLevels;
 use crate::rpc::RpcHandlers;
 
 pub use cache::RemoteDnsQuery;
 use cache::SharedRemoteCache;
 use connector::Join;
-pub use fleet::{Fleet, FleetDeps, FleetSettings, RefreshError, SiblingRequest, handles_statuses};
 use links::Links;
 pub use names::RemoteQueryResult;
 pub use peers::PEER_PARAMETERS;
 pub use remote::RemoteError;
+use site_connections::SiteConnections;
 pub use views::{FailureView, LinkView};
 
 /// The memory limit for cached responses of cluster peers, in bytes.
@@ -108,8 +113,6 @@ pub struct WanSettings {
     pub peering_enabled: bool,
     /// The addresses that WAN connections may come from or go to (`serf_wan_allowed_cidrs`); empty allows all.
     pub allowed: Vec<Cidr>,
-    /// The settings of site connections.
-    pub fleet: FleetSettings,
 }
 
 impl Default for WanSettings {
@@ -126,7 +129,6 @@ impl Default for WanSettings {
             wan_addresses: false,
             peering_enabled: true,
             allowed: Vec::new(),
-            fleet: FleetSettings::default(),
         }
     }
 }
@@ -164,7 +166,7 @@ pub struct Wan {
     /// The WAN pool and its connections. Set when the port is open.
     links: OnceLock<Weak<Links>>,
     /// The site connections. Set before the server accepts requests.
-    fleet: OnceLock<Arc<Fleet>>,
+    fleet: OnceLock<Arc<dyn SiteConnections>>,
     is_wanted: watch::Sender<bool>,
     /// The port, once it is open.
     opened: watch::Sender<Option<u16>>,
@@ -193,8 +195,12 @@ pub struct Deps {
     pub store: Arc<Store>,
     /// The LAN pool, which lists the other servers of this datacenter.
     pub gossip: GossipHandle,
-    /// The site connections.
-    pub fleet: Arc<Fleet>,
+    /// The Raft node, which stores the CAs of admitted datacenters.
+    pub consensus: Consensus,
+    /// The feature level.
+    pub levels: Arc<FeatureLevels>,
+    /// The metrics registry, which counts writes.
+    pub metrics: Arc<Metrics>,
     /// Serves remote requests.
     pub serve: Arc<dyn RpcHandlers>,
     /// Returns the cluster ID, once there is one.
@@ -232,12 +238,10 @@ impl Wan {
         })
     }
 
-    /// Creates this server's fleet state. The Raft node must already be running.
-    pub fn attach_fleet(&self, deps: FleetDeps) -> Arc<Fleet> {
-        let store = Arc::clone(&deps.store);
-        let fleet = self.fleet.get_or_init(|| Arc::new(Fleet::new(self, deps)));
+    /// Registers the site connections and the replicated state, which exist only once the Raft node is running.
+    fn attach_site_connections(&self, fleet: Arc<dyn SiteConnections>, store: Arc<Store>) {
+        self.fleet.get_or_init(|| fleet);
         self.store.get_or_init(|| store);
-        Arc::clone(fleet)
     }
 
     /// Returns the hubs, and then the datacenters of the WAN pool sorted by distance. Sites are not trusted, so they
@@ -337,7 +341,8 @@ impl Wan {
         self.until_open_requested().await;
         let joins = self.to_join.lock().take();
         let joins = joins.ok_or("could not start the WAN listener because it is already running")?;
-        connector::run(&self, deps, joins).await
+        let fleet = self.fleet.get().cloned().expect("a server attaches its fleet before it starts its tasks");
+        connector::run(&self, deps, fleet, joins).await
     }
 
     /// The members of the WAN pool, this server first.
@@ -366,7 +371,7 @@ impl Wan {
 
     /// The addresses whose last connection attempt failed.
     pub fn failures(&self) -> Vec<FailureView> {
-        self.open_links().map(|links| [links.deps.fleet.failures(), links.failure_views()].concat()).unwrap_or_default()
+        self.open_links().map(|links| [links.fleet.failures(), links.failure_views()].concat()).unwrap_or_default()
     }
 
     /// Announces that this server leaves gracefully.

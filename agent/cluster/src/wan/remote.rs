@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Wan;
 use super::exchange::{WanRequest, read, split_message};
-use super::fleet::Destination;
 use super::links::{Links, Name, Path};
+use super::site_connections::{SiteConnections, SiteRoute};
 use crate::acl::is_delegated;
 use crate::client::ForwardError;
 use crate::rpc::forward::header_map;
@@ -122,8 +122,8 @@ impl Wan {
             false => READ_TIMEOUT,
         };
         let limit = (reads && !waits).then_some(limit);
-        if let Some(destination) = self.via_fleet(to) {
-            return Box::pin(destination.http(request, limit)).await;
+        if let Some((fleet, route)) = self.via_fleet(to) {
+            return fleet.http(route, request, limit).await;
         }
         let links = self.links_to(to)?;
         let head = head(to, request, &self.identity.node);
@@ -136,13 +136,13 @@ impl Wan {
     /// # Errors
     /// [`RemoteError`].
     pub async fn dns(&self, datacenter: &str, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, RemoteError> {
-        if let Some(destination) = self.via_fleet(RemoteTarget::Datacenter(datacenter)) {
+        if let Some((fleet, route)) = self.via_fleet(RemoteTarget::Datacenter(datacenter)) {
             let failed = |error| RemoteError::NoResponse(ForwardError::of(error, true));
             let request = self.dns_request(question, token).map_err(failed)?;
-            let response = timeout(DNS_TIMEOUT, Box::pin(destination.http(&request, None))).await;
+            let response = timeout(DNS_TIMEOUT, fleet.http(route, &request, None)).await;
             let answer =
                 dns_answer(&response.map_err(|elapsed| failed(connection_lost_error(elapsed)))??).map_err(failed)?;
-            let is_hub = destination.fleet.hubs().iter().any(|hub| hub == datacenter);
+            let is_hub = fleet.hubs().iter().any(|hub| hub == datacenter);
             return if is_hub { Ok(answer) } else { without_recursion(answer).map_err(failed) };
         }
         let to = RemoteTarget::Datacenter(datacenter);
@@ -159,8 +159,8 @@ impl Wan {
     /// # Errors
     /// [`RemoteError`].
     pub async fn proxy(&self, target: RemoteTarget<'_>, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
-        if let Some(destination) = self.via_fleet(target) {
-            return destination.tunnel(to).await;
+        if let Some((fleet, route)) = self.via_fleet(target) {
+            return fleet.tunnel(route, to).await;
         }
         let links = self.links_to(target)?;
         let ask = |path: Path| async move {
@@ -231,10 +231,10 @@ impl Wan {
 
     /// Returns the site connections that lead to a target, or `None` if the target is not reached over a site
     /// connection.
-    pub(super) fn via_fleet<'a>(&'a self, to: RemoteTarget<'a>) -> Option<Destination<'a>> {
+    pub(super) fn via_fleet<'a>(&'a self, to: RemoteTarget<'a>) -> Option<(&'a dyn SiteConnections, SiteRoute<'a>)> {
         let (RemoteTarget::Datacenter(datacenter), Some(fleet)) = (to, self.fleet.get()) else { return None };
-        let next_hops = fleet.next_hops(datacenter, || self.is_in_pool(datacenter));
-        (!next_hops.is_empty()).then_some(Destination { fleet, datacenter, next_hops })
+        let next_hops = fleet.next_hops(datacenter, &|| self.is_in_pool(datacenter));
+        (!next_hops.is_empty()).then_some((&**fleet, SiteRoute { datacenter, next_hops }))
     }
 }
 

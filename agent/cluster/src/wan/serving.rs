@@ -170,7 +170,7 @@ async fn read_and_dispatch(
         WanRequest::Handshake(_) => {
             return Err("WAN protocol violation: received a second handshake on an established connection".to_owned());
         }
-        WanRequest::Sibling(request) => links.deps.fleet.serve_sibling(request, stream).await.map_err(io_error_text)?,
+        WanRequest::Sibling(request) => links.fleet.serve_sibling(request, stream).await.map_err(io_error_text)?,
         WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {
             write(&mut stream, &ReplyHead::Done, &links.respond_to_sync(&payload)?).await.map_err(io_error_text)?;

@@ -7,6 +7,7 @@ use agent_cluster::catalog::Catalog;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::{self, propose, servers};
 use agent_cluster::notify::{self, NotificationSender, Notifiers};
+use agent_cluster::wan::fleet::{Fleet, FleetDeps};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
 use agent_core::ca::enrollment::AgentCa;
@@ -219,7 +220,7 @@ impl ServerParts {
         };
         running.tasks.spawn(servers::run(care, running.until_stopped()));
         let api = Arc::new(ServerApi {
-            fleet: wan.attach_fleet(fleet_deps(&catalog)),
+            fleet: Fleet::attach(&wan, settings.site_connections.clone(), fleet_deps(&catalog)),
             agent,
             store,
             consensus: consensus.clone(),
@@ -259,9 +260,9 @@ impl ServerParts {
     }
 }
 
-fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &RaftCatalog) -> wan::FleetDeps {
+fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &RaftCatalog) -> FleetDeps {
     let (store, levels, metrics, access) = (store.clone(), levels.clone(), metrics.clone(), access.clone());
-    wan::FleetDeps { store, consensus: consensus.clone(), levels, metrics, access }
+    FleetDeps { store, consensus: consensus.clone(), levels, metrics, access }
 }
 
 /// Starts the server tasks other than the leader loop: replication from other datacenters, and the writes and signing
@@ -313,7 +314,9 @@ async fn run_wan_federation(
         sites: Arc::new(move || store.read(State::datacenter_cas)),
         store: Arc::clone(&api.store),
         gossip: api.gossip.clone(),
-        fleet: Arc::clone(&api.fleet),
+        consensus: api.consensus.clone(),
+        levels: Arc::clone(&api.levels),
+        metrics: Arc::clone(&api.metrics),
         serve,
         cluster: Arc::new(move || cluster.get().copied()),
     };

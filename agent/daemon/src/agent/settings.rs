@@ -13,6 +13,7 @@ use agent_cluster::gossip;
 use agent_cluster::load_shedding::rate::RateLimiter;
 use agent_cluster::replication::Replication;
 use agent_cluster::wan::WanSettings;
+use agent_cluster::wan::fleet::FleetSettings;
 use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::ca::invitation::Invitation;
 use agent_core::dns::DnsConfig;
@@ -83,6 +84,8 @@ pub struct Settings {
     pub hold_time: Duration,
     /// WAN federation.
     pub wan: WanSettings,
+    /// The connections between a hub and its sites.
+    pub site_connections: FleetSettings,
     /// The key prefixes to replicate from other datacenters.
     pub replicate: Vec<Rule>,
     /// The LAN pool.
@@ -225,6 +228,7 @@ impl Settings {
             timing: timing(config.server.raft_multiplier),
             hold_time: config.limits.rpc_hold_timeout,
             wan: wan_settings(config),
+            site_connections: config.wan.fleet.clone().with_proxy_from_env(),
             replicate: config.wan.replicate.clone(),
             gossip: lan_pool_settings(config, &identity),
             local: local::Settings {
@@ -300,6 +304,7 @@ impl Settings {
             timing: Timing::default(),
             hold_time: Duration::from_secs(7),
             wan: WanSettings::default(),
+            site_connections: FleetSettings::default(),
             replicate: Vec::new(),
             gossip: gossip::PoolSettings::lan(member_identity(&identity, 0), SocketAddr::new(http.ip(), 0)),
             local: local::Settings::new(node, seed),
@@ -374,7 +379,6 @@ fn wan_settings(config: &Config) -> WanSettings {
         data_dir: config.data_dir.clone(),
         wan_addresses: config.http.translate_wan_addrs,
         allowed: config.wan.allowed.clone(),
-        fleet: config.wan.fleet.clone().with_proxy_from_env(),
         peering_enabled: !config.mesh_switches.peering_disabled,
     }
 }

@@ -334,7 +334,7 @@ pub struct Wan {
     /// The key prefixes to replicate.
     pub replicate: Vec<Rule>,
     /// The `wan` block.
-    pub fleet: agent_cluster::wan::FleetSettings,
+    pub fleet: agent_cluster::wan::fleet::FleetSettings,
 }
 
 /// Registration of containers as services.

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use agent_cluster::wan::FleetSettings;
+use agent_cluster::wan::fleet::FleetSettings;
 use agent_compat::duration;
 use agent_core::acl::rules::{Notation, parse, validate};
 use agent_core::auto_join::provider_name;

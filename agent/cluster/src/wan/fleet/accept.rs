@@ -14,14 +14,15 @@ use agent_tls::WanTls;
 use agent_uplink::Uplink;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
+use tracing::{Instrument, info_span};
 
 use super::Fleet;
 use super::connections::presence;
 use super::inbound::{self, RemoteEnd};
-use super::siblings::Challenge;
 use crate::ServerError;
-use crate::wan::exchange::{read_up_to, split_message, write};
+use crate::wan::exchange::{Challenge, read_up_to, split_message, write};
 use crate::wan::links::Links;
+use crate::wan::site_connections::ServeSite;
 use crate::wan::trust::verify_pinned;
 
 const HELLO_BYTES_MAX: usize = 4 << 10;
@@ -35,7 +36,7 @@ pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
 const REJECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A device that has been accepted, or that waits for approval.
-pub(in crate::wan) struct AcceptedSite {
+pub(super) struct AcceptedSite {
     name: String,
     ca: PinnedCa,
     /// The details of the connection; `None` while the device waits for approval.
@@ -54,7 +55,12 @@ enum AdmitError {
 ///
 /// # Errors
 /// Why the connection must be closed.
-pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanTls) -> Result<AcceptedSite, String> {
+pub(super) async fn handshake(
+    fleet: &Fleet,
+    links: &Links,
+    uplink: &Uplink,
+    tls: &WanTls,
+) -> Result<AcceptedSite, String> {
     let receiving = async {
         let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
         let message = read_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
@@ -62,11 +68,11 @@ pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanT
     };
     let received = timeout(HELLO_TIMEOUT, receiving).await;
     let (hello, mut stream) = received.map_err(|_| "timed out waiting for the site's handshake")??;
-    let admitted = timeout(DECISION_TIMEOUT, admit(links, uplink, &hello)).await;
+    let admitted = timeout(DECISION_TIMEOUT, admit(fleet, links, uplink, &hello)).await;
     let admitted = admitted.map_err(|_| "timed out registering the site")?;
     let verdict = match &admitted {
         Ok(AcceptedSite { presence: None, .. }) => Verdict::Pending,
-        Ok(site) => Verdict::Accepted(Box::new(welcome(links, tls, site))),
+        Ok(site) => Verdict::Accepted(Box::new(welcome(fleet, links, tls, site))),
         Err(AdmitError::Rejected(reason)) => Verdict::Rejected(*reason),
         Err(AdmitError::Unavailable(_)) => Verdict::Unavailable,
     };
@@ -82,8 +88,8 @@ pub(in crate::wan) async fn handshake(links: &Links, uplink: &Uplink, tls: &WanT
     admitted.map_err(|error| format!("site {:.63}: {error}", hello.site.escape_debug().to_string()))
 }
 
-async fn admit(links: &Links, uplink: &Uplink, hello: &Hello) -> Result<AcceptedSite, AdmitError> {
-    let (fleet, name) = (&links.deps.fleet, &hello.site);
+async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> Result<AcceptedSite, AdmitError> {
+    let name = &hello.site;
     if !is_name(name) || !hello.server.is_valid() {
         return Err(Rejection::Malformed.into());
     }
@@ -105,8 +111,7 @@ async fn admit(links: &Links, uplink: &Uplink, hello: &Hello) -> Result<Accepted
     Ok(AcceptedSite { name: name.clone(), ca, presence: Some(presence) })
 }
 
-fn welcome(links: &Links, tls: &WanTls, site: &AcceptedSite) -> Welcome {
-    let fleet = &links.deps.fleet;
+fn welcome(fleet: &Fleet, links: &Links, tls: &WanTls, site: &AcceptedSite) -> Welcome {
     let servers = links.members().into_iter();
     let servers =
         servers.filter(|(server, status)| *status == Status::Alive && *server.datacenter == fleet.identity.datacenter);
@@ -152,9 +157,14 @@ impl Fleet {
 }
 
 impl AcceptedSite {
-    /// Serves the connection until it ends or the device's record changes.
-    pub async fn serve_connection(self, links: Arc<Links>, uplink: Uplink) {
-        let (AcceptedSite { name, ca, presence }, fleet) = (self, &links.deps.fleet);
+    /// Returns a future that serves the connection until the connection ends or the device's record changes.
+    pub fn serve(self, fleet: Arc<Fleet>, links: Arc<Links>, uplink: Uplink) -> ServeSite {
+        let span = info_span!("site_connection", site = self.name);
+        Box::pin(self.serve_connection(fleet, links, uplink).instrument(span))
+    }
+
+    async fn serve_connection(self, fleet: Arc<Fleet>, links: Arc<Links>, uplink: Uplink) {
+        let (AcceptedSite { name, ca, presence }, fleet) = (self, &fleet);
         let Some(presence) = presence else { return Box::pin(hold_pending(fleet, &name, &ca, &uplink)).await };
         tracing::info!(site = name, address = %uplink.address(), "site connected");
         let _registration = fleet.connections.add_local(&name, &uplink, presence);
@@ -166,7 +176,7 @@ impl AcceptedSite {
         let reason = tokio::select! {
             biased;
             () = fleet.wait_while_record_matches(&name, |site| site.admits(&ca)) => Rejection::Revoked.to_string(),
-            reason = inbound::serve(&links, &uplink, RemoteEnd::Site(name.clone())) => reason,
+            reason = inbound::serve(fleet, &links, &uplink, RemoteEnd::Site(name.clone())) => reason,
             never = check_duplicate => never,
         };
         uplink.close(&reason);

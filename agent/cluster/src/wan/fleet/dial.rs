@@ -17,6 +17,7 @@ use agent_core::watch::Topic;
 use agent_uplink::{HubDialOptions, Transport, Uplink};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::{Instrument, info_span};
 
 use super::Fleet;
 use super::accept::DECISION_TIMEOUT;
@@ -45,7 +46,7 @@ pub(super) struct Attempts {
     /// Why each disconnected hub is not connected, by hub name.
     pub failures: BTreeMap<String, FailureView>,
     /// The addresses at which a hub has authenticated itself.
-    hub_addresses: BTreeSet<String>,
+    pub hub_addresses: BTreeSet<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -61,8 +62,7 @@ fn attempt_error(cause: impl ToString) -> AttemptError {
 }
 
 /// Runs one task for each hub while this server is the leader.
-pub(super) async fn run(links: &Arc<Links>) {
-    let fleet = &links.deps.fleet;
+pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
     let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
     loop {
@@ -74,8 +74,15 @@ pub(super) async fn run(links: &Arc<Links>) {
         fleet.attempts.send_modify(|attempts| attempts.failures.retain(|name, _| wanted.contains(name)));
         while tasks.try_join_next().is_some() {}
         for name in wanted {
-            let connection = HubConnection { links: Arc::clone(links), name: name.clone(), prefer: Transport::Quic };
-            running.entry(name).or_insert_with(|| tasks.spawn(connection.run()));
+            let connection = HubConnection {
+                fleet: Arc::clone(fleet),
+                links: Arc::clone(links),
+                name: name.clone(),
+                prefer: Transport::Quic,
+            };
+            running
+                .entry(name)
+                .or_insert_with_key(|hub| tasks.spawn(connection.run().instrument(info_span!("hub_connection", hub))));
         }
         tokio::select! {
             biased;
@@ -86,6 +93,7 @@ pub(super) async fn run(links: &Arc<Links>) {
 }
 
 struct HubConnection {
+    fleet: Arc<Fleet>,
     links: Arc<Links>,
     name: String,
     prefer: Transport,
@@ -93,7 +101,7 @@ struct HubConnection {
 
 impl HubConnection {
     async fn run(mut self) {
-        let fleet = Arc::clone(&self.links.deps.fleet);
+        let fleet = Arc::clone(&self.fleet);
         let mut schedule = HubSchedule::new(fleet.env.random.u64());
         loop {
             let hub = fleet.deps.store.read(|state| state.hub(&self.name)).map(|record| record.content.known);
@@ -115,7 +123,7 @@ impl HubConnection {
 
     /// Resolves after `join -wan`, or when a new invitation has been stored.
     async fn wait_for_operator_action(&self, before: &Hub) {
-        let fleet = &self.links.deps.fleet;
+        let fleet = &self.fleet;
         let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
         let stored = || fleet.deps.store.read(|state| state.hub(&self.name)?.content.known.invitation());
         while stored().is_none_or(|invitation| Some(invitation) == before.invitation()) {
@@ -129,7 +137,7 @@ impl HubConnection {
 
     /// Connects, and returns how long the connection lasted.
     async fn attempt(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
-        let fleet = &self.links.deps.fleet;
+        let fleet = &self.fleet;
         let (dialer, tls) = fleet
             .endpoint
             .borrow()
@@ -187,7 +195,7 @@ impl HubConnection {
         welcome: Welcome,
         verified_by: PinnedCa,
     ) -> Result<(), AttemptError> {
-        let (fleet, name) = (&self.links.deps.fleet, &self.name);
+        let (fleet, name) = (&self.fleet, &self.name);
         if !welcome.server.is_valid() {
             return Err(attempt_error("the hub sent an invalid node name or version"));
         }
@@ -213,8 +221,8 @@ impl HubConnection {
         let has_alternative = welcome.server_addresses.len() > 1 || uplink.transport() == Transport::Tcp;
         let reason = tokio::select! {
             biased;
-            reason = inbound::serve(&self.links, uplink, RemoteEnd::Hub) => reason,
-            never = super::reporting::run(&self.links, name, uplink) => match never {},
+            reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub) => reason,
+            never = super::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
             reason = uplink.close_when_silent(fleet.settings.keep_alive), if has_alternative => reason,
             never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
         };
@@ -224,7 +232,7 @@ impl HubConnection {
 
     /// Records why there is no connection, and logs the error if it differs from the previous error.
     fn record_connection_failure(&self, address: &str, last_error: String) {
-        self.links.deps.fleet.attempts.send_modify(|attempts| {
+        self.fleet.attempts.send_modify(|attempts| {
             if attempts.failures.get(&self.name).is_none_or(|before| before.last_error != last_error) {
                 tracing::warn!(hub = self.name, address, "not connected to the hub: {last_error}");
             }
@@ -266,17 +274,8 @@ impl Fleet {
         hub.addresses().cloned().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Whether a target of the WAN pool is in fact a hub, so that the pool must not dial it.
-    pub(in crate::wan) fn is_hub_target(&self, address: &str, invitation: Option<&Invitation>) -> bool {
-        let hubs = self.hubs();
-        match invitation {
-            Some(invitation) => hubs.contains(&invitation.datacenter),
-            None => !hubs.is_empty() && self.attempts.borrow().hub_addresses.contains(address),
-        }
-    }
-
     /// Whether a connection of the WAN pool has reached a hub.
-    pub(in crate::wan) fn is_hub_connection(&self, uplink: &Uplink) -> bool {
+    pub(super) fn has_reached_joined_hub(&self, uplink: &Uplink) -> bool {
         let state = self.deps.store.snapshot();
         state.hubs().any(|(name, hub)| hub.stage == Stage::Joined && self.authenticate_hub(name, &hub, uplink).is_ok())
     }
@@ -303,7 +302,7 @@ impl Fleet {
     }
 
     /// Stores an invitation and waits for the connection.
-    pub(in crate::wan) async fn join(&self, invitation: &Invitation) -> Result<(), String> {
+    pub(super) async fn join_hub(&self, invitation: &Invitation) -> Result<(), String> {
         let name = &invitation.datacenter;
         check_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)
             .map_err(|error| error.to_string())?;

@@ -19,11 +19,14 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, copy_bidirectional};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::task::JoinSet;
+use tracing::Instrument;
 
+use super::Fleet;
 use super::quota::{self, Allowance, with_transfer_timeout};
 use super::reply::{BODY_BYTES_MAX, Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS, write_response};
 use super::reports::StreamEnd;
 use crate::rpc::HttpHead;
+use crate::rpc::RpcHandlers;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
 use crate::wan::exchange::{read_exactly, split_message, write};
 use crate::wan::links::Links;
@@ -59,7 +62,8 @@ enum ServeError {
 }
 
 struct Connection {
-    links: Arc<Links>,
+    fleet: Arc<Fleet>,
+    handlers: Arc<dyn RpcHandlers>,
     remote: RemoteEnd,
     buffers: Allowance,
     /// The bytes that have yet to be counted against the request rate.
@@ -72,7 +76,7 @@ struct Connection {
 }
 
 /// Serves a connection until it must end, and returns the reason.
-pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: RemoteEnd) -> String {
+pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, remote: RemoteEnd) -> String {
     let is_site = matches!(remote, RemoteEnd::Site(_));
     let (mut allowed, allowed_max) =
         if is_site { (INITIAL_STREAM_LIMIT, quota::STREAMS_MAX) } else { (64, HUB_STREAMS_MAX) };
@@ -81,7 +85,8 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: RemoteEnd
     // connection.
     uplink.raise_receive_window();
     let connection = Arc::new(Connection {
-        links: Arc::clone(links),
+        fleet: Arc::clone(fleet),
+        handlers: Arc::clone(&links.deps.serve),
         remote,
         buffers: Allowance::of_site(),
         transferred: AtomicUsize::new(0),
@@ -104,7 +109,7 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: RemoteEnd
         };
         // A site may reset a stream while its write is still running, so the stream limit does not bound the tasks.
         if requests.len() < allowed_max as usize {
-            requests.spawn(Arc::clone(&connection).serve_stream(stream));
+            requests.spawn(Arc::clone(&connection).serve_stream(stream).in_current_span());
         } else if requests.len() < (allowed_max + SPARE_STREAMS) as usize {
             requests.spawn(reject_excess(stream, allowed_max));
         }
@@ -113,7 +118,7 @@ pub(super) async fn serve(links: &Arc<Links>, uplink: &Uplink, remote: RemoteEnd
             uplink.set_stream_limit(allowed);
         }
         if is_site {
-            quota::throttle(&mut bucket, connection.transferred.swap(0, Ordering::Relaxed), &links.env).await;
+            quota::throttle(&mut bucket, connection.transferred.swap(0, Ordering::Relaxed), &fleet.env).await;
         }
     }
 }
@@ -140,7 +145,7 @@ impl Connection {
     fn reserve(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
         let bytes = if matches!(self.remote, RemoteEnd::Site(_)) { bytes } else { 0 };
         self.transferred.fetch_add(bytes, Ordering::Relaxed);
-        Some([self.buffers.reserve(bytes)?, self.links.deps.fleet.buffers.reserve(bytes)?])
+        Some([self.buffers.reserve(bytes)?, self.fleet.buffers.reserve(bytes)?])
     }
 
     async fn serve_stream(self: Arc<Self>, mut stream: Box<dyn Stream>) -> Result<(), ServeError> {
@@ -165,7 +170,7 @@ impl Connection {
                 let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
                     return Ok(());
                 };
-                self.links.deps.fleet.send_updates(name, from, stream).await?;
+                self.fleet.send_updates(name, from, stream).await?;
             }
             (SiteRequest::Fetch(chunks), _) => Box::pin(self.serve_chunks(&chunks, stream)).await?,
         }
@@ -174,7 +179,7 @@ impl Connection {
 
     async fn serve_reports(&self, stream: Box<dyn Stream>) -> Result<(), ServeError> {
         let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
-        Err(match self.links.deps.fleet.receive_reports(name, &self.reports, stream).await {
+        Err(match self.fleet.receive_reports(name, &self.reports, stream).await {
             StreamEnd::Malformed(cause) => ServeError::Malformed(cause),
             StreamEnd::Lost(error) => error.into(),
         })
@@ -182,7 +187,7 @@ impl Connection {
 
     async fn serve_chunks(&self, chunks: &[ChunkId], mut stream: Box<dyn Stream>) -> io::Result<()> {
         let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
-        let data = self.links.deps.fleet.chunks_for(name, chunks).await;
+        let data = self.fleet.chunks_for(name, chunks).await;
         let (reply, data, _reserved) = match data.map(|data| (self.reserve(data.len()), data)) {
             Some((Some(reserved), data)) => (FetchReply::Chunks, data, Some(reserved)),
             Some((None, _)) => (FetchReply::Busy, Vec::new(), None),
@@ -226,7 +231,7 @@ impl Connection {
 
     /// Reserves capacity at both ends, if a call will be forwarded to another site.
     fn forwarding_slots(&self, to: &str) -> Result<Option<impl Sized + use<'_>>, TryAcquireError> {
-        let (fleet, RemoteEnd::Site(from)) = (&self.links.deps.fleet, &self.remote) else { return Ok(None) };
+        let (fleet, RemoteEnd::Site(from)) = (&self.fleet, &self.remote) else { return Ok(None) };
         let route = fleet.connections.routes(to).into_iter().next().filter(|_| fleet.grant(from, to).is_some());
         route.map(|route| Ok((self.forwarding.try_acquire()?, route.forwarding.try_acquire_owned()?))).transpose()
     }
@@ -234,7 +239,7 @@ impl Connection {
     /// Adds this connection's permission limit to a call. Returns `None` if the connection does not lead to the call's
     /// datacenter.
     async fn restrict_permissions(&self, mut call: Call) -> Option<Call> {
-        let fleet = &self.links.deps.fleet;
+        let fleet = &self.fleet;
         let limit = match (&self.remote, &fleet.settings.hub_policy) {
             (RemoteEnd::Site(name), _) => {
                 call.caller.site = Some(name.clone());
@@ -260,7 +265,7 @@ impl Connection {
 
     async fn grant_changed(&self, to: &str, before: Option<&RuleSet>) {
         match (&self.remote, before) {
-            (RemoteEnd::Site(name), Some(before)) => self.links.deps.fleet.grant_changed(name, to, before).await,
+            (RemoteEnd::Site(name), Some(before)) => self.fleet.grant_changed(name, to, before).await,
             _ => std::future::pending().await,
         }
     }
@@ -269,7 +274,7 @@ impl Connection {
         let (RemoteEnd::Site(name), Operation::Tunnel { service, .. }) = (&self.remote, &call.operation) else {
             return std::future::pending().await;
         };
-        let fleet = &self.links.deps.fleet;
+        let fleet = &self.fleet;
         while let Some(grant) = fleet.grant(name, &call.to).filter(|grant| grant.exports(service)) {
             fleet.grant_changed(name, &call.to, &grant).await;
         }
@@ -277,7 +282,7 @@ impl Connection {
 
     /// Runs a call whose permissions have been limited, or forwards the call to another site.
     async fn execute(&self, call: Call, body: &Bytes) -> Reply {
-        let (fleet, handlers) = (&self.links.deps.fleet, &self.links.deps.serve);
+        let (fleet, handlers) = (&self.fleet, &self.handlers);
         if call.to != fleet.identity.datacenter {
             let forwarded = Box::pin(fleet.send(&call.to, &call, body, None)).await;
             return forwarded.unwrap_or_else(|error| error_reply(StatusCode::BAD_GATEWAY, error.to_string()));

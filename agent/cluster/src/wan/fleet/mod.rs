@@ -16,6 +16,7 @@
 //! reports.rs      the hub receives, shares and saves reports
 //! rollout.rs      the hub's leader drives staged rollouts
 //! status.rs       the sites as operators see them
+//! transport.rs    the interface that the rest of `wan` calls
 //! upkeep.rs       the hub's periodic work
 //! ```
 //!
@@ -35,15 +36,16 @@ mod reports;
 mod rollout;
 mod siblings;
 mod status;
+mod transport;
 mod upkeep;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::acl::rules::Rule;
+use agent_core::fleet::PinnedCa;
 use agent_core::fleet::hub::Stage;
 use agent_core::fleet::wire::ServerInfo;
-use agent_core::fleet::{PinnedCa, is_name};
 use agent_core::store::Store;
 use agent_raft::Consensus;
 use agent_runtime::env::Env;
@@ -52,17 +54,13 @@ use agent_tls::WanTls;
 use agent_uplink::{Dialer, KEEP_ALIVE_DEFAULT, ProxySettings};
 use tokio::sync::{Notify, watch};
 
-use super::Identity;
-use super::links::Links;
+use super::{Identity, Wan};
 use crate::Server;
 use crate::acl::AccessControl;
 use crate::leader::levels::FeatureLevels;
 
-pub(super) use accept::{AcceptedSite, handshake};
-pub(super) use outbound::Destination;
 pub use reporting::handles_statuses;
 pub use reports::RefreshError;
-pub use siblings::SiblingRequest;
 
 /// The `wan` block of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,11 +140,12 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    pub(super) fn new(wan: &super::Wan, deps: FleetDeps) -> Fleet {
-        Fleet {
+    /// Creates this server's fleet state, and registers it with `wan`. The Raft node must already be running.
+    pub fn attach(wan: &Wan, settings: FleetSettings, deps: FleetDeps) -> Arc<Fleet> {
+        let fleet = Arc::new(Fleet {
             env: wan.env.clone(),
             identity: wan.identity.clone(),
-            settings: wan.settings.fleet.clone(),
+            settings,
             configured: wan.settings.join.clone(),
             deps,
             instance: wan.env.random.u64(),
@@ -161,23 +160,14 @@ impl Fleet {
             endpoint: watch::Sender::default(),
             attempts: watch::Sender::default(),
             redial: Notify::new(),
-        }
+        });
+        wan.attach_site_connections(fleet.clone(), Arc::clone(&fleet.deps.store));
+        fleet
     }
 
     /// The `wan` block of the configuration.
     pub fn settings(&self) -> &FleetSettings {
         &self.settings
-    }
-
-    /// Sets the endpoint and the certificate for new connections.
-    pub(super) fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
-        self.endpoint.send_replace(Some((dialer, tls)));
-    }
-
-    /// Runs the background work of this server as a hub and as a site.
-    pub(super) async fn run(links: Arc<Links>) {
-        let fleet = &links.deps.fleet;
-        tokio::join!(fleet.store_configured_invitations(), dial::run(&links), fleet.upkeep(), rollout::run(&links));
     }
 
     /// The hubs of this datacenter.
@@ -186,17 +176,6 @@ impl Fleet {
         let joined = state.hubs().filter(|(_, hub)| hub.stage == Stage::Joined).map(|(name, _)| name.to_owned());
         let configured = self.configured_invitations().map(|invitation| invitation.datacenter);
         joined.chain(configured.filter(|name| state.hub(name).is_none())).collect()
-    }
-
-    /// The sites or hubs whose connections may lead to `datacenter`. A site sends requests to its hubs for any
-    /// datacenter that is not in the site's own WAN pool.
-    pub(super) fn next_hops(&self, datacenter: &str, is_in_pool: impl FnOnce() -> bool) -> Vec<String> {
-        let hubs = self.hubs();
-        if self.site(datacenter).is_some() || hubs.iter().any(|hub| hub == datacenter) {
-            return vec![datacenter.to_owned()];
-        }
-        let is_local = datacenter == self.identity.datacenter;
-        if hubs.is_empty() || is_local || !is_name(datacenter) || is_in_pool() { Vec::new() } else { hubs }
     }
 
     pub(super) fn server(&self) -> Server<'_> {

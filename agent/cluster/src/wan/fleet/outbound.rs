@@ -50,7 +50,7 @@ fn is_read(call: &Call) -> bool {
 }
 
 /// The destination of a request: a datacenter, and the sites or hubs whose connections may lead to that datacenter.
-pub(in crate::wan) struct Destination<'a> {
+pub(super) struct Destination<'a> {
     pub fleet: &'a Fleet,
     pub datacenter: &'a str,
     pub next_hops: Vec<String>,

@@ -25,9 +25,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::Fleet;
+use crate::gossip::GossipHandle;
 use crate::gossip::Roster;
 use crate::wan::exchange::{read_up_to, split_message, write};
-use crate::wan::links::Links;
 
 /// How long the leader holds a node's request. The node then sends its status again.
 const STATUS_HOLD_TIME: Duration = Duration::from_secs(600);
@@ -161,24 +161,24 @@ impl Fleet {
 }
 
 /// Sends reports to a hub for as long as the connection lasts.
-pub(super) async fn run(links: &Links, hub: &str, uplink: &Uplink) -> Infallible {
+pub(super) async fn run(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink: &Uplink) -> Infallible {
     loop {
-        let Err(error) = Box::pin(stream_reports(links, hub, uplink)).await;
+        let Err(error) = Box::pin(stream_reports(fleet, gossip, hub, uplink)).await;
         tracing::debug!(hub, %error, "could not send this site's report to the hub; retrying");
         sleep(RETRY_AFTER).await;
     }
 }
 
-async fn stream_reports(links: &Links, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
+async fn stream_reports(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
     // A new leader may not have applied all earlier writes yet.
-    links.deps.fleet.server().barrier().await.map_err(io::Error::other)?;
+    fleet.server().barrier().await.map_err(io::Error::other)?;
     let (mut from_hub, mut to_hub) = tokio::io::split(uplink.open().await.map_err(io::Error::other)?);
     write(&mut to_hub, &SiteRequest::Reports, &[]).await?;
     let (requests_tx, requests_rx) = watch::channel(0);
     tokio::select! {
         biased;
         error = receive_requests(&mut from_hub, requests_tx) => error,
-        error = send_reports(links, hub, &mut to_hub, requests_rx) => error,
+        error = send_reports(fleet, gossip, hub, &mut to_hub, requests_rx) => error,
     }
 }
 
@@ -189,12 +189,12 @@ async fn receive_requests(from_hub: &mut (impl AsyncRead + Unpin), tx: watch::Se
 }
 
 async fn send_reports(
-    links: &Links,
+    fleet: &Fleet,
+    gossip: &GossipHandle,
     hub: &str,
     to_hub: &mut (impl AsyncWrite + Unpin),
     mut requests: watch::Receiver<u64>,
 ) -> io::Result<Infallible> {
-    let (fleet, gossip) = (&links.deps.fleet, &links.deps.gossip);
     let topics = [
         Topic::Checks,
         Topic::Services,

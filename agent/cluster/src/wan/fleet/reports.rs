@@ -21,8 +21,8 @@ use tokio::time::{sleep, timeout};
 
 use super::Fleet;
 use super::connections::Subscription;
-use super::siblings::{SiblingRequest, send_sibling_request};
-use crate::wan::exchange::{read_exactly, read_up_to, split_message, write};
+use super::siblings::send_sibling_request;
+use crate::wan::exchange::{SiblingRequest, read_exactly, read_up_to, split_message, write};
 use crate::wan::links::Name;
 
 /// The rate limit on the reports of one site, except for reports that the hub requests. A well-behaved site stays below
@@ -271,7 +271,7 @@ impl Fleet {
 
     /// Receives reports from another hub server until the connection to that server ends.
     pub(super) async fn follow_reports(&self, sibling: &Uplink) -> io::Result<()> {
-        self.until_hub().await;
+        self.wait_until_hub().await;
         let mut stream = send_sibling_request(sibling, SiblingRequest::Reports).await?;
         loop {
             let (name, stored) =

@@ -7,13 +7,13 @@ use std::time::Duration;
 use agent_core::fleet::report::Report;
 use agent_core::fleet::rollout::{Controller, Phase, Probe, Rollout, SiteFacts, Sites};
 use agent_core::state::State;
-use agent_core::state::tables::Collection;
+use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::watch::Topic;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
+use tracing::{Instrument, info_span};
 
 use super::Fleet;
-use crate::wan::links::Links;
 
 /// The minimum time between two rollout steps that write nothing. A step visits every site, so changes are handled in
 /// batches.
@@ -25,8 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PROBES_MAX: usize = 256;
 
 /// Drives rollouts while this server is the leader. This task runs on every server.
-pub(super) async fn run(links: &Arc<Links>) {
-    let fleet = &links.deps.fleet;
+pub(super) async fn run(fleet: &Arc<Fleet>) {
     let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Rollout)]);
     while fleet.deps.store.read(State::rollout_head).is_none() {
         (&mut changed).await;
@@ -37,14 +36,13 @@ pub(super) async fn run(links: &Arc<Links>) {
         tokio::select! {
             biased;
             _ = fleet.deps.consensus.leadership_changed(&leadership) => {}
-            () = drive_rollouts(links), if leadership.is_self => {}
+            () = drive_rollouts(fleet), if leadership.is_self => {}
         }
     }
 }
 
 /// Runs the rollout controller on the leader. Canceling the future is safe, because every write is a check-and-set.
-async fn drive_rollouts(links: &Arc<Links>) {
-    let fleet = &links.deps.fleet;
+async fn drive_rollouts(fleet: &Arc<Fleet>) {
     let mut records =
         fleet.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
     let (mut sites, mut controller, mut probes) = (fleet.site_changes(), Controller::default(), Probes::default());
@@ -59,31 +57,34 @@ async fn drive_rollouts(links: &Arc<Links>) {
         }
         probes.queued.extend(step.probes);
         if !step.ops.is_empty() {
-            match fleet.server().write_documents(step.ops).await {
-                Ok(true) => {
-                    log_change(&before, &fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout)
-                }
-                Ok(false) => {}
-                Err(error) => {
-                    tracing::warn!(%error, "could not store the progress of the rollout; retrying");
-                    sleep(RETRY_DELAY).await;
-                }
-            }
+            store_progress(fleet, &before, step.ops).instrument(info_span!("rollout", rollout = before.id)).await;
             continue;
         }
         tokio::select! {
             biased;
-            () = probes.process_next_result(links, &mut controller) => {}
+            () = probes.process_next_result(fleet, &mut controller) => {}
             () = &mut records => {}
             Ok(()) = sites.changed(), if before.phase == Phase::Running => {}
             () = sleep_until(fleet.env.deadline(step.deadline.unwrap_or(now))), if step.deadline.is_some() => {}
         }
         let answer_more = async {
             loop {
-                probes.process_next_result(links, &mut controller).await;
+                probes.process_next_result(fleet, &mut controller).await;
             }
         };
         let _elapsed = timeout(STEP_INTERVAL, answer_more).await;
+    }
+}
+
+/// Writes the operations of one controller step. After a failure, waits for `RETRY_DELAY`.
+async fn store_progress(fleet: &Fleet, before: &Rollout, ops: Vec<DocumentOp>) {
+    match fleet.server().write_documents(ops).await {
+        Ok(true) => log_change(before, &fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout),
+        Ok(false) => {}
+        Err(error) => {
+            tracing::warn!(%error, "could not store the progress of the rollout; retrying");
+            sleep(RETRY_DELAY).await;
+        }
     }
 }
 
@@ -96,18 +97,22 @@ struct Probes {
 impl Probes {
     /// Sends queued probes, and passes the next result to the controller. Never resolves if no probe is queued or in
     /// flight.
-    async fn process_next_result(&mut self, links: &Arc<Links>, controller: &mut Controller) {
+    async fn process_next_result(&mut self, fleet: &Arc<Fleet>, controller: &mut Controller) {
         while self.in_flight.len() < PROBES_MAX
             && let Some(probe) = self.queued.pop_front()
         {
-            let links = Arc::clone(links);
-            self.in_flight.spawn(async move {
-                let report = links.deps.fleet.refresh_report(&probe.site).await.ok();
-                (probe, report)
-            });
+            let fleet = Arc::clone(fleet);
+            let rollout = fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout.id;
+            let span = info_span!("rollout", rollout, site = probe.site);
+            let request = async move {
+                let report = fleet.refresh_report(&probe.site).await;
+                tracing::debug!(responded = report.is_ok(), "requested a site's report for the rollout's gate");
+                (probe, report.ok())
+            };
+            self.in_flight.spawn(request.instrument(span));
         }
         match self.in_flight.join_next().await {
-            Some(Ok((probe, report))) => controller.record_probe_result(links.env.now(), &probe, report.as_deref()),
+            Some(Ok((probe, report))) => controller.record_probe_result(fleet.env.now(), &probe, report.as_deref()),
             Some(Err(error)) => tracing::error!(%error, "the health probe of a rollout failed"),
             None => std::future::pending().await,
         }

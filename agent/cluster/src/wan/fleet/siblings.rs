@@ -4,7 +4,6 @@
 //! lets any hub server reach any site, and a site's followers reach the hub through their leader.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,14 +12,13 @@ use agent_core::fleet::report::Presence;
 use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
-use serde::{Deserialize, Serialize};
 use tokio::io::copy_bidirectional;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Fleet;
 use super::connections::Route;
-use crate::wan::exchange::{Envelope, WanRequest, read_up_to, split_message, write};
+use crate::wan::exchange::{Challenge, Envelope, SiblingRequest, WanRequest, read_up_to, split_message, write};
 use crate::wan::links::Name;
 
 /// The time limit for a connected site to respond to a ping.
@@ -30,29 +28,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
 
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
-
-/// A request from another server of this datacenter. New variants must be appended at the end.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum SiblingRequest {
-    /// Streams this server's connections: first all current connections, then each change.
-    Subscribe,
-    /// Joins the rest of the stream to a new stream of the connection to this site or hub.
-    Relay(String),
-    /// Asks whether this server's connection to a site still works. A connection that does not work is closed.
-    Challenge(Challenge),
-    /// Streams the reports of sites: first all reports that this server has, then each new report.
-    Reports,
-    /// Requests a new report from a site that is connected to this server, and returns the report.
-    RefreshReport(String),
-}
-
-/// Describes a second connection from a site, so that the server with the first connection can check for a duplicate.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Challenge {
-    site: String,
-    instance: u64,
-    address: SocketAddr,
-}
 
 impl Challenge {
     pub(super) fn new(site: &str, presence: &Presence) -> Challenge {
@@ -83,7 +58,7 @@ impl Route {
 impl Fleet {
     /// Tracks the connections and reports of another server of this datacenter until the connection to that server
     /// ends. A server that runs version 0.6 ends the stream at once.
-    pub(in crate::wan) async fn follow_sibling(self: Arc<Self>, sibling: Uplink) {
+    pub(super) async fn track_sibling(self: Arc<Self>, sibling: Uplink) {
         let reports = async {
             let _ = self.follow_reports(&sibling).await;
             std::future::pending().await
@@ -156,7 +131,7 @@ impl Fleet {
 
     /// Serves a sibling request. The caller has verified that the request comes directly from a server of this
     /// datacenter.
-    pub(in crate::wan) async fn serve_sibling(
+    pub(super) async fn serve_sibling_request(
         &self,
         request: SiblingRequest,
         mut stream: Box<dyn Stream>,

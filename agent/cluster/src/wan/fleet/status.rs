@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Fleet;
-use crate::wan::{FailureView, LinkView};
+use crate::wan::LinkView;
 
 /// How long a duplicate device stays listed. A rejected device retries within 15 minutes.
 const DUPLICATE_MS: u64 = 20 * 60 * 1000;
@@ -205,11 +205,6 @@ impl Fleet {
         self.connections.presence(name).is_some()
     }
 
-    /// The ID of the Raft cluster behind the connection to a site or hub.
-    pub(in crate::wan) fn cluster_of(&self, name: &str) -> Option<Arc<str>> {
-        Some(self.connections.presence(name)?.server.cluster.as_str().into())
-    }
-
     /// One server of each site and of each connected hub, in the form of a WAN pool member.
     pub fn members(&self) -> Vec<(Server, Status)> {
         let listed = |name: String| match self.connections.presence(&name) {
@@ -232,10 +227,5 @@ impl Fleet {
             (is_ours || sites).then(|| LinkView::new(server(), Arc::clone(&name), &route.uplink, route.since, is_ours))
         });
         views.collect()
-    }
-
-    /// Why this server is not connected to its hubs.
-    pub(in crate::wan) fn failures(&self) -> Vec<FailureView> {
-        self.attempts.borrow().failures.values().cloned().collect()
     }
 }

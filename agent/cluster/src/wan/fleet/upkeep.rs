@@ -22,7 +22,7 @@ const ISOLATION_CHECK_MIN: Duration = Duration::from_secs(1);
 
 impl Fleet {
     /// Resolves once this datacenter is a hub.
-    pub(in crate::wan) async fn until_hub(&self) {
+    pub(super) async fn wait_until_hub(&self) {
         let mut changed = self.deps.store.watch(&[hub_topic()]);
         while !self.deps.store.read(State::is_hub) {
             (&mut changed).await;
@@ -30,7 +30,7 @@ impl Fleet {
     }
 
     pub(super) async fn upkeep(&self) {
-        self.until_hub().await;
+        self.wait_until_hub().await;
         tokio::join!(self.write_checkpoints(), self.watch_isolation(), self.maintain_reports());
     }
 

@@ -9,7 +9,7 @@ use agent_api::template_state::TemplateStates;
 use agent_cluster::acl::TokenUse;
 use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::{CatalogHead, Head, Lane};
-use agent_cluster::wan::handles_statuses;
+use agent_cluster::wan::fleet::handles_statuses;
 use agent_core::backoff::{Backoff, jittered};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::report::{NodeMessage, NodeStatus, Problem, ProblemKind};

@@ -1,6 +1,6 @@
 //! Tests of the reports and agent endpoints of a compromised site, which skips the checks that an honest site makes.
 
-use agent_cluster::wan::RefreshError;
+use agent_cluster::wan::fleet::RefreshError;
 use agent_core::fleet::report::{Delta, Problem, ProblemKind, Report, ReportUpdate};
 use agent_runtime::env::Stream;
 

@@ -1,0 +1,119 @@
+//! Connects [`Fleet`] to the WAN transport, by implementing [`SiteConnections`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::ca::invitation::Invitation;
+use agent_core::fleet::is_name;
+use agent_http::message::{Request, Response};
+use agent_runtime::env::{BoxFuture, Stream};
+use agent_tls::WanTls;
+use agent_uplink::{Dialer, Uplink};
+
+use super::outbound::Destination;
+use super::{Fleet, accept, dial, rollout};
+use crate::rpc::frame::ProxyAddress;
+use crate::wan::exchange::SiblingRequest;
+use crate::wan::links::Links;
+use crate::wan::site_connections::{ServeSite, SiteConnections, SiteRoute};
+use crate::wan::{FailureView, RemoteError};
+
+impl SiteConnections for Fleet {
+    fn run(self: Arc<Self>, links: Arc<Links>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(
+                self.store_configured_invitations(),
+                dial::run(&self, &links),
+                self.upkeep(),
+                rollout::run(&self)
+            );
+        })
+    }
+
+    fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
+        self.endpoint.send_replace(Some((dialer, tls)));
+    }
+
+    fn until_hub(&self) -> BoxFuture<'_, Option<u16>> {
+        Box::pin(async {
+            self.wait_until_hub().await;
+            self.settings.extra_tcp_port
+        })
+    }
+
+    fn accept<'a>(
+        self: Arc<Self>,
+        links: &'a Arc<Links>,
+        uplink: &'a Uplink,
+        tls: &'a WanTls,
+    ) -> BoxFuture<'a, Result<ServeSite, String>> {
+        Box::pin(async move {
+            let site = accept::handshake(&self, links, uplink, tls).await?;
+            Ok(site.serve(self, Arc::clone(links), uplink.clone()))
+        })
+    }
+
+    fn join<'a>(&'a self, invitation: &'a Invitation) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(self.join_hub(invitation))
+    }
+
+    fn follow_sibling(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()> {
+        Box::pin(self.track_sibling(sibling))
+    }
+
+    fn serve_sibling(&self, request: SiblingRequest, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.serve_sibling_request(request, stream))
+    }
+
+    fn hubs(&self) -> Vec<String> {
+        Fleet::hubs(self)
+    }
+
+    fn is_hub_target(&self, address: &str, invitation: Option<&Invitation>) -> bool {
+        let hubs = self.hubs();
+        match invitation {
+            Some(invitation) => hubs.contains(&invitation.datacenter),
+            None => !hubs.is_empty() && self.attempts.borrow().hub_addresses.contains(address),
+        }
+    }
+
+    fn is_hub_connection(&self, uplink: &Uplink) -> bool {
+        self.has_reached_joined_hub(uplink)
+    }
+
+    fn cluster_of(&self, name: &str) -> Option<Arc<str>> {
+        Some(self.connections.presence(name)?.server.cluster.as_str().into())
+    }
+
+    fn failures(&self) -> Vec<FailureView> {
+        self.attempts.borrow().failures.values().cloned().collect()
+    }
+
+    /// A site sends requests to its hubs for any datacenter that is not in the site's own WAN pool.
+    fn next_hops(&self, datacenter: &str, is_in_pool: &dyn Fn() -> bool) -> Vec<String> {
+        let hubs = self.hubs();
+        if self.site(datacenter).is_some() || hubs.iter().any(|hub| hub == datacenter) {
+            return vec![datacenter.to_owned()];
+        }
+        let is_local = datacenter == self.identity.datacenter;
+        if hubs.is_empty() || is_local || !is_name(datacenter) || is_in_pool() { Vec::new() } else { hubs }
+    }
+
+    fn http<'a>(
+        &'a self,
+        SiteRoute { datacenter, next_hops }: SiteRoute<'a>,
+        request: &'a Request,
+        limit: Option<Duration>,
+    ) -> BoxFuture<'a, Result<Response, RemoteError>> {
+        Box::pin(async move { Destination { fleet: self, datacenter, next_hops }.http(request, limit).await })
+    }
+
+    fn tunnel<'a>(
+        &'a self,
+        SiteRoute { datacenter, next_hops }: SiteRoute<'a>,
+        to: &'a ProxyAddress<'a>,
+    ) -> BoxFuture<'a, Result<Box<dyn Stream>, RemoteError>> {
+        Box::pin(async move { Destination { fleet: self, datacenter, next_hops }.tunnel(to).await })
+    }
+}

@@ -1,0 +1,90 @@
+//! The interface through which the WAN port and WAN requests reach the connections between a hub and its sites.
+//!
+//! Site connections share the WAN port, certificate and framing, so `fleet` depends on the rest of `wan`. The rest of
+//! `wan` depends only on [`SiteConnections`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::ca::invitation::Invitation;
+use agent_http::message::{Request, Response};
+use agent_runtime::env::{BoxFuture, Stream};
+use agent_tls::WanTls;
+use agent_uplink::{Dialer, Uplink};
+
+use super::exchange::SiblingRequest;
+use super::links::Links;
+use super::{FailureView, RemoteError};
+use crate::rpc::frame::ProxyAddress;
+
+/// A future that serves an accepted site connection until the connection ends.
+pub(super) type ServeSite = BoxFuture<'static, ()>;
+
+/// The destination of a request: a datacenter, and the sites or hubs whose connections may lead to that datacenter.
+pub(super) struct SiteRoute<'a> {
+    pub datacenter: &'a str,
+    pub next_hops: Vec<String>,
+}
+
+/// This server's connections to its sites and to its hubs.
+pub(super) trait SiteConnections: Send + Sync {
+    /// Runs the background work of a hub and of a site while the WAN port is open.
+    fn run(self: Arc<Self>, links: Arc<Links>) -> BoxFuture<'static, ()>;
+
+    /// Sets the endpoint and the certificate for new connections.
+    fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>);
+
+    /// Resolves once this datacenter is a hub. Returns the TCP port to listen on in addition to the WAN port, if any.
+    fn until_hub(&self) -> BoxFuture<'_, Option<u16>>;
+
+    /// Performs the hub's side of a site's handshake. An error is the reason for closing the connection.
+    fn accept<'a>(
+        self: Arc<Self>,
+        links: &'a Arc<Links>,
+        uplink: &'a Uplink,
+        tls: &'a WanTls,
+    ) -> BoxFuture<'a, Result<ServeSite, String>>;
+
+    /// Stores a hub's invitation, and waits for the connection to that hub.
+    fn join<'a>(&'a self, invitation: &'a Invitation) -> BoxFuture<'a, Result<(), String>>;
+
+    /// Tracks the site connections of another server of this datacenter until the connection to that server ends.
+    fn follow_sibling(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()>;
+
+    /// Serves a request that the caller has verified to come directly from a server of this datacenter.
+    fn serve_sibling(&self, request: SiblingRequest, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<()>>;
+
+    /// The names of this datacenter's hubs.
+    fn hubs(&self) -> Vec<String>;
+
+    /// Whether a target of the WAN pool is in fact a hub, so that the pool must not dial it.
+    fn is_hub_target(&self, address: &str, invitation: Option<&Invitation>) -> bool;
+
+    /// Whether a connection of the WAN pool has reached a hub.
+    fn is_hub_connection(&self, uplink: &Uplink) -> bool;
+
+    /// The ID of the Raft cluster behind the connection to a site or hub.
+    fn cluster_of(&self, name: &str) -> Option<Arc<str>>;
+
+    /// The errors that keep this server from connecting to its hubs.
+    fn failures(&self) -> Vec<FailureView>;
+
+    /// The sites or hubs whose connections may lead to `datacenter`.
+    fn next_hops(&self, datacenter: &str, is_in_pool: &dyn Fn() -> bool) -> Vec<String>;
+
+    /// Sends an HTTP request. `limit` bounds the wait for the start of the response.
+    fn http<'a>(
+        &'a self,
+        route: SiteRoute<'a>,
+        request: &'a Request,
+        limit: Option<Duration>,
+    ) -> BoxFuture<'a, Result<Response, RemoteError>>;
+
+    /// Opens a tunnel to a mesh proxy.
+    fn tunnel<'a>(
+        &'a self,
+        route: SiteRoute<'a>,
+        to: &'a ProxyAddress<'a>,
+    ) -> BoxFuture<'a, Result<Box<dyn Stream>, RemoteError>>;
+}
