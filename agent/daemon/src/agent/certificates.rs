@@ -20,14 +20,14 @@ impl Settings {
     /// # Errors
     /// The data directory is unusable, or no server accepted the invitation.
     pub async fn enroll(&mut self, env: &Env, disks: &dyn Disks) -> Result<(), String> {
-        let Some(data_dir) = &self.data_dir else {
+        let Some(data_dir) = &self.config.data_dir else {
             let error = "joining with an invitation requires -data-dir, where the agent stores its certificate";
-            return if self.invitation.is_some() { Err(error.to_owned()) } else { Ok(()) };
+            return if self.config.gossip.invitation.is_some() { Err(error.to_owned()) } else { Ok(()) };
         };
         let file = CertificateFile::for_agent(data_dir);
         self.issued = file.load()?;
         // Certificate files and `auto_encrypt` do not depend on the stored certificate.
-        let is_needed = self.agent_tls.cert_file.is_empty() && !self.agent_tls.asks_for_certificate;
+        let is_needed = self.config.agent_tls.cert_file.is_empty() && !self.config.agent_tls.asks_for_certificate;
         if let Some(joined) = self.issued.as_ref().filter(|_| is_needed).and_then(joining::datacenter_of)
             && !joined.eq_ignore_ascii_case(&self.identity.datacenter)
         {
@@ -37,7 +37,7 @@ impl Settings {
                 self.identity.datacenter
             ));
         }
-        let (None, Some(invitation)) = (&self.issued, &self.invitation) else { return Ok(()) };
+        let (None, Some(invitation)) = (&self.issued, &self.config.gossip.invitation) else { return Ok(()) };
         if self.identity.server && self.has_own_cluster(disks, invitation).await? {
             return Err(format!(
                 "could not join with the invitation: this server has its own cluster, and clusters \
@@ -59,10 +59,11 @@ impl Settings {
     /// Whether this server belongs to a cluster other than the inviter's, or would bootstrap a new cluster.
     async fn has_own_cluster(&self, disks: &dyn Disks, invitation: &Invitation) -> Result<bool, String> {
         // A new server has no log to open.
-        if !self.data_dir.as_ref().is_some_and(|data_dir| data_dir.join("raft").exists()) {
+        if !self.config.data_dir.as_ref().is_some_and(|data_dir| data_dir.join("raft").exists()) {
             return Ok(self.elects_itself);
         }
-        let disk = disks.open(self.data_dir.as_deref()).await.map_err(|error| AgentError::Disk(error).to_string())?;
+        let disk =
+            disks.open(self.config.data_dir.as_deref()).await.map_err(|error| AgentError::Disk(error).to_string())?;
         let examined = Survivor::examine(Arc::clone(&disk), &self.identity.node_id).await;
         disk.close().await;
         // Raft reports an unreadable log when it starts.
@@ -79,7 +80,7 @@ impl Settings {
 
 /// Loads the certificates for connections between agents.
 pub(super) async fn load_agent_tls(settings: &Settings, env: &Env) -> Result<Arc<AgentTls>, AgentError> {
-    let configured = &settings.agent_tls;
+    let configured = &settings.config.agent_tls;
     let open = |tls| AgentTls::open_with_clock(tls, settings.issued.clone(), Arc::clone(&env.clock));
     let opened = match open(configured.clone()).await {
         // Nothing is verified, so unusable files are no reason to leave this host without its agent.
@@ -108,10 +109,10 @@ pub(super) async fn load_https_tls(settings: &Settings) -> Arc<PortTls> {
     if !has_tls_port(settings) {
         return tls;
     }
-    if let Err(error) = tls.load(&settings.https_tls).await {
+    if let Err(error) = tls.load(&settings.config.https_tls).await {
         tracing::error!(%error, "could not read the certificates for HTTPS and encrypted DNS: fix the certificate \
             files and run `lictor reload`");
-    } else if settings.https_tls.cert_file.is_empty() && !is_https_automatic(settings) {
+    } else if settings.config.https_tls.cert_file.is_empty() && !is_https_automatic(settings) {
         tracing::error!("no certificate is configured for HTTPS and encrypted DNS: set cert_file and key_file");
     }
     tls
@@ -119,12 +120,12 @@ pub(super) async fn load_https_tls(settings: &Settings) -> Arc<PortTls> {
 
 /// Whether `auto_encrypt` supplies the HTTPS certificate.
 pub(super) fn is_https_automatic(settings: &Settings) -> bool {
-    let is_applicant = settings.agent_tls.asks_for_certificate && !settings.identity.server;
-    is_applicant && has_tls_port(settings) && settings.https_tls.cert_file.is_empty()
+    let is_applicant = settings.config.agent_tls.asks_for_certificate && !settings.identity.server;
+    is_applicant && has_tls_port(settings) && settings.config.https_tls.cert_file.is_empty()
 }
 
 fn has_tls_port(settings: &Settings) -> bool {
-    !settings.https.is_empty() || !settings.encrypted_dns.is_empty()
+    !settings.config.network.https.is_empty() || !settings.config.network.encrypted_dns.is_empty()
 }
 
 impl Agent {

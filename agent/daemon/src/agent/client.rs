@@ -40,8 +40,8 @@ impl ClientParts {
                 pool,
                 Arc::clone(metrics),
                 Arc::clone(access),
-                settings.hold_time,
-                settings.resources.seen_bytes_max,
+                settings.config.limits.rpc_hold_timeout,
+                settings.config.resources.seen_bytes_max,
             )
             .with_rate_limit(Arc::clone(&settings.limits.rates)),
         }
@@ -55,7 +55,7 @@ impl ClientParts {
     pub(super) fn start(self, agent: AgentApi, settings: &Settings, running: &mut BackgroundTasks) -> Arc<ClientApi> {
         let ClientParts { servers } = self;
         let (pool, datacenter) = (agent.gossip.clone(), agent.identity.datacenter.clone());
-        if settings.issued.is_some() || settings.agent_tls.asks_for_certificate {
+        if settings.issued.is_some() || settings.config.agent_tls.asks_for_certificate {
             let deps = renewal::Deps {
                 env: agent.env.clone(),
                 applicant: settings.enrollee(),
@@ -64,8 +64,8 @@ impl ClientParts {
                 tls: Arc::clone(&agent.agent_tls),
                 https: certificates::is_https_automatic(settings).then(|| Arc::clone(&agent.https_tls)),
                 access: Arc::clone(&agent.access),
-                data_dir: settings.data_dir.clone(),
-                invitation: settings.invitation.clone(),
+                data_dir: settings.config.data_dir.clone(),
+                invitation: settings.config.gossip.invitation.clone(),
             };
             running.spawn_until_stopped(renewal::run(deps, settings.issued.clone()));
         }

@@ -161,7 +161,7 @@ async fn run_agent(
     }
     let mut signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
     let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
-    settings.memory_bytes_max = prepared.memory_limit;
+    settings.config.limits.memory_bytes_max = prepared.memory_limit;
     settings.limits.memory_bytes_max = prepared.memory_limit.unwrap_or(0);
     // Enrollment may wait for the clock to be set.
     tokio::select! {
@@ -175,7 +175,7 @@ async fn run_agent(
     let (start_join, retry_join) = (settings.gossip.start_join.clone(), settings.gossip.retry_join.clone());
     let plugins = Plugins::new(settings::plugin_host(&config), config.plugins.declared.clone());
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));
-    let prober = prober.with_engine(settings.containers.socket.clone());
+    let prober = prober.with_engine(settings.config.containers.socket.clone());
     let notification_sender = Some(Arc::clone(&plugins) as _);
     let parts =
         Parts { disks, prober: Arc::new(prober), plugins: Some(plugins), notification_sender, log: Some(log.clone()) };

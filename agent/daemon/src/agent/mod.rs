@@ -171,7 +171,7 @@ async fn access_control(settings: &Settings, env: &Env) -> Arc<AccessControl> {
         None => AgentTokens::default(),
     };
     let place = (settings.identity.datacenter.as_str(), settings.identity.node_name.as_str());
-    let bytes_max = settings.resources.rights_bytes_max;
+    let bytes_max = settings.config.resources.rights_bytes_max;
     Arc::new(AccessControl::new(settings.access.clone(), kept, env.clone(), place, bytes_max))
 }
 
@@ -240,7 +240,7 @@ impl Agent {
             https_tls,
             access,
             shortages: Default::default(),
-            shedding: settings.memory_bytes_max.map(LoadShedding::with_limit).unwrap_or_default(),
+            shedding: settings.config.limits.memory_bytes_max.map(LoadShedding::with_limit).unwrap_or_default(),
         };
         let api = Arc::new(match role {
             RoleParts::Server(server) => {
@@ -409,8 +409,8 @@ impl Drop for AbortOnDropTask {
 }
 
 async fn listen(settings: &Settings, env: &Env) -> Result<Vec<Box<dyn Listener>>, AgentError> {
-    let mut listeners = listen_on("HTTP", &settings.http, settings, env).await?;
-    if let Some(address) = settings.http_extra_loopback {
+    let mut listeners = listen_on("HTTP", &settings.config.network.http, settings, env).await?;
+    if let Some(address) = settings.config.network.http_extra_loopback {
         match env.network.listen(&ListenAddress::Tcp(address)).await {
             Ok(listener) => listeners.push(listener),
             Err(error) => warn_loopback_unavailable("HTTP", address, &error),
@@ -430,7 +430,7 @@ async fn listen_on(
         let refused = |error| AgentError::Listen { what, address: address.clone(), error };
         unix_socket::remove_stale_socket(address).await.map_err(refused)?;
         listeners.push(env.network.listen(address).await.map_err(refused)?);
-        unix_socket::set_socket_permissions(address, &settings.unix_sockets).await.map_err(refused)?;
+        unix_socket::set_socket_permissions(address, &settings.config.unix_sockets).await.map_err(refused)?;
     }
     Ok(listeners)
 }
@@ -444,8 +444,8 @@ async fn listen_with_tls(
     env: &Env,
     tls: &Arc<PortTls>,
 ) -> Result<Vec<Box<dyn Listener>>, AgentError> {
-    let listeners = listen_on("HTTPS", &settings.https, settings, env).await?;
-    let timeout = settings.https_tls.handshake_timeout;
+    let listeners = listen_on("HTTPS", &settings.config.network.https, settings, env).await?;
+    let timeout = settings.config.https_tls.handshake_timeout;
     Ok(listeners.into_iter().map(|listener| tls.wrap_listener(listener, timeout, PLAINTEXT_CLIENT_RESPONSE)).collect())
 }
 
@@ -456,7 +456,7 @@ fn warn_loopback_unavailable(what: &str, address: SocketAddr, error: &io::Error)
 }
 
 fn views(settings: &Settings, env: &Env, metrics: &Arc<Metrics>) -> Arc<Views> {
-    Views::new(env.clone(), Arc::clone(metrics), &settings.identity.node_name, settings.resources.view_bytes_max)
+    Views::new(env.clone(), Arc::clone(metrics), &settings.identity.node_name, settings.config.resources.view_bytes_max)
 }
 
 async fn start_dns(
@@ -475,8 +475,8 @@ async fn start_dns(
             env: env.clone(),
         })),
     };
-    let mut addresses = settings.dns_addresses.clone();
-    if let Some(address) = settings.dns_extra_loopback {
+    let mut addresses = settings.config.network.dns.clone();
+    if let Some(address) = settings.config.network.dns_extra_loopback {
         match TcpListener::bind(address).await {
             Ok(_) => addresses.push(address),
             Err(error) => warn_loopback_unavailable("DNS", address, &error),
@@ -484,17 +484,17 @@ async fn start_dns(
     }
     let options = DnsOptions {
         addresses,
-        config: settings.dns.clone(),
+        config: settings.config.dns.clone(),
         datacenter: settings.identity.datacenter.clone(),
         source,
         env: env.clone(),
         metrics: Arc::clone(metrics),
         access: Arc::clone(access),
-        sockets_max: settings.resources.dns_sockets_max,
+        sockets_max: settings.config.resources.dns_sockets_max,
         encrypted: EncryptedDns {
-            addresses: settings.encrypted_dns.clone(),
+            addresses: settings.config.network.encrypted_dns.clone(),
             certificate: Arc::clone(certificate),
-            protocols: settings.https_tls.protocols.clone(),
+            protocols: settings.config.https_tls.protocols.clone(),
         },
     };
     agent_dns::start(options).await.map_err(AgentError::Dns)
@@ -531,7 +531,7 @@ async fn start_local(
         env: env.clone(),
         catalog,
         prober: Arc::clone(prober),
-        persist: settings.data_dir.clone().map(RecordStore::new),
+        persist: settings.config.data_dir.clone().map(RecordStore::new),
         settings: settings.local.clone(),
         config: settings.definitions.clone(),
     })

@@ -42,24 +42,24 @@ impl BackgroundTasks {
 
     /// Starts the background tasks that the settings enable.
     pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
-        self.enforce_limit(settings.memory_bytes_max, api, dns);
+        self.enforce_limit(settings.config.limits.memory_bytes_max, api, dns);
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
         self.spawn_until_stopped(stored_origins::promote_administrator_registrations(Arc::clone(api)));
         self.send_metrics(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
-        self.watch_containers(&settings.containers, &api.local);
+        self.watch_containers(&settings.config.containers, &api.local);
         self.run_subscriptions(api);
         if let Some(plugins) = api.plugins.clone() {
             let local = api.local.clone();
             self.spawn_until_stopped(async move { plugins.histories.prune(&local).await });
         }
-        if let (Some(backup), Api::Server(server)) = (&settings.backup, &**api) {
+        if let (Some(backup), Api::Server(server)) = (&settings.config.backup, &**api) {
             self.spawn_until_stopped(crate::backup::run(Arc::clone(server), backup.clone()));
         }
-        if settings.runs_sidecars {
+        if settings.config.runs_sidecars {
             self.run_proxies(api, |api, tasks| Box::pin(sidecars::supervise(api, tasks)));
         }
-        if let Some(settings) = settings.gateways.clone() {
+        if let Some(settings) = settings.config.gateways.clone() {
             self.run_proxies(api, |api, tasks| Box::pin(gateways::supervise(api, settings, tasks)));
         }
     }

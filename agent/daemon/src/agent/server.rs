@@ -126,7 +126,7 @@ impl ServerResources {
         env: &Env,
         metrics: &Arc<Metrics>,
     ) -> Result<ServerParts, AgentError> {
-        let disk = disks.open(settings.data_dir.as_deref()).await.map_err(AgentError::Disk)?;
+        let disk = disks.open(settings.config.data_dir.as_deref()).await.map_err(AgentError::Disk)?;
         let identity = &settings.identity;
         let config = agent_raft::Config {
             server: Server {
@@ -137,7 +137,7 @@ impl ServerResources {
             },
             bootstrap: settings.elects_itself,
             timing: settings.timing,
-            hold_time: settings.hold_time,
+            hold_time: settings.config.limits.rpc_hold_timeout,
             disk: Arc::clone(&disk),
             transport: Arc::new(rpc::RpcTransport::new(
                 self.pool.clone().with_metrics(Arc::clone(metrics)),
@@ -148,7 +148,7 @@ impl ServerResources {
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         self.started.get_or_init(|| consensus.clone());
-        let logged_ca = match settings.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none()
+        let logged_ca = match settings.config.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none()
         {
             true => agent_endpoints::ca::server::logged_ca(disk, &identity.node_id).await,
             false => None,
@@ -204,7 +204,7 @@ impl ServerParts {
             metrics: Arc::clone(&agent.metrics),
         };
         running.tasks.spawn(leader::run(duties, running.until_stopped()));
-        let server_health = Arc::new(servers::ServerHealth::new(settings.autopilot.clone(), settings.timing.heartbeat));
+        let server_health = Arc::new(servers::ServerHealth::new(settings.config.autopilot.clone(), settings.timing.heartbeat));
         let care = servers::Deps {
             env: agent.env.clone(),
             consensus: consensus.clone(),
@@ -226,7 +226,7 @@ impl ServerParts {
             consensus: consensus.clone(),
             servers: pool,
             encoded: agent_endpoints::BodyCache::default(),
-            lists: agent_endpoints::ListCache::new(settings.resources.list_bytes_max),
+            lists: agent_endpoints::ListCache::new(settings.config.resources.list_bytes_max),
             plugin_reports: Default::default(),
             authenticator: Default::default(),
             renewed,
@@ -234,8 +234,8 @@ impl ServerParts {
             levels,
             wan,
             replication: Arc::new(settings.replication()),
-            notifiers: Arc::new(Notifiers::new(settings.notifiers.clone(), sender)),
-            mesh_authority: settings.mesh_authority.clone(),
+            notifiers: Arc::new(Notifiers::new(settings.config.notifiers.clone(), sender)),
+            mesh_authority: settings.config.mesh_authority.clone(),
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
         running.spawn_until_stopped(agent_endpoints::ca::server::run(
@@ -244,7 +244,7 @@ impl ServerParts {
             logged_ca,
         ));
         spawn_server_tasks(&api, &identity.tls, &access, running);
-        running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.mesh_entries.clone()));
+        running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.config.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
         let requests: Arc<dyn rpc::RpcHandlers> =
             Arc::new(AgentRequests { consensus, api: Arc::clone(&api), catalog, dns });

@@ -1,4 +1,4 @@
-//! The startup settings of an agent: the configuration, grouped by the subsystem that uses it.
+//! The startup settings of an agent: its configuration, and the subsystems' settings that are derived from it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,22 +7,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::acl::{AccessSettings, Secret};
+use agent_cluster::acl::AccessSettings;
 use agent_cluster::ca::joining::Enrollee;
 use agent_cluster::gossip;
 use agent_cluster::load_shedding::rate::RateLimiter;
 use agent_cluster::replication::Replication;
 use agent_cluster::wan::WanSettings;
 use agent_cluster::wan::fleet::FleetSettings;
-use agent_core::alert::settings::NotifierDeclarations;
-use agent_core::ca::invitation::Invitation;
-use agent_core::dns::DnsConfig;
 use agent_core::level::LEVEL;
 use agent_core::local::{self, Definitions};
 use agent_core::origin::{Policy, ScriptPolicy};
-use agent_core::replication::keys::Rule;
-use agent_core::state::tables::{AutopilotConfig, Node};
-use agent_dns::EncryptedAddresses;
+use agent_core::state::tables::Node;
 use agent_endpoints::{AgentIdentity, Limits, ReloadableSettings, Ui};
 use agent_local::persist::RecordStore;
 use agent_local::plugin::HostOptions;
@@ -30,102 +25,52 @@ use agent_raft::Timing;
 use agent_runtime::env::{Env, ListenAddress, hostname};
 use agent_runtime::telemetry::collector::{Collector, Kind};
 use agent_runtime::telemetry::{LogOptions, Naming};
-use agent_tls::{AgentTlsSettings, IssuedCertificate, PortTlsSettings};
+use agent_tls::IssuedCertificate;
 use serde_json::{Map, Value, json};
 
-use crate::backup::BackupSettings;
-use crate::config::checked::Containers;
-use crate::config::{self, Config, FleetLimits, GatewaySettings, Resources, UnixSockets};
+use crate::config::{self, Config};
 
-/// The settings of one agent.
+/// The configuration of one agent, and the settings that are derived from it.
 #[derive(Clone, Debug)]
 pub struct Settings {
+    /// The configuration at startup. Subsystems read from it every value that needs no conversion.
+    pub config: Config,
     /// The node's identity.
     pub identity: AgentIdentity,
     /// HTTP API limits and settings.
     pub limits: Limits,
     /// The HTTP API settings that a reload can change.
     pub adjustable: ReloadableSettings,
-    /// The HTTP listen addresses.
-    pub http: Vec<ListenAddress>,
-    /// An additional HTTP address, bound if possible.
-    pub http_extra_loopback: Option<SocketAddr>,
-    /// The HTTPS listen addresses.
-    pub https: Vec<ListenAddress>,
-    /// The HTTPS certificates.
-    pub https_tls: PortTlsSettings,
-    /// The TLS settings for traffic between agents.
-    pub agent_tls: AgentTlsSettings,
     /// The certificate from the built-in CA, if the agent was invited.
     pub issued: Option<IssuedCertificate>,
-    /// The owner and mode of Unix socket listeners.
-    pub unix_sockets: UnixSockets,
-    /// The DNS listen addresses. DNS is disabled if there are none.
-    pub dns_addresses: Vec<SocketAddr>,
-    /// An additional DNS address, bound if possible.
-    pub dns_extra_loopback: Option<SocketAddr>,
-    /// The listen addresses for encrypted DNS.
-    pub encrypted_dns: EncryptedAddresses,
-    /// The DNS settings.
-    pub dns: DnsConfig,
     /// The advertised RPC address.
     pub rpc_address: SocketAddr,
     /// The RPC listen address.
     pub rpc_bind: SocketAddr,
     /// The number of servers to wait for before bootstrapping; zero if this server bootstraps alone or joins a cluster.
     pub expect: usize,
-    /// The autopilot settings that apply until an operator replaces them.
-    pub autopilot: AutopilotConfig,
     /// Whether the server bootstraps a single-server cluster if it has no Raft state.
     pub elects_itself: bool,
     /// Raft timeouts.
     pub timing: Timing,
-    /// How long a request waits for a leader, or for a server to respond.
-    pub hold_time: Duration,
     /// WAN federation.
     pub wan: WanSettings,
     /// The connections between a hub and its sites.
     pub site_connections: FleetSettings,
-    /// The key prefixes to replicate from other datacenters.
-    pub replicate: Vec<Rule>,
     /// The LAN pool.
     pub gossip: gossip::PoolSettings,
     /// The settings for running and syncing checks.
     pub local: local::Settings,
     /// Services and checks from configuration files.
     pub definitions: Definitions,
-    /// The directory for the Raft log and definitions registered over HTTP. With `None`, nothing is persisted.
-    pub data_dir: Option<PathBuf>,
     /// Metric naming and filters.
     pub metrics: Naming,
     /// The collectors that metrics are sent to.
     pub collectors: Vec<Collector>,
-    /// Registration of containers as services.
-    pub containers: Containers,
-    /// Scheduled backups, if enabled.
-    pub backup: Option<BackupSettings>,
-    /// The `notify` blocks, by name.
-    pub notifiers: NotifierDeclarations,
-    /// The limits on what a hub may do on this node.
-    pub fleet: FleetLimits,
     /// The destinations of the node's own templates, which the templates from a hub must not overwrite.
     pub template_destinations: Vec<PathBuf>,
-    /// Whether the agent runs the sidecar proxies of its services.
-    pub runs_sidecars: bool,
-    /// The gateway settings, if the agent runs gateways.
-    pub gateways: Option<GatewaySettings>,
-    /// The initial mesh CA configuration, as JSON.
-    pub mesh_authority: Option<Secret>,
-    /// The invitation, if a join address is an invitation.
-    pub invitation: Option<Invitation>,
-    /// Config entries to create if they do not exist.
-    pub mesh_entries: Vec<Value>,
     /// ACL settings.
     pub access: AccessSettings,
-    /// The resource limits of the configured resource profile.
-    pub resources: Resources,
-    /// The resident memory limit, in bytes, that load shedding enforces.
-    pub memory_bytes_max: Option<u64>,
 }
 
 /// Returns the configured node ID, or else the ID in the data directory, or else a new ID, which is persisted.
@@ -181,13 +126,13 @@ fn debug_config(config: &Config) -> Map<String, Value> {
 impl Settings {
     /// Returns the replication settings.
     pub(super) fn replication(&self) -> Replication {
-        Replication::new(self.replicate.clone(), self.access.replicated_from(), self.config_entry_source())
+        Replication::new(self.config.wan.replicate.clone(), self.access.replicated_from(), self.config_entry_source())
     }
 
     /// Returns the primary datacenter, if this datacenter is a secondary with a service mesh. Config entries are
     /// replicated from the primary even if tokens are not.
     fn config_entry_source(&self) -> Option<&str> {
-        Some(self.access.primary.as_str()).filter(|primary| self.mesh_authority.is_some() && !primary.is_empty())
+        Some(self.access.primary.as_str()).filter(|primary| self.config.mesh_authority.is_some() && !primary.is_empty())
     }
 
     /// Derives the settings from a configuration. `seed` randomizes the timing of checks and syncs.
@@ -206,30 +151,18 @@ impl Settings {
             shown: debug_config(config),
         };
         Settings {
+            config: config.clone(),
             limits: limits(config),
             access: AccessSettings { data_dir: config.data_dir.clone(), ..config.access.clone() },
             adjustable: reloadable_settings(&config.identity.node_meta, config.limits.http_conns_per_client_max),
-            http: config.network.http.clone(),
-            http_extra_loopback: config.network.http_extra_loopback,
-            https: config.network.https.clone(),
-            https_tls: config.https_tls.clone(),
-            agent_tls: config.agent_tls.clone(),
             issued: None,
-            unix_sockets: config.unix_sockets.clone(),
-            dns_addresses: config.network.dns.clone(),
-            dns_extra_loopback: config.network.dns_extra_loopback,
-            encrypted_dns: config.network.encrypted_dns.clone(),
-            dns: config.dns.clone(),
             rpc_address: SocketAddr::new(config.network.advertise, rpc_port),
             rpc_bind: SocketAddr::new(config.network.bind, rpc_port),
             expect: config.server.bootstrap_expect as usize,
-            autopilot: config.autopilot.clone(),
             elects_itself: config.dev || config.server.bootstrap || config.server.bootstrap_expect == 1,
             timing: timing(config.server.raft_multiplier),
-            hold_time: config.limits.rpc_hold_timeout,
             wan: wan_settings(config),
             site_connections: config.wan.fleet.clone().with_proxy_from_env(),
-            replicate: config.wan.replicate.clone(),
             gossip: lan_pool_settings(config, &identity),
             local: local::Settings {
                 policy: Arc::new(policy(config)),
@@ -241,21 +174,9 @@ impl Settings {
                 ..local::Settings::new(node(config, &identity), seed)
             },
             definitions,
-            data_dir: config.data_dir.clone(),
             metrics: naming(&config.telemetry, &identity.node_name),
             collectors: collectors(&config.telemetry),
-            containers: config.containers.clone(),
-            backup: config.backup.clone(),
-            notifiers: config.notifiers.clone(),
-            fleet: config.fleet.clone(),
             template_destinations: Vec::new(),
-            runs_sidecars: config.runs_sidecars,
-            gateways: config.gateways.clone(),
-            mesh_authority: config.mesh_authority.clone(),
-            invitation: config.gossip.invitation.clone(),
-            mesh_entries: config.mesh_entries.clone(),
-            resources: config.resources,
-            memory_bytes_max: config.limits.memory_bytes_max,
             identity,
         }
     }
@@ -263,69 +184,25 @@ impl Settings {
     /// The identity under which this agent requests certificates.
     pub fn enrollee(&self) -> Enrollee {
         let AgentIdentity { node_name, server, .. } = &self.identity;
-        Enrollee { node: node_name.clone(), server: *server, server_name: self.agent_tls.server_name() }
+        Enrollee { node: node_name.clone(), server: *server, server_name: self.config.agent_tls.server_name() }
     }
 
-    /// Returns the settings of a single in-memory server called `node_name`, for tests and the simulator.
+    /// Returns the settings of a single in-memory server called `node_name`, for tests and the simulator. The server has
+    /// the default configuration, except that it serves no DNS, does not federate and uses Raft's shortest timeouts.
     pub fn single_server(node_name: &str, node_id: &str, http: SocketAddr, seed: u64) -> Settings {
+        let config = config::single_server(node_name, http);
+        let defaults = Settings::of(&config, node_id.to_owned(), Definitions::default(), seed);
         let address = http.ip().to_string();
-        let identity = AgentIdentity {
-            datacenter: "dc1".to_owned(),
-            domain: DnsConfig::default().domain,
-            node_name: node_name.to_owned(),
-            node_id: node_id.to_owned(),
-            address: address.clone(),
-            rpc_port: 8300,
-            serf_port: 8301,
-            server: true,
-            bootstrap: true,
-            ..AgentIdentity::default()
-        };
         let node = Node { id: node_id.to_owned(), name: node_name.to_owned(), address, ..Node::default() };
         Settings {
-            limits: Limits::default(),
-            adjustable: ReloadableSettings::default(),
-            http: vec![ListenAddress::Tcp(http)],
-            unix_sockets: UnixSockets::default(),
-            http_extra_loopback: None,
-            https: Vec::new(),
-            https_tls: PortTlsSettings::default(),
-            agent_tls: AgentTlsSettings::default(),
-            issued: None,
-            dns_addresses: Vec::new(),
-            dns_extra_loopback: None,
-            encrypted_dns: EncryptedAddresses::default(),
-            dns: DnsConfig::default(),
             rpc_address: SocketAddr::from((Ipv4Addr::LOCALHOST, 8300)),
             rpc_bind: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-            expect: 0,
-            autopilot: AutopilotConfig::default(),
-            elects_itself: true,
             timing: Timing::default(),
-            hold_time: Duration::from_secs(7),
             wan: WanSettings::default(),
             site_connections: FleetSettings::default(),
-            replicate: Vec::new(),
-            gossip: gossip::PoolSettings::lan(member_identity(&identity, 0), SocketAddr::new(http.ip(), 0)),
+            gossip: gossip::PoolSettings::lan(member_identity(&defaults.identity, 0), SocketAddr::new(http.ip(), 0)),
             local: local::Settings::new(node, seed),
-            definitions: Definitions::default(),
-            data_dir: None,
-            metrics: Naming { node: node_name.to_owned(), ..Naming::default() },
-            collectors: Vec::new(),
-            containers: Containers::default(),
-            backup: None,
-            notifiers: NotifierDeclarations::new(),
-            fleet: FleetLimits::default(),
-            template_destinations: Vec::new(),
-            runs_sidecars: false,
-            gateways: None,
-            mesh_authority: None,
-            invitation: None,
-            mesh_entries: Vec::new(),
-            access: AccessSettings::default(),
-            resources: Resources::default(),
-            memory_bytes_max: None,
-            identity,
+            ..defaults
         }
     }
 }

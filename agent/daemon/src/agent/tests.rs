@@ -68,8 +68,9 @@ async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
     let taken = Some(others.local_addr().expect("it is bound"));
     let free = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     for (besides, listeners) in [(taken, 1), (free, 2)] {
-        let alone = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
-        let settings = Settings { http_extra_loopback: besides, dns_extra_loopback: besides, ..alone };
+        let mut settings = Settings::single_server("one", NODE_ID, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), 1);
+        let network = &mut settings.config.network;
+        (network.http_extra_loopback, network.dns_extra_loopback) = (besides, besides);
         let parts = Parts {
             disks: Arc::new(SystemDisks::default()),
             prober: Arc::new(SystemProber::default()),

@@ -33,12 +33,13 @@ mod unsupported;
 mod wan;
 
 use std::fmt;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 
 use agent_compat::go::{error_list, json_error};
 use agent_compat::hcl;
 use agent_core::local::Definitions;
+use agent_runtime::env::ListenAddress;
 use agent_runtime::interfaces;
 use serde_json::Value;
 
@@ -250,6 +251,19 @@ fn finish(
     warnings.extend(definition::warnings_of(&written.0, &written.1, Source::File));
     let (definitions, invalid_sidecars) = (Definitions { services, checks }, definition::invalid_sidecars(&written.0));
     Ok(LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars })
+}
+
+/// Returns the default configuration of an in-memory server that bootstraps alone, and serves only HTTP at `http`. The
+/// result does not depend on the host.
+pub(crate) fn single_server(node_name: &str, http: SocketAddr) -> Config {
+    let written = serde_json::json!({
+        "node_name": node_name, "server": true, "bootstrap": true, "bind_addr": http.ip(), "data_dir": "unused",
+        "ports": {"dns": -1}, "telemetry": {"disable_hostname": true},
+    });
+    let document = Document::decode("defaults", written).expect("the schema has these keys");
+    let mut config = build::config(&document, false, &[], &mut Vec::new()).expect("the node name is valid");
+    (config.data_dir, config.network.http) = (None, vec![ListenAddress::Tcp(http)]);
+    config
 }
 
 /// Reads the consul-template blocks, which have the same meaning in the agent's config files.

@@ -114,8 +114,8 @@ impl Host {
 
     /// Enables the mesh CA, sidecar proxies and gateways from the next start.
     pub fn enable_mesh(&mut self) {
-        self.settings.mesh_authority = Some(Secret::default());
-        (self.settings.runs_sidecars, self.settings.gateways) = (true, Some(GatewaySettings { key_directory: None }));
+        self.settings.config.mesh_authority = Some(Secret::default());
+        (self.settings.config.runs_sidecars, self.settings.config.gateways) = (true, Some(GatewaySettings { key_directory: None }));
     }
 
     /// Replaces the `notify` blocks, and reloads the running agent. `sender` applies from the next start.
@@ -123,7 +123,7 @@ impl Host {
         if let Some(server) = self.life.as_ref().and_then(|life| life.with_agent(|agent| agent.server().cloned())?) {
             server.notifiers.reload_declarations(declared.clone());
         }
-        (self.settings.notifiers, self.notification_sender) = (declared, Some(sender));
+        (self.settings.config.notifiers, self.notification_sender) = (declared, Some(sender));
     }
 
     /// Starts the agent with the current contents of the disk.
@@ -195,7 +195,7 @@ fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Sett
     let id = format!("7a1a6d5e-0000-4000-8000-{:012}", number + 1);
     let mut settings = Settings::single_server(name, &id, SocketAddr::new(ip, 8500), seed);
     (settings.identity.bootstrap, settings.identity.server) = (false, expect.is_some());
-    settings.http = vec![ListenAddress::Tcp(SocketAddr::new(ip, 8500))];
+    settings.config.network.http = vec![ListenAddress::Tcp(SocketAddr::new(ip, 8500))];
     (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, 8300), SocketAddr::new(ip, 8300));
     (settings.expect, settings.elects_itself) = (expect.unwrap_or(0), expect == Some(1));
     let who = gossip::MemberIdentity {

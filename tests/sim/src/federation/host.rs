@@ -110,7 +110,7 @@ impl<N: Address> Host<N> {
         let mut settings = Settings::of(&config, self.id.clone(), definitions, self.random.u64());
         if self.has_stale_certificate && fs::copy(path("tls/agent.pem"), path("stale.pem")).is_ok() {
             let stale = path("stale.pem").display().to_string();
-            (settings.agent_tls.cert_file, settings.agent_tls.key_file) = (stale.clone(), stale);
+            (settings.config.agent_tls.cert_file, settings.config.agent_tls.key_file) = (stale.clone(), stale);
         }
         settings
     }

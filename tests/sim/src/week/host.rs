@@ -144,7 +144,7 @@ impl Host {
         let everywhere = |port| SocketAddr::new(WILDCARD_IP, port);
         let mut settings = Settings::single_server(&self.name, &self.id, SocketAddr::new(ip, HTTP), seed);
         (settings.identity.bootstrap, settings.identity.server) = (false, self.is_server);
-        settings.http = vec![ListenAddress::Tcp(everywhere(HTTP))];
+        settings.config.network.http = vec![ListenAddress::Tcp(everywhere(HTTP))];
         (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, RPC), everywhere(RPC));
         (settings.expect, settings.elects_itself) = (if self.is_server { SERVERS } else { 0 }, false);
         let Timing { heartbeat, election_min, election_max } = Timing::default();

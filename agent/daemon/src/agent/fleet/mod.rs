@@ -54,19 +54,19 @@ impl StoredHubDefinitions {
         let config = NodeConfig {
             name: settings.identity.node_name.clone(),
             meta: settings.adjustable.meta.clone(),
-            limits: settings.fleet.clone(),
+            limits: settings.config.fleet.clone(),
             policy: Policy::clone(&settings.local.policy),
             plugins: slots.iter().map(|(name, slot)| (name.clone(), slot.settings.clone())).collect(),
             template_destinations: settings.template_destinations.clone(),
         };
-        let received = source::load(settings.data_dir.as_deref()).await;
+        let received = source::load(settings.config.data_dir.as_deref()).await;
         let plan = Plan::new(&config, &received, access);
         (settings.local.hub, settings.local.policy) = (Arc::clone(&plan.definitions), Arc::clone(&plan.policy));
         if let Some(plugins) = plugins.filter(|_| plan.plugins != config.plugins) {
             plugins.declare(plan.plugins.clone());
             settings.local.plugins = plugins.config_schemas();
         }
-        StoredHubDefinitions { config, received, plan, data_dir: settings.data_dir.clone() }
+        StoredHubDefinitions { config, received, plan, data_dir: settings.config.data_dir.clone() }
     }
 
     /// Starts the update loops of all plugins.

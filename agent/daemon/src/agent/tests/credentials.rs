@@ -117,7 +117,7 @@ async fn an_invited_datacenter_cannot_return_under_another_name() {
 /// Starts a server with `auto_encrypt` and a default ACL policy of `deny`. Returns the server and its management token.
 async fn start_server_with_acls() -> (SecuredServer, String) {
     let server = SecuredServer::start(built_in_ca_tls(), |settings| {
-        settings.agent_tls.gives_certificates = true;
+        settings.config.agent_tls.gives_certificates = true;
         (settings.access.enabled, settings.access.default) = (true, agent_core::acl::Default::Deny);
     })
     .await;

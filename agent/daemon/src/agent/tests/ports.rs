@@ -148,8 +148,8 @@ async fn quic_ports_validate_the_client_address_before_the_handshake() {
     let files = Files::new();
     let tls = tls_with_certificate(&files, "server.dc1.consul");
     let server = SecuredServer::start(tls.clone(), |settings| {
-        settings.encrypted_dns.quic = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-        (settings.https_tls.cert_file, settings.https_tls.key_file) = (tls.cert_file.clone(), tls.key_file.clone());
+        settings.config.network.encrypted_dns.quic = vec![(Ipv4Addr::LOCALHOST, 0).into()];
+        (settings.config.https_tls.cert_file, settings.config.https_tls.key_file) = (tls.cert_file.clone(), tls.key_file.clone());
     })
     .await;
     for port in [server.wan, server.agent.dns().encrypted_addresses()[0].1] {
@@ -168,8 +168,8 @@ async fn quic_ports_validate_the_client_address_before_the_handshake() {
 #[tokio::test]
 async fn the_rpc_port_limits_connections_and_handshake_time() {
     let server = SecuredServer::start(built_in_ca_tls(), |settings| {
-        settings.agent_tls.limits.connections_per_client_max = 1;
-        settings.agent_tls.limits.handshake_timeout = Duration::MAX;
+        settings.config.agent_tls.limits.connections_per_client_max = 1;
+        settings.config.agent_tls.limits.handshake_timeout = Duration::MAX;
     })
     .await;
     let is_closed = async || {

@@ -29,7 +29,7 @@ impl SecuredServer {
         let mut settings = Settings::single_server("one", NODE_ID, SocketAddr::from((host, 0)), 1);
         (settings.rpc_bind, settings.rpc_address) = (rpc, rpc);
         (settings.wan.bind, settings.wan.advertise, settings.wan.is_open) = (wan, wan, true);
-        settings.agent_tls = AgentTlsSettings { is_server: true, verify_incoming: true, ..agent_tls };
+        settings.config.agent_tls = AgentTlsSettings { is_server: true, verify_incoming: true, ..agent_tls };
         adjust(&mut settings);
         let parts = Parts {
             disks: Arc::new(SystemDisks::default()),
