@@ -259,7 +259,7 @@ fn trace_logs_follow_a_write_and_a_check_across_servers() {
 
     let check = format!(r#"{{"Name": "port", "TCP": "{}:8500", "Interval": "1s"}}"#, follower.address);
     assert_eq!(request(follower.address, "PUT", "/v1/agent/check/register", check.as_bytes()).status, 200);
-    follower.wait_for_line("check finished: check=port status=passing");
+    follower.wait_for_line("check finished: check=port status=passing run=");
     let begins = std::iter::repeat_with(|| follower.wait_for_line("started a Raft write"));
     let id = begins.into_iter().find(|line| line.contains("check=port")).map(|line| trace_id(&line));
     leader.wait_for_line(&format!("Raft write applied: trace_id={}", id.expect("the outcome is written")));

@@ -11,6 +11,7 @@ use agent_core::local::{Input, RunId};
 use agent_core::state::tables::Status;
 use agent_runtime::exhaustion;
 use tokio::sync::{Semaphore, mpsc};
+use tracing::Instrument;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::checks::Prober;
@@ -45,15 +46,16 @@ impl Runs {
         while self.tasks.try_join_next().is_some() {}
         self.handles.retain(|_, handle| !handle.is_finished());
         let (prober, permits, reports) = (self.prober.clone(), self.permits.clone(), self.reports.clone());
-        let handle = self.tasks.spawn(async move {
+        let span = tracing::debug_span!("check_run", check = %spec.id, run = %run);
+        let task = async move {
             let _permit = permits.acquire_owned().await;
             tracing::trace!(check = %spec.id, "running a check");
             let outcome = probe_until_conclusive(&*prober, &spec).await;
             tracing::trace!(check = %spec.id, status = outcome.status.as_str(), "check finished");
             // The event loop may have stopped.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
-        });
-        self.handles.insert(run, handle);
+        };
+        self.handles.insert(run, self.tasks.spawn(task.instrument(span)));
     }
 
     pub(super) fn cancel(&mut self, run: RunId) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use agent_core::mesh::routing::FramingScanner;
 use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::telemetry::RequestId;
 use agent_tls::PrefixedStream;
 use hyper::body::Incoming;
 use hyper::header::CONNECTION;
@@ -88,6 +89,16 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
     if let Err(error) = served {
         tracing::debug!(%error, "HTTP connection of the proxy failed");
     }
+}
+
+/// If debug logging is enabled, gives a request an ID that appears in each of the request's log lines.
+fn traced(response: BoxFuture<'static, Response<Body>>) -> BoxFuture<'static, Response<Body>> {
+    let Some(id) = RequestId::generate() else { return response };
+    id.scope(async {
+        let response = response.await;
+        tracing::debug!(status = response.status().as_u16(), "Proxied request finished");
+        response
+    })
 }
 
 /// Reads until the first word of the stream is complete. Returns `None` if that word cannot be an HTTP method.
@@ -190,7 +201,7 @@ impl Connection {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         let mut response = match self.accept(request) {
             Ok((request, client)) => {
-                let response = Arc::clone(&self.handler).handle(request, self.caller).await;
+                let response = traced(Arc::clone(&self.handler).handle(request, self.caller)).await;
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     return Ok(self.switch_protocols(client, response));
                 }

@@ -85,6 +85,8 @@ impl<'a> Attempts<'a> {
                 let group: &'a Group = &self.routing.groups[*index];
                 if let Some(instance) = self.pick(*index, &group.instances().await, *skips_ejected) {
                     instance.active.fetch_add(1, Ordering::Relaxed);
+                    let (upstream, endpoint) = (&group.destination.service, &instance.endpoint);
+                    tracing::debug!(upstream, host = endpoint.host, port = endpoint.port, "selected an instance");
                     return Some(Attempt { group, group_index: *index, active: InstanceLoadGuard(instance) });
                 }
             }

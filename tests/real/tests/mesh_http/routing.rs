@@ -73,6 +73,20 @@ fn a_router_matches_rewrites_and_times_out_requests() {
 }
 
 #[test]
+fn one_request_id_links_the_debug_log_lines_of_a_proxied_request() {
+    let mut mesh = Mesh::start_with(&["-log-level=debug"]);
+    let _backend = mesh.add_instance("api", "a");
+    mesh.wait_for_instance("GET /", "a");
+
+    let selected = mesh.agent.wait_for_line("selected an instance: upstream=api");
+    let id = selected.split_once("request_id=").expect("the line has a request ID").1[..16].to_owned();
+    until(AGENT_TIMEOUT, "the request's last line", || {
+        let is_last = |line: &&String| line.contains("Proxied request finished") && line.contains(&id);
+        mesh.agent.output_lines().iter().find(is_last).map(drop)
+    });
+}
+
+#[test]
 fn a_post_is_retried_only_if_the_route_enables_retries() {
     let (mesh, backends) = two_instances();
     let received = |prefix: &str| backends.iter().map(|backend| backend.count(prefix)).sum::<usize>();
