@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use crate::ca;
+use crate::enrollment;
 use agent_cluster::client::DNS_STALE_AFTER;
 use agent_cluster::load_shedding::rate::Budget;
 use agent_cluster::peering;
@@ -102,7 +102,7 @@ impl RpcHandlers for AgentRequests {
 
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let api = Arc::clone(&self.api);
-        Box::pin(async move { ca::answer::answer(&api, &request).await })
+        Box::pin(async move { enrollment::answer(&api, &request).await.map_err(|error| error.to_string()) })
     }
 
     fn dns_remote(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use agent_api::template_state::TemplateStates;
 use agent_cluster::Server;
 use agent_cluster::acl::{AccessControl, Secret};
+use agent_cluster::ca::server_certificate::Issuer;
 use agent_cluster::client::Servers;
 use agent_cluster::gossip::GossipHandle;
 use agent_cluster::leader::levels::FeatureLevels;
@@ -233,6 +234,18 @@ impl ServerApi {
     pub fn server(&self) -> Server<'_> {
         let ServerApi { agent: AgentApi { identity, env, metrics, .. }, store, consensus, levels, .. } = self;
         Server { datacenter: &identity.datacenter, env, store, consensus, levels, metrics }
+    }
+
+    /// Returns the parts of this server that issue its own certificate.
+    pub fn certificate_issuer(&self) -> Issuer<'_> {
+        Issuer {
+            server: self.server(),
+            tls: &self.agent_tls,
+            node_name: &self.identity.node_name,
+            domain: &self.identity.domain,
+            lifetime: self.limits.certificate_lifetime,
+            data_dir: self.access.settings.data_dir.as_deref(),
+        }
     }
 
     /// The mesh CA.

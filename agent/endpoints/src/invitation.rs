@@ -1,7 +1,7 @@
 //! Endpoints that manage invitations and block certificate renewal for a node. The first invitation creates the agent
 //! CA.
 
-use std::time::Duration;
+use std::fmt::Display;
 
 use agent_api::site::{InvitationRequest, InvitationView, timestamp};
 use agent_cluster::ca::creation::agent_ca;
@@ -9,7 +9,8 @@ use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED;
 use agent_compat::duration;
 use agent_core::ca::enrollment::{StoredInvitation, invite, revoke};
-use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint, check_addresses};
+use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint};
+use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
 use agent_core::fleet::invitation::{SiteInvitation, become_hub, cancel};
 use agent_core::state::Command;
@@ -38,15 +39,6 @@ pub(super) const ROUTES: &[Route] = &[
         .with_reach(Reach::Ours),
 ];
 
-/// The default lifetime of an invitation.
-const TTL_DEFAULT: Duration = Duration::from_secs(3600);
-
-/// The longest lifetime of an invitation.
-const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-
-/// The longest lifetime of an invitation for a site, whose device may be in stock for years.
-const SITE_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct View {
@@ -58,43 +50,21 @@ struct View {
     ttl: String,
 }
 
-fn bad_invitation_request(cause: impl std::fmt::Display) -> ApiError {
+fn bad_invitation_request(cause: impl Display) -> ApiError {
     ApiError::bad_request(format!("Bad request: {cause}"))
 }
 
-/// Validates a request and returns the invitation's lifetime.
-fn validate(wanted: &InvitationRequest) -> Result<Duration, String> {
-    if wanted.server && (wanted.wan || wanted.site) {
-        return Err("cannot create an invitation: -server cannot be combined with -wan or -site".to_owned());
-    }
-    if wanted.wan && wanted.site {
-        return Err("-wan and -site cannot be combined".to_owned());
-    }
-    if !wanted.site && (wanted.uses.is_some() || wanted.names.is_some() || wanted.approve || !wanted.labels.is_empty())
-    {
-        return Err("-uses, -names, -label and -approve require -site".to_owned());
-    }
-    if !(wanted.site || wanted.wan || wanted.addresses.is_empty()) {
-        return Err("-address requires -site or -wan".to_owned());
-    }
-    check_addresses(&wanted.addresses).map_err(|error| format!("-address: {error}"))?;
-    let ttl_max = if wanted.site { SITE_TTL_MAX } else { TTL_MAX };
-    match wanted.ttl.as_str() {
-        "" => Ok(TTL_DEFAULT),
-        text => duration::parse(text)
-            .ok()
-            .and_then(|nanoseconds| u64::try_from(nanoseconds).ok())
-            .map(Duration::from_nanos)
-            .filter(|ttl| (Duration::from_secs(1)..=ttl_max).contains(ttl))
-            .ok_or_else(|| format!("TTL {text:?} must be a duration from 1s to {}h", ttl_max.as_secs() / 3600)),
-    }
+fn invitation_options(wanted: &InvitationRequest) -> InvitationOptions<'_> {
+    let InvitationRequest { server, wan, site, ref ttl, ref addresses, uses, ref names, ref labels, approve } = *wanted;
+    let has_site_options = uses.is_some() || names.is_some() || approve || !labels.is_empty();
+    InvitationOptions { server, wan, site, has_site_options, addresses, ttl }
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let wanted = if request.body.is_empty() {
         InvitationRequest::default()
     } else {
-        decode(&request.body).map_err(bad_invitation_request)?
+        serde_json::from_slice(&request.body).map_err(bad_invitation_request)?
     };
     let is_for_datacenter = wanted.wan || wanted.site;
     if wanted.server || is_for_datacenter {
@@ -102,7 +72,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         // are sent to it, and site policies apply to a site.
         request.require(Access::Write, Resource::Acl)?;
     }
-    let ttl = validate(&wanted).map_err(bad_invitation_request)?;
+    let ttl = invitation_options(&wanted).validate().map_err(bad_invitation_request)?;
     if is_for_datacenter && api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
     }
@@ -228,10 +198,6 @@ pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>
     let authority = agent_ca(api.server()).await.map_err(|error| ApiError::internal(error.to_string()))?;
     let certificate = CertificateDer::from_pem_slice(authority.certificate.as_bytes());
     certificate.map_err(|error| ApiError::internal(format!("the stored agent CA certificate is invalid: {error}")))
-}
-
-fn decode(body: &[u8]) -> Result<InvitationRequest, String> {
-    serde_json::from_slice(body).map_err(|error| error.to_string())
 }
 
 async fn revoke_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

@@ -6,9 +6,10 @@
 //! | `renewal` | Renews a client agent's certificate |
 //! | `certificate_file` | Stores certificates |
 //! | `creation` | Creates the CA on first use |
+//! | `server_certificate` | Issues and renews a server's own certificate |
+//! | `wan_port` | Creates the CA once the WAN port is needed |
 //!
-//! Any server answers these requests, in `agent_endpoints::ca`. A server issues its own certificate there too, because
-//! the CA is in its state.
+//! Any server answers the requests of other agents, in `agent_endpoints::enrollment`.
 //!
 //! The rules are in [`agent_core::ca::enrollment`]. Requests and responses are JSON, so that fields can be added.
 
@@ -16,7 +17,9 @@ pub mod certificate_file;
 pub mod creation;
 pub mod joining;
 pub mod renewal;
+pub mod server_certificate;
 mod timer;
+pub mod wan_port;
 
 use std::time::Duration;
 

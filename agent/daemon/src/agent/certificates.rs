@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use agent_cluster::ca::certificate_file::CertificateFile;
 use agent_cluster::ca::joining::{self, OnEarlyClock};
+use agent_cluster::ca::server_certificate;
 use agent_cluster::gossip;
 use agent_core::ca::invitation::Invitation;
 use agent_raft::recover::Survivor;
@@ -152,7 +153,7 @@ impl Agent {
             && agents.relies_on_built_in_ca()
             && !tls.settings().relies_on_built_in_ca()
         {
-            agent_endpoints::ca::server::prepare(server, tls).await?;
+            server_certificate::prepare(&server.certificate_issuer()).await.map_err(|error| error.to_string())?;
         }
         if self.has_tls_port() {
             self.api.https_tls.load(https).await.map_err(|error| error.to_string())?;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use agent_cluster::acl::AccessControl;
+use agent_cluster::ca::{server_certificate, wan_port};
 use agent_cluster::catalog::Catalog;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::{self, propose, servers};
@@ -148,11 +149,11 @@ impl ServerResources {
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         self.started.get_or_init(|| consensus.clone());
-        let logged_ca = match settings.config.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none()
-        {
-            true => agent_endpoints::ca::server::logged_ca(disk, &identity.node_id).await,
-            false => None,
-        };
+        let logged_ca =
+            match settings.config.agent_tls.relies_on_built_in_ca() && self.store.read(State::authority).is_none() {
+                true => server_certificate::logged_ca(disk, &identity.node_id).await,
+                false => None,
+            };
         if let Some(known) = consensus.cluster() {
             // Cannot fail: the cell has not been set yet.
             let _ = self.cluster.set(known);
@@ -204,7 +205,8 @@ impl ServerParts {
             metrics: Arc::clone(&agent.metrics),
         };
         running.tasks.spawn(leader::run(duties, running.until_stopped()));
-        let server_health = Arc::new(servers::ServerHealth::new(settings.config.autopilot.clone(), settings.timing.heartbeat));
+        let server_health =
+            Arc::new(servers::ServerHealth::new(settings.config.autopilot.clone(), settings.timing.heartbeat));
         let care = servers::Deps {
             env: agent.env.clone(),
             consensus: consensus.clone(),
@@ -238,12 +240,10 @@ impl ServerParts {
             mesh_authority: settings.config.mesh_authority.clone(),
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
-        running.spawn_until_stopped(agent_endpoints::ca::server::run(
-            Arc::clone(&api),
-            Arc::clone(&identity.tls),
-            logged_ca,
-        ));
-        spawn_server_tasks(&api, &identity.tls, &access, running);
+        let server = Arc::clone(&api);
+        running
+            .spawn_until_stopped(async move { server_certificate::run(&server.certificate_issuer(), logged_ca).await });
+        spawn_server_tasks(&api, &access, running);
         running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.config.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
         let requests: Arc<dyn rpc::RpcHandlers> =
@@ -267,12 +267,7 @@ fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &Ra
 
 /// Starts the server tasks other than the leader loop: replication from other datacenters, and the writes and signing
 /// that wait for a leader.
-fn spawn_server_tasks(
-    api: &Arc<ServerApi>,
-    tls: &Arc<AgentTls>,
-    access: &Arc<AccessControl>,
-    running: &mut BackgroundTasks,
-) {
+fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running: &mut BackgroundTasks) {
     let copying = replication::Deps {
         env: api.env.clone(),
         store: Arc::clone(&api.store),
@@ -298,7 +293,10 @@ fn spawn_server_tasks(
         metrics: Arc::clone(&api.metrics),
     }));
     running.tasks.spawn(Arc::clone(&api.wan).persist_cache(running.until_stopped()));
-    running.spawn_until_stopped(agent_endpoints::ca::site::prepare(Arc::clone(api), Arc::clone(tls)));
+    let api = Arc::clone(api);
+    running.spawn_until_stopped(async move {
+        wan_port::open_when_needed(api.server(), &api.wan, &api.gossip, &api.agent_tls).await
+    });
 }
 
 /// Maintains this server's WAN connections to other datacenters, once there are any.

@@ -11,8 +11,8 @@ use agent_core::local::{Input, RunId};
 use agent_core::state::tables::Status;
 use agent_runtime::exhaustion;
 use tokio::sync::{Semaphore, mpsc};
-use tracing::Instrument;
 use tokio::task::{AbortHandle, JoinSet};
+use tracing::Instrument;
 
 use crate::checks::Prober;
 

@@ -375,7 +375,7 @@ fn module(target: &str) -> String {
         ["agent_cluster", "leader", ..] => "server",
         ["agent_cluster", "acl", ..] => "access",
         ["agent_cluster", "replication", ..] => "replicate",
-        ["agent_cluster" | "agent_endpoints", "ca", ..] => "enrolment",
+        ["agent_cluster", "ca", ..] | ["agent_endpoints", "enrollment", ..] => "enrolment",
         ["agent_endpoints", "plugin", "fetch" | "files", ..] => "plugin_updates",
         ["agent_endpoints", name @ "agent_requests", ..] => name,
         ["agent_endpoints", ..] => "http",

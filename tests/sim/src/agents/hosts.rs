@@ -115,7 +115,8 @@ impl Host {
     /// Enables the mesh CA, sidecar proxies and gateways from the next start.
     pub fn enable_mesh(&mut self) {
         self.settings.config.mesh_authority = Some(Secret::default());
-        (self.settings.config.runs_sidecars, self.settings.config.gateways) = (true, Some(GatewaySettings { key_directory: None }));
+        (self.settings.config.runs_sidecars, self.settings.config.gateways) =
+            (true, Some(GatewaySettings { key_directory: None }));
     }
 
     /// Replaces the `notify` blocks, and reloads the running agent. `sender` applies from the next start.

@@ -98,7 +98,7 @@ impl Fleet {
     pub(super) async fn close_if_duplicate(&self, name: &str) {
         let Some(own) = self.connections.local_route(name) else { return };
         let routes = self.connections.routes(name);
-        for other in routes.iter().filter(|other| other.presence.holder < own.presence.holder) {
+        for other in routes.iter().filter(|other| own.presence.yields_to(&other.presence)) {
             if self.challenge(other, Challenge::new(name, &own.presence)).await {
                 own.uplink.close(&Rejection::Duplicate.to_string());
             }

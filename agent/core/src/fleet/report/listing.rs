@@ -64,6 +64,14 @@ pub struct Presence {
     pub duplicate: Option<(SocketAddr, UnixMs)>,
 }
 
+impl Presence {
+    /// Whether this connection must close if `other` is a working connection from the same site. Both servers reach the
+    /// same decision: the server whose name sorts earlier keeps its connection.
+    pub fn yields_to(&self, other: &Presence) -> bool {
+        other.holder < self.holder
+    }
+}
+
 /// One site in the registry, with its connection and its last report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiteState {

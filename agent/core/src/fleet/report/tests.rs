@@ -282,20 +282,28 @@ fn stored_report(history: &[(u64, Report)]) -> Option<StoredReport> {
     })
 }
 
-#[test]
-fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
-    let server = Default::default();
-    let (address, holder) = (([192, 0, 2, 1], 1).into(), String::new());
-    let presence = Presence {
-        holder,
-        server,
+fn connection_held_by(server_name: &str) -> Presence {
+    Presence {
+        holder: server_name.to_owned(),
+        server: Default::default(),
         instance: 0,
-        address,
+        address: ([192, 0, 2, 1], 1).into(),
         is_tcp: false,
         since_ms: 0,
         clock_skew_ms: 0,
         duplicate: None,
-    };
+    }
+}
+
+#[test]
+fn if_two_servers_accept_the_same_site_only_the_server_with_the_later_name_closes_its_connection() {
+    let [first, second] = ["hub-1", "hub-2"].map(connection_held_by);
+    assert_eq!([first.yields_to(&second), second.yields_to(&first), first.yields_to(&first)], [false, true, false]);
+}
+
+#[test]
+fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
+    let presence = connection_held_by("");
     let site = |is_online: bool, history: &[(u64, Report)]| SiteState {
         connection: is_online.then(|| Arc::new(presence.clone())),
         report: stored_report(history),

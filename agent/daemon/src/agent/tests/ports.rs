@@ -149,7 +149,8 @@ async fn quic_ports_validate_the_client_address_before_the_handshake() {
     let tls = tls_with_certificate(&files, "server.dc1.consul");
     let server = SecuredServer::start(tls.clone(), |settings| {
         settings.config.network.encrypted_dns.quic = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-        (settings.config.https_tls.cert_file, settings.config.https_tls.key_file) = (tls.cert_file.clone(), tls.key_file.clone());
+        (settings.config.https_tls.cert_file, settings.config.https_tls.key_file) =
+            (tls.cert_file.clone(), tls.key_file.clone());
     })
     .await;
     for port in [server.wan, server.agent.dns().encrypted_addresses()[0].1] {

@@ -5,12 +5,13 @@
 //! certificates. The server then takes the CA from the part of its Raft log that is not applied yet. A server whose
 //! log was damaged has no CA at all, and uses its stored certificate until it has caught up.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::ca::certificate_file::CertificateFile;
-use agent_cluster::ca::creation::agent_ca;
-use agent_cluster::ca::{RenewalTimer, names, validity};
+use super::certificate_file::CertificateFile;
+use super::creation::{CreationError, agent_ca};
+use super::{RenewalTimer, names, validity};
 use agent_core::ca::enrollment::{AUTHORITY_ID, AgentCa};
 use agent_core::ca::renewal::jittered_half;
 use agent_core::state::State;
@@ -21,7 +22,7 @@ use agent_raft::recover::Survivor;
 use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, issue};
 use tokio::time::{Instant, sleep};
 
-use crate::ServerApi;
+use crate::Server;
 
 /// The retry delay after the CA could not be written to the Raft log.
 pub(super) const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -32,6 +33,39 @@ const MISSING_CERTIFICATE_GRACE: Duration = Duration::from_secs(5);
 
 /// How often the error about a missing certificate is repeated.
 const MISSING_CERTIFICATE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The parts of a server that issue its own certificate.
+pub struct Issuer<'a> {
+    /// The replicated state, which holds the CA.
+    pub server: Server<'a>,
+    /// The TLS configuration into which the certificate is installed.
+    pub tls: &'a AgentTls,
+    /// The server's node name.
+    pub node_name: &'a str,
+    /// The domain of the names in certificates.
+    pub domain: &'a str,
+    /// The lifetime of a certificate.
+    pub lifetime: Duration,
+    /// The directory in which the certificate is stored, if any.
+    pub data_dir: Option<&'a Path>,
+}
+
+/// Why a server could not issue or install its own certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum OwnCertificateError {
+    /// The CA could not be written to the Raft log.
+    #[error("could not create the built-in CA: {0}")]
+    CreateCa(CreationError),
+    /// The stored CA is invalid.
+    #[error(transparent)]
+    Ca(#[from] issue::ParseError),
+    /// The certificate could not be signed.
+    #[error(transparent)]
+    Issue(#[from] issue::IssueError),
+    /// The TLS configuration rejected the certificate.
+    #[error(transparent)]
+    Install(#[from] agent_tls::ConfigError),
+}
 
 /// Returns the CA in this server's Raft log, even if the server does not know whether the CA's entry is committed.
 pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
@@ -45,33 +79,34 @@ pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
 
 /// Issues and renews this server's certificate until the future is dropped. `logged` comes from [`logged_ca`], and is
 /// used until the state has a CA.
-pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa>) {
+pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
     // A CA from a log entry that was never committed must not override the CA of a later invitation.
-    let logged = logged.filter(|logged| tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
-    if api.store.is_behind()
-        && api.store.read(State::authority).is_none()
-        && let Some(file) = certificate_file(&api)
+    let logged =
+        logged.filter(|logged| issuer.tls.built_in_ca().is_none_or(|invited_by| invited_by == logged.certificate));
+    if issuer.server.store.is_behind()
+        && issuer.server.store.read(State::authority).is_none()
+        && let Some(file) = issuer.data_dir.map(CertificateFile::for_server)
         && let Some(stored) = file.load_or_warn().await
         && let Err(error) =
-            tls.install_issued(IssuedCertificate { holders: CaCoverage::InitialServers, ..stored }).await
+            issuer.tls.install_issued(IssuedCertificate { holders: CaCoverage::InitialServers, ..stored }).await
     {
         tracing::error!(%error, "could not use this server's stored certificate");
     }
     loop {
-        let changed = api.store.watch(&[Topic::document(Collection::Authority, AUTHORITY_ID)]);
-        let timer = RenewalTimer::start(&api.env);
-        let replicated = api.store.read(State::authority);
+        let changed = issuer.server.store.watch(&[Topic::document(Collection::Authority, AUTHORITY_ID)]);
+        let timer = RenewalTimer::start(issuer.server.env);
+        let replicated = issuer.server.store.read(State::authority);
         let known = replicated.as_ref().or(logged.as_ref());
         if let Some(authority) = known
-            && let Err(error) = issue_own_certificate(&api, &tls, authority).await
+            && let Err(error) = issue_own_certificate(issuer, authority).await
         {
             tracing::error!(%error, "this server could not issue a certificate for itself");
         }
-        let renewal = known.map(|_| jittered_half(api.limits.certificate_lifetime, api.env.random.u64()));
+        let renewal = known.map(|_| jittered_half(issuer.lifetime, issuer.server.env.random.u64()));
         tokio::select! {
             biased;
             () = changed => {}
-            () = create_when_needed(&api, &tls), if replicated.is_none() => {}
+            () = create_when_needed(issuer), if replicated.is_none() => {}
             () = timer.wait(renewal.unwrap_or_default()), if renewal.is_some() => {}
         }
     }
@@ -82,28 +117,30 @@ pub async fn run(api: Arc<ServerApi>, tls: Arc<AgentTls>, logged: Option<AgentCa
 ///
 /// # Errors
 /// There is no leader, or the certificate cannot be issued.
-pub async fn prepare(api: &ServerApi, tls: &AgentTls) -> Result<(), String> {
-    let authority =
-        agent_ca(api.server()).await.map_err(|error| format!("could not create the built-in CA: {error}"))?;
-    issue_own_certificate(api, tls, &authority).await.map_err(|error| error.to_string())
+pub async fn prepare(issuer: &Issuer<'_>) -> Result<(), OwnCertificateError> {
+    let authority = agent_ca(issuer.server).await.map_err(OwnCertificateError::CreateCa)?;
+    issue_own_certificate(issuer, &authority).await
 }
 
 /// Creates the built-in CA when the TLS settings need it. Returns once the CA is needed and exists.
-async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
-    let mut changes = tls.changes();
+async fn create_when_needed(issuer: &Issuer<'_>) {
+    let mut changes = issuer.tls.changes();
     let mut report_at = Instant::now() + MISSING_CERTIFICATE_GRACE;
     loop {
-        if !tls.settings().needs_built_in_ca() {
+        if !issuer.tls.settings().needs_built_in_ca() {
             changes.next().await;
             continue;
         }
-        if api.consensus.has_leader() {
-            match agent_ca(api.server()).await {
+        if issuer.server.consensus.has_leader() {
+            match agent_ca(issuer.server).await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "could not create the built-in CA; retrying"),
             }
         }
-        if Instant::now() >= report_at && tls.settings().relies_on_built_in_ca() && tls.built_in_ca().is_none() {
+        if Instant::now() >= report_at
+            && issuer.tls.settings().relies_on_built_in_ca()
+            && issuer.tls.built_in_ca().is_none()
+        {
             report_at = Instant::now() + MISSING_CERTIFICATE_LOG_INTERVAL;
             tracing::error!(
                 "TLS verification is enabled, but this server has no certificate: start this server with an \
@@ -114,40 +151,24 @@ async fn create_when_needed(api: &ServerApi, tls: &AgentTls) {
     }
 }
 
-/// Why a server could not issue or install its own certificate.
-#[derive(Debug, thiserror::Error)]
-enum OwnCertificateError {
-    #[error(transparent)]
-    Ca(#[from] issue::ParseError),
-    #[error(transparent)]
-    Issue(#[from] issue::IssueError),
-    #[error(transparent)]
-    Install(#[from] agent_tls::ConfigError),
-}
-
-async fn issue_own_certificate(
-    api: &ServerApi,
-    tls: &AgentTls,
-    authority: &AgentCa,
-) -> Result<(), OwnCertificateError> {
+async fn issue_own_certificate(issuer: &Issuer<'_>, authority: &AgentCa) -> Result<(), OwnCertificateError> {
     let signer = issue::SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
-    let identity = &api.identity;
-    let names = names(&identity.node_name, true, &identity.datacenter, &identity.domain);
-    let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
+    let names = names(issuer.node_name, true, issuer.server.datacenter, issuer.domain);
+    let validity = validity(issuer.server.env.clock.wall_ms(), issuer.lifetime);
     let made = signer.issue(&names, validity)?;
     let current_ca = &authority.certificate;
     let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
     // After a snapshot restore, some agents know only the CA that the restore replaced. The same is true of a follower
     // that has not applied the restore yet.
-    for former in api.store.read(State::former_cas) {
+    for former in issuer.server.store.read(State::former_cas) {
         let cross_signer = issue::SigningCa::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
         chain.push_str(&cross_signer.cross_sign(&signer, validity)?);
         chain.push_str(&former.certificate);
         authority.push_str(&former.certificate);
     }
     let mut issued = IssuedCertificate { chain, key: made.key, authority, holders: CaCoverage::InitialServers };
-    tls.install_issued(issued.clone()).await?;
-    if let Some(file) = certificate_file(api) {
+    issuer.tls.install_issued(issued.clone()).await?;
+    if let Some(file) = issuer.data_dir.map(CertificateFile::for_server) {
         // The last certificate in the file is the trusted CA.
         if !issued.chain.ends_with(current_ca) {
             issued.chain.push_str(current_ca);
@@ -155,8 +176,4 @@ async fn issue_own_certificate(
         file.save(issued).await;
     }
     Ok(())
-}
-
-fn certificate_file(api: &ServerApi) -> Option<CertificateFile> {
-    api.access.settings.data_dir.as_deref().map(CertificateFile::for_server)
 }

@@ -1,0 +1,49 @@
+//! Opens the WAN port once this datacenter is federated, peered or has issued an invitation.
+
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use agent_tls::AgentTls;
+
+use super::creation::agent_ca;
+use crate::Server;
+use crate::gossip::{GossipHandle, roster};
+use crate::wan::Wan;
+
+/// Waits until the WAN port is needed. Then creates the built-in CA, unless this server has certificate files.
+pub async fn open_when_needed(server: Server<'_>, wan: &Wan, gossip: &GossipHandle, tls: &AgentTls) {
+    if wan.port() == 0 {
+        return;
+    }
+    tokio::select! {
+        biased;
+        () = wan.until_open_requested() => {}
+        () = until_invited(server) => wan.request_open(),
+        () = until_any_server_is_federated(gossip, server.datacenter) => wan.request_open(),
+    }
+    while !tls.has_files() && agent_ca(server).await.is_err() {
+        tokio::time::sleep(super::server_certificate::CA_WRITE_RETRY_DELAY).await;
+    }
+}
+
+/// Waits until a server of this datacenter is federated. All servers of a datacenter share their WAN connections.
+async fn until_any_server_is_federated(gossip: &GossipHandle, datacenter: &str) {
+    loop {
+        let roster = gossip.roster();
+        if !roster::federated_servers(&roster, datacenter).is_empty() {
+            return;
+        }
+        gossip.roster_changed(roster.version).await;
+    }
+}
+
+async fn until_invited(server: Server<'_>) {
+    loop {
+        let changed = server
+            .store
+            .watch(&[Collection::Authority, Collection::Invitation, Collection::Site].map(Topic::documents));
+        if server.store.read(|state| state.has_remote_clusters(server.env.clock.wall_ms())) {
+            return;
+        }
+        changed.await;
+    }
+}
