@@ -68,11 +68,11 @@ impl Identity {
     pub async fn verify(&self, tls: &MeshTls, chain: &[CertificateDer<'_>]) -> Result<VerifiedIdentity, String> {
         let local_error = match tls.names(chain, &*self.clock) {
             Ok(names) => return Ok(VerifiedIdentity { services: services(&names), peer: String::new() }),
-            Err(error) => error,
+            Err(error) => error.to_string(),
         };
         let Some(claimed) = services(&claimed_names(chain)).into_iter().next() else { return Err(local_error) };
         let mesh = self.remote.mesh_of(&claimed).await.map_err(|error| format!("{local_error}; {error}"))?;
-        let mut services = services(&mesh.roots.names(chain, &*self.clock)?);
+        let mut services = services(&mesh.roots.names(chain, &*self.clock).map_err(|error| error.to_string())?);
         // A remote CA authenticates only its own services.
         services.retain(|name| match mesh.peer.as_str() {
             "" => name.datacenter == claimed.datacenter,
@@ -117,11 +117,7 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
 }
 
 fn configure(leaf: &LeafCertificate, roots: &[String], mesh: &ProxySettings) -> Tls {
-    MeshTls::new(
-        &leaf.chain,
-        &leaf.key,
-        roots.iter().map(String::as_str),
-        mesh.tls.as_ref().map_err(ToString::to_string)?,
-    )
-    .map(Arc::new)
+    let policy = mesh.tls.as_ref().map_err(ToString::to_string)?;
+    let tls = MeshTls::new(&leaf.chain, &leaf.key, roots.iter().map(String::as_str), policy);
+    tls.map(Arc::new).map_err(|error| error.to_string())
 }

@@ -33,9 +33,9 @@ impl ResolvesServerCert for SniCertificateResolver {
 ///
 /// # Errors
 /// The certificate or the key is malformed, or the two do not match. The error contains no part of the key.
-pub fn certificate(chain: &str, key: &str) -> Result<OwnCertificate, String> {
-    let own = OwnCertificate::of_pem(chain, key).map_err(|_| ConfigError::GatewayPem.to_string())?;
-    resolver(&own).map_err(|error| error.to_string())?;
+pub fn certificate(chain: &str, key: &str) -> Result<OwnCertificate, ConfigError> {
+    let own = OwnCertificate::of_pem(chain, key).map_err(|_| ConfigError::GatewayPem)?;
+    resolver(&own)?;
     Ok(own)
 }
 
@@ -51,13 +51,13 @@ pub fn server_config(
     certificates: &[OwnCertificate],
     allowed: &TlsParameters,
     alpn: &[&str],
-) -> Result<Arc<ServerConfig>, String> {
+) -> Result<Arc<ServerConfig>, ConfigError> {
     let mut choices = Vec::new();
     for own in certificates {
-        choices.extend(own.chain.first().cloned().zip(Some(resolver(own).map_err(|error| error.to_string())?)));
+        choices.extend(own.chain.first().cloned().zip(Some(resolver(own)?)));
     }
     let builder = ServerConfig::builder_with_provider(provider(allowed)).with_protocol_versions(&versions(allowed));
-    let builder = builder.map_err(|error| error.to_string())?.with_no_client_auth();
+    let builder = builder?.with_no_client_auth();
     let mut config =
         crate::ciphers::apply_preference(builder.with_cert_resolver(Arc::new(SniCertificateResolver(choices))));
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();

@@ -13,7 +13,7 @@ use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
 use super::clock::now;
 use super::sites::{AnyAgent, unverified_names, verified_leaf_names};
-use super::{OwnCertificate, RootsError, TrustedRoots, VerifyError, validity_of};
+use super::{ConfigError, OwnCertificate, RootsError, TrustedRoots, VerifyError, validity_of};
 
 /// A service's mTLS configuration and trusted roots.
 pub struct MeshTls {
@@ -48,14 +48,14 @@ impl MeshRoots {
     ///
     /// # Errors
     /// No unexpired root has signed the certificate, or the certificate has expired.
-    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
+    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, VerifyError> {
         let now_ms = clock.wall_ms();
         let current = self.0.iter().filter(|(_, until_ms)| now_ms < *until_ms);
         let mut verified = Err(VerifyError::RootsExpired);
         for (root, _) in current {
             verified = verified.or_else(|_| verified_leaf_names(root, chain, now(clock)));
         }
-        verified.map_err(|error| error.to_string())
+        verified
     }
 }
 
@@ -69,11 +69,11 @@ impl MeshTls {
         key: &str,
         roots: impl IntoIterator<Item = &'a str>,
         policy: &TlsPolicy,
-    ) -> Result<MeshTls, String> {
-        let own = OwnCertificate::of_pem(chain, key).map_err(|error| error.to_string())?;
-        let roots = MeshRoots::new(roots).map_err(|error| error.to_string())?;
-        let incoming = incoming(&own, &policy.incoming).map_err(|error| error.to_string())?;
-        let outgoing = outgoing(&own, &policy.outgoing).map_err(|error| error.to_string())?;
+    ) -> Result<MeshTls, ConfigError> {
+        let own = OwnCertificate::of_pem(chain, key)?;
+        let roots = MeshRoots::new(roots)?;
+        let incoming = incoming(&own, &policy.incoming)?;
+        let outgoing = outgoing(&own, &policy.outgoing)?;
         Ok(MeshTls { incoming: Arc::new(incoming), outgoing: Arc::new(outgoing), roots })
     }
 
@@ -81,7 +81,7 @@ impl MeshTls {
     ///
     /// # Errors
     /// As [`MeshRoots::names`].
-    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, String> {
+    pub fn names(&self, chain: &[CertificateDer<'_>], clock: &dyn Clock) -> Result<Vec<String>, VerifyError> {
         self.roots.names(chain, clock)
     }
 }

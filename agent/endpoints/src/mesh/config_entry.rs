@@ -44,7 +44,7 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check(&mut entry).map_err(|error| ApiError::internal(error.to_string()))?;
     if entry.kind == Kind::InlineCertificate {
         agent_tls::gateway::certificate(entry.text("Certificate"), entry.text("PrivateKey"))
-            .map_err(ApiError::internal)?;
+            .map_err(|error| ApiError::internal(error.to_string()))?;
     }
     let done = config_entry::put(api.server(), entry.clone(), cas).await?;
     Ok(with_warnings(config_entry::warnings(api.server(), &entry), Response::json(request, api.limits.pretty, &done)))

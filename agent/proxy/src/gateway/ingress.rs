@@ -311,7 +311,7 @@ impl Termination {
             let pairs = pems.chunks(2).map(|pair| certificate(&pair[0], &pair[1]));
             server_config(&pairs.collect::<Result<Vec<_>, _>>()?, &self.settings.parameters, self.alpn)
         };
-        let config = self.config.get(self.read(), build).await?;
+        let config = self.config.get(self.read(), |pems| build(pems).map_err(|error| error.to_string())).await?;
         let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await;
         let secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
         Ok(Box::new(secured))

@@ -257,9 +257,9 @@ impl ExternalService {
         let is_http2 = Protocol::parse(&self.link.protocol) == Some(Protocol::Http2);
         let build = |pems: &[String]| {
             let own = if let [_, chain, key] = pems { Some(certificate(chain, key)?) } else { None };
-            client_config(&pems[0], own.as_ref(), is_http2.then_some("h2")).map_err(|error| error.to_string())
+            client_config(&pems[0], own.as_ref(), is_http2.then_some("h2"))
         };
-        self.tls.get(self.read(), build).await
+        self.tls.get(self.read(), |pems| build(pems).map_err(|error| error.to_string())).await
     }
 
     /// Reads the CA certificates and then, if configured, the client certificate and its key, as PEM.
