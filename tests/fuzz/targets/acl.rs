@@ -37,6 +37,6 @@ fuzz_target!(|text: &str| {
     }
     let settings = [("JWTValidationPubKeys".to_owned(), vec![KEY].into())].into_iter().collect();
     if let Err(refused) = verify(text, &settings, 0) {
-        assert!(!refused.is_empty());
+        assert!(!refused.to_string().is_empty());
     }
 });
