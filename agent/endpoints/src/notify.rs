@@ -47,7 +47,8 @@ async fn test(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let sample = &Notification::sample(&api.identity.datacenter, server, api.env.clock.wall_ms());
     let names = declared.keys().filter(|name| wanted.is_none_or(|wanted| wanted == name.as_str()));
     let results = join_all(names.map(|name| async move {
-        TestResult { name: name.clone(), server: server.clone(), error: api.notifiers.send(name, sample).await.err() }
+        let error = api.notifiers.send(name, sample).await.err().map(|error| error.to_string());
+        TestResult { name: name.clone(), server: server.clone(), error }
     }));
     Ok(Response::json(request, api.limits.pretty, &results.await))
 }

@@ -11,6 +11,21 @@ use agent_tls::{CaCoverage, IssuedCertificate};
 /// The PEM header of a certificate.
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
+/// Why a certificate cannot be loaded or stored.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum CertificateFileError {
+    /// The file cannot be read.
+    #[error("could not read {}: {error}", path.display())]
+    Read { path: PathBuf, error: io::Error },
+    /// The file at this path contains no certificate.
+    #[error("{} contains no certificate: remove the file and invite this agent again", .0.display())]
+    NoCertificate(PathBuf),
+    /// The file cannot be written.
+    #[error("could not write {}: {error}", path.display())]
+    Write { path: PathBuf, error: io::Error },
+}
+
 /// The path of a stored certificate.
 #[derive(Clone, Debug)]
 pub struct CertificateFile {
@@ -60,18 +75,15 @@ impl CertificateFile {
     /// Loads the certificate. Returns `None` if none is stored.
     ///
     /// # Errors
-    /// The file cannot be read. The message includes its path.
-    pub fn load(&self) -> Result<Option<IssuedCertificate>, String> {
+    /// The file cannot be read, or contains no certificate.
+    pub fn load(&self) -> Result<Option<IssuedCertificate>, CertificateFileError> {
         let text = match mirrored::read_to_string(&self.path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(format!("could not read {}: {error}", self.path.display())),
+            Err(error) => return Err(CertificateFileError::Read { path: self.path.clone(), error }),
         };
         let (Some(chain), Some(authority)) = (text.find(BEGIN), text.rfind(BEGIN)) else {
-            return Err(format!(
-                "{} contains no certificate: remove the file and invite this agent again",
-                self.path.display()
-            ));
+            return Err(CertificateFileError::NoCertificate(self.path.clone()));
         };
         let part = |part: &str| part.to_owned();
         Ok(Some(IssuedCertificate {
@@ -85,10 +97,10 @@ impl CertificateFile {
     /// Stores a certificate, replacing the previous one.
     ///
     /// # Errors
-    /// The file cannot be written. The message includes its path.
-    pub fn store(&self, issued: &IssuedCertificate) -> Result<(), String> {
+    /// The file cannot be written.
+    pub fn store(&self, issued: &IssuedCertificate) -> Result<(), CertificateFileError> {
         let written = mirrored::write(&self.path, format!("{}{}", issued.key, issued.chain).as_bytes());
-        written.map_err(|error| format!("could not write {}: {error}", self.path.display()))
+        written.map_err(|error| CertificateFileError::Write { path: self.path.clone(), error })
     }
 }
 
@@ -102,14 +114,14 @@ mod tests {
     fn a_stored_certificate_round_trips() {
         let folder = tempfile::tempdir().expect("a folder");
         let kept = CertificateFile::for_agent(folder.path());
-        assert_eq!(kept.load(), Ok(None));
+        assert_eq!(kept.load().expect("a missing file is no error"), None);
         let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
         let (ours, authority) = (block("CERTIFICATE").replace("AAAA", "BBBB"), block("CERTIFICATE"));
         let chain = format!("{ours}{authority}");
         let issued = IssuedCertificate { chain, key: block("PRIVATE KEY"), authority, holders: CaCoverage::AllServers };
         kept.store(&issued).expect("a folder");
-        assert_eq!(kept.load(), Ok(Some(issued)));
+        assert_eq!(kept.load().expect("a stored certificate"), Some(issued));
         fs::write(folder.path().join("tls/agent.pem"), "").expect("a folder");
-        assert!(kept.load().expect_err("it is empty").contains("invite this agent again"));
+        assert!(kept.load().expect_err("it is empty").to_string().contains("invite this agent again"));
     }
 }

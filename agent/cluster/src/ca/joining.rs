@@ -1,6 +1,7 @@
 //! The requesting agent's side of enrollment: requests a certificate with an invitation, with `auto_encrypt`, or with
 //! the agent's previous certificate.
 
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -8,12 +9,12 @@ use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_runtime::env::Env;
-use agent_tls::issue::NewKey;
+use agent_tls::issue::{IssueError, NewKey};
 use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, PinnedError, connect_with_pinned_ca};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use tokio::time::{sleep, timeout};
 
 use super::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential};
@@ -55,17 +56,54 @@ pub struct Credentials {
     pub gossip_keys: Vec<String>,
 }
 
+/// Why a certificate request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum EnrollError {
+    /// A key cannot be generated, parsed or used to sign.
+    #[error(transparent)]
+    Key(#[from] IssueError),
+    /// The request cannot be encoded.
+    #[error(transparent)]
+    Encode(serde_json::Error),
+    /// There is no server to send the request to.
+    #[error("no known servers")]
+    NoServers,
+    /// No server responded.
+    #[error("no server responded to the certificate request: {}", reasons.join("; "))]
+    Unreachable {
+        /// The address and the error of each server.
+        reasons: Vec<String>,
+        /// Whether a server's certificate is not valid yet, as happens before the local clock is set.
+        is_clock_behind: bool,
+    },
+    /// A server rejected the request, with this message.
+    #[error("{0}")]
+    Rejected(String),
+    /// The response is malformed.
+    #[error("could not decode the server's response: {0}")]
+    Decode(serde_json::Error),
+    /// A CA certificate is not valid PEM.
+    #[error("could not parse the CA certificate: {0}")]
+    InvalidCa(pem::Error),
+    /// The response names a CA other than the pinned CA.
+    #[error(
+        "the server returned a certificate from a CA other than the one in this agent's invitation or current \
+         certificate"
+    )]
+    WrongCa,
+}
+
 /// Redeems an invitation at one of the servers that the invitation lists.
 ///
 /// # Errors
-/// A server rejected the request, or all servers failed. In the second case, the message has each server's error.
+/// A server rejected the request, or all servers failed.
 pub async fn redeem_invitation(
     env: &Env,
     applicant: &Enrollee,
     invitation: &Invitation,
     on_early_clock: OnEarlyClock,
-) -> Result<Credentials, String> {
-    let key = NewKey::generate().map_err(|error| error.to_string())?;
+) -> Result<Credentials, EnrollError> {
+    let key = NewKey::generate()?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
@@ -80,16 +118,18 @@ pub async fn redeem_invitation(
         match request_from_any(env, applicant, servers.clone(), Trust::PinnedCa(invitation.authority), &key, &request)
             .await
         {
-            Err(RequestError { message, is_clock_behind: true }) if on_early_clock == OnEarlyClock::Wait => {
+            Err(error @ EnrollError::Unreachable { is_clock_behind: true, .. })
+                if on_early_clock == OnEarlyClock::Wait =>
+            {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(
-                        error = message,
+                        error = error.to_string(),
                         "cannot use the invitation yet because this host's clock is behind; waiting for the system clock to be set"
                     );
                 }
                 sleep(CLOCK_RETRY).await;
             }
-            result => return result.map_err(|error| error.message),
+            result => return result,
         }
     }
 }
@@ -97,7 +137,7 @@ pub async fn redeem_invitation(
 /// Requests a certificate without an invitation (`auto_encrypt`).
 ///
 /// # Errors
-/// A server rejected the request, or all servers failed. In the second case, the message has each server's error.
+/// A server rejected the request, or all servers failed.
 pub async fn request_auto_encrypt(
     env: &Env,
     applicant: &Enrollee,
@@ -105,8 +145,8 @@ pub async fn request_auto_encrypt(
     tls: &AgentTls,
     token: String,
     https: Option<AlternativeNames>,
-) -> Result<Credentials, String> {
-    let key = NewKey::generate().map_err(|error| error.to_string())?;
+) -> Result<Credentials, EnrollError> {
+    let key = NewKey::generate()?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
@@ -116,9 +156,7 @@ pub async fn request_auto_encrypt(
         token,
         https,
     };
-    request_from_any(env, applicant, servers, Trust::Configured(tls), &key, &request)
-        .await
-        .map_err(|error| error.message)
+    request_from_any(env, applicant, servers, Trust::Configured(tls), &key, &request).await
 }
 
 /// How a server is verified.
@@ -133,17 +171,14 @@ enum Trust<'a> {
 /// Renews a certificate.
 ///
 /// # Errors
-/// A server rejected the request, or all servers failed. In the second case, the message has each server's error.
+/// A server rejected the request, or all servers failed.
 pub async fn renew(
     env: &Env,
     applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
     held: &IssuedCertificate,
-) -> Result<Credentials, String> {
-    let (key, old_key) = (
-        NewKey::generate().map_err(|error| error.to_string())?,
-        NewKey::of_pem(&held.key).map_err(|error| error.to_string())?,
-    );
+) -> Result<Credentials, EnrollError> {
+    let (key, old_key) = (NewKey::generate()?, NewKey::of_pem(&held.key)?);
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
@@ -151,33 +186,25 @@ pub async fn renew(
         invitation: None,
         renewal: Some(RenewalCredential {
             certificate: held.chain.clone(),
-            signature: STANDARD.encode(old_key.sign(&key.public()).map_err(|error| error.to_string())?),
+            signature: STANDARD.encode(old_key.sign(&key.public())?),
         }),
         ..EnrollRequest::default()
     };
     let authority = digest(&held.authority)?;
-    request_from_any(env, applicant, servers, Trust::PinnedCa(authority), &key, &request)
-        .await
-        .map_err(|error| error.message)
+    request_from_any(env, applicant, servers, Trust::PinnedCa(authority), &key, &request).await
 }
 
-/// Why a certificate request failed.
-struct RequestError {
-    message: String,
-    /// Whether a server's certificate is not valid yet, as happens before the local clock is set.
-    is_clock_behind: bool,
-}
-
-impl From<String> for RequestError {
-    fn from(message: String) -> Self {
-        RequestError { message, is_clock_behind: false }
-    }
-}
-
-impl From<PinnedError> for RequestError {
-    fn from(error: PinnedError) -> Self {
-        RequestError { message: error.to_string(), is_clock_behind: matches!(error, PinnedError::ClockBehind(_)) }
-    }
+/// Why a connection to one server failed.
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error(transparent)]
+    Network(#[from] io::Error),
+    #[error(transparent)]
+    PinnedTls(#[from] PinnedError),
+    #[error(transparent)]
+    ConfiguredTls(#[from] agent_tls::ConnectError),
+    #[error("the connection attempt timed out")]
+    Timeout,
 }
 
 async fn request_from_any(
@@ -187,60 +214,45 @@ async fn request_from_any(
     trust: Trust<'_>,
     key: &NewKey,
     request: &EnrollRequest,
-) -> Result<Credentials, RequestError> {
-    let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
+) -> Result<Credentials, EnrollError> {
+    let request = serde_json::to_vec(request).map_err(EnrollError::Encode)?;
     let (mut reasons, mut is_clock_behind) = (Vec::new(), false);
     for server in servers {
         let connecting = async {
             let authority = match trust {
-                Trust::Configured(tls) => {
-                    return Ok(tls
-                        .connect_anonymously(&*env.network, server)
-                        .await
-                        .map_err(|error| error.to_string())?);
-                }
+                Trust::Configured(tls) => return Ok(tls.connect_anonymously(&*env.network, server).await?),
                 Trust::PinnedCa(authority) => authority,
             };
-            let stream = env.network.connect(server).await.map_err(|error| error.to_string())?;
-            connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone())
-                .await
-                .map_err(RequestError::from)
+            let stream = env.network.connect(server).await?;
+            Ok(connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone()).await?)
         };
-        let stream = timeout(CONNECT_TIMEOUT, connecting)
-            .await
-            .unwrap_or_else(|_| Err("the connection attempt timed out".to_owned().into()));
+        let stream = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or(Err(ConnectError::Timeout));
         let answer = match stream {
             Ok(stream) => enroll(stream, request.clone().into()).await,
             Err(error) => {
-                is_clock_behind |= error.is_clock_behind;
-                Err(CallError::NotSent(error.message))
+                is_clock_behind |= matches!(error, ConnectError::PinnedTls(PinnedError::ClockBehind(_)));
+                Err(CallError::NotSent(error.to_string()))
             }
         };
         match answer {
-            Ok(answer) => return Ok(decode_credentials(&answer, trust, key)?),
+            Ok(answer) => return decode_credentials(&answer, trust, key),
             // The other servers would reject the request too.
-            Err(CallError::Refused(why)) => return Err(why.into()),
+            Err(CallError::Refused(why)) => return Err(EnrollError::Rejected(why)),
             Err(CallError::NotSent(why) | CallError::Lost(why)) => reasons.push(format!("{server}: {why}")),
         }
     }
     match reasons.is_empty() {
-        true => Err("no known servers".to_owned().into()),
-        false => Err(RequestError {
-            message: format!("no server responded to the certificate request: {}", reasons.join("; ")),
-            is_clock_behind,
-        }),
+        true => Err(EnrollError::NoServers),
+        false => Err(EnrollError::Unreachable { reasons, is_clock_behind }),
     }
 }
 
-fn decode_credentials(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, String> {
-    let answer: EnrollResponse =
-        serde_json::from_slice(answer).map_err(|error| format!("could not decode the server's response: {error}"))?;
+fn decode_credentials(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, EnrollError> {
+    let answer: EnrollResponse = serde_json::from_slice(answer).map_err(EnrollError::Decode)?;
     if let Trust::PinnedCa(authority) = trust
         && digest(&answer.authority)? != authority
     {
-        return Err("the server returned a certificate from a CA other than the one in this agent's invitation or \
-            current certificate"
-            .to_owned());
+        return Err(EnrollError::WrongCa);
     }
     let chain = format!("{}{}", answer.certificate, answer.authority);
     let issued =
@@ -262,7 +274,7 @@ pub fn datacenter_of(issued: &IssuedCertificate) -> Option<String> {
 ///
 /// # Errors
 /// The text contains no certificate.
-pub fn digest(authority: &str) -> Result<Digest, String> {
+pub fn digest(authority: &str) -> Result<Digest, EnrollError> {
     let read = CertificateDer::from_pem_slice(authority.as_bytes());
-    read.map(|authority| Digest::of(&authority)).map_err(|error| format!("could not parse the CA certificate: {error}"))
+    read.map(|authority| Digest::of(&authority)).map_err(EnrollError::InvalidCa)
 }

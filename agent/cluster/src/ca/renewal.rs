@@ -15,7 +15,9 @@ use agent_tls::{AgentTls, ConfigError, IssuedCertificate, PortTls, validity_of};
 
 use super::RenewalTimer;
 use super::certificate_file::CertificateFile;
-use super::joining::{Credentials, Enrollee, OnEarlyClock, redeem_invitation, renew, request_auto_encrypt};
+use super::joining::{
+    Credentials, EnrollError, Enrollee, OnEarlyClock, redeem_invitation, renew, request_auto_encrypt,
+};
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
 
@@ -90,8 +92,19 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     }
 }
 
+/// Why this agent has no new certificate.
+#[derive(Debug, thiserror::Error)]
+enum RenewalError {
+    #[error(transparent)]
+    Request(EnrollError),
+    #[error("cannot request a certificate for this agent because auto_encrypt.tls is no longer set")]
+    NoCredential,
+    #[error("the new certificate has expired or is not yet valid: check the clocks of this host and the servers")]
+    InvalidDates,
+}
+
 /// Tries each credential that this agent has. Returns the first error if none is accepted.
-async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, String> {
+async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, RenewalError> {
     let Deps { env, applicant, tls, .. } = deps;
     let servers = alive_servers(deps).await;
     let (settings, mut errors) = (tls.settings(), Vec::new());
@@ -115,9 +128,7 @@ async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Creden
     {
         return Ok(issued);
     }
-    Err(errors.into_iter().next().unwrap_or_else(|| {
-        "cannot request a certificate for this agent because auto_encrypt.tls is no longer set".to_owned()
-    }))
+    Err(errors.into_iter().next().map_or(RenewalError::NoCredential, RenewalError::Request))
 }
 
 /// Waits until gossip knows a live server.
@@ -142,13 +153,10 @@ fn period(certificate: &IssuedCertificate) -> ValidityPeriod {
 
 /// Rejects a new certificate that is not valid now, so that a server with a wrong clock cannot replace a working
 /// certificate.
-fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, String> {
+fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, RenewalError> {
     match period(&issued.agent).contains(env.clock.wall_ms()) {
         true => Ok(issued),
-        false => {
-            Err("the new certificate has expired or is not yet valid: check the clocks of this host and the servers"
-                .to_owned())
-        }
+        false => Err(RenewalError::InvalidDates),
     }
 }
 

@@ -19,6 +19,49 @@ use tokio::sync::watch;
 /// How long peer changes are batched before they are written.
 const PEERS_WRITE_DELAY: Duration = Duration::from_millis(500);
 
+/// Why a string is not a gossip key.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyError {
+    /// The string is not valid base64. The message matches Go's.
+    #[error("{0}")]
+    Base64(String),
+    /// The key has an unsupported size.
+    #[error("{0}")]
+    Size(String),
+}
+
+/// Why the keyring cannot be loaded or saved.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum KeyringError {
+    /// A key to save is invalid.
+    #[error(transparent)]
+    InvalidKey(#[from] KeyError),
+    /// The file cannot be read.
+    #[error("could not use the keyring {}: {error}", path.display())]
+    Read { path: PathBuf, error: io::Error },
+    /// The file's content is invalid.
+    #[error("could not use the keyring {}: {error}", path.display())]
+    Malformed { path: PathBuf, error: KeyringParseError },
+    /// The file cannot be written.
+    #[error("could not save the keyring {}: {error}", path.display())]
+    Write { path: PathBuf, error: io::Error },
+}
+
+/// Why the content of a keyring file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyringParseError {
+    /// The content is not a JSON list of strings.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// A key is invalid.
+    #[error(transparent)]
+    InvalidKey(#[from] KeyError),
+    /// The list is empty.
+    #[error("the file contains no gossip keys: restore it from a backup, or delete it to use the `encrypt` setting")]
+    Empty,
+}
+
 /// The peers to rejoin at the next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Peers {
@@ -46,9 +89,7 @@ impl Files {
     ///
     /// # Errors
     /// The file cannot be read or written, or is invalid. The message includes its path.
-    pub(super) fn load_keys(&self, configured: Option<Key>) -> Result<KeyRing, String> {
-        let explain =
-            |error: &dyn std::fmt::Display| format!("could not use the keyring {}: {error}", self.keys.display());
+    pub(super) fn load_keys(&self, configured: Option<Key>) -> Result<KeyRing, KeyringError> {
         let text = match read(&self.keys, |text| parse_keys(text).is_ok()) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -58,9 +99,9 @@ impl Files {
                 }
                 return Ok(ring);
             }
-            Err(error) => return Err(explain(&error)),
+            Err(error) => return Err(KeyringError::Read { path: self.keys.clone(), error }),
         };
-        let ring = parse_keys(&text).map_err(|error| explain(&error))?;
+        let ring = parse_keys(&text).map_err(|error| KeyringError::Malformed { path: self.keys.clone(), error })?;
         if configured.is_some_and(|key| ring.primary() != Some(&key)) {
             tracing::warn!(
                 "the `encrypt` setting is ignored because the keyring file {} takes precedence: use \
@@ -75,11 +116,11 @@ impl Files {
     ///
     /// # Errors
     /// The file cannot be written. The message includes its path, and the old file is unchanged.
-    pub(super) fn store_keys(&self, ring: &KeyRing) -> Result<(), String> {
+    pub(super) fn store_keys(&self, ring: &KeyRing) -> Result<(), KeyringError> {
         let texts: Vec<String> = ring.keys().map(encode_key).collect();
         let text = serde_json::to_string_pretty(&texts).expect("strings are serializable");
         let stored = mirrored::write(&self.keys, text.as_bytes());
-        stored.map_err(|error| format!("could not save the keyring {}: {error}", self.keys.display()))
+        stored.map_err(|error| KeyringError::Write { path: self.keys.clone(), error })
     }
 
     /// Loads the peers of the previous run; none if it left gracefully. An unreadable file only logs a warning.
@@ -142,11 +183,11 @@ pub(super) async fn persist_peers(files: Files, mut changed: watch::Receiver<Arc
 ///
 /// # Errors
 /// A key is invalid, or the file cannot be written.
-pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), String> {
+pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), KeyringError> {
     if keys.is_empty() {
         return Ok(());
     }
-    let keys = keys.iter().map(|key| decode_key(key)).collect::<Result<Vec<Key>, String>>()?;
+    let keys = keys.iter().map(|key| decode_key(key)).collect::<Result<Vec<Key>, _>>()?;
     Files::in_data_dir(data_dir).store_keys(&KeyRing::new(keys))
 }
 
@@ -159,20 +200,14 @@ pub fn encode_key(key: &Key) -> String {
 ///
 /// # Errors
 /// The string is not valid base64, or not a valid key.
-pub fn decode_key(text: &str) -> Result<Key, String> {
-    Key::new(&go::base64::decode(text.as_bytes())?)
+pub fn decode_key(text: &str) -> Result<Key, KeyError> {
+    Key::new(&go::base64::decode(text.as_bytes()).map_err(KeyError::Base64)?).map_err(KeyError::Size)
 }
 
-fn parse_keys(text: &str) -> Result<KeyRing, String> {
-    let encoded: Vec<String> = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let ring = KeyRing::new(encoded.iter().map(|key| decode_key(key)).collect::<Result<Vec<Key>, String>>()?);
-    if ring.is_empty() {
-        Err("the file contains no gossip keys: restore it from a backup, or delete it to use the \
-            `encrypt` setting"
-            .to_owned())
-    } else {
-        Ok(ring)
-    }
+fn parse_keys(text: &str) -> Result<KeyRing, KeyringParseError> {
+    let encoded: Vec<String> = serde_json::from_str(text)?;
+    let ring = KeyRing::new(encoded.iter().map(|key| decode_key(key)).collect::<Result<Vec<Key>, _>>()?);
+    if ring.is_empty() { Err(KeyringParseError::Empty) } else { Ok(ring) }
 }
 
 fn read(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<String> {
@@ -223,7 +258,7 @@ mod tests {
         let files = Files::in_data_dir(folder.path());
         for text in ["", "[]", "[\"x\"]", "[\"Zm9v\"]", "{}"] {
             agent_runtime::durable_file::replace_secret(&files.keys, text.as_bytes()).expect("written");
-            let refused = files.load_keys(None).expect_err(text);
+            let refused = files.load_keys(None).expect_err(text).to_string();
             assert!(
                 refused.starts_with("could not use the keyring ") && refused.contains("local.keyring"),
                 "{refused}"

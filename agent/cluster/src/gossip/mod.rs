@@ -39,8 +39,7 @@ use tokio::task::JoinSet;
 use self::published::LatestValue;
 
 pub use addresses::resolve;
-pub use files::save_keyring;
-pub use files::{decode_key, encode_key};
+pub use files::{KeyError, KeyringError, KeyringParseError, decode_key, encode_key, save_keyring};
 pub use handle::{GossipError, GossipHandle, JoinError, Roster};
 pub use settings::{MemberIdentity, PoolSettings, RetryJoin};
 pub use user_events::{ReceivedEvents, UserEventFilter};
@@ -70,9 +69,12 @@ pub enum StartError {
         /// The cause.
         error: io::Error,
     },
-    /// A file cannot be used. The message includes its path and the remedy.
-    #[error("{0}")]
-    File(String),
+    /// The keyring file cannot be used.
+    #[error(transparent)]
+    Keyring(#[from] KeyringError),
+    /// The task that loads the keyring panicked or was canceled.
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
 }
 
 fn bind_failure(error: &io::Error) -> String {
@@ -119,7 +121,7 @@ pub struct Deps {
 /// becomes true.
 ///
 /// # Errors
-/// [`StartError::File`] if the keyring cannot be used.
+/// [`StartError::Keyring`] if the keyring cannot be used.
 pub async fn start(
     deps: Deps,
     tasks: &mut JoinSet<()>,
@@ -175,8 +177,7 @@ async fn load_keys(settings: &PoolSettings, files: Option<files::Files>) -> Resu
     let Some(files) = files.filter(|_| settings.keyring_file) else {
         return Ok(KeyRing::new(configured));
     };
-    let read = tokio::task::spawn_blocking(move || files.load_keys(configured)).await;
-    read.map_err(|error| StartError::File(error.to_string()))?.map_err(StartError::File)
+    Ok(tokio::task::spawn_blocking(move || files.load_keys(configured)).await??)
 }
 
 /// Creates the state machine's random number generator, with a full-size seed.

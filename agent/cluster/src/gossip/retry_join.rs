@@ -25,17 +25,22 @@ pub type Discover = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, Strin
 /// The [`Discover`] function that always fails, for an agent that must not use the host's network, as in the simulator.
 pub const NO_PROVIDERS: Discover = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
 
+/// The limit on join attempts was reached. The message matches Consul's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("agent: max join LAN retry exhausted, exiting")]
+pub struct RetriesExhausted;
+
 /// Retries joining until a member responds, and again after losing all needed members. Returns immediately if there are
 /// no addresses. With an attempt limit, each attempt takes its full interval, and only the attempts before the first
 /// success count toward the limit.
 ///
 /// # Errors
-/// The attempt limit was reached. The message matches Consul's.
+/// The attempt limit was reached.
 pub async fn maintain_membership(
     pool: GossipHandle,
     wanted: RetryJoin,
     discover: Discover,
-) -> Result<(), &'static str> {
+) -> Result<(), RetriesExhausted> {
     if wanted.addresses.is_empty() {
         return Ok(());
     }
@@ -53,14 +58,14 @@ pub async fn maintain_membership(
 }
 
 /// Retries the initial join until a member responds.
-async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Result<(), &'static str> {
+async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Result<(), RetriesExhausted> {
     let RetryJoin { addresses, interval, attempts_max } = wanted;
     let mut attempts = 0;
     let mut backoff = Backoff::new(if *attempts_max > 0 { *interval } else { JOIN_BACKOFF_MIN }, *interval);
     while !join(pool, addresses, discover).await {
         attempts += 1;
         if *attempts_max > 0 && attempts > *attempts_max {
-            return Err("agent: max join LAN retry exhausted, exiting");
+            return Err(RetriesExhausted);
         }
         let pause = backoff.next_delay();
         tracing::warn!(cluster = "LAN", retry_interval = ?pause, "Join cluster failed, will retry");

@@ -248,12 +248,12 @@ impl Task {
     /// Saves the keyring, so that keys are on disk before the change is acknowledged.
     async fn save_keyring(&self, ring: KeyRing) {
         let Some(files) = self.keys.clone() else { return };
-        let kept = tokio::task::spawn_blocking(move || files.store_keys(&ring)).await;
-        if let Err(error) = kept.unwrap_or_else(|error| Err(error.to_string())) {
-            tracing::error!(
-                "the gossip keyring change was not saved and will be lost when this agent restarts ({error})"
-            );
-        }
+        let error = match tokio::task::spawn_blocking(move || files.store_keys(&ring)).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::error!("the gossip keyring change was not saved and will be lost when this agent restarts ({error})");
     }
 
     fn publish_roster(&self) {

@@ -6,14 +6,29 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::acl::jwt::{Jwt, RemoteKeys};
 use agent_core::acl::key_cache::{KeyCache, MAX_AGE};
-use agent_core::acl::key_set::{Discovery, KeySet};
+use agent_core::acl::key_set::{Discovery, KeySet, KeySetError};
 use agent_runtime::env::Env;
-use agent_tls::fetch::{Client, append_path, parse_url, resolve_reference};
+use agent_tls::fetch::{Client, FetchError, UrlError, append_path, parse_url, resolve_reference};
 use parking_lot::{Mutex, MutexGuard};
 use url::Url;
 
+use super::{LoginError, MethodError};
+
 /// The time limit of a fetch, including discovery and redirects.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why the keys of an issuer could not be fetched.
+#[derive(Debug, thiserror::Error)]
+enum KeyFetchError {
+    #[error(transparent)]
+    Request(#[from] FetchError),
+    #[error("the issuer did not respond within {FETCH_TIMEOUT:?}")]
+    Timeout,
+    #[error(transparent)]
+    Malformed(#[from] KeySetError),
+    #[error("the discovery document's jwks_uri {0}")]
+    InvalidJwksUri(UrlError),
+}
 
 pub(super) struct Issuer {
     source: RemoteKeys,
@@ -25,13 +40,15 @@ pub(super) struct Issuer {
 }
 
 impl Issuer {
-    pub(super) fn new(source: RemoteKeys) -> Result<Issuer, String> {
-        let [url_name, ca_name] = source.setting_names();
-        let url = parse_url(&source.url, false).map_err(|why| format!("{url_name} {why}"))?;
+    pub(super) fn new(source: RemoteKeys) -> Result<Issuer, MethodError> {
+        let [url_setting, ca_setting] = source.setting_names();
+        let url =
+            parse_url(&source.url, false).map_err(|error| MethodError::InvalidUrl { setting: url_setting, error })?;
         if url.scheme() != "https" && !source.ca_pem.is_empty() {
-            return Err(format!("{url_name} must be an https:// URL if {ca_name} is set"));
+            return Err(MethodError::CaWithoutHttps { url_setting, ca_setting });
         }
-        let client = Client::new(&source.ca_pem).map_err(|why| format!("{ca_name} {why}"))?;
+        let client =
+            Client::new(&source.ca_pem).map_err(|error| MethodError::InvalidCa { setting: ca_setting, error })?;
         Ok(Issuer { source, url, client, cache: Mutex::new(KeyCache::new(MAX_AGE)), fetching: Arc::default() })
     }
 
@@ -42,7 +59,7 @@ impl Issuer {
         env: &Env,
         method: &str,
         token: &Jwt<'_>,
-    ) -> Result<Arc<KeySet>, String> {
+    ) -> Result<Arc<KeySet>, LoginError> {
         let arrived = env.now();
         let signing_keys = || {
             let fresh = self.cache().fresh_keys(env.now());
@@ -64,14 +81,14 @@ impl Issuer {
                 issuer.refresh(&env, &method, due).await;
                 drop(turn);
             });
-            refresh.await.map_err(|error| error.to_string())?;
+            refresh.await?;
         }
         let (keys, is_failing) = {
             let cache = self.cache();
             (cache.usable_keys(env.now()), cache.is_failing())
         };
         keys.filter(|keys| !is_failing || token.is_signed_by(keys))
-            .ok_or_else(|| format!("could not fetch the signing keys of auth method {method:?}: see the server's log"))
+            .ok_or_else(|| LoginError::IssuerUnavailable(method.to_owned()))
     }
 
     fn cache(&self) -> MutexGuard<'_, KeyCache> {
@@ -82,7 +99,7 @@ impl Issuer {
         tokio::time::sleep_until(env.deadline(due)).await;
         let started = env.now();
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.fetch(env)).await;
-        let fetched = fetched.unwrap_or_else(|_| Err(format!("the issuer did not respond within {FETCH_TIMEOUT:?}")));
+        let fetched = fetched.unwrap_or(Err(KeyFetchError::Timeout));
         match &fetched {
             Err(error) => tracing::warn!(method, %error, "could not fetch the signing keys of an auth method"),
             Ok(keys) if keys.is_empty() => tracing::warn!(method, "the issuer publishes no supported signing key"),
@@ -91,19 +108,13 @@ impl Issuer {
         self.cache().record(started, env.now(), fetched.ok());
     }
 
-    async fn fetch(&self, env: &Env) -> Result<KeySet, String> {
+    async fn fetch(&self, env: &Env) -> Result<KeySet, KeyFetchError> {
         if !self.source.is_discovered {
-            return KeySet::parse(&self.client.get(env, &self.url).await.map_err(|error| error.to_string())?)
-                .map_err(|error| error.to_string());
+            return Ok(KeySet::parse(&self.client.get(env, &self.url).await?)?);
         }
-        let document =
-            self.client.get(env, &append_path(&self.url, Discovery::PATH)).await.map_err(|error| error.to_string())?;
-        let Discovery { issuer, jwks_uri } =
-            Discovery::parse(&document, &self.source.url).map_err(|error| error.to_string())?;
-        let url = resolve_reference(&self.url, &jwks_uri)
-            .map_err(|why| format!("the discovery document's jwks_uri {why}"))?;
-        Ok(KeySet::parse(&self.client.get(env, &url).await.map_err(|error| error.to_string())?)
-            .map_err(|error| error.to_string())?
-            .issued_by(issuer))
+        let document = self.client.get(env, &append_path(&self.url, Discovery::PATH)).await?;
+        let Discovery { issuer, jwks_uri } = Discovery::parse(&document, &self.source.url)?;
+        let url = resolve_reference(&self.url, &jwks_uri).map_err(KeyFetchError::InvalidJwksUri)?;
+        Ok(KeySet::parse(&self.client.get(env, &url).await?)?.issued_by(issuer))
     }
 }

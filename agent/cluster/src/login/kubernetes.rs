@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use url::Url;
 
+use super::{LoginError, MethodError};
+
 /// The time limit of a review, including the wait for a slot.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -23,7 +25,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 enum Failure {
     /// The token is invalid. The client receives the reason.
-    Rejected(String),
+    Rejected(ReviewError),
     /// The API server did not decide whether the token is valid. The reason is logged.
     Unavailable(String),
 }
@@ -37,11 +39,13 @@ pub(super) struct Reviewer {
 }
 
 impl Reviewer {
-    pub(super) fn new(server: ApiServer) -> Result<Reviewer, String> {
+    pub(super) fn new(server: ApiServer) -> Result<Reviewer, MethodError> {
         Ok(Reviewer {
             // Both requests carry credentials.
-            url: parse_url(&server.url, true).map_err(|why| format!("Config.Host {why}"))?,
-            client: Client::new(&server.ca_pem).map_err(|why| format!("Config.CACert {why}"))?,
+            url: parse_url(&server.url, true)
+                .map_err(|error| MethodError::InvalidUrl { setting: "Config.Host", error })?,
+            client: Client::new(&server.ca_pem)
+                .map_err(|error| MethodError::InvalidCa { setting: "Config.CACert", error })?,
             token: server.token,
             slots: Semaphore::new(REVIEWS_MAX),
             next_warning: Mutex::new(Instant::START),
@@ -49,10 +53,10 @@ impl Reviewer {
     }
 
     /// The service account that `token` belongs to.
-    pub(super) async fn review(&self, env: &Env, method: &str, token: &str) -> Result<ServiceAccount, String> {
+    pub(super) async fn review(&self, env: &Env, method: &str, token: &str) -> Result<ServiceAccount, LoginError> {
         let error = match tokio::time::timeout(REVIEW_TIMEOUT, self.look_up(env, token)).await {
             Ok(Ok(account)) => return Ok(account),
-            Ok(Err(Failure::Rejected(reason))) => return Err(reason),
+            Ok(Err(Failure::Rejected(reason))) => return Err(LoginError::ReviewRejected(reason)),
             Ok(Err(Failure::Unavailable(error))) => error,
             Err(_) => format!("the API server did not respond within {REVIEW_TIMEOUT:?}"),
         };
@@ -61,16 +65,15 @@ impl Reviewer {
             *next_warning = env.now() + WARNING_INTERVAL;
             tracing::warn!(method, %error, "could not review a Kubernetes service account token");
         }
-        Err(format!("could not query the Kubernetes API server of auth method {method:?}: see the server's log"))
+        Err(LoginError::ApiServerUnavailable(method.to_owned()))
     }
 
     async fn look_up(&self, env: &Env, token: &str) -> Result<ServiceAccount, Failure> {
         let _slot = self.slots.acquire().await;
         let review = self.call(env, REVIEW_PATH, Some(review_request(token))).await?;
-        let rejected = |error: ReviewError| Failure::Rejected(error.to_string());
-        let account = ServiceAccount::from_review(&review).map_err(rejected)?;
+        let account = ServiceAccount::from_review(&review).map_err(Failure::Rejected)?;
         let object = self.call(env, &account.path(), None).await?;
-        account.with_annotations(&object).map_err(rejected)
+        account.with_annotations(&object).map_err(Failure::Rejected)
     }
 
     /// Sends a request to the API server. The body of an error response is dropped, because it may repeat a token.

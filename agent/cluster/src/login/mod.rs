@@ -2,6 +2,7 @@
 //!
 //! Login needs no token, so errors sent to the client omit addresses and causes. The server logs those details instead.
 
+mod error;
 mod issuer;
 mod kubernetes;
 
@@ -19,6 +20,7 @@ use agent_runtime::env::Env;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
+pub use error::{LoginError, MethodError};
 use issuer::Issuer;
 use kubernetes::Reviewer;
 
@@ -31,16 +33,14 @@ enum Verifier {
 }
 
 impl Verifier {
-    fn new(kind: &str, settings: &Map<String, Value>) -> Result<Verifier, String> {
+    fn new(kind: &str, settings: &Map<String, Value>) -> Result<Verifier, MethodError> {
         match kind {
-            JWT => match key_source(settings).map_err(|error| error.to_string())? {
+            JWT => match key_source(settings)? {
                 KeySource::Static(_) => Ok(Verifier::StaticKeys),
                 KeySource::Remote(remote) => Ok(Verifier::Issuer(Arc::new(Issuer::new(remote)?))),
             },
-            KUBERNETES => Ok(Verifier::Kubernetes(Arc::new(Reviewer::new(
-                ApiServer::from_settings(settings).map_err(|error| error.to_string())?,
-            )?))),
-            _ => Err(format!("auth methods of type {kind:?} are not supported")),
+            KUBERNETES => Ok(Verifier::Kubernetes(Arc::new(Reviewer::new(ApiServer::from_settings(settings)?)?))),
+            _ => Err(MethodError::UnsupportedType(kind.to_owned())),
         }
     }
 }
@@ -49,7 +49,7 @@ impl Verifier {
 ///
 /// # Errors
 /// A setting is invalid. The message names the setting.
-pub fn validate(kind: &str, settings: &Map<String, Value>) -> Result<(), String> {
+pub fn validate(kind: &str, settings: &Map<String, Value>) -> Result<(), MethodError> {
     Verifier::new(kind, settings).map(drop)
 }
 
@@ -72,25 +72,23 @@ impl Authenticator {
     /// Verifies a bearer token with an auth method.
     ///
     /// # Errors
-    /// The token is rejected, or could not be verified. The message gives the reason.
+    /// The token is rejected, or could not be verified.
     pub async fn authenticate(
         &self,
         env: &Env,
         store: &Store,
         method: &Record,
         token: &str,
-    ) -> Result<Identity, String> {
+    ) -> Result<Identity, LoginError> {
         let none = Map::new();
         let settings = method.members.get("Config").and_then(Value::as_object).unwrap_or(&none);
         // A malformed token causes no request.
-        let parsed = Jwt::parse(token).map_err(|error| error.to_string())?;
+        let parsed = Jwt::parse(token)?;
         match self.verifier(store, method, settings)? {
-            Verifier::StaticKeys => {
-                jwt::verify(token, settings, env.clock.wall_ms()).map_err(|error| error.to_string())
-            }
+            Verifier::StaticKeys => Ok(jwt::verify(token, settings, env.clock.wall_ms())?),
             Verifier::Issuer(issuer) => {
                 let keys = issuer.keys_for(env, &method.id, &parsed).await?;
-                parsed.verify(&keys, settings, env.clock.wall_ms()).map_err(|error| error.to_string())
+                Ok(parsed.verify(&keys, settings, env.clock.wall_ms())?)
             }
             Verifier::Kubernetes(reviewer) => {
                 let account = reviewer.review(env, &method.id, token).await?;
@@ -99,7 +97,7 @@ impl Authenticator {
         }
     }
 
-    fn verifier(&self, store: &Store, method: &Record, settings: &Map<String, Value>) -> Result<Verifier, String> {
+    fn verifier(&self, store: &Store, method: &Record, settings: &Map<String, Value>) -> Result<Verifier, MethodError> {
         let mut methods = self.methods.lock();
         let is_current = |entry: &&CacheEntry| entry.modify_index == method.modify_index && entry.settings == *settings;
         if let Some(entry) = methods.get(&method.id).filter(is_current) {

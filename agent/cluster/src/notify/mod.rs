@@ -35,6 +35,20 @@ pub trait NotificationSender: Send + Sync {
     }
 }
 
+/// Why a delivery attempt failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SendError {
+    /// This server has no notifier with this name.
+    #[error("this server has no notify block named {0:?}")]
+    UnknownNotifier(String),
+    /// This server has no [`NotificationSender`].
+    #[error("this server cannot run plugins")]
+    NoSender,
+    /// The notifier's plugin failed, with this message.
+    #[error("{0}")]
+    Plugin(String),
+}
+
 /// The delivery attempts of one notifier since this server started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attempts {
@@ -82,11 +96,13 @@ impl Notifiers {
     ///
     /// # Errors
     /// The notifier does not exist on this server, or the attempt failed.
-    pub async fn send(&self, name: &str, notification: &Notification) -> Result<(), String> {
+    pub async fn send(&self, name: &str, notification: &Notification) -> Result<(), SendError> {
         match (self.declarations().get(name), &self.sender) {
-            (Some(settings), Some(sender)) => sender.send(name, settings, notification).await,
-            (None, _) => Err(format!("this server has no notify block named {name:?}")),
-            (_, None) => Err("this server cannot run plugins".to_owned()),
+            (Some(settings), Some(sender)) => {
+                sender.send(name, settings, notification).await.map_err(SendError::Plugin)
+            }
+            (None, _) => Err(SendError::UnknownNotifier(name.to_owned())),
+            (_, None) => Err(SendError::NoSender),
         }
     }
 

@@ -85,7 +85,7 @@ async fn deliver(deps: Arc<Deps>, name: String, leadership: Leadership, message:
     if deps.consensus.barrier(ReadMode::Quorum).await.is_err() || deps.consensus.leadership() != leadership {
         return Err("this server could not confirm that it is still the leader".to_owned());
     }
-    deps.notifiers.send(&name, &message).await?;
+    deps.notifiers.send(&name, &message).await.map_err(|error| error.to_string())?;
     tracing::info!(notifier = %name, id = %message.id, title = %message.title, "delivered a notification");
     Ok(())
 }

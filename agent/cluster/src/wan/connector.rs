@@ -6,13 +6,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::ca::invitation::Invitation;
+use agent_core::ca::invitation::{Invitation, InvitationError};
 use agent_core::fleet::handshake_limit::HandshakeLimit;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialSchedule, Origin, Outcome, Server, Target};
 use agent_runtime::accept::{AddressCounts, Slot};
-use agent_tls::WanTls;
-use agent_uplink::{Dialer, IncomingConnection, Quic, Uplink, reset_key};
+use agent_tls::{ConfigError, WanTls};
+use agent_uplink::reset_key::ResetKeyError;
+use agent_uplink::{Dialer, EndpointError, IncomingConnection, Quic, Uplink, reset_key};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -76,13 +77,37 @@ struct Connector {
     sites: JoinSet<()>,
 }
 
+/// Why the WAN listener could not start.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum StartError {
+    /// [`Wan::run`] was called twice.
+    #[error("could not start the WAN listener because it is already running")]
+    AlreadyRunning,
+    /// The TLS settings are unusable.
+    #[error(transparent)]
+    Tls(#[from] ConfigError),
+    /// The QUIC reset key cannot be loaded.
+    #[error(transparent)]
+    ResetKey(#[from] ResetKeyError),
+    /// The task that loads the reset key panicked or was canceled.
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    /// The port cannot be opened.
+    #[error("could not listen for WAN connections on {address}: {error}")]
+    Listen { address: SocketAddr, error: EndpointError },
+    /// A join address is a malformed invitation.
+    #[error(transparent)]
+    Invitation(#[from] InvitationError),
+}
+
 /// Opens the WAN port and maintains the connections until the future is dropped.
 pub(super) async fn run(
     wan: &Arc<Wan>,
     deps: Deps,
     fleet: Arc<dyn SiteConnections>,
     mut joins: mpsc::Receiver<Join>,
-) -> Result<(), String> {
+) -> Result<(), StartError> {
     let mut certificates = deps.tls.changes();
     let mut connector = Connector::start(wan, deps, Arc::clone(&fleet)).await?;
     let mut changed = connector.links.changed.subscribe();
@@ -120,10 +145,10 @@ pub(super) async fn run(
 
 impl Connector {
     /// Waits for a certificate, and opens the port.
-    async fn start(wan: &Arc<Wan>, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Result<Connector, String> {
+    async fn start(wan: &Arc<Wan>, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Result<Connector, StartError> {
         let mut certificates = deps.tls.changes();
         let tls = loop {
-            match deps.tls.for_wan().await.map_err(|error| error.to_string())? {
+            match deps.tls.for_wan().await? {
                 Some(tls) => break Arc::new(tls),
                 None => certificates.next().await,
             }
@@ -131,14 +156,14 @@ impl Connector {
         let settings = &wan.settings;
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
         let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
-        let key = key.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        let key = key.await??;
         let quic = Quic::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
-            .map_err(|error| format!("could not listen for WAN connections on {}: {error}", settings.bind))?;
+            .map_err(|error| StartError::Listen { address: settings.bind, error })?;
         tracing::info!(address = %settings.bind, "Started WAN server");
         let links = Links::new(wan, deps, fleet);
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
         for text in settings.join.iter().filter(|text| Invitation::for_site(text).is_none()) {
-            schedule.add(text, Origin::Configured).map_err(|error| error.to_string())?;
+            schedule.add(text, Origin::Configured)?;
         }
         links.peers.set_dialer(quic.dialer(), Arc::clone(&tls));
         links.fleet.set_dialer(quic.dialer(), Arc::clone(&tls));

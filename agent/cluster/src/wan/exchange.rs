@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, open};
+use crate::rpc::frame::{FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, open};
 use crate::rpc::{DnsHead, HttpHead};
 
 /// The maximum number of servers in an envelope: one for each hop of a route.
@@ -190,8 +190,8 @@ pub(super) async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized),
 }
 
 /// Splits a message into its head and payload.
-pub fn split_message<'a, T: Deserialize<'a>>(message: &'a Bytes) -> Result<(T, Bytes), String> {
-    let (head, payload) = open(message).map_err(|error| error.to_string())?;
+pub fn split_message<'a, T: Deserialize<'a>>(message: &'a Bytes) -> Result<(T, Bytes), FrameError> {
+    let (head, payload) = open(message)?;
     Ok((head, message.slice_ref(payload)))
 }
 

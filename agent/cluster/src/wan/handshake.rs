@@ -21,11 +21,11 @@ use super::admission::admit;
 use super::exchange::{
     Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal, split_message, write,
 };
-use super::links::Links;
+use super::links::{InvalidPoolState, Links};
 use super::site_connections::ServeSite;
 use super::trust::{VerifiedServer, identify, identify_by_digest};
 use crate::gossip::resolve;
-use crate::rpc::frame::ReplyHead;
+use crate::rpc::frame::{FrameError, ReplyHead};
 
 /// The time limit for the QUIC handshake.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -55,6 +55,11 @@ pub(super) enum ConnectError {
     /// The handshake was rejected.
     #[error("{0}")]
     Rejected(String),
+    /// A handshake message cannot be decoded.
+    #[error(transparent)]
+    Malformed(#[from] FrameError),
+    #[error(transparent)]
+    InvalidPoolState(#[from] InvalidPoolState),
     #[error("{0}")]
     Failed(String),
 }
@@ -74,7 +79,9 @@ impl ConnectError {
             ConnectError::OwnAddress | ConnectError::Hub => Outcome::OwnAddress,
             ConnectError::Excluded(datacenter, _) => Outcome::Excluded(datacenter.clone()),
             ConnectError::Rejected(cause) => Outcome::Rejected(cause.clone()),
-            ConnectError::Failed(cause) => Outcome::Failed(cause.clone()),
+            ConnectError::Malformed(_) | ConnectError::InvalidPoolState(_) | ConnectError::Failed(_) => {
+                Outcome::Failed(self.to_string())
+            }
         }
     }
 }

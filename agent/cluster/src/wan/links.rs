@@ -3,6 +3,7 @@
 mod gossip;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,11 +13,13 @@ use agent_core::wan::cache::Relation;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{Input, Pool, Server};
 use agent_runtime::env::{Env, Stream};
-use agent_uplink::Uplink;
+use agent_uplink::{StreamError, Uplink};
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
+
+pub(super) use gossip::InvalidPoolState;
 
 use super::cache::SharedRemoteCache;
 use super::exchange::{Envelope, WanRequest, write};
@@ -36,15 +39,24 @@ pub(super) struct Path {
     pub rtt_us: u64,
 }
 
+/// Why a request could not be sent on a path.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OpenError {
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error(transparent)]
+    Write(#[from] io::Error),
+}
+
 impl Path {
     /// Opens a stream and sends a request on it.
-    pub async fn open(&self, request: WanRequest<'_>, payload: &[u8]) -> Result<Box<dyn Stream>, String> {
+    pub async fn open(&self, request: WanRequest<'_>, payload: &[u8]) -> Result<Box<dyn Stream>, OpenError> {
         if request.is_client_request() {
             self.uplink.record_request();
         }
-        let mut stream = self.uplink.open().await.map_err(|error| error.to_string())?;
+        let mut stream = self.uplink.open().await?;
         let envelope = Envelope { through: self.behind.clone(), asks: request };
-        write(&mut stream, &envelope, payload).await.map_err(|error| error.to_string())?;
+        write(&mut stream, &envelope, payload).await?;
         Ok(stream)
     }
 }

@@ -71,9 +71,10 @@ use crate::rpc::RpcHandlers;
 pub use cache::RemoteDnsQuery;
 use cache::SharedRemoteCache;
 use connector::Join;
+pub use connector::StartError;
 use links::Links;
 pub use names::RemoteQueryResult;
-pub use peers::PEER_PARAMETERS;
+pub use peers::{PEER_PARAMETERS, RedeemError};
 pub use remote::RemoteError;
 use site_connections::SiteConnections;
 pub use views::{FailureView, LinkView};
@@ -336,11 +337,11 @@ impl Wan {
     /// Maintains the WAN connections for as long as the future is polled.
     ///
     /// # Errors
-    /// The port cannot be opened. The message gives the cause.
-    pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), String> {
+    /// The listener cannot start.
+    pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), StartError> {
         self.until_open_requested().await;
         let joins = self.to_join.lock().take();
-        let joins = joins.ok_or("could not start the WAN listener because it is already running")?;
+        let joins = joins.ok_or(StartError::AlreadyRunning)?;
         let fleet = self.fleet.get().cloned().expect("a server attaches its fleet before it starts its tasks");
         connector::run(&self, deps, fleet, joins).await
     }

@@ -304,8 +304,8 @@ async fn send_peer_handshake(
     let envelope = Envelope { through: Vec::new(), asks: WanRequest::Peer(Box::new(who)) };
     write(&mut stream, &envelope, &[]).await.map_err(|error| error.to_string())?;
     let answer = read_up_to(&mut stream, PEER_HANDSHAKE_BYTES_MAX).await.map_err(|error| error.to_string())?;
-    match split_message::<ReplyHead<'_>>(&answer)? {
-        (ReplyHead::Done, said) => Ok(split_message::<PeerInfo>(&said)?.0),
+    match split_message::<ReplyHead<'_>>(&answer).map_err(|error| error.to_string())? {
+        (ReplyHead::Done, said) => Ok(split_message::<PeerInfo>(&said).map_err(|error| error.to_string())?.0),
         (ReplyHead::Refused(why), _) => Err(why.into_owned()),
         _ => Err("the server does not support the peering protocol".to_owned()),
     }
@@ -340,25 +340,55 @@ pub(super) async fn accept_peer_handshake(
     judged.map(|name| (name, id))
 }
 
+/// Why a peering token could not be redeemed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message documents the fields")]
+pub enum RedeemError {
+    /// The WAN port is disabled.
+    #[error("{PORT_DISABLED}")]
+    PortDisabled,
+    /// This port did not open in time.
+    #[error("this server is not listening on WAN port {0} yet: try again")]
+    NotListening(u16),
+    /// The agent is shutting down.
+    #[error("the agent is shutting down")]
+    ShuttingDown,
+    /// The WAN listener is not running.
+    #[error("the WAN listener of this server has not started yet: try again")]
+    NotStarted,
+    /// This server has no certificate to present.
+    #[error("this server has no certificate yet: try again")]
+    NoCertificate,
+    /// The token lists no server.
+    #[error("the peering token contains no server address")]
+    NoAddress,
+    /// Every server was unreachable or rejected the token. The fields describe the last attempt.
+    #[error("peering with {address} failed: {cause}")]
+    Handshake { address: String, cause: String },
+}
+
 impl Wan {
     /// Redeems a peering token and returns the peer's description of itself. `from` is the local ID of the peering.
     ///
     /// # Errors
     /// No server of the peer responds or accepts the token.
-    pub async fn redeem_peering_token(&self, token: &Token, authority: &[u8], from: &str) -> Result<PeerInfo, String> {
+    pub async fn redeem_peering_token(
+        &self,
+        token: &Token,
+        authority: &[u8],
+        from: &str,
+    ) -> Result<PeerInfo, RedeemError> {
         if self.port() == 0 {
-            return Err(PORT_DISABLED.to_owned());
+            return Err(RedeemError::PortDisabled);
         }
         self.request_open();
         let mut opened = self.watch_open_port();
         let is_open = timeout(OPEN_TIMEOUT, opened.wait_for(Option::is_some)).await;
-        is_open
-            .map_err(|_| format!("this server is not listening on WAN port {} yet: try again", self.port()))?
-            .map_err(|_| "the agent is shutting down")?;
-        let links = self.open_links().ok_or("the WAN listener of this server has not started yet: try again")?;
+        is_open.map_err(|_| RedeemError::NotListening(self.port()))?.map_err(|_| RedeemError::ShuttingDown)?;
+        let links = self.open_links().ok_or(RedeemError::NotStarted)?;
         let dialling = links.peers.dialling.borrow().clone();
-        let (dialer, tls) = dialling.ok_or("this server has no certificate yet: try again")?;
-        let mut failure = "the peering token contains no server address".to_owned();
+        let (dialer, tls) = dialling.ok_or(RedeemError::NoCertificate)?;
+        let mut failure = RedeemError::NoAddress;
         for address in &token.server_addresses {
             let target = Target {
                 name: String::new(),
@@ -373,7 +403,7 @@ impl Wan {
                     uplink.close(Disconnect::Introduced.to_wire());
                     return Ok(about);
                 }
-                Err(why) => failure = format!("peering with {address} failed: {why}"),
+                Err(cause) => failure = RedeemError::Handshake { address: address.clone(), cause },
             }
         }
         Err(failure)

@@ -165,7 +165,7 @@ impl Wan {
         let links = self.links_to(target)?;
         let ask = |path: Path| async move {
             let (answer, stream) = send_and_read_head(&path, WanRequest::Proxy(to.clone()), &[]).await?;
-            match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
+            match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)?.0 {
                 ReplyHead::Done => Ok(stream),
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
                 _ => Err(CallError::Lost(
@@ -208,7 +208,7 @@ impl Wan {
         }
         let asks = WanRequest::Dns { head: question.head.clone(), wan_addresses: self.settings.wan_addresses };
         let (answer, _) = send_hedged_read(&path, || send_and_read_head(&path, asks.clone(), &question.packet)).await?;
-        match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)? {
+        match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)? {
             (ReplyHead::Dns(head), packet) => Ok(DnsAnswer { head, packet }),
             (ReplyHead::Refused(why), _) => Err(CallError::Refused(why.into_owned())),
             _ => Err(CallError::Lost(
@@ -308,7 +308,7 @@ async fn send_and_read_head(
     asks: WanRequest<'_>,
     payload: &[u8],
 ) -> Result<(Bytes, Box<dyn Stream>), CallError> {
-    let mut stream = path.open(asks, payload).await.map_err(CallError::NotSent)?;
+    let mut stream = path.open(asks, payload).await.map_err(|error| CallError::NotSent(error.to_string()))?;
     let answer = read(&mut stream).await.map_err(connection_lost_error)?;
     Ok((answer, stream))
 }
@@ -362,7 +362,7 @@ async fn http_via_path(
         true => send_hedged_read(&path, ask).await?,
         false => ask().await?,
     };
-    match split_message::<ReplyHead<'_>>(&answer).map_err(CallError::Lost)?.0 {
+    match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)?.0 {
         ReplyHead::Http { status, headers } => {
             let status = StatusCode::from_u16(status).map_err(connection_lost_error)?;
             let headers = header_map(&headers, &answer);

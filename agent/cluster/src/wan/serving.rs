@@ -129,7 +129,7 @@ async fn read_and_dispatch(
     let bytes_max = if peer.is_some() { HEAD_BYTES_MAX } else { HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX };
     let reading = timeout(READ_TIMEOUT, read_up_to(&mut stream, bytes_max));
     let message = reading.await.map_err(|error| error.to_string())?.map_err(io_error_text)?;
-    let (Envelope { through, asks }, payload) = split_message(&message)?;
+    let (Envelope { through, asks }, payload) = split_message(&message).map_err(|error| error.to_string())?;
     if asks.is_client_request() {
         uplink.record_request();
     }
@@ -173,7 +173,8 @@ async fn read_and_dispatch(
         WanRequest::Sibling(request) => links.fleet.serve_sibling(request, stream).await.map_err(io_error_text)?,
         WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {
-            write(&mut stream, &ReplyHead::Done, &links.respond_to_sync(&payload)?).await.map_err(io_error_text)?;
+            let view = links.respond_to_sync(&payload).map_err(|error| error.to_string())?;
+            write(&mut stream, &ReplyHead::Done, &view).await.map_err(io_error_text)?;
         }
         WanRequest::Dns { head, wan_addresses } => {
             let answer = match links.deps.serve.dns_from_remote(head, payload, wan_addresses).await {

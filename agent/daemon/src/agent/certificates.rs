@@ -26,7 +26,7 @@ impl Settings {
             return if self.config.gossip.invitation.is_some() { Err(error.to_owned()) } else { Ok(()) };
         };
         let file = CertificateFile::for_agent(data_dir);
-        self.issued = file.load()?;
+        self.issued = file.load().map_err(|error| error.to_string())?;
         // Certificate files and `auto_encrypt` do not depend on the stored certificate.
         let is_needed = self.config.agent_tls.cert_file.is_empty() && !self.config.agent_tls.asks_for_certificate;
         if let Some(joined) = self.issued.as_ref().filter(|_| is_needed).and_then(joining::datacenter_of)
@@ -50,8 +50,8 @@ impl Settings {
         }
         let accepted = joining::redeem_invitation(env, &self.enrollee(), invitation, OnEarlyClock::Wait).await;
         let credentials = accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
-        gossip::save_keyring(data_dir, &credentials.gossip_keys)?;
-        file.store(&credentials.agent)?;
+        gossip::save_keyring(data_dir, &credentials.gossip_keys).map_err(|error| error.to_string())?;
+        file.store(&credentials.agent).map_err(|error| error.to_string())?;
         tracing::info!(datacenter = invitation.datacenter, "obtained an agent certificate");
         self.issued = Some(credentials.agent);
         Ok(())
@@ -75,7 +75,7 @@ impl Settings {
         };
         let Some(current) = state.authority() else { return Ok(!others.iter().any(|other| is_listed(other.address))) };
         let mut cas = state.former_cas().into_iter().chain([current]);
-        Ok(!cas.any(|ca| joining::digest(&ca.certificate) == Ok(invitation.authority)))
+        Ok(!cas.any(|ca| joining::digest(&ca.certificate).is_ok_and(|digest| digest == invitation.authority)))
     }
 }
 

@@ -119,7 +119,7 @@ enum Event {
     /// A watchdog notification to the service manager is due.
     Beat,
     RaftStopped(String),
-    JoinFailed(&'static str),
+    JoinFailed(retry_join::RetriesExhausted),
     /// The host has a new routable address, and either had none before or lost the advertised one.
     OtherAddress(IpAddr),
 }
@@ -230,7 +230,11 @@ async fn run_agent(
 }
 
 /// Retries joining the cluster. Resolves only on permanent failure, and never while the host has no network.
-async fn retry_join_until_failure(pool: GossipHandle, wanted: RetryJoin, has_no_network: bool) -> &'static str {
+async fn retry_join_until_failure(
+    pool: GossipHandle,
+    wanted: RetryJoin,
+    has_no_network: bool,
+) -> retry_join::RetriesExhausted {
     match retry_join::maintain_membership(pool, wanted, crate::auto_join::discover).await {
         Err(reason) if !has_no_network => reason,
         Ok(()) | Err(_) => std::future::pending().await,

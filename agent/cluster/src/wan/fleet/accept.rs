@@ -64,7 +64,7 @@ pub(super) async fn handshake(
     let receiving = async {
         let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
         let message = read_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
-        Ok::<_, String>((split_message::<Hello>(&message)?.0, stream))
+        Ok::<_, String>((split_message::<Hello>(&message).map_err(|error| error.to_string())?.0, stream))
     };
     let received = timeout(HELLO_TIMEOUT, receiving).await;
     let (hello, mut stream) = received.map_err(|_| "timed out waiting for the site's handshake")??;

@@ -159,7 +159,7 @@ impl Connection {
             return Ok(self.respond(stream, overloaded_response()).await?);
         };
         let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
-        match split_message(&message).map_err(ServeError::Malformed)? {
+        match split_message(&message).map_err(|error| ServeError::Malformed(error.to_string()))? {
             (SiteRequest::Ping, _) => write(&mut stream, &(), &[]).await?,
             (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
             (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,

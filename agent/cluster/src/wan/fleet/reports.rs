@@ -199,8 +199,9 @@ impl Fleet {
             if length > UPDATE_BYTES_MAX {
                 return Err(StreamEnd::Malformed(format!("the site's report is too large ({length} bytes)")));
             }
-            let update: ReportUpdate =
-                split_message(&read_exactly(from_site, length).await?).map_err(StreamEnd::Malformed)?.0;
+            let update: ReportUpdate = split_message(&read_exactly(from_site, length).await?)
+                .map_err(|error| StreamEnd::Malformed(error.to_string()))?
+                .0;
             let answered = update.request.min(*requests.sent.borrow());
             while answered <= *requests.answered.borrow() && !bucket.lock().try_take(REPORT_RATE_LIMIT, self.env.now())
             {

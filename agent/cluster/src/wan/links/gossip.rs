@@ -1,15 +1,17 @@
 //! Drives the WAN pool's state machine: its timers, its messages and the state sync between neighbors.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::wan::cache::Relation;
 use agent_core::wan::{Exchange, Input, Output};
 use agent_uplink::Uplink;
+use tokio::time::error::Elapsed;
 use tokio::time::{sleep_until, timeout};
 
-use super::{Links, Name, Path};
-use crate::rpc::frame::ReplyHead;
+use super::{Links, Name, OpenError, Path};
+use crate::rpc::frame::{FrameError, ReplyHead};
 use crate::wan::exchange::{WanRequest, read, split_message};
 
 /// The limit on gossip messages in flight. A batch has one message for each neighbor.
@@ -26,6 +28,30 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a neighbor that runs version 0.6 is polled. This equals the probe interval of that version.
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Another server's view of the pool cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid WAN pool state: {0}")]
+pub(in crate::wan) struct InvalidPoolState(postcard::Error);
+
+/// Why a state sync with a neighbor failed.
+#[derive(Debug, thiserror::Error)]
+enum SyncError {
+    #[error("the connection is closed")]
+    Closed,
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error(transparent)]
+    Timeout(#[from] Elapsed),
+    #[error("the server rejected the request")]
+    Rejected,
+    #[error(transparent)]
+    MalformedResponse(#[from] FrameError),
+    #[error(transparent)]
+    MalformedView(#[from] postcard::Error),
+}
 
 impl Links {
     /// Passes an input to the pool and carries out its actions.
@@ -112,14 +138,14 @@ impl Links {
     }
 
     /// Merges another server's encoded view of the pool. Returns the digest that was sent with the view.
-    pub fn merge(self: &Arc<Self>, encoded: &[u8]) -> Result<Option<[u8; 32]>, String> {
-        let (view, digest) = Exchange::decode(encoded).map_err(|error| format!("invalid WAN pool state: {error}"))?;
+    pub fn merge(self: &Arc<Self>, encoded: &[u8]) -> Result<Option<[u8; 32]>, InvalidPoolState> {
+        let (view, digest) = Exchange::decode(encoded).map_err(InvalidPoolState)?;
         self.step(Input::Exchange(view));
         Ok(digest)
     }
 
     /// Responds to a state sync. The response is empty if the digests match.
-    pub fn respond_to_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, String> {
+    pub fn respond_to_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
         let (remote_digest, view) = (self.merge(request)?, self.view());
         let response = if remote_digest == Some(view.digest()) { Exchange::default() } else { view };
         Ok(response.encode(None))
@@ -132,22 +158,22 @@ impl Links {
             if self.request_sync(&name, Exchange::default()).await? {
                 self.request_sync(&name, self.view()).await?;
             }
-            Ok::<(), String>(())
+            Ok::<(), SyncError>(())
         };
-        if let Err(error) = timeout(SYNC_TIMEOUT, syncing).await.unwrap_or_else(|elapsed| Err(elapsed.to_string())) {
+        if let Err(error) = timeout(SYNC_TIMEOUT, syncing).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::debug!(server = %name, %error, "WAN state sync failed");
         }
     }
 
     /// Sends `offer` and merges the response. Returns whether the neighbor's view still differs.
-    async fn request_sync(self: &Arc<Self>, name: &str, offer: Exchange) -> Result<bool, String> {
-        let path = self.direct_path(name).ok_or("the connection is closed")?;
+    async fn request_sync(self: &Arc<Self>, name: &str, offer: Exchange) -> Result<bool, SyncError> {
+        let path = self.direct_path(name).ok_or(SyncError::Closed)?;
         let mut stream = path.open(WanRequest::Exchange, &offer.encode(Some(self.view().digest()))).await?;
-        let response = read(&mut stream).await.map_err(|error| error.to_string())?;
+        let response = read(&mut stream).await?;
         let (ReplyHead::Done, payload) = split_message::<ReplyHead<'_>>(&response)? else {
-            return Err("the server rejected the request".to_owned());
+            return Err(SyncError::Rejected);
         };
-        let (view, _) = Exchange::decode(&payload).map_err(|error| error.to_string())?;
+        let (view, _) = Exchange::decode(&payload)?;
         let remote_digest = (!view.is_empty()).then(|| view.digest());
         self.step(Input::Exchange(view));
         Ok(remote_digest.is_some_and(|digest| digest != self.view().digest()))
