@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::{Delta, Problem, Report};
 use crate::Instant;
+use crate::backoff::Backoff;
 use crate::token_bucket::{Rate, TokenBucket};
 
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -140,6 +141,6 @@ impl Pacer {
 
     fn interval(&self) -> Duration {
         let reports = (self.debt.as_secs() / DEBT_PER_REPORT.as_secs()) as u32;
-        (INTERVAL_MIN * (1 << reports.saturating_sub(FREE_REPORTS))).min(INTERVAL_MAX)
+        Backoff::new(INTERVAL_MIN, INTERVAL_MAX).doubled(reports.saturating_sub(FREE_REPORTS))
     }
 }

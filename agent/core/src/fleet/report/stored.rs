@@ -2,10 +2,12 @@
 //! occasionally.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::{Cause, Report};
+use crate::backoff::Backoff;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
 use crate::state::State;
@@ -20,10 +22,9 @@ const ATTRIBUTION_MS: u64 = 10 * 60 * 1000;
 const ONLINE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 const OFFLINE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
-/// The number of consecutive prompt writes after which the next write waits for `BACKOFF_MS`. The wait then doubles
-/// with each write.
+/// The number of consecutive prompt writes after which the next write waits for `BACKOFF`.
 const PROMPT_WRITES: u32 = 3;
-const BACKOFF_MS: u64 = 4 * 60 * 1000;
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_INTERVAL_MS));
 
 /// When a cause first appeared in the reports of a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,11 +130,11 @@ impl SavedReport {
     pub fn prompt_write_due_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
         let (saved, report) = (&self.stored.report, &current.report);
         let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES) {
-            Some(excess) if !self.reaches_desired_revision(current, desired) => BACKOFF_MS << excess.min(4),
+            Some(excess) if !self.reaches_desired_revision(current, desired) => BACKOFF.doubled(excess).as_secs() * 1000,
             _ => 0,
         };
         (saved.applied != report.applied || saved.health() != report.health())
-            .then(|| self.written_ms + backoff_ms.min(ONLINE_INTERVAL_MS))
+            .then(|| self.written_ms + backoff_ms)
     }
 
     /// The streak after writing `current` in place of this report.
