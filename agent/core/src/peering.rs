@@ -21,9 +21,9 @@ pub use disconnect::Disconnect;
 use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Default as ByDefault, ResolvedToken};
 use crate::digest::Digest;
-use crate::leader::reconcile::SERVER_SERVICE;
 use crate::mesh::{self, Entry};
 use crate::state::State;
+use crate::state::catalog::SERVER_SERVICE;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 

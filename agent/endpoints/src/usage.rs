@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_core::state::catalog::SERVER_SERVICE;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
@@ -17,9 +18,6 @@ use super::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/operator/usage" => usage).needs(Access::Read, Resource::Operator)];
-
-/// The servers' own service name, which is not billable.
-const SERVER_SERVICE_NAME: &str = "consul";
 
 /// The maximum size of a response from another datacenter.
 const REMOTE_BYTES_MAX: usize = 64 << 10;
@@ -86,9 +84,7 @@ fn count(state: &State) -> Usage {
         services: names.len(),
         service_instances: state.services.len(),
         connect_service_instances: mesh.collect(),
-        billable_service_instances: services()
-            .filter(|one| one.kind.is_empty() && one.name != SERVER_SERVICE_NAME)
-            .count(),
+        billable_service_instances: services().filter(|one| one.kind.is_empty() && one.name != SERVER_SERVICE).count(),
         nodes: state.nodes.len(),
     }
 }

@@ -334,7 +334,7 @@ fn anonymous_requests_to_a_remote_datacenter_are_subject_to_acls() {
     assert!(invited, "{line}");
     let line = line.lines().next().expect("it prints the invitation");
     let far = start(Binary::Lictor, &["-datacenter=far", "-retry-join-wan", line]);
-    until(AGENT_TIMEOUT, "the other data centre", || {
+    until(AGENT_TIMEOUT, "the other datacenter", || {
         let known = send(hub.address, "GET", "/v1/catalog/datacenters", "").text();
         known.contains("far").then_some(())
     });

@@ -38,7 +38,7 @@ fn datacenters(agent: &Agent) -> Vec<String> {
 }
 
 fn wait_for_datacenters(agent: &Agent, names: &[&str]) {
-    until(AGENT_TIMEOUT, "all data centres", || {
+    until(AGENT_TIMEOUT, "all datacenters", || {
         let mut known = datacenters(agent);
         assert_eq!(known.first().map(String::as_str), names.first().copied(), "its own comes first");
         known.sort();
@@ -74,7 +74,7 @@ fn a_hub_and_its_spokes_query_each_other_by_datacenter_name() {
         let unknown = request(agent.address, "GET", "/v1/kv/where?dc=nowhere", b"");
         assert_eq!((unknown.status, unknown.text().as_str()), (500, "No path to datacenter"));
         let invitation = request(agent.address, "PUT", "/v1/operator/invitation?dc=hub", b"{}");
-        assert_eq!(invitation.status == 200, from == "hub", "nobody invites into another data centre");
+        assert_eq!(invitation.status == 200, from == "hub", "nobody invites into another datacenter");
     }
     let (succeeded, said) = spokes[0].command(&["rtt", "-wan", "n-west.west"]);
     assert!(succeeded && said.contains("n-west.west <-> n-east.east rtt:"), "{said}");
@@ -111,7 +111,7 @@ fn a_blocking_query_is_forwarded_to_a_remote_datacenter() {
     let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
     wait_for_datacenters(&hub, &["hub", "spoke"]);
     let mut far = Connection::open(hub.address).expect("the agent accepts connections");
-    let before = far.request("GET", "/v1/kv/later?dc=spoke", b"").expect("the other data centre answers");
+    let before = far.request("GET", "/v1/kv/later?dc=spoke", b"").expect("the other datacenter answers");
     let index = before.header("x-consul-index").expect("every read has one").to_owned();
     let path = format!("/v1/kv/later?dc=spoke&raw&wait=25s&index={index}");
     let waiting = thread::spawn(move || far.request("GET", &path, b""));

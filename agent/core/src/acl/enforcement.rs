@@ -8,8 +8,8 @@
 use serde_json::json;
 
 use super::record::Record;
-use crate::leader::reconcile::SERVER_SERVICE;
 use crate::level::ACLS;
+use crate::state::catalog::SERVER_SERVICE;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, State};
 

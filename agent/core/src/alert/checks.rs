@@ -9,10 +9,9 @@ use super::settings::CheckFilter;
 use super::tracker::{Condition, Observation};
 use super::truncated;
 use crate::digest::Digest;
-use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::plugin::notification::{AffectedCheck, Severity};
 use crate::state::State;
-use crate::state::catalog::{NodeTable, SERF_HEALTH};
+use crate::state::catalog::{NODE_MAINTENANCE_ID, NodeTable, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, CheckId, NodeName, Status, fold};
 
 /// The maximum length of a name or ID in a message, in bytes.

@@ -12,10 +12,9 @@ use super::declarations::{Cleanup, DEPARTED_GRACE, alert_documents_after_restore
 use super::settings::{CheckFilter, Policy, SecretConfig, Sources};
 use super::tracker::Condition;
 use super::*;
-use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::plugin::notification::Event;
 use crate::split_mix::SplitMix64;
-use crate::state::catalog::SERF_HEALTH;
+use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::Status::{self, Critical, Passing, Warning};
 use crate::state::tables::{Check, Collection, Document};
 use crate::state::trial::{StateHarness, check, node, registration, service};

@@ -5,13 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::state::catalog::SERF_HEALTH;
+use crate::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
 use crate::state::command::{Command, Register};
 use crate::state::tables::{Check, Node, Service, State, Status, fold};
 use agent_gossip as gossip;
-
-/// The ID and name of the service that every server is registered as.
-pub const SERVER_SERVICE: &str = "consul";
 
 /// The output of [`SERF_HEALTH`] while the agent is alive. Clients depend on this exact text.
 pub const SERF_ALIVE_OUTPUT: &str = "Agent alive and reachable";

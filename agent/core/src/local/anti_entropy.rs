@@ -10,9 +10,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::view::{LocalCheck, LocalService, LocalView};
-use crate::leader::reconcile::SERVER_SERVICE;
 use crate::state::Command;
-use crate::state::catalog::SERF_HEALTH;
+use crate::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
 use crate::state::command::Register;
 use crate::state::tables::{Check, CheckId, Node, Service, ServiceId, State};
 

@@ -36,12 +36,6 @@ pub use machine::{Local, Settings};
 pub use permits::ProxyAddresses;
 pub use view::{LocalCheck, LocalService, LocalView, Source};
 
-/// The ID of the node maintenance check.
-pub const NODE_MAINTENANCE_ID: &str = "_node_maintenance";
-
-/// The ID prefix of a service maintenance check. The service ID follows it.
-pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
-
 /// The maximum number of services per agent.
 pub const SERVICES_MAX: usize = 16_384;
 

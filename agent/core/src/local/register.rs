@@ -13,10 +13,11 @@ use super::permits::ProxyAddresses;
 use super::sidecar::PROXY;
 use super::timers::Alarm;
 use super::view::{LocalCheck, LocalService, Source};
-use super::{CHECKS_MAX, ExternalSource, NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, SERVICES_MAX};
+use super::{CHECKS_MAX, ExternalSource, SERVICES_MAX};
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::{Denial, Origin};
+use crate::state::catalog::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, Service, Status};
 
 /// The minimum check interval, in milliseconds.

@@ -2,7 +2,7 @@
 
 use serde::{Serialize, Serializer};
 
-use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use crate::state::catalog::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, Status};
 
 /// A health state, ordered from worst to best.

@@ -16,9 +16,9 @@ use serde::Serialize;
 
 use crate::acl::Resource;
 use crate::history::History;
-use crate::leader::reconcile::SERVER_SERVICE;
 use crate::mesh::gateway;
 use crate::state::State;
+use crate::state::catalog::SERVER_SERVICE;
 use crate::state::tables::{Check, Index, Node, UnixMs};
 use crate::watch::Topic;
 

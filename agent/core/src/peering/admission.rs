@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(
             state.update_peer_info("west", peer_info("east.consul")).map(|change| change.is_some()),
             Ok(true),
-            "its data centre is news"
+            "its datacenter is news"
         );
         assert_eq!(state.update_peer_info("unknown", peer_info("")), Ok(None));
         for name in ["east", "west"] {

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use agent_core::local::{LocalView, NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
+use agent_core::local::LocalView;
+use agent_core::state::catalog::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use agent_core::state::tables::{Check, Status};
 
 /// The aggregated status of several checks, ordered from best to worst.

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
-use agent_core::state::catalog::SERF_HEALTH;
+use agent_core::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
 use agent_render::language::{FunctionError, Functions};
 use agent_render::{Delimiters, Dialect, Template, Value};
 

@@ -136,7 +136,7 @@ pub const PARTS: &[Part] = &[
     Part { long: true, ..part("pool", "a pool of three servers and 97 clients, idle", LICTOR_AND_CONSUL, pool::pool) },
     Part {
         long: true,
-        ..part("sites", "another data centre is asked through bad weather; as root", LICTOR_AND_CONSUL, sites::read)
+        ..part("sites", "reads from another datacenter over a lossy link; needs root", LICTOR_AND_CONSUL, sites::read)
     },
     Part { long: true, ..part("fleet", "a hub with 5,000 sites, or --sites N", &[Kind::Lictor], fleet::fleet) },
     Part { long: true, ..part("backup", "the memory to save and restore 1 GB", &[Kind::Lictor], backup::backup) },

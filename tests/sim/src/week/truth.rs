@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_core::leader::reconcile::SERVER_SERVICE;
 use agent_core::state::State;
-use agent_core::state::catalog::SERF_HEALTH;
+use agent_core::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
 use agent_core::state::tables::{Node, Status};
 use agent_raft::Server;
 

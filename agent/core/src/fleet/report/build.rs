@@ -6,10 +6,8 @@ use std::time::Duration;
 use super::{Cause, NodeState, NodeStatus, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
 use crate::acl::{Access, Permissions, Resource};
 use crate::fleet::desired::RevisionId;
-use crate::leader::reconcile::SERVER_SERVICE;
-use crate::local::{NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::State;
-use crate::state::catalog::SERF_HEALTH;
+use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVER_SERVICE, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, Status, fold};
 
 /// The inputs of a report that the site's leader has in addition to the catalog.

@@ -130,11 +130,12 @@ impl SavedReport {
     pub fn prompt_write_due_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
         let (saved, report) = (&self.stored.report, &current.report);
         let backoff_ms = match self.streak.checked_sub(PROMPT_WRITES) {
-            Some(excess) if !self.reaches_desired_revision(current, desired) => BACKOFF.doubled(excess).as_secs() * 1000,
+            Some(excess) if !self.reaches_desired_revision(current, desired) => {
+                BACKOFF.doubled(excess).as_secs() * 1000
+            }
             _ => 0,
         };
-        (saved.applied != report.applied || saved.health() != report.health())
-            .then(|| self.written_ms + backoff_ms)
+        (saved.applied != report.applied || saved.health() != report.health()).then(|| self.written_ms + backoff_ms)
     }
 
     /// The streak after writing `current` in place of this report.

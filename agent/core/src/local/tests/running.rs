@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::origin::Policy;
+use crate::state::catalog::NODE_MAINTENANCE_ID;
 
 #[test]
 fn a_ttl_check_keeps_its_status_until_the_ttl_expires() {

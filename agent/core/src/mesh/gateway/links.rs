@@ -8,13 +8,12 @@ use serde_json::Value;
 use super::route::Route;
 use super::shapes::{ApiGateway, IngressGateway, IngressListener, LinkedService, TerminatingGateway};
 use super::{check_tenancy, port, protocol};
-use crate::leader::reconcile::SERVER_SERVICE;
 use crate::mesh::Kind;
 use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, text_in};
 use crate::mesh::intention::ALL;
 use crate::state::State;
-use crate::state::catalog::HealthInstance;
+use crate::state::catalog::{HealthInstance, SERVER_SERVICE};
 use crate::state::tables::{Collection, Index, ServiceName, fold};
 use crate::watch::Topic;
 

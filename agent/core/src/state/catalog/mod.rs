@@ -41,6 +41,15 @@ use crate::watch::Topic;
 /// The ID of the check that reports whether a node's agent is alive.
 pub const SERF_HEALTH: &str = "serfHealth";
 
+/// The ID and name of the service that every server is registered as.
+pub const SERVER_SERVICE: &str = "consul";
+
+/// The ID of the node maintenance check.
+pub const NODE_MAINTENANCE_ID: &str = "_node_maintenance";
+
+/// The ID prefix of a service maintenance check. The service ID follows it.
+pub const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
+
 impl Topic {
     /// The topic for changes to any field of any service instance. Its index is
     /// [`super::tables::TableIndexes::services`].
