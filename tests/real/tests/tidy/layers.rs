@@ -1,9 +1,9 @@
-//! The manifests under `agent/` follow the layers in ARCHITECTURE.md.
+//! The crates and modules under `agent/` follow the layers in ARCHITECTURE.md.
 
 use std::collections::BTreeSet;
 use std::fs;
 
-use super::root;
+use super::{files, root};
 
 /// Returns the dependencies of a crate, including its transitive dependencies through other crates under `agent/`.
 fn dependencies(name: &str) -> BTreeSet<String> {
@@ -43,4 +43,17 @@ fn api_clients_build_without_raft_and_wasmtime() {
 #[test]
 fn the_cluster_and_dns_crates_build_without_wasmtime() {
     assert_independent(&["cluster", "dns"], &["wasmtime"]);
+}
+
+#[test]
+fn the_wan_transport_imports_nothing_from_the_fleet_module() {
+    let (directory, mut sources) = (root().join("agent/cluster/src/wan"), Vec::new());
+    files(&directory, ".rs", &mut sources);
+    sources.retain(|path| !path.starts_with(directory.join("fleet")));
+    assert!(!sources.is_empty());
+    for path in sources {
+        let source = fs::read_to_string(&path).expect("a readable file");
+        let imports_fleet = ["super::fleet", "wan::fleet", "use fleet"].iter().any(|name| source.contains(name));
+        assert!(!imports_fleet, "{} must use SiteConnections instead of the fleet module", path.display());
+    }
 }
