@@ -47,7 +47,7 @@ pub enum LockError {
     LimitConflict {
         /// The limit in the key.
         stored: usize,
-        /// The limit of this contender.
+        /// The limit that this contender requested.
         requested: usize,
     },
     /// The semaphore's key has an invalid value.

@@ -88,7 +88,8 @@ impl<T> Request<T> {
         })
     }
 
-    /// As [`Request::watch`], but waits on a connection that it shares with other queries, if the agent supports that.
+    /// Turns a read into a blocking query that waits on a connection shared with other queries. Behaves like
+    /// [`Request::watch`] if the agent does not support shared connections.
     pub fn watch_over(self, streams: Arc<ChangeStreams>) -> BlockingQuery<T>
     where
         T: 'static,

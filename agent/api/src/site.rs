@@ -144,8 +144,8 @@ pub struct CauseView {
     pub sites: Vec<String>,
     /// When the first of the sites reported the failure.
     pub since: String,
-    /// The revision that directly preceded the failure at the most sites; `None` if the failure did not start right
-    /// after a revision.
+    /// The revision that most often directly preceded the failure at the affected sites; `None` if the failure did not
+    /// start right after a revision.
     pub since_revision: Option<RevisionId>,
     /// The check output or error message at one of the sites.
     pub detail: String,

@@ -37,7 +37,7 @@ pub struct TemplateState {
     pub data_error: Option<DataError>,
     /// Why the last rendering or the last command failed; empty if both succeeded.
     pub error: String,
-    /// Why the last command failed. The error outlives renderings that change nothing, until a retry succeeds.
+    /// Why the last command failed. Renderings that change nothing keep this error; only a successful retry clears it.
     #[serde(skip)]
     pub command_error: String,
     /// Whether the current runner has finished an attempt, successful or not, to write the file and run the template's
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_site_reports_a_denial_but_no_outage() {
+    fn a_site_reports_permission_errors_but_not_outage_errors() {
         for (fault, expected) in
             [(DataFault::Denied, Some("cause")), (DataFault::Unavailable, None), (DataFault::Vault, None)]
         {

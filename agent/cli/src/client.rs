@@ -43,8 +43,8 @@ impl Transport for RecordingTransport {
     }
 }
 
-/// A synchronous API client with its own runtime. Its string errors are only for display: use [`Client::api`] for typed
-/// errors.
+/// A synchronous API client with its own runtime. Methods return errors as strings, which are only for display. Use
+/// [`Client::api`] for typed errors.
 pub struct Client {
     api: agent_api::Client,
     http: HttpTransport,
@@ -153,7 +153,7 @@ impl Client {
         Ok(())
     }
 
-    /// As [`HttpTransport::events`].
+    /// Subscribes to a read as server-sent events. See [`HttpTransport::events`].
     ///
     /// # Errors
     /// As [`Client::execute`].

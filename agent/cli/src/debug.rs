@@ -45,7 +45,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..BASE
 }];
 
-/// The capture targets and their API paths. The last two are recorded for the whole duration.
+/// The capture targets and their API paths. The last two targets are recorded for the whole duration of the capture.
 const CAPTURE_TARGETS: [(&str, &str); 5] = [
     ("agent", "/v1/agent/self"),
     ("host", "/v1/agent/host"),

@@ -179,7 +179,7 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);
     command.stdin(if wish.pass_stdin { Stdio::inherit() } else { Stdio::null() });
     process_tree::prepare(&mut command);
-    // Without a shell there is no guard, so the child keeps running if `lock` is killed.
+    // If no shell is available, the guard process cannot start, so the child keeps running if `lock` is killed.
     let mut guard = Guard::start(&mut command).ok();
     let mut child = match command.spawn() {
         Ok(child) => child,

@@ -42,8 +42,8 @@ impl Guard {
         Ok(Guard(shell))
     }
 
-    /// Sends the child's PID to the guard. Only needed in the foreground of a terminal, where the child stays in this
-    /// process's group.
+    /// Sends the child's PID to the guard. The guard needs the PID only when `lock` runs in the foreground of a
+    /// terminal, where the child stays in this process's group.
     pub fn set_child(&mut self, tree: &ProcessTree) {
         if let Some(program) = tree.in_our_group() {
             self.send_line(&format!("{program}\n"));

@@ -102,7 +102,7 @@ async fn check_reload(run: &Invocation<'_>, sources: &Arc<Sources>) -> Result<()
     client_settings(&settings.consul, run.variable).map(drop)
 }
 
-/// The action to take after a session.
+/// The action to take after a session, which is one run of the template runner.
 enum AfterSession {
     Reload,
     End,
@@ -130,8 +130,8 @@ impl SignalRequests {
         if is_kill { Control::Stop } else { Control::Signal(signal) }
     }
 
-    /// Whether a reload, and so a new session, follows. A stop signal takes precedence, whether it arrived before or
-    /// after the reload signal.
+    /// Whether the configuration is reloaded and a new session starts. A stop signal cancels the reload, whether it
+    /// arrived before or after the reload signal.
     fn reloads(&self) -> bool {
         self.reload.load(Ordering::SeqCst) && !self.stop.load(Ordering::SeqCst)
     }

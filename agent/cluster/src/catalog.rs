@@ -18,7 +18,7 @@ pub trait Catalog: Send + Sync {
     }
 
     /// Reads the records of node `name` and their index. The result is as current as the leader's state. Blocks until
-    /// the index exceeds `past`, unless the servers' state has not reached the index `past`.
+    /// the records' index exceeds `past`. Does not block if the servers' state is still behind the index `past`.
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>>;
 
     /// The number of known cluster members.

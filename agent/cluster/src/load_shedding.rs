@@ -31,7 +31,7 @@ const UNMEASURED_INPUT_SHARE: u64 = 16;
 /// The timeout for receiving a request body. The body occupies part of the shared budget while it arrives.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The memory for all request bodies whose token is not known to have a write permission, in bytes.
+/// The total memory, in bytes, for the bodies of requests whose token is not known to have a write permission.
 const UNVERIFIED_BYTES_MAX: u32 = 8 << 20;
 
 /// How long a request body whose token is not known to have a write permission waits for memory.
@@ -156,7 +156,7 @@ impl LoadShedding {
         })
     }
 
-    /// Whether the request is one that [`LoadShedding::run_sheddable`] may end.
+    /// Whether [`LoadShedding::run_sheddable`] may end this request early.
     pub fn is_sheddable(&self, request: &Request) -> bool {
         self.limited.is_some() && is_blocking_query(request)
     }

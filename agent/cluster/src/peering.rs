@@ -23,7 +23,7 @@ use crate::{Server, ServerError};
 /// How long [`establish`] waits for the first permanent connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// User-defined metadata of a peering; `None` keeps what is stored.
+/// User-defined metadata of a peering; `None` keeps the stored metadata.
 type Meta = Option<BTreeMap<String, String>>;
 
 /// Why a peering operation failed.

@@ -95,8 +95,8 @@ impl Server<'_> {
         Ok(applied.reply != Reply::Bool(false))
     }
 
-    /// As [`Server::write_documents`], but a failed check-and-set is an error. Use this method if the caller cannot
-    /// continue after losing a race.
+    /// Writes documents as [`Server::write_documents`] does, but returns an error if a check-and-set fails. Use this
+    /// method if the caller cannot continue after losing a race.
     ///
     /// # Errors
     /// As [`Server::write_documents`], or [`ServerError::Conflict`] if a check-and-set failed.

@@ -161,7 +161,7 @@ pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagErr
     parse_arguments(specs, args, false)
 }
 
-/// Like `parse`, but flags may also follow positional arguments, up to `--`.
+/// Parses `args` as `parse` does, but also accepts flags after positional arguments, up to `--`.
 ///
 /// # Errors
 /// As [`parse`].

@@ -117,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_subject_involved_in_repeated_crashes_is_quarantined() {
+    fn only_a_plugin_or_template_involved_in_repeated_crashes_is_quarantined() {
         let record = record_after_crashes(&[(0, &[1, 2, 2]), (1, &[3]), (2, &[1])]);
         assert_eq!([1, 2, 3].map(|subject| is_disabled(&record, subject, 2)), [true, false, false]);
         assert!(!is_disabled(&record_after_crashes(&[(0, &[1]), (60, &[1])]), 1, 60), "the first crash is forgotten");
     }
 
     #[test]
-    fn crashes_that_do_not_involve_a_subject_do_not_prolong_its_quarantine() {
+    fn unrelated_crashes_do_not_prolong_the_quarantine_of_a_plugin_or_template() {
         let record = record_after_crashes(&[(0, &[1]), (1, &[1]), (9, &[])]);
         assert_eq!([10, 11].map(|minute| is_disabled(&record, 1, minute)), [true, false]);
     }

@@ -6,8 +6,8 @@
 
 use crate::state::growth::Growth;
 
-/// The maximum amount of the log that the journal holds. Those entries take new space only when they move to the
-/// database.
+/// The maximum number of Raft log bytes that the journal holds. Entries in the journal take additional disk space only
+/// when they move to the database.
 const JOURNAL_BYTES: u64 = 1 << 20;
 
 /// The worst-case ratio of disk space to log entry size: the database rounds an entry up to a power of two.

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_starts_at_the_beginning_of_the_history() {
+    fn a_check_timeline_starts_when_history_recording_started() {
         let mut history = History::default();
         history.record(10, Vec::new());
         history.record(20, transition("a", Some(Passing), Some(Critical)));

@@ -126,8 +126,9 @@ impl State {
     }
 }
 
-/// Returns the command that raises the datacenter's level, unless the level was written concurrently. This is the only
-/// command that is proposed before its own level is reached. The leader proposes it according to [`View::next_level`].
+/// Returns the command that raises the datacenter's feature level. The command has no effect if the level was written
+/// concurrently. It is the only command that is proposed before the datacenter has reached the level that the command
+/// needs. The leader proposes it according to [`View::next_level`].
 pub fn raise_level_command(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);

@@ -21,8 +21,9 @@ pub enum Level {
 }
 
 impl Level {
-    /// Whether a leader rejects writes that add data. Because of this rejection, the replicated state alone never
-    /// pushes memory use to the levels that fail reads, and a restarted server has enough memory to load the state.
+    /// Whether a leader rejects writes that add data at this level. Rejecting these writes keeps the replicated state
+    /// from driving memory use up to the levels at which reads fail. It also ensures that a restarted server has enough
+    /// memory to load the state.
     #[must_use]
     pub fn rejects_growth(self) -> bool {
         self >= Level::Caches

@@ -135,7 +135,8 @@ fn respond_without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, o
     }
 }
 
-/// Like [`respond`], but `recursion` says whether the agent has recursors, because `view` may not list the recursors.
+/// Writes the response to a packet, like [`respond`]. `recursion` says whether the agent has recursors, because `view`
+/// may not list them.
 pub(super) fn respond_with_recursion_flag(
     view: View<'_>,
     recursion: bool,

@@ -208,7 +208,7 @@ async fn a_reply_is_sent_from_the_queried_address() {
 }
 
 #[tokio::test]
-async fn a_second_server_on_the_same_address_is_refused() {
+async fn a_second_dns_server_cannot_bind_the_same_address() {
     let world = World::default();
     let first = world.start().await;
     let options = DnsOptions { addresses: first.addresses().to_vec(), ..world.options() };

@@ -13,8 +13,8 @@ pub(crate) fn log(step: &str, request: &[u8], reply: &[u8]) {
     tracing::debug!(name = redact(&question.name), "type" = ?question.kind, rcode, request_id = %id, "{step}");
 }
 
-/// Hides the UUIDs in a name. The ID of a prepared query is secret, because it runs the query with the query's stored
-/// token.
+/// Hides the UUIDs in a name. The ID of a prepared query is secret, because a client that knows the ID can run the
+/// query with the query's stored token.
 fn redact(name: &str) -> String {
     Vec::from_iter(name.split('.').map(|label| if uuid_error(label).is_none() { "<hidden>" } else { label })).join(".")
 }

@@ -7,8 +7,9 @@ use hyper::Method;
 use super::AgentApi;
 use super::routes::{Handler, Route};
 
-/// Routes without a rate limit. Operators need the first four routes during an overload. If the last three were
-/// rate-limited, a flood of requests could keep cached authorization decisions in use after a revocation.
+/// Routes without a rate limit. Operators need the snapshot, status, Raft and autopilot routes during an overload. If
+/// the ACL and mesh authorization routes were rate-limited, a flood of requests could keep cached authorization
+/// decisions in use after a revocation.
 const UNLIMITED_ROUTES: [&str; 7] = [
     "/v1/snapshot/part",
     "/v1/status/",

@@ -191,7 +191,7 @@ impl ClientApi {
     fn evict(&self, secret: &str) {
         self.servers.seen.evict_ending_with(&token_suffix(secret));
         self.subscriptions.evict_token(secret);
-        // The result is always "unknown token".
+        // The result is ignored, because recording an unknown token always returns "unknown token".
         let _ = self.access.record(secret, Lookup::Unknown);
     }
 }

@@ -29,8 +29,8 @@ pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Rout
     apply_token_permissions(request, route, found)
 }
 
-/// Like [`identify`], but for a handler that does not read the replicated state, and so works while the state is
-/// outdated.
+/// Resolves the token of a request as [`identify`] does, for a handler that does not read the replicated state. Such a
+/// handler works even while the state is outdated.
 pub(super) async fn identify_as_member(api: &ServerApi, request: &mut Request, route: &Route) -> Result<(), ApiError> {
     if api.access.settings.enabled
         && api.consensus.leader_during_disk_fault().is_some()
@@ -64,7 +64,7 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
     apply_token_permissions(request, route, found)
 }
 
-/// As [`identify`], for an operation that runs in process and needs a valid token.
+/// Resolves a token as [`identify`] does, for an operation that runs in process and needs a valid token.
 pub(super) async fn authorizer(api: &ServerApi, token: &str) -> Result<Authorizer, ApiError> {
     if api.store.is_behind() {
         Box::pin(barrier(api, Consistency::Default)).await?;
@@ -78,7 +78,7 @@ pub(super) async fn authorizer(api: &ServerApi, token: &str) -> Result<Authorize
     Ok(authorizer)
 }
 
-/// As [`identify_here`], for an operation that runs in process and needs a valid token.
+/// Resolves a token as [`identify_here`] does, for an operation that runs in process and needs a valid token.
 pub(super) async fn local_authorizer(api: &Api, token: &str) -> Result<Authorizer, ApiError> {
     let mut local = Authorizer::new(token.to_owned());
     if api.access.settings.enabled {

@@ -202,7 +202,7 @@ pub async fn read<T>(
     })
 }
 
-/// Like [`read`], for a list that is encoded once per change and shared: see [`super::lists`].
+/// Runs a query as [`read`] does, for a list that is encoded once per change and shared: see [`super::lists`].
 ///
 /// # Errors
 /// The same as for [`read`].
@@ -219,7 +219,8 @@ pub async fn read_list(
     Ok(found.with_result(body))
 }
 
-/// Like [`read`], but only waits for an index, for a query whose result is built afterward. The value is that index.
+/// Waits for an index as [`read`] does, for a query whose result is built afterward. The value of the result is that
+/// index.
 ///
 /// # Errors
 /// The same as for [`read`].
@@ -337,7 +338,8 @@ impl ReadResult<Bytes> {
         self.with_headers(Response::encoded_json(body))
     }
 
-    /// Like [`ReadResult::into_response`], with the consistency header of the catalog and health endpoints.
+    /// Builds a response as [`ReadResult::into_response`] does, and adds the consistency header of the catalog and
+    /// health endpoints.
     pub fn into_catalog_response(self) -> Response {
         let consistency = self.effective_consistency();
         let mut response = self.into_response();
@@ -358,7 +360,7 @@ impl<T> ReadResult<T> {
         ReadResult { index: index.max(self.index), ..self.map(|_| value) }
     }
 
-    /// Like [`ReadResult::map`], with a fallible conversion.
+    /// Converts the value as [`ReadResult::map`] does, but with a conversion that can fail.
     ///
     /// # Errors
     /// The conversion's error.

@@ -113,7 +113,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// Requires this permission.
+    /// Makes the route require `access` to `resource`.
     pub const fn needs(mut self, access: Access, resource: Resource<'static>) -> Route {
         self.right = RoutePermission::Fixed(access, resource);
         self
@@ -125,7 +125,7 @@ impl Route {
         self
     }
 
-    /// Requires no valid token.
+    /// Makes the route accept requests without a valid token.
     pub const fn open(mut self) -> Route {
         self.right = RoutePermission::Nothing;
         self

@@ -213,7 +213,7 @@ pub(super) async fn synced_api() -> Arc<Api> {
     api_with(AccessControl::with_acls_disabled(Env::real())).await
 }
 
-/// Like `synced_api`, with the given ACL configuration.
+/// Returns an API that syncs its local state to the catalog and has the given ACL configuration.
 pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
     let catalog = |consensus: &Consensus, store: &Arc<Store>, metrics: &Arc<Metrics>| -> Arc<dyn Catalog> {
         let levels = Arc::new(FeatureLevels::new(store.clone()));

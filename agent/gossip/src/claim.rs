@@ -170,7 +170,8 @@ impl Gossip {
     /// Handles the holder's TCP ack, which carries the responding agent's current profile revision.
     pub(super) fn handle_holder_stream_ack(&mut self, now: Instant, seq: u32, messages: &[Vec<u8>]) {
         let Some(claim) = self.claims.get(&seq) else { return };
-        // If the node ID and revision are the claimant's, one agent has both addresses.
+        // If the ack has the claimant's node ID and revision, the holder and the claimant are one agent with two
+        // addresses.
         let has_moved = self.table.holder(claim.claimant.id).is_some_and(|entry| entry.profile.name == claim.holder);
         let is_its_life = |message: &[u8]| {
             matches!(Message::decode(message), Some(Message::Alive { name, revision, .. })
@@ -236,8 +237,8 @@ impl Gossip {
         self.outputs.extend(waiting.map(|(request, _)| Output::Close { request }));
     }
 
-    /// Retires the old name of a member that returns under a new name. It is the same member, because a node ID belongs
-    /// to one data directory, and no other member can be at the same address.
+    /// Retires the old name of a member that returns under a new name. Both names belong to the same member, because a
+    /// node ID belongs to one data directory, and no other member can be at the same address.
     pub(super) fn retire_former_name(&mut self, now: Instant, profile: &Profile) {
         let Some(former) = self.table.holder(profile.id) else { return };
         let (name, incarnation) = (Arc::clone(&former.profile.name), former.incarnation);

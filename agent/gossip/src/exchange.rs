@@ -243,8 +243,8 @@ impl Gossip {
             }
             (Ok(StreamResponse::Exchange(theirs)), StreamUse::Join(ticket, _)) => {
                 self.events.skip_until(theirs.event_time);
-                // The merged state is new only to this side of the join, so it is rebroadcast only if this member
-                // already had peers.
+                // The merged state is new only to this member and its existing peers, so the state is rebroadcast only
+                // if this member already had peers.
                 let brings_others = self.table.live_count() > 1;
                 self.merge(now, theirs, brings_others);
                 self.handle_join_success(now, ticket);

@@ -189,7 +189,7 @@ impl Gossip {
         let age = Duration::from_secs(age_s.into());
         let has_left = state == KnownState::Left;
         let keep = if has_left { self.config.tombstone_timeout } else { self.config.reconnect_timeout };
-        // Skip a member that peers are about to reap. Otherwise every state sync would add it again.
+        // Skip a member that peers are about to reap. Otherwise every state sync would add that member again.
         let is_unwelcome = age >= keep.mul_f64(0.95) || self.conflict(now, &profile).is_some();
         if is_unwelcome || self.was_pruned(now, &profile.name, time) {
             return;

@@ -35,8 +35,8 @@ pub(super) enum Conflict {
 }
 
 impl Gossip {
-    /// Handles an `Alive` message. `spreads` selects whether to rebroadcast it, and is false if the rest of the pool
-    /// already knows.
+    /// Handles an `Alive` message. `spreads` selects whether to rebroadcast the message, and is false if the rest of
+    /// the pool already has the information.
     pub(super) fn handle_alive(
         &mut self,
         now: Instant,

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_broadcast_replaces_the_older_one() {
+    fn a_newer_broadcast_replaces_an_older_one_on_the_same_subject() {
         let mut queue = Queue::default();
         queue.push(member_subject("a"), vec![1; 10], true, 1);
         assert!(queue.holds_profile(&member_subject("a")));

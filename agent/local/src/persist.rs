@@ -186,7 +186,7 @@ impl RecordStore {
         remove_durably(&self.checks().join(file_name(id)))
     }
 
-    /// Returns a server's node ID. Like [`RecordStore::node_id`], but generates a new ID if the Raft log is missing.
+    /// Returns a server's node ID as [`RecordStore::node_id`] does, but generates a new ID if the Raft log is missing.
     ///
     /// A server that lost its log has also lost its vote, so it must not vote again under the old ID.
     ///

@@ -21,7 +21,7 @@ impl Counter {
         self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment).ok().map(|_| Slot(Arc::clone(self)))
     }
 
-    /// As [`Counter::admit`], but waits for a free slot.
+    /// Counts a connection or request as [`Counter::admit`] does, but waits for a free slot if `limit` is reached.
     pub async fn wait(self: &Arc<Self>, limit: Option<usize>) -> Slot {
         loop {
             // The notification is enabled before the check, so that no release between the check and the wait is

@@ -73,7 +73,7 @@ async fn forward(mut one: impl Stream, mut other: impl Stream) {
     let _ = copy_bidirectional_with_sizes(&mut one, &mut other, BUFFER_BYTES, BUFFER_BYTES).await;
 }
 
-/// The peer, or the datacenter if `peer` is empty.
+/// Returns `peer` as a remote target, or `datacenter` if `peer` is empty.
 fn target<'a>(datacenter: &'a str, peer: &'a str) -> RemoteTarget<'a> {
     if peer.is_empty() { RemoteTarget::Datacenter(datacenter) } else { RemoteTarget::Peer(peer) }
 }

@@ -58,7 +58,7 @@ impl Shutdown {
     }
 
     pub async fn requested(&self) {
-        // Nothing is ever sent, so this fails when the guard is dropped.
+        // Nothing is ever sent on the channel, so this call returns, with an error, only when the guard is dropped.
         let _ = self.0.clone().changed().await;
     }
 }
@@ -68,7 +68,8 @@ pub(crate) async fn bind(env: &Env, address: &str) -> Result<Box<dyn Listener>, 
     env.network.listen(&ListenAddress::Tcp(parsed)).await.map_err(|error| ListenError::Bind(address.to_owned(), error))
 }
 
-/// As [`serve`], but first binds the address, retrying until that succeeds, and calls `opened` with the address.
+/// Binds the address, retrying until that succeeds, and calls `opened` with the address. Then serves connections as
+/// [`serve`] does.
 pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
     env: &Env,
     service: &str,

@@ -101,7 +101,7 @@ async fn the_policy_authorizes_new_callers_during_an_outage_until_the_token_is_r
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deny_while_the_local_service_is_dialed_closes_the_connection() {
+async fn a_connection_is_closed_if_its_caller_is_denied_while_dialing_the_service() {
     let (agent, authorizer, web) = setup_without_policy().await;
     agent.set_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());

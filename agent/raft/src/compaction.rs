@@ -71,7 +71,7 @@ impl CompactionMeter {
         self.has_shrunk.store(true, Ordering::Relaxed);
     }
 
-    /// Whether there was a deletion since the last call and the last snapshot.
+    /// Returns whether a deletion has occurred since both the last call and the last snapshot, and clears that flag.
     pub fn take_deletion_flag(&self) -> bool {
         self.has_shrunk.swap(false, Ordering::Relaxed)
     }

@@ -229,7 +229,8 @@ impl Consensus {
         is_known && self.inner.has_recent_contact()
     }
 
-    /// The time since this server last heard from a leader or, as the leader, from a quorum. `None` if it never has.
+    /// The time since this server's last contact with a leader or, as the leader, with a quorum. `None` if there was no
+    /// contact.
     pub fn silence(&self) -> Option<Duration> {
         self.inner.silence()
     }
@@ -296,7 +297,7 @@ impl Consensus {
 
     /// Triggers a snapshot, after which the earlier log is purged. This also happens automatically as the log grows.
     pub async fn compact(&self) {
-        // This fails if Raft has stopped, which callers learn from `stopped`.
+        // The trigger fails if Raft has stopped, which callers learn from `stopped`.
         self.inner.raft.trigger().snapshot().await.ok();
     }
 
@@ -411,13 +412,13 @@ impl Inner {
         if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
 
-    /// The [`Inner::silence`] after which the leader counts as lost. Longer than two elections, which allows for a
-    /// split vote.
+    /// The time without contact ([`Inner::silence`]) after which the leader counts as lost. The timeout is longer than
+    /// two elections, which allows for a split vote.
     pub(crate) fn contact_timeout(&self) -> Duration {
         4 * self.timing.election_max
     }
 
-    /// Whether the [`Inner::silence`] is within its limit.
+    /// Whether the time without contact ([`Inner::silence`]) is within the contact timeout.
     fn has_recent_contact(&self) -> bool {
         self.silence().is_some_and(|silence| silence < self.contact_timeout())
     }

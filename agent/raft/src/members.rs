@@ -27,7 +27,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Change {
     /// Adds a server as a non-voter, or updates its name or address.
     ///
-    /// If another server is recorded at the same address, it can no longer be at that address. That server is removed
+    /// If another server is recorded at the same address, that record must be outdated. The other server is removed
     /// first, unless it is known to have moved.
     Add(Server),
     /// Makes a non-voter a voter, once it has caught up.

@@ -34,8 +34,8 @@ pub(crate) struct SnapshotStore {
     pub(crate) meter: Arc<CompactionMeter>,
     head: Arc<Mutex<Option<SnapshotHead>>>,
     /// The lock that a writer holds from checking the stored snapshot until its last op. Without the lock, a snapshot
-    /// received during a build could delete that build's chunks, or be replaced by the built snapshot despite being
-    /// newer.
+    /// that is received during a build could delete that build's chunks. The built snapshot could also replace a newer
+    /// received snapshot.
     writing: Arc<tokio::sync::Mutex<()>>,
     /// Whether reading the stored snapshot has failed.
     is_unreadable: Arc<AtomicBool>,

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dropped_wait_leaves_the_queue() {
+    async fn a_dropped_changed_future_is_removed_from_the_waiter_queue() {
         let (sender, mut receiver) = FifoWatch::channel(0);
         {
             let mut changed = std::pin::pin!(receiver.changed());

@@ -115,7 +115,7 @@ impl Dependency {
     /// Parses `prefix@datacenter`.
     ///
     /// # Errors
-    /// As [`Dependency::key`].
+    /// The syntax is invalid.
     pub fn keys(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("kv.list", written, "", is_key)?;
         Ok(Dependency::Keys { prefix: parts.name, datacenter: parts.datacenter })
@@ -124,7 +124,7 @@ impl Dependency {
     /// Parses `tag.name@datacenter~near|status,status`.
     ///
     /// # Errors
-    /// As [`Dependency::key`], or a status is unknown.
+    /// The syntax is invalid, or a status is unknown.
     pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, FunctionError> {
         let what = "health.service";
         let parts = Parts::read(what, written, "~|?", |letter| is_word(letter) || matches!(letter, '.' | '=' | ':'))?;
@@ -156,7 +156,7 @@ impl Dependency {
     /// Parses `@datacenter`.
     ///
     /// # Errors
-    /// As [`Dependency::key`].
+    /// The syntax is invalid.
     pub fn services(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("catalog.services", written, "", |_| false)?;
         Ok(Dependency::Services { datacenter: parts.datacenter })
@@ -165,7 +165,7 @@ impl Dependency {
     /// Parses `@datacenter~near`.
     ///
     /// # Errors
-    /// As [`Dependency::key`].
+    /// The syntax is invalid.
     pub fn nodes(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("catalog.nodes", written, "~", |_| false)?;
         Ok(Dependency::Nodes { datacenter: parts.datacenter, near: parts.near })
@@ -174,7 +174,7 @@ impl Dependency {
     /// Parses `?partition=default`.
     ///
     /// # Errors
-    /// As [`Dependency::key`].
+    /// The syntax is invalid.
     pub fn peerings(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("list.peerings", written, "", |_| false)?;
         if parts.datacenter.is_empty() {
@@ -187,7 +187,7 @@ impl Dependency {
     /// Parses `name@datacenter`.
     ///
     /// # Errors
-    /// As [`Dependency::key`].
+    /// The syntax is invalid.
     pub fn node(written: &str) -> Result<Dependency, FunctionError> {
         let parts = Parts::read("catalog.node", written, "", |letter| is_word(letter) || letter == '.')?;
         Ok(Dependency::Node { name: parts.name, datacenter: parts.datacenter })

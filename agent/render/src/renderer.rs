@@ -126,8 +126,8 @@ impl Renderer {
         self.step_guarded(now, host, |_| Some(()))
     }
 
-    /// As [`Renderer::step`], but calls `begin` for each template and holds the returned guard while the template runs.
-    /// If `begin` returns no guard, the template is deferred to a later step.
+    /// Runs the templates as [`Renderer::step`] does, but calls `begin` for each template and holds the returned guard
+    /// while the template runs. If `begin` returns no guard, the template is deferred to a later step.
     pub fn step_guarded<G>(
         &mut self,
         now: Instant,

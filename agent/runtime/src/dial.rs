@@ -48,10 +48,10 @@ pub fn closed_port_message(port: u16) -> String {
     )
 }
 
-/// As [`connect`]. If the port `is_closed`, only addresses of other hosts are tried.
+/// Opens a connection as [`connect`] does. If the port `is_closed`, only addresses of other hosts are tried.
 ///
 /// # Errors
-/// As [`connect`], or the port is closed.
+/// [`connect`] fails, or the port is closed.
 pub async fn connect_unless_closed(
     env: &Env,
     (host, port): (&str, u16),

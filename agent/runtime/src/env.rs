@@ -95,13 +95,13 @@ pub trait Network: Send + Sync {
     /// Opens a socket for datagrams on `address`; port zero lets the system choose.
     ///
     /// # Errors
-    /// As [`Network::listen`].
+    /// The address cannot be bound, as in [`Network::listen`].
     fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>>;
 
     /// Binds a UDP socket for QUIC.
     ///
     /// # Errors
-    /// As [`Network::listen`], or this network does not support QUIC.
+    /// The address cannot be bound, as in [`Network::listen`], or this network does not support QUIC.
     fn quic_socket(&self, _address: SocketAddr) -> io::Result<QuicSocket> {
         Err(io::ErrorKind::Unsupported.into())
     }

@@ -28,7 +28,7 @@ tokio::task_local! {
 
 fn signal(shortage: &watch::Sender<()>) {
     shortage.send_replace(());
-    // Most work is not observed.
+    // The error is ignored: most work runs outside `observe`, where this flag does not exist.
     let _ = WAS_AFFECTED.try_with(|was_affected| was_affected.set(true));
 }
 
@@ -41,7 +41,8 @@ pub fn report(error: &io::Error) -> bool {
     is_exhausted
 }
 
-/// As [`report`], for the error of starting a thread or a process.
+/// Signals a shortage if `error`, from starting a thread or a process, means a lack of threads or, as in [`report`], of
+/// file descriptors.
 pub fn report_spawn(error: &io::Error) {
     if !report(error) && Errno::from_io_error(error) == Some(Errno::AGAIN) {
         signal(&THREADS);

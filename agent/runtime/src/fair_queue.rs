@@ -71,8 +71,8 @@ impl FairQueue {
         self.delayed.subscribe()
     }
 
-    /// Sleeps for `time` and counts the job as delayed. For a job that got its units, but to which the operating system
-    /// denied the resource.
+    /// Sleeps for `time` and counts the job as delayed meanwhile. Use this when a job has its units, but the operating
+    /// system has denied it the resource.
     pub async fn pause(&self, time: Duration) {
         let _counted = DelayedJobGuard::count(&self.delayed);
         tokio::time::sleep(time).await;

@@ -67,16 +67,16 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// not restored.
 ///
 /// # Errors
-/// As [`inspect`].
+/// The file cannot be read, or its correct content is unknown; see [`inspect`].
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_validated(path, |_| true)
 }
 
-/// As [`read`], but edited content replaces the copies only if it passes `is_valid`. The caller still receives invalid
-/// content, and rejects it.
+/// Reads a file as [`read`] does, but edited content replaces the copies only if it passes `is_valid`. Invalid content
+/// is still returned, and the caller rejects it.
 ///
 /// # Errors
-/// As [`inspect`].
+/// The file cannot be read, or its correct content is unknown; see [`inspect`].
 pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
     let (condition, content) = inspect(path).inspect_err(|error| {
         if error.kind() == io::ErrorKind::NotFound {
@@ -164,10 +164,10 @@ fn unverifiable_file_error(path: &Path, why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the file may be damaged: {why}. {remedy}"))
 }
 
-/// As [`read`], for UTF-8.
+/// Reads a file as [`read`] does, and decodes it as UTF-8.
 ///
 /// # Errors
-/// As [`read`], or the content is not UTF-8.
+/// [`read`] fails, or the content is not UTF-8.
 pub fn read_to_string(path: &Path) -> io::Result<String> {
     String::from_utf8(read(path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

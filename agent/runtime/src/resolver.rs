@@ -43,10 +43,10 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     Ok(addresses)
 }
 
-/// As [`resolve`], for `HOST:PORT`.
+/// Resolves `HOST:PORT` to socket addresses, as [`resolve`] does.
 ///
 /// # Errors
-/// As [`resolve`], or the port is missing.
+/// [`resolve`] fails, or the port is missing.
 pub async fn resolve_address(address: &str) -> io::Result<Vec<SocketAddr>> {
     let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = parts.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the address has no port"))?;
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_name_server_blocks_neither_other_names_nor_file_access() {
+    fn hanging_lookups_block_neither_other_lookups_nor_file_access() {
         static SILENCE: RwLock<()> = RwLock::new(());
         static LOOKUPS: AtomicU32 = AtomicU32::new(0);
         let resolver = Resolver::new(|name| {

@@ -154,7 +154,7 @@ impl StagedFile {
 impl Drop for StagedFile {
     fn drop(&mut self) {
         if !self.beside.as_os_str().is_empty() {
-            // The file no longer exists if it has been installed.
+            // The temporary file no longer exists if it has been installed.
             let _ = fs::remove_file(&self.beside);
         }
     }

@@ -41,7 +41,7 @@ pub struct SystemHost {
 
 impl Host for SystemHost {
     fn memory_bytes_max(&self) -> Option<usize> {
-        // A call of a template function briefly needs several times as much memory as its arguments occupy.
+        // A template function call briefly needs several times as much memory as its arguments occupy.
         self.memory_limit.and_then(|bytes| usize::try_from(bytes / 8).ok())
     }
 

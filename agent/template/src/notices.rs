@@ -16,10 +16,10 @@ const WAITING_DELAY: Duration = Duration::from_secs(2);
 /// The maximum number of dependencies that one log message names.
 const NAMES_MAX: usize = 5;
 
-/// The log state of one session.
+/// The state that keeps a session from flooding the log with query failures and missing data.
 pub struct Notices {
     report: Report,
-    /// The recently logged causes of failures, each with the end of its retry round.
+    /// The recently logged causes of failures, each with the time at which the failed query is retried.
     rounds: BTreeMap<String, Instant>,
     /// The missing data of each template.
     missing: BTreeMap<usize, Vec<Dependency>>,
@@ -32,8 +32,8 @@ impl Notices {
         Notices { report: Arc::clone(report), rounds: BTreeMap::new(), missing: BTreeMap::new(), waiting_due: None }
     }
 
-    /// Logs a failed query. The first failure with a given cause in a retry round is a warning, and later failures are
-    /// debug messages.
+    /// Logs a failed query, which is retried after `wait`. The failure is a warning, but further failures with the same
+    /// cause are debug messages until `wait` has elapsed.
     pub fn log_failed_query(&mut self, dependency: &Dependency, reason: &str, wait: Duration) {
         let now = Instant::now();
         self.rounds.retain(|_, end| *end > now);

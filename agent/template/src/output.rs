@@ -19,7 +19,7 @@ use super::staging::{
     RenderedOutput, check_file, check_staged, describe_template, stage_destination_files, write, write_extra_files,
 };
 
-/// The maximum number of concurrent file writes. Each blocks on the disk.
+/// The maximum number of concurrent file writes. Each write blocks on the disk.
 const WRITES_MAX: usize = 16;
 
 /// The write and command state of a session's templates.
@@ -45,7 +45,8 @@ impl<'a> Output<'a> {
     pub async fn new(runner: &'a Runner) -> Result<Output<'a>, String> {
         let done = vec![false; runner.settings.templates.len()];
         let mut retries = Retries::default();
-        // A command that failed under the previous runner must still be retried. A missing receipt has the same effect.
+        // A command that failed under the previous runner must still be retried. If the template uses receipts, the
+        // missing receipt already causes that retry.
         if let Some(states) = &runner.states {
             for (place, (state, template)) in states.all().iter().zip(&runner.settings.templates).enumerate() {
                 retries.record(place, state.command_error.is_empty() || template.receipts.is_some());
@@ -227,7 +228,7 @@ impl<'a> Output<'a> {
     /// Retries the failed writes and commands whose backoff has elapsed. Returns whether any file changed.
     ///
     /// # Errors
-    /// As [`Output::record_output`].
+    /// As [`Output::write_and_run_commands`].
     pub async fn retry(&mut self) -> Result<bool, String> {
         let (mut single, runner) = (BTreeMap::new(), self.runner);
         let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
@@ -285,7 +286,7 @@ impl<'a> Output<'a> {
     /// Handles the result of a group's replacement and runs its commands. Returns whether any file changed.
     ///
     /// # Errors
-    /// As [`Output::record_output`].
+    /// As [`Output::write_and_run_commands`].
     pub async fn finish_group_replacement(&mut self, replacement: Replacement) -> Result<bool, String> {
         let Replacement { name, places, outcome } = replacement;
         self.rewrites.record(places[0], !outcome.as_ref().is_err_and(|reason| is_temporary_write_error(reason)));

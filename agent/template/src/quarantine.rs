@@ -11,7 +11,7 @@ pub(crate) struct Quarantines {
 }
 
 impl Quarantines {
-    /// Adds the next template. Returns its quarantine, if it has one.
+    /// Registers the next template by its text. Returns the template's quarantine, if the template is quarantined.
     pub(crate) fn add(&mut self, text: &str) -> Option<Quarantine> {
         let digest = Digest::of(text.as_bytes());
         let quarantine = crash_guard::check(digest).err();

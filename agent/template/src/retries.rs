@@ -42,7 +42,7 @@ impl Retries {
         self.0.values().map(|failure| failure.retry_at).min()
     }
 
-    /// The templates whose command must be retried now.
+    /// Returns the positions of the templates whose command or write must be retried now.
     pub fn due(&self) -> Vec<usize> {
         let now = Instant::now();
         self.0.iter().filter(|(_, failure)| failure.retry_at <= now).map(|(place, _)| *place).collect()

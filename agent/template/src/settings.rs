@@ -189,7 +189,7 @@ fn with_groups(mut settings: Settings) -> Result<Settings, String> {
     let groups = &mut settings.groups;
     for template in &mut settings.templates {
         if template.group.is_empty() && !template.for_each.is_empty() {
-            // The files of all elements are also replaced together.
+            // The files of all `for_each` elements are replaced together, like the files of a group.
             template.group = format!("for_each {} => {}", template.for_each, template.destination);
             groups.insert(template.group.clone(), Group::default());
         } else if !template.group.is_empty() && !groups.contains_key(&template.group) {

@@ -288,7 +288,8 @@ fn find_obsolete_files(
 /// The maximum number of characters that `as_file_name` keeps.
 const NAME_MAX: usize = 40;
 
-/// Sanitizes `text` for use in a file name. If that alters it, a digest prefix is appended to keep names distinct.
+/// Sanitizes `text` for use in a file name. If sanitizing changes the text, a digest prefix is appended to keep names
+/// distinct.
 pub fn as_file_name(text: &str) -> String {
     let plain = |letter: char| if letter.is_alphanumeric() || "._-".contains(letter) { letter } else { '-' };
     let name: String = text.chars().map(plain).take(NAME_MAX).collect();

@@ -167,7 +167,7 @@ impl FileTransaction {
     }
 }
 
-/// Rolls back an interrupted transaction. Returns whether there was one.
+/// Rolls back an interrupted transaction. Returns whether such a transaction was found.
 ///
 /// # Errors
 /// The journal can't be read, or a file can't be restored.

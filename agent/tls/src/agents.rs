@@ -1,6 +1,7 @@
 //! TLS between agents on port 8300: this agent's certificate and trusted CAs, both reloadable.
 //!
-//! Open connections keep their configuration. [`AgentTls::changes`] tells the tasks that own them when to reconnect.
+//! Open connections keep their configuration. [`AgentTls::changes`] notifies the tasks that own those connections when
+//! to reconnect.
 //!
 //! The `verify_*` settings apply from the first connection. They depend on no replicated state and on no gossip tag.
 
@@ -88,7 +89,7 @@ impl AgentTls {
         AgentTls::open_with_clock(settings, issued, Arc::new(SystemClock)).await
     }
 
-    /// As [`AgentTls::open`], but verifies other agents' certificates against `clock`.
+    /// Loads the TLS files like [`AgentTls::open`], but verifies other agents' certificates against `clock`.
     ///
     /// # Errors
     /// As [`AgentTls::open`].

@@ -83,8 +83,8 @@ impl OwnCertificate {
         Ok(OwnCertificate { chain, key: private_key(key)? })
     }
 
-    /// Converts the certificate and key to a rustls certificate resolver. rustls' own constructor rejects X.509 version
-    /// 1.
+    /// Converts the certificate and key to a rustls certificate resolver. Unlike rustls' own constructor, this function
+    /// accepts X.509 version 1 certificates.
     pub(super) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Error> {
         let key = ring::sign::any_supported_type(&self.key).map_err(|_| Error::General(UNSUPPORTED_KEY.to_owned()))?;
         let leaf = self.leaf().ok_or(CertificateError::BadEncoding)?;

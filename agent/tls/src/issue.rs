@@ -104,7 +104,7 @@ pub fn create_ca(name: &str, domains: &[String], validity: Validity) -> Result<C
     create_ca_with_uri(name, None, domains, validity)
 }
 
-/// As [`create_ca`], with a URI as the subject alternative name.
+/// Creates a CA like [`create_ca`], with a URI as the subject alternative name.
 ///
 /// # Errors
 /// A domain or the URI is invalid.

@@ -86,7 +86,7 @@ impl MeshTls {
     }
 }
 
-/// Returns the leaf's names without verifying the chain. They must not be trusted.
+/// Returns the leaf certificate's names without verifying the chain. The names must not be trusted.
 pub fn claimed_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
     chain.first().and_then(|first| unverified_names(first).ok()).unwrap_or_default()
 }

@@ -86,7 +86,8 @@ impl TrustedRoots {
         Ok(Some(trusted))
     }
 
-    /// Like `read`, but for an agent: a non-CA certificate is trusted only as itself, not as an issuer.
+    /// Loads the CA certificates for an agent. Unlike `read`, trusts a non-CA certificate only as itself, not as an
+    /// issuer.
     ///
     /// # Errors
     /// As [`TrustedRoots::read`]; or no certificate is a CA or self-signed.

@@ -19,8 +19,8 @@ use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
 use super::trusted_server::TrustedServer;
 
-/// The minimum interval between rereads of a non-empty CA bundle. Without it, a server with a self-signed certificate
-/// would trigger a reread on every handshake.
+/// The minimum interval between rereads of a non-empty CA bundle. Without this limit, a server with a self-signed
+/// certificate would trigger a reread on every handshake.
 const REREAD_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]

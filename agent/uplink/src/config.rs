@@ -25,7 +25,7 @@ pub const KEEP_ALIVE_DEFAULT: Duration = Duration::from_secs(25);
 /// The supported keepalive intervals of a site.
 pub const KEEP_ALIVE_RANGE: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
 
-/// The initial limit on streams that the other side opens. quinn reserves memory for each.
+/// The initial limit on streams that the other side opens. quinn reserves memory for each stream.
 pub const INITIAL_STREAM_LIMIT: u32 = 4;
 
 /// The initial stream limit of an authenticated pool member or cluster peer.
@@ -34,7 +34,7 @@ pub const POOL_INITIAL_STREAM_LIMIT: u32 = 64;
 const POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The limit on connection attempts that wait to be accepted. The next constant limits the bytes buffered for each
+/// The limit on connection attempts that wait to be accepted. `PENDING_BYTES_MAX` limits the bytes buffered for each
 /// attempt.
 pub(crate) const PENDING_MAX: usize = 512;
 const PENDING_BYTES_MAX: u64 = 8 << 10;

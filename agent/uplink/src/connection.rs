@@ -19,8 +19,7 @@ use crate::StreamError;
 use crate::address::AllowList;
 use crate::config::CONNECTION_WINDOW;
 
-/// How long after a request [`Uplink::keep_nat_open`] keeps sending packets. The next constant is the interval between
-/// the packets.
+/// How long after a request [`Uplink::keep_nat_open`] keeps sending packets, one every `NAT_REFRESH_INTERVAL`.
 const NAT_REFRESH_PERIOD: Duration = Duration::from_secs(60);
 const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 

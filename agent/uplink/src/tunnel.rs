@@ -35,8 +35,8 @@ const PACKET_BYTES_MAX: u16 = 1_200;
 /// The capacity of the packet queue in each direction. This many packets fill one TLS record.
 const QUEUE_PACKETS: usize = 13;
 
-/// How long the QUIC or the TCP connection stays open after the other has ended, so that a close reason in flight is
-/// still delivered.
+/// How long the QUIC connection stays open after the TCP connection has ended, and vice versa, so that a close reason
+/// in flight is still delivered.
 const LINGER: Duration = Duration::from_millis(250);
 
 /// Performs the outer TLS handshake and the inner QUIC handshake as a site.

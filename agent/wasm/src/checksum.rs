@@ -1,4 +1,5 @@
-//! The checksum of a precompiled file. Without it, wasmtime would execute damaged code, which crashes the agent.
+//! The checksum of a precompiled file. Without a checksum, wasmtime would execute damaged code, which crashes the
+//! agent.
 //!
 //! The file is wasmtime's ELF image followed by the image's SHA-256. lictor 0.7 ignores the checksum, and the files
 //! that it compiles have no checksum. The ELF header shows whether a checksum follows, because the section table is the

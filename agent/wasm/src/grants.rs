@@ -43,8 +43,8 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// Returns the first `allow` key that has a grant that `limit` does not include. `limit` must list a path exactly,
-    /// because a symlink under an allowed directory could point outside that directory.
+    /// Returns the first `allow` key whose grants go beyond `limit`. `limit` must list each path exactly, because a
+    /// symlink under an allowed directory could point outside that directory.
     pub fn exceeds(&self, limit: &Grants) -> Option<&'static str> {
         fn within<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))

@@ -125,8 +125,8 @@ impl Host {
         self.plugin(digest, self.shared.native.engine.clone(), template, begun).await
     }
 
-    /// Like [`Host::load`], but also accepts the output of [`Host::compile`] (`.cwasm`). The caller guarantees the
-    /// file's origin.
+    /// Loads a plugin like [`Host::load`], but also accepts the output of [`Host::compile`] (`.cwasm`). The caller
+    /// guarantees the file's origin.
     ///
     /// Such a file is native code with all the privileges of this process, regardless of the sandbox. Call this only
     /// for a path from the operator's own configuration, or for a file whose signature was verified against a trusted

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_matches_any_characters() {
+    fn a_star_in_a_pattern_matches_any_characters() {
         for (pattern, text) in [("a", "a"), ("*", ""), ("a*", "ab"), ("*b", "ab"), ("a*c*e", "abcde"), ("a**", "a")] {
             assert!(matches(pattern, text), "{pattern} {text}");
         }

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use simple_dns::rdata::{RData, TXT};
 use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE};
 
-/// The limits on service instances and on hosts. A run fails beyond these limits, because a partial result would make
-/// the agent remove devices that still exist.
+/// The maximum number of service instances. A run fails beyond this limit or the limit on hosts, because a partial
+/// result would make the agent remove devices that still exist.
 const INSTANCES_MAX: usize = 1024;
 const HOSTS_MAX: usize = 4096;
 

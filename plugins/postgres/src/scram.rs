@@ -76,8 +76,8 @@ fn stretch(password: &[u8], salt: &[u8], rounds: u32) -> [u8; 32] {
 mod tests {
     use super::*;
 
-    /// Uses the example from RFC 7677. Unlike PostgreSQL's messages, the example includes the user name, but the
-    /// derived key is the same.
+    /// Checks key derivation against the example from RFC 7677. Unlike PostgreSQL's messages, the example includes the
+    /// user name, but the derived key is the same.
     #[test]
     fn key_derivation_matches_the_rfc_7677_example() {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").expect("base64");

@@ -1,4 +1,4 @@
-//! Counter rates. They are timed by the device's uptime, which reveals restarts and does not jump when NTP sets the
+//! Counter rates. Rates are timed by the device's uptime, which reveals restarts and does not jump when NTP sets the
 //! time.
 
 use lictor_plugin::{Result, bail};

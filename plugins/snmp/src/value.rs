@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn binary_strings_are_hexadecimal() {
+    fn binary_strings_are_formatted_as_hexadecimal() {
         assert_eq!(text(b"eth0\0"), "eth0");
         assert_eq!(text("Küche\r\n".as_bytes()), "Küche\r\n");
         assert_eq!(text(b"\x00\x1b\x21\xaa\xbb\x00"), "00:1b:21:aa:bb:00");

@@ -69,7 +69,8 @@ fn run(config: Config) -> Result<Outcome> {
         check_failed(&mut findings, &failed, &thresholds);
     }
     for name in config.units.iter().map(|name| full_name(name)) {
-        // One call per unit, because the reply omits invalid names and replaces an alias with the unit's main name.
+        // Make one call per unit, because the reply omits invalid names and replaces an alias with the unit's main
+        // name.
         let unit = list(&mut bus, "ListUnitsByNames", &name)?.pop();
         let (status, state) = match &unit {
             Some(unit) => evaluate(unit, &config.states),

@@ -122,7 +122,7 @@ fn send_body(request: Request, body: String) -> Result<Response> {
     }
 }
 
-/// The outputs of the notification's checks.
+/// Returns the outputs of the notification's checks as one string.
 fn details(notification: &Notification) -> String {
     let outputs = notification.checks.iter().map(|check| check.output.trim()).filter(|output| !output.is_empty());
     outputs.collect::<Vec<_>>().join("\n")

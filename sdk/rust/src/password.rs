@@ -5,7 +5,7 @@ use serde::Deserialize;
 use crate::{Context, Result};
 
 /// The optional `password` and `password_env` settings. `password_env` names an environment variable that holds the
-/// password. Fewer people can read such a variable than a file.
+/// password. Fewer people can read an environment variable than a configuration file.
 #[derive(Clone, Default, Deserialize)]
 pub struct Password {
     password: Option<String>,

@@ -7,13 +7,13 @@ use crate::{Outcome, Result, Status, bail};
 /// The four optional thresholds for a number. A value equal to a threshold does not cross it.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub struct Thresholds {
-    /// Values above this are a warning.
+    /// The threshold above which a value is a warning.
     pub warning_above: Option<f64>,
-    /// Values above this are critical.
+    /// The threshold above which a value is critical.
     pub critical_above: Option<f64>,
-    /// Values below this are a warning.
+    /// The threshold below which a value is a warning.
     pub warning_below: Option<f64>,
-    /// Values below this are critical.
+    /// The threshold below which a value is critical.
     pub critical_below: Option<f64>,
 }
 

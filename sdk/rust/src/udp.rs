@@ -29,7 +29,8 @@ impl Socket {
         udp::multicast(&group.to_string(), interface.unwrap_or_default(), false).map(Socket).map_err(io_error)
     }
 
-    /// Like [`Socket::multicast`], but uses the group's port and receives the datagrams that are sent to the group.
+    /// Opens a socket like [`Socket::multicast`], but uses the group's port and receives the datagrams that are sent to
+    /// the group.
     ///
     /// # Errors
     /// The group is not granted, the interface does not exist, or another process uses the port exclusively.

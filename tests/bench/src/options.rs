@@ -62,7 +62,7 @@ pub struct Options {
     pub only: Option<Kind>,
     /// The names of the parts to run. If empty, all parts that are not long-running are run.
     pub parts: Vec<String>,
-    /// Coordinates loads that are interleaved.
+    /// The coordinator of interleaved loads.
     pub relay: Arc<Relay>,
 }
 

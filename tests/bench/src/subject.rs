@@ -113,7 +113,8 @@ impl ProcessUnderTest {
         ProcessUnderTest::start_with_wrapper(&[], options, kind, mode)
     }
 
-    /// As [`ProcessUnderTest::start`], but under a wrapper command, such as a tracer that execs the agent.
+    /// Starts a process like [`ProcessUnderTest::start`], but under a wrapper command, such as a tracer that execs the
+    /// agent.
     ///
     /// # Errors
     /// The command cannot be started, or its directory cannot be created.
@@ -126,7 +127,7 @@ impl ProcessUnderTest {
         ProcessUnderTest::start_at(unique_address(), Role::Alone, prefix, options, kind, mode)
     }
 
-    /// As [`ProcessUnderTest::start_with_wrapper`], with the given address and role.
+    /// Starts a process like [`ProcessUnderTest::start_with_wrapper`], with the given address and role.
     ///
     /// # Errors
     /// The command cannot be started, or its directory cannot be created.
@@ -224,8 +225,8 @@ impl ProcessUnderTest {
         self.settle_within(Duration::from_secs(10))
     }
 
-    /// Like `settle` with a custom time limit, for cases where only the next step depends on the process having
-    /// settled.
+    /// Waits up to `limit` for the process to use almost no CPU time. Use this instead of `settle` when only the next
+    /// step depends on the process having settled.
     ///
     /// # Errors
     /// The process has exited.

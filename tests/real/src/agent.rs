@@ -23,7 +23,8 @@ pub const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Binary {
     /// The binary built from this tree, or the one named by `LICTOR`, which may be a wrapper.
     Lictor,
-    /// Like `Lictor`, but overridden by `LICTOR_PEER`. Used as the peer when testing a build for another architecture.
+    /// The binary built from this tree, or the one named by `LICTOR_PEER`. Used as the peer when testing a build for
+    /// another architecture.
     Peer,
     /// The real Consul 1.8.7.
     Consul,
@@ -80,7 +81,7 @@ impl Agent {
         Agent::start_at(address, Binary::Lictor, &arguments)
     }
 
-    /// Like `start`, with additional environment variables.
+    /// Starts `binary agent` like `start`, with additional environment variables.
     pub fn start_with_env(binary: Binary, variables: &[(&str, String)], arguments: &[&str]) -> Agent {
         let mut command = Command::new(binary.path());
         command.envs(variables.iter().map(|(name, value)| (name, value)));

@@ -26,7 +26,7 @@ fn lictor_answers_dns_as_recorded() {
     assert_cases_match_recordings("dns", "txt", |file| replay_dns(Binary::Lictor, file));
 }
 
-/// With `RECORD` set, rewrites the files with Consul's answers.
+/// Checks the recorded DNS answers against Consul. With `RECORD` set, rewrites the case files with Consul's answers.
 #[test]
 fn consul_answers_dns_as_recorded() {
     assert_cases_match_recordings("dns", "txt", |file| replay_dns(Binary::Consul, file));

@@ -64,7 +64,7 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
     until(TIMEOUT, "leader that caught up", || pool.value(lost, "after", "&stale").filter(|value| value == "2"));
 }
 
-/// A paused leader briefly believes that it is still the leader when it resumes.
+/// Checks for stale reads because a paused leader briefly believes that it is still the leader when it resumes.
 #[test]
 fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
     let mut pool = start_three_servers();

@@ -40,7 +40,7 @@ fn curl(agent: &Agent, folder: &Path, with_certificate: bool, path: &str) -> (bo
     run(folder, Path::new("curl"), &words)
 }
 
-/// Programs that print the key `a`, with python-consul and with the npm client.
+/// Returns two commands that print the key `a`: one uses python-consul, and the other uses the npm client.
 fn client_libraries(address: &str) -> [(PathBuf, Vec<String>); 2] {
     let tools = tools_dir();
     let python = format!(

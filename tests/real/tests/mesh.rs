@@ -16,7 +16,7 @@ use real::routed::{NatDatacenters, request_on_host};
 use regex::bytes::Regex;
 use serde_json::{Value, json};
 
-/// The port of the `db` service. The next constant is the upstream port through which `web` reaches `db`.
+/// The port of the `db` service. `web` reaches `db` through `WEB_UPSTREAM_PORT`.
 const DB_PORT: u16 = 9000;
 const WEB_UPSTREAM_PORT: u16 = 9191;
 /// The upstream port for `db` on a client agent.

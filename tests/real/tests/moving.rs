@@ -182,7 +182,8 @@ fn a_server_that_lost_its_disk_rejoins_as_a_voter() {
     assert_rejoins_after(Cluster::lose_disk);
 }
 
-/// The rest of the data directory still identifies the server, but the record of the server's Raft votes is lost.
+/// Without its Raft log, the server loses the record of its Raft votes, but the rest of the data directory still
+/// identifies the server.
 #[test]
 fn a_server_that_lost_only_its_raft_log_rejoins_as_a_voter() {
     assert_rejoins_after(Cluster::lose_log);
@@ -208,7 +209,8 @@ fn assert_rejoins_after(misfortune: fn(&Cluster, &str)) {
     put(address, "after");
 }
 
-/// As with containers, each replacement starts empty, at a new address, with its predecessor's name.
+/// Replaces servers as containers are replaced: each new server starts empty, at a new address, with its predecessor's
+/// name.
 #[test]
 fn two_of_three_servers_can_be_replaced_in_turn() {
     let mut cluster = Cluster::start();

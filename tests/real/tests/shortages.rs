@@ -106,7 +106,7 @@ mod disk {
     }
 
     #[test]
-    fn a_server_on_4_mib_compacts_its_log_and_lets_its_own_data_be_deleted() {
+    fn a_server_with_a_4_mib_disk_compacts_its_log_and_accepts_deletions() {
         let disk = SmallDisk::of(4);
         let agent = start(&disk, unique_address(), &[]);
         let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
@@ -424,7 +424,7 @@ fn idle_connections_leave_descriptors_for_checks() {
 }
 
 #[test]
-fn a_lack_of_open_files_fails_no_check() {
+fn reaching_the_open_file_limit_does_not_fail_checks() {
     let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-enable-local-script-checks", check]);
     agent.wait_for_leadership();

@@ -57,7 +57,7 @@ fn anonymous_kib(agent: &Agent) -> u64 {
     line.trim().trim_end_matches(" kB").parse().expect("it is a number")
 }
 
-/// The base64 of 99 bytes.
+/// Returns a KV value of 99 bytes, encoded as base64.
 fn value() -> String {
     "dmFs".repeat(33)
 }

@@ -53,7 +53,7 @@ impl Client {
         Client { token: token.to_owned(), ..self }
     }
 
-    /// Sends a request. An error means the outcome is unknown: the connection was refused or broke.
+    /// Sends a request and returns the response.
     ///
     /// # Errors
     /// The connection was refused (nothing happened) or broke (anything may have happened).

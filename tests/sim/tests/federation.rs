@@ -56,16 +56,16 @@ fn replicas_discard_their_replication_index_after_the_hub_is_rebuilt() {
 }
 
 #[test]
-fn a_planted_federation_bug_is_found() {
+fn a_wan_connection_that_is_never_reopened_is_detected() {
     assert_bug_is_detected(Bug::NoReconnect, 1, "federation: ");
 }
 
 #[test]
-fn a_planted_renewal_bug_is_found() {
+fn presenting_a_stale_certificate_after_renewal_is_detected() {
     assert_bug_is_detected(Bug::StaleCertificate, 7, "renewal: ");
 }
 
 #[test]
-fn a_planted_replication_bug_is_found() {
+fn replication_that_does_not_resume_on_a_new_leader_is_detected() {
     assert_bug_is_detected(Bug::NoReplicationFailover, 1, "replication: ");
 }

@@ -66,16 +66,16 @@ fn reports_survive_failures_of_the_site_and_the_hub() {
 }
 
 #[test]
-fn a_planted_revocation_bug_is_found() {
+fn a_site_removal_that_takes_effect_late_is_detected() {
     assert_bug_is_detected(Bug::LateRemoval, &[Change::Remove], "revocation: ");
 }
 
 #[test]
-fn a_planted_policy_bug_is_found() {
+fn a_site_policy_that_ignores_the_site_name_is_detected() {
     assert_bug_is_detected(Bug::WidePolicy, &[Change::CloneDisk; 10], "policy: ");
 }
 
 #[test]
-fn a_planted_traffic_bug_is_found() {
+fn excessive_keepalive_traffic_is_detected() {
     assert_bug_is_detected(Bug::FrequentKeepalives, &[], "traffic: ");
 }

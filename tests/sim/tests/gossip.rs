@@ -55,7 +55,8 @@ fn a_tag_change_and_a_failure_propagate_in_time() {
     assert!(world.falsely_failed(Instant::START).0.is_empty());
 }
 
-/// Small pools are the most common, and have the shortest published detection times.
+/// Measures failure detection in small pools, which are the most common and have the shortest published detection
+/// times.
 #[test]
 fn failures_are_detected_quickly_in_small_pools() {
     for count in [3, 5, 10, 100] {

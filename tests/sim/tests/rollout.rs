@@ -11,7 +11,7 @@ fn power_cuts_lose_nothing_and_skip_no_gate() {
 }
 
 #[test]
-fn a_planted_gate_bug_is_found() {
+fn a_rollout_stage_that_waits_too_briefly_is_detected() {
     let failure = run(0, &RolloutPlan { waits_too_little: true, ..RolloutPlan::default() }).broken.pop();
     assert!(failure.as_ref().is_some_and(|failure| failure.starts_with("gate: ")), "{failure:?}");
 }

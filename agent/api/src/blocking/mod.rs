@@ -107,7 +107,7 @@ impl<T> BlockingQuery<T> {
         }
     }
 
-    /// As [`BlockingQuery::next`], but also returns when the wait time expires.
+    /// Returns the next response. Unlike [`BlockingQuery::next`], this method also returns when the wait time expires.
     ///
     /// # Errors
     /// The request failed. Call again to retry.

@@ -93,7 +93,7 @@ impl Client {
         self.request(call, |raw| raw.json().map(Option::unwrap_or_default))
     }
 
-    /// A request for a record that is returned as a list of one.
+    /// Builds a request for a single record, which the agent returns as a list with one element.
     fn first<T: DeserializeOwned + 'static>(&self, call: Call) -> Request<Option<T>> {
         self.request(call, |raw| Ok(raw.optional::<Vec<T>>()?.into_iter().flatten().next()))
     }

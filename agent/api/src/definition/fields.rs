@@ -133,7 +133,7 @@ impl<'a> Fields<'a> {
         self.found.get(&normalize_field_name(name)).is_some_and(|(_, value)| value.is_null())
     }
 
-    /// A string, empty when absent.
+    /// Reads a string field. Returns an empty string if the field is absent.
     ///
     /// # Errors
     /// The field has another type.
@@ -145,7 +145,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// A boolean, if present.
+    /// Reads a boolean field. Returns `None` if the field is absent.
     ///
     /// # Errors
     /// The field has another type.
@@ -157,7 +157,8 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// An integer, zero when absent. Files may use a decimal point or an exponent; the fraction is truncated.
+    /// Reads an integer field, or zero if the field is absent. Files may use a decimal point or an exponent; the
+    /// fraction is truncated.
     ///
     /// # Errors
     /// The field has another type, or does not fit in 64 bits.
@@ -172,7 +173,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// An unsigned 64-bit integer, zero when absent.
+    /// Reads an unsigned 64-bit integer field, or zero if the field is absent.
     ///
     /// # Errors
     /// The field has another type.
@@ -183,7 +184,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// A count of consecutive results. Negative values become zero.
+    /// Reads a field that holds a number of consecutive check results. Negative values become zero.
     ///
     /// # Errors
     /// The field has another type.
@@ -232,7 +233,7 @@ impl<'a> Fields<'a> {
             .collect::<Result<_, _>>()
     }
 
-    /// The entries of an object, none when absent.
+    /// Reads the entries of an object field. Returns no entries if the field is absent.
     ///
     /// # Errors
     /// The field has another type.

@@ -28,7 +28,7 @@ pub struct Proxy {
     pub upstreams: Vec<Upstream>,
     /// The mesh gateway settings for reaching other datacenters.
     pub mesh_gateway: MeshGateway,
-    /// `Expose` as sent, empty object when not given.
+    /// The `Expose` field as the client sent it; an empty object if the field is absent.
     pub expose: Map<String, Value>,
 }
 
@@ -101,7 +101,7 @@ pub(super) const UPSTREAM_FIELDS: &[&str] = &[
 ];
 
 impl Proxy {
-    /// Decodes the object a client sent.
+    /// Decodes the `Proxy` object of a service definition.
     ///
     /// # Errors
     /// [`DecodeError`]: the value is malformed, or a restriction is not supported.

@@ -300,14 +300,14 @@ fn short_intervals_are_raised_to_the_minimum() {
 }
 
 #[test]
-fn the_first_matching_check_kind_wins() {
+fn a_check_that_matches_several_kinds_gets_the_first_kind() {
     let body = json!({"Name": "x", "TCP": "a:1", "HTTP": "http://a", "Args": ["true"], "Interval": "10s"});
     let spec = decode_check(&body, &Defaults::http()).expect("valid");
     assert_eq!(spec.kind.as_str(), "http");
 }
 
 #[test]
-fn a_file_may_write_blocks_as_lists() {
+fn a_block_in_a_file_may_be_written_as_a_list() {
     let body = json!({"name": "web", "check": [{"id": "c", "args": ["true"], "interval": "10s"}],
         "weights": [{"passing": 3}], "meta": [{"a": "b"}]});
     let spec = decode_service(&body, &Defaults::file()).expect("valid");

@@ -52,7 +52,8 @@ pub fn compress(piece: &[u8], buffer: Vec<u8>) -> io::Result<Vec<u8>> {
     member.finish()
 }
 
-/// The buffers for one chunk. They are reused, because memory that another thread frees stays resident for a while.
+/// The input and output buffers for one chunk. The buffers are reused, because memory that another thread frees stays
+/// resident for a while.
 #[derive(Default)]
 struct Job {
     piece: Vec<u8>,

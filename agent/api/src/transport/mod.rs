@@ -129,7 +129,7 @@ impl RawResponse {
             .map_err(|error| Error::Decode(format!("could not decode the agent's response: {error}")))
     }
 
-    /// As [`RawResponse::json`], but status 404 and `null` are `None`.
+    /// Decodes the body as [`RawResponse::json`] does, but returns `None` for status 404 and for a `null` body.
     ///
     /// # Errors
     /// [`Error::Status`] or [`Error::Decode`].

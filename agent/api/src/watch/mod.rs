@@ -36,7 +36,7 @@ impl Watch {
     }
 }
 
-/// The fields of a block. Each is removed when it is read; any that remain are unknown.
+/// The fields of a watch block. Reading a field removes it, so the fields that remain at the end are unknown fields.
 #[derive(Clone, Debug, Default)]
 pub struct Fields(Map<String, Value>);
 

@@ -226,7 +226,8 @@ fn links(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failur
     links_of_flags(run, client, "")
 }
 
-/// Like [`links`], for the flags with the prefix `family`, such as `append-`.
+/// Returns the policies, roles and identities named by the flags with the prefix `family`, such as `append-`. The
+/// result has the format of [`links`].
 fn links_of_flags(run: &Invocation, client: &Client, family: &str) -> Result<Map<String, Value>, Failure> {
     let mut found = Map::new();
     let mut add = |member: &str, link: Value| match found.entry(member).or_insert_with(|| json!([])) {
@@ -266,7 +267,7 @@ fn links_of_flags(run: &Invocation, client: &Client, family: &str) -> Result<Map
     Ok(found)
 }
 
-/// Appends links to a body's existing links, skipping duplicates.
+/// Appends references to policies, roles or identities to the field `member` of a request body, skipping duplicates.
 fn add_links(body: &mut Value, member: &str, links: Option<&Value>) {
     let mut all = list(&body[member]).to_vec();
     for link in links.into_iter().flat_map(list) {
@@ -279,5 +280,5 @@ fn add_links(body: &mut Value, member: &str, links: Option<&Value>) {
     body[member] = all.into();
 }
 
-/// The fields that hold links.
+/// The fields of a token or role that refer to policies, roles and identities.
 const LINKS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];

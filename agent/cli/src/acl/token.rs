@@ -252,8 +252,8 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         "merge-templated-policies",
     ];
     let appended = links_of_flags(run, &client, "append-")?;
-    // Consul versions with `-accessor-id` and the `-append-*` flags keep the links that no flag mentions. Earlier
-    // versions remove those links.
+    // Consul versions that have `-accessor-id` and the `-append-*` flags keep the token's policies, roles and
+    // identities that no flag mentions. Earlier versions remove them from the token.
     let keeps_unspecified = run.flags.is_set("accessor-id") || !appended.is_empty();
     for (member, merge) in LINKS.into_iter().zip(merges) {
         if links.contains_key(member) && appended.contains_key(member) {

@@ -157,7 +157,8 @@ impl Writer<'_> {
     ) -> Result<Option<String>, String> {
         let label = kind.label(&record);
         if let Err(missing) = self.resolve_links(&mut record, &label) {
-            // The rejected record may contain a deny rule, so dropping the link could grant more.
+            // The rejected record may contain a deny rule, so importing this record without the link could grant more
+            // permissions.
             self.report.rejected.push(format!("Rejected {label}: it depends on {missing}, which was also rejected"));
             return Ok(None);
         }

@@ -24,12 +24,12 @@ const PREFIX: &str = "lictor-delegated:";
 /// The prefix of a temporary token's secret if the request started at a site.
 const SITE_PREFIX: &str = "lictor-delegated:site:";
 
-/// Whether a token stands for a caller behind a site connection.
+/// Whether a token is a temporary token that represents a remote caller on a site connection.
 pub fn is_delegated(secret: &str) -> bool {
     secret.starts_with(PREFIX)
 }
 
-/// Whether a token stands for a caller at a site.
+/// Whether a token is a temporary token that represents a caller at a site.
 pub fn is_from_site(secret: &str) -> bool {
     secret.starts_with(SITE_PREFIX)
 }

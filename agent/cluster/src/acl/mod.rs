@@ -96,12 +96,12 @@ impl AccessSettings {
         Some(self.primary.as_str()).filter(|primary| self.enabled && self.copies && !primary.is_empty())
     }
 
-    /// The primary datacenter, if it resolves the tokens that this one does not have.
+    /// The primary datacenter, if the primary resolves the tokens that the local datacenter does not store.
     pub fn token_resolution_datacenter(&self) -> Option<&str> {
         Some(self.primary.as_str()).filter(|primary| self.enabled && !self.copies && !primary.is_empty())
     }
 
-    /// Whether ACLs may stay unenforced in a datacenter in which an earlier version did not enforce them. They may not
+    /// Whether ACLs may stay unenforced in a datacenter in which an earlier version did not enforce them. Returns false
     /// if the datacenter has a management token, configured or replicated, because any caller could read that token.
     pub fn may_stay_open(&self) -> bool {
         self.enabled && self.first_secret.0.is_empty() && self.replicated_from().is_none()
@@ -127,7 +127,8 @@ pub struct AccessControl {
     node: String,
     /// The agent tokens from the configuration.
     configured: ArcSwap<AgentTokens>,
-    /// The agent tokens set through the API. They are more recent, so they take precedence.
+    /// The agent tokens set through the API. These tokens are more recent than the configured tokens, so they take
+    /// precedence.
     set: ArcSwap<AgentTokens>,
     /// Signals a change of the agent's own tokens.
     tokens_changed: watch::Sender<()>,
@@ -280,8 +281,9 @@ impl AccessControl {
         !self.holds.load(Ordering::Relaxed) && *self.upgrading.borrow() && !store.read(is_bootstrapped)
     }
 
-    /// As [`AccessControl::resolve`], without waiting: a token of the primary datacenter has the permissions of its
-    /// last lookup, however old. Call this method only after `resolve`, or where the result authorizes nothing.
+    /// Resolves a token as [`AccessControl::resolve`] does, but without waiting. A token of the primary datacenter has
+    /// the permissions of its last lookup, however old. Call this method only after `resolve`, or where the result
+    /// authorizes nothing.
     ///
     /// # Errors
     /// [`UnknownToken`].

@@ -35,7 +35,7 @@ pub async fn agent_ca(server: Server<'_>) -> Result<AgentCa, CreationError> {
         return Ok(ca);
     }
     let now_ms = server.env.clock.wall_ms();
-    // A CA from a first boot in 1970 must still be valid once the clock is set.
+    // A CA that is created at first boot, while the clock still shows 1970, must remain valid after the clock is set.
     let until_ms = now_ms.max(CLOCK_SET_FROM_MS).saturating_add(LIFETIME_MS);
     let validity = Validity { from_ms: now_ms.saturating_sub(BACKDATE_MS), until_ms };
     let name = format!("lictor {} {:016x}", server.datacenter, server.env.random.u64());

@@ -162,9 +162,9 @@ pub async fn request_auto_encrypt(
 /// How a server is verified.
 #[derive(Clone, Copy)]
 enum Trust<'a> {
-    /// With the CA that has this digest.
+    /// Verifies the server against the CA that has this digest.
     PinnedCa(Digest),
-    /// With the TLS settings.
+    /// Verifies the server with the agent's TLS settings.
     Configured(&'a AgentTls),
 }
 

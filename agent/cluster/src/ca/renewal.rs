@@ -21,7 +21,7 @@ use super::joining::{
 use crate::acl::{AccessControl, TokenUse};
 use crate::gossip::{GossipHandle, roster};
 
-/// The delay after a failed request. The minimum also applies between renewals.
+/// The backoff after a failed certificate request. The minimum backoff is also the shortest interval between renewals.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The retry delay after a server issued a certificate for RPC but none for HTTPS.
@@ -103,7 +103,8 @@ enum RenewalError {
     InvalidDates,
 }
 
-/// Tries each credential that this agent has. Returns the first error if none is accepted.
+/// Requests a certificate with each credential that this agent has, in turn. Returns the first error if no credential
+/// is accepted.
 async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, RenewalError> {
     let Deps { env, applicant, tls, .. } = deps;
     let servers = alive_servers(deps).await;

@@ -158,8 +158,8 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, authority: &AgentCa) -> Resu
     let made = signer.issue(&names, validity)?;
     let current_ca = &authority.certificate;
     let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());
-    // After a snapshot restore, some agents know only the CA that the restore replaced. The same is true of a follower
-    // that has not applied the restore yet.
+    // After a snapshot restore, some agents know only the CA that the restore replaced. A follower that has not applied
+    // the restore yet also knows only that CA.
     for former in issuer.server.store.read(State::former_cas) {
         let cross_signer = issue::SigningCa::read(former.certificate.as_bytes(), former.private_key.as_bytes())?;
         chain.push_str(&cross_signer.cross_sign(&signer, validity)?);

@@ -87,8 +87,9 @@ impl StaleResponses {
 }
 
 impl StaleDnsAnswers {
-    /// Caches and returns a fresh answer. After an error, calls `newer` with the age of the cached answer, so that the
-    /// caller can supply a more recent answer. If `newer` returns `None`, returns the cached answer.
+    /// Caches and returns a fresh DNS answer, or falls back after an error. The fallback first calls `newer` with the
+    /// age of the cached answer, so that the caller can supply a more recent answer. If `newer` returns `None`, the
+    /// cached answer is returned.
     pub fn cache_or_fall_back<E: fmt::Display>(
         &self,
         cache_key: &[u8],

@@ -122,7 +122,7 @@ impl RemoteCatalog<'_> {
         postcard::from_bytes(&response.ok()?).ok()
     }
 
-    /// As [`Catalog::write`].
+    /// Writes `command` through the remote server. See [`Catalog::write`].
     pub async fn write(&self, command: &Command, token: &str) -> SyncResult {
         let payload = postcard::to_allocvec(command).expect("commands are serializable");
         let reply =
@@ -130,7 +130,7 @@ impl RemoteCatalog<'_> {
         classify(reply.ok().flatten().unwrap_or(Err(WriteError::Unknown)))
     }
 
-    /// As [`Catalog::read`].
+    /// Reads the records of `node` from the remote server. See [`Catalog::read`].
     ///
     /// # Errors
     /// The server did not respond, or has no leader.

@@ -21,8 +21,8 @@ impl Servers {
         self.access.token(TokenUse::Dns)
     }
 
-    /// Forwards a DNS query to a server. If no server responds, returns the answer cached under `cache_key`, unless
-    /// `newer`, which receives the age of that answer, returns a more recent answer.
+    /// Forwards a DNS query to a server. If no server responds, returns the answer cached under `cache_key`. The
+    /// callback `newer` receives the age of the cached answer, and may return a more recent answer to use instead.
     pub async fn dns(
         &self,
         question: &DnsQuestion,

@@ -78,13 +78,13 @@ pub struct Servers {
 /// Counters of server list events.
 #[derive(Default)]
 struct ServerEvents {
-    /// A server was added or removed.
+    /// Incremented when a server is added or removed.
     changed: EventCounter,
-    /// A server was added.
+    /// Incremented when a server is added.
     appeared: EventCounter,
-    /// A server failed, which changes the list's deadline.
+    /// Incremented when a server fails, which changes the server list's deadline.
     failed: EventCounter,
-    /// The servers had lost their record of this agent.
+    /// Incremented when the servers turn out to have lost their record of this agent.
     forgotten: EventCounter,
 }
 
@@ -168,7 +168,7 @@ impl Servers {
         self
     }
 
-    /// As [`Servers::call_with_retries`], within `limits.rpc_rate`.
+    /// Checks `limits.rpc_rate`, and then sends the request with [`Servers::call_with_retries`].
     async fn call_rate_limited<T, F>(
         &self,
         patience: RetryPolicy,

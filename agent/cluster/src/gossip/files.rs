@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configured_key_is_stored_and_the_file_then_takes_precedence() {
+    fn the_configured_key_is_saved_and_the_keyring_file_wins_on_later_loads() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = Files::in_data_dir(folder.path());
         assert!(files.load_keys(None).expect("no file is no error").is_empty());

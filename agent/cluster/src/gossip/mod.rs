@@ -50,7 +50,8 @@ const REQUEST_QUEUE_CAPACITY: usize = 64;
 /// The number of attempts to find an ephemeral port that is free for both TCP and UDP.
 const PORT_TRIES: usize = 16;
 
-/// The bound sockets of a pool. Binding first reports port conflicts before anything starts.
+/// The bound sockets of a gossip pool. The sockets are bound first, so that a port conflict is reported before any task
+/// starts.
 pub struct GossipSockets {
     listener: Box<dyn Listener>,
     socket: Box<dyn Datagrams>,

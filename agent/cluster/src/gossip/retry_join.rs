@@ -83,8 +83,8 @@ enum RejoinOutcome {
     Pointless,
 }
 
-/// Retries joining until the pool has the members that this agent needs, whether this agent or another member
-/// reconnected.
+/// Retries joining until the pool again has the members that this agent needs. It does not matter whether this agent or
+/// another member restored the connection.
 async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> RejoinOutcome {
     let mut backoff = Backoff::new(JOIN_BACKOFF_MIN, wanted.interval);
     loop {
@@ -142,8 +142,8 @@ async fn join(pool: &GossipHandle, entries: &[String], discover: Discover) -> bo
     }
 }
 
-/// Whether this agent has lost the members that it needs. A client agent needs a live server. A server needs one of the
-/// other servers that it knew, or any member if it knew no other server.
+/// Whether this agent has lost the members that it needs. A client agent needs a live server. A server needs at least
+/// one of the other servers that it knew. A server that knew no other server needs any member.
 fn has_lost_cluster(me: &Member, roster: &Roster) -> bool {
     let datacenter = me.profile.tags.get("dc").unwrap_or_default();
     let mut servers = roster::servers(roster, datacenter);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_counts_as_disconnected_without_the_live_servers_that_it_needs() {
+    fn an_agent_has_lost_its_cluster_when_no_required_server_is_alive() {
         let (client, server) = (|status| member(1, false, status), |status| member(2, true, status));
         let (alive, failed, left) = (Status::Alive, Status::Failed, Status::Left);
         for (who, is_server, others, expected) in [

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_event_index_matches_consuls() {
+    fn the_event_index_is_computed_as_in_consul() {
         let id = uuid::Uuid::parse_str("20df50c3-4fcd-471d-5fe5-55ea84af4abb").expect("a UUID");
         assert_eq!(agent_gossip::user_event::index_of(id.as_u128()), 9_167_645_668_530_064_806);
     }

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reach_waits_until_the_level_is_committed() {
+    async fn reaching_a_feature_level_waits_until_the_level_is_committed() {
         let store = Arc::new(Store::new(State::default()));
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let waits = tokio::spawn({
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_error_names_the_outdated_agents() {
+    async fn a_blocked_feature_level_error_names_the_outdated_agents() {
         let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
         levels.request_level(1);
         levels.set_view(view(&[("n1", 1), ("n2", 0), ("n3", 0)]));

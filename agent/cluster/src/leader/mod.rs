@@ -33,8 +33,8 @@ use crate::leader::levels::FeatureLevels;
 /// How often the leader reconciles the catalog with the members and checks for deleted keys.
 const RECONCILE_INTERVAL: Duration = tombstone_timer::GRANULARITY;
 
-/// The delay between a node change and the next reconciliation. That reconciliation restores the node and its health if
-/// a live agent's node was removed.
+/// The delay between a change to a catalog node and the next reconciliation. If the node of a live agent was removed,
+/// that reconciliation restores the node and its health.
 const RECONCILE_AFTER_NODE_CHANGE: Duration = Duration::from_secs(1);
 
 /// How long a new leader keeps the nodes of agents that are not in its gossip pool. Those agents need time to find the

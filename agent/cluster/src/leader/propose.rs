@@ -44,7 +44,7 @@ pub async fn propose(
     write(consensus, metrics, command).await
 }
 
-/// Raises the feature level. This is the only command that may need a level not yet reached.
+/// Proposes the command that raises the feature level. No other command may require a level that is not yet reached.
 ///
 /// # Errors
 /// [`WriteError`].

@@ -56,8 +56,8 @@ pub fn validate(kind: &str, settings: &Map<String, Value>) -> Result<(), MethodE
 struct CacheEntry {
     /// The modify index of the auth method. Any change to the method evicts its cached keys.
     modify_index: Index,
-    /// The settings of the auth method. They are compared too, because a restore can repeat an index with other
-    /// settings.
+    /// The settings of the auth method. A cache lookup compares the settings as well as the modify index, because after
+    /// a restore the same index can belong to other settings.
     settings: Map<String, Value>,
     verifier: Verifier,
 }

@@ -95,7 +95,7 @@ async fn signing_renews_a_generated_root_with_the_same_key() {
 }
 
 #[tokio::test]
-async fn a_supplied_root_needs_its_key_and_stops_signing_at_its_expiry() {
+async fn a_user_supplied_root_ca_needs_its_private_key_and_stops_signing_when_expired() {
     let mesh = Mesh::start().await;
     let until_ms = mesh.test.server().env.clock.wall_ms() + 60_000;
     let root =

@@ -29,7 +29,8 @@ pub trait NotificationSender: Send + Sync {
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Why every delivery with these settings would fail, if that is known without sending. Contains no secrets.
+    /// Returns the reason why every delivery with these settings would fail, if the reason is known without sending.
+    /// The reason contains no secrets.
     fn problem(&self, _settings: &NotifierSettings) -> Option<String> {
         None
     }

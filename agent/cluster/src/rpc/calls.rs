@@ -61,7 +61,7 @@ impl RpcResponse {
 
 /// The state of a pending call.
 enum PendingCall {
-    /// Awaiting the response. Holds the send queue's batch count from when the request was queued.
+    /// Awaiting the response. The number is the send queue's batch count at the time the request was queued.
     Answer(oneshot::Sender<Result<RpcResponse, CallError>>, u64),
     /// Awaiting the remaining frames of the response.
     Rest(oneshot::Sender<Result<RpcResponse, CallError>>, PartialMessage),

@@ -50,7 +50,7 @@ pub struct Hello {
     pub datacenter: String,
     /// The node name, for logs.
     pub node: String,
-    /// The cluster ID, which must match the server's cluster ID if both agents have a cluster ID.
+    /// The cluster ID of the connecting agent. If the server also has a cluster ID, the two IDs must match.
     pub cluster: Option<u128>,
 }
 
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_splits_head_and_payload_and_rejects_an_oversized_head() {
+    fn a_message_splits_into_head_and_payload_and_an_oversized_head_is_rejected() {
         let refused = |size: usize| postcard::to_allocvec(&ReplyHead::Refused("a".repeat(size).into())).unwrap();
         let message = [refused(2), b"payload".to_vec()].concat();
         assert_eq!(open(&message), Ok((ReplyHead::Refused("aa".into()), b"payload".as_slice())));

@@ -230,7 +230,7 @@ pub(super) trait Side: Send {
     /// The maximum frame body size that is currently accepted, in bytes.
     fn body_max(&self) -> usize;
 
-    /// Whether this side stops reading while its send queue is full. At most one side may do so.
+    /// Whether this side stops reading while its send queue is full. At most one side of a connection may stop reading.
     fn pauses(&self) -> bool;
 
     /// Handles a received frame.

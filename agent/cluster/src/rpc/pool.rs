@@ -104,8 +104,8 @@ struct Peer {
     is_told: AtomicBool,
 }
 
-/// How many more requests the first request connection may have than the second, so that light load needs only one
-/// connection.
+/// How many more in-flight requests the first request connection may have than the second request connection. With this
+/// margin, light load needs only one connection.
 const SECOND_CONNECTION_THRESHOLD: usize = 16;
 
 /// A guard that counts an in-flight request on one of the two request connections until the guard is dropped.
@@ -212,7 +212,7 @@ impl Pool {
         answer
     }
 
-    /// Like [`Pool::call`], for responses that are not streamed.
+    /// Sends a request with [`Pool::call`], and returns the payload of a response that is not streamed.
     ///
     /// # Errors
     /// [`CallError`].

@@ -39,7 +39,8 @@ const BUDGET_KIB: usize = 256 << 10;
 /// How long requests may continue after shutdown begins. Blocking queries are then retried on another server.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The longer drain timeout for writes, because the caller cannot know the outcome of an interrupted write.
+/// How long writes may continue after shutdown begins. Writes get more time than other requests, because the caller
+/// cannot know the outcome of an interrupted write.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// The error for a request sent before the handshake.
@@ -418,7 +419,7 @@ impl RequestHandler {
         let asks = match &head {
             Head::Hello(_) | Head::Enroll => None,
             Head::Raft(_) => Some(RpcOperation::Raft),
-            // The catalog handler checks whose records a command writes.
+            // The catalog handler checks later which node's records a command writes.
             Head::Http(_) | Head::Dns(_) | Head::DnsAs(..) | Head::Catalog(_) | Head::CatalogAs(..) => {
                 Some(RpcOperation::Query)
             }

@@ -126,7 +126,7 @@ async fn start_with_identity(identity: PeerIdentity) -> (std::net::SocketAddr, A
     (address, counts)
 }
 
-/// Like `start`, but the server stops when `stop` resolves.
+/// Starts a server that stops when `stop` resolves.
 async fn start_until(
     echo: Echo,
     stop: impl Future<Output = ()> + Send + 'static,

@@ -36,7 +36,8 @@ use crate::client::CachedResponse;
 use poller::Poller;
 pub use upstream::Upstream;
 
-/// The divisor that gives the maximum number of views from the size limit in bytes.
+/// The bytes budgeted for each view. The size limit for all views divided by this number is the maximum number of
+/// views.
 const BYTES_PER_VIEW: usize = 64 << 10;
 
 /// The maximum number of subscriptions to one remote datacenter. Each subscription occupies one stream of a site
@@ -61,8 +62,8 @@ pub struct ViewKey {
     pub source: Source,
     /// The secret of the ACL token.
     pub token: String,
-    /// The token's permissions on the subscribing server, and their index. They are part of the key because a hub
-    /// cannot detect changes to a site's token.
+    /// The token's permissions on the subscribing server, and the index of those permissions. The permissions are part
+    /// of the view's key because a hub cannot detect changes to a site's token.
     pub local_permissions: Option<(Digest, Index)>,
 }
 

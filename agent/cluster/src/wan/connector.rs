@@ -37,8 +37,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// connections of sites.
 const LINKS_MAX: usize = 2_048;
 
-/// The maximum number of incoming connections that are not authenticated yet. The next constant is the limit for one
-/// address.
+/// The maximum number of incoming connections that are not authenticated yet. `HANDSHAKES_PER_ADDRESS_MAX` is the limit
+/// for one address.
 const HANDSHAKES_MAX: usize = 512;
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 
@@ -58,7 +58,7 @@ struct PendingJoin {
 /// The dialed address, and the result of the connection attempt.
 type DialResult = (String, Result<(OutboundPeer, Uplink), ConnectError>);
 
-/// The state of the loop.
+/// The state of the loop that maintains the WAN connections.
 struct Connector {
     links: Arc<Links>,
     quic: Quic,
@@ -386,7 +386,8 @@ async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: Targe
     (target.address, result)
 }
 
-/// The addresses of the local servers to dial. Of two servers, the one with the smaller name dials.
+/// Returns the addresses of the local datacenter's servers that this server dials. In each pair of servers, the server
+/// with the smaller name dials.
 fn siblings(links: &Links) -> BTreeSet<String> {
     let servers = roster::federated_servers(&links.deps.gossip.roster(), &links.identity.datacenter);
     let later = servers.into_iter().filter(|(name, _)| *name > links.identity.node);

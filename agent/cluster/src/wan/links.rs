@@ -75,7 +75,7 @@ struct Link {
     datacenter: Arc<str>,
     since: Instant,
     direction: Direction,
-    /// [`Links::registry_index`] when the connection was opened.
+    /// The value of [`Links::registry_index`] at the time the connection was opened.
     registry_index: Option<Index>,
 }
 

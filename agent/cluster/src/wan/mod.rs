@@ -209,9 +209,10 @@ pub struct Deps {
 }
 
 impl Wan {
-    /// Returns the links, or `None` unless the WAN port is open. The connector owns the links, because the links refer
-    /// to the handlers, the handlers refer to this `Wan`, and a reference cycle would keep the agent's other tasks from
-    /// ending.
+    /// Returns the links, or `None` unless the WAN port is open.
+    ///
+    /// The connector owns the links, to avoid a reference cycle: the links refer to the handlers, and the handlers
+    /// refer to this `Wan`. A cycle would keep the agent's other tasks from ending.
     fn open_links(&self) -> Option<Arc<Links>> {
         self.links.get()?.upgrade()
     }

@@ -116,7 +116,7 @@ impl Wan {
         }
         let reads = matches!(request.method, Method::GET | Method::HEAD);
         let waits = request.parameter("index").is_some_and(|index| !matches!(index, "" | "0"));
-        // A write has no time limit, because its outcome would then be unknown.
+        // A write has no time limit, because a timeout would leave the write's outcome unknown.
         let limit = match has_cached {
             true => CACHED_TIMEOUT,
             false => READ_TIMEOUT,

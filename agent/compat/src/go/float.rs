@@ -7,7 +7,7 @@ pub enum Notation {
     Exponent,
     /// `1500000`
     Plain,
-    /// The shorter of the other two notations: large and tiny numbers get an exponent.
+    /// The shorter of `Exponent` and `Plain`: very large and very small numbers get an exponent.
     Shorter,
 }
 

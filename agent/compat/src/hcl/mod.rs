@@ -48,8 +48,8 @@ pub fn parse(text: &str) -> Result<Value, ParseError> {
     parser::document(text).map(Value::from)
 }
 
-/// Like [`parse`], but a repeated JSON field is collected like a repeated HCL block instead of replacing the earlier
-/// value.
+/// Parses a document as [`parse`] does, except that a repeated JSON field does not replace the earlier value. Its
+/// values are collected like repeated HCL blocks.
 ///
 /// # Errors
 /// As [`parse`].

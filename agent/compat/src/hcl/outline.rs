@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn hcl_and_json_have_the_same_lines_and_values() {
+    fn equivalent_hcl_and_json_parse_to_the_same_line_numbers_and_values() {
         let hcl = parse("\na \"b\" {\n c = [\n1,\n\"]\"] }\na \"d\" {}").unwrap();
         let json = parse("{\n\"a\": {\"b\": {\n \"c\": [\n1,\n\"\\u005d\"] }},\n\"a\": {\"d\": {}}}").unwrap();
         assert_eq!(lines(&hcl), [1, 2, 2, 3, 4, 5, 6, 6]);

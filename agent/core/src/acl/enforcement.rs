@@ -43,9 +43,9 @@ pub fn is_left_open(state: &State) -> bool {
     !is_bootstrapped(state) && Record::by_id(state, Collection::Setting, UPGRADE_ID).is_some_and(was_open)
 }
 
-/// Returns the command that records whether the datacenter was open, or `None` if there is nothing to record. A server
-/// proposes the command on its first start after an upgrade, before raising the feature level, because a level below
-/// [`ACLS`] shows that the previous version ran without ACLs.
+/// Returns the command that records whether the datacenter was open (did not enforce ACLs), or `None` if there is
+/// nothing to record. A server proposes the command on its first start after an upgrade. It must do so before raising
+/// the feature level, because a level below [`ACLS`] shows that the previous version ran without ACLs.
 #[must_use]
 pub fn record_upgrade(state: &State) -> Option<Command> {
     if is_bootstrapped(state) || state.document(Collection::Setting, UPGRADE_ID).value.is_some() {
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_datacenter_that_was_open_before_the_upgrade_stays_open() {
+    fn acls_stay_unenforced_only_if_they_were_unenforced_before_the_upgrade() {
         for (level, has_data, expected) in [(ACLS, true, true), (ACLS, false, false), (TLS, true, false)] {
             let mut state = State::default();
             write(&mut state, |state| raise_level_command(state, level));

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_of_unknown_keys_causes_two_fetches_a_minute() {
+    fn constant_tokens_with_unknown_keys_cause_two_key_fetches_per_minute() {
         for result in [keys("a"), None] {
             let (mut cache, mut fetches) = (KeyCache::new(MAX_AGE), 0);
             for second in 0..3600 {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_tokens_share_a_key_fetch_unless_the_fetch_may_predate_their_key() {
+    fn concurrent_logins_share_a_key_fetch_unless_it_may_predate_their_signing_key() {
         let mut cache = KeyCache::new(MAX_AGE);
         cache.record(at(10), at(12), keys("a"));
         assert_eq!(cache.next_fetch(at(9), at(12)), None);

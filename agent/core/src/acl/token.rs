@@ -20,13 +20,13 @@ const RESERVED_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
 /// This type does not implement `Debug`, because it contains the secret.
 #[derive(Clone, Default)]
 pub struct TokenRequest {
-    /// `AccessorID`.
+    /// The token's accessor ID (`AccessorID`).
     pub accessor: String,
-    /// `SecretID`.
+    /// The token's secret (`SecretID`).
     pub secret: String,
-    /// `Description`.
+    /// The token's description (`Description`).
     pub description: String,
-    /// `Local`.
+    /// Whether the token is local to its datacenter (`Local`).
     pub local: bool,
     /// `AuthMethod`, which only a login can set.
     pub auth_method: String,

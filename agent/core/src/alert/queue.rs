@@ -117,7 +117,7 @@ impl<'a> Queue<'a> {
         changed.filter_map(|id| Some(id.strip_prefix(&prefix)?.to_owned())).collect()
     }
 
-    /// All documents, in an order in which they can be deleted.
+    /// Returns all documents of this notifier, in an order in which they can be deleted.
     pub(crate) fn documents(&self) -> impl Iterator<Item = Arc<Document>> {
         let records = self.alert_documents().chain(self.messages()).map(|(_, document)| Arc::clone(document));
         records.chain(self.header_document())

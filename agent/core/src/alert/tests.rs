@@ -299,7 +299,7 @@ fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
 }
 
 #[test]
-fn a_clock_step_changes_no_timer_and_no_recovery_precedes_its_failure() {
+fn a_clock_step_affects_no_timer_and_dates_no_recovery_before_its_failure() {
     let mut world = World::with_default_settings();
     world.set("web", Critical);
     world.wall_ms += 86_400_000;
@@ -430,7 +430,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn flapping_at_any_rate_sends_at_most_3_messages_and_the_final_status(
+    fn flapping_at_any_rate_sends_at_most_3_messages_ending_with_the_final_status(
         delay_s in prop_oneof![Just(0), 0..2 * WINDOW_S],
         changes in prop::collection::vec((1..3_usize, 0..WINDOW_S, 0..40_u8), 400),
     ) {
@@ -451,7 +451,7 @@ proptest! {
     }
 
     #[test]
-    fn the_receiver_ends_with_the_true_status_after_outages_overflows_and_elections(
+    fn the_receiver_learns_the_final_status_despite_outages_full_queues_and_elections(
         steps in prop::collection::vec((0..5_u8, status(), 0..200_u64, 0..10_u8), 1..80),
     ) {
         let mut world = World::new("", 10, 2);

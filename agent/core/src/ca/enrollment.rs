@@ -23,7 +23,8 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The document ID of the signing CA. There is only one signing CA; any other ID would belong to a previous CA.
+/// The document ID of the signing CA. There is only one signing CA. A CA document with any other ID would belong to a
+/// previous CA.
 pub const AUTHORITY_ID: &str = "current";
 
 /// The ID prefix of other datacenters' CAs.

@@ -12,7 +12,8 @@ use crate::Instant;
 pub struct StaleCache<V> {
     bytes_max: usize,
     bytes: usize,
-    /// A use counter. The entry with the smallest value is the least recently used.
+    /// A counter that grows with each use of an entry. The entry with the smallest recorded count is the least recently
+    /// used.
     clock: u64,
     answers: BTreeMap<Box<[u8]>, StaleCacheEntry<V>>,
     by_use: BTreeMap<u64, Box<[u8]>>,
@@ -63,7 +64,7 @@ impl<V: Clone> StaleCache<V> {
         self.answers.insert(question.into(), StaleCacheEntry { value, bytes, used: self.clock, since: now });
     }
 
-    /// As [`StaleCache::insert`], for a response that reports that the requested data does not exist.
+    /// Caches a negative response, which reports that the requested data does not exist. See [`StaleCache::insert`].
     pub fn insert_negative(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
         self.insert(now, question, value, size);
         self.negative.extend(self.answers.get(question).map(|kept| kept.used));

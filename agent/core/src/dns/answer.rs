@@ -82,7 +82,8 @@ pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
     answer_with_size_limit(view, name, kind, SizeLimit::tcp())
 }
 
-/// As [`answer`], for a client with a size limit. Records that [`super::trim::trim`] would surely drop are not built.
+/// Answers a question as [`answer`] does, for a client with a size limit. Does not build the records that
+/// [`super::trim::trim`] would certainly drop.
 pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) -> Decision {
     // Build one record more than can fit, so that `trim` detects that the answer is incomplete.
     let scope = Scope { kind, depth: 0, answers_max: limit.records_max() + 1 };

@@ -82,9 +82,9 @@ impl KnownAddresses {
         self.looked_up.is_some() && !self.in_doubt
     }
 
-    /// Returns how much of `limit` a query waits for the name lookup in flight: zero if the addresses are reliable, and
-    /// only a fraction if they are still unreliable after an earlier lookup. The system resolver may hang while other
-    /// recursors could answer.
+    /// Returns how much of `limit` a query waits for the name lookup in flight. The wait is zero if the addresses are
+    /// reliable. If the addresses are still unreliable after an earlier lookup, the wait is only a fraction of `limit`,
+    /// because the system resolver may hang while other recursors could answer.
     pub fn lookup_timeout(&self, limit: Duration) -> Duration {
         match self.looked_up {
             None => limit,

@@ -104,7 +104,7 @@ fn an_auto_renewed_certificate_is_reported_only_when_renewal_is_overdue() {
 }
 
 #[test]
-fn only_an_agent_on_loopback_may_be_unprotected() {
+fn missing_security_settings_are_reported_unless_the_agent_is_on_loopback() {
     for acl in [AclState::Disabled, AclState::NotBootstrapped, AclState::DefaultAllow] {
         expect_problems(&[("acl", Critical)], |facts| facts.acl = acl);
     }
@@ -171,7 +171,7 @@ fn a_template_that_waits_for_vault_gets_a_vault_remedy() {
 }
 
 #[test]
-fn a_shortage_is_reported_with_its_cause() {
+fn a_resource_shortage_is_reported_with_its_cause() {
     let shortage = crate::shortage::Shortage { resource: crate::shortage::Resource::Disk, detail: "no space".into() };
     let report = expect_problems(&[("shortages", Critical)], |facts| facts.shortages.push(shortage));
     assert_eq!(report.problems[0].message, "Resource shortage (disk): no space.");

@@ -11,8 +11,8 @@ use crate::backoff::{Backoff, jittered};
 const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// The maximum retry delay while the hub is unreachable. Each pair is an outage duration and the maximum delay until
-/// the outage has lasted that long.
+/// The maximum retry delay while the hub is unreachable, as `(outage duration, maximum delay)` pairs. Each maximum
+/// delay applies until the outage has lasted for the paired duration.
 const UNREACHABLE_DELAY_LIMITS: [(Duration, Duration); 3] = [
     (Duration::from_secs(15 * 60), Duration::from_secs(5)),
     (DAY, MINUTE),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn another_port_is_found_only_on_the_same_host() {
+    fn an_alternative_hub_port_is_chosen_only_on_the_same_host() {
         let addresses = ["hub2:8302", "hub:443", "hub"].map(String::from);
         assert_eq!(
             ["hub:443", "hub2:8302"].map(|address| other_port(address, &addresses)),

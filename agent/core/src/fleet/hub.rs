@@ -130,8 +130,8 @@ pub fn update(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Optio
     (record.content.known != before).then(|| store(&format!("{PREFIX}{name}"), &record))
 }
 
-/// Stores an invitation. An invitation that was stored before is ignored, unless `again` shows that an operator has
-/// passed it again.
+/// Stores an invitation to a hub. An invitation that was stored before is ignored, unless `again` is true, which means
+/// that an operator has supplied the invitation again.
 pub fn join(state: &State, invitation: &Invitation, again: bool) -> Option<DocumentOp> {
     update(state, &invitation.datacenter, |hub| {
         if !hub.seen_invitations.contains(&invitation.id) {

@@ -123,7 +123,7 @@ fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
 }
 
 #[test]
-fn a_restored_hub_accepts_a_ticket_for_approval_only_from_the_ticketed_device() {
+fn a_ticket_lets_only_its_own_device_request_approval_from_a_restored_hub() {
     let restored = &mut hub(1);
     let ticket = restored.site_ticket("shop1", &ca(1)).unwrap();
     let results = [("shop2", 1), ("shop1", 2), ("shop1", 1)]

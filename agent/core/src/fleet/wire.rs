@@ -15,7 +15,7 @@ use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::digest::Digest;
 use crate::state::tables::UnixMs;
 
-/// The server at one end of a connection, as it describes itself.
+/// A server's description of itself, sent to the other end of the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServerInfo {

@@ -38,8 +38,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Schedules or reschedules a check, with its first run `stagger` from now. Returns the run that this cancels, if
-    /// any.
+    /// Schedules or reschedules a check, with its first run `stagger` from now. Returns the check's run in flight, if
+    /// any, which is canceled.
     pub fn start(&mut self, now: Instant, id: &str, interval: Duration, stagger: Duration) -> Option<RunId> {
         let called_off = self.stop(id);
         let until = align_to_tick(now + stagger, interval);
@@ -48,7 +48,7 @@ impl Schedule {
         called_off
     }
 
-    /// Unschedules a check. Returns the run that this cancels, if any.
+    /// Unschedules a check. Returns the check's run in flight, if any, which is canceled.
     pub fn stop(&mut self, id: &str) -> Option<RunId> {
         match self.entries.remove(id)?.phase {
             Phase::Waiting { until } => {

@@ -32,8 +32,8 @@ impl Memory {
         self.is_exhausted() && script_kib >= self.total_kib / 4
     }
 
-    /// Returns the time until the next measurement. The time is so short that a script cannot use much more than the
-    /// remaining headroom.
+    /// Returns the delay before the host's memory is measured again. The delay is short enough that a script cannot
+    /// allocate much more than the remaining headroom in the meantime.
     pub fn poll_interval(self) -> Duration {
         Duration::from_millis((self.headroom_kib().unwrap_or(0) / FILL_KIB_PER_MS).clamp(10, 1_000))
     }
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_measured_more_often_as_it_runs_out() {
+    fn the_poll_interval_shrinks_as_available_memory_decreases() {
         let interval = |available_kib| Memory { total_kib: 8_000_000, available_kib }.poll_interval().as_millis();
         assert_eq!([7_000_000, 1_000_000, 810_000, 0].map(interval), [1_000, 100, 10, 10]);
     }

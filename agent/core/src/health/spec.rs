@@ -171,7 +171,7 @@ pub struct CheckSpec {
     pub permit: Permit,
 }
 
-/// Omits the token and the parameters, which may contain credentials.
+/// Formats the check without its token and parameters, which may contain credentials.
 impl fmt::Debug for CheckSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let CheckSpec { id, service_id, kind, origin, .. } = self;
@@ -207,7 +207,7 @@ impl ServiceSpec {
     }
 }
 
-/// Omits the token.
+/// Formats the service definition without its token.
 impl fmt::Debug for ServiceSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ServiceSpec { service, checks, origin, token: _ } = self;

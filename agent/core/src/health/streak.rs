@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn thresholds_hold_a_status_until_enough_results_agree() {
+    fn a_check_status_changes_only_after_enough_consecutive_results() {
         let cases: [(&str, CheckSpec, &[Status], &[Option<Status>]); 6] = [
             ("no thresholds", spec(0, 0, 0), &[Critical, Passing], &[Some(Critical), Some(Passing)]),
             ("three to pass", spec(3, 0, 0), &[Passing, Passing, Passing], &[None, None, Some(Passing)]),

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_deregisters_a_member_but_not_the_leader_or_a_node_with_another_id() {
+    fn a_member_that_left_is_deregistered_unless_it_is_the_leader_or_its_id_differs() {
         let mut state = state_with_members(&[server(), client(Presence::Alive)]);
         let leader = Member { presence: Presence::Gone, ..server() };
         let namesake = Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client(Presence::Gone) };

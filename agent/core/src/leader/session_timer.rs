@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn seeing_a_known_session_does_not_renew_it() {
+    fn session_seen_does_not_extend_the_deadline_of_a_known_session() {
         let mut timer = leader(&[lease("a", 10)]);
         timer.step(instant_at(15), Input::SessionSeen(lease("a", 10)));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));

@@ -19,7 +19,7 @@ pub const GRANULARITY: Duration = Duration::from_secs(30);
 /// The leader's schedule for reaping tombstones.
 #[derive(Debug, Default)]
 pub struct TombstoneTimer {
-    /// The newest deletion seen so far, if it is not in `noted` yet.
+    /// The index of the newest deletion, if that deletion is not yet scheduled for reaping in `noted`.
     newest: Option<Index>,
     /// When to move `newest` to `noted`.
     note_at: Option<Instant>,
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_leader_never_wakes() {
+    fn the_timer_has_no_deadline_without_tombstones() {
         assert_eq!(TombstoneTimer::default().deadline(), None);
     }
 

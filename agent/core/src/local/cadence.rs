@@ -62,8 +62,8 @@ pub(super) struct SyncSchedule {
     /// Whether the catalog was seen to differ from the local state and has not matched it since.
     is_different: bool,
     may_write: bool,
-    /// Whether the servers or the catalog changed while a request was in flight. If that request fails, the cause of
-    /// the failure may already be gone.
+    /// Whether the servers or the catalog changed while a request was in flight. If the request fails, that change may
+    /// already have removed the cause of the failure.
     is_hopeful: bool,
     last_id: SyncId,
 }
@@ -167,8 +167,8 @@ impl SyncSchedule {
     pub(super) fn catalog_differs(&mut self, now: Instant, random: u64) {
         self.is_different = true;
         if matches!(self.phase, Phase::Writing { .. }) {
-            // The write in flight will change the catalog again. If the write is rejected, the cause of the rejection
-            // may already be gone.
+            // The write in flight will change the catalog again, so no comparison is scheduled. If the write is
+            // rejected, this catalog change may already have removed the cause of the rejection.
             self.is_hopeful = true;
         } else if self.recheck_at.is_none() {
             self.recheck_at = Some(now + self.next_recheck_delay(random));

@@ -171,8 +171,8 @@ pub enum Input {
     /// Replaces the origin policy. Registered checks that the new policy denies become critical at their next run.
     /// *Replies.*
     Policy(Arc<Policy>),
-    /// Treats the stored registrations made with this token, which has `agent:write`, as made by an administrator.
-    /// *Replies.*
+    /// Marks the stored registrations that were made with this token as an administrator's registrations. The token has
+    /// `agent:write`. *Replies.*
     Promote(Secret),
     /// The number of cluster members, which scales the jitter of full syncs.
     ClusterSize(usize),

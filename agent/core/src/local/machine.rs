@@ -257,7 +257,7 @@ impl Local {
         std::mem::take(&mut self.out)
     }
 
-    /// Returns when the next [`Input::Tick`] is due, and why.
+    /// Returns the time at which the next [`Input::Tick`] is due, and the reason for that deadline.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         let runs = self.schedule.deadline().map(|at| (at, "waiting to run the next health check"));
         [runs, self.timers.deadline(), self.cadence.deadline()].into_iter().flatten().min_by_key(|(at, _)| *at)

@@ -191,8 +191,8 @@ impl LocalView {
         self.port_taken_from_check(&service.id, &proxy).map_or(Ok(()), |port| Err(Denial::CheckedPort(port)))
     }
 
-    /// Returns a port that a registered check uses and could no longer connect to once this proxy is registered. Only
-    /// the operator's proxies may take a port from a check.
+    /// Returns a port that a registered check uses, if registering this proxy would close that port to the check. Only
+    /// the operator's proxies may close a port to an existing check.
     fn port_taken_from_check(&self, id: &str, proxy: &ProxyAddresses) -> Option<u16> {
         let author = Author { origin: proxy.origin, service: &proxy.service };
         let mut after = self.clone();

@@ -46,7 +46,7 @@ impl LocalView {
         specs.filter(|spec| spec.origin == Origin::Token && !self.is_external(&spec.service_id))
     }
 
-    /// The token that registered a check. A check inside a service definition stores none of its own.
+    /// Returns the token that registered a check. A check inside a service definition stores no token of its own.
     fn author_token<'a>(&'a self, spec: &'a CheckSpec) -> &'a str {
         match self.services.get(&spec.service_id) {
             Some(service) if spec.token.is_empty() && service.origin == Origin::Token => &service.token,

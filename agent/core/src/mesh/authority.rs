@@ -23,8 +23,8 @@ const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
 const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 
-/// The safety margin for root renewal: how long before the root's expiry would start to shorten the lifetime of new
-/// leaf certificates.
+/// The safety margin for root renewal. A root is renewed this long before its expiry would start to shorten the
+/// lifetime of new leaf certificates.
 const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// A root certificate. A replaced root stays trusted until its leaf certificates have expired.
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_needs_renewal_before_it_limits_leaf_lifetimes_but_not_when_new() {
+    fn a_root_is_due_for_renewal_near_its_expiry_but_not_right_after_creation() {
         let (mut authority, day) = (MeshCaRecord::default(), 24 * 3_600_000);
         authority.activate(root(1), 0);
         assert_eq!([34, 33, 0].map(|days| authority.root_needs_renewal(ROOT_TTL_MS - days * day)), [false, true, true]);

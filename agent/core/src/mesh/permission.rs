@@ -48,7 +48,8 @@ fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: Kind, name: &s
         }
         _ => allows(access, Resource::Service(name)),
     };
-    // Entry IDs fold Unicode case, while service names fold only ASCII: the Kelvin sign addresses the entry for "k".
+    // Entry IDs fold Unicode case, while service names fold only ASCII case. For example, a name written with the
+    // Kelvin sign (U+212A) addresses the entry named "k".
     let stored_as = name.to_lowercase();
     allows_name(name) && (stored_as == fold(name) || allows_name(&stored_as))
 }

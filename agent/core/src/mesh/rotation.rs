@@ -88,8 +88,8 @@ pub struct RootTemplate<'a> {
     pub common_name: String,
     /// The validity period, if the certificate is generated.
     pub valid_ms: Range<UnixMs>,
-    /// The current root, if it cross-signs the next root so that proxies accept new leaf certificates before they have
-    /// the new root.
+    /// The current root, if it cross-signs the next root. Cross-signing lets proxies accept new leaf certificates
+    /// before the proxies have received the new root.
     pub cross_signer: Option<&'a Root>,
 }
 

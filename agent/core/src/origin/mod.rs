@@ -191,7 +191,7 @@ pub enum Denial {
     /// A check has too many references to secrets.
     #[error("a check can have at most {REFERENCES_MAX} references to secrets")]
     TooManyReferences,
-    /// The effect is denied, but the definition is accepted and runs without the effect.
+    /// A denial that does not reject the definition: the definition is accepted and runs without the effect.
     #[error("Permission denied")]
     Withheld,
 }
@@ -210,7 +210,7 @@ impl Policy {
             Effect::RunCommand => match origin {
                 File => self.scripts.from_config || self.scripts.from_api,
                 Administrator | Token | Container => self.scripts.from_api,
-                // A hub can only name a command of the node's `fleet` block.
+                // A hub cannot supply its own command. It can only refer to a command from the node's `fleet` block.
                 Hub => true,
                 Discoverer => false,
             },

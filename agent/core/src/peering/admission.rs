@@ -95,7 +95,7 @@ impl State {
     /// Returns the write that stores a peer's description of itself; `None` if the description has not changed.
     ///
     /// # Errors
-    /// As [`State::validate_peer_info`].
+    /// Another cluster already uses the trust domain. See [`State::validate_peer_info`].
     pub fn update_peer_info(&self, name: &str, about: PeerInfo) -> Result<Option<DocumentOp>, AdmissionError> {
         let Some(peer) = self.peer(name) else { return Ok(None) };
         let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(name, about)?;

@@ -228,9 +228,9 @@ impl Manifest {
         Ok(())
     }
 
-    /// Returns the positions of the variants that an agent downloads: first the variant that the agent runs, then a
-    /// variant for each newer engine version, so that the agent can be upgraded while no server is reachable. Native
-    /// code is preferred.
+    /// Returns the positions of the variants that an agent downloads. The first is the variant that the agent runs. One
+    /// variant for each newer engine version follows, so that the agent can be upgraded while no server is reachable.
+    /// Native code is preferred.
     ///
     /// # Errors
     /// The agent cannot run any variant.

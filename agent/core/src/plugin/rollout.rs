@@ -138,8 +138,8 @@ impl<V: Clone + PartialEq> Rollout<V> {
         }
     }
 
-    /// Handles the selection of `version` by the plugin's source. A rejected version is not tested again until another
-    /// version has been selected, or the operator retries the rejected version.
+    /// Handles the selection of `version` by the plugin's source. A rejected version is tested again only after another
+    /// version has been selected, or when the operator requests a retry.
     fn handle_wanted(&mut self, version: V) -> Option<Output<V>> {
         self.forced.take_if(|forced| *forced != version);
         if self.serving.as_ref() == Some(&version) {

@@ -147,7 +147,8 @@ impl Query {
         serde_json::from_str(&document.text).ok()
     }
 
-    /// Like `read`, but sets the indexes, and also returns `None` if the query's session has ended.
+    /// Decodes a document and sets the query's indexes. Returns `None` if the document cannot be parsed or the query's
+    /// session has ended.
     fn of(state: &State, document: &Document) -> Option<Query> {
         let query = Query::read(document)?;
         let lives = query.session.is_empty() || state.sessions.contains_key(&query.session);

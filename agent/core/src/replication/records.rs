@@ -97,8 +97,8 @@ pub fn plan(
         if known.is_some_and(|known| !is_copy(&known) || is_same(&known)) {
             continue;
         }
-        // A name may have moved to another record. The record that previously had the name has then changed too, and is
-        // rewritten.
+        // In the source datacenter, a name may have moved from one record to another. In that case the record that
+        // previously had the name has also changed, so it is rewritten too.
         let holder = copy.names.first().and_then(|name| state.document_named(document.collection, name).value);
         match holder.filter(|holder| holder.id != document.id) {
             Some(holder) if !is_copy(&holder) => in_the_way.push(describe(&record)),

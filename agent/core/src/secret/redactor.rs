@@ -133,8 +133,8 @@ impl Redactor {
         text
     }
 
-    /// Adds a secret with its replacement `shown`, both literally and as the secret is escaped in a URL, in JSON and in
-    /// HTML.
+    /// Adds a secret that is to be replaced by `shown`. The secret is matched literally and in its URL-, JSON- and
+    /// HTML-escaped forms.
     fn add_replacement(&mut self, secret: &str, shown: &str) {
         if self.replacements.len() >= REPLACEMENTS_MAX {
             return;

@@ -104,8 +104,8 @@ pub enum Command {
     Documents(Vec<DocumentOp>),
     /// A chunk of a snapshot. The last chunk replaces the state with the snapshot.
     Restore(RestoreChunk),
-    /// Like [`Command::Restore`], but for larger snapshots, and without locking out the agents and tokens of either the
-    /// snapshot or the running state.
+    /// A chunk of a snapshot, as in [`Command::Restore`]. This command accepts larger snapshots, and does not lock out
+    /// the agents and tokens of either the snapshot or the running state.
     Recover(RestoreChunk),
     /// Atomically apply the desired state from a hub.
     ApplyBundle(Vec<BundleOp>),

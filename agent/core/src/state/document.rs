@@ -439,7 +439,8 @@ impl Write<'_> {
         if index.is_none_or(|index| index == modified) { Ok(()) } else { Err(Reply::Bool(false)) }
     }
 
-    /// Writes a document. An unchanged document keeps its index. On failure, the document is missing from the draft.
+    /// Writes a document. An unchanged document keeps its index. A failure leaves the document missing from the draft
+    /// copy of the state.
     fn document_put(&mut self, document: &Document) -> Result<(), Refusal> {
         let before = self.state.documents.remove(&document.key());
         let (create_index, modify_index) =

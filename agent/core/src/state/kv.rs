@@ -46,7 +46,8 @@ impl State {
         QueryResult { index, value: value.cloned() }
     }
 
-    /// Like `kv_get`, but borrows the entry. Updating a reference count from many CPUs costs more than the lookup.
+    /// Looks up a key like `kv_get`, but borrows the entry instead of cloning its `Arc`. Updating a reference count
+    /// from many CPUs costs more than the lookup.
     pub fn kv_get_ref(&self, key: &str) -> QueryResult<Option<&Arc<KvEntry>>> {
         let value = self.kv.get(key);
         let index = match value {

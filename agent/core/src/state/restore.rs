@@ -31,8 +31,8 @@ pub const SIZE_BYTES_MAX: u64 = (1 << 36) - 1;
 pub const ORIGINAL_SIZE_BYTES_MAX: u64 = 1 << 30;
 
 /// The number of staged chunks that are joined into one allocation. The allocator returns a large allocation to the
-/// system at once. A small allocation that another thread frees may stay resident, which would double the peak memory
-/// of a restore.
+/// system as soon as it is freed. A small allocation that another thread frees may stay resident, which would double
+/// the peak memory of a restore.
 const CHUNKS_PER_BLOCK: usize = 65;
 
 /// [`PIECE_BYTES`] as a `usize`.

@@ -76,7 +76,7 @@ pub fn read(from: &mut impl Read) -> Result<State, DecodeError> {
     read_transformed(from, |record| record)
 }
 
-/// Like `read`, but transforms each record with `change`.
+/// Decodes a snapshot from a reader, and transforms each record with `change`.
 pub(super) fn read_transformed(
     from: &mut impl Read,
     mut change: impl FnMut(Record) -> Record,

@@ -39,7 +39,7 @@ fn watchers_wake_in_registration_order() {
 }
 
 #[test]
-fn a_change_before_the_first_poll_is_remembered_once() {
+fn a_change_before_the_first_poll_resolves_the_watch_exactly_once() {
     let store = Store::new(State::default());
     let mut watch = store.watch(&[key("a")]);
     store.publish(State::default(), &[key("a")]);

@@ -79,7 +79,8 @@ impl Subscriber {
     fn poll(&mut self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
         let mut update = self.fetch(publisher, state, token);
         let view = match View::updated(self.view.as_ref(), &self.subject, update.clone(), usize::MAX) {
-            // A gateway can join the subject although its node has not changed. The subscriber then needs a snapshot.
+            // A terminating gateway can become one of the subject's instances without any change to its node. The
+            // subscriber then needs a snapshot.
             Err(UpdateError::Diverged)
                 if state.instances.values().flat_map(|all| all.iter()).any(|one| one.service.kind == TERMINATING) =>
             {
@@ -182,7 +183,7 @@ fn every_server_sends_only_the_changed_instances() {
 }
 
 #[test]
-fn an_update_does_not_name_a_hidden_instance() {
+fn an_update_does_not_reveal_an_instance_that_acls_hide() {
     let (mut trial, mut publisher, mut subscriber) = (state_with_instances(3), Publisher::new(1), Subscriber::of_web());
     let token = all_except(Kind::Node, "n1");
     assert!(subscriber.poll(&mut publisher, &trial.state, &token).cursor.is_filtered);
@@ -192,7 +193,7 @@ fn an_update_does_not_name_a_hidden_instance() {
 }
 
 #[test]
-fn a_cursor_from_a_lost_history_is_detected() {
+fn a_cursor_from_a_history_that_the_servers_lost_is_detected() {
     let (mut lost, mut other, mut subscriber) =
         (state_with_instances(2), state_with_instances(2), Subscriber::of_web());
     set(&mut lost, "n0", Status::Warning);

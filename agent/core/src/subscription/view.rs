@@ -170,7 +170,8 @@ impl View {
         }
         if self.state.services.get(&key) != Some(&service) {
             let state = Arc::make_mut(&mut self.state);
-            // A view has no config entries, so the index records that the server has linked the gateway.
+            // A view has no config entries from which to derive a gateway's services. The server has already linked
+            // this gateway to the service, so record that link in the `speakers` index.
             if state.store_service(service).kind == TERMINATING && matches!(subject, Subject::Connect(_)) {
                 state.speakers.insert((fold(subject.name()), key.0.clone(), key.1.clone()), ());
             }

@@ -148,8 +148,8 @@ impl RemoteCache {
             Some(_) => _ = self.remove_datacenter(now, name),
             None => {}
         }
-        // The site registry stores site names anyway, so sites get a lower limit, which leaves capacity for WAN pool
-        // datacenters.
+        // Sites get a lower limit, which leaves capacity for WAN pool datacenters. The site registry stores the names
+        // of sites anyway.
         let (limit, urgency) = match relation {
             Relation::Pool => (NAMES_MAX, Urgency::Required),
             Relation::Fleet => (NAMES_MAX / 2, Urgency::Shutdown),

@@ -306,7 +306,8 @@ impl Pool {
         if is_excluded(&header.src.datacenter) {
             return Ok(());
         }
-        // Consider only tombstones. Otherwise two live servers with one name would supersede each other endlessly.
+        // Supersede only the identities that have left. Otherwise two live servers with the same name would supersede
+        // each other endlessly.
         self.supersede_own_identities(updates.members.iter().map(Member::id).filter(|server| server.leaves), effects)?;
         updates.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
         self.merge(updates, &header.src.name, is_excluded, effects)?;
@@ -372,8 +373,9 @@ impl Pool {
         }
         let is_known = known.is_some_and(|known| known.id() == server);
         if is_down && is_known && !server.leaves && self.route(&server.name).is_some() {
-            // A server that was cut off reports all other servers as failed. Notify the reachable server instead of
-            // applying the update, so that it refutes the report and stays available.
+            // A partitioned server reports all other servers as failed. This server can still reach the reported
+            // server, so notify that server instead of applying the update. The reported server then refutes the
+            // failure and stays available.
             let bytes = to_bytes(&self.header(server, Message::TurnUndead));
             effects.outputs.push(Output::Send { to: server.clone(), bytes });
             return None;

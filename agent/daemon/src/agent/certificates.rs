@@ -84,7 +84,8 @@ pub(super) async fn load_agent_tls(settings: &Settings, env: &Env) -> Result<Arc
     let configured = &settings.config.agent_tls;
     let open = |tls| AgentTls::open_with_clock(tls, settings.issued.clone(), Arc::clone(&env.clock));
     let opened = match open(configured.clone()).await {
-        // Nothing is verified, so unusable files are no reason to leave this host without its agent.
+        // This configuration verifies no certificates, so unusable certificate files must not keep the agent from
+        // starting.
         Err(error) if !configured.verifies() => {
             tracing::error!(%error, "could not read the agent TLS certificates; continuing without them");
             let [cert_file, key_file, ca_file, ca_path] = <[String; 4]>::default();

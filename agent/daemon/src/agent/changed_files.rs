@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::config::Config;
 
-/// The debounce delay. A certificate and its key are written as two files.
+/// The debounce delay. It is needed because a certificate and its key are written as two separate files.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
 
 /// A watch on the configuration files and on the certificate files that the configuration names.

@@ -408,8 +408,8 @@ async fn leave_cluster(agent: &Agent) {
     }
     let Some(server) = server else { return };
     server.wan.leave().await;
-    // Leave the voters, so that this server no longer counts toward the quorum. This needs the other servers to agree
-    // before the timeout.
+    // Remove this server from the Raft voters, so that it no longer counts toward the quorum. The other servers must
+    // agree to the removal before the timeout.
     match tokio::time::timeout(RESIGN_TIMEOUT, server.consensus.resign()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),

@@ -27,9 +27,8 @@ impl Agent {
     /// Replaces the settings `old` with `new`, and applies the definitions.
     ///
     /// # Errors
-    /// A certificate is unusable, in which case nothing has changed. Or a definition was rejected, in which case the
-    /// other definitions are registered and the tokens, plugins and hub settings of `new` apply, but nothing else has
-    /// changed.
+    /// If a certificate is unusable, nothing has changed. If a definition was rejected, the other definitions are
+    /// registered, and the tokens, plugins and hub settings of `new` apply. No other setting has changed in that case.
     pub(super) async fn reload(
         &mut self,
         old: &Reloadable,

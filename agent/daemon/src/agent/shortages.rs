@@ -1,4 +1,4 @@
-//! Collects the resource shortages that other components detect in the agent's list of shortages.
+//! Copies the resource shortages that other components detect into the agent's list of shortages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use agent_runtime::{exhaustion, resolver};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long an intermittent shortage must not recur before it is cleared. Work comes in bursts, and each change of the
-/// list costs a report to the hub.
+/// How long an intermittent shortage must be absent before it is cleared. The delay is needed because load comes in
+/// bursts, and each change to the list of shortages causes a report to the hub.
 const SHORTAGE_CLEAR_DELAY: Duration = Duration::from_secs(60);
 
 /// Keeps the agent's list of shortages current until the future is dropped.

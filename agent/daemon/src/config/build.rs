@@ -178,8 +178,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads a non-negative number. Not used for the settings that have their own range error in Consul, which are
-    /// checked later.
+    /// Reads a non-negative number. Settings for which Consul has a specific range error do not use this method; they
+    /// are validated later.
     fn count(&mut self, path: &str, default: u32) -> u32 {
         let number = self.document.int(path).unwrap_or_else(|| i64::from(default));
         u32::try_from(number).unwrap_or_else(|_| {

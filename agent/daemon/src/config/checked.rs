@@ -157,7 +157,7 @@ pub struct NetworkConfig {
     pub http_extra_loopback: Option<SocketAddr>,
     /// The DNS listen addresses, for UDP and TCP; empty if disabled.
     pub dns: Vec<SocketAddr>,
-    /// The DNS equivalent of [`NetworkConfig::http_extra_loopback`].
+    /// The IPv6 loopback address for DNS, bound if possible, like [`NetworkConfig::http_extra_loopback`] for HTTP.
     pub dns_extra_loopback: Option<SocketAddr>,
     /// DNS over TLS, HTTPS and QUIC.
     pub encrypted_dns: EncryptedAddresses,

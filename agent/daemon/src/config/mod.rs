@@ -135,7 +135,7 @@ pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
 /// Checks files and flags as [`load`] does, but accepts the address of an interface that is not up yet.
 ///
 /// # Errors
-/// The same as for [`load`].
+/// A source cannot be read, or the merged settings are invalid, as in [`load`].
 pub fn check(given: &ParsedFlags) -> Result<(), ConfigError> {
     let loopback: Vec<Interface> = interfaces::all().into_iter().filter(|found| found.address.is_loopback()).collect();
     load(given).or_else(|error| load_with_interfaces(given, &loopback).map_err(|_| error)).map(drop)
@@ -173,7 +173,7 @@ pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
 /// The command prints `Config validation failed: ` before an error and exits 1.
 ///
 /// # Errors
-/// The same as for [`load`].
+/// A file cannot be read, or the merged settings are invalid, as in [`load`].
 pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfig, ConfigError> {
     let mut warnings = Vec::new();
     let mut document = Document::default();

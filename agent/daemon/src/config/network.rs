@@ -26,8 +26,8 @@ pub(super) fn config(
     let ports = ports(reader);
     let mut fallbacks = Fallbacks::on(host);
     let bind = bind(reader, &mut fallbacks)?;
-    // The gossip settings read `serf_lan` and apply the same fallback. This call only records the address if it is
-    // missing.
+    // The gossip settings read `serf_lan` and apply the fallback themselves. This call only records the address as
+    // missing if the host does not have it.
     if let Some(text) = document.text("serf_lan") {
         fallbacks.loopback_fallback("serf_lan", text);
     }

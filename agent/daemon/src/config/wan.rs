@@ -20,8 +20,8 @@ use super::gossip::{allowed_cidrs, join_list, own_address};
 /// Reads the WAN settings. Errors are collected in `reader`.
 pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     let mut join = ["start_join_wan", "retry_join_wan"].map(|key| join_list(reader.document, key, host)).concat();
-    // Drop auto-join entries, which cause a warning instead. They may contain credentials, which a failed join would
-    // log.
+    // Drop auto-join entries; a warning is issued for them instead. Such entries may contain credentials, which a
+    // failed join would write to the log.
     join.retain(|entry| provider_name(entry).is_none());
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
     let primary = reader.document.text("primary_datacenter").unwrap_or_default();

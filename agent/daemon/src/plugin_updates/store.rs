@@ -51,7 +51,8 @@ impl Store {
     /// The state that applies to a plugin block. `conditions` is the block's fingerprint.
     pub(super) async fn state(&self, name: &str, origin: &str, conditions: &Digest) -> SavedState {
         if let Some(state) = self.states.lock().await.get(name) {
-            // See [`Origin::is_hub`].
+            // The saved state is discarded when a plugin moves between the hub and the node's own configuration. See
+            // [`Origin::is_hub`].
             return match (state.origin == HUB_ORIGIN) == (origin == HUB_ORIGIN) {
                 true => state.clone().at_reload(origin, conditions),
                 false => SavedState::new(origin),

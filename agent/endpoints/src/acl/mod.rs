@@ -292,7 +292,7 @@ fn view(record: &Record) -> Map<String, Value> {
     view
 }
 
-/// Like `view`, plus a `Hash` field that clients use to detect changes.
+/// Returns a record's fields and indexes in Consul's format, plus a `Hash` field that clients use to detect changes.
 fn view_with_hash(record: &Record) -> Map<String, Value> {
     let mut view = view(record);
     let text = format!("{}\0{}", record.name, Value::Object(record.members.clone()));

@@ -151,7 +151,7 @@ impl ListQuery for CatalogList<'_> {
                 let encode = move |batch: &[&'a Arc<Check>]| format.checks(batch.iter().copied().filter(is_listed));
                 match listing.node_meta.is_empty() {
                     true => Batches::reusable(checks, encode),
-                    // Node metadata changes without changing the checks.
+                    // These batches are not reusable, because node metadata can change while the checks stay the same.
                     false => Batches::of_records(checks, encode),
                 }
             }

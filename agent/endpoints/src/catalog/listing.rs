@@ -24,7 +24,7 @@ pub async fn parse<'a>(
     Ok(Listing { near: parse_near(api, request, request.parameter("near").unwrap_or_default()).await?, ..listing })
 }
 
-/// Like [`parse`], but ignores `near`.
+/// Decodes the selection criteria as [`parse`] does, but ignores `near`.
 ///
 /// # Errors
 /// The same as for [`parse`].

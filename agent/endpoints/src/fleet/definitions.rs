@@ -14,7 +14,8 @@ use crate::routes::{Reach, Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/internal/hub-definitions/" => show).with_reach(Reach::Ours)];
 
-/// The most blob documents with which definitions are decoded inline. More may take too long for a runtime thread.
+/// The maximum number of blob documents for which definitions are decoded inline. Decoding more documents may take too
+/// long for a runtime thread.
 const INLINE_DOCUMENTS_MAX: usize = 16;
 
 /// Decodes the definitions of the applied bundle.

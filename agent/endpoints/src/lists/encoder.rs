@@ -158,8 +158,8 @@ impl<'a> Encoder<'a> {
         body.into()
     }
 
-    /// Adds `work` to the total, and lets other tasks run after each slice. The first slice needs no permit, so small
-    /// lists never wait.
+    /// Adds `work` to the total, and lets other tasks run after each slice of work. The first slice needs no permit, so
+    /// small lists never wait.
     async fn pace(&mut self, work: usize) {
         self.work += work;
         if self.work < SLICE_WORK {

@@ -26,8 +26,8 @@ use encoder::{EncodedList, Encoder};
 
 use super::encoded::shared_key;
 
-/// The maximum number of large lists that are encoded at once. Each takes twice the memory of its body until it is
-/// complete.
+/// The maximum number of large lists that are encoded at once. While a list is being encoded, it takes twice the memory
+/// of its body.
 const LARGE_LISTS_MAX: usize = 2;
 
 /// The memory of a cache entry in addition to its key and list, in bytes.
@@ -89,7 +89,8 @@ impl ListCache {
         self.keyed_body(key, &request.authorizer, query, pretty, wanted, latest).await
     }
 
-    /// Like [`ListCache::body`], but with a cache key that the caller supplies. Without a key, the body is not shared.
+    /// Returns a list's body as [`ListCache::body`] does, but with a cache key that the caller supplies. Without a key,
+    /// the body is not shared.
     pub async fn keyed_body(
         &self,
         key: Option<String>,
@@ -119,8 +120,8 @@ impl ListCache {
         list.await.result(authorizer)
     }
 
-    /// Like [`ListCache::body`], but for a result that cannot be built in batches. If `is_large` is set, `encode` runs
-    /// on a blocking thread.
+    /// Returns a body as [`ListCache::body`] does, but for a result that cannot be built in batches. If `is_large` is
+    /// set, `encode` runs on a blocking thread.
     ///
     /// # Errors
     /// The agent is shutting down.

@@ -245,7 +245,7 @@ async fn a_list_that_exceeds_the_cache_is_shared_by_concurrent_requests() {
 }
 
 #[tokio::test]
-async fn large_lists_yield_and_queue_while_small_ones_do_not_wait() {
+async fn concurrent_encoding_is_limited_for_large_lists_but_not_for_small_lists() {
     let (cache, counting, large, small) = (ListCache::new(8 << 20), CountingAuthorizer::default(), web(1000), web(50));
     let (list, requests) = (counting.web(), ["/0", "/1", "/2", "/small"].map(|path| request(path, None)));
     let mut running: Vec<_> =

@@ -46,7 +46,7 @@ pub(super) fn connection_policy(api: &AgentApi) -> ConnectionPolicy {
     }
 }
 
-/// As [`connection_policy`], with the default deny of the client agent that forwarded the request.
+/// Returns the settings of [`connection_policy`], plus the default deny of the client agent that forwarded the request.
 pub(super) fn request_policy(api: &AgentApi, request: &Request) -> ConnectionPolicy {
     let mut policy = connection_policy(api);
     if request.has(DEFAULT_DENY) {

@@ -1,6 +1,6 @@
 //! Checks the token of a request before a large body is read, so that a caller without permission cannot fill memory.
 //!
-//! This only rejects early. An admitted request is still authorized by its route and handler.
+//! This check only serves to reject requests early. An admitted request is still authorized by its route and handler.
 
 use agent_cluster::acl::TokenUse;
 use agent_compat::go::encode_query;

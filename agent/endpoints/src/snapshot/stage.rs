@@ -23,7 +23,7 @@ use crate::routes::OTHER_BYTES_MAX;
 /// bodies.
 pub(super) const PART_BYTES: u64 = 3 * PIECE_BYTES;
 
-/// The divisor of `limits.memory` that gives the state size that is always accepted: a quarter of the limit.
+/// A state of up to `limits.memory` divided by this number (25% of the limit) is always accepted.
 const MEMORY_SHARE: u64 = 4;
 
 /// How long the leader may take to raise the feature level.

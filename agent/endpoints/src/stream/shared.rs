@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn subscribers_share_one_task_that_stops_with_the_last_of_them() {
+    async fn subscribers_share_one_task_that_stops_when_the_last_subscriber_leaves() {
         let events = NextEvents::default();
         let asked = |place| (place, Arc::new(("/v1/kv/a".to_owned(), String::new())));
         let (tell, news) = tokio::sync::oneshot::channel();

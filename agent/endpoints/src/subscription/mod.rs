@@ -116,7 +116,7 @@ impl Subscriptions {
     }
 }
 
-/// Whether [`read`] may do more for a request than forward it.
+/// Whether [`read`] may answer a request from a view, a cache or a shared request, instead of simply forwarding it.
 pub(crate) fn applies_to(request: &Request) -> bool {
     let is_stale_health = || request.has("stale") && request.path.starts_with("/v1/health/");
     request.method == Method::GET
@@ -127,7 +127,7 @@ pub(crate) fn applies_to(request: &Request) -> bool {
 /// Answers a read of data that is reached `via` the servers or another datacenter.
 ///
 /// # Errors
-/// Those of the forwarded request.
+/// The forwarded request failed.
 pub(crate) async fn read(via: ForwardTarget<'_>, request: &Request) -> Result<Response, ApiError> {
     let Ok(options) = check_namespace(request).and_then(|()| ReadOptions::parse(via.api(), request)) else {
         return Box::pin(via.forward(request)).await;

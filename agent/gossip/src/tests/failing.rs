@@ -123,7 +123,7 @@ fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
 }
 
-/// The refutation is no longer in the broadcast queue when a member that missed the refutation repeats the accusation.
+/// A member that missed a refutation repeats the accusation. By then, the refutation has left the broadcast queue.
 #[test]
 fn a_refutation_is_resent_to_a_member_that_missed_it() {
     for old in [accusation(1), wire::Message::Dead { name: "m0".into(), incarnation: 1, accuser: "m1".into() }] {

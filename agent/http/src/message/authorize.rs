@@ -98,7 +98,7 @@ impl Authorizer {
         self.limits.as_ref().is_some_and(|limits| limits.refused.load(Ordering::Relaxed))
     }
 
-    /// Like [`Authorizer::has_refused`], but also resets the flag.
+    /// Returns whether any permission check has failed, as [`Authorizer::has_refused`] does, and resets that flag.
     pub fn take_refused(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.refused.swap(false, Ordering::Relaxed))
     }

@@ -29,7 +29,7 @@ pub(super) async fn dial(host_port: &str, deadline: Instant) -> Result<TcpStream
     dial_unless_closed(host_port, &[], deadline).await
 }
 
-/// Like [`dial`], but fails if the target is one of the `closed_ports` on this host.
+/// Opens a connection as [`dial`] does, but fails if the target is one of the `closed_ports` on this host.
 pub(super) async fn dial_unless_closed(
     host_port: &str,
     closed_ports: &[u16],

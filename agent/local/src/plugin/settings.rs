@@ -60,8 +60,8 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// Whether the code comes from a hub. When a plugin switches between a hub and another origin, its version never
-    /// stays active, because the grants may differ.
+    /// Whether the code comes from a hub. When a plugin switches between a hub and another origin, the active version
+    /// is unloaded, because the grants may differ.
     pub fn is_hub(&self) -> bool {
         matches!(self, Origin::Hub { .. })
     }

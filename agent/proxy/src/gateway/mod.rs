@@ -164,7 +164,7 @@ impl Gateway {
         }
     }
 
-    /// Watches the instances of a service outside the mesh that are not critical.
+    /// Watches the non-critical instances of a service that is outside the mesh.
     fn instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
         let call = Call::get(format!("/v1/health/service/{}", escape_path(service)));
         self.source.api().0.request(call, decode_instances).watch()

@@ -21,10 +21,11 @@ pub(crate) use pool::{Connect, Failure, FailureLog, OutgoingRequest, Pool, STREA
 pub(crate) use private::PrivatePools;
 pub(crate) use server::{Handler, serve};
 
-/// The largest request or response head, and the most that an HTTP/1.1 connection buffers in each direction.
+/// The size limit of a request or response head, in bytes. An HTTP/1.1 connection also buffers at most this much in
+/// each direction.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// The most that one HTTP/2 stream buffers in each direction.
+/// The maximum number of bytes that one HTTP/2 stream buffers in each direction.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// The flow control window of an HTTP/2 connection. It covers the windows of all streams of a pooled connection, so

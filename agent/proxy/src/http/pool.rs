@@ -243,7 +243,7 @@ impl Pool {
         self.connections.lock().idle.len()
     }
 
-    /// Closes the oldest idle HTTP/1.1 connections, except `keep` of them. Returns how many remain.
+    /// Closes idle HTTP/1.1 connections, oldest first, until at most `keep` remain. Returns the number that remain.
     pub fn trim(&self, keep: usize) -> usize {
         let idle = &mut self.connections.lock().idle;
         idle.drain(..idle.len().saturating_sub(keep));

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_falls_silent_is_disconnected() {
+    async fn an_idle_client_is_disconnected() {
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
         for sent in [&b""[..], b"GET", b"GET / HTTP/1.1\r\nHost", &preface[..6], preface] {
             let ((mut client, server), (_guard, shutdown)) = (duplex(4096), Shutdown::channel());

@@ -32,8 +32,8 @@ struct Provider {
 }
 
 impl RemoteKeys {
-    /// Authorizes a request. If its token needs keys that are not cached, or if the cached keys do not accept it, the
-    /// keys are fetched and the request is checked again.
+    /// Authorizes a request. If the request's JWT needs keys that are not cached, or if the cached keys do not accept
+    /// the JWT, fetches the keys and checks the request again.
     pub async fn authorize(
         &self,
         env: &Env,

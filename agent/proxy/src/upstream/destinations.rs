@@ -72,7 +72,7 @@ impl Group {
         latest_value(&self.instances).await.unwrap_or_default()
     }
 
-    /// As [`Group::instances`], without waiting for the first result.
+    /// Returns the healthy instances as [`Group::instances`] does, but does not wait for the query's first result.
     pub fn loaded_instances(&self) -> Instances {
         self.instances.borrow().clone().unwrap_or_default()
     }

@@ -23,7 +23,8 @@ impl UpstreamClient {
         self.send_with(request, caller, &RoutePolicy::default()).await
     }
 
-    /// As [`UpstreamClient::send`]. The timeouts and retries in `overrides` replace those of the discovery chain.
+    /// Sends a request as [`UpstreamClient::send`] does. The timeouts and retries in `overrides` replace those of the
+    /// discovery chain.
     pub async fn send_with(&self, request: Request<Body>, caller: &Caller, overrides: &RoutePolicy) -> Response<Body> {
         let started = Instant::now();
         let (settings, routing) = match self.current().await {

@@ -109,7 +109,7 @@ impl Database {
         })
     }
 
-    /// As [`super::Disk::read`].
+    /// Reads the entries in `from..to`, up to `bytes_max`, as [`super::Disk::read`] specifies.
     pub fn read(&self, from: u64, to: u64, mut bytes_max: usize) -> io::Result<Vec<Bytes>> {
         with_io_error(|| {
             let mut entries = Vec::new();

@@ -26,9 +26,9 @@ pub(crate) type File = Box<dyn StorageBackend>;
 pub(crate) enum Mode {
     Read,
     Write,
-    /// As `Write`, bypassing the page cache. Offsets, lengths and memory must be aligned to blocks.
+    /// Open for writing, bypassing the page cache. Offsets, lengths and memory must be aligned to blocks.
     Direct,
-    /// As `Write`; the file is created or emptied.
+    /// Open for writing, and create or empty the file.
     Create,
 }
 
@@ -62,7 +62,7 @@ pub(crate) trait Directory: Send + Sync {
 /// A shared [`Directory`].
 pub(crate) type Dir = Arc<dyn Directory>;
 
-/// The files of `dir` whose names have a prefix, as a directory.
+/// Returns a directory that consists of the files of `dir` whose names start with `prefix`.
 pub(super) fn prefixed_directory(dir: &Dir, prefix: &'static str) -> Dir {
     Arc::new(PrefixedDirectory { dir: Arc::clone(dir), prefix })
 }

@@ -106,10 +106,10 @@ impl FileDisk {
         Self::open_with(data_dir, Tuning::default(), OnDamage::Fail).await
     }
 
-    /// As [`FileDisk::open`], with options.
+    /// Opens the log as [`FileDisk::open`] does, with the given tuning and handling of damage.
     ///
     /// # Errors
-    /// As [`FileDisk::open`].
+    /// The same as for [`FileDisk::open`].
     pub async fn open_with(data_dir: &Path, tuning: Tuning, on_damage: OnDamage) -> Result<Arc<Self>, OpenError> {
         let data_dir = data_dir.to_owned();
         Self::start(move || open::create_directory(&data_dir), tuning, on_damage).await

@@ -18,7 +18,8 @@ use super::rebuild::Phase;
 
 pub(super) const NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
 
-/// The maximum number of truncations in a lineage. The lists of both lineages fit in the block when they are full.
+/// The maximum number of truncations in a lineage. With this limit, the truncation lists of both lineages always fit in
+/// the manifest's block.
 const TRUNCATIONS_MAX: usize = 96;
 
 /// What the manifest stores.

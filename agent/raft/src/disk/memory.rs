@@ -55,7 +55,7 @@ impl Records {
         }
     }
 
-    /// As [`Disk::read`].
+    /// Reads the entries in `from..to`, up to `bytes_max`, as [`Disk::read`] specifies.
     pub fn read(&self, from: u64, to: u64, bytes_max: usize) -> Vec<Bytes> {
         let mut room = bytes_max;
         let entries = self.log.range(from..to.max(from)).map(|(_, bytes)| bytes.clone()).enumerate();
@@ -69,7 +69,7 @@ impl Records {
             .collect()
     }
 
-    /// As [`Disk::read_snapshot`].
+    /// Returns the current snapshot, as [`Disk::read_snapshot`] specifies.
     pub fn read_snapshot(&self) -> Option<StoredSnapshot> {
         let (id, record) = self.snapshot.as_ref()?;
         let mut data = Vec::new();

@@ -47,7 +47,7 @@ pub use self::health::Health;
 pub use self::snapshot_data::{SnapshotData, SnapshotSource, Spool};
 pub use crate::record::Bytes;
 
-/// What a server must know about its role in the cluster even if its log is lost.
+/// The facts about a server's role in the cluster that must survive even if its log is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleState {
     /// The cluster ID; zero if unknown.

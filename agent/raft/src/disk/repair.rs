@@ -149,8 +149,8 @@ fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
     Ok(leader_id.map(|leader_id| encode_vote(&Vote { leader_id, committed: false })))
 }
 
-/// As [`salvage`], for a directory of format 3 with a damaged journal. Applying the salvage also migrates the
-/// directory.
+/// Salvages a directory of format 3 with a damaged journal, as [`salvage`] does for the current format. Applying the
+/// salvage also migrates the directory.
 pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<Salvage, OpenError> {
     let legacy = LegacyDirectory::open(dir)?;
     let plan = legacy_prefix(&legacy).at(dir.path(""))?;

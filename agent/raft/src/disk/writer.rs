@@ -16,7 +16,8 @@ use super::{Completion, Health, Op, overlay, snapshot_file};
 /// The free space that a database transaction needs in addition to its entries.
 const TRANSACTION_BYTES: u64 = 128 << 10;
 
-/// The maximum number of refreshes between two attempts to resume writes, as `(with free space, without)`.
+/// The maximum number of refreshes between two attempts to resume writes. The first limit applies while the disk has
+/// enough free space for the batch, and the second otherwise.
 const REFRESHES_MAX: (u32, u32) = (8, 64);
 
 enum Files {

@@ -21,7 +21,7 @@ impl<'a> Arguments<'a> {
     /// A string argument, as bytes.
     ///
     /// # Errors
-    /// The argument has another type. The same applies to the methods below.
+    /// The argument has another type. The other typed accessors fail in the same way.
     pub fn bytes(&self, place: usize) -> Result<&'a Text, FunctionError> {
         match self.value(place) {
             Value::Text(text) => Ok(text),

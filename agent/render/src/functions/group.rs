@@ -158,7 +158,8 @@ fn contains_value(whole: &Value, part: &Value) -> bool {
     }
 }
 
-/// Counts the items of the first list that are in the second, and passes that count and the total to `decide`.
+/// Counts the items of the first argument, a list, that the second argument contains. Passes that count and the list's
+/// length to `decide`.
 fn count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
     let wanted = given.list(0)?;
     let found = wanted.iter().filter(|item| contains_value(given.value(1), item)).count();

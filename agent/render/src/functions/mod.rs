@@ -423,7 +423,7 @@ mod tests {
 
     /// A panic in a template function would crash the agent.
     #[test]
-    fn no_function_panics() {
+    fn template_functions_do_not_panic_on_edge_case_arguments() {
         let (values, facts, options) = (edge_case_values(), DependencyValues::new(), Options::default());
         let families = FAMILIES.iter().chain(sprig::FAMILIES).copied().chain([confd::FUNCTIONS]);
         for function in families.flatten() {

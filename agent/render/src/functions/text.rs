@@ -64,7 +64,8 @@ fn check_text_length(length: usize) -> Result<(), FunctionError> {
 /// Joins strings with a separator.
 ///
 /// # Errors
-/// An item is not a string, or the result is too long. The length limit also applies to the functions below.
+/// An item is not a string, or the result exceeds the string size limit. The functions that replace text have the same
+/// limit.
 pub fn join_strings(items: &[Value], separator: &[u8]) -> Result<Vec<u8>, FunctionError> {
     let mut out = Vec::new();
     for (place, item) in items.iter().enumerate() {

@@ -50,7 +50,7 @@ fn find(name: &str) -> Option<&'static (&'static str, usize, bool, Function)> {
 /// Calls a built-in function.
 ///
 /// # Errors
-/// As [`FunctionError`].
+/// The call is invalid, or the function fails; see [`FunctionError`].
 pub fn call(name: &str, values: &[Value]) -> Result<Value, FunctionError> {
     let Some((_, least, takes_more, function)) = find(name) else {
         return Err(FunctionError::Call(format!("function {} not defined", go::quote(name))));

@@ -26,7 +26,7 @@ pub fn equal(one: &Value, other: &Value) -> Result<bool, String> {
 /// Returns the ordering of two values.
 ///
 /// # Errors
-/// As [`equal`].
+/// The values cannot be compared, as in [`equal`].
 pub fn order(one: &Value, other: &Value) -> Result<Ordering, String> {
     let signed = |number: u64| i128::from(number);
     match (one, other) {

@@ -85,7 +85,7 @@ pub trait Functions {
     /// `[].Method` and `time.Method`, and take the receiver as an argument.
     ///
     /// # Errors
-    /// As [`FunctionError`].
+    /// The call is invalid, or the function fails; see [`FunctionError`].
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError>;
 
     /// The name of the function that runs a template from the same source and returns its output; empty for none.

@@ -80,7 +80,7 @@ impl<'t> Run<'t, '_> {
         });
         let reason = exceeded.as_deref().unwrap_or(reason.as_ref());
         if self.functions.holds_secrets() {
-            // The action is omitted too, because it may contain the data of a write.
+            // The error also omits the action's source text, because that text may contain the data of a write.
             return Err(TemplateError(format!("template: {file}:{line}:{column}: {}", redact(reason))));
         }
         Err(TemplateError(format!("template: {file}:{line}:{column}: executing {running} at <{shown}>: {reason}")))

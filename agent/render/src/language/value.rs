@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::memory::{self, Charge};
 
-/// The memory overhead of a string, in bytes. The next constant is the overhead of a map entry.
+/// The memory overhead of a string, in bytes.
 const TEXT_OVERHEAD_BYTES: usize = 32;
 const ENTRY_BYTES: usize = 96;
 

@@ -93,7 +93,7 @@ fn read_one(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String
     decode(block, folder, prefix).map_err(named)
 }
 
-/// Lowercases the keys, because confd matches them case-insensitively.
+/// Lowercases the keys of a TOML table, because confd matches keys case-insensitively.
 fn lowercase(table: Map<String, Value>) -> Map<String, Value> {
     let entry = |(key, value): (String, Value)| match value {
         Value::Object(inner) => (key.to_lowercase(), Value::Object(lowercase(inner))),

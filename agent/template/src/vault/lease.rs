@@ -66,7 +66,7 @@ impl Lease {
             }
             // Vault rotates the password of a static role just after the TTL ends.
             _ if rotates => positive_seconds(&data["ttl"]).unwrap_or_default() + INTERVAL_MIN,
-            // For KV version 1, the duration is only a hint, and 32 days by default.
+            // For KV version 1, the lease duration is only a hint, and is 32 days by default.
             (_, Some(hint), _) => refresh_delay(hint, settings).min(settings.default_lease_duration),
             _ => settings.default_lease_duration,
         };

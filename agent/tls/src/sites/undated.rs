@@ -15,8 +15,8 @@ use crate::{TrustedRoots, version1};
 /// unauthenticated chain can cause.
 const CHAIN_MAX: usize = 8;
 
-/// Like [`super::verify_with_ca`], but ignores the current time. Returns the leaf's names and its validity period in
-/// Unix milliseconds.
+/// Verifies a chain against one CA like [`super::verify_with_ca`], but ignores the current time. Returns the leaf's
+/// names and its validity period in Unix milliseconds.
 ///
 /// # Errors
 /// The chain does not lead to the CA.
@@ -54,7 +54,7 @@ fn trust_cross_signed(roots: &mut TrustedRoots, intermediates: &[CertificateDer<
     }
 }
 
-/// Whether a certificate is a CA that loses no restriction by becoming a root.
+/// Returns whether a certificate is a CA without constraints, so that trusting it as a root drops no restriction.
 fn is_unconstrained_ca(der: &[u8]) -> bool {
     x509_parser::parse_x509_certificate(der).is_ok_and(|(_, parsed)| {
         parsed.is_ca()

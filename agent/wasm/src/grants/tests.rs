@@ -177,7 +177,8 @@ mod any_text {
     }
 }
 
-/// This test uses no sockets, so that a regression cannot send a packet to the network.
+/// Checks that a host name grant does not cover link-local or multicast addresses. The test uses no sockets, so that a
+/// regression cannot send a packet to the network.
 #[test]
 fn a_name_must_not_resolve_to_a_link_local_or_multicast_address() {
     let allowed = |address: &str| network::may_resolve_to("api.example", address.parse().unwrap());

@@ -174,7 +174,7 @@ async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
 }
 
 #[tokio::test]
-async fn only_granted_unix_sockets_are_connected_to() {
+async fn a_plugin_connects_only_to_granted_unix_sockets() {
     let devices = Devices::new().await;
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
@@ -222,7 +222,7 @@ async fn udp_reaches_only_granted_ports_and_times_out() {
     devices.assert_released_after_hang(&network(&[&address]), "udp", &address).await;
 }
 
-/// All datagrams stay on the loopback interface.
+/// Checks multicast grants. All datagrams of this test stay on the loopback interface.
 #[tokio::test]
 async fn multicast_reaches_only_granted_groups() {
     let devices = Devices::new().await;

@@ -25,7 +25,7 @@ const KEYS: u64 = 100_000;
 const VALUE_BYTES: usize = 10_000;
 const CLIENTS: usize = 16;
 
-/// Runs `snapshot save` and `snapshot restore`.
+/// Measures the memory that a server needs for `snapshot save` and `snapshot restore`.
 pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let directory = tempfile::tempdir_in(data_folder()?)?;
     let mut figures = Vec::new();

@@ -23,7 +23,7 @@ const SMALL: &str = "small.service.consul";
 const LARGE: &str = "large.service.consul";
 const LINES: [(&str, &str, u16); 4] = [(A_3, SMALL, A), (SRV_3, SMALL, SRV), (A_50, LARGE, A), (SRV_50, LARGE, SRV)];
 
-/// Runs the four loads in sequence on one process. The echo baseline is measured once for all four.
+/// Runs the four DNS loads in sequence on one process. The echo baseline is measured once for all four loads.
 pub fn dns(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     // Each run has four loads, so shorten them to keep the part under two minutes.
     let plan = Plan { clients: CLIENTS, warm_up: options.warm_up / 2, length: options.length * 2 / 3 };

@@ -76,7 +76,7 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 
 /// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
 pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    // Take part in the relay even after a failure, because the other runs wait for this run.
+    // Take part in the interleaved time slices even after a failure, because the other runs wait for this run.
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
     let outcomes = [LONE_PUT, LONE_PUT_EDGE].map(|line| {
         if line == LONE_PUT_EDGE

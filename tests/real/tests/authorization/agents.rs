@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::api::{Api, default_deny_flag, dig, eventually, server};
 
-/// The client agent `c1`, whose agent token has only its node identity.
+/// Starts the client agent `c1`, whose agent token has only its node identity.
 fn client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
     let own = root.token_from(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
     let acl = default_deny_flag(&format!("tokens {{ agent = {:?} }}", own.secret));

@@ -21,7 +21,7 @@ pub fn root_token_flag() -> String {
     format!(r#"-hcl=acl {{ tokens {{ master = "{ROOT}" agent = "{ROOT}" }} }}"#)
 }
 
-/// A development server named `agent` with default deny, and its API with the management token.
+/// Starts a development server named `agent` with default deny. Also returns its API with the management token.
 pub fn server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
     let base = ["-dev", "-node=agent", "-log-level=info", r#"-hcl=primary_datacenter = "dc1" ports { grpc = -1 }"#];
     let mut agent = Agent::start(binary, &[&base[..], &[&default_deny_flag(""), &root_token_flag()], flags].concat());

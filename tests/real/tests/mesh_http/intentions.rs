@@ -33,7 +33,7 @@ fn intentions(source: Value) -> Value {
 }
 
 #[test]
-fn no_spelling_of_a_denied_path_reaches_the_service() {
+fn a_denied_path_never_reaches_the_service_however_it_is_spelled() {
     let (mesh, backend) = with_raw_upstream();
     mesh.config(&intentions(json!({"Name": "web", "Permissions": [
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},

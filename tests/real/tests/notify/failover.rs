@@ -20,7 +20,7 @@ fn leader(servers: &[Agent]) -> usize {
 }
 
 #[test]
-fn messages_survive_an_outage_and_a_killed_leader_and_200_flaps_send_at_most_3() {
+fn notifications_survive_an_outage_and_leader_loss_and_flapping_is_suppressed() {
     let (receiver, directory) = (Receiver::start(), tempfile::tempdir().unwrap());
     let url = format!("http://{}/hook", receiver.address);
     let block = |name: &str, filter: &str| {

@@ -19,8 +19,8 @@ use super::net::{Datagram, Net};
 /// frames a whole handshake flight fits one datagram, so that the number of datagrams depends only on the seed.
 const MTU: u16 = 9_000;
 
-/// The time after the first datagram from an address in which the planted bug still allows handshakes with that
-/// address, in microseconds.
+/// How long after an address's first datagram the planted reconnect bug still allows handshakes with that address, in
+/// microseconds.
 const FIRST_CONNECTION_US: u64 = 10_000_000;
 
 struct Socket {

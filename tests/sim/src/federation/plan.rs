@@ -99,7 +99,8 @@ pub enum Fault {
     Restore(Datacenter),
     /// All servers of a datacenter are destroyed. New servers restore the backup.
     Rebuild(Datacenter),
-    /// Like `Rebuild`, but without WAN connectivity until the new cluster's Raft index has passed the old cluster's.
+    /// All servers of a datacenter are replaced as in `Rebuild`, but the datacenter has no WAN connectivity until the
+    /// new cluster's Raft index has passed the old cluster's.
     RebuildOffline(Datacenter),
 }
 

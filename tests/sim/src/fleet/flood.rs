@@ -12,7 +12,8 @@ use crate::federation::api::Api;
 use crate::federation::driver::{Driver, STEP_MS};
 use crate::world::Report;
 
-/// The burst size in the documented quota of a site. The next two constants belong to the same quota.
+/// The burst size in the documented quota of a site. `REQUESTS_PER_SECOND` and `BYTES_PER_REQUEST` belong to the same
+/// quota.
 const BURST: u32 = 250;
 const REQUESTS_PER_SECOND: u32 = 50;
 const BYTES_PER_REQUEST: usize = 32 << 10;

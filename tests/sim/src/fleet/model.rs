@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::federation::host::Address;
 
-/// The gap below which two devices count as taking turns under one site name, in microseconds. They must stop taking
-/// turns within `CONTEST_US_MAX`.
+/// If the hub switches between two devices of one site name again within this many microseconds, the devices count as
+/// competing for that name. The competition must end within `CONTEST_US_MAX`.
 const TURN_US: u64 = 10_000_000;
 const CONTEST_US_MAX: u64 = 30_000_000;
 

@@ -28,7 +28,7 @@ const SITES: usize = 4;
 /// The wait time of each stage.
 const STAGE_WAIT: Duration = Duration::from_secs(4);
 
-/// About the number of Raft writes of a rollout without faults.
+/// The approximate number of Raft writes in a rollout without faults.
 const WRITES: u64 = 16;
 
 /// The time limit for a rollout. It allows for twice the time that a rollout waits for a silent site.

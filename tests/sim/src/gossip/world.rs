@@ -86,7 +86,7 @@ impl World {
         World::new_converged_with_config(count, weather, config)
     }
 
-    /// Creates a pool like `settled`, with a custom configuration for each member.
+    /// Creates a pool of `count` members that already know each other, with a custom configuration for each member.
     pub fn new_converged_with_config(
         count: usize,
         weather: NetworkConditions,

@@ -41,7 +41,7 @@ impl Config {
         Config::from_variables(&|name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned()))
     }
 
-    /// As [`Config::from_env`], with another source of variables.
+    /// Builds the configuration as [`Config::from_env`] does, but looks up each variable by calling `variable`.
     ///
     /// # Errors
     /// As [`Config::from_env`].

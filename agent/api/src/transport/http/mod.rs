@@ -225,7 +225,7 @@ pub struct ResponseStream {
 }
 
 impl ResponseStream {
-    /// As [`RawResponse::index`].
+    /// Returns the index for the next blocking query. See [`RawResponse::index`].
     pub fn index(&self) -> u64 {
         self.head.index()
     }

@@ -72,8 +72,8 @@ async fn clients_verify_server_certificates() {
     }
 }
 
-/// The rotation has three steps: all agents trust both CAs, then they present certificates from the new CA, and then
-/// the old CA is removed.
+/// The CA rotation has three steps. First all agents trust both CAs. Then the agents present certificates from the new
+/// CA. Finally the old CA is removed.
 #[tokio::test]
 async fn the_ca_is_rotated_without_interrupting_requests() {
     let (old, new) = (Files::new(), Files::new());
@@ -107,7 +107,7 @@ async fn the_ca_is_rotated_without_interrupting_requests() {
 }
 
 #[tokio::test]
-async fn a_server_that_waits_for_the_built_in_ca_uses_no_plain_connections() {
+async fn a_server_waiting_for_the_built_in_ca_uses_no_plaintext_connections() {
     let waiting =
         AgentTlsSettings { is_server: true, verify_incoming: true, verify_outgoing: true, ..Default::default() };
     let waiting = agent(&tls(&waiting).await);

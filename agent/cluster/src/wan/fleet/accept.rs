@@ -28,8 +28,8 @@ use crate::wan::trust::verify_pinned;
 const HELLO_BYTES_MAX: usize = 4 << 10;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for the hub's decision on a connection. It covers a wait for a leader, a Raft write and the challenge of
-/// an older connection.
+/// The timeout for the hub's decision to accept or reject a connection. The timeout covers a wait for a leader, a Raft
+/// write, and a liveness check of the site's older connection.
 pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a rejected site has to read the reason.

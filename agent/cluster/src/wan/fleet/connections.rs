@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::quota::FORWARDED_TO_MAX;
 use crate::wan::links::Name;
 
-/// Describes a new connection. `wall_ms` is the other end's clock.
+/// Builds the description of a new site connection. `wall_ms` is the wall clock time that the other end reported.
 pub(super) fn presence(fleet: &super::Fleet, uplink: &Uplink, server: ServerInfo, wall_ms: UnixMs) -> Presence {
     let since_ms = fleet.env.clock.wall_ms();
     Presence {

@@ -31,7 +31,8 @@ use crate::wan::trust::verify_pinned;
 
 const VERDICT_BYTES_MAX: usize = 32 << 10;
 
-/// After a TCP connection has lasted this long, the next attempt starts with QUIC again.
+/// How long a site keeps preferring TCP. After a TCP connection has lasted this long, the next attempt starts with QUIC
+/// again.
 const TCP_PREFERENCE: Duration = Duration::from_secs(3600);
 
 /// How long a site that has connected over TCP tries QUIC on another port.

@@ -35,8 +35,8 @@ use crate::wan::serving::until_closed;
 /// The maximum number of concurrent requests from a hub to one site.
 const HUB_STREAMS_MAX: u32 = 4_096;
 
-/// The number of extra streams beyond the limit. On these streams the sender receives an error instead of waiting for a
-/// timeout.
+/// The number of streams that a connection may open beyond its request limit. A request on a spare stream receives an
+/// error at once instead of waiting for a timeout.
 const SPARE_STREAMS: u32 = 64;
 
 /// The cost of a subscription against the request rate, as the size of an equivalent transfer. A subscription is costly

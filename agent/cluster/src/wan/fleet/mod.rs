@@ -121,7 +121,7 @@ pub struct Fleet {
     /// The entries of `retry_join_wan`.
     configured: Vec<String>,
     deps: FleetDeps,
-    /// See [`agent_core::fleet::wire::Hello::instance`].
+    /// The instance ID that this server sends in its handshakes. See [`agent_core::fleet::wire::Hello::instance`].
     instance: u64,
     connections: connections::Connections,
     records: records::RecordCache,

@@ -21,8 +21,8 @@ const RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
 const BYTES_PER_REQUEST: usize = 32 << 10;
 
 /// The maximum number of concurrent requests that a hub server forwards from one site. `FORWARDED_TO_MAX` limits the
-/// requests forwarded to one site. That limit is far below the destination's stream limit, so that the hub's own
-/// requests always pass.
+/// requests forwarded to one site. `FORWARDED_TO_MAX` is far below the destination's stream limit, so that the hub's
+/// own requests always get a stream.
 pub(super) const FORWARDED_FROM_MAX: usize = 64;
 pub(super) const FORWARDED_TO_MAX: usize = 512;
 
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_32_kib_count_as_another_request() {
+    async fn every_32_kib_transferred_counts_as_one_more_request_against_the_rate() {
         assert_eq!(total_throttle_delay([(32 << 10) - 1; 250]).await, Duration::ZERO);
         assert_about(total_throttle_delay([32 << 10; 250]).await, 5);
         assert_about(total_throttle_delay([349 * (32 << 10)]).await, 2);

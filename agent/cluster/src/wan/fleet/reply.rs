@@ -36,7 +36,7 @@ const SITE_BYTES_MAX: usize = 2 << 20;
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const LOG_DURATION_MAX: Duration = Duration::from_secs(3600);
 
-/// The largest [`ReplyStart`].
+/// The maximum size of an encoded [`ReplyStart`], in bytes.
 pub(super) const START_BYTES_MAX: usize = 4 << 10;
 
 /// The content types that a browser does not execute.

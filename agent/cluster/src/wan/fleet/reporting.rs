@@ -212,7 +212,8 @@ async fn send_reports(
         let step = if request != std::mem::replace(&mut answered, request) {
             Step::Send(pacer.send(now, snapshot.report))
         } else if pacer.is_new() && snapshot.is_incomplete && now < complete_by {
-            // The report would lack the problems of some nodes, which the hub would take for a recovery.
+            // A report sent now would lack the problems of some nodes, and the hub would treat those nodes as
+            // recovered.
             Step::Idle
         } else {
             pacer.plan(now, snapshot.report)

@@ -29,11 +29,12 @@ use crate::wan::links::Name;
 /// this limit.
 const REPORT_RATE_LIMIT: Rate = Rate { per_second: 0.2, burst: 30.0 };
 
-/// The size limit of a report update. It exceeds that of a report, because a delta adds a few bytes to each entry.
+/// The size limit of a report update, in bytes. The limit is larger than the limit for a report, because a delta adds a
+/// few bytes to each entry.
 const UPDATE_BYTES_MAX: usize = 2 * REPORT_BYTES_MAX;
 
-/// The size limit of a stored report that hub servers share. It exceeds that of a report, because a stored report also
-/// lists its causes.
+/// The size limit of a stored report that hub servers share, in bytes. The limit is larger than the limit for a
+/// received report, because a stored report also lists its failure causes.
 const SHARED_BYTES_MAX: usize = 8 * REPORT_BYTES_MAX;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);

@@ -105,7 +105,8 @@ impl Fleet {
         }
     }
 
-    /// Whether the connection behind `route` belongs to another process and still works.
+    /// Checks for a duplicate site connection. Returns whether the existing connection behind `route` belongs to a
+    /// different process than `challenge` names, and still works.
     pub(super) async fn challenge(&self, route: &Route, challenge: Challenge) -> bool {
         if route.is_local {
             return self.answer_challenge(&challenge).await;

@@ -98,8 +98,9 @@ impl Fleet {
         self.connections.changes.subscribe()
     }
 
-    /// Returns the blocking query index of fleet queries on this server. If the client's index, which may come from
-    /// another server, is higher and plausible, this server's index advances past it.
+    /// Returns the blocking query index of fleet queries on this server. The client's index may come from another
+    /// server. If the client's index is higher than this server's index and is plausible, this server's index advances
+    /// past the client's index.
     pub fn query_index(&self, of_client: Index) -> Index {
         let replicated =
             self.deps.store.read(|state| state.documents_changed(Collection::Site) + Targets::index(state));

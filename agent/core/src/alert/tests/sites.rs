@@ -76,7 +76,7 @@ impl World {
 }
 
 #[test]
-fn a_site_alerts_once_and_its_alerts_survive_elections() {
+fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
     let mut world = World::hub(3);
     world.set("web", Critical);
     let broken = |number| [SiteCondition::Healthy, SiteCondition::Unhealthy, SiteCondition::Offline][number];
@@ -148,7 +148,7 @@ fn sites_that_fail_one_after_another_send_few_messages() {
 }
 
 #[test]
-fn a_stopped_rollout_alerts_until_an_operator_acts() {
+fn a_stopped_rollout_keeps_its_alert_open_until_an_operator_acts() {
     let mut world = World::hub(0);
     let mut set = |id: u64, failure: Option<&str>| {
         let text = serde_json::json!({"Rollout": {"ID": id, "To": 40 + id, "Failure": failure}}).to_string();

@@ -59,7 +59,7 @@ fn certificate_names_that_identify_no_agent_are_anonymous() {
 }
 
 #[test]
-fn a_hostname_identifies_a_client_and_client_or_mesh_certificates_are_not_servers() {
+fn a_hostname_certificate_is_a_client_and_no_client_or_mesh_certificate_is_a_server() {
     let cases: [(&[&str], _); 4] = [
         (&["web1.example.test"], client("dc1", None)),
         (&["client.dc2.consul"], client("dc2", None)),

@@ -38,7 +38,7 @@ impl NamedDefinition {
 pub struct NodeDefinitions {
     /// The applied revision.
     pub revision: RevisionId,
-    /// See [`super::Applied::is_undo`].
+    /// Whether the revision replaced a newer revision. See [`super::AppliedBundleRecord::is_undo`].
     pub is_undo: bool,
     /// Plugins, services, checks and templates, in this order.
     pub definitions: Vec<NamedDefinition>,

@@ -3,7 +3,8 @@
 //! The site's leader stores the blobs of a bundle ([`transfer`]), validates the bundle ([`limits`]), and proposes one
 //! command that applies all of it ([`plan`]). Each node then runs the definitions that select it ([`NodeDefinitions`]).
 //!
-//! [`Collection::AppliedBundleRecord`] has a `head`, one document for each item, and the list of blobs that an undo would need.
+//! [`Collection::Applied`] has a `head` document, one document for each item, and the list of blobs that an undo would
+//! need.
 
 mod definitions;
 pub mod limits;

@@ -148,7 +148,8 @@ impl Revision {
         &self.assignments[..self.assignments.partition_point(|assignment| assignment.tier < Tier::Site)]
     }
 
-    /// As [`Revision::selection`], without the `site` block.
+    /// Returns the positions of the assignments that select a site, as [`Revision::selection`] does, but omits the
+    /// site's own `site` block.
     pub(super) fn shared_selection(&self, site: &str, labels: &Labels) -> Vec<usize> {
         let shared = self.shared().iter().enumerate();
         shared.filter(|(_, assignment)| assignment.selects(site, labels)).map(|(position, _)| position).collect()

@@ -33,7 +33,7 @@ fn messages(revision: &Revision, sites: &Sites) -> String {
 }
 
 #[test]
-fn the_assignment_of_the_highest_tier_wins_and_ties_go_to_the_last_name() {
+fn the_highest_tier_assignment_wins_and_within_a_tier_the_last_by_name_wins() {
     let revision = Revision::new(
         1,
         vec![

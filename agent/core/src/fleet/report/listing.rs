@@ -50,7 +50,7 @@ pub struct Presence {
     pub holder: String,
     /// The server at the other end.
     pub server: ServerInfo,
-    /// See [`crate::fleet::wire::Hello::instance`].
+    /// The random ID of the process at the other end. See [`crate::fleet::wire::Hello::instance`].
     pub instance: u64,
     /// The address of the other end during the handshake.
     pub address: SocketAddr,

@@ -20,9 +20,9 @@ const STATUS_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// The status of a node, beyond the information in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// See [`NodeProgress::revision`].
+    /// The revision whose definitions the node has loaded. See [`NodeProgress::revision`].
     pub revision: RevisionId,
-    /// See [`NodeProgress::settled`].
+    /// Whether the node has the first results of its plugins, templates and checks. See [`NodeProgress::settled`].
     pub settled: bool,
     /// The problems of the node's definitions, plugins and templates, truncated to the limit.
     pub problems: Vec<Problem>,

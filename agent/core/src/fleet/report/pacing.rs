@@ -18,8 +18,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// The debt that one report adds. The interval grows only while reports are sent more often than once in this duration.
 const DEBT_PER_REPORT: Duration = Duration::from_secs(600);
 
-/// Two thresholds of the debt, counted in reports: the debt above which the interval doubles with each report, and the
-/// maximum debt.
+/// The debt, counted in reports, above which the interval doubles with each report. `DEBT_REPORTS_MAX` is the maximum
+/// debt, also counted in reports.
 const FREE_REPORTS: u32 = 2;
 const DEBT_REPORTS_MAX: u32 = 8;
 
@@ -98,8 +98,8 @@ impl Pacer {
         let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
         let is_exception = is_prompt || has_new_problem && now >= earliest;
         if now >= paced || is_exception && self.exceptions.try_take(BACKOFF_EXCEPTION_RATE, now) {
-            // A prompt report that is sent early counts only against the exception rate. All other reports add to the
-            // debt.
+            // An early report of changed convergence, or of the first problem after convergence, counts only against
+            // `BACKOFF_EXCEPTION_RATE`. All other reports add to the debt.
             if !is_prompt || now >= paced {
                 self.debt = (self.debt_at(now) + DEBT_PER_REPORT).min(DEBT_PER_REPORT * DEBT_REPORTS_MAX);
                 self.sent_at = now;

@@ -138,7 +138,7 @@ impl SavedReport {
         (saved.applied != report.applied || saved.health() != report.health()).then(|| self.written_ms + backoff_ms)
     }
 
-    /// The streak after writing `current` in place of this report.
+    /// Returns the value of `streak`, the count of recent writes, after `current` is written in place of this report.
     pub fn next_streak(&self, current: &StoredReport, desired: Option<RevisionId>, now_ms: UnixMs) -> u32 {
         let was_quiet = now_ms.saturating_sub(self.written_ms) >= 2 * ONLINE_INTERVAL_MS;
         if was_quiet || self.reaches_desired_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }

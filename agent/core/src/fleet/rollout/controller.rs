@@ -102,8 +102,8 @@ impl Controller {
 }
 
 impl Progress {
-    /// Returns the write that the rollout needs. If no write is needed, `head` has changed only in its displayed
-    /// progress.
+    /// Returns the write operations that the rollout needs. If the result is empty, this method has changed only the
+    /// displayed progress in `head`.
     fn decide(&mut self, inputs: &Inputs<'_>, head: &mut Head, probes: &mut Vec<Probe>) -> Vec<DocumentOp> {
         let mut batches = inputs.state.rollout_batches(head.rollout.id);
         self.observe(inputs, &mut head.rollout, &batches);

@@ -149,13 +149,13 @@ pub struct Policy {
 pub struct PolicyText<'a> {
     /// The stages.
     pub stages: &'a [String],
-    /// See [`Policy::wait_ms`].
+    /// The wait time of each stage, as a duration string. See [`Policy::wait_ms`].
     pub wait: &'a str,
-    /// See [`Policy::timeout_ms`].
+    /// How long a site may take to apply the revision, as a duration string. See [`Policy::timeout_ms`].
     pub timeout: &'a str,
-    /// See [`Policy::failures`].
+    /// The number or percentage of members that may fail. See [`Policy::failures`].
     pub failures: &'a str,
-    /// See [`Policy::on_failure`].
+    /// The action when too many members fail: `undo` or `halt`. See [`Policy::on_failure`].
     pub on_failure: &'a str,
 }
 

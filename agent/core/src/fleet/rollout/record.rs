@@ -208,7 +208,8 @@ impl Head {
         vec![put(HEAD_ID, self, Some(self.index))]
     }
 
-    /// Like [`Head::store`], for a change that gives at least one site a different target revision.
+    /// Writes the head as [`Head::store`] does, and also signals that at least one site has a different target
+    /// revision.
     pub(super) fn store_targets(&self) -> Vec<DocumentOp> {
         let marker = put(TARGETS_ID, &BTreeMap::from([("After", self.index)]), None);
         self.store().into_iter().chain([marker]).collect()

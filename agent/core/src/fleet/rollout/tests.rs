@@ -287,7 +287,7 @@ fn the_leader_wakes_for_the_end_of_the_wait_time_and_for_the_retry_of_a_probe() 
 }
 
 #[test]
-fn only_a_new_problem_that_lasts_is_a_failure() {
+fn a_site_fails_a_rollout_only_for_a_new_and_lasting_problem() {
     let mut hub = Hub::new(4);
     hub.site("s0").old_problems = vec!["printer"];
     hub.site("s1").breaks_on = Some(1);

@@ -192,7 +192,7 @@ fn an_alias_cycle_terminates_with_bounded_output() {
 }
 
 #[test]
-fn an_alias_of_another_node_waits_for_the_catalog() {
+fn an_alias_of_another_node_is_evaluated_once_its_catalog_records_arrive() {
     let mut world = world_without_acls();
     world.add_check(alias("a", "n2", "db"));
     assert_eq!(world.watched, ["n2"]);

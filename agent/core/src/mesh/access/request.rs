@@ -216,7 +216,8 @@ impl RequestRules {
                 (Err(_), false) => {}
             }
         }
-        // The default policy must not admit a request that a permission allows only with a token.
+        // If a permission allows the request only with a JWT, the default policy must not allow the request without
+        // one.
         match unsatisfied {
             Some(denial) => Err(denial),
             None if self.allows_unmatched => Ok(()),
@@ -268,8 +269,8 @@ impl RequestTokens<'_> {
             changes.remove.extend(provider.payload_header.clone());
             changes.set.extend(provider.payload_header.clone().zip(token.map(|token| token.payload.clone())));
         }
-        // Setting a header replaces it anyway. Dropping its removal makes the order in which the changes are applied
-        // irrelevant.
+        // Do not remove a header that is also set, because setting a header replaces it. The changes can then be
+        // applied in any order.
         changes.remove.retain(|name| changes.set.iter().all(|(set, _)| set != name));
         changes
     }

@@ -178,7 +178,7 @@ pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listen
 
 fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, ValidationError> {
     if listener.protocol != "http" {
-        // The oldest route keeps the listener when a second route names it.
+        // If several TCP routes name the same listener, the oldest route applies.
         let oldest = bound.iter().min_by_key(|route| route.create_index);
         let service =
             oldest.and_then(|route| route.tcp_services.first()).ok_or_else(|| invalid!("no tcp-route names it"))?;
@@ -238,7 +238,7 @@ fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry
     Some(format!("the route selects no listener of {name:?} with {missing}"))
 }
 
-/// Reports the listeners at which an older `tcp-route` applies instead of `entry`.
+/// Reports the listeners on which an older `tcp-route` takes precedence over `entry`.
 pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<String> {
     let (view, others, mut warnings) = (entry.view(), Vec::from_iter(state.entries_of(Kind::TcpRoute)), Vec::new());
     let route = Route::of(&view);

@@ -170,7 +170,7 @@ fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
 }
 
 #[test]
-fn a_private_key_reaches_only_the_gateway_that_names_it() {
+fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
     let certificate = json!({"Kind": Kind::InlineCertificate, "Name": "c", "Certificate": CHAIN, "PrivateKey": KEY});
     let secured = gateway(
         Kind::ApiGateway,

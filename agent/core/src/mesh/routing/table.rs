@@ -150,7 +150,7 @@ impl RouteTable {
     }
 }
 
-/// The alternatives behind a splitter or a resolver. A chain has no nested splitters.
+/// Returns the weighted alternatives of the splitter or resolver node `id`. A compiled chain has no nested splitters.
 fn shares(chain: &Chain, id: &str) -> Vec<Share> {
     let share = |weight, definition: &Value, id: &str| {
         let split = ServiceSplit::decode(definition);

@@ -2,8 +2,8 @@
 //!
 //! Each returned index covers every change that could affect the list.
 //!
-//! ACLs are applied first. Otherwise the header that reports filtered results would reveal whether a hidden record
-//! matches.
+//! ACLs are applied before the selection criteria. Otherwise the response header that reports ACL-filtered results
+//! would reveal whether a hidden record matches the criteria.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +62,8 @@ impl Listing<'_> {
         self.matches_health(instance, &self.tags)
     }
 
-    /// Whether [`Listing::service_checks`] or [`Listing::checks_in_state`] includes a check of that service or state.
+    /// Whether [`Listing::service_checks`] or [`Listing::checks_in_state`] includes `check`, given that the check has
+    /// the queried service or status.
     pub fn lists_check(&self, state: &State, check: &Check) -> bool {
         let has_meta = || state.node(&check.node).value.is_some_and(|node| self.selects_node(&node));
         self.can_read_check(check) && (self.node_meta.is_empty() || has_meta()) && self.filter.matches(check)

@@ -110,7 +110,7 @@ impl State {
         QueryResult { index: self.service_instances_index(&name), value }
     }
 
-    /// Like `service_instances`, but includes each instance's health checks. Topic: `Service`.
+    /// Lists a service's instances that have all `tags`, each with its health checks. Topic: `Service`.
     pub fn health_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<HealthInstance>> {
         let name = fold_name(service);
         let value =

@@ -21,9 +21,9 @@ impl Write<'_> {
         self.all_or_nothing(|draft| draft.register(register))
     }
 
-    /// Whether a registration cannot fail, and so needs no draft copy of the state for rollback. A draft shares its
-    /// tables with the state, so each write to the draft copies the affected parts, even if the same batch has already
-    /// copied those parts.
+    /// Whether a registration cannot fail, and so needs no draft copy of the state for rollback. Drafts are costly: a
+    /// draft shares its tables with the state, so each write to the draft copies the affected parts of a table. This
+    /// happens even if an earlier command of the same batch has already copied those parts.
     fn cannot_fail(&self, register: &Register) -> bool {
         let Register { node, skip_node_update: _, service, checks } = register;
         let name = fold_name(&node.name);

@@ -77,7 +77,7 @@ fn delete_cas_deletes_only_if_the_index_matches() {
 }
 
 #[test]
-fn a_deleted_key_returns_the_index_of_its_deletion() {
+fn a_query_for_a_deleted_key_returns_the_index_of_the_deletion() {
     let mut trial = StateHarness::new();
     assert_eq!(trial.state.kv_get("a").index, 1);
     trial.set("a", "1");
@@ -137,7 +137,7 @@ fn listed_keys_are_truncated_after_the_separator() {
 }
 
 #[test]
-fn an_index_does_not_go_back_when_tombstones_are_reaped() {
+fn a_query_index_does_not_decrease_when_tombstones_are_reaped() {
     let mut trial = StateHarness::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");

@@ -88,7 +88,7 @@ fn a_session_is_invalidated_when_its_node_or_check_is_removed_or_fails() {
 }
 
 #[test]
-fn a_destroyed_session_returns_the_index_of_its_destruction() {
+fn a_query_for_a_destroyed_session_returns_the_index_of_the_destruction() {
     let mut trial = world();
     trial.session(session("s", "n1", &[]));
     trial.destroy("s");

@@ -64,7 +64,7 @@ fn the_age_of_a_response_includes_the_downtime_unless_a_clock_is_wrong() {
 }
 
 #[test]
-fn evictions_reach_the_disk() {
+fn an_evicted_response_is_also_removed_from_the_cache_file() {
     let evictions: [fn(&mut RemoteCache); 3] = [
         |cache| cache.evict(Instant::START, &key(0)),
         |cache| cache.evict_token(Instant::START, "token", "dc2"),
@@ -84,7 +84,7 @@ fn evictions_reach_the_disk() {
 }
 
 #[test]
-fn a_response_without_a_fingerprint_stays_in_memory() {
+fn a_response_without_a_fingerprint_is_not_written_to_disk() {
     let mut cache = empty_cache();
     cache.insert(Instant::START, &key(0), CacheValue { bytes: vec![1], fingerprint: None });
     assert!(cache.get(clocks_at_second(0), &key(0)).is_some() && cache.deadline().is_none());

@@ -97,7 +97,7 @@ fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
 }
 
 #[test]
-fn a_second_server_is_dialed_while_it_is_a_member() {
+fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
     let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
     schedule.record_outcome(at(0), "hub", Outcome::Connected("s1.hub".into()));
     let remote = [server(1, "hub"), server(2, "hub"), server(3, "hub"), server(4, "other")].into();

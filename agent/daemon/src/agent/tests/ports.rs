@@ -63,7 +63,7 @@ fn the_port_table_lists_every_rpc_and_wan_message() {
 }
 
 #[tokio::test]
-async fn the_rpc_port_accepts_the_listed_callers() {
+async fn the_rpc_port_accepts_only_the_callers_listed_in_the_port_table() {
     let (files, peers) = (Files::new(), Files::new());
     let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), |_| {}).await;
     let callers = [
@@ -98,7 +98,7 @@ async fn the_rpc_port_accepts_no_request_before_hello() {
 }
 
 #[tokio::test]
-async fn the_wan_port_accepts_the_listed_callers() {
+async fn the_wan_port_accepts_only_the_callers_listed_in_the_port_table() {
     let (files, strangers, peers) = (Files::new(), Files::new(), Files::new());
     let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), |_| {}).await;
     let token = server.call("", Method::POST, "/v1/peering/token", json!({"PeerName": "p"})).await.unwrap();

@@ -150,8 +150,9 @@ impl ReleasePush<'_> {
 
     /// Makes the servers retain the release of each plugin version that they retain.
     ///
-    /// After a rollback, the selected version of a plugin outlives newer versions. That version's release would be
-    /// pruned as the oldest, so the release is published again first.
+    /// After a rollback, the servers retain the plugin's selected version longer than newer versions. The selected
+    /// version's release would still be pruned as the oldest release, so this function first publishes that release
+    /// again.
     fn retain_matching_releases(
         &self,
         uploader: &mut Uploader,

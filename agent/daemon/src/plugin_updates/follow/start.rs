@@ -33,8 +33,8 @@ impl UpdateLoop {
         // against it.
         let active = this.slot.active_version().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
         let rejection = this.saved.rejection.clone().map(|rejection| (rejection.version, rejection.reason));
-        // When the hub rolls back to the previous version, that version is forced: it must not be rejected because the
-        // current version reports better results.
+        // When the hub rolls back to the previous version, that version skips its trials. A trial could reject the
+        // rollback if the current version reports better results.
         let is_undo_to = |digest: &Digest| this.slot.settings.origin == Origin::Hub { digest: *digest, is_undo: true };
         let forced = this.saved.previous.filter(is_undo_to);
         this.rollout = Rollout::new(active, this.slot.settings.trials).with_rejection(rejection).with_forced(forced);

@@ -51,7 +51,8 @@ pub async fn run(api: Arc<Api>) {
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
     let mut shortages = api.shortages.changes();
     let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
-    // A server is the only node of most sites, and its report should not wait for a status that never comes.
+    // A server always sends its status. Most sites have no other node, and the site's report should not wait for a
+    // status that never comes.
     let mut is_needed = api.identity.server;
     loop {
         (message.sequence, message.status) = (message.sequence + 1, status(&api));

@@ -96,8 +96,8 @@ pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> 
     }
 }
 
-/// Like [`check_key_write`], but for deleting the keys below `prefix`. A plugin whose key is deleted runs its newest
-/// version.
+/// Rejects the hub's deletion of the keys below `prefix` if [`check_key_write`] protects one of those keys. A plugin
+/// whose key is deleted runs its newest version.
 pub(crate) fn check_tree_deletion(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
     if !is_delegated(request.authorizer.token()) {
         return Ok(());

@@ -112,7 +112,7 @@ async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
 }
 
 #[tokio::test]
-async fn every_token_gets_the_same_results_as_over_http() {
+async fn in_process_queries_return_the_same_results_as_http_for_every_token() {
     let world = World::new().await;
     for (rules, expected) in [
         (ALL_SERVICES_RULES, (true, true, true, Some(2))),

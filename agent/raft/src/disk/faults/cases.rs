@@ -26,7 +26,7 @@ async fn cluster_with_writes(servers: usize, count: usize) -> World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_power_cut_a_lone_member_has_its_state_or_reports_that_it_is_behind() {
+async fn a_server_restarted_alone_has_its_state_or_reports_that_it_is_behind() {
     for (pause, is_behind) in [(IDLE_TIME, false), (Duration::from_millis(20), true)] {
         let mut world = cluster_with_writes(3, 5).await;
         sleep(pause).await;
@@ -69,7 +69,7 @@ async fn a_write_costs_about_one_block_and_an_idle_cluster_writes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_with_a_damaged_last_record_does_not_elect_a_server_that_lacks_it() {
+async fn a_server_with_a_damaged_last_record_elects_no_candidate_without_that_record() {
     let mut world = cluster_with_writes(3, 1).await;
     world.stop(2).await;
     world.converge().await;
@@ -90,7 +90,7 @@ async fn a_server_with_a_damaged_last_record_does_not_elect_a_server_that_lacks_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_torn_tail_on_every_server_needs_no_operator() {
+async fn the_cluster_recovers_by_itself_from_a_torn_tail_on_every_server() {
     let mut world = cluster_with_writes(3, 2).await;
     sleep(Duration::from_millis(20)).await;
     world.cut_power(&ALL_SERVERS).await;
@@ -103,7 +103,7 @@ async fn a_torn_tail_on_every_server_needs_no_operator() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn if_all_servers_are_damaged_none_starts_over_and_the_data_can_be_salvaged() {
+async fn a_fully_damaged_cluster_does_not_restart_empty_and_can_be_salvaged() {
     let mut world = cluster_with_writes(3, 9).await;
     world.cut_power(&ALL_SERVERS).await;
     world.files.iter().for_each(|files| files.flip_bits_in(journal::NAME, "value-5."));
@@ -276,7 +276,7 @@ async fn a_server_that_lost_its_disk_elects_no_lagging_server_in_the_first_term(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_power_cut_while_the_cluster_forms_needs_no_operator() {
+async fn the_cluster_recovers_by_itself_from_a_power_cut_during_bootstrap() {
     for delay in 0..30 {
         let mut world = World::new(delay, 0).await;
         for _ in ALL_SERVERS {

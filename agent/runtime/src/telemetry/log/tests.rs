@@ -93,7 +93,7 @@ fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
 }
 
 #[test]
-fn a_subscribers_level_is_disabled_after_it_is_dropped() {
+fn dropping_a_subscriber_disables_its_log_level() {
     capture_log(&options(Level::Info, false), |stream| {
         let lines = stream.subscribe_to_lines(Level::Debug, false);
         assert!(stream.shared.wants(Level::Debug, "agent_endpoints"));

@@ -36,8 +36,8 @@ pub const DROPPED_SITES: Metric = Metric { name: "dropped by a running server", 
 const MOVED_SITES: Metric = Metric { name: "moved", unit: "sites" };
 const SITES_OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" };
 
-/// The delay before the idle period. Together they last a minute, after which a site redials without backoff. The idle
-/// period is two keepalive intervals.
+/// The delay before the idle period, which is two keepalive intervals long. The delay and the idle period together last
+/// a minute, after which a site redials without backoff.
 const SETTLE: Duration = Duration::from_secs(10);
 const IDLE_PERIOD: Duration = Duration::from_secs(50);
 

@@ -145,7 +145,7 @@ impl KvSubscriber {
         let answer = Connection::from_stream(stream)?.with_read_timeout(CONNECT_TIMEOUT)?.request("GET", &path, b"")?;
         if let Some((index, entries)) = entries(&answer) {
             let mut told = self.copy.lock_state();
-            // The replica includes the last change under the prefix.
+            // Compare only if the replica already includes the last change under the prefix.
             if told.index >= index {
                 told.compared += 1;
                 let differences = told.differences(&entries);

@@ -1,7 +1,7 @@
 //! The workload: four busy clients per agent, each running on the agent's host.
 //!
 //! Shared-key clients read, write, check-and-set, lock, unlock and delete. Record writers put and remove their own keys
-//! and services. Watchers block on the bell key. After a request with an unknown outcome, a writer never touches that
+//! and services. Watchers block on the `bell` key. After a request with an unknown outcome, a writer never touches that
 //! record again, because the request may still be in flight and apply at any time.
 
 use std::collections::BTreeMap;

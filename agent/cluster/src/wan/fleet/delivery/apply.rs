@@ -1,4 +1,5 @@
-//! The site leader's task: makes the replicated state match the hub's offer, or else the bundle applied last.
+//! The site leader's task that applies the desired state: the bundle that the hub offers, or else the last applied
+//! bundle.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -29,8 +30,8 @@ use crate::wan::fleet::Fleet;
 /// The delay after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
-/// The delay before a local change to a managed item is reverted. The delay limits the writes that a local writer can
-/// provoke.
+/// The delay before a local change to a hub-managed item is reverted. The delay limits how many reverting writes a
+/// local client can cause.
 const REVERT_DELAY: Duration = Duration::from_secs(1);
 
 /// The longest reason for a rejection, in characters.

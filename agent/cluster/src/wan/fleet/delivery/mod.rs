@@ -49,7 +49,7 @@ impl Fleet {
         self.delivery.limits.send_replace(Some(Arc::new(limits)));
     }
 
-    /// See [`SiteLimits::may_replace_plugin`].
+    /// Whether the site's limits allow the hub to replace the plugin `name`. See [`SiteLimits::may_replace_plugin`].
     pub fn hub_may_replace_plugin(&self, name: &str) -> bool {
         self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
     }

@@ -64,7 +64,7 @@ fn each_listing_criterion_selects_only_the_matching_instance() {
 }
 
 #[test]
-fn a_denial_does_not_reveal_whether_the_hidden_record_matches() {
+fn acl_filtering_does_not_reveal_whether_a_hidden_record_matches_the_query() {
     let state = catalog().state;
     for authorizer in ["a", "b"].map(|name| hiding_authorizer(Resource::Node(name))) {
         for listing in listings_selecting_node_a(&authorizer) {
@@ -75,7 +75,7 @@ fn a_denial_does_not_reveal_whether_the_hidden_record_matches() {
 }
 
 #[test]
-fn a_record_requires_access_to_its_node_and_its_service() {
+fn listing_a_record_requires_read_access_to_its_node_and_its_service() {
     let state = catalog().state;
     let cases = [
         (Resource::Acl, [2, 2, 2, 2, 2, 4], Some(Some(1))),

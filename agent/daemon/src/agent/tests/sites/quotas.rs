@@ -47,7 +47,7 @@ async fn an_oversized_request_disconnects_its_site() {
 }
 
 #[tokio::test]
-async fn full_buffers_reject_only_the_large_messages_of_their_site() {
+async fn the_hub_rejects_only_large_messages_of_the_site_whose_buffers_are_full() {
     let (hub, invitation) = start_hub(false).await;
     let (full, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
     let policy = json!({"Rules": r#"key "large" { policy = "read" }"#});
