@@ -14,13 +14,13 @@ const SERVED_EXTENSIONS: [&str; 4] = ["js", "css", "svg", "LICENSE"];
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=ui");
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR"));
-    fs::write(out.join("ui.rs"), table(Path::new("ui"), &out)?)
+    fs::write(out.join("ui.rs"), generate_asset_table(Path::new("ui"), &out)?)
 }
 
 /// Generates the Rust table of the files under `folder`, and writes their compressed contents to `out`.
-fn table(folder: &Path, out: &Path) -> io::Result<String> {
+fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
     let mut names = Vec::new();
-    find(folder, "", &mut names)?;
+    collect_served_files(folder, "", &mut names)?;
     names.sort();
     let (mut files, mut all) = (String::new(), DefaultHasher::new());
     for (place, name) in names.iter().enumerate() {
@@ -42,12 +42,12 @@ fn table(folder: &Path, out: &Path) -> io::Result<String> {
     Ok(format!("const MARK: &str = {mark:?};\nconst INDEX: &str = {page:?};\nstatic FILES: &[File] = &[\n{files}];\n"))
 }
 
-fn find(folder: &Path, below: &str, names: &mut Vec<String>) -> io::Result<()> {
+fn collect_served_files(folder: &Path, below: &str, names: &mut Vec<String>) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
         let name = format!("{below}{}", path.file_name().expect("a directory entry has a file name").to_string_lossy());
         if path.is_dir() {
-            find(&path, &format!("{name}/"), names)?;
+            collect_served_files(&path, &format!("{name}/"), names)?;
         } else if SERVED_EXTENSIONS.iter().any(|kind| path.extension().is_some_and(|extension| extension == *kind)) {
             names.push(name);
         }

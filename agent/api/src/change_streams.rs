@@ -40,16 +40,16 @@ pub struct ChangeStreams {
     /// Set once the agent turns out to have no `/v1/stream`, like Consul.
     is_unsupported: AtomicBool,
     /// The queries of each stream. A stream ends when its last subscription is dropped.
-    streams: Mutex<Vec<Weak<watch::Sender<Members>>>>,
+    streams: Mutex<Vec<Weak<watch::Sender<StreamQueries>>>>,
     next_id: AtomicU64,
     fetches: Semaphore,
 }
 
-type Members = BTreeMap<u64, Member>;
+type StreamQueries = BTreeMap<u64, StreamQuery>;
 
 /// A query in a stream.
 #[derive(Clone)]
-struct Member {
+struct StreamQuery {
     /// The value of the query's `q` parameter.
     query: String,
     /// The size of the `q` parameter in the URL, in bytes.
@@ -61,7 +61,7 @@ struct Member {
 /// A guard that keeps a query in its stream until the guard is dropped.
 pub(crate) struct Subscription {
     id: u64,
-    members: Arc<watch::Sender<Members>>,
+    members: Arc<watch::Sender<StreamQueries>>,
     index: watch::Receiver<u64>,
 }
 
@@ -121,29 +121,33 @@ impl ChangeStreams {
         }
         let query = stream_query(&self.transport.with_defaults(call.clone()))?;
         let bytes = encode_query(&[("q".to_owned(), query.clone())]).len() + 1;
-        let has_capacity = |members: &Members| {
+        let has_capacity = |members: &StreamQueries| {
             let used: usize = members.values().map(|member| member.bytes).sum();
             members.len() < QUERIES_MAX && used + bytes <= QUERY_BYTES_MAX
         };
-        if !has_capacity(&Members::new()) {
+        if !has_capacity(&StreamQueries::new()) {
             return None;
         }
         let mut streams = self.streams.lock();
         streams.retain(|stream| stream.strong_count() > 0);
         let open = streams.iter().filter_map(Weak::upgrade).find(|members| has_capacity(&members.borrow()));
         let members = open.unwrap_or_else(|| {
-            let members = Arc::new(watch::Sender::new(Members::new()));
+            let members = Arc::new(watch::Sender::new(StreamQueries::new()));
             streams.push(Arc::downgrade(&members));
-            tokio::spawn(Arc::clone(self).maintain(Arc::downgrade(&members), members.subscribe()));
+            tokio::spawn(Arc::clone(self).keep_stream_open(Arc::downgrade(&members), members.subscribe()));
             members
         });
         let (id, (tx, rx)) = (self.next_id.fetch_add(1, Ordering::Relaxed), watch::channel(index));
-        members.send_modify(|members| _ = members.insert(id, Member { query, bytes, index: tx }));
+        members.send_modify(|members| _ = members.insert(id, StreamQuery { query, bytes, index: tx }));
         Some(Subscription { id, members, index: rx })
     }
 
     /// Keeps one stream open for its current members, until the last subscription is dropped.
-    async fn maintain(self: Arc<Self>, tx: Weak<watch::Sender<Members>>, mut rx: watch::Receiver<Members>) {
+    async fn keep_stream_open(
+        self: Arc<Self>,
+        tx: Weak<watch::Sender<StreamQueries>>,
+        mut rx: watch::Receiver<StreamQueries>,
+    ) {
         while rx.wait_for(|members| !members.is_empty()).await.is_ok() {
             let members = rx.borrow_and_update().clone();
             let outdated = async {
@@ -170,7 +174,7 @@ impl ChangeStreams {
     }
 
     /// Publishes indexes until the stream ends. Returns whether the agent responded with a stream.
-    async fn stream(&self, members: &Members) -> Result<bool, Error> {
+    async fn stream(&self, members: &StreamQueries) -> Result<bool, Error> {
         let silent = |_| Error::Transport("timed out waiting for an event".to_owned());
         let call = members.values().fold(Call::get("/v1/stream"), |call, member| call.with("q", &member.query));
         let indexes: Vec<String> = members.values().map(|member| member.index.borrow().to_string()).collect();

@@ -98,7 +98,7 @@ pub enum Rejection {
 
 /// Known error messages and their causes. A message may follow a prefix such as `rpc error making call: `. The first
 /// match applies.
-const MESSAGES: [(&str, Rejection); 7] = [
+const REJECTIONS_BY_MESSAGE: [(&str, Rejection); 7] = [
     ("Connect must be enabled", Rejection::MeshDisabled),
     ("SecretID is already in use", Rejection::SecretInUse),
     ("invalid config entry kind", Rejection::UnknownEntryKind),
@@ -122,7 +122,10 @@ impl Rejection {
             503 => Rejection::Unavailable,
             _ => {
                 let body = String::from_utf8_lossy(body);
-                MESSAGES.iter().find(|(text, _)| body.contains(text)).map_or(Rejection::Other, |(_, reason)| *reason)
+                REJECTIONS_BY_MESSAGE
+                    .iter()
+                    .find(|(text, _)| body.contains(text))
+                    .map_or(Rejection::Other, |(_, reason)| *reason)
             }
         }
     }

@@ -19,7 +19,7 @@ const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
 /// The wait time of blocking queries.
-const WAIT: Duration = Duration::from_secs(15);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(15);
 
 /// The delay before retrying a free lock that could not be acquired, as during a lock delay.
 const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ pub enum LockError {
 /// The value of a semaphore's key.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Holders {
+struct SemaphoreHolders {
     limit: usize,
     holders: BTreeMap<String, bool>,
 }
@@ -118,7 +118,7 @@ impl Lock {
         if self.limit > 1 {
             self.put(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
         }
-        let mut query = self.keys().watch().wait(WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
+        let mut query = self.keys().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
         loop {
             let keys = query.next_response().await?.value;
             let attempt = if self.limit == 1 { self.try_lock(&keys).await } else { self.try_semaphore(&keys).await };
@@ -132,9 +132,9 @@ impl Lock {
 
     /// Returns when the lock is lost. Tolerates `retries` consecutive failed queries, one second apart.
     pub async fn lost(&self, retries: u32) {
-        let mut query = self.keys().watch().wait(WAIT).backoff(|_| Duration::from_secs(1));
+        let mut query = self.keys().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| Duration::from_secs(1));
         while query.failures() <= retries {
-            if query.next_response().await.is_ok_and(|keys| !self.holds(&keys.value)) {
+            if query.next_response().await.is_ok_and(|keys| !self.is_held_by_this_session(&keys.value)) {
                 return;
             }
         }
@@ -215,36 +215,36 @@ impl Lock {
         Ok(())
     }
 
-    async fn write(&self, keys: &[KvEntry], holders: &Holders) -> Result<bool, LockError> {
-        let index = find(keys, &self.key()).map_or(0, |entry| entry.modify_index);
+    async fn write(&self, keys: &[KvEntry], holders: &SemaphoreHolders) -> Result<bool, LockError> {
+        let index = find_entry(keys, &self.key()).map_or(0, |entry| entry.modify_index);
         Ok(self.put(&self.key(), serde_json::to_vec(holders)?, Condition::Cas(index)).await?)
     }
 
-    fn holds(&self, keys: &[KvEntry]) -> bool {
+    fn is_held_by_this_session(&self, keys: &[KvEntry]) -> bool {
         if self.limit == 1 {
-            return find(keys, &self.key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session));
+            return find_entry(keys, &self.key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session));
         }
-        find(keys, &self.contender_key()).is_some()
+        find_entry(keys, &self.contender_key()).is_some()
             && self.holders(keys).is_ok_and(|holders| holders.holders.contains_key(&self.session))
     }
 
     /// The holders whose sessions still exist.
-    fn live_holders(&self, keys: &[KvEntry]) -> Result<Holders, LockError> {
+    fn live_holders(&self, keys: &[KvEntry]) -> Result<SemaphoreHolders, LockError> {
         let mut holders = self.holders(keys)?;
         holders.holders.retain(|session, _| keys.iter().any(|entry| entry.session.as_ref() == Some(session)));
         Ok(holders)
     }
 
-    fn holders(&self, keys: &[KvEntry]) -> Result<Holders, LockError> {
+    fn holders(&self, keys: &[KvEntry]) -> Result<SemaphoreHolders, LockError> {
         match self.lock_entry(keys)? {
             Some(entry) if !entry.value.is_empty() => Ok(serde_json::from_slice(&entry.value)?),
-            _ => Ok(Holders::default()),
+            _ => Ok(SemaphoreHolders::default()),
         }
     }
 
     /// Returns the entry of the key that records the holders. Fails if the key is used for another purpose.
     fn lock_entry<'k>(&self, keys: &'k [KvEntry]) -> Result<Option<&'k KvEntry>, LockError> {
-        match find(keys, &self.key()) {
+        match find_entry(keys, &self.key()) {
             Some(entry) if entry.flags != self.flags() => {
                 Err(LockError::KeyConflict(if self.limit == 1 { "lock" } else { "semaphore" }))
             }
@@ -269,7 +269,7 @@ impl Lock {
     }
 }
 
-fn find<'k>(keys: &'k [KvEntry], key: &str) -> Option<&'k KvEntry> {
+fn find_entry<'k>(keys: &'k [KvEntry], key: &str) -> Option<&'k KvEntry> {
     keys.iter().find(|entry| entry.key == key)
 }
 
@@ -288,11 +288,11 @@ mod tests {
         }
     }
 
-    fn lock(limit: usize) -> Lock {
+    fn offline_lock(limit: usize) -> Lock {
         Lock { client: Client::new(OfflineTransport), prefix: "jobs".to_owned(), limit, session: "ours".to_owned() }
     }
 
-    fn entry(key: &str, flags: u64) -> KvEntry {
+    fn kv_entry_with_flags(key: &str, flags: u64) -> KvEntry {
         KvEntry { key: key.to_owned(), flags, ..KvEntry::default() }
     }
 
@@ -307,20 +307,22 @@ mod tests {
             (2, 0, Err("Existing key does not match semaphore use".to_owned())),
         ];
         for (limit, flags, expected) in cases {
-            let found = lock(limit).lock_entry(&[entry("jobs/.lock", flags)]).map(|entry| entry.is_some());
+            let found = offline_lock(limit)
+                .lock_entry(&[kv_entry_with_flags("jobs/.lock", flags)])
+                .map(|entry| entry.is_some());
             assert_eq!(found.map_err(|error| error.to_string()), expected, "limit {limit}, flags {flags:#x}");
         }
-        assert_eq!(lock(1).lock_entry(&[]).unwrap(), None);
+        assert_eq!(offline_lock(1).lock_entry(&[]).unwrap(), None);
     }
 
     #[test]
     fn a_holder_without_a_session_is_ignored() {
         let value = br#"{"Limit":2,"Holders":{"dead":true,"ours":true}}"#.to_vec();
         let found = [
-            KvEntry { value, ..entry("jobs/.lock", SEMAPHORE_FLAGS) },
-            KvEntry { session: Some("ours".to_owned()), ..entry("jobs/ours", SEMAPHORE_FLAGS) },
+            KvEntry { value, ..kv_entry_with_flags("jobs/.lock", SEMAPHORE_FLAGS) },
+            KvEntry { session: Some("ours".to_owned()), ..kv_entry_with_flags("jobs/ours", SEMAPHORE_FLAGS) },
         ];
-        let holders = lock(2).live_holders(&found).unwrap();
+        let holders = offline_lock(2).live_holders(&found).unwrap();
         let live: Vec<String> = holders.holders.into_keys().collect();
         assert_eq!((holders.limit, live), (2, vec!["ours".to_owned()]));
     }
@@ -328,7 +330,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_lock_is_lost_when_the_retries_are_exhausted() {
         let started = tokio::time::Instant::now();
-        lock(1).lost(3).await;
+        offline_lock(1).lost(3).await;
         assert_eq!(started.elapsed(), Duration::from_secs(3));
     }
 }

@@ -6,8 +6,8 @@ use agent_api::Request;
 use agent_api::catalog::Node;
 use agent_compat::goflag::FlagSpec;
 
-use super::command::{BASE, Command, Failure, GROUP, Invocation};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use super::options::RequestScope;
 use super::{table, terminal};
 
 const NODE_META: FlagSpec =
@@ -20,15 +20,15 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "List datacenters, nodes and services",
         about: "Lists the datacenters, nodes and services of the catalog.",
         examples: &["catalog nodes -service=web", "catalog services -tags"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "catalog datacenters",
         synopsis: "List the datacenters",
         about: "Lists the known datacenters, one per line.",
-        http: Http::Servers,
-        run: Some(datacenters),
-        ..BASE
+        http: RequestScope::Servers,
+        run: Some(list_datacenters),
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "catalog nodes",
@@ -40,7 +40,7 @@ pub const COMMANDS: &[Command] = &[
             "catalog nodes -detailed -node-meta rack=r1",
             "catalog nodes -filter 'Meta.rack == \"r1\"'",
         ],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[
             FlagSpec::bool("detailed", "Also show full IDs, tagged addresses and metadata."),
             FlagSpec::value(
@@ -56,27 +56,27 @@ pub const COMMANDS: &[Command] = &[
             NODE_META,
             FlagSpec::value("service", "id or name", "List only the nodes that run this service."),
         ],
-        run: Some(nodes),
-        ..BASE
+        run: Some(list_nodes),
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "catalog services",
         synopsis: "List the services of a datacenter",
         about: "Lists the names of the services of a datacenter, or of one node.",
         examples: &["catalog services -tags", "catalog services -node=db1"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[
             FlagSpec::value("node", "id or name", "List only the services on this node."),
             NODE_META,
             FlagSpec::bool("tags", "Also show the tags of each service."),
         ],
-        run: Some(services),
-        ..BASE
+        run: Some(list_services),
+        ..COMMAND_DEFAULTS
     },
 ];
 
-fn datacenters(run: &mut Invocation) -> Result<(), Failure> {
+fn list_datacenters(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let client = run.client()?;
     let answer = client.wait_for(client.api().catalog().datacenters());
@@ -87,7 +87,7 @@ fn datacenters(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn nodes(run: &mut Invocation) -> Result<(), Failure> {
+fn list_nodes(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let client = run.client()?;
     let flag = |name| run.flags.last(name).unwrap_or_default();
@@ -110,7 +110,7 @@ fn nodes(run: &mut Invocation) -> Result<(), Failure> {
     };
     let mut rows = vec![titles.iter().map(|&title| title.to_owned()).collect()];
     rows.extend(nodes.iter().map(|node| node_row(node, detailed)));
-    run.line(&table::columns(&rows));
+    run.line(&table::format_columns(&rows));
     Ok(())
 }
 
@@ -131,7 +131,7 @@ fn with_node_meta<T>(run: &Invocation, request: Request<T>) -> Request<T> {
     run.flags.pairs("node-meta").fold(request, |request, (key, value)| request.node_meta(key, value))
 }
 
-fn services(run: &mut Invocation) -> Result<(), Failure> {
+fn list_services(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let services = tags_by_service(run)?;
     if services.is_empty() {
@@ -144,7 +144,7 @@ fn services(run: &mut Invocation) -> Result<(), Failure> {
             .iter()
             .map(|(name, tags)| (terminal::escape_list_item(name), terminal::escape_list_item(&joined(tags))))
             .collect();
-        run.line(&table::pairs(&rows));
+        run.line(&table::format_pairs(&rows));
     } else {
         run.line(&services.keys().map(|name| terminal::escape_list_item(name)).collect::<Vec<_>>().join("\n"));
     }

@@ -11,8 +11,8 @@ use agent_compat::goflag::FlagSpec;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_tls::issue::{self, CertificateWithKey, IssueError, Names, SigningCa, Validity};
 
-use super::command::{BASE, Command, Failure, GROUP, Invocation};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use super::options::RequestScope;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -26,14 +26,14 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Create a CA and TLS certificates",
         about: "Creates a certificate authority (CA) and TLS certificates in the current directory.",
         examples: &["tls ca create", "tls cert create -server", "tls cert create -client"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "tls ca",
         synopsis: "Manage the certificate authority (CA)",
         about: "Creates the CA that signs a cluster's agent certificates.",
         examples: &["tls ca create"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "tls ca create",
@@ -41,7 +41,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Writes a CA certificate and its private key. Configure the certificate as ca_file on every\n\
             agent. Keep the key offline: it can sign certificates that all agents trust.",
         examples: &["tls ca create", "tls ca create -name-constraint -additional-name-constraint=example.com"],
-        http: Http::No,
+        http: RequestScope::No,
         flags: &[
             FlagSpec::value(
                 "additional-name-constraint",
@@ -60,14 +60,14 @@ pub const COMMANDS: &[Command] = &[
             ),
         ],
         run: Some(ca_create),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "tls cert",
         synopsis: "Manage TLS certificates",
         about: "Creates certificates signed by the CA in the current directory.",
         examples: &["tls cert create -server"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "tls cert create",
@@ -75,7 +75,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Writes a certificate and its private key, signed by the CA from `tls ca create`. A server\n\
             certificate lets its holder act as a server, so install it only on servers.",
         examples: &["tls cert create -server -dc=dc1", "tls cert create -client", "tls cert create -cli"],
-        http: Http::No,
+        http: RequestScope::No,
         flags: &[
             FlagSpec::value(
                 "additional-dnsname",
@@ -100,7 +100,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("server", "Create a certificate for a server agent."),
         ],
         run: Some(cert_create),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
@@ -123,7 +123,7 @@ fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
     let name =
         given("common-name").map_or_else(|| format!("{domain} agent CA {:016x}", rand::random::<u64>()), str::to_owned);
     let uri = given("cluster-id").map(|id| format!("spiffe://{id}.{domain}"));
-    let made = issue::create_ca_with_uri(&name, uri.as_deref(), &domains, validity(run, 5 * 365)?)
+    let made = issue::create_ca_with_uri(&name, uri.as_deref(), &domains, validity_from_flags(run, 5 * 365)?)
         .map_err(|error| Failure::new(error.to_string()))?;
     save(run, &made, &certificate, &key)
 }
@@ -153,7 +153,7 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     if kind != "cli" {
         addresses.push(IpAddr::from([127, 0, 0, 1]));
     }
-    let validity = validity(run, 365)?;
+    let validity = validity_from_flags(run, 365)?;
     let (ca, ca_key) =
         (text("ca", &format!("{domain}-agent-ca.pem")), text("key", &format!("{domain}-agent-ca-key.pem")));
     let read = |what: &str, file: &str| {
@@ -180,7 +180,7 @@ fn unused_file_names(stem: &str) -> (String, String) {
     free.next().expect("the range of file numbers is unbounded")
 }
 
-fn validity(run: &Invocation, default_days: u64) -> Result<Validity, Failure> {
+fn validity_from_flags(run: &Invocation, default_days: u64) -> Result<Validity, Failure> {
     let days = match run.flags.is_set("days") {
         true => u64::try_from(run.flags.int("days")).unwrap_or(0),
         false => default_days,

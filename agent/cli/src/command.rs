@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use super::client::{Client, Reachability};
-use super::options::{self, Http};
+use super::options::{self, RequestScope};
 use super::terminal;
 use agent_compat::goflag::{FlagSpec, ParsedFlags};
 use serde_json::Value;
@@ -21,7 +21,7 @@ pub struct Command {
     /// Example command lines, without the executable name.
     pub examples: &'static [&'static str],
     /// The shared HTTP flags that the command accepts.
-    pub http: Http,
+    pub http: RequestScope,
     /// Whether the command accepts the namespace flags.
     pub namespaced: bool,
     /// The command's own flags.
@@ -33,13 +33,13 @@ pub struct Command {
 }
 
 /// The defaults for a command row.
-pub const BASE: Command = Command {
+pub const COMMAND_DEFAULTS: Command = Command {
     name: "",
     synopsis: "",
     arguments: "[options]",
     about: "",
     examples: &[],
-    http: Http::Agent,
+    http: RequestScope::Agent,
     namespaced: false,
     flags: &[],
     flag_error_code: 1,
@@ -47,7 +47,8 @@ pub const BASE: Command = Command {
 };
 
 /// The defaults for a row that only groups subcommands.
-pub const GROUP: Command = Command { arguments: "<subcommand> [options] [args]", http: Http::No, ..BASE };
+pub const GROUP_DEFAULTS: Command =
+    Command { arguments: "<subcommand> [options] [args]", http: RequestScope::No, ..COMMAND_DEFAULTS };
 
 impl Command {
     /// Whether flags may follow positional arguments, which Consul's commands do not allow.
@@ -102,7 +103,8 @@ impl Invocation<'_> {
     /// The settings are invalid.
     pub fn client(&self) -> Result<Client, Failure> {
         let failed = |error| Failure::new(format!("Error connecting to Consul agent: {error}"));
-        Client::new(options::settings(&self.flags, self.variable).map_err(failed)?, self.reachability).map_err(failed)
+        Client::new(options::client_config_from_flags(&self.flags, self.variable).map_err(failed)?, self.reachability)
+            .map_err(failed)
     }
 
     /// Writes a line to standard output, with its control characters escaped.
@@ -130,7 +132,7 @@ impl Invocation<'_> {
     ///
     /// # Errors
     /// The format is unknown.
-    pub fn wants_json(&self) -> Result<bool, Failure> {
+    pub(crate) fn wants_json(&self) -> Result<bool, Failure> {
         match self.flags.last("format").unwrap_or_default() {
             "" | "pretty" => Ok(false),
             "json" | "JSON" => Ok(true),
@@ -143,17 +145,17 @@ impl Invocation<'_> {
     /// # Errors
     /// Positional arguments were given.
     pub fn no_args(&self) -> Result<(), Failure> {
-        if self.args().is_empty() { Ok(()) } else { Err(too_many(0, self.args().len())) }
+        if self.args().is_empty() { Ok(()) } else { Err(too_many_arguments_error(0, self.args().len())) }
     }
 }
 
 /// The error for surplus arguments.
-pub fn too_many(expected: usize, got: usize) -> Failure {
+pub fn too_many_arguments_error(expected: usize, got: usize) -> Failure {
     Failure::new(format!("Too many arguments (expected {expected}, got {got})"))
 }
 
 /// A field of a JSON object as text; empty when it is absent or null.
-pub fn text(object: &Value, field: &str) -> String {
+pub fn json_field_text(object: &Value, field: &str) -> String {
     match object.get(field) {
         None | Some(Value::Null) => String::new(),
         Some(Value::String(text)) => text.clone(),
@@ -162,6 +164,6 @@ pub fn text(object: &Value, field: &str) -> String {
 }
 
 /// The elements of a JSON list; none for null.
-pub fn list(value: &Value) -> &[Value] {
+pub(crate) fn json_array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }

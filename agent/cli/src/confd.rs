@@ -11,14 +11,14 @@ use agent_template::settings::Consul;
 use serde_json::{Map, Value, json};
 
 use super::client::Client;
-use super::command::{BASE, Command, Failure, Invocation};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use super::options::RequestScope;
 use super::signals::Signals;
 use super::template::client_settings;
 use super::version::version_text;
 
 /// The executable name when lictor runs as confd.
-pub const NAME: &str = "confd";
+pub const CONFD_EXECUTABLE_NAME: &str = "confd";
 
 /// The default configuration file.
 const DEFAULT_CONFIG_FILE: &str = "/etc/confd/confd.toml";
@@ -31,10 +31,10 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Renders the templates in a confd directory with keys from the agent, the environment or\n\
         files. Running lictor through a symlink named confd is the same as `lictor confd`.",
     examples: &["confd -onetime -backend consul -node localhost:8500", "confd -watch -confdir /etc/confd"],
-    http: Http::No,
+    http: RequestScope::No,
     flags: FLAGS,
     run: Some(confd),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 const FLAGS: &[FlagSpec] = &[
@@ -106,7 +106,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     }
     let client = client_settings(&consul_settings(&settings), invocation.variable).map_err(Failure::new)?;
     let client = Client::new(client, invocation.reachability).map_err(Failure::new)?;
-    let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), NAME);
+    let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), CONFD_EXECUTABLE_NAME);
     let log = CommandLog::open(&options).map_err(|error| Failure::new(error.to_string()))?;
     let confd = Confd {
         settings,

@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use super::client::{Call, Client};
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use super::signals::Signals;
 
 /// This module's entry in the command table.
@@ -42,7 +42,7 @@ pub const COMMANDS: &[Command] = &[Command {
         .repeated(),
     ],
     run: Some(run),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// The capture targets and their API paths. The last two targets are recorded for the whole duration of the capture.
@@ -57,7 +57,7 @@ const CAPTURE_TARGETS: [(&str, &str); 5] = [
 /// The maximum size of the captured log, in bytes.
 const LOG_BYTES_MAX: usize = 64 << 20;
 
-type Files = Vec<(String, Vec<u8>)>;
+type CapturedFiles = Vec<(String, Vec<u8>)>;
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
@@ -86,9 +86,13 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         "Recording debug data for {}. Press Ctrl-C to stop early.",
         duration::format_ms(total.as_millis() as u64)
     ));
-    let recorded = client.wait_for(record(&client, (total, interval), (is_wanted("metrics"), is_wanted("logs"))))?;
+    let recorded = client.wait_for(record_logs_and_metrics(
+        &client,
+        (total, interval),
+        (is_wanted("metrics"), is_wanted("logs")),
+    ))?;
     files.extend(recorded);
-    let to = write(&name, &files, !run.flags.is_set("archive") || run.flags.bool("archive"));
+    let to = write_capture(&name, &files, !run.flags.is_set("archive") || run.flags.bool("archive"));
     run.line(&format!("Saved {}", to.map_err(|error| Failure::new(format!("could not write {name}: {error}")))?));
     Ok(())
 }
@@ -107,13 +111,13 @@ fn fetch_body(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
 }
 
 /// Records the agent's logs and metrics until the duration elapses or a signal arrives.
-async fn record(
+async fn record_logs_and_metrics(
     client: &Client,
     (total, interval): (Duration, Duration),
     (metrics, logs): (bool, bool),
-) -> Result<Files, Failure> {
+) -> Result<CapturedFiles, Failure> {
     let mut signals = Signals::listen()?;
-    let (mut files, mut log) = (Files::new(), Vec::new());
+    let (mut files, mut log) = (CapturedFiles::new(), Vec::new());
     let end = Instant::now() + total;
     let measure = async {
         let mut next = Instant::now();
@@ -156,10 +160,11 @@ async fn record(
 }
 
 /// Writes the files, readable only by their owner, and returns the output path.
-fn write(name: &str, files: &Files, in_one: bool) -> std::io::Result<String> {
+fn write_capture(name: &str, files: &CapturedFiles, in_one: bool) -> std::io::Result<String> {
     if in_one {
         let folder = Path::new(name).file_name().and_then(|name| name.to_str()).unwrap_or("debug");
-        let named: Files = files.iter().map(|(file, bytes)| (format!("{folder}/{file}"), bytes.clone())).collect();
+        let named: CapturedFiles =
+            files.iter().map(|(file, bytes)| (format!("{folder}/{file}"), bytes.clone())).collect();
         let path = format!("{name}.tar.gz");
         replace_secret(Path::new(&path), &archive::pack_files(&named)?)?;
         return Ok(path);

@@ -8,7 +8,7 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::doctor::{Problem, Report, Severity, SkippedCheck, check_names};
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 
 /// The exit code when the checks could not run.
 const EXIT_UNKNOWN: u8 = 3;
@@ -42,7 +42,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ],
     flag_error_code: EXIT_UNKNOWN,
     run: Some(run),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
@@ -66,7 +66,7 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
     if let Some(name) = omitted.iter().find(|name| !known.contains(&name.as_str())) {
         return Err(Failure::new(format!("unknown check {name:?} in -skip: expected one of {}", known.join(", "))));
     }
-    let mut report = fetch(run)?;
+    let mut report = fetch_report(run)?;
     report.problems.retain(|problem| !omitted.contains(&problem.check));
     report.skipped.retain(|skipped| !omitted.contains(&skipped.check));
     let output = match is_json {
@@ -77,7 +77,7 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
     Ok(report)
 }
 
-fn fetch(run: &Invocation) -> Result<Report, Failure> {
+fn fetch_report(run: &Invocation) -> Result<Report, Failure> {
     let client = run.client()?;
     let request = client.api().json::<Report>(Call::get("/v1/agent/doctor"));
     let cause = match client.wait_for(async { tokio::time::timeout(TIMEOUT, request).await }) {

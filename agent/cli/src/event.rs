@@ -4,8 +4,8 @@ use agent_compat::go::{self, escape_path};
 use agent_compat::goflag::FlagSpec;
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation, text};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use super::options::RequestScope;
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -15,7 +15,7 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Fires a user event. Every agent in the datacenter receives it once and passes it to its\n\
         watches. Filters limit it to matching agents.",
     examples: &["event -name=deploy -service=web 1.2.3"],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     flags: &[
         FlagSpec::value("name", "string", "Name of the event."),
         FlagSpec::value(
@@ -36,7 +36,7 @@ pub const COMMANDS: &[Command] = &[Command {
         ),
     ],
     run: Some(event),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn event(run: &mut Invocation) -> Result<(), Failure> {
@@ -71,6 +71,6 @@ fn event(run: &mut Invocation) -> Result<(), Failure> {
         .json(Call::new("GET", "/v1/agent/self"))
         .map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))?;
     let fired = client.json(call).map_err(|error| Failure::new(format!("Error firing event: {error}")))?;
-    run.line(&format!("Event ID: {}", text(&fired, "ID")));
+    run.line(&format!("Event ID: {}", json_field_text(&fired, "ID")));
     Ok(())
 }

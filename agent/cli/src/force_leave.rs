@@ -4,7 +4,7 @@ use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -19,7 +19,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::bool("wan", "Search for the member only in the WAN pool, where names have the form node.datacenter."),
     ],
     run: Some(force_leave),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn force_leave(run: &mut Invocation) -> Result<(), Failure> {

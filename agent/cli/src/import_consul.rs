@@ -8,8 +8,8 @@ use agent_api::snapshot::archive;
 use agent_compat::goflag::FlagSpec;
 use agent_core::consul_snapshot::{ConsulState, read};
 
-use super::command::{BASE, Command, Failure, Invocation};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use super::options::RequestScope;
 use super::progress::Progress;
 use super::{snapshot, table};
 use writer::Report;
@@ -26,16 +26,16 @@ pub const COMMANDS: &[Command] = &[Command {
         entries, intentions and the mesh CA. Updates existing records and lists skipped records.\n\
         Exits with 1 if the servers rejected a record.",
     examples: &["import-consul -dry-run backup.snap", "import-consul backup.snap"],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     flags: &[FlagSpec::bool("dry-run", "Show what would be imported without writing anything.")],
     run: Some(run),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
-    let file = snapshot::file(run)?;
+    let file = snapshot::file_argument(run)?;
     let (progress, line) = Progress::show();
-    let saved = load(progress.reading("Reading", &snapshot::open(&file)?))
+    let saved = read_consul_snapshot(progress.reading("Reading", &snapshot::open(&file)?))
         .map_err(|reason| Failure::new(format!("Error reading {file}: {reason}")))?;
     let is_dry = run.flags.bool("dry-run");
     let report = match is_dry {
@@ -48,7 +48,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         names.iter().for_each(|name| run.eprint_line(&format!("Skipped ({reason}): {name:?}")));
     }
     report.remarks.iter().chain(&report.rejected).for_each(|remark| run.eprint_line(remark));
-    run.line(&summary(&saved));
+    run.line(&format_import_summary(&saved));
     if !report.rejected.is_empty() {
         let count = report.rejected.len();
         return Err(Failure::new(format!(
@@ -59,7 +59,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn load(file: impl std::io::Read) -> Result<ConsulState, String> {
+fn read_consul_snapshot(file: impl std::io::Read) -> Result<ConsulState, String> {
     let archive = archive::scan(file, |state, size| {
         if size > STATE_BYTES_MAX {
             return Err(format!(
@@ -75,7 +75,7 @@ fn load(file: impl std::io::Read) -> Result<ConsulState, String> {
     read(&archive.state?).map_err(|error| error.to_string())
 }
 
-fn summary(saved: &ConsulState) -> String {
+fn format_import_summary(saved: &ConsulState) -> String {
     let count = |part: &str| saved.registrations.iter().filter(|registration| registration.get(part).is_some()).count();
     let nodes: BTreeSet<&str> = saved.registrations.iter().filter_map(|found| found["Node"].as_str()).collect();
     let found = [
@@ -96,5 +96,5 @@ fn summary(saved: &ConsulState) -> String {
     let left_out = saved.skipped.iter().map(|(what, names)| (format!("left out: {what}"), names.len().to_string()));
     let rows: Vec<_> =
         found.into_iter().map(|(what, count)| (what.to_owned(), count.to_string())).chain(left_out).collect();
-    table::pairs(&rows)
+    table::format_pairs(&rows)
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation, text};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -11,7 +11,7 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Show an agent's statistics",
     about: "Shows an agent's build details and its Raft and runtime statistics.",
     run: Some(info),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// Runs `info`.
@@ -29,7 +29,7 @@ fn info(run: &mut Invocation) -> Result<(), Failure> {
             .as_object()
             .into_iter()
             .flatten()
-            .map(|(key, _)| format!("\t{key} = {}", text(values, key)))
+            .map(|(key, _)| format!("\t{key} = {}", json_field_text(values, key)))
             .collect();
         lines.sort();
         lines.iter().for_each(|line| run.line(line));

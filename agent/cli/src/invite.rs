@@ -6,9 +6,9 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::ca::invitation::{Invitation, PREFIX, ServerEndpoint};
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation, text};
-use super::table::columns;
-use crate::fleet::site::{FORMAT, argument, labels_of, print, request, show_labels};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use super::table::format_columns;
+use crate::fleet::site::{FORMAT, format_labels, only_positional_argument, parse_label_flag, print, request_json};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -56,7 +56,7 @@ pub const COMMANDS: &[Command] = &[
             ),
         ],
         run: Some(invite),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "invite list",
@@ -65,7 +65,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["invite list"],
         flags: &[FORMAT],
         run: Some(list),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "invite cancel",
@@ -75,7 +75,7 @@ pub const COMMANDS: &[Command] = &[
             already joined with the invitation are not affected.",
         examples: &["invite cancel 3f2a9c0b5d1e7a44"],
         run: Some(cancel),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "revoke",
@@ -85,7 +85,7 @@ pub const COMMANDS: &[Command] = &[
             expires, by default within 72 hours. A new invitation lets it join again.",
         examples: &["revoke web-7"],
         run: Some(revoke),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
@@ -99,13 +99,13 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
         addresses: run.flags.all("address").to_vec(),
         uses: run.flags.is_set("uses").then(|| u32::try_from(run.flags.uint("uses")).unwrap_or(u32::MAX)),
         names: run.flags.last("names").map(str::to_owned),
-        labels: labels_of(run, "label")?,
+        labels: parse_label_flag(run, "label")?,
         approve: run.flags.bool("approve"),
     };
     let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).json(&serde_json::json!(body));
     let made = run.client()?.json(call);
     let made = made.map_err(|error| Failure::new(format!("Error inviting: {error}")))?;
-    let line = text(&made, "Invitation");
+    let line = json_field_text(&made, "Invitation");
     run.line(&line);
     let is_local = |server: &ServerEndpoint| server.address.is_loopback();
     if Invitation::parse(&line)
@@ -121,24 +121,25 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
 
 fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let invitations: Vec<InvitationView> = request(run, "listing invitations", Call::get("/v1/operator/invitations"))?;
+    let invitations: Vec<InvitationView> =
+        request_json(run, "listing invitations", Call::get("/v1/operator/invitations"))?;
     let header = ["ID", "Kind", "Used", "Expires", "Approval", "Names", "Labels"].map(String::from).to_vec();
     let row = |InvitationView { id, kind, expires, uses, used, names, labels, approve }| {
         let approval = if approve { "manual" } else { "automatic" }.to_owned();
-        vec![id, kind, format!("{used}/{uses}"), expires, approval, names, show_labels(&labels)]
+        vec![id, kind, format!("{used}/{uses}"), expires, approval, names, format_labels(&labels)]
     };
     print(run, &invitations, |all| {
-        columns(&[header].into_iter().chain(all.iter().cloned().map(row)).collect::<Vec<_>>())
+        format_columns(&[header].into_iter().chain(all.iter().cloned().map(row)).collect::<Vec<_>>())
     })
 }
 
 fn cancel(run: &mut Invocation) -> Result<(), Failure> {
-    let mut id = argument(run, "invitation ID")?;
+    let mut id = only_positional_argument(run, "invitation ID")?;
     if id.starts_with(PREFIX) {
         id = format!("{:016x}", Invitation::parse(&id).map_err(Failure::new)?.id);
     }
     let call = Call::new("DELETE", format!("/v1/operator/invitation/{}", escape_path(&id)));
-    request::<bool>(run, "canceling the invitation", call)?;
+    request_json::<bool>(run, "canceling the invitation", call)?;
     run.line(&format!("Canceled invitation {id}"));
     Ok(())
 }
@@ -161,7 +162,7 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
         ));
     }
     let datacenter = node.rsplit('.').next().unwrap_or_default();
-    let datacenters = request::<Vec<String>>(run, "listing datacenters", Call::get("/v1/catalog/datacenters"));
+    let datacenters = request_json::<Vec<String>>(run, "listing datacenters", Call::get("/v1/catalog/datacenters"));
     if datacenters.is_ok_and(|all| all.iter().skip(1).any(|remote| remote == datacenter)) {
         run.eprint_line(&format!(
             "Blocking renewal does not disconnect datacenter {datacenter}. To disconnect it, run `lictor site \

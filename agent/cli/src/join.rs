@@ -4,7 +4,7 @@ use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -16,7 +16,7 @@ pub const COMMANDS: &[Command] = &[Command {
     examples: &["join 10.0.0.5", "join server-1 server-2:8301"],
     flags: &[FlagSpec::bool("wan", "Join the WAN pool through servers of another datacenter.")],
     run: Some(join),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// Runs `join`.

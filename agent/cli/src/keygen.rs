@@ -4,8 +4,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rand::Rng;
 
-use super::command::{BASE, Command, Failure, Invocation};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use super::options::RequestScope;
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -13,9 +13,9 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Generate a gossip encryption key",
     arguments: "",
     about: "Prints a random 32-byte gossip key in base64, for the `encrypt` setting.",
-    http: Http::No,
+    http: RequestScope::No,
     run: Some(keygen),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn keygen(run: &mut Invocation) -> Result<(), Failure> {

@@ -4,7 +4,7 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::{Value, json};
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation, list, text};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -31,26 +31,26 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value("use", "string", "Make this installed key the primary key, which members use for encryption."),
     ],
     run: Some(keyring),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// The flag, HTTP method and progress message of each action that changes keys.
-const CHANGES: [(&str, &str, &str); 3] = [
+const KEY_CHANGE_ACTIONS: [(&str, &str, &str); 3] = [
     ("install", "POST", "==> Installing new gossip encryption key..."),
     ("use", "PUT", "==> Changing primary gossip encryption key..."),
     ("remove", "DELETE", "==> Removing gossip encryption key..."),
 ];
 
 /// The flag, response field and progress message of each action that lists keys.
-const LISTS: [(&str, &str, &str); 2] = [
+const KEY_LIST_ACTIONS: [(&str, &str, &str); 2] = [
     ("list", "Keys", "==> Gathering installed encryption keys..."),
     ("list-primary", "PrimaryKeys", "==> Gathering installed primary encryption keys..."),
 ];
 
 fn keyring(run: &mut Invocation) -> Result<(), Failure> {
     let given = |name: &str| run.flags.last(name).is_some_and(|text| !text.is_empty());
-    let changes: Vec<_> = CHANGES.into_iter().filter(|(flag, ..)| given(flag)).collect();
-    let lists: Vec<_> = LISTS.into_iter().filter(|(flag, ..)| run.flags.bool(flag)).collect();
+    let changes: Vec<_> = KEY_CHANGE_ACTIONS.into_iter().filter(|(flag, ..)| given(flag)).collect();
+    let lists: Vec<_> = KEY_LIST_ACTIONS.into_iter().filter(|(flag, ..)| run.flags.bool(flag)).collect();
     let local_only = run.flags.bool("local-only");
     match (&changes[..], &lists[..]) {
         ([], []) => return Err(Failure::new(run.help)),
@@ -80,22 +80,22 @@ fn keyring(run: &mut Invocation) -> Result<(), Failure> {
         call = call.with("local-only", "true");
     }
     let answer = client.json(call).map_err(failed)?;
-    for ring in list(&answer) {
-        show(run, ring, field);
+    for ring in json_array_items(&answer) {
+        print_pool_keys(run, ring, field);
     }
     Ok(())
 }
 
 /// Prints a gossip pool's name, its members' messages, and the number of members that have each key.
-fn show(run: &mut Invocation, ring: &Value, field: &str) {
+fn print_pool_keys(run: &mut Invocation, ring: &Value, field: &str) {
     let is_wan = ring.get("WAN").and_then(Value::as_bool) == Some(true);
-    let datacenter = text(ring, "Datacenter");
+    let datacenter = json_field_text(ring, "Datacenter");
     let pool = if is_wan { "WAN".to_owned() } else { format!("{datacenter} (LAN)") };
     run.line(&format!("\n{pool}:"));
     for (node, message) in ring.get("Messages").and_then(Value::as_object).into_iter().flatten() {
         run.line(&format!("  ===> {node}: {}", message.as_str().unwrap_or_default()));
     }
-    let nodes = text(ring, "NumNodes");
+    let nodes = json_field_text(ring, "NumNodes");
     for (key, count) in ring.get(field).and_then(Value::as_object).into_iter().flatten() {
         run.line(&format!("  {key} [{count}/{nodes}]"));
     }

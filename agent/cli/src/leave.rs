@@ -1,7 +1,7 @@
 //! `leave`: makes the agent leave the cluster gracefully and stop.
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -9,7 +9,7 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Make an agent leave the cluster and stop",
     about: "Makes the agent leave the cluster gracefully and stop.",
     run: Some(leave),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// Runs `leave`.

@@ -7,7 +7,7 @@
 //! Scripts parse the output and exit codes, so these match Consul's for the commands that Consul has; `tests/cases/cli`
 //! compares them. A command prints through its [`command::Invocation`], which lets tests run it in process.
 //!
-//! To add a command, put its row in the `COMMANDS` of its module, list a new module in `FAMILIES`, and run
+//! To add a command, put its row in the `COMMANDS` of its module, list a new module in `MODULE_COMMANDS`, and run
 //! `lictor docs reference docs/reference`.
 
 mod acl;
@@ -52,11 +52,11 @@ mod version;
 mod watch;
 
 use command::Command;
-pub use confd::NAME as CONFD_NAME;
-pub use template::NAME as CONSUL_TEMPLATE_NAME;
+pub use confd::CONFD_EXECUTABLE_NAME as CONFD_NAME;
+pub use template::CONSUL_TEMPLATE_EXECUTABLE_NAME as CONSUL_TEMPLATE_NAME;
 pub use version::version_text;
 
-const FAMILIES: &[&[Command]] = &[
+const MODULE_COMMANDS: &[&[Command]] = &[
     catalog::COMMANDS,
     certificate::COMMANDS,
     confd::COMMANDS,
@@ -100,5 +100,5 @@ const FAMILIES: &[&[Command]] = &[
 
 /// The commands of this crate, unsorted.
 pub fn commands() -> impl Iterator<Item = &'static Command> {
-    FAMILIES.iter().chain(acl::COMMANDS).copied().flatten()
+    MODULE_COMMANDS.iter().chain(acl::COMMANDS).copied().flatten()
 }

@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use tokio::process::Child;
 
 use super::client::Client;
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use super::lock_guard::Guard;
-use super::options::Http;
+use super::options::RequestScope;
 use super::process_tree::{self, ProcessTree};
 use super::signals::Signals;
 
@@ -27,7 +27,7 @@ pub const COMMANDS: &[Command] = &[Command {
         lost, the command and all its child processes get SIGTERM, then SIGKILL after 5 seconds.\n\
         If -n is greater than 1, the lock is a semaphore that up to -n processes can hold.",
     examples: &["lock jobs/backup ./backup.sh", "lock -n=3 -timeout=10s jobs/import ./import.sh"],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     flags: &[
         FlagSpec::bool("child-exit-code", "Exit with 2 if the command fails. The default is false."),
         FlagSpec::int(
@@ -43,7 +43,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::bool("verbose", "Print progress messages while acquiring and releasing the lock."),
     ],
     run: Some(lock),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// The time that the child and its descendants have to exit after the lock is lost or a shutdown signal arrives.
@@ -178,7 +178,7 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     let mut command = wish.script.command();
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);
     command.stdin(if wish.pass_stdin { Stdio::inherit() } else { Stdio::null() });
-    process_tree::prepare(&mut command);
+    process_tree::configure_process_group(&mut command);
     // If no shell is available, the guard process cannot start, so the child keeps running if `lock` is killed.
     let mut guard = Guard::start(&mut command).ok();
     let mut child = match command.spawn() {

@@ -44,14 +44,14 @@ impl Guard {
 
     /// Sends the child's PID to the guard. The guard needs the PID only when `lock` runs in the foreground of a
     /// terminal, where the child stays in this process's group.
-    pub fn set_child(&mut self, tree: &ProcessTree) {
+    pub(crate) fn set_child(&mut self, tree: &ProcessTree) {
         if let Some(program) = tree.in_our_group() {
             self.send_line(&format!("{program}\n"));
         }
     }
 
     /// Makes the guard exit without killing the child.
-    pub fn dismiss(mut self) {
+    pub(crate) fn dismiss(mut self) {
         self.send_line("done\n");
         let _ = self.0.wait();
     }

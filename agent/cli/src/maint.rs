@@ -5,7 +5,7 @@
 use agent_compat::go::quote;
 use agent_compat::goflag::FlagSpec;
 
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -26,7 +26,7 @@ pub const COMMANDS: &[Command] = &[Command {
         ),
     ],
     run: Some(maint),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// Runs `maint`.

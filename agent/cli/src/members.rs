@@ -5,7 +5,7 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::Value;
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation, list, text};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
 use super::table;
 
 /// This module's entries in the command table.
@@ -25,7 +25,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::bool("wan", "List the servers of all datacenters."),
     ],
     run: Some(run),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// The member status names, indexed by Consul's status code.
@@ -45,74 +45,98 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     }
     let answer =
         run.client()?.json(call).map_err(|error| Failure::new(format!("Error retrieving members: {error}")))?;
-    let mut members: Vec<&Value> = list(&answer).iter().filter(|member| pattern.is_match(status(member))).collect();
+    let mut members: Vec<&Value> =
+        json_array_items(&answer).iter().filter(|member| pattern.is_match(member_status_name(member))).collect();
     if members.is_empty() {
         return Err(Failure { message: String::new(), code: 2 });
     }
-    members.sort_by_cached_key(|member| text(member, "Name"));
+    members.sort_by_cached_key(|member| json_field_text(member, "Name"));
     let (titles, cells): (&[&str], fn(&Value) -> Vec<String>) = if run.flags.bool("detailed") {
         (&["Node", "Address", "Status", "Tags"], detailed_row)
     } else if run.flags.bool("versions") {
         (&["Node", "Address", "Status", "Version"], version_row)
     } else {
-        (&["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"], row)
+        (&["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"], member_row)
     };
     let mut rows = vec![titles.iter().map(|&title| title.to_owned()).collect()];
     rows.extend(members.into_iter().map(cells));
-    run.line(&table::columns(&rows));
+    run.line(&table::format_columns(&rows));
     Ok(())
 }
 
-fn status(member: &Value) -> &'static str {
+fn member_status_name(member: &Value) -> &'static str {
     let number = member.get("Status").and_then(Value::as_u64).and_then(|number| usize::try_from(number).ok());
     number.and_then(|number| STATUSES.get(number)).copied().unwrap_or("unknown")
 }
 
-fn address(member: &Value) -> String {
-    let (host, port) = (text(member, "Addr"), text(member, "Port"));
+fn member_address(member: &Value) -> String {
+    let (host, port) = (json_field_text(member, "Addr"), json_field_text(member, "Port"));
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-fn tag(member: &Value, name: &str) -> String {
-    member.get("Tags").map(|tags| text(tags, name)).unwrap_or_default()
+fn member_tag(member: &Value, name: &str) -> String {
+    member.get("Tags").map(|tags| json_field_text(tags, name)).unwrap_or_default()
 }
 
-fn segment(member: &Value) -> String {
-    match (tag(member, "role").as_str(), tag(member, "segment")) {
+fn member_segment(member: &Value) -> String {
+    match (member_tag(member, "role").as_str(), member_tag(member, "segment")) {
         ("consul", _) => "<all>".to_owned(),
         (_, empty) if empty.is_empty() => "<default>".to_owned(),
         (_, segment) => segment,
     }
 }
 
-fn row(member: &Value) -> Vec<String> {
-    let build = match tag(member, "build") {
+fn member_row(member: &Value) -> Vec<String> {
+    let build = match member_tag(member, "build") {
         empty if empty.is_empty() => "< 0.3".to_owned(),
         build => build.split(':').next().unwrap_or_default().to_owned(),
     };
-    let kind = match tag(member, "role").as_str() {
+    let kind = match member_tag(member, "role").as_str() {
         "consul" => "server",
         "node" => "client",
         _ => "unknown",
     };
-    let (name, status) = (text(member, "Name"), status(member).to_owned());
-    vec![name, address(member), status, kind.to_owned(), build, tag(member, "vsn"), tag(member, "dc"), segment(member)]
+    let (name, status) = (json_field_text(member, "Name"), member_status_name(member).to_owned());
+    vec![
+        name,
+        member_address(member),
+        status,
+        kind.to_owned(),
+        build,
+        member_tag(member, "vsn"),
+        member_tag(member, "dc"),
+        member_segment(member),
+    ]
 }
 
 /// Returns a table row with the member's lictor version. The default table has no such column: it keeps Consul's
 /// columns, in which `Build` is the API version.
 fn version_row(member: &Value) -> Vec<String> {
-    let version = Some(tag(member, "lictor")).filter(|version| !version.is_empty());
-    vec![text(member, "Name"), address(member), status(member).to_owned(), version.unwrap_or_else(|| "<0.7".to_owned())]
+    let version = Some(member_tag(member, "lictor")).filter(|version| !version.is_empty());
+    vec![
+        json_field_text(member, "Name"),
+        member_address(member),
+        member_status_name(member).to_owned(),
+        version.unwrap_or_else(|| "<0.7".to_owned()),
+    ]
 }
 
 fn detailed_row(member: &Value) -> Vec<String> {
     let mut tags = member.get("Tags").and_then(Value::as_object).cloned().unwrap_or_default();
-    tags.insert("segment".to_owned(), Value::String(segment(member)));
+    tags.insert("segment".to_owned(), Value::String(member_segment(member)));
     let tags = Value::Object(tags);
     // JSON objects have no guaranteed order.
-    let mut pairs: Vec<String> =
-        tags.as_object().into_iter().flatten().map(|(name, _)| format!("{name}={}", text(&tags, name))).collect();
+    let mut pairs: Vec<String> = tags
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(name, _)| format!("{name}={}", json_field_text(&tags, name)))
+        .collect();
     pairs.sort();
-    vec![text(member, "Name"), address(member), status(member).to_owned(), pairs.join(",")]
+    vec![
+        json_field_text(member, "Name"),
+        member_address(member),
+        member_status_name(member).to_owned(),
+        pairs.join(","),
+    ]
 }

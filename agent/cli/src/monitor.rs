@@ -5,7 +5,7 @@ use std::io::Write;
 use agent_compat::goflag::FlagSpec;
 
 use super::client::{Call, Client};
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use super::signals::Signals;
 
 /// The flags of every command that streams a log.
@@ -22,7 +22,7 @@ pub const COMMANDS: &[Command] = &[Command {
     examples: &["monitor -log-level=debug"],
     flags: FLAGS,
     run: Some(|run| monitor(run, "/v1/agent/monitor")),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// Consul's message when the agent closes the log stream.

@@ -7,8 +7,8 @@ use agent_core::plugin::notification::Severity;
 use serde::de::DeserializeOwned;
 
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, GROUP, Invocation, too_many};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, too_many_arguments_error};
+use crate::options::RequestScope;
 use crate::{table, terminal};
 
 const NO_NOTIFIERS: &str = "No notifiers are configured. Add a notify block to the configuration of every server.";
@@ -21,7 +21,7 @@ pub const COMMANDS: &[Command] = &[
         about: "A notify block in the servers' configuration sends alerts about failing health checks\n\
             through a plugin. These commands show the status of the notifiers and test them.",
         examples: &["notify status", "notify test"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "notify status",
@@ -31,10 +31,10 @@ pub const COMMANDS: &[Command] = &[
             With ACLs enabled, this requires operator:read. An alert is listed only if the token can\n\
             also read its node and service.",
         examples: &["notify status", "notify status -format=json"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[FlagSpec::value("format", "string", "Output format: pretty or json. The default is pretty.")],
         run: Some(status),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "notify test",
@@ -45,13 +45,13 @@ pub const COMMANDS: &[Command] = &[
             queue. Exits with 1 if a sample was not delivered.\n\n\
             With ACLs enabled, this requires operator:write.",
         examples: &["notify test", "notify test ops"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         run: Some(test),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
-fn request<T: DeserializeOwned>(run: &Invocation, call: Call, action: &str) -> Result<T, Failure> {
+fn request_json<T: DeserializeOwned>(run: &Invocation, call: Call, action: &str) -> Result<T, Failure> {
     let failure = |cause: String| Failure::new(format!("Error {action}: {cause}"));
     let response = run.client()?.send(call).map_err(failure)?;
     if response.status == 404 && response.body.is_empty() {
@@ -67,7 +67,8 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
         "json" => true,
         other => return Err(Failure::new(format!("Invalid format {other:?}: expected pretty or json"))),
     };
-    let statuses: Vec<NotifierStatus> = request(run, Call::get("/v1/notify/status"), "reading the notifier status")?;
+    let statuses: Vec<NotifierStatus> =
+        request_json(run, Call::get("/v1/notify/status"), "reading the notifier status")?;
     let output = match is_json {
         true => serde_json::to_string_pretty(&statuses).map_err(|error| Failure::new(error.to_string()))?,
         false if statuses.is_empty() => NO_NOTIFIERS.to_owned(),
@@ -97,8 +98,8 @@ fn format_notifier_statuses(statuses: &[NotifierStatus]) -> String {
         }
     }
     match alerts.len() {
-        1 => table::columns(&notifiers),
-        _ => format!("{}\n\n{}", table::columns(&notifiers), table::columns(&alerts)),
+        1 => table::format_columns(&notifiers),
+        _ => format!("{}\n\n{}", table::format_columns(&notifiers), table::format_columns(&alerts)),
     }
 }
 
@@ -106,9 +107,9 @@ fn test(run: &mut Invocation) -> Result<(), Failure> {
     let call = match run.args() {
         [] => Call::new("PUT", "/v1/notify/test"),
         [name] => Call::new("PUT", "/v1/notify/test").with("name", name),
-        more => return Err(too_many(1, more.len())),
+        more => return Err(too_many_arguments_error(1, more.len())),
     };
-    let results: Vec<TestResult> = request(run, call, "sending the test message")?;
+    let results: Vec<TestResult> = request_json(run, call, "sending the test message")?;
     if results.is_empty() {
         return Err(Failure::new(NO_NOTIFIERS));
     }

@@ -7,7 +7,7 @@ use agent_compat::goflag::{FlagSpec, ParsedFlags};
 
 /// The kind of requests that a command sends, which determines its shared flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Http {
+pub enum RequestScope {
     /// No requests: a local command.
     No,
     /// Requests to the agent only.
@@ -58,19 +58,19 @@ pub const NAMESPACE_FLAGS: &[FlagSpec] = &[
     FlagSpec::value("partition", "default", "Partition to use. Only \"default\" is supported."),
 ];
 
-impl Http {
+impl RequestScope {
     /// The shared flags of a command of this kind.
     pub fn flags(self) -> Vec<FlagSpec> {
         match self {
-            Http::No => Vec::new(),
-            Http::Agent => AGENT_FLAGS.to_vec(),
-            Http::Servers => [AGENT_FLAGS, SERVER_FLAGS].concat(),
+            RequestScope::No => Vec::new(),
+            RequestScope::Agent => AGENT_FLAGS.to_vec(),
+            RequestScope::Servers => [AGENT_FLAGS, SERVER_FLAGS].concat(),
         }
     }
 }
 
 /// The flags that override environment variables.
-const OVERRIDES: [(&str, &str); 10] = [
+const VARIABLE_OVERRIDE_FLAGS: [(&str, &str); 10] = [
     ("http-addr", "CONSUL_HTTP_ADDR"),
     ("token", "CONSUL_HTTP_TOKEN"),
     ("token-file", "CONSUL_HTTP_TOKEN_FILE"),
@@ -87,9 +87,15 @@ const OVERRIDES: [(&str, &str); 10] = [
 ///
 /// # Errors
 /// As [`Config::from_env`].
-pub fn settings(flags: &ParsedFlags, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
+pub(crate) fn client_config_from_flags(
+    flags: &ParsedFlags,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<Config, String> {
     let config = Config::from_variables(&|name| {
-        let flag = OVERRIDES.iter().find(|(_, overridden)| *overridden == name).and_then(|(flag, _)| flags.last(flag));
+        let flag = VARIABLE_OVERRIDE_FLAGS
+            .iter()
+            .find(|(_, overridden)| *overridden == name)
+            .and_then(|(flag, _)| flags.last(flag));
         flag.filter(|value| !value.is_empty()).map(str::to_owned).or_else(|| variable(name))
     })?;
     let datacenter = flags.last("datacenter").unwrap_or_default().to_owned();
@@ -105,14 +111,14 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = folder.path().join("token").display().to_string();
         let utf16: Vec<u8> = "\u{feff}secret\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let flags =
-            agent_compat::goflag::parse(&Http::Agent.flags(), &[format!("-token-file={file}")]).expect("a known flag");
+        let flags = agent_compat::goflag::parse(&RequestScope::Agent.flags(), &[format!("-token-file={file}")])
+            .expect("a known flag");
         for bytes in [b"secret\n".as_slice(), b"\xef\xbb\xbfsecret\r\n", &utf16] {
             std::fs::write(&file, bytes).expect("a new file");
-            assert_eq!(settings(&flags, &|_| None).map(|found| found.token), Ok("secret".to_owned()));
+            assert_eq!(client_config_from_flags(&flags, &|_| None).map(|found| found.token), Ok("secret".to_owned()));
         }
         std::fs::write(&file, b"secr\xe9t").expect("a new file");
-        let refusal = settings(&flags, &|_| None).map(|found| found.token).expect_err("Windows-1252");
+        let refusal = client_config_from_flags(&flags, &|_| None).map(|found| found.token).expect_err("Windows-1252");
         assert!(refusal.contains("column 5: byte 0xE9 is not UTF-8"), "{refusal}");
     }
 }

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process, kill_process_
 use tokio::process::{Child, Command};
 
 /// Sets the process group of a child before it is spawned, as [`ProcessTree::of`] expects.
-pub fn prepare(program: &mut Command) {
+pub fn configure_process_group(program: &mut Command) {
     if !in_foreground() {
         program.process_group(0);
     }
@@ -18,7 +18,7 @@ pub fn prepare(program: &mut Command) {
 
 /// Whether this process is in the foreground of a terminal.
 pub fn in_foreground() -> bool {
-    Process::read("self").is_some_and(|this| this.group == this.group_in_foreground)
+    ProcessStat::read("self").is_some_and(|this| this.group == this.group_in_foreground)
 }
 
 /// A child process and all its descendants.
@@ -90,15 +90,15 @@ fn add_descendants(known: &mut Vec<Pid>) {
 }
 
 /// Lists all processes except zombies.
-fn running_processes() -> Vec<(Pid, Process)> {
+fn running_processes() -> Vec<(Pid, ProcessStat)> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let processes = names.filter_map(|name| Some((Pid::from_raw(name.parse().ok()?)?, Process::read(&name)?)));
+    let processes = names.filter_map(|name| Some((Pid::from_raw(name.parse().ok()?)?, ProcessStat::read(&name)?)));
     processes.filter(|(_, process)| !process.is_zombie).collect()
 }
 
 /// Fields from `/proc/<pid>/stat` (proc_pid_stat(5)).
-struct Process {
+struct ProcessStat {
     is_zombie: bool,
     parent: i32,
     group: i32,
@@ -106,13 +106,13 @@ struct Process {
     group_in_foreground: i32,
 }
 
-impl Process {
-    fn read(pid: &str) -> Option<Process> {
+impl ProcessStat {
+    fn read(pid: &str) -> Option<ProcessStat> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         // The command name may contain any character, including parentheses.
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').take(6).collect();
         let [state, parent, group, _session, _terminal, group_in_foreground] = fields[..] else { return None };
-        Some(Process {
+        Some(ProcessStat {
             is_zombie: state == "Z",
             parent: parent.parse().ok()?,
             group: group.parse().ok()?,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 /// How often the progress line is drawn. A command that finishes within this interval shows no progress line.
-const INTERVAL: Duration = Duration::from_millis(500);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A guard that keeps the progress line on the screen. Dropping the guard erases the line.
 pub struct ProgressLine(Option<(SyncSender<()>, JoinHandle<()>)>);
@@ -64,8 +64,8 @@ impl Progress {
     /// command.
     fn draw(&self, stop: &Receiver<()>) {
         let (mut elapsed, mut width) = (Duration::ZERO, 0);
-        while stop.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            elapsed += INTERVAL;
+        while stop.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            elapsed += REDRAW_INTERVAL;
             let line = self.phase().line(elapsed);
             width = line.len().max(width);
             let _ = write!(io::stderr(), "\r{line:width$}");

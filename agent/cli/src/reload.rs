@@ -1,7 +1,7 @@
 //! `reload`: reloads the agent's configuration.
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -11,7 +11,7 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Reloads the agent's configuration files. Settings that require a restart keep their values\n\
         and are listed in the agent's log.",
     run: Some(reload),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn reload(run: &mut Invocation) -> Result<(), Failure> {

@@ -5,7 +5,7 @@ use agent_gossip::coordinate::{Coordinate, DIMENSIONS};
 use serde_json::Value;
 
 use super::client::Call;
-use super::command::{BASE, Command, Failure, Invocation, list, text};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -17,7 +17,7 @@ pub const COMMANDS: &[Command] = &[Command {
     examples: &["rtt web-1", "rtt web-1 db-1"],
     flags: &[FlagSpec::bool("wan", "Use WAN coordinates. Specify servers as node.datacenter.")],
     run: Some(rtt),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn rtt(run: &mut Invocation) -> Result<(), Failure> {
@@ -37,8 +37,8 @@ fn rtt(run: &mut Invocation) -> Result<(), Failure> {
             let answer = client.json(Call::new("GET", "/v1/agent/self"));
             let answer = answer.map_err(|error| Failure::new(format!("Unable to look up agent info: {error}")))?;
             let config = &answer["Config"];
-            let name = text(config, "NodeName");
-            if is_wan { format!("{name}.{}", text(config, "Datacenter")) } else { name }
+            let name = json_field_text(config, "NodeName");
+            if is_wan { format!("{name}.{}", json_field_text(config, "Datacenter")) } else { name }
         }
     };
     let path = if is_wan { "/v1/coordinate/datacenters" } else { "/v1/coordinate/nodes" };
@@ -57,15 +57,15 @@ fn rtt(run: &mut Invocation) -> Result<(), Failure> {
 
 fn find_wan_coordinate(answer: &Value, name: &str) -> Option<Coordinate> {
     let (node, datacenter) = name.rsplit_once('.')?;
-    let found = list(answer).iter().find(|found| text(found, "Datacenter") == datacenter)?;
+    let found = json_array_items(answer).iter().find(|found| json_field_text(found, "Datacenter") == datacenter)?;
     find_node_coordinate(found.get("Coordinates")?, node)
 }
 
 fn find_node_coordinate(places: &Value, node: &str) -> Option<Coordinate> {
-    let found = list(places).iter().find(|place| text(place, "Node") == node)?.get("Coord")?;
+    let found = json_array_items(places).iter().find(|place| json_field_text(place, "Node") == node)?.get("Coord")?;
     let number = |field: &str| found.get(field).and_then(Value::as_f64);
     let mut vector = [0.0; DIMENSIONS];
-    for (place, given) in vector.iter_mut().zip(list(found.get("Vec")?)) {
+    for (place, given) in vector.iter_mut().zip(json_array_items(found.get("Vec")?)) {
         *place = given.as_f64()?;
     }
     Some(Coordinate { vector, error: number("Error")?, adjustment: number("Adjustment")?, height: number("Height")? })

@@ -48,7 +48,7 @@ impl Signals {
     ///
     /// # Errors
     /// The signal, if it arrived first. The future is dropped.
-    pub async fn until_shutdown<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Signal> {
+    pub(crate) async fn until_shutdown<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Signal> {
         tokio::select! {
             biased;
             signal = self.next() => Err(signal),

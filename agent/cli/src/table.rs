@@ -3,10 +3,10 @@
 use crate::terminal;
 
 /// Pads each column to its widest cell, with 2 spaces between columns. The last column is not padded.
-pub fn columns(rows: &[Vec<String>]) -> String {
+pub fn format_columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> =
         rows.iter().map(|row| row.iter().map(|cell| terminal::escape_list_item(cell)).collect()).collect();
-    let widths = widths(&rows);
+    let widths = column_widths(&rows);
     let lines = rows.iter().map(|row| {
         let last = row.len().saturating_sub(1);
         let cells =
@@ -17,13 +17,13 @@ pub fn columns(rows: &[Vec<String>]) -> String {
 }
 
 /// Formats key-value pairs as two columns, 6 spaces apart. Trims whitespace at the end of the output.
-pub fn pairs(rows: &[(String, String)]) -> String {
+pub fn format_pairs(rows: &[(String, String)]) -> String {
     let width = rows.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0) + 6;
     let lines: Vec<String> = rows.iter().map(|(key, value)| format!("{}{value}", pad(key, width))).collect();
     lines.join("\n").trim_end().to_owned()
 }
 
-fn widths(rows: &[Vec<String>]) -> Vec<usize> {
+fn column_widths(rows: &[Vec<String>]) -> Vec<usize> {
     let mut widths = Vec::new();
     for row in rows {
         widths.resize(widths.len().max(row.len()), 0);
@@ -45,12 +45,12 @@ mod tests {
     #[test]
     fn aligns_columns_without_padding_the_last() {
         let rows = [vec!["Node".into(), "ID".into(), "DC".into()], vec!["alpha".into(), "4".into(), "dc1".into()]];
-        assert_eq!(columns(&rows), "Node   ID  DC\nalpha  4   dc1");
+        assert_eq!(format_columns(&rows), "Node   ID  DC\nalpha  4   dc1");
     }
 
     #[test]
     fn aligns_pairs_and_trims_trailing_whitespace() {
         let rows = [("CreateIndex".into(), "50".into()), ("Value".into(), String::new())];
-        assert_eq!(pairs(&rows), "CreateIndex      50\nValue");
+        assert_eq!(format_pairs(&rows), "CreateIndex      50\nValue");
     }
 }

@@ -21,13 +21,13 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::client::Client;
-use super::command::{BASE, Command, Failure, Invocation};
-use super::options::{self, Http};
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use super::options::{self, RequestScope};
 use super::version::version_text;
-use flags::{FLAGS, keys};
+use flags::{FLAGS, config_from_flags};
 
 /// The executable name when lictor runs as consul-template.
-pub const NAME: &str = "consul-template";
+pub const CONSUL_TEMPLATE_EXECUTABLE_NAME: &str = "consul-template";
 
 /// Exit codes of consul-template.
 const EXIT_INTERRUPTED: u8 = 12;
@@ -47,11 +47,11 @@ pub const COMMANDS: &[Command] = &[Command {
         "template -config config.hcl",
         "template -template 'nginx.ctmpl:/etc/nginx/nginx.conf:nginx -s reload'",
     ],
-    http: Http::No,
+    http: RequestScope::No,
     flags: FLAGS,
     flag_error_code: EXIT_INVALID_FLAGS,
     run: Some(template),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn template(run: &mut Invocation) -> Result<(), Failure> {
@@ -61,8 +61,8 @@ fn template(run: &mut Invocation) -> Result<(), Failure> {
     }
     let wrong = |message: String, code| Failure { message, code };
     run.no_args().map_err(|failure| wrong(failure.message, EXIT_INVALID_FLAGS))?;
-    let keys = keys(&run.flags).map_err(|reason| wrong(reason, EXIT_INVALID_FLAGS))?;
-    let sources = Arc::new(Sources { paths: run.flags.all("config").to_vec(), keys });
+    let keys = config_from_flags(&run.flags).map_err(|reason| wrong(reason, EXIT_INVALID_FLAGS))?;
+    let sources = Arc::new(ConfigSources { paths: run.flags.all("config").to_vec(), keys });
     loop {
         let settings = sources.load().map_err(|reason| wrong(reason, EXIT_INVALID_CONFIG))?;
         for warning in &settings.warnings {
@@ -78,12 +78,12 @@ fn template(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// The configuration files, and the settings from flags.
-struct Sources {
+struct ConfigSources {
     paths: Vec<String>,
     keys: Map<String, Value>,
 }
 
-impl Sources {
+impl ConfigSources {
     fn load(&self) -> Result<Settings, String> {
         let settings = load(&self.paths, &self.keys)?;
         if settings.templates.is_empty() && settings.exec.is_none() {
@@ -94,7 +94,7 @@ impl Sources {
 }
 
 /// Checks the configuration and the templates before a reload stops the current session.
-async fn check_reload(run: &Invocation<'_>, sources: &Arc<Sources>) -> Result<(), String> {
+async fn check_reload(run: &Invocation<'_>, sources: &Arc<ConfigSources>) -> Result<(), String> {
     let sources = Arc::clone(sources);
     let loaded =
         spawn_blocking(move || sources.load().and_then(|settings| check_templates(&settings).map(|()| settings)));
@@ -137,10 +137,10 @@ impl SignalRequests {
     }
 }
 
-fn execute(run: &Invocation, settings: Settings, sources: &Arc<Sources>) -> Result<AfterSession, Failure> {
+fn execute(run: &Invocation, settings: Settings, sources: &Arc<ConfigSources>) -> Result<AfterSession, Failure> {
     let failed = |reason: String| Failure { message: reason, code: EXIT_RUNNER_FAILED };
     let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
-    let variables = variables(&client);
+    let variables = agent_environment_variables(&client);
     let client = Client::new(client, run.reachability).map_err(failed)?;
     let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
     let runner = Runner {
@@ -168,12 +168,12 @@ fn execute(run: &Invocation, settings: Settings, sources: &Arc<Sources>) -> Resu
 async fn run_with_signals(
     run: &Invocation<'_>,
     runner: &Runner,
-    sources: &Arc<Sources>,
+    sources: &Arc<ConfigSources>,
 ) -> Result<(Exit, bool), String> {
     let settings = &runner.settings;
     let (sender, mut received) = mpsc::channel(16);
     let mut listeners = JoinSet::new();
-    for known in signals(settings) {
+    for known in signals_to_handle(settings) {
         let mut heard = signal(SignalKind::from_raw(known.as_raw())).map_err(|error| error.to_string())?;
         let sender = sender.clone();
         listeners.spawn(async move { while heard.recv().await.is_some() && sender.send(known).await.is_ok() {} });
@@ -227,7 +227,7 @@ const FORWARDED_SIGNALS: [Signal; 9] = [
 ];
 
 /// The signals to listen for, each once.
-fn signals(settings: &Settings) -> Vec<Signal> {
+fn signals_to_handle(settings: &Settings) -> Vec<Signal> {
     let forwarded = FORWARDED_SIGNALS.into_iter().filter(|_| settings.exec.is_some());
     let configured = [settings.reload_signal, settings.kill_signal].into_iter().flatten();
     let mut signals: Vec<Signal> = HANDLED_SIGNALS.into_iter().chain(forwarded).chain(configured).collect();
@@ -257,8 +257,8 @@ pub fn client_settings(consul: &Consul, variable: &dyn Fn(&str) -> Option<String
     ] {
         words.extend(given(value).map(|value| format!("-{flag}={value}")));
     }
-    let flags = agent_compat::goflag::parse(&Http::Agent.flags(), &words).map_err(|error| error.to_string())?;
-    let mut settings = options::settings(&flags, &variable)?;
+    let flags = agent_compat::goflag::parse(&RequestScope::Agent.flags(), &words).map_err(|error| error.to_string())?;
+    let mut settings = options::client_config_from_flags(&flags, &variable)?;
     if let Some(address) = given(&consul.address) {
         settings.address = Address::parse(&address, consul.https.unwrap_or(settings.address.https))?;
     }
@@ -273,7 +273,7 @@ pub fn client_settings(consul: &Consul, variable: &dyn Fn(&str) -> Option<String
 }
 
 /// The environment variables that let child processes connect to the same agent.
-fn variables(client: &Config) -> Vec<(String, String)> {
+fn agent_environment_variables(client: &Config) -> Vec<(String, String)> {
     let mut variables = vec![
         ("CONSUL_HTTP_ADDR".to_owned(), client.address.url_root().replacen("http://", "", 1)),
         ("CONSUL_HTTP_SSL".to_owned(), client.address.https.to_string()),

@@ -3,18 +3,18 @@
 use agent_compat::goflag::FlagSpec;
 use agent_core::API_VERSION;
 
-use super::command::{BASE, Command, Failure, Invocation};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use super::options::RequestScope;
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "version",
     synopsis: "Print the version",
     about: "Prints the lictor version and the Consul version that lictor is compatible with.",
-    http: Http::No,
+    http: RequestScope::No,
     flags: &[FlagSpec::value("format", "string", "Output format, pretty or json. (default \"pretty\")")],
     run: Some(version),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn version(run: &mut Invocation) -> Result<(), Failure> {

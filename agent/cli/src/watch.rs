@@ -15,8 +15,8 @@ use agent_runtime::telemetry::{Level, log};
 use serde_json::Value;
 
 use super::client::Client;
-use super::command::{BASE, Command, Failure, Invocation, text};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use super::options::RequestScope;
 use super::process_tree;
 use super::signals::{Signals, forward};
 
@@ -29,7 +29,7 @@ pub const COMMANDS: &[Command] = &[Command {
         data and exits. Otherwise runs the command on every change, with the data as JSON on\n\
         standard input and the index in CONSUL_INDEX.",
     examples: &["watch -type=key -key=app/color", "watch -type=service -service=web ./reload-proxy"],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     flags: &[
         FlagSpec::bool("failing", "Watch only sites that are failing. Only for type sites."),
         FlagSpec::value(
@@ -67,14 +67,14 @@ pub const COMMANDS: &[Command] = &[Command {
         ),
     ],
     run: Some(watch),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// The flags that are copied unchanged to the plan's fields.
 const STRING_FLAGS: [&str; 8] = ["type", "key", "prefix", "service", "state", "name", "filter", "token"];
 
 fn watch(run: &mut Invocation) -> Result<(), Failure> {
-    let plan = plan(run)?;
+    let plan = plan_from_flags(run)?;
     let script = Script { args: run.args().to_vec(), shell: run.flags.last("shell") != Some("false") };
     let client = run.client()?;
     client.wait_for(async {
@@ -83,7 +83,7 @@ fn watch(run: &mut Invocation) -> Result<(), Failure> {
     })
 }
 
-fn plan(run: &Invocation) -> Result<Plan, Failure> {
+fn plan_from_flags(run: &Invocation) -> Result<Plan, Failure> {
     let mut fields = Fields::default();
     for name in STRING_FLAGS {
         if let Some(text) = run.flags.last(name).filter(|text| !text.is_empty()) {
@@ -128,7 +128,7 @@ async fn run_watch(
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
     let mut progress = WatchState::default();
     // Printing once does not need a stream.
-    let mut source = Source::new(client, plan, !script.args.is_empty() && plan.supports_streaming());
+    let mut source = ResultSource::new(client, plan, !script.args.is_empty() && plan.supports_streaming());
     loop {
         let Ok(answer) = signals.until_shutdown(source.next(progress.index())).await else { return Ok(()) };
         if std::mem::take(&mut source.is_unable) {
@@ -163,7 +163,7 @@ async fn check_agent_reachable(client: &Client) -> Result<(), Failure> {
 }
 
 /// The source of results: a stream, or blocking queries if the server does not support streaming.
-struct Source<'a> {
+struct ResultSource<'a> {
     client: &'a Client,
     plan: &'a Plan,
     can_push: bool,
@@ -175,10 +175,10 @@ struct Source<'a> {
     entries: BTreeMap<String, Value>,
 }
 
-impl<'a> Source<'a> {
+impl<'a> ResultSource<'a> {
     fn new(client: &'a Client, plan: &'a Plan, can_push: bool) -> Self {
         let query = plan.query(client.api());
-        Source { client, plan, query, can_push, is_unable: false, events: None, entries: BTreeMap::new() }
+        ResultSource { client, plan, query, can_push, is_unable: false, events: None, entries: BTreeMap::new() }
     }
 
     /// Returns the next result and its index. `seen` is the previous index, or zero.
@@ -211,7 +211,7 @@ impl<'a> Source<'a> {
             self.entries.remove(gone);
         }
         if let Value::Array(changed) = changes["Changed"].take() {
-            self.entries.extend(changed.into_iter().map(|entry| (text(&entry, "Key"), entry)));
+            self.entries.extend(changed.into_iter().map(|entry| (json_field_text(&entry, "Key"), entry)));
         }
         if self.entries.is_empty() { Value::Null } else { self.entries.values().cloned().collect() }
     }
@@ -237,7 +237,7 @@ fn pretty_json(value: &Value) -> String {
 async fn run_handler(script: &Script, index: u64, news: &Value, signals: &mut Signals) -> Result<bool, Failure> {
     let input = format!("{news}\n");
     let mut command = script.command();
-    process_tree::prepare(&mut command);
+    process_tree::configure_process_group(&mut command);
     let mut child =
         script.start(command, Some(index)).map_err(|error| Failure::new(format!("Error starting handler: {error}")))?;
     let status = match signals.until_shutdown(feed(&mut child, input.as_bytes())).await {

@@ -1,7 +1,7 @@
 //! The interface through which anti-entropy accesses the catalog, on servers and on client agents.
 
 use agent_core::local::SyncResult;
-use agent_core::local::anti_entropy::Remote;
+use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::Index;
 use agent_core::state::{Command, Reply};
 use agent_raft::consensus::{ReadError, WriteError};
@@ -19,7 +19,7 @@ pub trait Catalog: Send + Sync {
 
     /// Reads the records of node `name` and their index. The result is as current as the leader's state. Blocks until
     /// the records' index exceeds `past`. Does not block if the servers' state is still behind the index `past`.
-    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>>;
+    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>>;
 
     /// The number of known cluster members.
     fn members(&self) -> usize;

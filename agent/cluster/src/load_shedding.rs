@@ -16,38 +16,38 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
 /// The API paths that concern the agent itself. They stay available under memory pressure, when monitoring needs them
 /// most.
-const OWN_PATHS: [&str; 2] = ["/v1/agent/", "/v1/status/"];
+const AGENT_STATUS_PATH_PREFIXES: [&str; 2] = ["/v1/agent/", "/v1/status/"];
 
 /// Paths that free memory by removing records. `DELETE` requests are treated the same way.
-const FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/destroy/"];
+const MEMORY_FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/destroy/"];
 
 /// The memory limit divided by this number is the budget for incomplete request bodies (25% of the limit).
-const BODIES_SHARE: u64 = 4;
+const BODY_BUDGET_DIVISOR: u64 = 4;
 
 /// The memory limit divided by this number is the amount of input that triggers an immediate memory measurement (6.25%
 /// of the limit).
-const UNMEASURED_INPUT_SHARE: u64 = 16;
+const UNMEASURED_INPUT_DIVISOR: u64 = 16;
 
 /// The timeout for receiving a request body. The body occupies part of the shared budget while it arrives.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The total memory, in bytes, for the bodies of requests whose token is not known to have a write permission.
-const UNVERIFIED_BYTES_MAX: u32 = 8 << 20;
+const UNVERIFIED_BODY_BYTES_MAX: u32 = 8 << 20;
 
 /// How long a request body whose token is not known to have a write permission waits for memory.
-const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(5);
+const UNVERIFIED_BODY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The load shedding state, shared by all listeners.
 #[derive(Debug)]
 pub struct LoadShedding {
     limited: Option<LimitState>,
-    /// One permit per byte of [`UNVERIFIED_BYTES_MAX`].
+    /// One permit per byte of [`UNVERIFIED_BODY_BYTES_MAX`].
     unverified: Semaphore,
 }
 
 impl Default for LoadShedding {
     fn default() -> Self {
-        LoadShedding { limited: None, unverified: Semaphore::new(UNVERIFIED_BYTES_MAX as usize) }
+        LoadShedding { limited: None, unverified: Semaphore::new(UNVERIFIED_BODY_BYTES_MAX as usize) }
     }
 }
 
@@ -66,13 +66,13 @@ struct LimitState {
 impl LoadShedding {
     /// The state for an agent with a memory limit.
     pub fn with_limit(limit_bytes: u64) -> Self {
-        let bodies_bytes_max = u32::try_from(limit_bytes / BODIES_SHARE).unwrap_or(u32::MAX);
+        let bodies_bytes_max = u32::try_from(limit_bytes / BODY_BUDGET_DIVISOR).unwrap_or(u32::MAX);
         let limited = LimitState {
             level: watch::Sender::new(Level::None),
             bodies: Semaphore::new(bodies_bytes_max as usize),
             bodies_bytes_max,
             unseen_bytes: AtomicU64::new(0),
-            unseen_bytes_max: limit_bytes / UNMEASURED_INPUT_SHARE,
+            unseen_bytes_max: limit_bytes / UNMEASURED_INPUT_DIVISOR,
             too_much_unseen: Notify::new(),
         };
         LoadShedding { limited: Some(limited), ..LoadShedding::default() }
@@ -148,8 +148,8 @@ impl LoadShedding {
     /// # Errors
     /// 429: other bodies with such tokens have exhausted the budget.
     pub async fn reserve_unverified(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BYTES_MAX);
-        let permit = tokio::time::timeout(UNVERIFIED_TIMEOUT, self.unverified.acquire_many(bytes)).await;
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BODY_BYTES_MAX);
+        let permit = tokio::time::timeout(UNVERIFIED_BODY_WAIT_TIMEOUT, self.unverified.acquire_many(bytes)).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let why = "the agent is handling too many large requests from unauthenticated clients: retry later";
             ApiError::new(hyper::StatusCode::TOO_MANY_REQUESTS, why)
@@ -190,7 +190,7 @@ fn is_blocking_query(request: &Request) -> bool {
 
 fn is_essential(request: &Request) -> bool {
     let is_below = |paths: &[&str]| paths.iter().any(|path| request.path.starts_with(path));
-    is_below(&OWN_PATHS) || request.method == Method::DELETE || is_below(&FREEING_PATHS)
+    is_below(&AGENT_STATUS_PATH_PREFIXES) || request.method == Method::DELETE || is_below(&MEMORY_FREEING_PATHS)
 }
 
 #[cfg(test)]

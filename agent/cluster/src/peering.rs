@@ -155,11 +155,11 @@ mod tests {
     use super::*;
     use crate::server::tests::TestServer;
 
-    fn info(trust_domain: &str) -> PeerInfo {
+    fn peer_info(trust_domain: &str) -> PeerInfo {
         PeerInfo { datacenter: "dc1".to_owned(), trust_domain: trust_domain.to_owned() }
     }
 
-    async fn invite(server: Server<'_>, name: &str) -> PeerHandshake {
+    async fn create_token_handshake(server: Server<'_>, name: &str) -> PeerHandshake {
         let (to, secret) = create_secret(server, name, None).await.unwrap();
         PeerHandshake {
             to,
@@ -167,7 +167,7 @@ mod tests {
             from: "id".to_owned(),
             authority: vec![1],
             server_name: String::new(),
-            about: info(name),
+            about: peer_info(name),
         }
     }
 
@@ -175,7 +175,7 @@ mod tests {
     async fn only_one_of_two_clusters_can_redeem_a_peering_token() {
         let test = TestServer::start().await;
         let server = test.server();
-        let first = invite(server, "east").await;
+        let first = create_token_handshake(server, "east").await;
         let second = PeerHandshake { authority: vec![2], ..first.clone() };
         assert_eq!(admit(server, &first, true).await, Err(PeeringError::Disabled));
         let (first, second) = tokio::join!(admit(server, &first, false), admit(server, &second, false));
@@ -186,18 +186,18 @@ mod tests {
     async fn a_reconnecting_peer_writes_only_changes_and_cannot_claim_a_used_trust_domain() {
         let test = TestServer::start().await;
         let server = test.server();
-        let east = invite(server, "east").await;
+        let east = create_token_handshake(server, "east").await;
         admit(server, &east, false).await.unwrap();
-        admit(server, &invite(server, "west").await, false).await.unwrap();
+        admit(server, &create_token_handshake(server, "west").await, false).await.unwrap();
         let index = server.read(|state| state.index);
 
         assert_eq!(admit(server, &east, false).await.as_deref(), Ok("east"));
-        assert_eq!(store_peer_info(server, "east", info("east")).await, Ok(()));
+        assert_eq!(store_peer_info(server, "east", peer_info("east")).await, Ok(()));
         let in_use = AdmissionError::TrustDomainInUse("west".to_owned());
-        assert_eq!(store_peer_info(server, "east", info("west")).await, Err(in_use.into()));
+        assert_eq!(store_peer_info(server, "east", peer_info("west")).await, Err(in_use.into()));
         assert_eq!(server.read(|state| state.index), index);
 
-        store_peer_info(server, "east", info("new")).await.unwrap();
+        store_peer_info(server, "east", peer_info("new")).await.unwrap();
         assert_eq!(server.read(|state| state.peer_of("new")).unwrap().name, "east");
     }
 }

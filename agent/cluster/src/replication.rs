@@ -41,10 +41,10 @@ use crate::leader::propose::propose;
 use crate::wan::Wan;
 
 /// The wait time of blocking queries.
-const WAIT: Duration = Duration::from_secs(600);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
 
 /// The maximum size of a response, in bytes.
-const BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The delay after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -340,7 +340,7 @@ impl ReplicationTask {
                 write(deps, command).await?;
             }
             if let ReplicatedData::Plugins(rule) = &self.what {
-                plugins::copy(deps, rule, &news).await?;
+                plugins::replicate_plugins(deps, rule, &news).await?;
             }
         }
         let mut progress = self.progress();
@@ -363,12 +363,12 @@ impl ReplicationTask {
     /// body. Waits for a change if `blocks` is set and `from` is not zero.
     async fn fetch_changes(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
         let call = self.what.call().with("since", from.to_string());
-        let call = if blocks { call.blocking(from, WAIT) } else { call };
-        let response = get(deps, self.what.datacenter(), &call).await?;
+        let call = if blocks { call.blocking(from, BLOCKING_QUERY_WAIT) } else { call };
+        let response = get_from_source(deps, self.what.datacenter(), &call).await?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
         let is_partial = response.headers.contains_key(&names::FILTERED);
         let status = response.status;
-        let body = response.body.collect_limited(BYTES_MAX).await?;
+        let body = response.body.collect_limited(RESPONSE_BYTES_MAX).await?;
         match (status, index) {
             (StatusCode::OK, Some(index)) => Ok((index, body, is_partial)),
             (StatusCode::OK, None) => Err("the source datacenter's response has no X-Consul-Index header".to_owned()),
@@ -378,7 +378,7 @@ impl ReplicationTask {
 }
 
 /// Sends a request to the source with the replication token.
-async fn get(deps: &Deps, datacenter: &str, call: &Call) -> Result<Response, String> {
+async fn get_from_source(deps: &Deps, datacenter: &str, call: &Call) -> Result<Response, String> {
     let path = call.target();
     let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
     let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);

@@ -5,7 +5,7 @@
 //! rounding (fractions are truncated) and messages. Source: the documentation of Go's `time` package.
 
 /// One microsecond in nanoseconds.
-pub const MICROSECOND: i64 = 1_000;
+pub(crate) const MICROSECOND: i64 = 1_000;
 /// One millisecond in nanoseconds.
 pub const MILLISECOND: i64 = 1_000 * MICROSECOND;
 /// One second in nanoseconds.
@@ -104,11 +104,11 @@ pub fn format(nanoseconds: i64) -> String {
             1_000..1_000_000 => ("µs", 3),
             _ => ("ms", 6),
         };
-        return format!("{sign}{}{unit}", decimal(length, digits));
+        return format!("{sign}{}{unit}", format_decimal(length, digits));
     }
     let seconds_total = length / SECOND.unsigned_abs();
     let (hours, minutes) = (seconds_total / 3600, seconds_total / 60 % 60);
-    let seconds = decimal(length - (seconds_total - seconds_total % 60) * SECOND.unsigned_abs(), 9);
+    let seconds = format_decimal(length - (seconds_total - seconds_total % 60) * SECOND.unsigned_abs(), 9);
     match (hours, minutes) {
         (0, 0) => format!("{sign}{seconds}s"),
         (0, _) => format!("{sign}{minutes}m{seconds}s"),
@@ -181,7 +181,7 @@ fn fraction_ns(digits: &str, scale: u64) -> u64 {
 }
 
 /// Formats `value` / 10^`places` without trailing zeros after the decimal point.
-fn decimal(value: u64, places: u32) -> String {
+fn format_decimal(value: u64, places: u32) -> String {
     let divisor = 10u64.pow(places);
     let fraction = value % divisor;
     if fraction == 0 {

@@ -187,7 +187,7 @@ fn parse_arguments(specs: &[FlagSpec], args: &[String], anywhere: bool) -> Resul
         }
         rest = after;
         let (name, inline) = split_flag(word)?;
-        let spec = find(specs, name)?;
+        let spec = find_flag_spec(specs, name)?;
         let value = match (spec.takes, inline) {
             (FlagArgument::Bool, None) => "true",
             (_, Some(value)) => value,
@@ -198,7 +198,7 @@ fn parse_arguments(specs: &[FlagSpec], args: &[String], anywhere: bool) -> Resul
                 value
             }
         };
-        let value = check(spec, value)?;
+        let value = validate_flag_value(spec, value)?;
         let values = parsed.flags.entry(spec.name).or_default();
         if !spec.repeatable {
             values.clear();
@@ -221,7 +221,7 @@ fn split_flag(word: &str) -> Result<(&str, Option<&str>), FlagError> {
     })
 }
 
-fn find<'a>(specs: &'a [FlagSpec], name: &str) -> Result<&'a FlagSpec, FlagError> {
+fn find_flag_spec<'a>(specs: &'a [FlagSpec], name: &str) -> Result<&'a FlagSpec, FlagError> {
     match specs.iter().find(|spec| spec.name == name) {
         Some(spec) => Ok(spec),
         None if name == "h" || name == "help" => Err(FlagError::Help),
@@ -229,7 +229,7 @@ fn find<'a>(specs: &'a [FlagSpec], name: &str) -> Result<&'a FlagSpec, FlagError
     }
 }
 
-fn check(spec: &FlagSpec, value: &str) -> Result<String, FlagError> {
+fn validate_flag_value(spec: &FlagSpec, value: &str) -> Result<String, FlagError> {
     let (value, name) = (value.to_owned(), spec.name.to_owned());
     match spec.takes {
         FlagArgument::Value => Ok(value),
@@ -269,7 +269,7 @@ pub fn help_section(title: &str, specs: &[FlagSpec]) -> String {
         return String::new();
     }
     let mut text = format!("{title}\n\n");
-    for spec in sorted(specs) {
+    for spec in sorted_by_name(specs) {
         match spec.takes {
             FlagArgument::Bool => text.push_str(&format!("  -{}\n", spec.name)),
             FlagArgument::Value | FlagArgument::Uint | FlagArgument::Int | FlagArgument::Pair => {
@@ -287,7 +287,7 @@ pub fn help_section(title: &str, specs: &[FlagSpec]) -> String {
 /// Formats a flag table as Go prints it after an error: `Usage:`, then each flag with its text on one line.
 pub fn usage_after_error(specs: &[FlagSpec]) -> String {
     let mut text = String::from("Usage:\n");
-    for spec in sorted(specs) {
+    for spec in sorted_by_name(specs) {
         let head = match spec.takes {
             FlagArgument::Bool => format!("  -{}", spec.name),
             FlagArgument::Value | FlagArgument::Uint | FlagArgument::Int | FlagArgument::Pair => {
@@ -301,7 +301,7 @@ pub fn usage_after_error(specs: &[FlagSpec]) -> String {
     text
 }
 
-fn sorted(specs: &[FlagSpec]) -> Vec<&FlagSpec> {
+fn sorted_by_name(specs: &[FlagSpec]) -> Vec<&FlagSpec> {
     let mut sorted: Vec<&FlagSpec> = specs.iter().collect();
     sorted.sort_by_key(|spec| spec.name);
     sorted

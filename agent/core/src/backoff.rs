@@ -48,7 +48,7 @@ impl Backoff {
 
 /// Returns a random duration between 50% and 100% of `delay`, so that agents that failed together do not retry
 /// together.
-pub fn jittered(delay: Duration, random: u64) -> Duration {
+pub fn with_jitter(delay: Duration, random: u64) -> Duration {
     delay / 1000 * (500 + (random % 501) as u32)
 }
 
@@ -74,6 +74,6 @@ mod tests {
 
     #[test]
     fn jitter_shortens_a_delay_by_at_most_half() {
-        assert_eq!([0, 250, 500, 501].map(|random| jittered(SECOND, random).as_millis()), [500, 750, 1000, 500]);
+        assert_eq!([0, 250, 500, 501].map(|random| with_jitter(SECOND, random).as_millis()), [500, 750, 1000, 500]);
     }
 }

@@ -92,7 +92,7 @@ pub struct NetworkAttachment {
 
 /// Registration settings for all containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct RegistrationRules {
     /// The host name, which prefixes service IDs.
     pub host: String,
     /// An address that overrides the published address of every service.
@@ -120,12 +120,12 @@ impl Container {
     }
 
     /// Returns the container's service registrations; empty unless it is running.
-    pub fn services(&self, rules: &Rules) -> Vec<Value> {
+    pub fn services(&self, rules: &RegistrationRules) -> Vec<Value> {
         let ports = if self.state.running && !self.state.restarting { self.ports(rules) } else { Vec::new() };
         ports.iter().filter_map(|port| self.service(rules, port, ports.len() > 1)).collect()
     }
 
-    fn ports(&self, rules: &Rules) -> Vec<Port<'_>> {
+    fn ports(&self, rules: &RegistrationRules) -> Vec<Port<'_>> {
         let Network { address, ports, networks } = &self.network_settings;
         let joined = networks.iter().flatten();
         let shares_host = joined.clone().any(|(name, _)| name == "host");
@@ -153,7 +153,7 @@ impl Container {
         found.collect()
     }
 
-    fn service(&self, rules: &Rules, port: &Port<'_>, is_one_of_several: bool) -> Option<Value> {
+    fn service(&self, rules: &RegistrationRules, port: &Port<'_>, is_one_of_several: bool) -> Option<Value> {
         let (mut said, named_by_port) = self.port_attributes(port.number);
         let mut take = |name: &str| said.remove(name).filter(|value| !value.is_empty());
         if take("ignore").is_some() {
@@ -171,7 +171,8 @@ impl Container {
         let id = id
             .unwrap_or_else(|| format!("{}:{}:{}{suffix}", rules.host, self.name.trim_start_matches('/'), port.number));
         let udp = port.is_udp.then(|| "udp".to_owned());
-        let tags: Vec<String> = split(&tags).into_iter().chain(rules.tags.iter().cloned()).chain(udp).collect();
+        let tags: Vec<String> =
+            split_on_unescaped_commas(&tags).into_iter().chain(rules.tags.iter().cloned()).chain(udp).collect();
         let mut service = json!({"ID": id, "Name": name, "Tags": tags, "Address": port.address, "Port": port.port});
         if let Some(check) = self.check(&said, port) {
             service["Check"] = check;
@@ -269,7 +270,7 @@ pub fn mark(id: &str) -> &str {
 }
 
 /// Splits a list on unescaped commas: `a,b\,c` becomes `a` and `b,c`.
-fn split(text: &str) -> Vec<String> {
+fn split_on_unescaped_commas(text: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut rest = text.chars().peekable();
     while let Some(next) = rest.next() {
@@ -287,7 +288,7 @@ fn split(text: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn container(env: &[&str], labels: Value, ports: Value) -> Container {
+    fn running_container(env: &[&str], labels: Value, ports: Value) -> Container {
         let all = json!({
             "Id": "0123456789abcdef", "Name": "/shop", "State": {"Running": true, "Pid": 7},
             "Config": {"Image": "registry:5000/acme/web:2@sha256:ab", "Env": env, "Labels": labels, "ExposedPorts": {"22/tcp": {}}},
@@ -296,8 +297,8 @@ mod tests {
         serde_json::from_value(all).expect("it is what the engine says")
     }
 
-    fn rules() -> Rules {
-        Rules { host: "box".to_owned(), ..Rules::default() }
+    fn default_rules() -> RegistrationRules {
+        RegistrationRules { host: "box".to_owned(), ..RegistrationRules::default() }
     }
 
     fn port_bindings(port: &str) -> Value {
@@ -306,17 +307,19 @@ mod tests {
 
     #[test]
     fn a_published_port_becomes_a_service_named_after_the_image() {
-        let found =
-            container(&[], json!(null), json!({"80/tcp": port_bindings("8080"), "443/tcp": null})).services(&rules());
+        let found = running_container(&[], json!(null), json!({"80/tcp": port_bindings("8080"), "443/tcp": null}))
+            .services(&default_rules());
         let meta = json!({"docker-container": "0123456789ab", "external-source": "docker"});
         let expected =
             json!([{"ID": "box:shop:80", "Name": "web", "Tags": [], "Address": "", "Port": 8080, "Meta": meta}]);
         assert_eq!(Value::from(found), expected);
-        let stopped =
-            Container { state: State::default(), ..container(&[], json!({}), json!({"80/tcp": port_bindings("1")})) };
-        assert_eq!(stopped.services(&rules()), Vec::<Value>::new());
+        let stopped = Container {
+            state: State::default(),
+            ..running_container(&[], json!({}), json!({"80/tcp": port_bindings("1")}))
+        };
+        assert_eq!(stopped.services(&default_rules()), Vec::<Value>::new());
         let failing = State { running: true, restarting: true };
-        assert_eq!(Container { state: failing, ..stopped }.services(&rules()), Vec::<Value>::new());
+        assert_eq!(Container { state: failing, ..stopped }.services(&default_rules()), Vec::<Value>::new());
     }
 
     #[test]
@@ -329,7 +332,7 @@ mod tests {
         });
         let env =
             ["SERVICE_NAME=shop", "SERVICE_80_NAME=front", "SERVICE_TAGS=a,b\\,c", "SERVICE_80_TAGS=x", "PATH=/bin"];
-        let found = container(&env, labels, ports).services(&rules());
+        let found = running_container(&env, labels, ports).services(&default_rules());
         let [dns, front] = found.as_slice() else { panic!("one is ignored: {found:?}") };
         assert_eq!((&dns["ID"], &dns["Name"]), (&json!("box:shop:53:udp"), &json!("shop-53")));
         assert_eq!((&dns["Tags"], &dns["Meta"]["region"]), (&json!(["a", "b,c", "udp"]), &json!("eu")));
@@ -343,7 +346,8 @@ mod tests {
         let env = ["SERVICE_PASSWORD=x", "SERVICE_80_API_KEY=x", "SERVICE_DB=pg://u:x@db", "SERVICE_REGION=eu"];
         let env = [&env[..], &["SERVICE_HEALTH_CHECK_TOKEN=x", "SERVICE_80_TAGS=urlprefix-/ auth=basic"]].concat();
         let labels = json!({"SERVICE_CHECK_CMD": "login -p x", "SERVICE_shard_key": "a"});
-        let found = container(&env, labels, json!({"80/tcp": port_bindings("8080")})).services(&rules());
+        let found =
+            running_container(&env, labels, json!({"80/tcp": port_bindings("8080")})).services(&default_rules());
         let keys: Vec<_> = found[0]["Meta"].as_object().unwrap().keys().collect();
         assert_eq!(keys, ["docker-container", "external-source", "region", "shard_key"]);
         assert_eq!(found[0]["Tags"], json!(["urlprefix-/ auth=basic"]));
@@ -351,19 +355,20 @@ mod tests {
 
     #[test]
     fn host_network_containers_register_their_exposed_ports() {
-        let mut host = container(&[], json!({"SERVICE_NAME": "ssh"}), json!({}));
-        assert_eq!(host.services(&rules()), Vec::<Value>::new(), "it is not published");
-        let internal = Rules { internal: true, ..rules() };
+        let mut host = running_container(&[], json!({"SERVICE_NAME": "ssh"}), json!({}));
+        assert_eq!(host.services(&default_rules()), Vec::<Value>::new(), "it is not published");
+        let internal = RegistrationRules { internal: true, ..default_rules() };
         assert_eq!((&host.services(&internal)[0]["Address"]), &json!("172.17.0.2"));
         host.network_settings.networks =
             Some([("host".to_owned(), NetworkAttachment::default())].into_iter().collect());
-        assert_eq!(host.services(&rules())[0]["Port"], 22);
-        let elsewhere = Rules { address: "10.0.0.1".to_owned(), tags: vec!["edge".to_owned()], ..rules() };
+        assert_eq!(host.services(&default_rules())[0]["Port"], 22);
+        let elsewhere =
+            RegistrationRules { address: "10.0.0.1".to_owned(), tags: vec!["edge".to_owned()], ..default_rules() };
         let found = &host.services(&elsewhere)[0];
         assert_eq!((&found["Address"], &found["Tags"]), (&json!("10.0.0.1"), &json!(["edge"])));
         assert_eq!(
-            container(&[], json!({}), json!({"80/tcp": port_bindings("80")}))
-                .services(&Rules { explicit: true, ..rules() })
+            running_container(&[], json!({}), json!({"80/tcp": port_bindings("80")}))
+                .services(&RegistrationRules { explicit: true, ..default_rules() })
                 .len(),
             0
         );
@@ -373,8 +378,8 @@ mod tests {
     fn every_check_type_is_supported() {
         let check = |label: &str, value: &str| {
             let labels = json!({ format!("SERVICE_CHECK_{label}"): value });
-            container(&[], labels, json!({"80/tcp": [{"HostIp": "10.0.0.7", "HostPort": "8080"}]})).services(&rules())
-                [0]["Check"]
+            running_container(&[], labels, json!({"80/tcp": [{"HostIp": "10.0.0.7", "HostPort": "8080"}]}))
+                .services(&default_rules())[0]["Check"]
                 .clone()
         };
         assert_eq!(check("TCP", "true"), json!({"TCP": "10.0.0.7:8080", "Interval": "10s"}));

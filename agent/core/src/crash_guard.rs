@@ -1,6 +1,6 @@
 //! Decides which plugins and templates are disabled at startup, because they were running when the agent crashed.
 //!
-//! The agent keeps a [`Record`] in a file, and erases the record on a clean exit. A record of the current boot that is
+//! The agent keeps a [`CrashRecord`] in a file, and erases the record on a clean exit. A record of the current boot that is
 //! found at startup therefore means a crash. A record of an earlier boot means a power cut and is ignored. Times are
 //! measured from the boot.
 
@@ -13,14 +13,14 @@ use crate::digest::Digest;
 
 /// The number of crashes that a subject must be involved in before it is quarantined. A single crash can be a
 /// coincidence.
-const CRASHES_MIN: u32 = 2;
+const CRASHES_BEFORE_QUARANTINE: u32 = 2;
 
 /// The duration of the first quarantine. Each further crash doubles the duration, up to the maximum.
 const QUARANTINE_MIN: Duration = Duration::from_secs(10 * 60);
 const QUARANTINE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// How long a crash is remembered after the end of any quarantine that the crash has caused.
-const PROBATION: Duration = Duration::from_secs(3600);
+const CRASH_MEMORY_DURATION: Duration = Duration::from_secs(3600);
 
 /// The maximum number of subjects whose crashes are counted.
 const SUSPECTS_MAX: usize = 32;
@@ -37,17 +37,17 @@ impl From<Digest> for Subject {
 
 /// The crashes that a subject was involved in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Suspicion {
+pub struct CrashHistory {
     /// The number of crashes.
     pub crashes: u32,
     /// When the last crash was noticed, in seconds since the boot.
     last_s: u64,
 }
 
-impl Suspicion {
+impl CrashHistory {
     /// Returns how long after the last crash the subject must not run.
     pub fn quarantine(&self) -> Duration {
-        let doublings = self.crashes.checked_sub(CRASHES_MIN);
+        let doublings = self.crashes.checked_sub(CRASHES_BEFORE_QUARANTINE);
         doublings.map_or(Duration::ZERO, |doublings| (QUARANTINE_MIN * (1 << doublings.min(8))).min(QUARANTINE_MAX))
     }
 
@@ -57,43 +57,43 @@ impl Suspicion {
     }
 
     fn forgotten_at(&self) -> Duration {
-        self.quarantine_end().saturating_add(PROBATION)
+        self.quarantine_end().saturating_add(CRASH_MEMORY_DURATION)
     }
 }
 
 /// The crash record that a running agent keeps on disk, and leaves behind if it crashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct CrashRecord {
     /// The kernel's boot ID.
     pub boot: String,
     /// The subjects that are using a CPU. A subject is listed once for each of its threads.
     pub running: Vec<Subject>,
     /// The subjects of recent crashes.
-    pub suspects: BTreeMap<Subject, Suspicion>,
+    pub suspects: BTreeMap<Subject, CrashHistory>,
 }
 
-impl Record {
+impl CrashRecord {
     /// Counts a crash for each subject that was running, and returns the record to start with. Returns `None` if this
     /// record is not from the current boot, `boot`.
-    pub fn after_crash(mut self, boot: &str, now: Duration) -> Option<Record> {
+    pub fn after_crash(mut self, boot: &str, now: Duration) -> Option<CrashRecord> {
         self.suspects.retain(|_, suspicion| now < suspicion.forgotten_at());
         for subject in BTreeSet::from_iter(std::mem::take(&mut self.running)) {
             if self.suspects.len() < SUSPECTS_MAX || self.suspects.contains_key(&subject) {
                 let suspicion = self.suspects.entry(subject).or_default();
-                *suspicion = Suspicion { crashes: suspicion.crashes.saturating_add(1), last_s: now.as_secs() };
+                *suspicion = CrashHistory { crashes: suspicion.crashes.saturating_add(1), last_s: now.as_secs() };
             }
         }
         (self.boot == boot).then_some(self)
     }
 
     /// Returns the crash history of a subject that is quarantined at `now`, or `None` if the subject may run.
-    pub fn quarantine(&self, subject: Subject, now: Duration) -> Option<Suspicion> {
+    pub fn quarantine(&self, subject: Subject, now: Duration) -> Option<CrashHistory> {
         self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.quarantine_end())
     }
 
     /// Returns the time until which an agent that started at `now`, after a crash, must record the running subjects.
     pub fn probation_end(&self, now: Duration) -> Duration {
-        self.suspects.values().map(Suspicion::forgotten_at).fold(now + PROBATION, Duration::max)
+        self.suspects.values().map(CrashHistory::forgotten_at).fold(now + CRASH_MEMORY_DURATION, Duration::max)
     }
 }
 
@@ -105,14 +105,14 @@ mod tests {
 
     /// Returns the record after a series of crashes. Each crash is given as its minute and the subjects that were
     /// running.
-    fn record_after_crashes(crashes: &[(u32, &[u64])]) -> Record {
-        crashes.iter().fold(Record::default(), |record, (minute, running)| {
+    fn record_after_crashes(crashes: &[(u32, &[u64])]) -> CrashRecord {
+        crashes.iter().fold(CrashRecord::default(), |record, (minute, running)| {
             let running = running.iter().copied().map(Subject).collect();
-            Record { running, ..record }.after_crash("", *minute * MINUTE).expect("the boot is the same")
+            CrashRecord { running, ..record }.after_crash("", *minute * MINUTE).expect("the boot is the same")
         })
     }
 
-    fn is_disabled(record: &Record, subject: u64, minute: u32) -> bool {
+    fn is_disabled(record: &CrashRecord, subject: u64, minute: u32) -> bool {
         record.quarantine(Subject(subject), minute * MINUTE).is_some()
     }
 

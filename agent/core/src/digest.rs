@@ -55,7 +55,7 @@ impl Digest {
             return Err(InvalidDigest { shown: text.chars().take(80).collect() });
         }
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            *byte = nibble(pair[0]) << 4 | nibble(pair[1]);
+            *byte = hex_digit_value(pair[0]) << 4 | hex_digit_value(pair[1]);
         }
         Ok(Digest(bytes))
     }
@@ -72,7 +72,7 @@ impl Digest {
 }
 
 /// The value of a hexadecimal digit; zero for anything else.
-fn nibble(digit: u8) -> u8 {
+fn hex_digit_value(digit: u8) -> u8 {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok()).unwrap_or(0)
 }
 
@@ -93,21 +93,30 @@ mod tests {
     use super::*;
 
     /// The example of FIPS 180-2, B.1.
-    const ABC: &str = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+    const DIGEST_OF_ABC: &str = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
     #[test]
     fn chunked_input_has_the_same_digest() {
-        assert_eq!(Digest::of(b"abc").to_string(), ABC);
+        assert_eq!(Digest::of(b"abc").to_string(), DIGEST_OF_ABC);
         assert_eq!(Digest::of_chunks([&b"a"[..], b"", b"bc"]), Digest::of(b"abc"));
     }
 
     #[test]
     fn digests_parse_with_or_without_the_prefix() {
-        for text in [ABC, &ABC[7..], &ABC[7..].to_uppercase(), &format!(" {ABC}\n")] {
+        for text in
+            [DIGEST_OF_ABC, &DIGEST_OF_ABC[7..], &DIGEST_OF_ABC[7..].to_uppercase(), &format!(" {DIGEST_OF_ABC}\n")]
+        {
             assert_eq!(Digest::parse(text), Ok(Digest::of(b"abc")), "{text:?}");
         }
-        for text in ["", "sha256:", "latest", &ABC[..70], &format!("{ABC}0"), &ABC.replace('b', "x"), &"é".repeat(32)]
-        {
+        for text in [
+            "",
+            "sha256:",
+            "latest",
+            &DIGEST_OF_ABC[..70],
+            &format!("{DIGEST_OF_ABC}0"),
+            &DIGEST_OF_ABC.replace('b', "x"),
+            &"é".repeat(32),
+        ] {
             assert!(Digest::parse(text).is_err(), "{text:?}");
         }
     }

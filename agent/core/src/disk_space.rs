@@ -11,7 +11,7 @@ use crate::state::growth::Growth;
 const JOURNAL_BYTES: u64 = 1 << 20;
 
 /// The worst-case ratio of disk space to log entry size: the database rounds an entry up to a power of two.
-const LOG_FACTOR: u64 = 2;
+const LOG_DISK_OVERHEAD_FACTOR: u64 = 2;
 
 /// Space that only deletions and updates of existing records may use.
 const RESERVE_BYTES: u64 = 256 << 10;
@@ -39,14 +39,17 @@ impl Usage {
 
     /// The free space that writes of `bytes` require; zero for writes that are always attempted.
     pub fn required(&self, growth: Growth, bytes: u64) -> u64 {
-        let reserve = RESERVE_BYTES + (LOG_FACTOR + 1) * self.log_min();
+        let reserve = RESERVE_BYTES + (LOG_DISK_OVERHEAD_FACTOR + 1) * self.log_min();
         let reserve = match growth {
             Growth::Shrinks | Growth::Steady => return 0,
             Growth::Control => reserve,
             Growth::Data => 2 * reserve,
         };
         let next_snapshot = self.snapshot + self.log;
-        next_snapshot + LOG_FACTOR * self.log.min(JOURNAL_BYTES) + (LOG_FACTOR + 1) * bytes + reserve
+        next_snapshot
+            + LOG_DISK_OVERHEAD_FACTOR * self.log.min(JOURNAL_BYTES)
+            + (LOG_DISK_OVERHEAD_FACTOR + 1) * bytes
+            + reserve
     }
 
     /// Whether writes of `bytes` may be added to the log.
@@ -85,7 +88,7 @@ mod tests {
         for (total, size) in [(3 * MIB, 100), (3 * MIB, 60_000), (31 * MIB, 20_000), (31 * MIB, 500_000)] {
             let mut usage = Usage { free: total, snapshot: 0, log: 0 };
             while usage.admits(Growth::Data, size) {
-                (usage.free, usage.log) = (usage.free - LOG_FACTOR * size, usage.log + size);
+                (usage.free, usage.log) = (usage.free - LOG_DISK_OVERHEAD_FACTOR * size, usage.log + size);
                 let state = usage.snapshot + usage.log;
                 assert!(usage.free >= state + RESERVE_BYTES, "{usage:?}");
                 if usage.needs_early_snapshot() {

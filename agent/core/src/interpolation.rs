@@ -23,7 +23,10 @@ pub enum InterpolationError {
 ///
 /// # Errors
 /// A variable is undefined or has no closing brace.
-pub fn fill<'a>(template: &str, value: impl Fn(&str) -> Option<&'a str>) -> Result<String, InterpolationError> {
+pub(crate) fn interpolate_variables<'a>(
+    template: &str,
+    value: impl Fn(&str) -> Option<&'a str>,
+) -> Result<String, InterpolationError> {
     let (mut filled, mut rest) = (String::new(), template);
     while let Some((before, behind)) = rest.split_once("${") {
         filled.push_str(before);

@@ -57,7 +57,7 @@ pub const WANTS_TAG: &str = "wants_level";
 pub const DOCUMENT_ID: &str = "level";
 
 /// Returns the first release that supports a level.
-pub fn release(level: Level) -> &'static str {
+pub fn first_release_with_level(level: Level) -> &'static str {
     match level {
         0 => "0.1",
         TLS => "0.2",
@@ -113,7 +113,7 @@ impl View {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Setting {
+struct LevelSetting {
     level: Level,
 }
 
@@ -122,7 +122,7 @@ impl State {
     pub fn level(&self) -> Level {
         let document = self.document(Collection::Setting, DOCUMENT_ID).value;
         // The document's existence implies at least level 1, whatever its content.
-        document.map_or(0, |document| setting(&document).known.level.max(1))
+        document.map_or(0, |document| parse_level_setting(&document).known.level.max(1))
     }
 }
 
@@ -132,14 +132,14 @@ impl State {
 pub fn raise_level_command(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
-    let mut content = before.as_deref().map(setting).unwrap_or_default();
+    let mut content = before.as_deref().map(parse_level_setting).unwrap_or_default();
     content.known.level = level;
     let text = content.text().expect("the setting serializes to a JSON object");
     let document = Document::new(Collection::Setting, DOCUMENT_ID, text);
     Command::Documents(vec![DocumentOp::Put { document: Box::new(document), cas: Some(cas) }])
 }
 
-fn setting(document: &Document) -> Content<Setting> {
+fn parse_level_setting(document: &Document) -> Content<LevelSetting> {
     Content::parse(&document.text).unwrap_or_default()
 }
 

@@ -28,7 +28,7 @@ use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 
 /// The prefix of peering IDs in the `Authority` collection.
-pub const PEER_PREFIX: &str = "peer/";
+pub(crate) const PEER_PREFIX: &str = "peer/";
 
 /// The error returned for any peer operation while peering is disabled.
 pub const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
@@ -344,7 +344,7 @@ mod tests {
         apply(state, index, &Proposal { id: index.into(), now_ms: 1, command });
     }
 
-    fn export(state: &mut State, services: serde_json::Value) {
+    fn export_services(state: &mut State, services: serde_json::Value) {
         let entry = Entry::read(&json!({"Kind": "exported-services", "Services": services})).expect("it is one");
         write(state, Command::Documents(vec![entry.put(None)]));
     }
@@ -363,7 +363,10 @@ mod tests {
         }
         assert_eq!(state.exported("east"), BTreeSet::new());
         let to = |peer: &str| json!([{"Peer": peer}]);
-        export(&mut state, json!([{"Name": "web", "Consumers": to("east")}, {"Name": "*", "Consumers": to("west")}]));
+        export_services(
+            &mut state,
+            json!([{"Name": "web", "Consumers": to("east")}, {"Name": "*", "Consumers": to("west")}]),
+        );
         let names = |peer: &str| state.exported(peer).into_iter().collect::<Vec<_>>();
         assert_eq!([names("east"), names("west"), names("north")], [vec!["Web"], vec!["Web", "db"], vec![]]);
         let may = |peer: &str, service: &str| {
@@ -381,7 +384,7 @@ mod tests {
         );
         assert!(state.exports_changed() > 3);
         assert!(!state.exports("west", "Consul"));
-        export(&mut state, json!([{"Name": "db", "Namespace": "team", "Consumers": to("east")}]));
+        export_services(&mut state, json!([{"Name": "db", "Namespace": "team", "Consumers": to("east")}]));
         assert!(!state.exports("east", "db"), "that is the db of another namespace");
     }
 

@@ -80,7 +80,7 @@ pub struct HostMemory {
 /// The non-heap address space: the executable, thread stacks and running plugins.
 const MAPPED_BYTES: u64 = 128 << 20;
 
-fn lowest(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
+fn lowest_limit(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
     limits.into_iter().flatten().min()
 }
 
@@ -94,10 +94,11 @@ impl HostMemory {
         let of_cgroup = self.cgroup.map(|max| max - max / 8);
         // Beyond the address space and commit limits, allocations fail, which aborts the process. Both limits also
         // count pages that are not resident.
-        let allocatable = lowest([self.address_space.map(|max| max.saturating_sub(MAPPED_BYTES)), self.commit_limit]);
-        let default = lowest([of_host, of_cgroup, allocatable.map(|max| max - max / 4)]);
+        let allocatable =
+            lowest_limit([self.address_space.map(|max| max.saturating_sub(MAPPED_BYTES)), self.commit_limit]);
+        let default = lowest_limit([of_host, of_cgroup, allocatable.map(|max| max - max / 4)]);
         let default = default.map(|bytes| bytes.max(LIMIT_BYTES_MIN));
-        let reachable = lowest([self.total.map(|total| total - total / 8), self.cgroup, allocatable]);
+        let reachable = lowest_limit([self.total.map(|total| total - total / 8), self.cgroup, allocatable]);
         match configured {
             Some(bytes) if reachable.is_none_or(|reachable| bytes <= reachable) => Some(bytes),
             Some(bytes) => default.map(|default| default.min(bytes)),

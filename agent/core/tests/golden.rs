@@ -23,14 +23,14 @@ use agent_core::state::{Command, Proposal, State, apply, snapshot};
 fn command_encodings_match_the_golden_file() {
     let commands = commands();
     let lines = commands.iter().map(|(name, command)| (*name, proposal(command.clone()).encode()));
-    compare("commands.hex", &text(lines));
+    assert_matches_golden_file("commands.hex", &format_hex_lines(lines));
 }
 
 #[test]
 fn golden_commands_decode() {
-    let pinned = read(&path("commands.hex"));
+    let pinned = read(&golden_file_path("commands.hex"));
     for (line, (name, command)) in pinned.lines().zip(commands()) {
-        let bytes = bytes(line.strip_prefix(name).expect("the file has the commands in order"));
+        let bytes = decode_hex(line.strip_prefix(name).expect("the file has the commands in order"));
         assert_eq!(Proposal::decode(&bytes), Ok(proposal(command)), "{name}");
     }
 }
@@ -47,14 +47,14 @@ const SNAPSHOTS: [(&str, fn() -> State); 4] = [
 fn snapshot_encodings_match_the_golden_files() {
     for (name, state) in SNAPSHOTS {
         let bytes = snapshot::encode(&state());
-        compare(name, &text(bytes.chunks(32).map(|chunk| ("", chunk.to_vec()))));
+        assert_matches_golden_file(name, &format_hex_lines(bytes.chunks(32).map(|chunk| ("", chunk.to_vec()))));
     }
 }
 
 #[test]
 fn golden_snapshots_decode() {
     for (name, state) in SNAPSHOTS {
-        let pinned: Vec<u8> = read(&path(name)).lines().flat_map(bytes).collect();
+        let pinned: Vec<u8> = read(&golden_file_path(name)).lines().flat_map(decode_hex).collect();
         assert_eq!(snapshot::decode(&pinned), Ok(state()), "{name}");
     }
 }
@@ -73,7 +73,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("session-create", Command::SessionCreate(Box::new(session("s1", SessionBehavior::Delete)))),
         ("session-destroy", Command::SessionDestroy { id: "s1".to_string() }),
         ("tombstone-reap", Command::TombstoneReap { up_to: 300 }),
-        ("txn", Command::Txn(txn())),
+        ("txn", Command::Txn(all_txn_ops())),
     ];
     all.extend(kv_ops().into_iter().map(|(name, op)| (name, Command::Kv(op))));
     all.push(("autopilot", autopilot(None)));
@@ -82,7 +82,7 @@ fn commands() -> Vec<(&'static str, Command)> {
     all.push(("plugin-set", plugin_set(b"plugin", None, Some(7))));
     all.push(("plugin-set-signed", plugin_set(b"plugin", Some(signature()), None)));
     all.push(("plugin-remove", Command::PluginRemove { name: "redis".to_string() }));
-    all.push(("documents", documents()));
+    all.push(("documents", documents_command()));
     all.push(("documents-of-access-control", acl_documents_command()));
     all.push((
         "restore",
@@ -135,7 +135,7 @@ fn acl_documents_command() -> Command {
     ])
 }
 
-fn documents() -> Command {
+fn documents_command() -> Command {
     let id = || "i2".to_string();
     Command::Documents(vec![
         put(Collection::Setting, "s1", None),
@@ -205,7 +205,7 @@ fn kv_ops() -> Vec<(&'static str, KvOp)> {
     ]
 }
 
-fn txn() -> Vec<TxnOp> {
+fn all_txn_ops() -> Vec<TxnOp> {
     let key = || "a/b".to_string();
     let Register { node, service, mut checks, .. } = register();
     let service = service.expect("the registration has a service");
@@ -227,7 +227,7 @@ fn txn() -> Vec<TxnOp> {
     ]
 }
 
-fn pair(key: &str, value: &str) -> BTreeMap<String, String> {
+fn single_entry_map(key: &str, value: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(key.to_string(), value.to_string())])
 }
 
@@ -237,8 +237,8 @@ fn register() -> Register {
             id: "11111111-2222-3333-4444-555555555555".to_string(),
             name: "N1".to_string(),
             address: "10.0.0.1".to_string(),
-            tagged_addresses: pair("wan", "192.0.2.1"),
-            meta: pair("rack", "7"),
+            tagged_addresses: single_entry_map("wan", "192.0.2.1"),
+            meta: single_entry_map("rack", "7"),
             create_index: 3,
             modify_index: 4,
         },
@@ -259,7 +259,7 @@ fn service() -> Service {
         address: "10.0.0.2".to_string(),
         port: 80,
         tagged_addresses: BTreeMap::from([("wan".to_string(), wan)]),
-        meta: pair("version", "1").into(),
+        meta: single_entry_map("version", "1").into(),
         weights: Weights { passing: 5, warning: 2 },
         enable_tag_override: true,
         connect_native: true,
@@ -319,7 +319,7 @@ fn session(id: &str, behavior: SessionBehavior) -> Session {
 fn state_with_documents() -> State {
     let mut state = state();
     let index = state.index + 1;
-    apply(&mut state, index, &proposal(documents()));
+    apply(&mut state, index, &proposal(documents_command()));
     state
 }
 
@@ -362,7 +362,7 @@ fn state() -> State {
     state
 }
 
-fn text(lines: impl Iterator<Item = (&'static str, Vec<u8>)>) -> String {
+fn format_hex_lines(lines: impl Iterator<Item = (&'static str, Vec<u8>)>) -> String {
     let mut text = String::new();
     for (name, bytes) in lines {
         text.push_str(name);
@@ -377,12 +377,12 @@ fn text(lines: impl Iterator<Item = (&'static str, Vec<u8>)>) -> String {
     text
 }
 
-fn bytes(hex: &str) -> Vec<u8> {
+fn decode_hex(hex: &str) -> Vec<u8> {
     let digits: Vec<u32> = hex.trim().chars().map(|digit| digit.to_digit(16).expect("hex")).collect();
     digits.chunks(2).map(|pair| u8::try_from(pair[0] * 16 + pair[1]).expect("two digits make a byte")).collect()
 }
 
-fn path(name: &str) -> PathBuf {
+fn golden_file_path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }
 
@@ -390,9 +390,9 @@ fn read(path: &PathBuf) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("could not read {}: {error}", path.display()))
 }
 
-fn compare(name: &str, actual: &str) {
+fn assert_matches_golden_file(name: &str, actual: &str) {
     if std::env::var_os("BLESS").is_some() {
-        std::fs::write(path(name), actual).expect("the golden file can be written");
+        std::fs::write(golden_file_path(name), actual).expect("the golden file can be written");
     }
-    assert_eq!(actual, read(&path(name)), "stored bytes changed: see the top of tests/golden.rs");
+    assert_eq!(actual, read(&golden_file_path(name)), "stored bytes changed: see the top of tests/golden.rs");
 }

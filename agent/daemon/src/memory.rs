@@ -42,7 +42,7 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
         };
         if let Some(level) = pressure.step(resident_bytes) {
             api.shedding.set(level);
-            report(api, level, limit_bytes);
+            report_memory_shortage(api, level, limit_bytes);
             match level {
                 Level::None => tracing::info!(
                     resident_bytes,
@@ -61,7 +61,7 @@ pub async fn enforce_limit(limit_bytes: u64, api: &Api, forget_dns: impl Fn()) {
     }
 }
 
-fn report(api: &Api, level: Level, limit_bytes: u64) {
+fn report_memory_shortage(api: &Api, level: Level, limit_bytes: u64) {
     if let Api::Server(server) = api {
         server.consensus.set_memory_short(level.rejects_growth());
     }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use agent_core::digest::Digest;
 use agent_core::dns::trim::SizeLimit;
-use agent_core::dns::{Answer, Code, Data, DnsConfig, Share, Shares, UncacheableAnswer, View, shares};
+use agent_core::dns::{Answer, DnsConfig, RecordData, ResponseCode, Share, Shares, UncacheableAnswer, View, shares};
 use agent_core::split_mix::SplitMix64;
 use agent_core::state::State;
 use agent_core::state::tables::{Index, ServiceName};
@@ -27,7 +27,7 @@ use super::packet::{self, Encoding, HEADER_BYTES, Request};
 const CACHE_BYTES_MAX: usize = 2 << 20;
 
 /// The approximate overhead of an entry, in bytes.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 /// The largest client payload size for which answers are cached, in bytes. EDNS clients usually advertise less.
 const PACKET_BYTES_MAX: usize = 4096;
@@ -176,7 +176,7 @@ impl Entry {
     fn size_bytes(&self) -> usize {
         match self {
             Entry::Shared(kept) => kept.size_bytes(),
-            Entry::Unshared(UncacheableAnswer { service, .. }) => ENTRY_BYTES + service.len(),
+            Entry::Unshared(UncacheableAnswer { service, .. }) => ENTRY_OVERHEAD_BYTES + service.len(),
         }
     }
 
@@ -195,7 +195,7 @@ impl CachedAnswer {
 
     fn size_bytes(&self) -> usize {
         let pieces: usize = self.pieces.iter().map(RecordGroup::size_bytes).sum();
-        ENTRY_BYTES + self.service.len() + self.tail.len() + pieces + size_of_val(&self.order[..])
+        ENTRY_OVERHEAD_BYTES + self.service.len() + self.tail.len() + pieces + size_of_val(&self.order[..])
     }
 
     /// Writes a response, given the request up to the end of its question. Returns `false` if not even one record fits.
@@ -290,11 +290,12 @@ fn encode_record_groups(bytes: &[u8], request: &Request, list: Vec<Share>) -> Op
     for share in list {
         let next = names.len();
         let name = match &share.answer.data {
-            Data::Srv { target, .. } => target.clone(),
+            RecordData::Srv { target, .. } => target.clone(),
             _ => String::new(),
         };
         let name = *names.entry(name).or_insert(next);
-        let alone = Answer { answers: vec![share.answer], additionals: share.behind, ..Answer::empty(Code::NoError) };
+        let alone =
+            Answer { answers: vec![share.answer], additionals: share.behind, ..Answer::empty(ResponseCode::NoError) };
         packet::encode(bytes, request, &alone, encoding, &mut packet);
         let piece = RecordGroup::read(&packet, request.question_end, share.same, name)?;
         if piece.behind != alone.additionals.len() {

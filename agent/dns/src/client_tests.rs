@@ -15,13 +15,13 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::respond::{Next, Transport, relay};
-use super::tests::{World, config, query_udp, recursor};
+use super::tests::{World, load_dns_config, query_udp, start_mock_recursor};
 use super::*;
 
 /// Mock servers that answer from a catalog.
-struct Servers(DnsResponder);
+struct CatalogBackedServers(DnsResponder);
 
-impl ServerResolver for Servers {
+impl ServerResolver for CatalogBackedServers {
     fn ask(&self, DnsQuestion { head, packet }: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let answer = self.0.answer("", &head, &packet, false).expect("a client's question makes sense");
         Box::pin(async { Some(answer) })
@@ -57,7 +57,7 @@ fn responder_for(world: &World) -> DnsResponder {
 }
 
 /// Starts a client agent's DNS server with these servers and this policy.
-async fn client(servers: impl ServerResolver + 'static, config: DnsConfig) -> (DnsServer, SocketAddr) {
+async fn start_client_dns(servers: impl ServerResolver + 'static, config: DnsConfig) -> (DnsServer, SocketAddr) {
     let source = Source::Servers(Arc::new(servers));
     let server = start(DnsOptions { source, config, ..World::default().options() }).await.expect("a free port");
     let address = server.addresses()[0];
@@ -110,7 +110,7 @@ impl cases::dns::DnsTarget for CatalogViaClient {
 fn a_client_answers_recorded_questions_as_consul_does() {
     for file in cases::files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
-        let config = cases::dns::config(&case).map(config).unwrap_or_default();
+        let config = cases::dns::config(&case).map(load_dns_config).unwrap_or_default();
         let answered =
             cases::dns::with_actual_answers(&case, &mut CatalogViaClient(World { config, ..World::default() }));
         let differences = cases::dns::differences(&case, &answered);
@@ -133,7 +133,7 @@ async fn a_client_applies_its_own_dns_policy_to_catalog_answers() {
         node_meta_txt: false,
         ..DnsConfig::default()
     };
-    let (client, address) = client(Servers(responder_for(&world)), theirs.clone()).await;
+    let (client, address) = start_client_dns(CatalogBackedServers(responder_for(&world)), theirs.clone()).await;
 
     for (question, expected) in [
         ("n1.node.consul A", &["NOERROR aa", "answer n1.node.consul. 30 A 10.1.0.1"][..]),
@@ -169,7 +169,7 @@ async fn answer_size_depends_on_the_transport_of_the_original_query() {
         ));
     }
     let theirs = DnsConfig { udp_answer_limit: 2, enable_truncate: true, ..DnsConfig::default() };
-    let (_client, address) = client(Servers(responder_for(&world)), theirs).await;
+    let (_client, address) = start_client_dns(CatalogBackedServers(responder_for(&world)), theirs).await;
 
     for (question, expected) in [
         ("web.service.consul A count", &["NOERROR aa tc", "2 answer A"][..]),
@@ -186,8 +186,8 @@ async fn external_names_are_resolved_by_the_clients_recursors() {
     world.register(
         r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"db","Port":1,"Address":"db.example.com"}}"#,
     );
-    let theirs = DnsConfig { recursors: vec![recursor(0).await], ..DnsConfig::default() };
-    let (_client, address) = client(Servers(responder_for(&world)), theirs).await;
+    let theirs = DnsConfig { recursors: vec![start_mock_recursor(0).await], ..DnsConfig::default() };
+    let (_client, address) = start_client_dns(CatalogBackedServers(responder_for(&world)), theirs).await;
 
     for (question, expected) in [
         ("example.org A", &["NOERROR ra", "answer example.org. 60 A 5.6.7.8"][..]),
@@ -212,13 +212,14 @@ async fn without_reachable_servers_a_client_agent_answers_as_consul_does() {
     for (recursors, aa, reversed, foreign) in [
         (vec![], "aa", vec!["SERVFAIL ra"], vec!["REFUSED"]),
         (
-            vec![recursor(0).await],
+            vec![start_mock_recursor(0).await],
             "aa ra",
             vec!["NOERROR ra", "answer 1.0.1.10.in-addr.arpa. 60 A 5.6.7.8"],
             vec!["NOERROR ra", "answer example.org. 60 A 5.6.7.8"],
         ),
     ] {
-        let (_client, address) = client(UnreachableServers, DnsConfig { recursors, ..DnsConfig::default() }).await;
+        let (_client, address) =
+            start_client_dns(UnreachableServers, DnsConfig { recursors, ..DnsConfig::default() }).await;
         for (question, code, records) in [
             ("n1.node.consul A", "SERVFAIL", vec![]),
             ("n1.node.consul A edns=4096", "SERVFAIL", vec!["edns 4096".to_owned()]),
@@ -238,7 +239,7 @@ async fn without_reachable_servers_a_client_agent_answers_as_consul_does() {
 #[tokio::test(start_paused = true)]
 async fn unresponsive_servers_time_out_with_servfail() {
     let (sender, _questions) = mpsc::channel(1024);
-    let (_client, address) = client(UnresponsiveServers(sender), DnsConfig::default()).await;
+    let (_client, address) = start_client_dns(UnresponsiveServers(sender), DnsConfig::default()).await;
     let began = tokio::time::Instant::now();
 
     let answer = ask(address, "n1.node.consul A").await;
@@ -250,8 +251,8 @@ async fn unresponsive_servers_time_out_with_servfail() {
 #[tokio::test]
 async fn pending_server_queries_are_bounded_and_do_not_block_other_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
-    let theirs = DnsConfig { recursors: vec![recursor(0).await], ..DnsConfig::default() };
-    let (_client, address) = client(UnresponsiveServers(sender), theirs).await;
+    let theirs = DnsConfig { recursors: vec![start_mock_recursor(0).await], ..DnsConfig::default() };
+    let (_client, address) = start_client_dns(UnresponsiveServers(sender), theirs).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     for _ in 0..forward::QUESTIONS_MAX {
         socket.send_to(&encode_question("n1.node.consul A"), address).await.expect("the client is there");
@@ -274,7 +275,7 @@ async fn a_malformed_server_response_yields_servfail() {
             Box::pin(async { Some(reply) })
         }
     }
-    let (_client, address) = client(MalformedResponseServers, DnsConfig::default()).await;
+    let (_client, address) = start_client_dns(MalformedResponseServers, DnsConfig::default()).await;
 
     assert_eq!(ask(address, "n1.node.consul A").await, ["SERVFAIL aa"]);
 }
@@ -282,7 +283,7 @@ async fn a_malformed_server_response_yields_servfail() {
 #[tokio::test]
 async fn shutdown_releases_the_socket_despite_pending_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
-    let (client, address) = client(UnresponsiveServers(sender), DnsConfig::default()).await;
+    let (client, address) = start_client_dns(UnresponsiveServers(sender), DnsConfig::default()).await;
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     socket.send_to(&encode_question("n1.node.consul A"), address).await.expect("the client is there");
     questions.recv().await.expect("it is asked");

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, RecursorResponses};
-use agent_cluster::views::Contents;
+use agent_cluster::views::ViewContents;
 use agent_cluster::wan::RemoteQueryResult;
 use agent_core::dns::DnsConfig;
 use agent_core::query::Query;
@@ -35,7 +35,7 @@ use super::respond::Transport;
 pub(super) const QUESTIONS_MAX: usize = 512;
 
 /// The total timeout for querying the servers. Resolvers commonly time out after 5 s.
-const ASK_TIMEOUT: Duration = Duration::from_secs(4);
+const SERVER_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The maximum size of the recursor responses that are sent with a question, in bytes.
 const RESOLVED_BYTES_MAX: usize = 16 << 10;
@@ -47,7 +47,7 @@ pub trait ServerResolver: Send + Sync {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>>;
 
     /// Returns an up-to-date local view with all records needed to answer the packet, if such a view exists.
-    fn current_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<Contents>> {
+    fn current_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<ViewContents>> {
         None
     }
 }
@@ -138,7 +138,7 @@ impl Forwarder {
     }
 
     async fn ask(&self, question: DnsQuestion) -> Option<DnsAnswer> {
-        timeout(ASK_TIMEOUT, self.servers.ask(question)).await.ok().flatten()
+        timeout(SERVER_QUERY_TIMEOUT, self.servers.ask(question)).await.ok().flatten()
     }
 }
 

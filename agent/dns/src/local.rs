@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_cluster::client::Servers;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
-use agent_cluster::views::{Contents, Source, Upstream, ViewKey, Views};
+use agent_cluster::views::{Upstream, ViewContents, ViewKey, ViewSource, Views};
 use agent_core::dns::name::{Question, parse};
 use agent_core::dns::{DnsConfig, Kind, View};
 use agent_core::subscription::Subject;
@@ -47,7 +47,7 @@ impl ServersDns {
         };
         datacenter.is_none_or(|named| named.eq_ignore_ascii_case(&self.datacenter)).then(|| ViewKey {
             datacenter: String::new(),
-            source: Source::Instances(subject),
+            source: ViewSource::Instances(subject),
             token: self.servers.dns_token(),
             local_permissions: None,
         })
@@ -75,7 +75,7 @@ impl ServersDns {
     }
 }
 
-fn usable_instances(contents: &Contents) -> Option<&Instances> {
+fn usable_instances(contents: &ViewContents) -> Option<&Instances> {
     contents.instances().filter(|instances| instances.has_only_ip_addresses())
 }
 
@@ -87,7 +87,7 @@ impl ServerResolver for ServersDns {
         })
     }
 
-    fn current_view(&self, packet: &[u8], config: &DnsConfig) -> Option<Arc<Contents>> {
+    fn current_view(&self, packet: &[u8], config: &DnsConfig) -> Option<Arc<ViewContents>> {
         let upstream = Upstream::Servers(Arc::clone(&self.servers));
         let subscription = self.views.subscribe(self.key(packet, config)?, &upstream)?;
         let contents = subscription.current_contents().filter(|contents| usable_instances(contents).is_some())?;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 pub use agent_core::dns::HEADER_BYTES;
-use agent_core::dns::{Answer, Code, Data, Kind, Owner, Record};
+use agent_core::dns::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
@@ -87,7 +87,13 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
             _ => None,
         }),
     });
-    Ok(Request { name: lowercase_name(query.name().iter()), kind: kind(query.query_type()), edns, question_end, flags })
+    Ok(Request {
+        name: lowercase_name(query.name().iter()),
+        kind: query_kind_of_record_type(query.query_type()),
+        edns,
+        question_end,
+        flags,
+    })
 }
 
 /// Decodes the common case: a question with no other records.
@@ -101,7 +107,7 @@ fn decode_bare_question(bytes: &[u8], flags: u16, question_end: usize) -> Reques
     });
     let name = lowercase_name(labels);
     let record_type = u16::from_be_bytes([bytes[question_end - 4], bytes[question_end - 3]]);
-    Request { name, kind: kind(record_type.into()), edns: None, question_end, flags }
+    Request { name, kind: query_kind_of_record_type(record_type.into()), edns: None, question_end, flags }
 }
 
 fn lowercase_name<'l>(labels: impl Iterator<Item = &'l [u8]>) -> String {
@@ -118,7 +124,7 @@ fn lowercase_name<'l>(labels: impl Iterator<Item = &'l [u8]>) -> String {
     name
 }
 
-fn kind(record_type: RecordType) -> Kind {
+fn query_kind_of_record_type(record_type: RecordType) -> Kind {
     match record_type {
         RecordType::A => Kind::A,
         RecordType::AAAA => Kind::Aaaa,
@@ -134,7 +140,7 @@ fn kind(record_type: RecordType) -> Kind {
 
 /// Returns the offset at which the first question ends. The question's name cannot be compressed, because no name
 /// precedes it.
-pub fn question_end(bytes: &[u8]) -> Option<usize> {
+pub(crate) fn question_end(bytes: &[u8]) -> Option<usize> {
     let mut at = HEADER_BYTES;
     loop {
         let length = usize::from(*bytes.get(at)?);
@@ -149,7 +155,7 @@ pub fn question_end(bytes: &[u8]) -> Option<usize> {
 }
 
 /// Writes a header-only reply with the response code `code`.
-pub fn encode_refusal(request: &[u8], code: u8, out: &mut Vec<u8>) {
+pub(crate) fn encode_refusal(request: &[u8], code: u8, out: &mut Vec<u8>) {
     out.clear();
     let Some(header) = request.first_chunk::<HEADER_BYTES>() else { return };
     let opcode = if code == 4 { header[2] & 0x78 } else { 0 };
@@ -180,7 +186,7 @@ pub fn encode(bytes: &[u8], request: &Request, answer: &Answer, encoding: Encodi
     ] {
         flags |= if set { flag } else { 0 };
     }
-    put(out, 2, flags | code(answer.code));
+    write_u16_at(out, 2, flags | rcode_number(answer.code));
     let mut writer = Writer { out, names: BTreeMap::new(), compress: encoding.compress };
     let counts = [&answer.answers, &answer.authorities, &answer.additionals]
         .map(|section| section.iter().filter(|record| writer.record(record)).count() as u16);
@@ -189,21 +195,21 @@ pub fn encode(bytes: &[u8], request: &Request, answer: &Answer, encoding: Encodi
         write_edns(edns, out);
     }
     for (at, count) in [(4, 1), (6, counts[0]), (8, counts[1]), (10, counts[2] + u16::from(edns.is_some()))] {
-        put(out, at, count);
+        write_u16_at(out, at, count);
     }
 }
 
-fn code(code: Code) -> u16 {
+fn rcode_number(code: ResponseCode) -> u16 {
     match code {
-        Code::NoError => 0,
-        Code::ServFail => 2,
-        Code::NxDomain => 3,
-        Code::NotImp => 4,
-        Code::Refused => 5,
+        ResponseCode::NoError => 0,
+        ResponseCode::ServFail => 2,
+        ResponseCode::NxDomain => 3,
+        ResponseCode::NotImp => 4,
+        ResponseCode::Refused => 5,
     }
 }
 
-fn put(out: &mut [u8], at: usize, word: u16) {
+fn write_u16_at(out: &mut [u8], at: usize, word: u16) {
     out[at..at + 2].copy_from_slice(&word.to_be_bytes());
 }
 
@@ -255,14 +261,14 @@ impl<'a> Writer<'a, '_> {
             Owner::Name(name) => self.name(name, self.compress)?,
         }
         let record_type: u16 = match record.data {
-            Data::A(_) => 1,
-            Data::Ns(_) => 2,
-            Data::Cname(_) => 5,
-            Data::Soa { .. } => 6,
-            Data::Ptr(_) => 12,
-            Data::Txt(_) => 16,
-            Data::Aaaa(_) => 28,
-            Data::Srv { .. } => 33,
+            RecordData::A(_) => 1,
+            RecordData::Ns(_) => 2,
+            RecordData::Cname(_) => 5,
+            RecordData::Soa { .. } => 6,
+            RecordData::Ptr(_) => 12,
+            RecordData::Txt(_) => 16,
+            RecordData::Aaaa(_) => 28,
+            RecordData::Srv { .. } => 33,
         };
         self.out.extend_from_slice(&record_type.to_be_bytes());
         self.out.extend_from_slice(&[0, 1]);
@@ -271,22 +277,22 @@ impl<'a> Writer<'a, '_> {
         self.out.extend_from_slice(&[0, 0]);
         self.data(&record.data)?;
         let length = u16::try_from(self.out.len() - length_at - 2).ok()?;
-        put(self.out, length_at, length);
+        write_u16_at(self.out, length_at, length);
         Some(())
     }
 
-    fn data(&mut self, data: &'a Data) -> Option<()> {
+    fn data(&mut self, data: &'a RecordData) -> Option<()> {
         match data {
-            Data::A(ip) => self.out.extend_from_slice(&ip.octets()),
-            Data::Aaaa(ip) => self.out.extend_from_slice(&ip.octets()),
-            Data::Cname(name) | Data::Ns(name) | Data::Ptr(name) => self.name(name, self.compress)?,
-            Data::Srv { weight, port, target } => {
+            RecordData::A(ip) => self.out.extend_from_slice(&ip.octets()),
+            RecordData::Aaaa(ip) => self.out.extend_from_slice(&ip.octets()),
+            RecordData::Cname(name) | RecordData::Ns(name) | RecordData::Ptr(name) => self.name(name, self.compress)?,
+            RecordData::Srv { weight, port, target } => {
                 for word in [1, *weight, *port] {
                     self.out.extend_from_slice(&word.to_be_bytes());
                 }
                 self.name(target, false)?;
             }
-            Data::Txt(text) => {
+            RecordData::Txt(text) => {
                 for chunk in text.as_bytes().chunks(255) {
                     self.out.push(chunk.len() as u8);
                     self.out.extend_from_slice(chunk);
@@ -295,7 +301,7 @@ impl<'a> Writer<'a, '_> {
                     self.out.push(0);
                 }
             }
-            Data::Soa { primary, mailbox, serial, timers_s } => {
+            RecordData::Soa { primary, mailbox, serial, timers_s } => {
                 self.name(primary, self.compress)?;
                 self.name(mailbox, self.compress)?;
                 for word in [&[*serial][..], timers_s].concat() {

@@ -11,7 +11,7 @@ use agent_core::dns::config::SoaConfig;
 use serde::{Deserialize, Serialize};
 
 /// The maximum size of an encoded policy, in bytes. This is enough for about 1,000 per-service TTLs.
-pub const POLICY_BYTES_MAX: usize = 32 << 10;
+pub(crate) const POLICY_BYTES_MAX: usize = 32 << 10;
 
 /// The maximum domain length in bytes, which leaves space for a one-character label in front.
 const DOMAIN_BYTES_MAX: usize = 251;
@@ -43,7 +43,7 @@ pub struct Policy {
 
 /// Encodes a policy. If the result is too large, the service TTLs are dropped with a warning.
 pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
-    let bytes = bytes(config, config.service_ttl_s.clone());
+    let bytes = encode_wire_policy(config, config.service_ttl_s.clone());
     if bytes.len() <= POLICY_BYTES_MAX {
         return bytes.into();
     }
@@ -51,10 +51,10 @@ pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
         "dns_config.service_ttl is ignored because it exceeds {POLICY_BYTES_MAX} bytes: shorten it \
          with wildcards such as web-*"
     );
-    self::bytes(config, BTreeMap::new()).into()
+    self::encode_wire_policy(config, BTreeMap::new()).into()
 }
 
-fn bytes(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
+fn encode_wire_policy(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
     let soa = config.soa;
     let wire = WirePolicy {
         domain: config.domain.clone(),

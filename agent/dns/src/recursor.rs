@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::dns::config::RecursorStrategy;
-use agent_core::dns::{Data, DnsConfig, Kind, Owner, Record, Recursor};
+use agent_core::dns::{DnsConfig, Kind, Owner, Record, RecordData, Recursor};
 use agent_runtime::dns_exchange::{is_truncated, query_tcp, query_udp};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::RequestId;
@@ -61,10 +61,10 @@ impl Recursors {
     /// Returns the first usable reply from the recursors, with the ID of `request`.
     async fn ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let asked = packet::decode(request).map(|request| request.name).unwrap_or_default();
-        for recursor in self.order(config) {
+        for recursor in self.recursors_in_query_order(config) {
             // The system resolver may query this agent for the recursor's own name. Waiting for that lookup would
             // deadlock.
-            if recursor.is_looked_up_by(&asked) && !self.directory.has_reliable_address(&recursor) {
+            if recursor.may_be_resolved_by_question(&asked) && !self.directory.has_reliable_address(&recursor) {
                 continue;
             }
             let limit = Duration::from_millis(config.recursor_timeout_ms.max(1));
@@ -122,7 +122,7 @@ impl Recursors {
         }
     }
 
-    fn order(&self, config: &DnsConfig) -> Vec<Recursor> {
+    fn recursors_in_query_order(&self, config: &DnsConfig) -> Vec<Recursor> {
         let mut recursors = config.recursors.clone();
         match config.recursor_strategy {
             RecursorStrategy::Sequential => {}
@@ -231,7 +231,7 @@ async fn run_step(
             let mut resolved = BTreeMap::new();
             for name in names.into_iter().take(NAMES_MAX) {
                 let reply = recursors.resolve(&config, request, &name).await.unwrap_or_default();
-                resolved.insert(name, records(&reply));
+                resolved.insert(name, extract_reply_records(&reply));
             }
             responder.respond_again(request, transport, seed, &resolved, reply);
         }
@@ -245,17 +245,17 @@ fn is_answer(reply: &[u8]) -> bool {
 }
 
 /// Extracts the records from a reply of [`Recursors::resolve`]. A malformed reply yields no records.
-pub(super) fn records(reply: &[u8]) -> Vec<Record> {
+pub(super) fn extract_reply_records(reply: &[u8]) -> Vec<Record> {
     let Ok(reply) = Message::from_vec(reply) else { return Vec::new() };
-    reply.answers.iter().take(RECORDS_MAX).filter_map(record).collect()
+    reply.answers.iter().take(RECORDS_MAX).filter_map(convert_hickory_record).collect()
 }
 
-fn record(found: &hickory_proto::rr::Record) -> Option<Record> {
+fn convert_hickory_record(found: &hickory_proto::rr::Record) -> Option<Record> {
     let text = |name: &Name| name.to_ascii().trim_end_matches('.').to_owned();
     let data = match &found.data {
-        RData::A(ip) => Data::A(ip.0),
-        RData::AAAA(ip) => Data::Aaaa(ip.0),
-        RData::CNAME(name) => Data::Cname(text(&name.0)),
+        RData::A(ip) => RecordData::A(ip.0),
+        RData::AAAA(ip) => RecordData::Aaaa(ip.0),
+        RData::CNAME(name) => RecordData::Cname(text(&name.0)),
         _ => return None,
     };
     Some(Record { owner: Owner::Name(text(&found.name)), ttl_s: found.ttl, data })

@@ -51,7 +51,7 @@ impl MockZoneServer {
         loops.spawn(async move {
             let mut request = [0; 512];
             while let Ok((length, client)) = socket.recv_from(&mut request).await {
-                let mut reply = reply(&records, &request[..length]);
+                let mut reply = build_zone_reply(&records, &request[..length]);
                 if reply.len() > 512 {
                     reply = reply[..super::packet::question_end(&reply).expect("it has a question")].to_vec();
                     reply[2] |= 2;
@@ -64,7 +64,7 @@ impl MockZoneServer {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = vec![0; usize::from(stream.read_u16().await.expect("a length"))];
                 stream.read_exact(&mut request).await.expect("a question");
-                let reply = reply(&zone, &request);
+                let reply = build_zone_reply(&zone, &request);
                 stream.write_u16(reply.len() as u16).await.expect("the client is there");
                 stream.write_all(&reply).await.expect("the client is there");
             }
@@ -74,7 +74,7 @@ impl MockZoneServer {
 }
 
 /// Builds a reply that follows the CNAME chain from the queried name to the records of the queried type.
-fn reply(zone: &[String], request: &[u8]) -> Vec<u8> {
+fn build_zone_reply(zone: &[String], request: &[u8]) -> Vec<u8> {
     let mut message = Message::from_vec(request).expect("a question");
     let kind = message.queries[0].query_type();
     let mut name = message.queries[0].name().to_ascii().trim_end_matches('.').to_lowercase();
@@ -150,7 +150,7 @@ fn recursor_by_name(host: &str) -> Recursor {
 }
 
 /// Starts a DNS server with these recursors, and returns it with its address.
-async fn agent(world: &World, env: Env, recursors: Vec<Recursor>) -> (DnsServer, SocketAddr) {
+async fn start_dns_with_recursors(world: &World, env: Env, recursors: Vec<Recursor>) -> (DnsServer, SocketAddr) {
     // The timeout is long, so that it does not expire on a busy machine.
     let config = DnsConfig { recursors, recursor_timeout_ms: 600_000, ..world.config.clone() };
     let server = start(DnsOptions { config, env, ..world.options() }).await.expect("a free port");
@@ -178,7 +178,7 @@ async fn a_service_with_an_external_name_resolves_through_its_cname_chain() {
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let mut world = World::default();
     world.register(r#"{"Node":"news","Address":"www.news.test","Service":{"Service":"paper","Port":80}}"#);
-    let (_server, address) = agent(&world, Env::real(), vec![outside.address.into()]).await;
+    let (_server, address) = start_dns_with_recursors(&world, Env::real(), vec![outside.address.into()]).await;
 
     for (kind, end) in [("A", "A 198.51.100.7"), ("AAAA", "AAAA 2001:db8::7")] {
         let expected = [
@@ -206,7 +206,7 @@ async fn a_chain_that_does_not_fit_a_datagram_is_fetched_over_tcp() {
     let outside = MockZoneServer::serve(&zone.each_ref().map(String::as_str)).await;
     let mut world = World::default();
     world.register(r#"{"Node":"n","Address":"db.test","Service":{"Service":"db","Port":80}}"#);
-    let (_server, address) = agent(&world, Env::real(), vec![outside.address.into()]).await;
+    let (_server, address) = start_dns_with_recursors(&world, Env::real(), vec![outside.address.into()]).await;
 
     let whole = ask(address, "db.service.consul A edns=1232").await;
     assert!(whole.contains(&format!("answer {third}. 0 A 198.51.100.9")), "{whole:?}");
@@ -219,7 +219,7 @@ async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
     let (env, hosts) = Hosts::env();
     let first = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     hosts.set("dns.test", &[first.address]);
-    let (_server, address) = agent(&World::default(), env, vec![recursor_by_name("dns.test")]).await;
+    let (_server, address) = start_dns_with_recursors(&World::default(), env, vec![recursor_by_name("dns.test")]).await;
     assert_eq!(ask(address, QUESTION).await, RESOLVED_ANSWER);
 
     drop(first);
@@ -234,7 +234,7 @@ async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
 async fn an_unresolvable_recursor_does_not_block_startup_and_resolves_later() {
     let (env, hosts) = Hosts::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
-    let (_server, address) = agent(&World::default(), env, vec![recursor_by_name("dns.test")]).await;
+    let (_server, address) = start_dns_with_recursors(&World::default(), env, vec![recursor_by_name("dns.test")]).await;
     assert_eq!(ask(address, QUESTION).await, SERVFAIL_ANSWER);
 
     hosts.set("dns.test", &[outside.address]);
@@ -248,7 +248,8 @@ async fn recursor_lookup_does_not_deadlock_when_the_agent_is_the_host_resolver()
     let (env, hosts) = Hosts::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let (_server, address) =
-        agent(&World::default(), env, vec![recursor_by_name("dns.test"), outside.address.into()]).await;
+        start_dns_with_recursors(&World::default(), env, vec![recursor_by_name("dns.test"), outside.address.into()])
+            .await;
     hosts.name_server.set(address).expect("it is set once");
     advance_clock(Duration::from_secs(1)).await;
 

@@ -11,7 +11,7 @@ use agent_cluster::wan::RemoteQueryResult;
 use agent_core::acl::ResolvedToken;
 use agent_core::dns::name::{Question, parse};
 use agent_core::dns::trim::{self, SizeLimit, trim};
-use agent_core::dns::{self, Answer, Code, Decision, DnsConfig, Kind, MESSAGE_BYTES_MAX, Record, View};
+use agent_core::dns::{self, Answer, Decision, DnsConfig, Kind, MESSAGE_BYTES_MAX, Record, ResponseCode, View};
 use agent_core::query::Query;
 use agent_core::state::State;
 use agent_core::store::Store;
@@ -112,7 +112,7 @@ pub fn relay(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u
         | Question::OfPeer { .. } => {
             let recursion_available = !view.config.recursors.is_empty();
             let encoding = Encoding { recursion_available, compress: true, edns: true };
-            packet::encode(bytes, &request, &Answer::empty(Code::ServFail), encoding, out);
+            packet::encode(bytes, &request, &Answer::empty(ResponseCode::ServFail), encoding, out);
             false
         }
     };
@@ -177,12 +177,12 @@ pub(super) fn respond_with_recursion_flag(
         }
         Decision::Recurse if alone => {
             let encoding = Encoding { recursion_available: false, compress: true, edns: false };
-            packet::encode(bytes, &request, &failed(Code::Refused), encoding, out);
+            packet::encode(bytes, &request, &failed(ResponseCode::Refused), encoding, out);
             Next::Send
         }
         Decision::Recurse | Decision::RecurseReverse => {
             let encoding = Encoding { recursion_available: true, compress: true, edns: true };
-            packet::encode(bytes, &request, &failed(Code::ServFail), encoding, out);
+            packet::encode(bytes, &request, &failed(ResponseCode::ServFail), encoding, out);
             if alone { Next::Send } else { Next::Forward }
         }
     };
@@ -243,7 +243,7 @@ fn write(
     if written != Some((answer.answers.len(), answer.truncated)) {
         packet::encode(bytes, request, &answer, encoding, out);
     }
-    if out.len() > room.bytes_max.max(trim::UDP_BYTES) {
+    if out.len() > room.bytes_max.max(trim::PLAIN_UDP_BYTES_MAX) {
         shorten(bytes, request, answer, encoding, room.bytes_max, out);
     }
 }
@@ -263,7 +263,7 @@ fn shorten(bytes: &[u8], request: &Request, answer: Answer, encoding: Encoding, 
 pub(super) fn write_servfail(bytes: &[u8], out: &mut Vec<u8>) {
     if let Ok(request) = packet::decode(bytes) {
         let encoding = Encoding { recursion_available: false, compress: true, edns: true };
-        packet::encode(bytes, &request, &Answer::empty(Code::ServFail), encoding, out);
+        packet::encode(bytes, &request, &Answer::empty(ResponseCode::ServFail), encoding, out);
     }
 }
 
@@ -459,7 +459,7 @@ impl Responder {
         if !self.access.settings.enabled {
             return None;
         }
-        self.access.for_dns(store, &self.access.token(TokenUse::Dns))
+        self.access.dns_permissions(store, &self.access.token(TokenUse::Dns))
     }
 
     fn with_view(

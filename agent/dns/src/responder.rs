@@ -17,7 +17,7 @@ use agent_runtime::env::Env;
 use bytes::Bytes;
 
 use super::policy::{self, Policy};
-use super::recursor::{NAMES_MAX, records};
+use super::recursor::{NAMES_MAX, extract_reply_records};
 use super::respond::{Next, Transport, respond_with_recursion_flag, respond_with_remote_result};
 use super::trace;
 
@@ -58,10 +58,12 @@ impl DnsResponder {
             {
                 Some(RemoteLookup::Datacenter(named.to_owned()))
             }
-            Question::Query { .. } | Question::OfPeer { .. } => match self.next(token, head, packet, false).ok()?.0 {
-                Next::Failover(query) => Some(RemoteLookup::Query(query)),
-                _ => None,
-            },
+            Question::Query { .. } | Question::OfPeer { .. } => {
+                match self.respond_with_client_policy(token, head, packet, false).ok()?.0 {
+                    Next::Failover(query) => Some(RemoteLookup::Query(query)),
+                    _ => None,
+                }
+            }
             _ => None,
         }
     }
@@ -71,7 +73,7 @@ impl DnsResponder {
     /// # Errors
     /// The request is malformed, or the catalog is not usable yet.
     pub fn answer(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<DnsAnswer, String> {
-        let (next, out) = self.next(token, head, packet, wan_addresses)?;
+        let (next, out) = self.respond_with_client_policy(token, head, packet, wan_addresses)?;
         let (reply, out) = match next {
             Next::Forward => (DnsReply::Recurse, Vec::new()),
             Next::Resolve { mut names, seed } if head.resolved.is_none() => {
@@ -112,7 +114,13 @@ impl DnsResponder {
         u32::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(u32::MAX)
     }
 
-    fn next(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<(Next, Vec<u8>), String> {
+    fn respond_with_client_policy(
+        &self,
+        token: &str,
+        head: &DnsHead,
+        packet: &[u8],
+        wan_addresses: bool,
+    ) -> Result<(Next, Vec<u8>), String> {
         if !self.store.is_ready() {
             return Err("cannot answer DNS queries: this server has not caught up with a leader yet".to_owned());
         }
@@ -122,7 +130,7 @@ impl DnsResponder {
         let Policy { mut config, recursion } = policy::decode(&head.policy)?;
         config.wan_addresses = wan_addresses;
         let state = self.store.snapshot();
-        let rights = self.access.for_dns(&self.store, token);
+        let rights = self.access.dns_permissions(&self.store, token);
         if rights.as_ref().is_some_and(|token| token.is_unresolved()) {
             return Err("the ACL token for DNS queries cannot be resolved while the primary datacenter is unreachable"
                 .to_owned());
@@ -132,7 +140,7 @@ impl DnsResponder {
             None => (self.env.random.u64(), BTreeMap::new()),
             Some(said) => {
                 let known = said.replies.iter().take(NAMES_MAX);
-                (said.seed, known.map(|(name, reply)| (name.clone(), records(reply))).collect())
+                (said.seed, known.map(|(name, reply)| (name.clone(), extract_reply_records(reply))).collect())
             }
         };
         let (unix_s, datacenter) = (self.unix_s(), &self.datacenter);

@@ -37,7 +37,7 @@ enum QueriedAddress {
 
 /// A buffer for the control messages of one datagram.
 #[repr(align(8))]
-struct Control([u8; 64]);
+struct ControlMessageBuffer([u8; 64]);
 
 impl Socket {
     /// Binds `address` with `SO_REUSEPORT`, so that the kernel spreads clients across this process's sockets.
@@ -90,14 +90,16 @@ fn is_busy(sent: &io::Result<usize>) -> bool {
 }
 
 fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, ReplyAddress)> {
-    let mut control = Control([0; 64]);
+    let mut control = ControlMessageBuffer([0; 64]);
     let mut parts = [IoSliceMut::new(buffer)];
     let received = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control.0), MsgFlags::empty())?;
-    let client = received.address.as_ref().and_then(address).ok_or(io::ErrorKind::InvalidData)?;
+    let client = received.address.as_ref().and_then(to_socket_addr).ok_or(io::ErrorKind::InvalidData)?;
     let asked = received.cmsgs()?.find_map(|message| match message {
         ControlMessageOwned::Ipv4PacketInfo(info) => Some(QueriedAddress::V4(info)),
         // A multicast address cannot be the source of a reply.
-        ControlMessageOwned::Ipv6PacketInfo(info) if !ip(&info).is_multicast() => Some(QueriedAddress::V6(info)),
+        ControlMessageOwned::Ipv6PacketInfo(info) if !packet_info_address(&info).is_multicast() => {
+            Some(QueriedAddress::V6(info))
+        }
         _ => None,
     });
     Ok((received.bytes, ReplyAddress { client, asked }))
@@ -112,11 +114,11 @@ fn send(socket: &UdpSocket, reply: &[u8], client: SocketAddr, from: &QueriedAddr
     Ok(sendmsg(socket.as_raw_fd(), &[IoSlice::new(reply)], &[from], MsgFlags::empty(), Some(&client))?)
 }
 
-fn ip(info: &in6_pktinfo) -> Ipv6Addr {
+fn packet_info_address(info: &in6_pktinfo) -> Ipv6Addr {
     info.ipi6_addr.s6_addr.into()
 }
 
-fn address(found: &SockaddrStorage) -> Option<SocketAddr> {
+fn to_socket_addr(found: &SockaddrStorage) -> Option<SocketAddr> {
     let v4 = found.as_sockaddr_in().map(|found| SocketAddr::V4((*found).into()));
     v4.or_else(|| found.as_sockaddr_in6().map(|found| SocketAddr::V6((*found).into())))
 }
@@ -128,7 +130,7 @@ impl QueriedAddress {
         match self {
             // For a broadcast query, the source is the interface's own address.
             QueriedAddress::V4(info) => QueriedAddress::V4(in_pktinfo { ipi_ifindex: 0, ..info }),
-            QueriedAddress::V6(info) if ip(&info).is_unicast_link_local() => QueriedAddress::V6(info),
+            QueriedAddress::V6(info) if packet_info_address(&info).is_unicast_link_local() => QueriedAddress::V6(info),
             QueriedAddress::V6(info) => QueriedAddress::V6(in6_pktinfo { ipi6_ifindex: 0, ..info }),
         }
     }

@@ -21,7 +21,7 @@ use super::*;
 fn answers_to_recorded_questions_match_consul() {
     for file in cases::files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
-        let config = cases::dns::config(&case).map(config).unwrap_or_default();
+        let config = cases::dns::config(&case).map(load_dns_config).unwrap_or_default();
         let answered = cases::dns::with_actual_answers(&case, &mut World { config, ..World::default() });
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
@@ -218,8 +218,8 @@ async fn a_second_dns_server_cannot_bind_the_same_address() {
 
 #[tokio::test]
 async fn external_names_and_cnames_resolve_via_the_first_working_recursor() {
-    let refusing = recursor(5).await;
-    let knowing = recursor(0).await;
+    let refusing = start_mock_recursor(5).await;
+    let knowing = start_mock_recursor(0).await;
     let mut world = World::default();
     world.config.recursors = vec![refusing, knowing];
     world.register(
@@ -240,7 +240,7 @@ async fn external_names_and_cnames_resolve_via_the_first_working_recursor() {
 #[tokio::test]
 async fn a_query_returns_servfail_if_all_recursors_fail() {
     let mut world = World::default();
-    world.config.recursors = vec![recursor(2).await];
+    world.config.recursors = vec![start_mock_recursor(2).await];
     let server = world.start().await;
     let reply = query_udp(server.addresses()[0], &encode_question("example.org A")).await;
     assert_eq!(describe(&reply, false), ["SERVFAIL ra"]);
@@ -269,7 +269,7 @@ fn container_manifests_publish_dns_over_udp_and_tcp() {
 }
 
 /// Starts a mock recursor that answers every query with 5.6.7.8, or with the response code `code` if it is nonzero.
-pub(super) async fn recursor(code: u8) -> Recursor {
+pub(super) async fn start_mock_recursor(code: u8) -> Recursor {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     let address = socket.local_addr().expect("it is bound");
     tokio::spawn(async move {
@@ -352,7 +352,7 @@ impl cases::dns::DnsTarget for World {
 }
 
 /// Loads a configuration file with this `dns_config`.
-pub(super) fn config(json: &str) -> DnsConfig {
+pub(super) fn load_dns_config(json: &str) -> DnsConfig {
     let file = tempfile::Builder::new().suffix(".json").tempfile().expect("a temporary file");
     std::fs::write(file.path(), format!("{{\"dns_config\": {json}}}")).expect("a temporary file is writable");
     let words = ["-dev".to_owned(), format!("-config-file={}", file.path().display())];

@@ -14,7 +14,7 @@ use agent_core::dns::MESSAGE_BYTES_MAX;
 const REQUEST_BYTES_MAX: usize = 4096;
 
 /// The number of requests to answer before yielding to other tasks.
-const BURST: usize = 64;
+const REQUESTS_BEFORE_YIELD: usize = 64;
 
 /// Answers incoming requests until the task is dropped.
 pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: Arc<Recursors>) {
@@ -29,7 +29,7 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
         if socket.readable().await.is_err() {
             continue;
         }
-        for _ in 0..BURST {
+        for _ in 0..REQUESTS_BEFORE_YIELD {
             let Ok((length, asker)) = socket.try_receive(&mut request) else { break };
             let bytes = &request[..length];
             match responder.respond_first(bytes, Transport::Udp, Some(&mut cache), &mut reply) {

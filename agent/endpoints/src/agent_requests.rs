@@ -97,7 +97,7 @@ impl RpcHandlers for AgentRequests {
         }
         let (catalog, who, token) = (Arc::clone(&self.catalog), who.cloned(), token.to_owned());
         let api = Arc::clone(&self.api);
-        Box::pin(async move { answer_agent(&api, &catalog, who.as_ref(), &token, head, payload).await })
+        Box::pin(async move { handle_agent_catalog_request(&api, &catalog, who.as_ref(), &token, head, payload).await })
     }
 
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
@@ -220,7 +220,7 @@ fn remote_target(
 ///
 /// # Errors
 /// The request is malformed or not allowed. Nothing was written.
-async fn answer_agent(
+async fn handle_agent_catalog_request(
     api: &ServerApi,
     catalog: &RaftCatalog,
     who: Option<&Principal>,

@@ -12,7 +12,7 @@ use agent_cluster::acl::{Lookup, TokenPermissions, UnknownToken, is_delegated};
 use agent_cluster::client::{ForwardError, RetryPolicy, Servers};
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::TunnelTarget;
-use agent_cluster::rpc::{CallError, Head, HttpHead};
+use agent_cluster::rpc::{CallError, HttpHead, RequestHead};
 use agent_cluster::wan::RemoteError;
 use agent_core::acl::ResolvedToken;
 use agent_core::wan::target::RemoteTarget;
@@ -32,7 +32,7 @@ impl ClientApi {
     ///
     /// # Errors
     /// 500 with Consul's message if no server responds.
-    pub async fn forward_to_server(&self, request: &Request) -> Result<Response, ApiError> {
+    pub(crate) async fn forward_to_server(&self, request: &Request) -> Result<Response, ApiError> {
         // A server accepts view polls from any agent, so an HTTP client's poll must not be forwarded.
         if request.path == agent_cluster::views::wire::PATH {
             return Err(ApiError::denied());
@@ -45,7 +45,7 @@ impl ClientApi {
         let is_cached = is_cacheable(request) && self.access.settings.serves_cached();
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
         let retry_policy = retry_policy(servers, request, options.as_ref(), question.as_deref());
-        let head = Head::Http(HttpHead::of(request, &self.identity.node_name));
+        let head = RequestHead::Http(HttpHead::of(request, &self.identity.node_name));
         let is_remote = remote_datacenter(self, request).is_some();
         let answered = servers.call_with_retries(retry_policy, |to| {
             let (head, body) = (&head, request.body.clone());
@@ -117,20 +117,20 @@ impl ClientApi {
 /// The time limit for refreshing cached permissions.
 const PERMISSIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn permissions_request<'a>(agent: &'a str, token: &'a str) -> Head<'a> {
-    Head::Http(HttpHead { method: "GET", uri: "/v1/internal/acl/rights?stale".into(), token, agent, peer: None })
+fn permissions_request<'a>(agent: &'a str, token: &'a str) -> RequestHead<'a> {
+    RequestHead::Http(HttpHead { method: "GET", uri: "/v1/internal/acl/rights?stale".into(), token, agent, peer: None })
 }
 
 impl ServerApi {
     /// Forwards a request to the leader while this server's disk accepts no writes. Returns `None` otherwise.
-    pub async fn forward_to_substitute(&self, request: &Request) -> Option<Result<Response, ApiError>> {
+    pub(crate) async fn forward_during_disk_fault(&self, request: &Request) -> Option<Result<Response, ApiError>> {
         self.consensus.leader_during_disk_fault()?;
         self.forward_to_leader(request).await
     }
 
     /// Fetches a token's permissions from the leader while this server's disk accepts no writes. Returns `None`
     /// otherwise, for a delegated token, and if no other server is the leader or gives a usable response.
-    pub async fn permissions_at_leader(&self, secret: &str) -> Option<Result<TokenPermissions, UnknownToken>> {
+    pub(crate) async fn permissions_at_leader(&self, secret: &str) -> Option<Result<TokenPermissions, UnknownToken>> {
         let leader = self.consensus.leader_during_disk_fault().filter(|_| !is_delegated(secret))?;
         let head = permissions_request(&self.identity.node_name, secret);
         let request = self.servers.forward_http(leader.address, &head, Bytes::new());
@@ -197,7 +197,7 @@ impl ClientApi {
 }
 
 fn is_unknown_token(response: &Response) -> bool {
-    rejection(response) == Some(Rejection::UnknownToken)
+    classify_rejection(response) == Some(Rejection::UnknownToken)
 }
 
 /// Whether a response rejects the request's own token. The ACL API uses the same message for a missing record.
@@ -232,7 +232,11 @@ impl ServerApi {
     ///
     /// # Errors
     /// The same as for [`ServerApi::forward_to_datacenter`].
-    pub async fn forward_to_remote(&self, to: RemoteTarget<'_>, request: &Request) -> Result<Response, ApiError> {
+    pub(crate) async fn forward_to_remote(
+        &self,
+        to: RemoteTarget<'_>,
+        request: &Request,
+    ) -> Result<Response, ApiError> {
         if let RemoteTarget::Datacenter(datacenter) = to {
             return self.forward_to_datacenter(datacenter, request).await;
         }
@@ -266,10 +270,10 @@ impl ServerApi {
     ///
     /// # Errors
     /// The leader could not be reached.
-    pub async fn forward_to_leader(&self, request: &Request) -> Option<Result<Response, ApiError>> {
+    pub(crate) async fn forward_to_leader(&self, request: &Request) -> Option<Result<Response, ApiError>> {
         let leadership = self.consensus.leadership();
         let leader = leadership.leader.filter(|_| !leadership.is_self)?;
-        let head = Head::Http(HttpHead::of(request, &self.identity.node_name));
+        let head = RequestHead::Http(HttpHead::of(request, &self.identity.node_name));
         let answer = self.servers.forward_http(leader.address, &head, request.body.clone()).await;
         Some(answer.map_err(|error| ApiError::internal(format!("rpc error making call: {error}"))))
     }
@@ -292,10 +296,10 @@ fn accepts_stale(options: Option<&ReadOptions>) -> bool {
 /// Returns the reason for a failed response if the failure is specific to this server, so that another server might
 /// succeed.
 fn server_failure(response: &Response) -> Option<Rejection> {
-    rejection(response).filter(|reason| matches!(reason, Rejection::NoLeader | Rejection::ServerStopped))
+    classify_rejection(response).filter(|reason| matches!(reason, Rejection::NoLeader | Rejection::ServerStopped))
 }
 
-fn rejection(response: &Response) -> Option<Rejection> {
+fn classify_rejection(response: &Response) -> Option<Rejection> {
     (!response.status.is_success()).then(|| Rejection::classify(response.status.as_u16(), response.whole()))
 }
 
@@ -332,7 +336,7 @@ mod tests {
     use agent_runtime::env::Env;
     use agent_runtime::telemetry::{Metrics, Naming};
 
-    const HOLD: Duration = Duration::from_secs(7);
+    const HOLD_TIME: Duration = Duration::from_secs(7);
 
     fn no_servers() -> Arc<Servers> {
         let env = Env::real();
@@ -348,7 +352,7 @@ mod tests {
             Pool::new(env.clone(), identity),
             metrics,
             AccessControl::with_acls_disabled(env),
-            HOLD,
+            HOLD_TIME,
             1 << 20,
         )
     }
@@ -363,7 +367,7 @@ mod tests {
         ReadOptions { consistency, ..ReadOptions::blocking(index, wait) }
     }
 
-    fn answer(index: u64) -> Response {
+    fn response_with_index(index: u64) -> Response {
         let mut response = Response::text(StatusCode::OK, "value");
         response.header(&names::INDEX, index.into());
         response
@@ -373,7 +377,7 @@ mod tests {
     async fn a_stale_query_gets_the_cached_response_and_its_age() {
         let servers = no_servers();
         let question = question_of(&request("/v1/kv/a"));
-        servers.seen.cache_response(&question, &answer(5));
+        servers.seen.cache_response(&question, &response_with_index(5));
         tokio::time::advance(Duration::from_millis(2_500)).await;
 
         let asked = question_of(&request("/v1/kv/a?stale&index=3&wait=1s"));
@@ -391,7 +395,7 @@ mod tests {
     async fn a_cached_response_is_not_served_after_its_token_expires() {
         let servers = no_servers();
         for (expires_ms, is_served) in [(1, false), (u64::MAX, true)] {
-            let mut response = answer(5);
+            let mut response = response_with_index(5);
             response.header(&names::TOKEN_EXPIRES, expires_ms.into());
             servers.seen.cache_response("question", &response);
             assert_eq!(servers.seen.cached_response("question").is_some(), is_served);
@@ -408,11 +412,11 @@ mod tests {
             retry_policy.until - Instant::now()
         };
         // Nothing is cached yet, so the request waits for a server.
-        assert_eq!(held(&options(Consistency::Stale, 0)), HOLD);
-        servers.seen.cache_response(&question, &answer(5));
+        assert_eq!(held(&options(Consistency::Stale, 0)), HOLD_TIME);
+        servers.seen.cache_response(&question, &response_with_index(5));
         assert_eq!(held(&options(Consistency::Stale, 0)), Duration::ZERO);
         assert_eq!(held(&options(Consistency::Stale, 4)), Duration::ZERO);
         assert_eq!(held(&options(Consistency::Stale, 5)), Duration::from_secs(300));
-        assert_eq!(held(&options(Consistency::Default, 0)), HOLD);
+        assert_eq!(held(&options(Consistency::Default, 0)), HOLD_TIME);
     }
 }

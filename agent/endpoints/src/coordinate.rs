@@ -71,7 +71,7 @@ fn member_coordinates(pool: &Gossip) -> BTreeMap<String, Coordinate> {
     pool.members().filter_map(|member| Some((member.profile.name.to_string(), place(&member.profile.name)?))).collect()
 }
 
-fn view<'a>(places: impl IntoIterator<Item = (&'a String, &'a Coordinate)>) -> Vec<NodeCoordinateView<'a>> {
+fn coordinate_views<'a>(places: impl IntoIterator<Item = (&'a String, &'a Coordinate)>) -> Vec<NodeCoordinateView<'a>> {
     let view = |(node, place): (&'a String, &Coordinate)| NodeCoordinateView {
         node,
         segment: "",
@@ -81,16 +81,20 @@ fn view<'a>(places: impl IntoIterator<Item = (&'a String, &'a Coordinate)>) -> V
 }
 
 async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    answer(api, request, |_| true).await
+    answer_coordinate_query(api, request, |_| true).await
 }
 
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let wanted = request.rest();
     request.require(Access::Read, Resource::Node(wanted))?;
-    answer(api, request, |name| name.eq_ignore_ascii_case(wanted)).await
+    answer_coordinate_query(api, request, |name| name.eq_ignore_ascii_case(wanted)).await
 }
 
-async fn answer(api: &ServerApi, request: &Request, wanted: impl Fn(&str) -> bool) -> Result<Response, ApiError> {
+async fn answer_coordinate_query(
+    api: &ServerApi,
+    request: &Request,
+    wanted: impl Fn(&str) -> bool,
+) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let index = || 1 + api.env.steady_ms() / UPDATE_INTERVAL_MS;
     tokio::time::sleep(time_until_next_index(options.index, api.env.steady_ms()).min(options.wait)).await;
@@ -101,7 +105,7 @@ async fn answer(api: &ServerApi, request: &Request, wanted: impl Fn(&str) -> boo
     let is_one = !request.rest().is_empty() || request.path.ends_with("/node/");
     let mut response = match found.is_empty() && is_one {
         true => Response::empty(StatusCode::NOT_FOUND),
-        false => Response::json(request, api.limits.pretty, &view(&found)),
+        false => Response::json(request, api.limits.pretty, &coordinate_views(&found)),
     };
     response.header(&names::INDEX, index().into());
     response.header(&names::KNOWN_LEADER, if api.consensus.has_leader() { TRUE } else { FALSE });
@@ -134,13 +138,16 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
             found
         })
         .await?;
-    let mut all =
-        vec![DatacenterView { datacenter: &api.identity.datacenter, area_id: "wan", coordinates: view(&found) }];
+    let mut all = vec![DatacenterView {
+        datacenter: &api.identity.datacenter,
+        area_id: "wan",
+        coordinates: coordinate_views(&found),
+    }];
     let far = remote_coordinates(api);
     all.extend(far.iter().map(|(datacenter, places)| DatacenterView {
         datacenter,
         area_id: "wan",
-        coordinates: view(places),
+        coordinates: coordinate_views(places),
     }));
     Ok(Response::json(request, api.limits.pretty, &all))
 }

@@ -19,7 +19,7 @@ const BODY_BYTES_MAX: usize = 256 * 1024;
 
 /// Parameters that affect a query's timing and consistency, but not its content.
 const TIMING_PARAMETERS: [&str; 6] =
-    ["index", "wait", "stale", "consistent", "cached", agent_cluster::views::wire::NEEDS_LEADER];
+    ["index", "wait", "stale", "consistent", "cached", agent_cluster::views::wire::NEEDS_LEADER_PARAMETER];
 
 /// A shared cache of encoded bodies. Each call holds a lock only for a lookup or insert.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ struct CachedBodies {
 
 impl BodyCache {
     /// Returns the cached body for `key` at `index`, or calls `encode`, which filters with `authorizer`.
-    pub fn get_or_encode(
+    pub(crate) fn get_or_encode(
         &self,
         key: &str,
         index: Index,
@@ -87,15 +87,15 @@ impl CachedBodies {
 /// Returns the cache key for a local response: the path, parameters and the caller's permissions.
 pub(super) fn shared_key(request: &Request) -> String {
     let rights = request.authorizer.resolved().map(|resolved| resolved.mark.hex());
-    key_for(request, rights.as_deref().unwrap_or_default())
+    build_cache_key(request, rights.as_deref().unwrap_or_default())
 }
 
 /// Returns the cache key for a forwarded response: the path, parameters and token.
-pub fn key(request: &Request) -> String {
-    key_for(request, request.authorizer.token())
+pub fn forwarded_cache_key(request: &Request) -> String {
+    build_cache_key(request, request.authorizer.token())
 }
 
-fn key_for(request: &Request, whose: &str) -> String {
+fn build_cache_key(request: &Request, whose: &str) -> String {
     let mut key = request.path.clone();
     let decides = |name: &str| name != "token" && !TIMING_PARAMETERS.contains(&name);
     let parameters = request.query.iter().filter(|(name, _)| decides(name));
@@ -106,7 +106,7 @@ fn key_for(request: &Request, whose: &str) -> String {
     key + &token_suffix(whose)
 }
 
-/// Returns the suffix that every [`key`] of a token ends with.
+/// Returns the suffix that every [`forwarded_cache_key`] of a token ends with.
 pub(super) fn token_suffix(token: &str) -> String {
     format!("\0token={token}")
 }
@@ -121,31 +121,34 @@ mod tests {
     fn key_of(uri: &str) -> String {
         let uri = uri.parse().expect("a URI");
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None).expect("a good request");
-        key(&request)
+        forwarded_cache_key(&request)
     }
 
     fn unrestricted_authorizer() -> Authorizer {
         Authorizer::new(String::new())
     }
 
-    fn body(fill: u8) -> Vec<u8> {
+    fn filled_body(fill: u8) -> Vec<u8> {
         vec![fill; 100 * 1024]
     }
 
     #[test]
     fn a_body_is_encoded_once_per_index() {
         let encoded = BodyCache::default();
-        encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || body(1));
-        assert_eq!(encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || unreachable!("it is kept")), body(1));
-        assert_eq!(encoded.get_or_encode("a", 8, &unrestricted_authorizer(), || body(2)), body(2));
-        assert_eq!(encoded.get_or_encode("b", 8, &unrestricted_authorizer(), || body(3)), body(3));
+        encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || filled_body(1));
+        assert_eq!(
+            encoded.get_or_encode("a", 7, &unrestricted_authorizer(), || unreachable!("it is kept")),
+            filled_body(1)
+        );
+        assert_eq!(encoded.get_or_encode("a", 8, &unrestricted_authorizer(), || filled_body(2)), filled_body(2));
+        assert_eq!(encoded.get_or_encode("b", 8, &unrestricted_authorizer(), || filled_body(3)), filled_body(3));
     }
 
     #[test]
     fn the_cache_size_is_bounded() {
         let encoded = BodyCache::default();
         for number in 0..100 {
-            encoded.get_or_encode(&number.to_string(), 1, &unrestricted_authorizer(), || body(1));
+            encoded.get_or_encode(&number.to_string(), 1, &unrestricted_authorizer(), || filled_body(1));
         }
         let kept = encoded.lock();
         assert_eq!(kept.bytes, kept.bodies.iter().map(|(key, (_, body, _))| key.len() + body.len()).sum::<usize>());

@@ -3,12 +3,14 @@
 
 use agent_cluster::ServerError;
 use agent_cluster::acl::UnknownToken;
-use agent_cluster::ca::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential, names, validity};
+use agent_cluster::ca::{
+    EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential, agent_certificate_names, validity_from_now,
+};
 use agent_cluster::gossip::encode_key;
 use agent_core::ca::eligibility::{
     AUTO_ENCRYPT_URI, Applicant, EligibilityError, IssuingPolicy, check_auto_encrypt_token,
 };
-use agent_core::ca::enrollment::{AlternativeNames, Refusal, invite, readmit};
+use agent_core::ca::enrollment::{AlternativeNames, Refusal, readmit, store_invitation_op};
 use agent_core::digest::Digest;
 use agent_core::state::document::Content;
 use agent_core::state::{Command, Reply, State};
@@ -84,7 +86,8 @@ pub(crate) async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, E
     let credential = authorize(api, &authority.certificate, &request, &public_key).await?;
 
     let signer = SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
-    let mut names = names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
+    let mut names =
+        agent_certificate_names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
     let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
     match credential {
         Credential::Invitation => {
@@ -102,7 +105,7 @@ pub(crate) async fn answer(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, E
             }
         }
     }
-    let validity = validity(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
+    let validity = validity_from_now(api.env.clock.wall_ms(), api.limits.certificate_lifetime);
     let certificate = signer.sign(&public_key, &names, validity)?;
     tracing::info!(node = request.node, server = request.server, ?credential, "issued a certificate");
     let answer = EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain };
@@ -172,7 +175,7 @@ async fn redeem(
             return check_not_revoked(api, &request.node);
         };
         let content = Content { known: used, ..known.content };
-        let ops = vec![invite(invited.id, &content, known.index), readmit(&request.node)];
+        let ops = vec![store_invitation_op(invited.id, &content, known.index), readmit(&request.node)];
         let applied = api.server().write(Command::Documents(ops)).await?;
         match applied.reply {
             Reply::Bool(false) => barrier(api, Consistency::Default).await.map_err(unavailable_error)?,
@@ -216,7 +219,7 @@ async fn sign_for_https(
         // A replaced root stays trusted for one leaf TTL.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
         let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
-        return Ok(signer.sign(public_key, &names, validity(now_ms, lifetime))? + root.cross_signed.as_str());
+        return Ok(signer.sign(public_key, &names, validity_from_now(now_ms, lifetime))? + root.cross_signed.as_str());
     }
-    Ok(agent_ca.sign(public_key, &names, validity(now_ms, lifetime))?)
+    Ok(agent_ca.sign(public_key, &names, validity_from_now(now_ms, lifetime))?)
 }

@@ -19,7 +19,7 @@ use agent_runtime::telemetry::exposition::{Gauge, Labels};
 use super::Api;
 
 /// Gauges for the size of the catalog and the KV store.
-pub fn state_gauges(state: &State, datacenter: &str) -> Vec<Gauge> {
+pub(crate) fn state_gauges(state: &State, datacenter: &str) -> Vec<Gauge> {
     let labels = || vec![("datacenter".into(), datacenter.to_owned())];
     [
         ("state.kv_entries", state.kv.len()),
@@ -33,7 +33,7 @@ pub fn state_gauges(state: &State, datacenter: &str) -> Vec<Gauge> {
 
 /// Gauges for pool membership and gossip activity. The counters are cumulative. `refused_streams` counts the streams
 /// that were closed immediately because too many were open.
-pub fn gossip_pool_gauges(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<Gauge> {
+pub(crate) fn gossip_pool_gauges(stats: &Stats, counters: &Counters, refused_streams: u64) -> Vec<Gauge> {
     let Stats { members, failed, left, health_score, intent_queue, event_queue, query_queue, .. } = *stats;
     let labeled = |name: &'static str, label: &'static str, values: &[(&str, u64)]| -> Vec<Gauge> {
         let gauge = |(value, count): &(&str, u64)| Gauge {
@@ -90,7 +90,7 @@ pub fn gossip_pool_gauges(stats: &Stats, counters: &Counters, refused_streams: u
 }
 
 /// Gauges for this server's Raft progress and leader duties. `report` is set only on the leader.
-pub fn server_gauges(state: &State, stats: consensus::Stats, report: Option<&Report>) -> Vec<Gauge> {
+pub(crate) fn server_gauges(state: &State, stats: consensus::Stats, report: Option<&Report>) -> Vec<Gauge> {
     let leads = report.is_some();
     let with_ttl = || state.sessions.values().filter(|session| session.ttl_ms > 0).count();
     let mut gauges = vec![
@@ -107,7 +107,7 @@ pub fn server_gauges(state: &State, stats: consensus::Stats, report: Option<&Rep
 }
 
 /// Gauges for the WAN connections to servers in other datacenters.
-pub fn wan_connection_gauges(links: &[LinkView]) -> Vec<Gauge> {
+pub(crate) fn wan_connection_gauges(links: &[LinkView]) -> Vec<Gauge> {
     let gauges = links.iter().flat_map(|link| {
         let (server, figures) = link.name_and_metrics();
         figures.map(|(name, value)| Gauge {
@@ -121,7 +121,7 @@ pub fn wan_connection_gauges(links: &[LinkView]) -> Vec<Gauge> {
 
 /// Gauges for each site's connection and report, and for each hub connection. An offline site keeps its series until it
 /// is removed.
-pub fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
+pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
     let labeled = |metric: &'static str, label: &'static str, name: &str, value: u64| Gauge {
         name: metric.into(),
         labels: vec![(label.into(), name.to_owned())],
@@ -148,7 +148,7 @@ pub fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
 }
 
 /// Gauges for the seconds until each certificate in use expires; negative after expiry.
-pub fn certificate_gauges(api: &Api) -> Vec<Gauge> {
+pub(crate) fn certificate_gauges(api: &Api) -> Vec<Gauge> {
     let now_ms = api.env.clock.wall_ms();
     let gauge = |name, until_ms: UnixMs| unlabeled_gauge(name, ((until_ms as f64 - now_ms as f64) / 1000.0).floor());
     let (agent, https) = (api.agent_tls.expiry(), api.https_tls.expiry());
@@ -176,7 +176,7 @@ pub fn certificate_gauges(api: &Api) -> Vec<Gauge> {
 }
 
 /// Gauges for whether each template has an error. Templates with the same destination share a series.
-pub fn template_gauges(api: &Api) -> Vec<Gauge> {
+pub(crate) fn template_gauges(api: &Api) -> Vec<Gauge> {
     let mut failing = BTreeMap::<String, bool>::new();
     for state in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
         *failing.entry(state.destination.clone()).or_default() |= !state.all_errors().is_empty();
@@ -189,7 +189,7 @@ pub fn template_gauges(api: &Api) -> Vec<Gauge> {
 }
 
 /// Gauges for whether each resource has a shortage.
-pub fn shortage_gauges(api: &Api) -> impl Iterator<Item = Gauge> {
+pub(crate) fn shortage_gauges(api: &Api) -> impl Iterator<Item = Gauge> {
     let current = api.shortages.all();
     agent_core::shortage::Resource::ALL.into_iter().map(move |resource| Gauge {
         labels: vec![("resource".into(), resource.name().to_owned())],
@@ -198,7 +198,7 @@ pub fn shortage_gauges(api: &Api) -> impl Iterator<Item = Gauge> {
 }
 
 /// Gauges for the process's memory and tasks. Call inside a runtime; `status` is the content of `/proc/self/status`.
-pub fn process_gauges(status: &str) -> Vec<Gauge> {
+pub(crate) fn process_gauges(status: &str) -> Vec<Gauge> {
     let bytes = |field: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -212,7 +212,7 @@ pub fn process_gauges(status: &str) -> Vec<Gauge> {
 }
 
 /// Gauges for the metrics that plugins report, and for each plugin's status.
-pub fn plugin_gauges(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
+pub(crate) fn plugin_gauges(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
     let measured = plugins.check_metrics(current).into_iter().map(|PluginMetric { name, labels, value }| {
         let labels = labels.into_iter().map(|(label, value)| (label.into(), value)).collect();
         Gauge { name: name.into(), labels, value }
@@ -239,7 +239,7 @@ pub fn plugin_gauges(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<G
 }
 
 /// A gauge without labels.
-pub fn unlabeled_gauge(name: &'static str, value: f64) -> Gauge {
+pub(crate) fn unlabeled_gauge(name: &'static str, value: f64) -> Gauge {
     Gauge { name: name.into(), labels: Labels::new(), value }
 }
 

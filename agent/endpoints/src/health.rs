@@ -6,8 +6,8 @@ use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
 
 use super::ServerApi;
-use super::catalog::list::Subject;
-use super::catalog::{answer, list, listing, mark_cached, required_path_name};
+use super::catalog::list::ListSubject;
+use super::catalog::{catalog_response, list, listing, mark_cached, required_path_name};
 use super::read::{ReadOptions, read};
 use super::routes::{Reach, Route, route};
 use super::view::CheckView;
@@ -27,33 +27,33 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let listing = listing::parse(api, request, &options, Family::Checks).await?;
     let found = read(api, &options, || vec![Topic::Node(fold(name))], |state| listing.node_checks(state, name)).await?;
     let views: Vec<_> = found.value.iter().map(|check| CheckView::new(check)).collect();
-    Ok(answer(api, request, &found, &views))
+    Ok(catalog_response(api, request, &found, &views))
 }
 
 /// Lists the checks of a service's instances.
 async fn checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = Subject::ServiceChecks(fold(required_path_name(request, "service name")?));
+    let subject = ListSubject::ServiceChecks(fold(required_path_name(request, "service name")?));
     list(api, request, &options, Family::Checks, subject).await
 }
 
 /// Lists the checks in a state, which may be `any`.
 async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = Subject::ChecksInState(required_path_name(request, "check state")?.to_owned());
+    let subject = ListSubject::ChecksInState(required_path_name(request, "check state")?.to_owned());
     list(api, request, &options, Family::Checks, subject).await
 }
 
 /// Lists a service's instances with the checks that determine their health.
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = Subject::Health(fold(required_path_name(request, "service name")?));
+    let subject = ListSubject::Health(fold(required_path_name(request, "service name")?));
     Ok(mark_cached(request, list(api, request, &options, Family::Health, subject).await?))
 }
 
 /// Lists a service's mesh-capable instances.
 async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = Subject::MeshHealth(required_path_name(request, "service name")?.to_owned());
+    let subject = ListSubject::MeshHealth(required_path_name(request, "service name")?.to_owned());
     Ok(mark_cached(request, list(api, request, &options, Family::Health, subject).await?))
 }

@@ -1,7 +1,7 @@
 //! Resolves the token of a request before its handler runs. A blocking query is authorized again before it returns.
 
 use agent_cluster::acl::{DENIED, TokenPermissions, UnknownToken};
-use agent_core::acl::resolve::topics;
+use agent_core::acl::resolve::permission_change_topics;
 use agent_core::digest::Digest;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
@@ -10,11 +10,13 @@ use hyper::{Method, StatusCode};
 use tokio::time::Instant;
 
 use super::read::{Consistency, barrier};
-use super::routes::{Handler, LocalHandler, Reach, Route, RoutePermission, ServerHandler, check, remote_datacenter};
+use super::routes::{
+    Handler, LocalHandler, Reach, Route, RoutePermission, ServerHandler, check_route_access, remote_datacenter,
+};
 use super::{Api, ServerApi};
 
 /// The parameters that make a read wait for a change.
-const BLOCKING: [&str; 2] = ["index", "hash"];
+const BLOCKING_PARAMETERS: [&str; 2] = ["index", "hash"];
 
 /// Resolves the token of a request that this agent answers itself.
 pub(super) async fn identify_here(api: &Api, request: &mut Request, route: &Route) -> Result<(), ApiError> {
@@ -65,7 +67,7 @@ pub(super) async fn identify(api: &ServerApi, request: &mut Request, route: &Rou
 }
 
 /// Resolves a token as [`identify`] does, for an operation that runs in process and needs a valid token.
-pub(super) async fn authorizer(api: &ServerApi, token: &str) -> Result<Authorizer, ApiError> {
+pub(super) async fn resolve_authorizer(api: &ServerApi, token: &str) -> Result<Authorizer, ApiError> {
     if api.store.is_behind() {
         Box::pin(barrier(api, Consistency::Default)).await?;
     }
@@ -86,7 +88,7 @@ pub(super) async fn local_authorizer(api: &Api, token: &str) -> Result<Authorize
             (Some(recovery), _) => Some(recovery),
             (None, Api::Server(server)) => match Box::pin(server.permissions_at_leader(token)).await {
                 Some(found) => found?,
-                None => return authorizer(server, token).await,
+                None => return resolve_authorizer(server, token).await,
             },
             (None, Api::Client(client)) => client.permissions(token).await?,
         }));
@@ -148,7 +150,7 @@ fn apply_token_permissions(
 /// asks for the changes `since` an index. Combining old permissions with a newer index would hide newly readable
 /// records from all later requests.
 pub(super) fn is_authorized_twice(request: &Request) -> bool {
-    request.method == Method::GET && (request.has("since") || BLOCKING.iter().any(|name| request.has(name)))
+    request.method == Method::GET && (request.has("since") || BLOCKING_PARAMETERS.iter().any(|name| request.has(name)))
 }
 
 /// Runs a blocking query of the replicated state. The query returns as soon as its token's permissions change.
@@ -158,7 +160,7 @@ pub(super) async fn run_blocking_on_server(
     route: &Route,
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
-    let mut before = fingerprint(&request.authorizer);
+    let mut before = permissions_fingerprint(&request.authorizer);
     let mut result = tokio::select! {
         biased;
         result = handler(api, request) => Some(result),
@@ -167,12 +169,12 @@ pub(super) async fn run_blocking_on_server(
     // The permissions can change again during the repeated read, which waits for this server to catch up.
     loop {
         Box::pin(identify(api, request, route)).await?;
-        if let Some(result) = result.filter(|_| fingerprint(&request.authorizer) == before) {
+        if let Some(result) = result.filter(|_| permissions_fingerprint(&request.authorizer) == before) {
             return result;
         }
-        before = fingerprint(&request.authorizer);
+        before = permissions_fingerprint(&request.authorizer);
         stop_blocking(request);
-        check(api, request, route)?;
+        check_route_access(api, request, route)?;
         result = Some(handler(api, request).await);
     }
 }
@@ -184,21 +186,21 @@ pub(super) async fn run_blocking_locally(
     route: &Route,
     handler: LocalHandler,
 ) -> Result<Response, ApiError> {
-    let before = fingerprint(&request.authorizer);
+    let before = permissions_fingerprint(&request.authorizer);
     let result = handler(api, request).await;
     Box::pin(identify_here(api, request, route)).await?;
-    if fingerprint(&request.authorizer) == before {
+    if permissions_fingerprint(&request.authorizer) == before {
         return result;
     }
     stop_blocking(request);
-    check(api, request, route)?;
+    check_route_access(api, request, route)?;
     handler(api, request).await
 }
 
 /// Resolves when a token's permissions differ from those in its authorizer.
 pub(super) async fn permissions_changed(api: &ServerApi, authorizer: &Authorizer) {
     let Some(before) = authorizer.resolved() else { return std::future::pending().await };
-    let mut changed = api.store.watch(&topics(Some(&before.accessor)));
+    let mut changed = api.store.watch(&permission_change_topics(Some(&before.accessor)));
     while matches!(api.access.resolve_cached(&api.store, authorizer.token()), Ok(Some(now)) if now.mark == before.mark)
     {
         (&mut changed).await;
@@ -206,10 +208,10 @@ pub(super) async fn permissions_changed(api: &ServerApi, authorizer: &Authorizer
 }
 
 /// Returns a digest that identifies a token's permissions.
-pub(super) fn fingerprint(authorizer: &Authorizer) -> Option<Digest> {
+pub(super) fn permissions_fingerprint(authorizer: &Authorizer) -> Option<Digest> {
     authorizer.resolved().map(|token| token.mark)
 }
 
 fn stop_blocking(request: &mut Request) {
-    request.query.retain(|(name, _)| !BLOCKING.contains(&name.as_str()));
+    request.query.retain(|(name, _)| !BLOCKING_PARAMETERS.contains(&name.as_str()));
 }

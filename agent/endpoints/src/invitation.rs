@@ -4,11 +4,11 @@
 use std::fmt::Display;
 
 use agent_api::site::{InvitationRequest, InvitationView, timestamp};
-use agent_cluster::ca::creation::agent_ca;
+use agent_cluster::ca::creation::get_or_create_agent_ca;
 use agent_cluster::gossip::roster;
-use agent_cluster::wan::PORT_DISABLED;
+use agent_cluster::wan::PORT_DISABLED_ERROR;
 use agent_compat::duration;
-use agent_core::ca::enrollment::{StoredInvitation, invite, revoke};
+use agent_core::ca::enrollment::{StoredInvitation, revoke, store_invitation_op};
 use agent_core::ca::invitation::{Invitation, SERVERS_MAX, ServerEndpoint};
 use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
@@ -74,7 +74,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     }
     let ttl = invitation_options(&wanted).validate().map_err(bad_invitation_request)?;
     if is_for_datacenter && api.wan.port() == 0 {
-        return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
+        return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED_ERROR));
     }
     if api.servers.tls().has_files() && !is_for_datacenter {
         let why = "cannot invite an agent because this datacenter uses certificate files instead of the built-in CA: \
@@ -114,7 +114,7 @@ async fn store(
     if !wanted.site {
         let (server, site) = (wanted.server, wanted.wan);
         let stored = StoredInvitation { secret, server, site, until_ms, used_by: None, used_for: None };
-        return api.write(Command::Documents(vec![invite(id, &Content::new(stored), 0)])).await.map(drop);
+        return api.write(Command::Documents(vec![store_invitation_op(id, &Content::new(stored), 0)])).await.map(drop);
     }
     let stored = SiteInvitation {
         secret,
@@ -195,7 +195,8 @@ pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>
     {
         return Ok(authority);
     }
-    let authority = agent_ca(api.server()).await.map_err(|error| ApiError::internal(error.to_string()))?;
+    let authority =
+        get_or_create_agent_ca(api.server()).await.map_err(|error| ApiError::internal(error.to_string()))?;
     let certificate = CertificateDer::from_pem_slice(authority.certificate.as_bytes());
     certificate.map_err(|error| ApiError::internal(format!("the stored agent CA certificate is invalid: {error}")))
 }

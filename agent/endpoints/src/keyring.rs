@@ -64,18 +64,18 @@ fn encode_key_counts(keys: &BTreeMap<Key, usize>) -> BTreeMap<String, usize> {
 }
 
 async fn install(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    change(api, request, KeyOperation::Install).await
+    change_keyring(api, request, KeyOperation::Install).await
 }
 
 async fn use_key(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    change(api, request, KeyOperation::Use).await
+    change_keyring(api, request, KeyOperation::Use).await
 }
 
 async fn remove(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    change(api, request, KeyOperation::Remove).await
+    change_keyring(api, request, KeyOperation::Remove).await
 }
 
-async fn change(
+async fn change_keyring(
     api: &Api,
     request: &Request,
     operation: impl FnOnce(Key) -> KeyOperation,

@@ -170,7 +170,7 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     }
     // A single key is not filtered by ACLs, and clients use its index for check-and-set.
     let options = ReadOptions { index_min: 0, ..options };
-    let names = KeyLookupNames::new(key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
+    let names = KeyLookupNames::new(required_key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has("raw"), api.limits.pretty || request.has("pretty"));
     let ask = |state: &State| {
         let QueryResult { index, value } = names.look_up(|key| state.kv_get_ref(key), Option::is_none);
@@ -236,7 +236,7 @@ async fn changes(api: &ServerApi, request: &Request, options: &ReadOptions, sinc
 }
 
 async fn recurse(api: &ServerApi, request: &Request, options: &ReadOptions) -> Result<Response, ApiError> {
-    if let Some(since) = uint(request, "since")? {
+    if let Some(since) = parse_uint_parameter(request, "since")? {
         return Box::pin(changes(api, request, options, since)).await;
     }
     let names = KeyLookupNames::new(request.rest(), |prefix| require_list_permission(api, request, prefix))?;
@@ -266,11 +266,11 @@ fn raw_value_response(value: Vec<u8>) -> Response {
 
 async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
-    let key = key(request)?;
+    let key = required_key(request)?;
     check_conflict(request, &["cas", "acquire", "release"])?;
-    let flags = uint(request, "flags")?.unwrap_or(0);
+    let flags = parse_uint_parameter(request, "flags")?.unwrap_or(0);
     let write = KvWrite { key: key.to_owned(), value: Arc::from(&request.body[..]), flags };
-    let op = if let Some(index) = uint(request, "cas")? {
+    let op = if let Some(index) = parse_uint_parameter(request, "cas")? {
         KvOp::Cas { write, index }
     } else if let Some(session) = request.parameter("acquire") {
         KvOp::Lock { write, session: session.to_owned() }
@@ -289,8 +289,8 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let op = if request.has("recurse") {
         KvOp::DeleteTree { prefix: path.to_owned() }
     } else {
-        let key = key(request)?.to_owned();
-        match uint(request, "cas")? {
+        let key = required_key(request)?.to_owned();
+        match parse_uint_parameter(request, "cas")? {
             Some(index) => KvOp::DeleteCas { key, index },
             None => KvOp::Delete { key },
         }
@@ -307,7 +307,7 @@ async fn apply(api: &ServerApi, request: &Request, op: KvOp) -> Result<Response,
     Ok(Response::json(request, api.limits.pretty, &happened))
 }
 
-fn key(request: &Request) -> Result<&str, ApiError> {
+fn required_key(request: &Request) -> Result<&str, ApiError> {
     match request.rest() {
         "" => Err(ApiError::bad_request("Missing key name")),
         key => Ok(key),
@@ -323,7 +323,7 @@ fn check_conflict(request: &Request, names: &[&str]) -> Result<(), ApiError> {
 }
 
 /// Parses an unsigned integer parameter. As in Consul, an invalid value is a 500.
-pub(super) fn uint(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {
+pub(super) fn parse_uint_parameter(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {
     request.parameter(name).map(|text| parse_uint(text).map_err(ApiError::internal)).transpose()
 }
 

@@ -82,7 +82,7 @@ use hyper::header::HeaderValue;
 
 pub use agent::process::gauges_now;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
-pub use encoded::{BodyCache, key as question_of};
+pub use encoded::{BodyCache, forwarded_cache_key as question_of};
 pub use fleet::site::node_status::run as report_node_status;
 pub use limits::{Limits, MeshSwitches};
 pub use lists::ListCache;
@@ -98,19 +98,19 @@ pub async fn handle(api: &Api, mut request: Request) -> Response {
 
 /// Serves a borrowed request, which keeps the future of a blocking query small.
 pub async fn respond(api: &Api, request: &mut Request) -> Response {
-    let Some(id) = RequestId::generate() else { return finish(api, request).await };
-    let mut response = id.scope(finish(api, request)).await;
+    let Some(id) = RequestId::generate() else { return dispatch_and_finalize(api, request).await };
+    let mut response = id.scope(dispatch_and_finalize(api, request)).await;
     response.set_header("x-lictor-request-id", &id.to_string());
     response
 }
 
 /// Adds to a request the client agent's settings that a server needs in order to answer on the client's behalf.
-pub fn prepare_for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
+pub(crate) fn prepare_for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
     mesh::settings::forward_default_policy(api, request);
     request
 }
 
-async fn finish(api: &Api, request: &mut Request) -> Response {
+async fn dispatch_and_finalize(api: &Api, request: &mut Request) -> Response {
     let started = tokio::time::Instant::now();
     let (mut response, route) = routes::dispatch(api, request).await;
     ui::scope::hide_secret(request, &mut response);
@@ -120,7 +120,7 @@ async fn finish(api: &Api, request: &mut Request) -> Response {
         response.set_header(name, value);
     }
     let ms = started.elapsed().as_secs_f64() * 1000.0;
-    api.metrics.http(&request.method, route, ms);
+    api.metrics.record_http_request(&request.method, route, ms);
     tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.peer_label(), latency = %format!("{ms:.3}ms"), "Request finished");
     response
 }

@@ -37,7 +37,7 @@ struct ServerView {
     voter: bool,
 }
 
-fn servers(consensus: &Consensus) -> Vec<ServerView> {
+fn server_views(consensus: &Consensus) -> Vec<ServerView> {
     let leader = consensus.known_leader().map(|server| server.id);
     let view = |server: agent_raft::Server| ServerView {
         leader: leader.as_ref() == Some(&server.id),
@@ -51,7 +51,7 @@ fn servers(consensus: &Consensus) -> Vec<ServerView> {
 }
 
 async fn raft_configuration(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let configuration = Configuration { servers: servers(&api.consensus), index: 0 };
+    let configuration = Configuration { servers: server_views(&api.consensus), index: 0 };
     Ok(Response::json(request, api.limits.pretty, &configuration))
 }
 
@@ -80,14 +80,14 @@ async fn raft_remove_peer(api: &ServerApi, request: &Request) -> Result<Response
     if known.len() < 2 {
         return Err(ApiError::internal("could not remove the server: it is the only server in the datacenter"));
     }
-    change(api, &Change::Remove(server.id.clone())).await?;
+    change_raft_configuration(api, &Change::Remove(server.id.clone())).await?;
     Ok(Response::empty(StatusCode::OK))
 }
 
 /// Transfers leadership to the server named by `id`, or else to the most up-to-date server.
 async fn transfer_leader(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let to = request.parameter("id").filter(|id| !id.is_empty()).map(str::to_owned);
-    change(api, &Change::Transfer(to)).await?;
+    change_raft_configuration(api, &Change::Transfer(to)).await?;
     Ok(Response::json(request, api.limits.pretty, &TransferLeaderResponse { success: true }))
 }
 
@@ -97,6 +97,6 @@ struct TransferLeaderResponse {
     success: bool,
 }
 
-async fn change(api: &ServerApi, change: &Change) -> Result<(), ApiError> {
+async fn change_raft_configuration(api: &ServerApi, change: &Change) -> Result<(), ApiError> {
     api.consensus.change(change).await.map_err(|error| ApiError::internal(error.to_string()))
 }

@@ -60,7 +60,8 @@ impl OwnApi {
             return None;
         }
         let token = server.access.resolve_cached(&server.store, &secret).ok().flatten();
-        let permissions = agent_core::acl::resolve::topics(token.as_ref().map(|token| token.accessor.as_str()));
+        let permissions =
+            agent_core::acl::resolve::permission_change_topics(token.as_ref().map(|token| token.accessor.as_str()));
         Some(server.store.watch(&[topics, &permissions].concat()))
     }
 
@@ -111,7 +112,7 @@ impl OwnApi {
 
     async fn send_as_agent(&self, mut request: Request) -> Result<Response, ApiError> {
         match &*self.api {
-            Api::Server(server) => match Box::pin(server.forward_to_substitute(&request)).await {
+            Api::Server(server) => match Box::pin(server.forward_during_disk_fault(&request)).await {
                 Some(answered) => answered,
                 None => Ok(respond_to_agent(Arc::clone(server), request).await),
             },

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_cluster::views::wire::NEEDS_LEADER;
+use agent_cluster::views::wire::NEEDS_LEADER_PARAMETER;
 use agent_compat::duration;
 use agent_compat::go::parse_uint;
 use agent_core::state::tables::Index;
@@ -107,7 +107,7 @@ impl ReadOptions {
         let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let filter = request.parameter("filter").unwrap_or_default().to_owned();
         let index_min = request.authorizer.resolved().map_or(0, |token| token.modify_index);
-        let needs_leader = index > 0 && consistency != Consistency::Stale && request.has(NEEDS_LEADER);
+        let needs_leader = index > 0 && consistency != Consistency::Stale && request.has(NEEDS_LEADER_PARAMETER);
         Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter, needs_leader })
     }
 }
@@ -116,7 +116,7 @@ impl ReadOptions {
 ///
 /// # Errors
 /// 400 for a namespace or partition other than `default`.
-pub fn check_namespace(request: &Request) -> Result<(), ApiError> {
+pub(crate) fn check_namespace(request: &Request) -> Result<(), ApiError> {
     for (name, what) in [("ns", "Namespaces are"), ("partition", "Partitions are")] {
         if request.parameter(name).is_some_and(|value| !matches!(value, "" | "default")) {
             let text = format!("Bad request: Invalid query parameter: {name:?} - {what} a Consul Enterprise feature");

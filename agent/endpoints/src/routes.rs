@@ -55,7 +55,7 @@ pub enum BodyLimit {
     Txn,
     /// The limit for a snapshot archive. A large archive is streamed.
     Snapshot,
-    /// [`OTHER_BYTES_MAX`].
+    /// [`DEFAULT_BODY_BYTES_MAX`].
     Other,
 }
 
@@ -63,7 +63,7 @@ pub enum BodyLimit {
 pub const SNAPSHOT_BYTES_MAX: usize = 63 << 20;
 
 /// The body size limit for routes without a limit of their own, in bytes.
-pub const OTHER_BYTES_MAX: usize = 1024 * 1024;
+pub const DEFAULT_BODY_BYTES_MAX: usize = 1024 * 1024;
 
 /// The ACL permission that is checked before the handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl Route {
     }
 
     /// Requires the `agent` permission for the responding agent.
-    pub const fn needs_agent(mut self, access: Access) -> Route {
+    pub(crate) const fn needs_agent(mut self, access: Access) -> Route {
         self.right = RoutePermission::OwnAgent(access);
         self
     }
@@ -132,7 +132,7 @@ impl Route {
     }
 
     /// Sets where the request is served.
-    pub const fn with_reach(mut self, reach: Reach) -> Route {
+    pub(crate) const fn with_reach(mut self, reach: Reach) -> Route {
         self.reach = reach;
         self
     }
@@ -167,7 +167,7 @@ macro_rules! route {
 pub(crate) use route;
 
 /// The route tables of all endpoint families.
-const FAMILIES: &[&[Route]] = &[
+const ROUTE_TABLES: &[&[Route]] = &[
     acl::ROUTES,
     acl::MANAGEMENT_ROUTES,
     agent::check::ROUTES,
@@ -212,12 +212,12 @@ const FAMILIES: &[&[Route]] = &[
 ];
 
 /// The route tables of the service mesh.
-const MESH: &[&[Route]] = super::mesh::ROUTES;
+const MESH_ROUTE_TABLES: &[&[Route]] = super::mesh::ROUTES;
 
 /// The routes that share one path pattern, one per method.
 #[derive(Default)]
 struct Endpoint {
-    /// The index of the endpoint's metric name in [`names`].
+    /// The index of the endpoint's metric name in [`route_metric_names`].
     place: usize,
     routes: Vec<&'static Route>,
 }
@@ -229,7 +229,7 @@ const REDIRECT: usize = 1;
 const UNKNOWN: usize = 2;
 const UI: usize = 3;
 
-struct Table {
+struct RouteTable {
     names: Vec<&'static str>,
     exact: BTreeMap<&'static str, Endpoint>,
     /// The endpoints with prefix patterns: [`BUSIEST_PREFIXES`] first, then the rest from longest to shortest.
@@ -241,9 +241,9 @@ struct Table {
 /// The prefixes with the most traffic, which are matched first. No other pattern starts with one of them.
 const BUSIEST_PREFIXES: [&str; 3] = ["/v1/kv/", "/v1/health/service/", "/v1/catalog/service/"];
 
-static TABLE: LazyLock<Table> = LazyLock::new(|| {
+static TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
     let mut by_pattern: BTreeMap<&'static str, Endpoint> = BTreeMap::new();
-    for route in FAMILIES.iter().chain(MESH).copied().flatten() {
+    for route in ROUTE_TABLES.iter().chain(MESH_ROUTE_TABLES).copied().flatten() {
         by_pattern.entry(route.pattern).or_default().routes.push(route);
     }
     let mut names = UNROUTED_NAMES.to_vec();
@@ -260,17 +260,17 @@ static TABLE: LazyLock<Table> = LazyLock::new(|| {
             std::cmp::Reverse(pattern.len()),
         )
     });
-    Table { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST_PREFIXES.len() }
+    RouteTable { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST_PREFIXES.len() }
 });
 
 /// Returns the metric names of routes, indexed by the value that [`dispatch`] returns.
-pub fn names() -> &'static [&'static str] {
+pub fn route_metric_names() -> &'static [&'static str] {
     &TABLE.names
 }
 
 /// Returns all routes.
 pub fn all() -> impl Iterator<Item = &'static Route> {
-    FAMILIES.iter().chain(MESH).copied().flatten()
+    ROUTE_TABLES.iter().chain(MESH_ROUTE_TABLES).copied().flatten()
 }
 
 fn find(path: &str) -> Option<(&'static str, &'static Endpoint)> {
@@ -285,11 +285,11 @@ fn find(path: &str) -> Option<(&'static str, &'static Endpoint)> {
 }
 
 /// Returns the route for a method and decoded path.
-pub fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
+pub(crate) fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
     find(path)?.1.routes.iter().copied().find(|route| route.method == *method)
 }
 
-/// Routes and serves a request. Also returns the index of the route's name in [`names()`].
+/// Routes and serves a request. Also returns the index of the route's name in [`route_metric_names()`].
 pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
     if api.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return (
@@ -340,7 +340,7 @@ fn is_source_allowed(api: &Api, request: &Request) -> bool {
 }
 
 /// Serves a forwarded request. The forwarding agent has already applied its source restrictions and blocked endpoints.
-pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Response {
+pub(crate) async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Response {
     let Some((pattern, endpoint)) = find(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
     request.rest_at = pattern.len();
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
@@ -379,7 +379,9 @@ pub async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Respo
 /// Serves a peer's request for exported services.
 async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
     match (route.reach, route.handler) {
-        (Reach::Peers, Handler::Server(handler)) => super::mesh::exported::answer(api, request, handler, peer).await,
+        (Reach::Peers, Handler::Server(handler)) => {
+            super::mesh::exported::answer_peer_query(api, request, handler, peer).await
+        }
         _ => Err(ApiError::denied()),
     }
 }
@@ -393,7 +395,7 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
     match (route.handler, api) {
         (Handler::Here(handler), api) => {
             identify_here(api, request, route).await?;
-            match check(api, request, route)? {
+            match check_route_access(api, request, route)? {
                 None if api.access.settings.enabled && identify::is_authorized_twice(request) => {
                     Box::pin(identify::run_blocking_locally(api, request, route, handler)).await
                 }
@@ -404,7 +406,7 @@ async fn answer(api: &Api, request: &mut Request, route: &Route) -> Result<Respo
         (Handler::Member(handler), Api::Server(server)) => answer_as_member(server, request, route, handler).await,
         (Handler::Member(handler), Api::Client(client)) => {
             identify_here(api, request, route).await?;
-            match check(api, request, route)? {
+            match check_route_access(api, request, route)? {
                 None => handler(api, request).await,
                 Some(_) => Box::pin(client.forward_to_server(request)).await,
             }
@@ -440,7 +442,7 @@ async fn forward_while_disk_unwritable(
     handler: ServerHandler,
     failed: Option<Result<Response, ApiError>>,
 ) -> Result<Response, ApiError> {
-    match api.forward_to_substitute(request).await.or(failed) {
+    match api.forward_during_disk_fault(request).await.or(failed) {
         Some(answered) => answered,
         None => answer_at_server(api, request, route, handler).await,
     }
@@ -473,7 +475,7 @@ async fn answer_as_member(
     handler: MemberHandler,
 ) -> Result<Response, ApiError> {
     identify::identify_as_member(api, request, route).await?;
-    match check(api, request, route)? {
+    match check_route_access(api, request, route)? {
         None => handler(api, request).await,
         Some(datacenter) => Box::pin(api.forward_to_datacenter(datacenter, request)).await,
     }
@@ -486,7 +488,7 @@ async fn answer_at_server(
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
     identify(api, request, route).await?;
-    if let Some(datacenter) = check(api, request, route)? {
+    if let Some(datacenter) = check_route_access(api, request, route)? {
         if subscription::applies_to(request) {
             return Box::pin(subscription::read(ForwardTarget::Datacenter(api, datacenter), request)).await;
         }
@@ -499,7 +501,7 @@ async fn answer_at_server(
         return Box::pin(api.forward_to_datacenter(primary, request)).await;
     }
     if route.reach == Reach::Primary
-        && let Some(primary) = belongs_to(api, request)
+        && let Some(primary) = remote_owner_datacenter(api, request)
     {
         return Box::pin(api.forward_to_datacenter(&primary, request)).await;
     }
@@ -515,7 +517,7 @@ async fn answer_at_server(
 }
 
 /// Returns the remote datacenter that owns the record being written, if any.
-fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
+fn remote_owner_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
     if !request.path.starts_with("/v1/acl/") {
         return super::mesh::replication::forwarding_datacenter(api, request);
     }
@@ -523,7 +525,11 @@ fn belongs_to(api: &ServerApi, request: &Request) -> Option<String> {
 }
 
 /// Checks the route's permission, and returns the remote datacenter that the request is for, if any.
-pub(super) fn check<'a>(api: &AgentApi, request: &'a Request, route: &Route) -> Result<Option<&'a str>, ApiError> {
+pub(super) fn check_route_access<'a>(
+    api: &AgentApi,
+    request: &'a Request,
+    route: &Route,
+) -> Result<Option<&'a str>, ApiError> {
     if named_peer(request).is_some() && route.reach != Reach::Peers {
         let why = format!("{} does not support cluster peering: remove the ?peer= parameter", route.pattern);
         return Err(ApiError::bad_request(why));

@@ -119,23 +119,23 @@ fn decode_session(api: &ServerApi, agent: &str, body: &Value) -> Result<Session,
     let session = Session {
         name: fields.string("Name")?,
         node: node?,
-        node_checks: node_checks(&fields)?,
-        service_checks: service_checks(&fields)?,
-        lock_delay_ms: lock_delay_ms(&fields)?,
+        node_checks: decode_node_checks(&fields)?,
+        service_checks: decode_service_checks(&fields)?,
+        lock_delay_ms: decode_lock_delay_ms(&fields)?,
         ttl: fields.string("TTL")?,
         ..Session::default()
     };
-    let behavior = behavior(&fields)?;
+    let behavior = decode_behavior(&fields)?;
     if session.node.is_empty() {
         return Err(ApiError::internal("Must provide Node"));
     }
-    let ttl_ms = ttl_ms(api, &session.ttl)?;
+    let ttl_ms = parse_ttl_ms(api, &session.ttl)?;
     Ok(Session { behavior: behavior.map_err(ApiError::internal)?, ttl_ms, ..session })
 }
 
 /// Decodes `Behavior`. The outer error reports a wrong JSON type, and the inner error an invalid value. Consul returns
 /// a different HTTP status for each.
-fn behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String>, ApiError> {
+fn decode_behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String>, ApiError> {
     let text = match fields.get("Behavior") {
         None => "",
         Some(Value::String(text)) => text.as_str(),
@@ -152,9 +152,9 @@ fn behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String>, ApiE
 /// disables all node checks, because clients that know only `Checks` have no other way to disable them.
 ///
 /// The stored session has no field for `Checks`, so its IDs are appended a second time for [`SessionView`].
-fn node_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
-    let old = check_list(fields, "Checks", "[]types.CheckID")?;
-    let node_checks = check_list(fields, "NodeChecks", "[]string")?;
+fn decode_node_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
+    let old = decode_check_list(fields, "Checks", "[]types.CheckID")?;
+    let node_checks = decode_check_list(fields, "NodeChecks", "[]string")?;
     if old.as_ref().is_some_and(Vec::is_empty) {
         return Ok(Vec::new());
     }
@@ -174,7 +174,7 @@ fn without_duplicates(mut ids: Vec<String>) -> Vec<String> {
 }
 
 /// Reads an optional list. `null` is an empty list.
-fn check_list(fields: &Fields<'_>, name: &str, go_type: &str) -> Result<Option<Vec<String>>, ApiError> {
+fn decode_check_list(fields: &Fields<'_>, name: &str, go_type: &str) -> Result<Option<Vec<String>>, ApiError> {
     match fields.get(name) {
         None => Ok(fields.is_null(name).then(Vec::new)),
         Some(Value::Array(_)) => Ok(Some(fields.strings(name)?)),
@@ -183,7 +183,7 @@ fn check_list(fields: &Fields<'_>, name: &str, go_type: &str) -> Result<Option<V
 }
 
 /// Decodes `ServiceChecks`: objects with an `ID`, or bare IDs, which Consul's documentation long showed.
-fn service_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
+fn decode_service_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     let items = fields.list("ServiceChecks", "[]structs.ServiceCheck")?;
     let id = |item: &Value| match item {
         Value::String(id) => Ok(id.clone()),
@@ -196,7 +196,7 @@ fn service_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
 }
 
 /// Decodes `LockDelay`: a duration string, or a number whose unit is inferred from its magnitude.
-fn lock_delay_ms(fields: &Fields<'_>) -> Result<u64, ApiError> {
+fn decode_lock_delay_ms(fields: &Fields<'_>) -> Result<u64, ApiError> {
     let nanoseconds = match fields.get("LockDelay") {
         None => return Ok(LOCK_DELAY_MS_DEFAULT),
         Some(Value::String(text)) => {
@@ -211,7 +211,7 @@ fn lock_delay_ms(fields: &Fields<'_>) -> Result<u64, ApiError> {
     Ok(milliseconds(nanoseconds))
 }
 
-fn ttl_ms(api: &ServerApi, text: &str) -> Result<u64, ApiError> {
+fn parse_ttl_ms(api: &ServerApi, text: &str) -> Result<u64, ApiError> {
     if text.is_empty() {
         return Ok(0);
     }
@@ -269,17 +269,17 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         node => node,
     };
     let found = read(api, &options, || vec![Topic::SESSIONS], |state| state.node_sessions(node)).await?;
-    Ok(found.json(api, request, &views(request, &found.value)))
+    Ok(found.json(api, request, &readable_session_views(request, &found.value)))
 }
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let found = read(api, &options, || vec![Topic::SESSIONS], agent_core::state::State::session_list).await?;
-    Ok(found.json(api, request, &views(request, &found.value)))
+    Ok(found.json(api, request, &readable_session_views(request, &found.value)))
 }
 
 /// Returns views of the sessions that the token may read.
-fn views<'a>(request: &Request, sessions: &'a [Arc<Session>]) -> Vec<SessionView<'a>> {
+fn readable_session_views<'a>(request: &Request, sessions: &'a [Arc<Session>]) -> Vec<SessionView<'a>> {
     let readable = |session: &&Arc<Session>| request.authorizer.allows(Access::Read, Resource::Session(&session.node));
     sessions.iter().filter(readable).map(|session| SessionView::new(session)).collect()
 }
@@ -314,7 +314,7 @@ mod tests {
         for (text, expected) in cases {
             let body: Value = serde_json::from_str(text).expect("JSON");
             let fields = Fields::open_any(&body, Source::Http, "a session").expect("an object");
-            assert_eq!(node_checks(&fields).expect("lists"), expected, "{text}");
+            assert_eq!(decode_node_checks(&fields).expect("lists"), expected, "{text}");
         }
     }
 
@@ -322,6 +322,6 @@ mod tests {
     fn service_checks_accept_objects_or_ids() {
         let body = json!({"ServiceChecks": [{"ID": "a"}, "b", {"ID": "c", "Namespace": "default"}]});
         let fields = Fields::open_any(&body, Source::Http, "a session").expect("an object");
-        assert_eq!(service_checks(&fields).expect("checks"), ["a", "b", "c"]);
+        assert_eq!(decode_service_checks(&fields).expect("checks"), ["a", "b", "c"]);
     }
 }

@@ -22,7 +22,7 @@ async fn responses_to_recorded_requests_match_consul() {
         let api = synced_api().await;
         let Api::Server(server) = &*api else { unreachable!("it is a server's") };
         server.consensus.write(raise_level_command(&server.store.snapshot(), LEVEL)).await.expect("it leads");
-        differences.extend(cases::http::replay(&file, async |request| answer(&api, request).await).await);
+        differences.extend(cases::http::replay(&file, async |request| replay_request(&api, request).await).await);
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
@@ -101,7 +101,7 @@ async fn metrics_are_served_as_json_and_for_prometheus() {
     assert_eq!(text.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
 }
 
-async fn answer(api: &Api, request: cases::http::Request) -> real::http::Response {
+async fn replay_request(api: &Api, request: cases::http::Request) -> real::http::Response {
     let cases::http::Request { method, path, body } = request;
     let method = Method::from_bytes(method.as_bytes()).expect("a method");
     let response = match Request::new(method, &path.parse().expect("a URI"), &HeaderMap::new(), body.into(), None) {

@@ -37,7 +37,7 @@ const STREAM_QUERIES_MAX: usize = 64;
 
 /// The wait time of each blocking query. When it expires, a keep-alive event shows proxies that the connection is
 /// alive.
-const WAIT: Duration = Duration::from_secs(25);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(25);
 
 /// The backoff after a query that returned immediately without a change, which prevents a busy loop.
 const UNCHANGED_BACKOFF: Duration = Duration::from_secs(1);
@@ -82,7 +82,7 @@ impl StreamedQuery {
 
     /// Builds the next request. It does not block if the index is zero.
     fn request(&self, asker: &StreamClient) -> Result<Request, ApiError> {
-        let mut call = self.call.clone().blocking(self.index, WAIT);
+        let mut call = self.call.clone().blocking(self.index, BLOCKING_QUERY_WAIT);
         if self.is_prefix {
             call = call.with("since", self.index.to_string());
         }
@@ -135,13 +135,13 @@ pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -
     };
     let mut first = Vec::new();
     for question in questions.iter_mut().filter(|question| question.index == 0) {
-        match answer(&api, question, &asker).await {
+        match run_query_once(&api, question, &asker).await {
             Ok(news) => first.push((question.name.clone(), news)),
             Err(response) => return response,
         }
     }
     let places: Vec<u64> = questions.iter().map(|question| question.index).collect();
-    let first: Vec<Bytes> = first.iter().map(|(name, news)| event(&places, name, news.as_deref())).collect();
+    let first: Vec<Bytes> = first.iter().map(|(name, news)| encode_event(&places, name, news.as_deref())).collect();
     let first = stream::iter(first);
     let mut response = Response::stream(match questions.len() {
         1 => Chunks::new(first.chain(single_query_events(api, questions.remove(0), asker))),
@@ -159,7 +159,11 @@ pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -
 }
 
 /// Runs the query once and advances its index. Returns `None` if nothing changed, and the JSON text `null` for a 404.
-async fn answer(api: &Api, question: &mut StreamedQuery, asker: &StreamClient) -> Result<Option<Bytes>, Response> {
+async fn run_query_once(
+    api: &Api,
+    question: &mut StreamedQuery,
+    asker: &StreamClient,
+) -> Result<Option<Bytes>, Response> {
     let mut request = question.request(asker).map_err(|error| error.response())?;
     let response = respond_within_memory(api, &mut request).await;
     let index = response.headers.get(&names::INDEX).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
@@ -193,9 +197,13 @@ async fn answer(api: &Api, question: &mut StreamedQuery, asker: &StreamClient) -
 }
 
 /// Fetches the next result, and backs off if the query returns immediately without a change.
-async fn next(api: &Api, question: &mut StreamedQuery, asker: &StreamClient) -> Result<Option<Bytes>, Response> {
+async fn fetch_next_result(
+    api: &Api,
+    question: &mut StreamedQuery,
+    asker: &StreamClient,
+) -> Result<Option<Bytes>, Response> {
     let started = Instant::now();
-    let answered = answer(api, question, asker).await;
+    let answered = run_query_once(api, question, asker).await;
     let has_no_news = match &answered {
         Ok(news) => news.is_none(),
         Err(response) => response.status.is_server_error(),
@@ -228,8 +236,8 @@ fn single_query_events(
 
 /// Runs a query once, on behalf of all streams that wait for its next event.
 async fn fetch_next_event(api: Arc<Api>, mut question: StreamedQuery, asker: StreamClient) -> StreamEvent {
-    let answered = next(&api, &mut question, &asker).await;
-    let (event, goes_on) = event_of(&[question.index], &question.name, answered);
+    let answered = fetch_next_result(&api, &mut question, &asker).await;
+    let (event, goes_on) = result_to_event(&[question.index], &question.name, answered);
     StreamEvent { place: question.index, event, goes_on }
 }
 
@@ -245,7 +253,7 @@ async fn send_multiplexed_events(
     let ask = |asked: &mut JoinSet<_>, place: usize, mut question: StreamedQuery| {
         let (api, asker) = (Arc::clone(&api), asker.clone());
         asked.spawn(async move {
-            let answered = next(&api, &mut question, &asker).await;
+            let answered = fetch_next_result(&api, &mut question, &asker).await;
             (place, question, answered)
         });
     };
@@ -260,7 +268,7 @@ async fn send_multiplexed_events(
         };
         let Some(Ok((place, question, answered))) = done else { return };
         places[place] = question.index;
-        let (event, goes_on) = event_of(&places, &question.name, answered);
+        let (event, goes_on) = result_to_event(&places, &question.name, answered);
         if sender.send(event).await.is_err() || !goes_on {
             return;
         }
@@ -269,12 +277,13 @@ async fn send_multiplexed_events(
 }
 
 /// Converts a result to an event, and returns whether the stream continues.
-fn event_of(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response>) -> (Bytes, bool) {
+fn result_to_event(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response>) -> (Bytes, bool) {
     match answered {
-        Ok(news) => (event(places, name, news.as_deref()), true),
-        Err(response) if response.status.is_server_error() => (event(places, name, None), true),
+        Ok(news) => (encode_event(places, name, news.as_deref()), true),
+        Err(response) if response.status.is_server_error() => (encode_event(places, name, None), true),
         Err(response) => {
-            let refused = [&b"event: error\n"[..], &data(response.whole().trim_ascii_end()), b"\n"].concat();
+            let refused =
+                [&b"event: error\n"[..], &encode_data_lines(response.whole().trim_ascii_end()), b"\n"].concat();
             (Bytes::from(refused), false)
         }
     }
@@ -282,7 +291,7 @@ fn event_of(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response
 
 /// Encodes an event whose ID lists the indexes of all queries. Without `news`, the event has only the ID and acts as a
 /// keep-alive.
-fn event(places: &[u64], name: &str, news: Option<&[u8]>) -> Bytes {
+fn encode_event(places: &[u64], name: &str, news: Option<&[u8]>) -> Bytes {
     let mut event = String::from("id: ");
     for (number, place) in places.iter().enumerate() {
         event.push_str(if number > 0 { "," } else { "" });
@@ -294,14 +303,14 @@ fn event(places: &[u64], name: &str, news: Option<&[u8]>) -> Bytes {
         if !name.is_empty() {
             event.extend([b"event: ", name.as_bytes(), b"\n"].concat());
         }
-        event.extend(data(news));
+        event.extend(encode_data_lines(news));
     }
     event.push(b'\n');
     event.into()
 }
 
 /// Encodes text as `data:` lines. Events cannot contain carriage returns, so each is treated as a line break.
-fn data(text: &[u8]) -> Vec<u8> {
+fn encode_data_lines(text: &[u8]) -> Vec<u8> {
     let lines = text.split(|byte| *byte == b'\n');
     let lines = lines.flat_map(|line| line.strip_suffix(b"\r").unwrap_or(line).split(|byte| *byte == b'\r'));
     lines.flat_map(|line| [b"data: ", line, b"\n"].concat()).collect()

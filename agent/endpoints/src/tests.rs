@@ -14,7 +14,7 @@ use agent_cluster::wan::Wan;
 use agent_cluster::wan::fleet::{Fleet, FleetDeps, FleetSettings};
 use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::local::SyncResult;
-use agent_core::local::anti_entropy::Remote;
+use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::local::{Definitions, Settings};
 use agent_core::state::command::Register;
 use agent_core::state::tables::{AutopilotConfig, Check, Index, Node, SessionId, Status};
@@ -42,7 +42,7 @@ use super::*;
 
 #[tokio::test]
 async fn a_client_disconnect_cancels_its_blocking_query() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = put(&api, "a", "1").await;
     let (mut client, server) = connect(&api).await;
     client.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -63,7 +63,7 @@ async fn a_client_disconnect_cancels_its_blocking_query() {
 
 #[tokio::test]
 async fn a_body_that_is_too_large_is_refused_and_the_connection_closed() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let (mut client, server) = connect(&api).await;
     client.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600000\r\n\r\n").await.unwrap();
 
@@ -77,7 +77,7 @@ async fn a_body_that_is_too_large_is_refused_and_the_connection_closed() {
 
 #[tokio::test]
 async fn request_lines_with_unescaped_characters_are_accepted() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     put(&api, "a%23%22", "it").await;
     let (mut client, server) = connect(&api).await;
     for _ in 0..2 {
@@ -92,7 +92,7 @@ async fn request_lines_with_unescaped_characters_are_accepted() {
 
 #[tokio::test]
 async fn renewing_a_session_with_a_ttl_notifies_the_timers() {
-    let World { api, mut renewals } = world().await;
+    let ApiFixture { api, mut renewals } = unsynced_fixture().await;
     let created = send(&api, Method::PUT, "/v1/session/create", &[], br#"{"TTL":"10s"}"#).await;
     let created: Value = serde_json::from_slice(created.whole()).unwrap();
     let id = created["ID"].as_str().unwrap();
@@ -105,7 +105,7 @@ async fn renewing_a_session_with_a_ttl_notifies_the_timers() {
 
 #[tokio::test]
 async fn a_read_falls_back_to_the_normalized_key() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     put(&api, "config/app/data", "clean").await;
     let get = async |path: &str| {
         let response = get(Arc::clone(&api), format!("/v1/kv/{path}")).await;
@@ -124,7 +124,7 @@ async fn a_read_falls_back_to_the_normalized_key() {
 
 #[tokio::test]
 async fn a_write_succeeds_if_the_base_url_ends_in_a_slash() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let written = send(&api, Method::PUT, "//v1/kv/a//b", &[], b"1").await;
     assert_eq!(written.whole(), b"true");
     assert_eq!(get(api, "/v1/kv/a//b?raw".to_owned()).await.whole(), b"1");
@@ -132,7 +132,7 @@ async fn a_write_succeeds_if_the_base_url_ends_in_a_slash() {
 
 #[tokio::test]
 async fn json_bodies_accept_a_bom_or_utf16_and_kv_values_are_stored_verbatim() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let bodies = [
         ("/v1/agent/service/register", r#"{"Name": "web"}"#),
         ("/v1/agent/check/register", r#"{"Name": "c", "TTL": "10s"}"#),
@@ -154,7 +154,7 @@ async fn json_bodies_accept_a_bom_or_utf16_and_kv_values_are_stored_verbatim() {
 
 #[tokio::test]
 async fn the_root_path_serves_as_a_liveness_check() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
         assert_eq!(send(&api, method.clone(), "/", &[], b"").await.status.as_u16(), 200, "{method}");
     }
@@ -198,14 +198,14 @@ pub(super) fn index_of(response: &Response) -> u64 {
 }
 
 /// The API of a single-server datacenter, and the receiver of its session renewals.
-pub(super) struct World {
+pub(super) struct ApiFixture {
     pub(super) api: Arc<Api>,
     renewals: mpsc::Receiver<SessionId>,
 }
 
 /// Returns an API whose local state is never synced to the catalog, so that only requests change its indexes.
-pub(super) async fn world() -> World {
-    world_with(&AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NoCatalog)).await
+pub(super) async fn unsynced_fixture() -> ApiFixture {
+    fixture_with(&AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NoCatalog)).await
 }
 
 /// Returns an API that syncs its local state to the catalog, like a full agent.
@@ -222,49 +222,49 @@ pub(super) async fn api_with(access: Arc<AccessControl>) -> Arc<Api> {
         let pool = agent_cluster::rpc::Pool::new(Env::real(), test_peer_identity());
         Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node, pool })
     };
-    let World { api, mut renewals } = world_with(&access, catalog).await;
+    let ApiFixture { api, mut renewals } = fixture_with(&access, catalog).await;
     tokio::spawn(async move { while renewals.recv().await.is_some() {} });
     api
 }
 
-async fn world_with(
+async fn fixture_with(
     access: &Arc<AccessControl>,
     catalog: impl FnOnce(&Consensus, &Arc<Store>, &Arc<Metrics>) -> Arc<dyn Catalog>,
-) -> World {
-    let (server, renewals) = server(true, access, catalog).await;
+) -> ApiFixture {
+    let (server, renewals) = start_server(true, access, catalog).await;
     let alive =
         Check { node: "n1".to_owned(), id: "serfHealth".to_owned(), status: Status::Passing, ..Check::default() };
-    let register = Register { node: node(), checks: vec![alive], ..Register::default() };
+    let register = Register { node: test_node(), checks: vec![alive], ..Register::default() };
     server.write(Command::Register(Box::new(register))).await.unwrap();
-    World { api: Arc::new(Api::Server(server)), renewals }
+    ApiFixture { api: Arc::new(Api::Server(server)), renewals }
 }
 
 /// Returns the API of a server that is waiting for peers and has no leader.
 pub(super) async fn leaderless_api() -> Arc<Api> {
     Arc::new(Api::Server(
-        server(false, &AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NoCatalog)).await.0,
+        start_server(false, &AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NoCatalog)).await.0,
     ))
 }
 
-fn node() -> Node {
+fn test_node() -> Node {
     Node { id: NODE_ID.to_owned(), name: "n1".to_owned(), address: "127.0.0.1".to_owned(), ..Node::default() }
 }
 
-async fn server(
+async fn start_server(
     leads: bool,
     access: &Arc<AccessControl>,
     catalog: impl FnOnce(&Consensus, &Arc<Store>, &Arc<Metrics>) -> Arc<dyn Catalog>,
 ) -> (Arc<ServerApi>, mpsc::Receiver<SessionId>) {
     let env = Env::real();
     let store = Arc::new(Store::new(State::default()));
-    let consensus = consensus(&store, leads).await;
-    let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), routes::names()));
+    let consensus = start_consensus(&store, leads).await;
+    let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), routes::route_metric_names()));
     let (local, _) = sync::start(sync::Deps {
         env: env.clone(),
         catalog: catalog(&consensus, &store, &metrics),
         prober: Arc::new(NoProber),
         persist: None,
-        settings: Settings::new(node(), 1),
+        settings: Settings::new(test_node(), 1),
         config: Definitions::default(),
     })
     .await
@@ -280,7 +280,7 @@ async fn server(
         https_tls: Arc::default(),
         metrics,
         env,
-        identity: identity(),
+        identity: test_agent_identity(),
         limits,
         adjustable: ArcSwap::default(),
         local,
@@ -344,7 +344,7 @@ fn test_peer_identity() -> agent_cluster::rpc::PeerIdentity {
 
 const NODE_ID: &str = "40e4a748-2192-161a-0510-9bf59fe950b5";
 
-fn identity() -> AgentIdentity {
+fn test_agent_identity() -> AgentIdentity {
     AgentIdentity {
         datacenter: "dc1".to_owned(),
         node_name: "n1".to_owned(),
@@ -380,7 +380,7 @@ async fn start_gossip_pool() -> GossipHandle {
 }
 
 /// Starts a single Raft node with sequential proposal IDs.
-async fn consensus(store: &Arc<Store>, leads: bool) -> Consensus {
+async fn start_consensus(store: &Arc<Store>, leads: bool) -> Consensus {
     let counter = AtomicU64::new(1);
     Consensus::start(Config {
         server: Server {
@@ -418,7 +418,7 @@ impl Catalog for NoCatalog {
         Box::pin(std::future::pending())
     }
 
-    fn read<'a>(&'a self, _: &'a str, _: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
+    fn read<'a>(&'a self, _: &'a str, _: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(std::future::pending())
     }
 

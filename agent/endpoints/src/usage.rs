@@ -47,7 +47,7 @@ async fn usage(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| {
         let index = state.node_list_index().max(state.service_list_index(&BTreeMap::new()));
-        QueryResult { index, value: count(state) }
+        QueryResult { index, value: count_usage(state) }
     };
     let found = read(api, &options, || vec![Topic::Nodes, Topic::Services], ask).await?;
     let mut usage = BTreeMap::from([(api.identity.datacenter.clone(), json!(found.value))]);
@@ -74,7 +74,7 @@ async fn remote_usage(api: &ServerApi, request: &Request, datacenter: &str) -> R
     usage.ok_or_else(|| ApiError::internal(String::from_utf8_lossy(&body).into_owned()))
 }
 
-fn count(state: &State) -> Usage {
+fn count_usage(state: &State) -> Usage {
     let services = || state.services.values();
     let names: BTreeSet<&str> = services().map(|service| service.name.as_str()).collect();
     let of_kind = |kind: &str| services().filter(|service| service.kind == kind).count();

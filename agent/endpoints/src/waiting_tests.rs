@@ -7,11 +7,11 @@ use agent_core::store::Readiness;
 use hyper::Method;
 
 use super::Api;
-use super::tests::{World, get, index_of, leaderless_api, put, send, world};
+use super::tests::{ApiFixture, get, index_of, leaderless_api, put, send, unsynced_fixture};
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_wakes_only_for_its_own_key() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = put(&api, "a", "1").await;
     let started = tokio::time::Instant::now();
     let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/kv/a?wait=60s&index={index}")));
@@ -28,7 +28,7 @@ async fn a_blocking_query_wakes_only_for_its_own_key() {
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_times_out_with_an_unchanged_index() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = put(&api, "a", "1").await;
     let started = tokio::time::Instant::now();
 
@@ -41,7 +41,7 @@ async fn a_blocking_query_times_out_with_an_unchanged_index() {
 
 #[tokio::test(start_paused = true)]
 async fn a_tiny_wait_is_honored_and_a_negative_wait_uses_the_default() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = put(&api, "a", "1").await;
     for (wait, seconds) in [("500us", 0), ("-1s", 300)] {
         let started = tokio::time::Instant::now();
@@ -52,7 +52,7 @@ async fn a_tiny_wait_is_honored_and_a_negative_wait_uses_the_default() {
 
 #[tokio::test(start_paused = true)]
 async fn a_catalog_query_is_not_woken_by_check_changes() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let register = async |with: &str| {
         let body = format!(r#"{{"Node":"n1","SkipNodeUpdate":true,{with}}}"#);
         assert_eq!(send(&api, Method::PUT, "/v1/catalog/register", &[], body.as_bytes()).await.whole(), b"true");
@@ -75,7 +75,7 @@ async fn a_catalog_query_is_not_woken_by_check_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_query_for_a_missing_key_blocks_on_the_index_of_its_404() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = index_of(&get(Arc::clone(&api), "/v1/kv/a".to_owned()).await);
     let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/kv/a?index={index}")));
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -88,7 +88,7 @@ async fn a_query_for_a_missing_key_blocks_on_the_index_of_its_404() {
 
 #[tokio::test(start_paused = true)]
 async fn a_query_on_an_unnormalized_path_wakes_for_the_normalized_key() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     for path in ["/v1/kv//a/b?", "/v1/kv//a/?recurse", "/v1/kv/a//?keys"] {
         let index = index_of(&get(Arc::clone(&api), path.to_owned()).await);
         let waiting = tokio::spawn(get(Arc::clone(&api), format!("{path}&wait=60s&index={index}")));
@@ -103,7 +103,7 @@ async fn a_query_on_an_unnormalized_path_wakes_for_the_normalized_key() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_query_leaves_no_watch_behind() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = put(&api, "a", "1").await;
     let before = Arc::strong_count(&api);
     let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/kv/a?index={index}")));
@@ -133,7 +133,7 @@ const BLOCKING_PATHS: [&str; 12] = [
 
 #[tokio::test(start_paused = true)]
 async fn a_query_with_an_index_from_before_a_data_loss_returns_after_a_short_delay() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     put(&api, "a", "1").await;
     for path in BLOCKING_PATHS {
         for consistency in ["", "&stale", "&consistent"] {

@@ -23,7 +23,7 @@ pub(super) const ROUTES: &[Route] = &[
 /// An open or failed WAN connection to another server.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum View {
+enum WanConnectionView {
     Open(LinkView),
     Failed(FailureView),
 }
@@ -35,8 +35,10 @@ async fn replication(api: &ServerApi, request: &Request) -> Result<Response, Api
 
 /// Lists this server's WAN connections, followed by the addresses that it could not connect to.
 async fn links(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let open = api.wan.links().into_iter().chain(api.fleet.links(!request.has("no-sites"))).map(View::Open);
-    let views: Vec<View> = open.chain(api.wan.failures().into_iter().map(View::Failed)).collect();
+    let open =
+        api.wan.links().into_iter().chain(api.fleet.links(!request.has("no-sites"))).map(WanConnectionView::Open);
+    let views: Vec<WanConnectionView> =
+        open.chain(api.wan.failures().into_iter().map(WanConnectionView::Failed)).collect();
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 
 /// The endpoints whose responses contain addresses.
-const ENDPOINTS: [&str; 7] = [
+const ENDPOINTS_WITH_ADDRESSES: [&str; 7] = [
     "/v1/catalog/nodes",
     "/v1/catalog/node/",
     "/v1/catalog/node-services/",
@@ -29,7 +29,9 @@ pub(super) async fn translate_response(
     pretty: bool,
     response: Response,
 ) -> Result<Response, ApiError> {
-    if response.status != StatusCode::OK || !ENDPOINTS.iter().any(|endpoint| request.path.starts_with(endpoint)) {
+    if response.status != StatusCode::OK
+        || !ENDPOINTS_WITH_ADDRESSES.iter().any(|endpoint| request.path.starts_with(endpoint))
+    {
         return Ok(response);
     }
     let whole = response.body.collect_limited(BYTES_MAX).await;
@@ -50,8 +52,8 @@ pub(super) fn translate(value: &mut Value) {
     match value {
         Value::Array(records) => records.iter_mut().for_each(translate),
         Value::Object(record) => {
-            replace(record, "Address", "Port", "TaggedAddresses");
-            replace(record, "ServiceAddress", "ServicePort", "ServiceTaggedAddresses");
+            replace_with_wan_address(record, "Address", "Port", "TaggedAddresses");
+            replace_with_wan_address(record, "ServiceAddress", "ServicePort", "ServiceTaggedAddresses");
             ["Node", "Service"].into_iter().for_each(|part| record.get_mut(part).into_iter().for_each(translate));
             match record.get_mut("Services") {
                 Some(Value::Object(by_id)) => by_id.values_mut().for_each(translate),
@@ -62,7 +64,7 @@ pub(super) fn translate(value: &mut Value) {
     }
 }
 
-fn replace(record: &mut Map<String, Value>, address: &str, port: &str, tagged: &str) {
+fn replace_with_wan_address(record: &mut Map<String, Value>, address: &str, port: &str, tagged: &str) {
     let found = WAN_TAGS.iter().find_map(|tag| record.get(tagged)?.get(*tag)).cloned();
     match found {
         // A node has no port.

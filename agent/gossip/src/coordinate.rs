@@ -17,10 +17,10 @@ pub const DIMENSIONS: usize = 8;
 const ERROR_MAX: f64 = 1.5;
 
 /// The gain of the error estimate (`ce` in the paper).
-const ERROR_STEP: f64 = 0.25;
+const ERROR_GAIN: f64 = 0.25;
 
 /// The gain of the coordinate update (`cc` in the paper).
-const COORDINATE_STEP: f64 = 0.25;
+const COORDINATE_GAIN: f64 = 0.25;
 
 /// The number of samples over which the adjustment is averaged.
 const ADJUSTMENT_WINDOW: usize = 20;
@@ -42,16 +42,6 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
 
 /// The maximum number of peers whose samples are stored.
 const PEERS_MAX: usize = 32 * 1024;
-
-/// The target rate of coordinate updates from all members to the servers, and each member's minimum update interval
-/// (see Consul's "Network Coordinates" page).
-const UPDATES_PER_SECOND: f64 = 64.0;
-const UPDATE_INTERVAL_MIN: Duration = Duration::from_secs(15);
-
-/// Returns how often each member of a pool of size `members` sends its coordinate to the servers.
-pub fn coordinate_update_interval(members: usize) -> Duration {
-    Duration::from_secs_f64(members as f64 / UPDATES_PER_SECOND).max(UPDATE_INTERVAL_MIN)
-}
 
 /// A network coordinate. All values are in seconds, except `error`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -92,12 +82,12 @@ impl Coordinate {
     }
 
     fn raw_seconds_to(&self, other: &Coordinate) -> f64 {
-        length(&difference(&self.vector, &other.vector)) + self.height + other.height
+        vector_length(&vector_difference(&self.vector, &other.vector)) + self.height + other.height
     }
 
     /// Moves away from `other` by `force` seconds, or toward it if `force` is negative.
     fn push(&mut self, force: f64, other: &Coordinate, rng: &mut impl Rng) {
-        let (unit, distance) = direction(&self.vector, &other.vector, rng);
+        let (unit, distance) = unit_vector_and_distance(&self.vector, &other.vector, rng);
         for (place, component) in self.vector.iter_mut().zip(unit) {
             *place += component * force;
         }
@@ -181,9 +171,9 @@ impl CoordinateTracker {
         let wrongness = (distance - seconds).abs() / seconds;
         let total = (self.place.error + theirs.error).max(ZERO_THRESHOLD_SECONDS);
         let weight = self.place.error / total;
-        let error = ERROR_STEP * weight * wrongness + self.place.error * (1.0 - ERROR_STEP * weight);
+        let error = ERROR_GAIN * weight * wrongness + self.place.error * (1.0 - ERROR_GAIN * weight);
         self.place.error = error.min(ERROR_MAX);
-        self.place.push(COORDINATE_STEP * weight * (seconds - distance), theirs, rng);
+        self.place.push(COORDINATE_GAIN * weight * (seconds - distance), theirs, rng);
     }
 
     fn adjust(&mut self, theirs: &Coordinate, seconds: f64) {
@@ -201,23 +191,27 @@ impl CoordinateTracker {
     }
 }
 
-fn difference(to: &[f64; DIMENSIONS], from: &[f64; DIMENSIONS]) -> [f64; DIMENSIONS] {
+fn vector_difference(to: &[f64; DIMENSIONS], from: &[f64; DIMENSIONS]) -> [f64; DIMENSIONS] {
     std::array::from_fn(|axis| to[axis] - from[axis])
 }
 
-fn length(vector: &[f64; DIMENSIONS]) -> f64 {
+fn vector_length(vector: &[f64; DIMENSIONS]) -> f64 {
     vector.iter().map(|component| component * component).sum::<f64>().sqrt()
 }
 
 /// Returns the unit vector from `from` to `to`, and their distance. The vector is random if they coincide.
-fn direction(to: &[f64; DIMENSIONS], from: &[f64; DIMENSIONS], rng: &mut impl Rng) -> ([f64; DIMENSIONS], f64) {
-    let apart = difference(to, from);
-    let distance = length(&apart);
+fn unit_vector_and_distance(
+    to: &[f64; DIMENSIONS],
+    from: &[f64; DIMENSIONS],
+    rng: &mut impl Rng,
+) -> ([f64; DIMENSIONS], f64) {
+    let apart = vector_difference(to, from);
+    let distance = vector_length(&apart);
     if distance > ZERO_THRESHOLD_SECONDS {
         return (apart.map(|component| component / distance), distance);
     }
     let random: [f64; DIMENSIONS] = std::array::from_fn(|_| rng.random::<f64>() - 0.5);
-    let size = length(&random);
+    let size = vector_length(&random);
     if size > ZERO_THRESHOLD_SECONDS {
         return (random.map(|component| component / size), 0.0);
     }
@@ -240,11 +234,6 @@ mod tests {
 
     fn milliseconds(number: u64) -> Duration {
         Duration::from_millis(number)
-    }
-
-    #[test]
-    fn large_pools_send_coordinate_updates_less_often() {
-        assert_eq!([1, 960, 6400].map(|members| coordinate_update_interval(members).as_secs()), [15, 15, 100]);
     }
 
     #[test]

@@ -11,24 +11,24 @@ use std::borrow::Cow;
 
 use rand::{Rng, RngExt};
 
-use super::keyring::{KeyRing, NONCE_BYTES, SEAL_BYTES};
+use super::keyring::{ENCRYPTION_OVERHEAD_BYTES, KeyRing, NONCE_BYTES};
 
 const MAGIC: u8 = b'L';
 
 /// The version of this protocol.
 const VERSION: u8 = 1;
 
-const PLAIN: u8 = 0;
-const SEALED: u8 = 1;
+const FLAG_PLAIN: u8 = 0;
+const FLAG_SEALED: u8 = 1;
 
 /// The size of the fixed header before the label.
-const FIXED_BYTES: usize = 4;
+const FIXED_HEADER_BYTES: usize = 4;
 
 /// The size of a frame header, which is the body length in big-endian order.
 pub const FRAME_HEADER_BYTES: usize = 4;
 
 /// The maximum size of a response frame in bytes, enough for about 30,000 members.
-pub const ANSWER_BYTES_MAX: usize = 32 << 20;
+pub const RESPONSE_FRAME_BYTES_MAX: usize = 32 << 20;
 
 /// Returns the body length in a frame header.
 ///
@@ -83,7 +83,7 @@ impl Envelope {
 
     /// Returns the number of bytes that the envelope adds to a body.
     pub(super) fn overhead(&self) -> usize {
-        FIXED_BYTES + self.label.len() + if self.encrypts_outgoing() { SEAL_BYTES } else { 0 }
+        FIXED_HEADER_BYTES + self.label.len() + if self.encrypts_outgoing() { ENCRYPTION_OVERHEAD_BYTES } else { 0 }
     }
 
     /// Wraps `body` in a packet.
@@ -103,7 +103,7 @@ impl Envelope {
 
     /// Validates a packet and returns its body, decrypted if necessary.
     pub(super) fn open<'a>(&self, packet: &'a [u8]) -> Result<Cow<'a, [u8]>, Refusal> {
-        let (fixed, rest) = packet.split_first_chunk::<FIXED_BYTES>().ok_or(Refusal::Malformed)?;
+        let (fixed, rest) = packet.split_first_chunk::<FIXED_HEADER_BYTES>().ok_or(Refusal::Malformed)?;
         let [magic, version, flags, label_length] = *fixed;
         if magic != MAGIC {
             return Err(Refusal::Malformed);
@@ -116,11 +116,11 @@ impl Envelope {
             return Err(Refusal::OtherPool(String::from_utf8_lossy(label).into_owned()));
         }
         match flags {
-            PLAIN if self.verify_incoming && !self.ring.is_empty() => Err(Refusal::NotEncrypted),
-            PLAIN => Ok(Cow::Borrowed(body)),
-            SEALED if self.ring.is_empty() => Err(Refusal::NoKeys),
-            SEALED => {
-                let clear = &packet[..FIXED_BYTES + label.len()];
+            FLAG_PLAIN if self.verify_incoming && !self.ring.is_empty() => Err(Refusal::NotEncrypted),
+            FLAG_PLAIN => Ok(Cow::Borrowed(body)),
+            FLAG_SEALED if self.ring.is_empty() => Err(Refusal::NoKeys),
+            FLAG_SEALED => {
+                let clear = &packet[..FIXED_HEADER_BYTES + label.len()];
                 let (nonce, sealed) = body.split_first_chunk::<NONCE_BYTES>().ok_or(Refusal::Malformed)?;
                 self.ring.open(*nonce, clear, sealed).map(Cow::Owned).ok_or(Refusal::NotAuthentic)
             }
@@ -134,7 +134,7 @@ impl Envelope {
 
     fn seal_into(&self, packet: &mut Vec<u8>, body: &[u8], rng: &mut impl Rng) {
         let clear_at = packet.len();
-        let flags = if self.encrypts_outgoing() { SEALED } else { PLAIN };
+        let flags = if self.encrypts_outgoing() { FLAG_SEALED } else { FLAG_PLAIN };
         packet.extend_from_slice(&[MAGIC, VERSION, flags, self.label.len() as u8]);
         packet.extend_from_slice(self.label.as_bytes());
         if !self.encrypts_outgoing() {
@@ -163,7 +163,7 @@ mod tests {
         StdRng::seed_from_u64(1)
     }
 
-    fn ring(byte: u8) -> KeyRing {
+    fn keyring_with_key(byte: u8) -> KeyRing {
         KeyRing::new([Key::new(&[byte; 16]).unwrap()])
     }
 
@@ -172,13 +172,13 @@ mod tests {
     }
 
     fn encrypted_envelope(label: &str, byte: u8) -> Envelope {
-        Envelope::new(label, ring(byte), true, true)
+        Envelope::new(label, keyring_with_key(byte), true, true)
     }
 
     #[test]
     fn packets_are_accepted_only_with_a_matching_label_and_encryption() {
-        let rolling_in = Envelope::new("lan.dc1", ring(1), false, false);
-        let rolling_out = Envelope::new("lan.dc1", ring(1), false, true);
+        let rolling_in = Envelope::new("lan.dc1", keyring_with_key(1), false, false);
+        let rolling_out = Envelope::new("lan.dc1", keyring_with_key(1), false, true);
         let cases = [
             (plain_envelope("lan.dc1"), plain_envelope("lan.dc1"), Ok(())),
             (plain_envelope("lan.dc2"), plain_envelope("lan.dc1"), Err(Refusal::OtherPool("lan.dc2".to_owned()))),
@@ -188,7 +188,7 @@ mod tests {
             (encrypted_envelope("lan.dc1", 1), encrypted_envelope("lan.dc1", 1), Ok(())),
             (rolling_in, plain_envelope("lan.dc1"), Ok(())),
             (rolling_out, encrypted_envelope("lan.dc1", 1), Ok(())),
-            (plain_envelope("lan.dc1"), Envelope::new("lan.dc1", ring(1), false, true), Ok(())),
+            (plain_envelope("lan.dc1"), Envelope::new("lan.dc1", keyring_with_key(1), false, true), Ok(())),
         ];
         for (from, to, expected) in cases {
             let packet = from.seal(b"hello", &mut rng());

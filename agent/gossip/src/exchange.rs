@@ -14,10 +14,10 @@ use super::input::{Event, Note, RequestId, StreamId, Ticket};
 use super::machine::Gossip;
 use super::membership::Conflict;
 use super::probe::STREAM_BROADCASTS_MAX;
-use super::queue::Subject;
+use super::queue::BroadcastSubject;
 use super::table::{Entry, LOCAL_SLOT, State};
 use super::timers::Timer;
-use super::wire::{KnownState, MemberRecord, Message, Request, Snapshot, StreamResponse};
+use super::wire::{MemberRecord, Message, Request, Snapshot, StreamResponse, SyncedMemberState};
 use agent_compat::time::Instant;
 
 /// The maximum number of addresses tried by one join.
@@ -155,14 +155,14 @@ impl Gossip {
     /// Handles an inbound stream that carried no complete frame.
     pub(super) fn receive_broken_stream(&mut self, from: SocketAddr) {
         self.counters.streams_in += 1;
-        if self.admits(from) {
+        if self.accepts_packets_from(from) {
             self.refuse(from, super::envelope::Refusal::Malformed);
         }
     }
 
     /// Decodes a request. If it is malformed or rejected, the error holds the response to send, if any.
     fn read_request(&mut self, from: SocketAddr, bytes: &[u8]) -> Result<Request, Option<StreamResponse>> {
-        if !self.admits(from) {
+        if !self.accepts_packets_from(from) {
             return Err(None);
         }
         let body = match self.envelope.open(bytes) {
@@ -309,7 +309,11 @@ impl Gossip {
         let (name, time) = (self.my_name(), self.clock.tick());
         self.table.me_mut().time = time;
         let (leaves, prune) = (false, false);
-        self.broadcast(now, Subject::Intent(Arc::clone(&name)), &Message::Intent { name, time, leaves, prune });
+        self.broadcast(
+            now,
+            BroadcastSubject::Intent(Arc::clone(&name)),
+            &Message::Intent { name, time, leaves, prune },
+        );
         self.count_contact(ticket);
     }
 
@@ -369,15 +373,15 @@ impl Gossip {
         let name = Arc::clone(&profile.name);
         let is_known = self.is_me(&name) || self.table.find(&name).is_some();
         match state {
-            KnownState::Failed | KnownState::Left if !is_known => {
+            SyncedMemberState::Failed | SyncedMemberState::Left if !is_known => {
                 return self.add_departed_member(now, profile, incarnation, state, time, age_s);
             }
-            KnownState::Failed => return self.handle_suspect(now, &name, incarnation, sender),
-            KnownState::Left => {
+            SyncedMemberState::Failed => return self.handle_suspect(now, &name, incarnation, sender),
+            SyncedMemberState::Left => {
                 self.handle_dead(now, &name, incarnation, &name.clone());
                 return self.handle_forced_leave(now, &name, time);
             }
-            KnownState::Alive | KnownState::Suspect | KnownState::Leaving => {}
+            SyncedMemberState::Alive | SyncedMemberState::Suspect | SyncedMemberState::Leaving => {}
         }
         if !is_known && self.was_pruned(now, &name, time) {
             // This is a stale record from a peer that missed the prune. A live member would announce itself.
@@ -385,10 +389,10 @@ impl Gossip {
         }
         let revision = profile.revision;
         self.handle_alive(now, &name, incarnation, revision, Some(profile), spreads);
-        if state == KnownState::Suspect {
+        if state == SyncedMemberState::Suspect {
             self.handle_suspect(now, &name, incarnation, sender);
         }
-        if state == KnownState::Leaving {
+        if state == SyncedMemberState::Leaving {
             self.handle_intent(now, &name, time, true, false);
         } else if let Some(entry) = self.table.find(&name).and_then(|slot| self.table.get_mut(slot)) {
             entry.time = entry.time.max(time);
@@ -398,11 +402,11 @@ impl Gossip {
 
 fn member_record(now: Instant, entry: &Entry) -> MemberRecord {
     let state = match (entry.state, entry.leaving) {
-        (State::Alive, false) => KnownState::Alive,
-        (State::Suspect, false) => KnownState::Suspect,
-        (State::Alive | State::Suspect, true) => KnownState::Leaving,
-        (State::Left, _) => KnownState::Left,
-        (State::Failed, _) => KnownState::Failed,
+        (State::Alive, false) => SyncedMemberState::Alive,
+        (State::Suspect, false) => SyncedMemberState::Suspect,
+        (State::Alive | State::Suspect, true) => SyncedMemberState::Leaving,
+        (State::Left, _) => SyncedMemberState::Left,
+        (State::Failed, _) => SyncedMemberState::Failed,
     };
     let age_s = now.saturating_since(entry.since).as_secs().try_into().unwrap_or(u32::MAX);
     let (profile, incarnation, time) = (Arc::clone(&entry.profile), entry.incarnation, entry.time);

@@ -13,10 +13,10 @@ use super::input::Event;
 use super::lamport::LamportTime;
 use super::machine::Gossip;
 use super::member::Profile;
-use super::queue::Subject;
+use super::queue::BroadcastSubject;
 use super::table::{Entry, LOCAL_SLOT, Slot, State};
 use super::timers::Timer;
-use super::wire::{KnownState, Message, Request};
+use super::wire::{Message, Request, SyncedMemberState};
 use agent_compat::time::Instant;
 
 /// The maximum number of intents stored for unknown members. The same limit applies separately to pruned members.
@@ -101,14 +101,14 @@ impl Gossip {
             let messages = vec![intent.encode(), dead.encode()];
             self.open_stream(to, StreamUse::Deliver, &Request::Deliver { messages });
         }
-        self.broadcast(now, Subject::Intent(Arc::clone(&name)), &intent);
-        self.broadcast(now, Subject::Member(name), &dead);
+        self.broadcast(now, BroadcastSubject::Intent(Arc::clone(&name)), &intent);
+        self.broadcast(now, BroadcastSubject::Member(name), &dead);
         self.timers.set(Timer::Leave, now + self.config.timing.leave_timeout);
     }
 
     /// Completes the leave once its broadcast has been retransmitted enough times.
     pub(super) fn finish_leaving_if_announced(&mut self, _now: Instant) {
-        if self.leaving == LeaveState::Announcing && !self.queue.holds(&Subject::Member(self.my_name())) {
+        if self.leaving == LeaveState::Announcing && !self.queue.holds(&BroadcastSubject::Member(self.my_name())) {
             self.finish_leaving();
         }
     }
@@ -144,7 +144,7 @@ impl Gossip {
         let message = Message::Intent { name: Arc::clone(name), time, leaves, prune };
         let Some(slot) = self.table.find(name) else {
             if self.intents.remember(name, Intent { time, leaves }) {
-                self.broadcast(now, Subject::Intent(Arc::clone(name)), &message);
+                self.broadcast(now, BroadcastSubject::Intent(Arc::clone(name)), &message);
             }
             return;
         };
@@ -155,7 +155,7 @@ impl Gossip {
             (State::Failed, true) => self.mark_left(now, slot),
             (State::Left | State::Failed, _) => {}
         }
-        self.broadcast(now, Subject::Intent(Arc::clone(name)), &message);
+        self.broadcast(now, BroadcastSubject::Intent(Arc::clone(name)), &message);
         let is_gone = self.table.get(slot).is_some_and(|entry| entry.state == State::Left);
         if leaves && prune && is_gone {
             self.intents.prune(now, Arc::clone(name), time);
@@ -182,12 +182,12 @@ impl Gossip {
         now: Instant,
         profile: Arc<Profile>,
         incarnation: u64,
-        state: KnownState,
+        state: SyncedMemberState,
         time: LamportTime,
         age_s: u32,
     ) {
         let age = Duration::from_secs(age_s.into());
-        let has_left = state == KnownState::Left;
+        let has_left = state == SyncedMemberState::Left;
         let keep = if has_left { self.config.tombstone_timeout } else { self.config.reconnect_timeout };
         // Skip a member that peers are about to reap. Otherwise every state sync would add that member again.
         let is_unwelcome = age >= keep.mul_f64(0.95) || self.conflict(now, &profile).is_some();
@@ -237,7 +237,11 @@ impl Gossip {
             let (name, time) = (self.my_name(), self.clock.tick());
             self.table.me_mut().time = time;
             let (leaves, prune) = (false, false);
-            self.broadcast(now, Subject::Intent(Arc::clone(&name)), &Message::Intent { name, time, leaves, prune });
+            self.broadcast(
+                now,
+                BroadcastSubject::Intent(Arc::clone(&name)),
+                &Message::Intent { name, time, leaves, prune },
+            );
         }
     }
 

@@ -16,7 +16,7 @@ pub const KEYS_MAX: usize = 16;
 pub(super) const NONCE_BYTES: usize = 12;
 
 /// The encryption overhead in bytes, including the nonce.
-pub(super) const SEAL_BYTES: usize = NONCE_BYTES + 16;
+pub(super) const ENCRYPTION_OVERHEAD_BYTES: usize = NONCE_BYTES + 16;
 
 /// The HKDF info string for 24-byte keys. It must not change, or members would derive different keys.
 const HKDF_INFO: &[u8] = b"lictor gossip AES-256-GCM";

@@ -12,7 +12,7 @@ use rand::RngExt;
 use super::input::{Event, KeyOperation, KeyReport, Ticket};
 use super::lamport::{LamportClock, LamportTime};
 use super::machine::Gossip;
-use super::queue::Subject;
+use super::queue::BroadcastSubject;
 use super::timers::Timer;
 use super::wire::{KeyQuery, KeyResponse, Message};
 use agent_compat::time::Instant;
@@ -97,7 +97,7 @@ impl Gossip {
                 let error = self.change_keys(&query.operation).err();
                 self.remember_key_query(turn, error.clone());
                 let query = KeyQuery { again: false, ..query.clone() };
-                self.broadcast(now, Subject::Keys(query.id), &Message::KeyQuery(query));
+                self.broadcast(now, BroadcastSubject::Keys(query.id), &Message::KeyQuery(query));
                 error
             }
         };
@@ -148,7 +148,7 @@ impl Gossip {
     fn finish_key_query(&mut self, id: u64) {
         self.timers.cancel(Timer::Keys(id));
         if let Some(asked) = self.key_queries.asked.remove(&id) {
-            let report = report(&asked.answers, &asked.waiting);
+            let report = build_key_report(&asked.answers, &asked.waiting);
             self.emit(Event::KeysAnswered { ticket: asked.ticket, report });
         }
     }
@@ -187,7 +187,7 @@ impl Gossip {
     }
 }
 
-fn report(answers: &BTreeMap<Arc<str>, KeyResponse>, silent: &BTreeSet<Arc<str>>) -> KeyReport {
+fn build_key_report(answers: &BTreeMap<Arc<str>, KeyResponse>, silent: &BTreeSet<Arc<str>>) -> KeyReport {
     let mut report = KeyReport { members: answers.len() + silent.len(), ..KeyReport::default() };
     report.answered = answers.len();
     report.silent = silent.iter().map(|name| name.to_string()).collect();

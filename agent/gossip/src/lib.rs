@@ -19,7 +19,7 @@
 //!    packets and commands. `now` must never decrease.
 //! 2. Perform every [`Output`] in order. Complete each [`Output::OpenStream`] within its timeout with exactly one
 //!    [`Input::StreamReply`] or [`Input::StreamFailed`]: connect, write the bytes, read [`FRAME_HEADER_BYTES`], call
-//!    [`frame_length`] with [`ANSWER_BYTES_MAX`], and read that many bytes.
+//!    [`frame_length`] with [`RESPONSE_FRAME_BYTES_MAX`], and read that many bytes.
 //! 3. Bound the number of inbound streams. Read one frame from each, limited by a timeout and
 //!    [`Gossip::request_bytes_max`], then wait for its [`Output::Reply`] or [`Output::Close`]. Report an incomplete
 //!    frame as [`Input::StreamBroken`].
@@ -65,7 +65,7 @@ mod tests;
 
 pub use config::{Config, DATAGRAM_BYTES_MAX, Timing};
 pub use counters::Counters;
-pub use envelope::{ANSWER_BYTES_MAX, FRAME_HEADER_BYTES, frame_length};
+pub use envelope::{FRAME_HEADER_BYTES, RESPONSE_FRAME_BYTES_MAX, frame_length};
 pub use input::{Event, Input, KeyOperation, KeyReport, Note, Output, RequestId, StreamId, Ticket};
 pub use keyring::{Key, KeyRing};
 pub use lamport::LamportTime;

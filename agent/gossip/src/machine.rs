@@ -25,7 +25,7 @@ use super::keys::KeyQueries;
 use super::lamport::LamportClock;
 use super::member::{Member, Profile};
 use super::probe::{Probe, Relay};
-use super::queue::{Queue, Subject};
+use super::queue::{BroadcastSubject, Queue};
 use super::table::{Entry, Slot, State, Table};
 use super::timers::{Timer, Timers};
 use super::user_event::{BoundedEvent, UserEvent, UserEvents};
@@ -172,7 +172,7 @@ impl Gossip {
             Input::Tick => {}
         }
         while let Some(timer) = self.timers.pop(now) {
-            self.run(now, timer);
+            self.run_timer(now, timer);
         }
         self.finish_key_queries();
         std::mem::take(&mut self.outputs)
@@ -255,7 +255,7 @@ impl Gossip {
     pub fn request_bytes_max(&self) -> usize {
         const BASE_BYTES: usize = 1 << 20;
         const BYTES_PER_MEMBER: usize = 2 << 10;
-        (BASE_BYTES + BYTES_PER_MEMBER * self.table.len()).min(super::envelope::ANSWER_BYTES_MAX)
+        (BASE_BYTES + BYTES_PER_MEMBER * self.table.len()).min(super::envelope::RESPONSE_FRAME_BYTES_MAX)
     }
 
     /// Adds members as alive without contacting them, sharing their profiles. Intended for simulations of large pools,
@@ -268,7 +268,7 @@ impl Gossip {
         self.start_periodic_timers(now);
     }
 
-    fn run(&mut self, now: Instant, timer: Timer) {
+    fn run_timer(&mut self, now: Instant, timer: Timer) {
         match timer {
             Timer::Gossip => self.gossip(now),
             Timer::Probe => self.probe_next(now),
@@ -312,7 +312,8 @@ impl Gossip {
         self.probe = None;
         self.timers.cancel(Timer::ProbeTimeout);
         self.restart_holder_pings();
-        let slots: Vec<Slot> = self.table.others().filter(|(_, entry)| entry.suspicion.is_some()).map(first).collect();
+        let slots: Vec<Slot> =
+            self.table.others().filter(|(_, entry)| entry.suspicion.is_some()).map(first_of_pair).collect();
         for slot in slots {
             if let Some(suspicion) = self.table.get_mut(slot).and_then(|entry| entry.suspicion.as_mut()) {
                 suspicion.postpone(late);
@@ -324,7 +325,7 @@ impl Gossip {
     fn receive_datagram(&mut self, now: Instant, from: SocketAddr, bytes: &[u8]) {
         self.counters.datagrams_in += 1;
         self.counters.bytes_in += bytes.len() as u64;
-        if !self.admits(from) {
+        if !self.accepts_packets_from(from) {
             return;
         }
         let opened = self.envelope.open(bytes).map(|body| body.into_owned());
@@ -338,7 +339,7 @@ impl Gossip {
     }
 
     /// Whether packets from this address are accepted.
-    pub(super) fn admits(&mut self, from: SocketAddr) -> bool {
+    pub(super) fn accepts_packets_from(&mut self, from: SocketAddr) -> bool {
         let is_allowed = self.config.allows(from.ip());
         if !is_allowed {
             self.counters.refused_network += 1;
@@ -400,7 +401,7 @@ impl Gossip {
     }
 
     /// Queues a broadcast and schedules a gossip round.
-    pub(super) fn broadcast(&mut self, now: Instant, subject: Subject, message: &Message) {
+    pub(super) fn broadcast(&mut self, now: Instant, subject: BroadcastSubject, message: &Message) {
         let has_profile = matches!(message, Message::Alive { profile: Some(_), .. });
         let dropped = self.queue.push(subject, message.encode(), has_profile, self.table.len());
         self.counters.rumours_dropped += dropped;
@@ -536,7 +537,7 @@ impl Gossip {
     }
 
     pub(super) fn handle_user_event(&mut self, now: Instant, event: UserEvent) {
-        let subject = Subject::Event(event.time.0, event.fired.id);
+        let subject = BroadcastSubject::Event(event.time.0, event.fired.id);
         if let Some(event) = self.events.record_if_new(event) {
             self.counters.events += 1;
             self.broadcast(now, subject, &Message::UserEvent((*event).clone()));
@@ -562,6 +563,6 @@ impl Gossip {
     }
 }
 
-fn first<A, B>((a, _): (A, B)) -> A {
+fn first_of_pair<A, B>((a, _): (A, B)) -> A {
     a
 }

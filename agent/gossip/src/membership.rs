@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::input::{Event, Note};
 use super::machine::Gossip;
 use super::member::{Profile, Tags};
-use super::queue::Subject;
+use super::queue::BroadcastSubject;
 use super::suspicion::Suspicion;
 use super::table::{Entry, LOCAL_SLOT, Slot, State};
 use super::timers::Timer;
@@ -198,7 +198,7 @@ impl Gossip {
         self.timers.cancel(Timer::Suspect(slot));
         self.table.set_state(slot, if leaves { State::Left } else { State::Failed }, now);
         let (name, accuser) = (Arc::clone(name), Arc::clone(accuser));
-        self.broadcast(now, Subject::Member(Arc::clone(&name)), &Message::Dead { name, incarnation, accuser });
+        self.broadcast(now, BroadcastSubject::Member(Arc::clone(&name)), &Message::Dead { name, incarnation, accuser });
         self.handle_departure(now, slot, leaves);
     }
 
@@ -232,7 +232,7 @@ impl Gossip {
     pub(super) fn broadcast_alive(&mut self, now: Instant, slot: Slot, is_new: bool) {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
-        let subject = Subject::Member(Arc::clone(&name));
+        let subject = BroadcastSubject::Member(Arc::clone(&name));
         let carries = is_new || self.queue.holds_profile(&subject);
         let profile = carries.then(|| Arc::clone(&entry.profile));
         let revision = entry.profile.revision;
@@ -242,7 +242,7 @@ impl Gossip {
     fn broadcast_suspicion(&mut self, now: Instant, slot: Slot, accuser: &Arc<str>) {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
-        let subject = Subject::Member(Arc::clone(&name));
+        let subject = BroadcastSubject::Member(Arc::clone(&name));
         self.broadcast(now, subject, &Message::Suspect { name, incarnation, accuser: Arc::clone(accuser) });
     }
 

@@ -65,7 +65,7 @@ impl Gossip {
         let Some(slot) = self.table.next_to_probe(&mut self.rng) else { return };
         let Some(entry) = self.table.get(slot) else { return };
         let (target, incarnation, to) = (Arc::clone(&entry.profile.name), entry.incarnation, entry.profile.address);
-        let mut messages: Vec<Message> = accusation(entry).into_iter().collect();
+        let mut messages: Vec<Message> = suspect_message(entry).into_iter().collect();
         let seq = self.take_seq();
         messages.push(Message::Ping { seq, target, source: self.my_name() });
         self.counters.probes += 1;
@@ -82,7 +82,7 @@ impl Gossip {
         let Some(Probe { seq, slot, .. }) = self.probe else { return };
         let Some(entry) = self.table.get(slot) else { return };
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
-        let mut messages: Vec<Vec<u8>> = accusation(entry).iter().map(Message::encode).collect();
+        let mut messages: Vec<Vec<u8>> = suspect_message(entry).iter().map(Message::encode).collect();
         let wanted = self.config.timing.indirect_probes;
         let helpers = self.table.choose(wanted, &mut self.rng, |candidate, entry| {
             candidate != slot && entry.state == State::Alive && entry.by_stream < UDP_BLOCKED_AFTER_PROBES
@@ -106,7 +106,7 @@ impl Gossip {
     pub(super) fn request_refutation(&mut self, slot: Slot, wait: Duration) {
         let Some(entry) = self.table.get(slot) else { return };
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
-        let messages = accusation(entry).iter().map(Message::encode).collect();
+        let messages = suspect_message(entry).iter().map(Message::encode).collect();
         let request = Request::Ping { target, source: self.my_name(), messages };
         self.open_stream(to, StreamUse::Refutation(wait), &request);
     }
@@ -225,7 +225,7 @@ impl Gossip {
 }
 
 /// Returns the `Suspect` message to send to a suspected member.
-fn accusation(entry: &Entry) -> Option<Message> {
+fn suspect_message(entry: &Entry) -> Option<Message> {
     let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
     let accuser = Arc::clone(entry.suspicion.as_ref()?.accuser());
     Some(Message::Suspect { name, incarnation, accuser })

@@ -18,7 +18,7 @@ const BROADCAST_BYTES_MIN: usize = 8;
 
 /// The subject of a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Subject {
+pub(super) enum BroadcastSubject {
     /// A member's liveness.
     Member(Arc<str>),
     /// A member's join or leave intent.
@@ -29,12 +29,12 @@ pub(super) enum Subject {
     Event(u64, u128),
 }
 
-impl Subject {
+impl BroadcastSubject {
     /// The priority class. Lower values are sent first.
     fn class(&self) -> u8 {
         match self {
-            Subject::Member(_) | Subject::Intent(_) => 0,
-            Subject::Keys(_) | Subject::Event(..) => 1,
+            BroadcastSubject::Member(_) | BroadcastSubject::Intent(_) => 0,
+            BroadcastSubject::Keys(_) | BroadcastSubject::Event(..) => 1,
         }
     }
 }
@@ -43,7 +43,7 @@ type QueuePosition = (u8, u32, Reverse<u64>);
 
 #[derive(Debug)]
 struct QueuedBroadcast {
-    subject: Subject,
+    subject: BroadcastSubject,
     bytes: Vec<u8>,
     has_profile: bool,
 }
@@ -52,13 +52,13 @@ struct QueuedBroadcast {
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     turns: BTreeMap<QueuePosition, QueuedBroadcast>,
-    subjects: BTreeMap<Subject, QueuePosition>,
+    subjects: BTreeMap<BroadcastSubject, QueuePosition>,
     next: u64,
 }
 
 impl Queue {
     /// Queues a broadcast and returns the number of broadcasts dropped to stay within capacity.
-    pub(super) fn push(&mut self, subject: Subject, bytes: Vec<u8>, has_profile: bool, members: usize) -> u64 {
+    pub(super) fn push(&mut self, subject: BroadcastSubject, bytes: Vec<u8>, has_profile: bool, members: usize) -> u64 {
         if let Some(turn) = self.subjects.remove(&subject) {
             self.turns.remove(&turn);
         }
@@ -91,12 +91,12 @@ impl Queue {
     }
 
     /// Whether a broadcast on this subject is queued.
-    pub(super) fn holds(&self, subject: &Subject) -> bool {
+    pub(super) fn holds(&self, subject: &BroadcastSubject) -> bool {
         self.subjects.contains_key(subject)
     }
 
     /// Whether a broadcast on this subject is queued and carries a profile.
-    pub(super) fn holds_profile(&self, subject: &Subject) -> bool {
+    pub(super) fn holds_profile(&self, subject: &BroadcastSubject) -> bool {
         let rumour = self.subjects.get(subject).and_then(|turn| self.turns.get(turn));
         rumour.is_some_and(|rumour| rumour.has_profile)
     }
@@ -107,9 +107,10 @@ impl Queue {
 
     /// Returns the numbers of queued membership broadcasts (including intents), keyring queries and user events.
     pub(super) fn lengths(&self) -> (usize, usize, usize) {
-        let count = |wanted: fn(&Subject) -> bool| self.subjects.keys().filter(|subject| wanted(subject)).count();
-        let keys = count(|subject| matches!(subject, Subject::Keys(_)));
-        let events = count(|subject| matches!(subject, Subject::Event(..)));
+        let count =
+            |wanted: fn(&BroadcastSubject) -> bool| self.subjects.keys().filter(|subject| wanted(subject)).count();
+        let keys = count(|subject| matches!(subject, BroadcastSubject::Keys(_)));
+        let events = count(|subject| matches!(subject, BroadcastSubject::Event(..)));
         (self.subjects.len() - keys - events, keys, events)
     }
 
@@ -141,11 +142,11 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn member_subject(name: &str) -> Subject {
-        Subject::Member(name.into())
+    fn member_subject(name: &str) -> BroadcastSubject {
+        BroadcastSubject::Member(name.into())
     }
 
-    fn next(queue: &mut Queue, bytes_max: usize) -> Vec<Vec<u8>> {
+    fn next_packet_messages(queue: &mut Queue, bytes_max: usize) -> Vec<Vec<u8>> {
         let mut body = Vec::new();
         queue.fill(&mut body, bytes_max, 2);
         wire::split(&body).unwrap().into_iter().map(<[u8]>::to_vec).collect()
@@ -154,13 +155,13 @@ mod tests {
     #[test]
     fn new_membership_broadcasts_go_first_and_each_is_sent_up_to_the_limit() {
         let mut queue = Queue::default();
-        queue.push(Subject::Event(1, 1), vec![9; 10], false, 1);
+        queue.push(BroadcastSubject::Event(1, 1), vec![9; 10], false, 1);
         queue.push(member_subject("a"), vec![1; 10], false, 1);
-        assert_eq!(next(&mut queue, 12), [[1; 10]]);
+        assert_eq!(next_packet_messages(&mut queue, 12), [[1; 10]]);
         queue.push(member_subject("b"), vec![2; 10], false, 1);
-        assert_eq!(next(&mut queue, 24), [[2; 10], [1; 10]]);
-        assert_eq!(next(&mut queue, 24), [[2; 10], [9; 10]]);
-        assert_eq!(next(&mut queue, 24), [[9; 10]]);
+        assert_eq!(next_packet_messages(&mut queue, 24), [[2; 10], [1; 10]]);
+        assert_eq!(next_packet_messages(&mut queue, 24), [[2; 10], [9; 10]]);
+        assert_eq!(next_packet_messages(&mut queue, 24), [[9; 10]]);
         assert!(queue.is_empty() && queue.subjects.is_empty());
     }
 
@@ -171,21 +172,21 @@ mod tests {
         assert!(queue.holds_profile(&member_subject("a")));
         queue.push(member_subject("a"), vec![2; 10], false, 1);
         assert!(!queue.holds_profile(&member_subject("a")));
-        assert_eq!(next(&mut queue, 100), [[2; 10]]);
+        assert_eq!(next_packet_messages(&mut queue, 100), [[2; 10]]);
     }
 
     #[test]
     fn an_oversized_broadcast_waits_for_a_larger_packet() {
         let mut queue = Queue::default();
         queue.push(member_subject("a"), vec![1; 100], false, 1);
-        assert_eq!(next(&mut queue, 50), Vec::<Vec<u8>>::new());
-        assert_eq!(next(&mut queue, 102), [[1; 100]]);
+        assert_eq!(next_packet_messages(&mut queue, 50), Vec::<Vec<u8>>::new());
+        assert_eq!(next_packet_messages(&mut queue, 102), [[1; 100]]);
     }
 
     #[test]
     fn the_queue_length_is_bounded() {
         let mut queue = Queue::default();
-        let dropped: u64 = (0..5000).map(|id| queue.push(Subject::Event(1, id), vec![0; 10], false, 0)).sum();
+        let dropped: u64 = (0..5000).map(|id| queue.push(BroadcastSubject::Event(1, id), vec![0; 10], false, 0)).sum();
         assert_eq!((dropped, queue.lengths()), (904, (0, 0, 4096)));
     }
 }

@@ -60,13 +60,13 @@ impl Suspicion {
 mod tests {
     use super::*;
 
-    fn names() -> [Arc<str>; 4] {
+    fn accuser_names() -> [Arc<str>; 4] {
         ["a", "b", "c", "d"].map(Arc::from)
     }
 
     #[test]
     fn confirmations_shorten_the_timeout() {
-        let [a, b, c, d] = names();
+        let [a, b, c, d] = accuser_names();
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let mut suspicion = Suspicion::new(Instant::START, Arc::clone(&a), min, max, 2);
         let seconds = |suspicion: &Suspicion| suspicion.deadline().since_start().as_secs_f64().round();
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_tiny_pool_uses_the_minimum_timeout_without_confirmations() {
-        let [a, ..] = names();
+        let [a, ..] = accuser_names();
         let suspicion = Suspicion::new(Instant::START, a, Duration::from_secs(4), Duration::from_secs(24), 0);
         assert_eq!(suspicion.deadline().since_start(), Duration::from_secs(4));
     }

@@ -172,7 +172,7 @@ impl Table {
         let hash = hash(&entry.profile.name);
         let at = self.by_hash.partition_point(|(other, _)| *other < hash);
         self.by_hash.insert(at, (hash, slot));
-        self.place(slot, entry);
+        self.store_in_slot(slot, entry);
         // Insert at a random position in the probe order, so that a new member is not probed by all others at once.
         let at = rng.random_range(0..=self.order.len());
         self.order.push(slot);
@@ -187,7 +187,7 @@ impl Table {
             let slot = self.slots.len() as Slot;
             self.by_hash.push((hash(&entry.profile.name), slot));
             self.order.push(slot);
-            self.place(slot, entry);
+            self.store_in_slot(slot, entry);
         }
         self.by_hash.sort_unstable();
         self.cursor = self.order.len();
@@ -256,7 +256,7 @@ impl Table {
         chosen
     }
 
-    fn place(&mut self, slot: Slot, entry: Entry) {
+    fn store_in_slot(&mut self, slot: Slot, entry: Entry) {
         self.by_id.insert(entry.profile.id, slot);
         self.living += usize::from(entry.is_living());
         if slot as usize == self.slots.len() {
@@ -309,7 +309,7 @@ mod tests {
         Entry::new(Arc::new(profile), 1, State::Alive, Instant::START)
     }
 
-    fn table(others: u128) -> (Table, StdRng) {
+    fn table_with_members(others: u128) -> (Table, StdRng) {
         let mut rng = StdRng::seed_from_u64(1);
         let mut table = Table::new(entry(0));
         (1..=others).for_each(|number| {
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn every_member_is_probed_once_a_round() {
-        let (mut table, mut rng) = table(50);
+        let (mut table, mut rng) = table_with_members(50);
         // The first round is not reshuffled.
         assert_eq!((0..50).filter_map(|_| table.next_to_probe(&mut rng)).count(), 50);
         for _ in 0..3 {
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn only_live_members_are_probed() {
-        let (mut table, mut rng) = table(3);
+        let (mut table, mut rng) = table_with_members(3);
         for slot in 1..=2 {
             table.set_state(slot, State::Failed, Instant::START);
         }
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn chosen_members_are_distinct_and_match_the_predicate() {
         for others in [5, 200] {
-            let (table, mut rng) = table(others);
+            let (table, mut rng) = table_with_members(others);
             for _ in 0..100 {
                 let chosen = table.choose(3, &mut rng, |slot, _| slot != 2);
                 assert_eq!(chosen.iter().collect::<BTreeSet<_>>().len(), 3);
@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn a_removed_member_is_not_found_and_its_slot_is_reused() {
-        let (mut table, mut rng) = table(3);
+        let (mut table, mut rng) = table_with_members(3);
         let slot = table.find("m2").unwrap();
         table.remove(slot);
         assert_eq!((table.find("m2"), table.holder(NodeId(2)).is_none(), table.len()), (None, true, 3));

@@ -114,7 +114,7 @@ pub(super) struct Snapshot {
 pub(super) struct MemberRecord {
     pub(super) profile: Arc<Profile>,
     pub(super) incarnation: u64,
-    pub(super) state: KnownState,
+    pub(super) state: SyncedMemberState,
     pub(super) time: LamportTime,
     /// Seconds since the last state change.
     pub(super) age_s: u32,
@@ -122,7 +122,7 @@ pub(super) struct MemberRecord {
 
 /// A member's state in a full state sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum KnownState {
+pub(super) enum SyncedMemberState {
     Alive,
     Suspect,
     Leaving,

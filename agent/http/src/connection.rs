@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Content;
 use crate::eager::poll_eagerly;
-use crate::request_line::RequestLines;
+use crate::request_line::RequestLineEncoder;
 
 /// The timeout for receiving a request head, including idle time between requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(600);
@@ -54,7 +54,7 @@ pub fn serve<'a>(
             .max_buf_size(head_bytes_max.max(BUFFER_BYTES_MIN))
             .max_header_size(head_bytes_max)
             .title_case_headers(true)
-            .serve_connection(TokioIo::new(RequestLines::new(stream, &bodiless)), service);
+            .serve_connection(TokioIo::new(RequestLineEncoder::new(stream, &bodiless)), service);
         let ended = poll_eagerly(&mut connection).await;
         (connection.into_parts().io.into_inner().into_stream(), ended)
     })

@@ -1,6 +1,6 @@
 //! Accepts request lines with bytes that are invalid in a URI: `curl '…/v1/agent/services?filter=Service=="web"'`.
 //!
-//! Consul accepts these bytes, but hyper rejects them or parses a fragment. [`RequestLines`] sits between the socket
+//! Consul accepts these bytes, but hyper rejects them or parses a fragment. [`RequestLineEncoder`] sits between the socket
 //! and hyper and percent-encodes the bytes. It does not parse HTTP: it rewrites only a connection's first line, and the
 //! line after a request that had no body. After a body or a pipelined request, all bytes pass unchanged, because a
 //! wrong guess would alter stored data.
@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A connection wrapper that percent-encodes invalid URI bytes in request lines.
-pub struct RequestLines<'a, S> {
+pub struct RequestLineEncoder<'a, S> {
     stream: S,
     place: LinePosition,
     /// Encoded bytes that did not fit in the caller's buffer.
@@ -37,10 +37,10 @@ enum LinePosition {
     Beyond,
 }
 
-impl<'a, S> RequestLines<'a, S> {
+impl<'a, S> RequestLineEncoder<'a, S> {
     /// Wraps a new connection. The service sets `bodiless` for each request that it receives.
     pub fn new(stream: S, bodiless: &'a AtomicBool) -> Self {
-        RequestLines { stream, place: LinePosition::Method, left: Vec::new(), bodiless }
+        RequestLineEncoder { stream, place: LinePosition::Method, left: Vec::new(), bodiless }
     }
 
     /// Returns the underlying stream, for use after the last request.
@@ -91,7 +91,7 @@ fn needs_percent_encoding(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`')
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for RequestLines<'_, S> {
+impl<S: AsyncRead + Unpin> AsyncRead for RequestLineEncoder<'_, S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if !this.left.is_empty() {
@@ -114,7 +114,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for RequestLines<'_, S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for RequestLines<'_, S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RequestLineEncoder<'_, S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(context, bytes)
     }
@@ -172,7 +172,7 @@ mod tests {
     #[tokio::test]
     async fn a_small_read_buffer_receives_all_bytes() {
         let bodiless = AtomicBool::new(false);
-        let mut lines = RequestLines::new(UNESCAPED_REQUEST.as_bytes(), &bodiless);
+        let mut lines = RequestLineEncoder::new(UNESCAPED_REQUEST.as_bytes(), &bodiless);
         let mut got = Vec::new();
         let mut room = [0; 5];
         loop {
@@ -233,7 +233,7 @@ mod tests {
         #[test]
         fn only_the_request_target_is_changed(pieces in vec(vec(any::<u8>(), 1..40), 1..8)) {
             let bodiless = AtomicBool::new(false);
-            let mut lines = RequestLines::new(tokio::io::empty(), &bodiless);
+            let mut lines = RequestLineEncoder::new(tokio::io::empty(), &bodiless);
             let passed = pieces.iter().flat_map(|piece| lines.encode(piece).unwrap_or_else(|| piece.clone()));
             let got: Vec<u8> = passed.collect();
 
@@ -254,7 +254,7 @@ mod tests {
     async fn read_through_encoder(pieces: &[(&str, bool)]) -> String {
         let bodiless = AtomicBool::new(false);
         let (mut client, server) = tokio::io::duplex(4096);
-        let mut lines = RequestLines::new(server, &bodiless);
+        let mut lines = RequestLineEncoder::new(server, &bodiless);
         let mut got = String::new();
         for (piece, told) in pieces {
             bodiless.store(*told, Ordering::Relaxed);

@@ -97,7 +97,7 @@ impl Engine {
     ///
     /// # Errors
     /// The engine is unreachable or rejects the request.
-    pub async fn running_container_ids(&self) -> Result<Vec<String>, EngineError> {
+    pub(crate) async fn running_container_ids(&self) -> Result<Vec<String>, EngineError> {
         #[derive(Deserialize)]
         struct ListedContainer {
             #[serde(rename = "Id")]
@@ -251,7 +251,7 @@ impl ContainerEvents {
     /// The event stream ended or contains an invalid event.
     pub async fn next(&mut self) -> Result<String, EngineError> {
         loop {
-            if let Some(event) = self.event()? {
+            if let Some(event) = self.take_buffered_event()? {
                 let (action, id) = (event["Action"].as_str(), event["Actor"]["ID"].as_str());
                 match (action, id) {
                     (Some(action), Some(id)) if CHANGE_ACTIONS.contains(&action) => return Ok(id.to_owned()),
@@ -266,7 +266,7 @@ impl ContainerEvents {
     }
 
     /// Returns the next complete event in the buffer.
-    fn event(&mut self) -> Result<Option<Value>, EngineError> {
+    fn take_buffered_event(&mut self) -> Result<Option<Value>, EngineError> {
         let mut events = serde_json::Deserializer::from_slice(&self.read).into_iter();
         match events.next() {
             Some(Ok(event)) => {

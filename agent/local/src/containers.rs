@@ -11,7 +11,7 @@ use std::time::Duration;
 use agent_api::definition::{Defaults, decode_meta, decode_service};
 use agent_cluster::acl::Secret;
 use agent_core::backoff::Backoff;
-use agent_core::container::{Rules, mark};
+use agent_core::container::{RegistrationRules, mark};
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_core::local::{self, ExternalSource, Input, Refusal};
 use agent_core::origin::Origin;
@@ -30,7 +30,7 @@ pub struct ContainerWatcher {
     /// The container engine.
     pub engine: Engine,
     /// The registration settings for all containers.
-    pub rules: Rules,
+    pub rules: RegistrationRules,
     /// The local state in which services are registered.
     pub local: LocalHandle,
     /// The ACL token for the registrations; empty for the default token.

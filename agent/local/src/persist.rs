@@ -103,10 +103,10 @@ impl RecordStore {
     /// have an unknown age, so their TTL restarts.
     pub fn load(&self, now_ms: UnixMs) -> PersistedState {
         self.import_consul_records(now_ms);
-        let services = read_all::<ServiceSpec>(&self.services()).into_iter().map(|(_, spec)| spec).collect();
-        let checks = read_all::<CheckSpec>(&self.checks()).into_iter().map(|(_, spec)| spec).collect();
+        let services = read_all::<ServiceSpec>(&self.services_directory()).into_iter().map(|(_, spec)| spec).collect();
+        let checks = read_all::<CheckSpec>(&self.checks_directory()).into_iter().map(|(_, spec)| spec).collect();
         let mut ttl = BTreeMap::new();
-        for (path, stored) in read_all::<StoredTtl>(&self.states()) {
+        for (path, stored) in read_all::<StoredTtl>(&self.ttl_states_directory()) {
             let has_no_age = stored.expires_ms < CLOCK_SET_FROM_MS && now_ms >= CLOCK_SET_FROM_MS;
             if stored.expires_ms > now_ms || has_no_age {
                 ttl.insert(stored.id, stored.state);
@@ -121,13 +121,13 @@ impl RecordStore {
     /// rollback.
     fn import_consul_records(&self, now_ms: UnixMs) {
         let taken: [(PathBuf, consul::ConsulFileParser, UnixMs); 3] = [
-            (self.services(), consul::service, now_ms),
-            (self.checks(), consul::check, now_ms),
-            (self.states(), consul::state, 0),
+            (self.services_directory(), consul::parse_service_file, now_ms),
+            (self.checks_directory(), consul::parse_check_file, now_ms),
+            (self.ttl_states_directory(), consul::parse_ttl_state_file, 0),
         ];
         for (folder, read, since_ms) in taken {
             // Files that were already imported have an extension.
-            for path in files(&folder).into_iter().filter(|path| path.extension().is_none()) {
+            for path in list_files(&folder).into_iter().filter(|path| path.extension().is_none()) {
                 let bytes = read_bounded(&path).inspect_err(|error| warn!("skipping {}: {error}", path.display()));
                 let Some(record) = bytes.ok().and_then(|bytes| read(&bytes)) else { continue };
                 let aside = path.with_extension("consul");
@@ -151,12 +151,12 @@ impl RecordStore {
     /// An I/O error, with the file name. The previous record with the same ID remains.
     pub fn store(&self, record: &Record, now_ms: UnixMs) -> io::Result<()> {
         match record {
-            Record::Service(spec) => write(&self.services(), &spec.service.id, &**spec, Durability::Synced),
-            Record::Check(spec) => write(&self.checks(), &spec.id, &**spec, Durability::Synced),
+            Record::Service(spec) => write(&self.services_directory(), &spec.service.id, &**spec, Durability::Synced),
+            Record::Check(spec) => write(&self.checks_directory(), &spec.id, &**spec, Durability::Synced),
             Record::Ttl { id, state, ttl_ms } => {
                 let stored =
                     StoredTtl { id: id.clone(), state: state.clone(), expires_ms: now_ms.saturating_add(*ttl_ms) };
-                write(&self.states(), id, &stored, Durability::Lazy)
+                write(&self.ttl_states_directory(), id, &stored, Durability::Lazy)
             }
         }
     }
@@ -165,25 +165,25 @@ impl RecordStore {
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub fn remove_service_record(&self, id: &str) -> io::Result<()> {
-        remove_durably(&self.services().join(file_name(id)))
+    pub(crate) fn remove_service_record(&self, id: &str) -> io::Result<()> {
+        remove_durably(&self.services_directory().join(file_name(id)))
     }
 
     /// Removes the TTL state of a check, if there is one.
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub fn remove_ttl_record(&self, id: &str) -> io::Result<()> {
-        remove(&self.states().join(file_name(id)))
+    pub(crate) fn remove_ttl_record(&self, id: &str) -> io::Result<()> {
+        remove(&self.ttl_states_directory().join(file_name(id)))
     }
 
     /// Removes a check and its TTL state, if they exist.
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub fn remove_check_record(&self, id: &str) -> io::Result<()> {
+    pub(crate) fn remove_check_record(&self, id: &str) -> io::Result<()> {
         self.remove_ttl_record(id)?;
-        remove_durably(&self.checks().join(file_name(id)))
+        remove_durably(&self.checks_directory().join(file_name(id)))
     }
 
     /// Returns a server's node ID as [`RecordStore::node_id`] does, but generates a new ID if the Raft log is missing.
@@ -236,15 +236,15 @@ impl RecordStore {
         }
     }
 
-    fn services(&self) -> PathBuf {
+    fn services_directory(&self) -> PathBuf {
         self.data_dir.join("services")
     }
 
-    fn checks(&self) -> PathBuf {
+    fn checks_directory(&self) -> PathBuf {
         self.data_dir.join("checks")
     }
 
-    fn states(&self) -> PathBuf {
+    fn ttl_states_directory(&self) -> PathBuf {
         self.data_dir.join("checks/state")
     }
 }
@@ -272,7 +272,7 @@ fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durabili
 }
 
 /// Lists the files in a directory, sorted by name.
-fn files(folder: &Path) -> Vec<PathBuf> {
+fn list_files(folder: &Path) -> Vec<PathBuf> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
@@ -290,7 +290,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 /// Reads the records in a directory, sorted by file name. Removes temporary files left by interrupted writes.
 fn read_all<T: KeyedRecord>(folder: &Path) -> Vec<(PathBuf, T)> {
     let mut records = Vec::new();
-    for path in files(folder) {
+    for path in list_files(folder) {
         match path.extension().and_then(|e| e.to_str()) {
             Some("corrupt" | "consul") => {}
             Some("tmp") => {
@@ -363,7 +363,7 @@ mod tests {
         ServiceSpec::new(service, Vec::new())
     }
 
-    fn ttl(id: &str) -> Record {
+    fn ttl_record(id: &str) -> Record {
         let state = TtlState { status: Status::Passing, output: "fine".into() };
         Record::Ttl { id: id.into(), state, ttl_ms: 1_000 }
     }
@@ -377,7 +377,7 @@ mod tests {
             persist.store(&Record::Service(Box::new(service(id))), 0).unwrap();
         }
         persist.store(&Record::Check(Box::new(check.clone())), 0).unwrap();
-        persist.store(&ttl("disk/../é"), 5_000).unwrap();
+        persist.store(&ttl_record("disk/../é"), 5_000).unwrap();
         persist.remove_service_record("web-2").unwrap();
         persist.remove_service_record("never there").unwrap();
 
@@ -392,8 +392,8 @@ mod tests {
     fn consul_registrations_are_imported_once() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
-        fs::create_dir_all(persist.checks()).unwrap();
-        fs::create_dir_all(persist.services()).unwrap();
+        fs::create_dir_all(persist.checks_directory()).unwrap();
+        fs::create_dir_all(persist.services_directory()).unwrap();
         let service = r#"{"Token":"t","Service":{"ID":"b1","Service":"db","Tags":["x"],"Address":"10.0.0.9","TaggedAddresses":{"lan_ipv4":
             {"Address":"10.0.0.9","Port":99}},"Meta":{"a":"b"},"Port":99,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":true,
             "Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":0,"ModifyIndex":0},"Source":"remote"}"#;
@@ -403,11 +403,11 @@ mod tests {
             "Body":"","TCP":"","Interval":15000000000,"AliasNode":"","AliasService":"","DockerContainerID":"","Shell":"","GRPC":"",
             "GRPCUseTLS":false,"TLSSkipVerify":false,"Timeout":3000000000,"TTL":0,"SuccessBeforePassing":0,"FailuresBeforeCritical":0,
             "ProxyHTTP":"","ProxyGRPC":"","DeregisterCriticalServiceAfter":0,"OutputMaxSize":0},"Token":"t","Source":"remote"}"#;
-        fs::write(persist.services().join("edbab455"), service).unwrap();
-        fs::write(persist.checks().join("b639d58b"), check).unwrap();
-        fs::create_dir(persist.states()).unwrap();
+        fs::write(persist.services_directory().join("edbab455"), service).unwrap();
+        fs::write(persist.checks_directory().join("b639d58b"), check).unwrap();
+        fs::create_dir(persist.ttl_states_directory()).unwrap();
         let state = r#"{"CheckID":"service:b1","Output":"fine","Status":"passing","Expires":1798108375}"#;
-        fs::write(persist.states().join("1d67a99c"), state).unwrap();
+        fs::write(persist.ttl_states_directory().join("1d67a99c"), state).unwrap();
 
         let PersistedState { services, checks, ttl } = persist.load(0);
 
@@ -418,7 +418,7 @@ mod tests {
         assert_eq!((found.id.as_str(), found.service_id.as_str(), found.token.as_str()), ("service:b1", "b1", "t"));
         assert!(matches!(&found.kind, CheckKind::Http { .. }), "{found:?}");
         assert_eq!((ttl["service:b1"].status, ttl["service:b1"].output.as_str()), (Status::Passing, "fine"));
-        assert!(persist.services().join("edbab455.consul").exists(), "it may come back");
+        assert!(persist.services_directory().join("edbab455.consul").exists(), "it may come back");
         persist.remove_service_record("b1").unwrap();
         assert_eq!(persist.load(0).services, [], "what was removed since stays so");
     }
@@ -436,16 +436,16 @@ mod tests {
     fn an_expired_ttl_state_is_not_loaded() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
-        persist.store(&ttl("c"), 5_000).unwrap();
+        persist.store(&ttl_record("c"), 5_000).unwrap();
         assert_eq!(persist.load(6_000).ttl, BTreeMap::new());
-        assert_eq!(fs::read_dir(persist.states()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(persist.ttl_states_directory()).unwrap().count(), 0);
     }
 
     #[test]
     fn a_ttl_state_stored_before_the_clock_was_set_is_loaded() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
-        persist.store(&ttl("c"), 5_000).unwrap();
+        persist.store(&ttl_record("c"), 5_000).unwrap();
         assert_eq!(persist.load(CLOCK_SET_FROM_MS + 1).ttl["c"].status, Status::Passing);
     }
 
@@ -456,14 +456,14 @@ mod tests {
         for id in ["a", "b"] {
             persist.store(&Record::Service(Box::new(service(id))), 0).unwrap();
         }
-        let torn = persist.services().join(file_name("a"));
+        let torn = persist.services_directory().join(file_name("a"));
         let bytes = fs::read(&torn).unwrap();
         fs::write(&torn, &bytes[..bytes.len() / 2]).unwrap();
-        fs::write(persist.services().join("interrupted.tmp"), "half").unwrap();
+        fs::write(persist.services_directory().join("interrupted.tmp"), "half").unwrap();
 
         assert_eq!(persist.load(0).services, vec![service("b")]);
         assert!(torn.with_extension("corrupt").exists());
-        assert!(!persist.services().join("interrupted.tmp").exists());
+        assert!(!persist.services_directory().join("interrupted.tmp").exists());
         persist.store(&Record::Service(Box::new(service("a"))), 0).unwrap();
         assert_eq!(persist.load(0).services.len(), 2, "it can be registered again");
     }

@@ -25,8 +25,8 @@ pub use catalog::RaftCatalog;
 use crate::checks::Prober;
 use crate::persist::RecordStore;
 use agent_runtime::env::Env;
-use mirrors::Mirrors;
-use runs::Runs;
+use mirrors::NodeWatchers;
+use runs::RunningProbes;
 use writer::{Change, StateWriter};
 
 /// The capacity of the request queue. Senders wait when the queue is full.
@@ -170,8 +170,8 @@ struct Loop {
     env: Env,
     local: Local,
     catalog: Arc<dyn Catalog>,
-    runs: Runs,
-    mirrors: Mirrors,
+    runs: RunningProbes,
+    mirrors: NodeWatchers,
     writer: StateWriter,
     /// The channel for the results of background tasks.
     reports: mpsc::Sender<Input>,
@@ -191,8 +191,8 @@ impl Loop {
         let Deps { env, catalog, prober, persist, settings, config } = deps;
         let (reports, mut reported) = mpsc::channel(REPORTS_MAX);
         let (writer, persisted) = StateWriter::start(persist, env.clone(), shortage).await;
-        let runs = Runs::new(prober, reports.clone());
-        let mirrors = Mirrors::new(catalog.clone(), reports.clone());
+        let runs = RunningProbes::new(prober, reports.clone());
+        let mirrors = NodeWatchers::new(catalog.clone(), reports.clone());
         let local = Local::new(settings);
         let mut followers = JoinSet::new();
         followers.spawn(catalog::report_server_changes(catalog.clone(), reports.clone()));

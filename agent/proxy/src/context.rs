@@ -55,7 +55,7 @@ impl Context {
         let mut tasks = JoinSet::new();
         let identity = Identity::watch(&mut tasks, Arc::clone(&host.source), Arc::clone(&host.env.clock), service);
         let ((tx, settings), (revoked_tx, revoked)) = (watch::channel(None), watch::channel(false));
-        tasks.spawn(publish(Arc::clone(&host.source), service.to_owned(), tx, revoked_tx));
+        tasks.spawn(publish_settings(Arc::clone(&host.source), service.to_owned(), tx, revoked_tx));
         Arc::new(Context {
             host: host.clone(),
             service: service.to_owned(),
@@ -73,7 +73,7 @@ impl Context {
     }
 
     /// Resolves once the token no longer exists, or the context is dropped.
-    pub fn until_revoked(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn until_revoked(&self) -> impl Future<Output = ()> + use<> {
         let mut revoked = self.revoked.clone();
         async move { drop(revoked.wait_for(|is_revoked| *is_revoked).await) }
     }
@@ -96,12 +96,12 @@ impl Settings {
     }
 
     /// Returns the exposed paths from the config entries, which apply if the registration has none.
-    pub fn exposed(&self) -> &[ExposedPath] {
+    pub(crate) fn exposed_paths(&self) -> &[ExposedPath] {
         if self.service.exposed.is_empty() { &self.proxy.exposed } else { &self.service.exposed }
     }
 
     /// Starts the access log entry of a request, if the log is enabled.
-    pub fn access_entry(&self, head: &Parts) -> Option<AccessEntry> {
+    pub(crate) fn access_entry(&self, head: &Parts) -> Option<AccessEntry> {
         let entry = || AccessEntry { method: head.method.clone(), uri: head.uri.clone(), started: Instant::now() };
         self.proxy.access_logs.then(entry)
     }
@@ -142,7 +142,7 @@ async fn next_mesh_entry(query: &mut BlockingQuery<ProxySettings>, revoked: &wat
     }
 }
 
-async fn publish(
+async fn publish_settings(
     source: Arc<dyn ProxySource>,
     name: String,
     tx: watch::Sender<Option<Arc<Settings>>>,

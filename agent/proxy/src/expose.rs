@@ -8,7 +8,7 @@ use hyper::header::{CONNECTION, UPGRADE};
 use hyper::{Request, Response, StatusCode};
 
 use crate::Context;
-use crate::http::{Body, remove_identity_headers, reply};
+use crate::http::{Body, remove_identity_headers, text_response};
 use crate::inbound::{LocalService, PlainAddress};
 
 /// The paths of one listener.
@@ -35,7 +35,7 @@ impl ExposedPathsHandler {
     pub async fn send(&self, request: Request<Body>) -> Response<Body> {
         let (mut head, body) = request.into_parts();
         let Some(index) = self.paths.iter().position(|exposed| exposed.path == head.uri.path()) else {
-            return reply(StatusCode::NOT_FOUND, "this path is not exposed");
+            return text_response(StatusCode::NOT_FOUND, "this path is not exposed");
         };
         remove_identity_headers(&mut head.headers);
         // An upgraded connection could reach other paths.

@@ -24,7 +24,7 @@ pub struct HttpSource(pub Client);
 
 impl ProxySource for HttpSource {
     fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
-        self.0.json(get("/v1/agent/connect/ca/leaf", service)).watch()
+        self.0.json(get_call("/v1/agent/connect/ca/leaf", service)).watch()
     }
 
     fn roots(&self) -> BlockingQuery<Vec<String>> {
@@ -32,11 +32,11 @@ impl ProxySource for HttpSource {
     }
 
     fn settings(&self, kind: Kind, name: &str) -> BlockingQuery<ProxySettings> {
-        self.0.request(get(&format!("/v1/config/{kind}"), name), decode_settings).watch()
+        self.0.request(get_call(&format!("/v1/config/{kind}"), name), decode_settings).watch()
     }
 
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
-        let mut call = get("/v1/discovery-chain", service);
+        let mut call = get_call("/v1/discovery-chain", service);
         if !datacenter.is_empty() {
             call = call.with("compile-dc", datacenter);
         }
@@ -44,8 +44,8 @@ impl ProxySource for HttpSource {
     }
 
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
-        let target = crate::target(&destination.datacenter, &destination.peer);
-        let mut call = with_remote_target(target, get("/v1/health/connect", &destination.service));
+        let target = crate::remote_target(&destination.datacenter, &destination.peer);
+        let mut call = with_remote_target(target, get_call("/v1/health/connect", &destination.service));
         if destination.only_passing {
             call = call.with("passing", "");
         }
@@ -63,7 +63,7 @@ impl ProxySource for HttpSource {
     }
 
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {
-        self.0.request(get("/v1/internal/connect/policy", service), |raw| raw.optional()).watch()
+        self.0.request(get_call("/v1/internal/connect/policy", service), |raw| raw.optional()).watch()
     }
 
     fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
@@ -94,7 +94,7 @@ impl ProxySource for HttpSource {
     }
 }
 
-fn get(prefix: &str, name: &str) -> Call {
+fn get_call(prefix: &str, name: &str) -> Call {
     Call::get(format!("{prefix}/{}", escape_path(name)))
 }
 
@@ -120,7 +120,7 @@ fn decode_settings(raw: RawResponse) -> Result<ProxySettings, Error> {
 
 pub(crate) fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     let entries = raw.json::<Option<Vec<ServiceEntry>>>()?.into_iter().flatten();
-    Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(endpoint).collect())
+    Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(entry_to_endpoint).collect())
 }
 
 /// Decodes the result of a prepared query. No instance is filtered by health, because the query has already applied its
@@ -130,11 +130,11 @@ fn decode_query_result(raw: RawResponse) -> Result<(Destination, Vec<Endpoint>),
         tracing::warn!("the prepared query of an upstream does not exist");
         return Ok(Default::default());
     };
-    let endpoints = nodes.into_iter().flatten().map(endpoint).collect();
+    let endpoints = nodes.into_iter().flatten().map(entry_to_endpoint).collect();
     Ok((Destination { service, datacenter, ..Destination::default() }, endpoints))
 }
 
-fn endpoint(entry: ServiceEntry) -> Endpoint {
+fn entry_to_endpoint(entry: ServiceEntry) -> Endpoint {
     let weights = &entry.service.weights;
     let weight = if entry.status() == CheckStatus::Passing { weights.passing } else { weights.warning };
     Endpoint { host: entry.address().to_owned(), port: entry.service.port, weight }

@@ -16,12 +16,12 @@ use crate::remote_roots::RemoteRoots;
 use crate::source::{LeafCertificate, ProxySource, next_value};
 
 /// The TLS configuration, or why there is none.
-type Tls = Result<Arc<MeshTls>, String>;
+type TlsConfigResult = Result<Arc<MeshTls>, String>;
 
 /// A proxy's certificate and trusted roots. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Identity {
-    tls: watch::Receiver<Option<Tls>>,
+    tls: watch::Receiver<Option<TlsConfigResult>>,
     remote: Arc<RemoteRoots>,
     clock: Arc<dyn Clock>,
 }
@@ -57,7 +57,7 @@ impl Identity {
     }
 
     /// Returns the current TLS configuration. Waits until the first configuration is loaded.
-    pub async fn current(&self) -> Tls {
+    pub async fn current(&self) -> TlsConfigResult {
         let mut rx = self.tls.clone();
         let loaded = rx.wait_for(Option::is_some).await.ok().and_then(|tls| tls.clone());
         loaded.ok_or("the proxy is stopping")?
@@ -67,12 +67,17 @@ impl Identity {
     /// names.
     pub async fn verify(&self, tls: &MeshTls, chain: &[CertificateDer<'_>]) -> Result<VerifiedIdentity, String> {
         let local_error = match tls.names(chain, &*self.clock) {
-            Ok(names) => return Ok(VerifiedIdentity { services: services(&names), peer: String::new() }),
+            Ok(names) => {
+                return Ok(VerifiedIdentity { services: parse_service_spiffe_ids(&names), peer: String::new() });
+            }
             Err(error) => error.to_string(),
         };
-        let Some(claimed) = services(&claimed_names(chain)).into_iter().next() else { return Err(local_error) };
+        let Some(claimed) = parse_service_spiffe_ids(&claimed_names(chain)).into_iter().next() else {
+            return Err(local_error);
+        };
         let mesh = self.remote.mesh_of(&claimed).await.map_err(|error| format!("{local_error}; {error}"))?;
-        let mut services = services(&mesh.roots.names(chain, &*self.clock).map_err(|error| error.to_string())?);
+        let mut services =
+            parse_service_spiffe_ids(&mesh.roots.names(chain, &*self.clock).map_err(|error| error.to_string())?);
         // A remote CA authenticates only its own services.
         services.retain(|name| match mesh.peer.as_str() {
             "" => name.datacenter == claimed.datacenter,
@@ -82,11 +87,11 @@ impl Identity {
     }
 }
 
-fn services(names: &[String]) -> Vec<SpiffeId> {
+fn parse_service_spiffe_ids(names: &[String]) -> Vec<SpiffeId> {
     names.iter().filter_map(|name| SpiffeId::parse(name)).collect()
 }
 
-async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<Tls>>) {
+async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sender<Option<TlsConfigResult>>) {
     let (mut leaf_query, mut roots_query) = (source.leaf(&service), source.roots());
     let mut mesh_query = source.settings(Kind::Mesh, "global");
     let leaf_name = format!("leaf certificate of {service}");
@@ -97,7 +102,7 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
     );
     loop {
         // The previous configuration is not a fallback: it may allow what the `mesh` entry now forbids.
-        let current = configure(&leaf, &roots, &mesh);
+        let current = build_tls_config(&leaf, &roots, &mesh);
         if let Err(error) = &current {
             tracing::error!(%error, "the proxy is rejecting new connections because its leaf certificate or the mesh config entry is invalid");
         }
@@ -116,7 +121,7 @@ async fn publish(source: Arc<dyn ProxySource>, service: String, tx: watch::Sende
     }
 }
 
-fn configure(leaf: &LeafCertificate, roots: &[String], mesh: &ProxySettings) -> Tls {
+fn build_tls_config(leaf: &LeafCertificate, roots: &[String], mesh: &ProxySettings) -> TlsConfigResult {
     let policy = mesh.tls.as_ref().map_err(ToString::to_string)?;
     let tls = MeshTls::new(&leaf.chain, &leaf.key, roots.iter().map(String::as_str), policy);
     tls.map(Arc::new).map_err(|error| error.to_string())

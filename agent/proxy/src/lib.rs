@@ -65,7 +65,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The response header with which an inbound proxy reports that its service has not received the request. The value is
 /// the service name.
-const NOT_DELIVERED: HeaderName = HeaderName::from_static("x-lictor-not-delivered");
+const NOT_DELIVERED_HEADER: HeaderName = HeaderName::from_static("x-lictor-not-delivered");
 
 /// Copies data in both directions until both sides have closed.
 async fn forward(mut one: impl Stream, mut other: impl Stream) {
@@ -74,7 +74,7 @@ async fn forward(mut one: impl Stream, mut other: impl Stream) {
 }
 
 /// Returns `peer` as a remote target, or `datacenter` if `peer` is empty.
-fn target<'a>(datacenter: &'a str, peer: &'a str) -> RemoteTarget<'a> {
+fn remote_target<'a>(datacenter: &'a str, peer: &'a str) -> RemoteTarget<'a> {
     if peer.is_empty() { RemoteTarget::Datacenter(datacenter) } else { RemoteTarget::Peer(peer) }
 }
 

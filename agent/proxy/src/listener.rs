@@ -57,7 +57,7 @@ impl Shutdown {
         self.0.has_changed().is_err()
     }
 
-    pub async fn requested(&self) {
+    pub(crate) async fn until_requested(&self) {
         // Nothing is ever sent on the channel, so this call returns, with an error, only when the guard is dropped.
         let _ = self.0.clone().changed().await;
     }
@@ -80,7 +80,7 @@ pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
 ) {
     let listener = tokio::select! {
         biased;
-        () = shutdown.requested() => return,
+        () = shutdown.until_requested() => return,
         listener = bind_when_free(env, service, address) => listener,
     };
     opened(address);
@@ -103,7 +103,7 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
     };
     let address = listener.local_address();
     let closed = async move {
-        shutdown.requested().await;
+        shutdown.until_requested().await;
         tracing::info!(%address, "Closing a proxy or gateway listener");
     };
     accept::accept_connections(listener, "a proxy connection", admit, closed, DRAIN_TIMEOUT).await;

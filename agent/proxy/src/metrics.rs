@@ -12,12 +12,12 @@ use tokio::time::Instant;
 use crate::counter::Counter;
 
 /// The number of time slots that rates and percentiles cover, including the current slot.
-const SLOTS: usize = 6;
+const TIME_SLOT_COUNT: usize = 6;
 
 const SLOT_SECONDS: u64 = 10;
 
 /// The number of latency buckets. They grow by the square root of 2, from 0.1 ms to about 74 s.
-const BUCKETS: usize = 40;
+const LATENCY_BUCKET_COUNT: usize = 40;
 
 const FIRST_BUCKET_MS: f64 = 0.1;
 
@@ -64,13 +64,13 @@ pub(crate) struct Meter {
 struct Counts {
     requests: u64,
     errors: u64,
-    slots: [Option<Box<Slot>>; SLOTS],
+    slots: [Option<Box<Slot>>; TIME_SLOT_COUNT],
 }
 
 struct Slot {
     number: u64,
     errors: u64,
-    buckets: [u32; BUCKETS],
+    buckets: [u32; LATENCY_BUCKET_COUNT],
 }
 
 impl ProxyMetrics {
@@ -128,20 +128,20 @@ impl Meter {
         let mut counts = self.counts.lock();
         counts.requests += 1;
         counts.errors += u64::from(is_error);
-        let slot = &mut counts.slots[(number % SLOTS as u64) as usize];
+        let slot = &mut counts.slots[(number % TIME_SLOT_COUNT as u64) as usize];
         slot.take_if(|slot| slot.number != number);
-        let slot = slot.get_or_insert_with(|| Box::new(Slot { number, errors: 0, buckets: [0; BUCKETS] }));
+        let slot = slot.get_or_insert_with(|| Box::new(Slot { number, errors: 0, buckets: [0; LATENCY_BUCKET_COUNT] }));
         slot.errors += u64::from(is_error);
-        slot.buckets[bucket.min(BUCKETS - 1)] += 1;
+        slot.buckets[bucket.min(LATENCY_BUCKET_COUNT - 1)] += 1;
     }
 
     fn stats(&self, service: &str, upstream: &str) -> UpstreamStats {
         let elapsed = self.started.elapsed();
-        let oldest = (elapsed.as_secs() / SLOT_SECONDS).saturating_sub(SLOTS as u64 - 1);
+        let oldest = (elapsed.as_secs() / SLOT_SECONDS).saturating_sub(TIME_SLOT_COUNT as u64 - 1);
         let seconds = (elapsed.as_secs_f64() - (oldest * SLOT_SECONDS) as f64).max(1.0);
         let counts = self.counts.lock();
         let slots = || counts.slots.iter().flatten().filter(|slot| slot.number >= oldest);
-        let buckets: [u64; BUCKETS] =
+        let buckets: [u64; LATENCY_BUCKET_COUNT] =
             std::array::from_fn(|index| slots().map(|slot| u64::from(slot.buckets[index])).sum());
         let total: u64 = buckets.iter().sum();
         let percentile = |percent: u64| {

@@ -69,7 +69,7 @@ impl RemoteRoots {
     /// names.
     async fn fetch(&self, claimed: &SpiffeId) -> Result<RemoteMesh, Error> {
         let peer = self.source.peer_of(&claimed.trust_domain).await?.unwrap_or_default();
-        let roots = self.source.roots_of(crate::target(&claimed.datacenter, &peer)).await?;
+        let roots = self.source.roots_of(crate::remote_target(&claimed.datacenter, &peer)).await?;
         Ok(RemoteMesh {
             roots: MeshRoots::new(roots.iter().map(String::as_str))
                 .map_err(|error| Error::Decode(error.to_string()))?,

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::expose::ExposedPathsHandler;
-use crate::http::{self, Body, Handler, reply, with_connection_close};
+use crate::http::{self, Body, Handler, text_response, with_connection_close};
 use crate::inbound::{InboundProxy, PlainAddress};
 use crate::listener::{self, Caller, ListenError, Shutdown, ShutdownGuard};
 use crate::upstream::UpstreamClient;
@@ -30,7 +30,7 @@ pub async fn run(host: &Host, spec: &ProxySpec, stop: impl Future<Output = ()>) 
     tokio::select! {
         biased;
         () = stop => {}
-        () = sidecar.follow(spec) => {}
+        () = sidecar.apply_spec_changes(spec) => {}
     }
     Ok(())
 }
@@ -39,7 +39,7 @@ pub async fn run(host: &Host, spec: &ProxySpec, stop: impl Future<Output = ()>) 
 /// affects no other listener. When the sender is dropped, the proxy closes its listeners and drains its connections.
 pub async fn run_sidecar(host: Host, spec: watch::Receiver<ProxySpec>) {
     let service = spec.borrow().service.clone();
-    Sidecar::new(&host, &service).follow(spec).await;
+    Sidecar::new(&host, &service).apply_spec_changes(spec).await;
 }
 
 /// What a listener does with its connections.
@@ -69,11 +69,11 @@ impl Sidecar {
         Sidecar { context, inbound: None, listeners: BTreeMap::new(), bound: BTreeMap::new(), tasks: JoinSet::new() }
     }
 
-    async fn follow(mut self, mut spec: watch::Receiver<ProxySpec>) {
+    async fn apply_spec_changes(mut self, mut spec: watch::Receiver<ProxySpec>) {
         let mut settings = self.context.settings.clone();
         loop {
             let current = spec.borrow_and_update().clone();
-            let central = settings.borrow_and_update().as_ref().map(|settings| settings.exposed().to_vec());
+            let central = settings.borrow_and_update().as_ref().map(|settings| settings.exposed_paths().to_vec());
             self.apply(&current, &central.unwrap_or_default());
             tokio::select! {
                 biased;
@@ -241,7 +241,7 @@ impl Handler for CurrentRole {
             Role::Upstream(client) => Box::pin(async move { client.send(request, &caller).await }),
             Role::Exposed(exposed) => Box::pin(async move { exposed.send(request).await }),
             Role::Inbound(_) => Box::pin(async {
-                with_connection_close(reply(StatusCode::SERVICE_UNAVAILABLE, "this port now requires mTLS"))
+                with_connection_close(text_response(StatusCode::SERVICE_UNAVAILABLE, "this port now requires mTLS"))
             }),
         }
     }

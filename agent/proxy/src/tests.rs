@@ -58,12 +58,12 @@ impl Agent {
     }
 }
 
-fn service(name: &str) -> SpiffeId {
+fn service_spiffe_id(name: &str) -> SpiffeId {
     SpiffeId { trust_domain: "a.consul".to_owned(), datacenter: "dc1".to_owned(), service: name.to_owned() }
 }
 
 fn client(name: &str, peer: &str) -> MeshClient {
-    MeshClient { id: service(name), peer: peer.to_owned() }
+    MeshClient { id: service_spiffe_id(name), peer: peer.to_owned() }
 }
 
 fn is_denied(access: &Access, _revision: u64) -> bool {
@@ -133,7 +133,8 @@ async fn a_replaced_root_is_dropped_although_the_index_of_the_roots_is_unchanged
     let [(old_root, old_leaf), (new_root, new_leaf)] = ["old", "new"].map(|name| {
         let root = issue::mesh::create_mesh_root(name, "a.consul", 1, None, validity).unwrap();
         let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
-        let names = Names { common_name: "web".to_owned(), uris: vec![service("web").uri()], ..Names::default() };
+        let names =
+            Names { common_name: "web".to_owned(), uris: vec![service_spiffe_id("web").uri()], ..Names::default() };
         (json!({"RootCert": root.certificate}), signer.issue(&names, validity).unwrap())
     });
     let old_chain = [CertificateDer::from_pem_slice(old_leaf.certificate.as_bytes()).unwrap()];

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::compaction::CompactionMeter;
 use crate::consensus::{Consensus, Inner, LeaderWait, Server, WriteError};
-use crate::snapshot::off_runtime;
+use crate::snapshot::run_off_runtime;
 
 /// The interval between refreshes of a disk that is short of space.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -189,7 +189,7 @@ impl Inner {
         if !meter.is_due() && meter.take_deletion_flag() {
             let (state, usage) = (self.store.snapshot(), meter.usage());
             let stored = usage.snapshot + usage.log;
-            if off_runtime(move || snapshot::size(&state)).await.is_ok_and(|size| size < stored - stored / 16) {
+            if run_off_runtime(move || snapshot::size(&state)).await.is_ok_and(|size| size < stored - stored / 16) {
                 meter.request_snapshot_after_deletion();
             }
         }

@@ -28,7 +28,7 @@ const PURGE_DELAY: Duration = Duration::from_secs(1);
 
 /// The headroom below which the disk counts as nearly full, in bytes. Deletions are tracked only if a write of this
 /// size would not fit.
-const TIGHT_BYTES: u64 = 16 << 20;
+const NEARLY_FULL_HEADROOM_BYTES: u64 = 16 << 20;
 
 /// Tracks log growth since the last snapshot began.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl CompactionMeter {
 
     /// Whether deletions must be reported with [`CompactionMeter::record_deletion`].
     pub fn is_nearly_full(&self) -> bool {
-        !self.usage().admits(Growth::Data, TIGHT_BYTES)
+        !self.usage().admits(Growth::Data, NEARLY_FULL_HEADROOM_BYTES)
     }
 
     /// Records that a deletion was applied and published.

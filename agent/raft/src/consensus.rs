@@ -27,9 +27,9 @@ use crate::log::LogStore;
 use crate::machine::Machine;
 use crate::network::{CallError, Transport, call, locate};
 use crate::proposals::Proposals;
-use crate::rounds::Rounds;
+use crate::rounds::RequestBatcher;
 use crate::serve::PartialSnapshot;
-use crate::start::{Stamp, Timing};
+use crate::start::{ProposalStampFn, Timing};
 use crate::types::{Membership, TypeConfig, Vote, cluster_of, is_quorum, is_voter};
 use crate::wire::{Envelope, Rpc};
 
@@ -130,11 +130,11 @@ pub(crate) struct Inner {
     pub(crate) timing: Timing,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) stamp: Stamp,
+    pub(crate) stamp: ProposalStampFn,
     pub(crate) hold_time: Duration,
     /// Reads waiting for the leader's confirmation, by mode.
-    pub(crate) lease_reads: Arc<Rounds<Result<(), ReadError>>>,
-    pub(crate) quorum_reads: Arc<Rounds<Result<(), ReadError>>>,
+    pub(crate) lease_reads: Arc<RequestBatcher<Result<(), ReadError>>>,
+    pub(crate) quorum_reads: Arc<RequestBatcher<Result<(), ReadError>>>,
     /// The lock that is held while this server, as leader, changes the membership.
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// The snapshot that another server is sending.

@@ -37,7 +37,7 @@ const COMMIT_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// A summary of the entries that are in the log but not applied.
 #[derive(Default)]
-pub(crate) struct Tail {
+pub(crate) struct UnappliedSummary {
     /// The newest membership among the unapplied entries.
     pub(crate) membership: Option<Membership>,
     /// Whether any unapplied entry changes the state.
@@ -116,9 +116,9 @@ impl LogStore {
     ///
     /// # Errors
     /// The disk failed or contains invalid data.
-    pub(crate) async fn tail(&self, applied: Option<LogId>) -> io::Result<Tail> {
+    pub(crate) async fn summarize_unapplied(&self, applied: Option<LogId>) -> io::Result<UnappliedSummary> {
         let mut from = next_index(applied);
-        let mut tail = Tail::default();
+        let mut tail = UnappliedSummary::default();
         loop {
             // Read in chunks, because the whole log may be larger than the state.
             let entries = self.entries(from, u64::MAX, MESSAGE_BYTES_MAX).await?;
@@ -249,7 +249,7 @@ fn next_index(id: Option<LogId>) -> u64 {
 }
 
 /// Converts a range to the bounds of `from..to`.
-fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(from) => *from,
         Bound::Excluded(before) => before.saturating_add(1),
@@ -268,7 +268,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = bounds(&range);
+        let (from, to) = half_open_bounds(&range);
         self.entries(from, to, usize::MAX).await
     }
 
@@ -278,7 +278,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let ((from, to), log) = (bounds(&range), &*self);
+        let ((from, to), log) = (half_open_bounds(&range), &*self);
         let batches = stream::try_unfold(from, move |from| async move {
             if from >= to {
                 return Ok(None);

@@ -19,7 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::{SnapshotData, snapshot_data};
 use crate::restore_thread::RestoreThread;
-use crate::snapshot::{SnapshotBuilder, SnapshotStore, off_runtime};
+use crate::snapshot::{SnapshotBuilder, SnapshotStore, run_off_runtime};
 use crate::trace::TraceId;
 use crate::types::{
     ApplyResponse, Entry, LogId, Payload, SharedProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
@@ -162,7 +162,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotData) -> Result<(), io::Error> {
-        let decoded = off_runtime({
+        let decoded = run_off_runtime({
             let data = data.clone();
             move || snapshot_data::decode(&*data)
         });

@@ -201,7 +201,7 @@ impl Inner {
     pub(crate) async fn change_as_leader(&self, change: &Change) -> ChangeResponse {
         let changing = async {
             let _one_at_a_time = self.changing.lock().await;
-            self.finish_joint().await?;
+            self.finish_joint_configuration().await?;
             match change {
                 Change::Add(server) => self.add(server).await,
                 Change::Promote(id) => self.promote(raft_id(id), id).await,
@@ -223,7 +223,7 @@ impl Inner {
     ///
     /// Raft could start the next change from the joint configuration, but might reach a membership that excludes the
     /// leader, which Raft cannot handle.
-    pub(crate) async fn finish_joint(&self) -> Step {
+    pub(crate) async fn finish_joint_configuration(&self) -> Step {
         let membership = self.membership();
         let voters = membership.membership().get_joint_config();
         let (true, Some(last)) = (voters.len() > 1, voters.last()) else { return Ok(()) };

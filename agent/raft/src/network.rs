@@ -106,7 +106,7 @@ pub(crate) async fn call<A: DeserializeOwned>(
     rpc: Rpc,
     message: &impl Serialize,
 ) -> Result<A, CallError> {
-    let body = wire::seal(envelope, message);
+    let body = wire::encode_with_envelope(envelope, message);
     // Look up the address for every message, because Raft reuses a member's client even after the server moves.
     let address = transport.address_of(&target.id).filter(|address| *address != target.address);
     let moved = address.map(|address| Server { address, ..target.clone() });

@@ -131,7 +131,7 @@ impl From<&Membership> for MembershipRecord {
 }
 
 /// Builds a membership from its record and the cluster ID in `rest`.
-fn membership(MembershipRecord { voters, servers }: MembershipRecord, rest: &[u8]) -> io::Result<Membership> {
+fn decode_membership(MembershipRecord { voters, servers }: MembershipRecord, rest: &[u8]) -> io::Result<Membership> {
     if voters.is_empty() {
         return Ok(Membership::default());
     }
@@ -201,7 +201,7 @@ pub(crate) fn decode_entry(bytes: &[u8]) -> io::Result<Entry> {
             let proposal = Proposal::decode(rest).map_err(|why| damaged_record_error("log entry", why))?;
             Payload::Normal(SharedProposal(Arc::new(proposal)))
         }
-        PayloadRecord::Membership(record) => Payload::Membership(membership(record, rest)?),
+        PayloadRecord::Membership(record) => Payload::Membership(decode_membership(record, rest)?),
     };
     Ok(Entry { log_id: id.into(), payload })
 }
@@ -221,7 +221,7 @@ pub(crate) fn encode_snapshot_head(head: &SnapshotHead) -> Bytes {
 pub(crate) fn decode_snapshot_head(bytes: &[u8]) -> io::Result<SnapshotHead> {
     let (record, rest) = decode("snapshot", bytes)?;
     let SnapshotRecord { last, membership_at, membership: members, chunks, size_bytes } = record;
-    let last_membership = StoredMembership::new(membership_at.map(Into::into), membership(members, rest)?);
+    let last_membership = StoredMembership::new(membership_at.map(Into::into), decode_membership(members, rest)?);
     let meta = SnapshotMeta { last_log_id: last.map(Into::into), last_membership };
     Ok(SnapshotHead { meta, chunks, size_bytes })
 }

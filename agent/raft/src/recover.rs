@@ -61,7 +61,7 @@ impl From<io::Error> for RecoverError {
 }
 
 /// The log and state of a stopped server.
-pub struct Survivor {
+pub struct SurvivingServer {
     /// This server, as recorded in the membership.
     pub server: Server,
     /// The other members, which recovery removes.
@@ -77,23 +77,23 @@ pub struct Survivor {
     snapshots: SnapshotStore,
 }
 
-impl fmt::Debug for Survivor {
+impl fmt::Debug for SurvivingServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Survivor").field("server", &self.server).field("last", &self.last).finish_non_exhaustive()
     }
 }
 
-impl Survivor {
+impl SurvivingServer {
     /// Reads the log and state of the server `node_id` from `disk`, without changing them.
     ///
     /// # Errors
     /// [`RecoverError`].
-    pub async fn examine(disk: Arc<dyn Disk>, node_id: &str) -> Result<Survivor, RecoverError> {
+    pub async fn examine(disk: Arc<dyn Disk>, node_id: &str) -> Result<SurvivingServer, RecoverError> {
         let meter = Arc::new(CompactionMeter::default());
         let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await?;
         let mut log = LogStore::load(disk.clone(), meter).await?;
         let is_damaged = log.initial_standing.integrity == Integrity::Damaged;
-        let (mut state, mut reached) = restore(&snapshots).await?;
+        let (mut state, mut reached) = load_snapshot_state(&snapshots).await?;
         replay(&mut log, &mut state, &mut reached).await?;
         let membership = reached.last_membership.membership();
         let (Some(last), true) = (reached.last_log_id, membership.nodes().next().is_some()) else {
@@ -104,7 +104,7 @@ impl Survivor {
         let own = raft_id(node_id);
         let (found, others): (Vec<_>, Vec<_>) = membership.nodes().partition(|(id, _)| **id == own);
         match found.into_iter().map(server).next() {
-            Some(found) => Ok(Survivor {
+            Some(found) => Ok(SurvivingServer {
                 server: found,
                 others: others.into_iter().map(server).collect(),
                 cluster: cluster_of(membership),
@@ -149,7 +149,7 @@ impl Survivor {
 
     /// Writes the state as a snapshot whose only member is this server, and returns its log ID.
     async fn write_single_member_snapshot(self, cluster: u128) -> io::Result<LogId> {
-        let Survivor { server, state, last, mut log, snapshots, .. } = self;
+        let SurvivingServer { server, state, last, mut log, snapshots, .. } = self;
         let own = raft_id(&server.id);
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         // Use a term and index that no other server can have used, so that all later entries are newer.
@@ -164,7 +164,7 @@ impl Survivor {
     }
 }
 
-async fn restore(snapshots: &SnapshotStore) -> io::Result<(State, SnapshotMeta)> {
+async fn load_snapshot_state(snapshots: &SnapshotStore) -> io::Result<(State, SnapshotMeta)> {
     let Some(snapshot) = snapshots.current().await? else { return Ok(Default::default()) };
     let state = snapshot_data::decode(&*snapshot.snapshot)?;
     Ok((state, snapshot.meta))

@@ -15,22 +15,22 @@ use tokio::sync::oneshot;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(64));
 
 /// Batches one kind of request into rounds.
-pub(crate) struct Rounds<T> {
-    waiting: Mutex<Waiting<T>>,
+pub(crate) struct RequestBatcher<T> {
+    waiting: Mutex<WaitingCallers<T>>,
 }
 
-struct Waiting<T> {
+struct WaitingCallers<T> {
     running: bool,
     next: Vec<oneshot::Sender<T>>,
 }
 
-impl<T> Default for Rounds<T> {
+impl<T> Default for RequestBatcher<T> {
     fn default() -> Self {
-        Rounds { waiting: Mutex::new(Waiting { running: false, next: Vec::new() }) }
+        RequestBatcher { waiting: Mutex::new(WaitingCallers { running: false, next: Vec::new() }) }
     }
 }
 
-impl<T: Clone + Send + 'static> Rounds<T> {
+impl<T: Clone + Send + 'static> RequestBatcher<T> {
     /// Waits for the result of a round that starts after this call. `ask` makes one attempt and returns `None` to be
     /// retried.
     ///
@@ -51,14 +51,14 @@ impl<T: Clone + Send + 'static> Rounds<T> {
         answer.await.ok()
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting<T>> {
+    fn waiting(&self) -> MutexGuard<'_, WaitingCallers<T>> {
         self.waiting.lock()
     }
 }
 
 /// A guard for the task that runs the rounds. However that task ends, the next caller starts a new task.
 struct Runner<T> {
-    rounds: Arc<Rounds<T>>,
+    rounds: Arc<RequestBatcher<T>>,
     /// Whether the task finished normally.
     done: bool,
 }
@@ -113,7 +113,8 @@ mod tests {
     use super::*;
 
     /// Returns a request function that takes one second and returns its call count.
-    fn counter() -> impl Fn() -> std::pin::Pin<Box<dyn Future<Output = Option<u32>> + Send>> + Clone + Send + 'static {
+    fn counting_request()
+    -> impl Fn() -> std::pin::Pin<Box<dyn Future<Output = Option<u32>> + Send>> + Clone + Send + 'static {
         let asked = Arc::new(AtomicU32::new(0));
         move || {
             let asked = asked.clone();
@@ -127,7 +128,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_during_a_round_gets_the_result_of_the_next_round() {
-        let (rounds, ask) = (Arc::new(Rounds::default()), counter());
+        let (rounds, ask) = (Arc::new(RequestBatcher::default()), counting_request());
         let join = || {
             tokio::spawn({
                 let (rounds, ask) = (rounds.clone(), ask.clone());
@@ -146,7 +147,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn retries_stop_once_no_caller_is_waiting() {
-        let rounds = Arc::new(Rounds::<u32>::default());
+        let rounds = Arc::new(RequestBatcher::<u32>::default());
         let asked = Arc::new(AtomicU32::new(0));
         let count = asked.clone();
         let never = move || {
@@ -166,7 +167,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_panicking_round_does_not_block_later_rounds() {
-        let rounds = Arc::new(Rounds::<u32>::default());
+        let rounds = Arc::new(RequestBatcher::<u32>::default());
 
         let broken = rounds.join(|| async { panic!("a broken round") }).await;
 

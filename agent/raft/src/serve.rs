@@ -16,17 +16,17 @@ use tokio::time::Instant;
 use crate::catch_up::is_probe;
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
 use crate::disk::{SnapshotData, Spool};
-use crate::snapshot::{SPARE_BYTES, off_runtime};
+use crate::snapshot::{SPARE_BYTES, run_off_runtime};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX, open,
-    read, write,
+    Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX, read,
+    split_envelope, write,
 };
 use crate::writes::Outcome;
 
 /// How long a partial snapshot is kept after its latest chunk.
-const RECEIVING_TIMEOUT: Duration = Duration::from_secs(60);
+const PARTIAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum size of a snapshot that is received in memory, in bytes. Receiving in memory avoids writing the snapshot
 /// to disk twice.
@@ -58,7 +58,7 @@ impl Consensus {
     /// [`RpcRejection`]: the message had no effect. Report this to the sender as
     /// [`crate::network::TransportError::Refused`].
     pub async fn handle(&self, rpc: Rpc, message: &[u8]) -> Result<Vec<u8>, RpcRejection> {
-        let (envelope, body) = open(message)?;
+        let (envelope, body) = split_envelope(message)?;
         self.inner.check_envelope(envelope)?;
         self.inner.reject_if_stopped()?;
         self.inner.check_disk(rpc, body)?;
@@ -135,7 +135,7 @@ impl Inner {
                 Ok(write(&answer))
             }
             Rpc::Vote => {
-                let request = self.vote_request(body)?;
+                let request = self.accept_vote_request(body)?;
                 let response = raft.vote(request).await.map_err(stopped_rejection)?;
                 // An empty server votes only while the cluster forms. It is then a founding member, and has lost no
                 // entries.
@@ -149,7 +149,7 @@ impl Inner {
                 Ok(write(&VoteResponse::<TypeConfig>::new(vote, last, false)))
             }
             Rpc::PreVote => {
-                let request = self.vote_request(body)?;
+                let request = self.accept_vote_request(body)?;
                 raft.pre_vote(request).await.map(|answer| write(&answer)).map_err(stopped_rejection)
             }
             Rpc::TransferLeader if !self.may_campaign() => Err(RpcRejection::Abstains),
@@ -180,7 +180,7 @@ impl Inner {
     }
 
     /// Decodes a vote request, and rejects it if this server abstains.
-    fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
+    fn accept_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
         let request: VoteRequest<TypeConfig> = read(body)?;
         let own = self.log.last();
         if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(RpcRejection::Abstains) }
@@ -214,7 +214,7 @@ impl Inner {
             self.disk.refresh().await;
         }
         let inner = Arc::clone(self);
-        let snapshot = match off_runtime(move || inner.append_snapshot_chunk(from, chunk))
+        let snapshot = match run_off_runtime(move || inner.append_snapshot_chunk(from, chunk))
             .await
             .map_err(disk_failure_rejection)??
         {
@@ -284,7 +284,7 @@ async fn expire_partial_snapshot(inner: std::sync::Weak<Inner>) {
             let Some(inner) = inner.upgrade() else { return };
             let mut receiving = inner.receiving.lock();
             let Some(known) = receiving.as_ref() else { return };
-            let until = known.touched + RECEIVING_TIMEOUT;
+            let until = known.touched + PARTIAL_SNAPSHOT_TIMEOUT;
             if until <= Instant::now() {
                 *receiving = None;
                 return;

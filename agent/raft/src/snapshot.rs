@@ -22,7 +22,7 @@ use crate::record::{SnapshotHead, decode_snapshot_head, encode_snapshot_head};
 use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
 
 /// The delay before a snapshot that could not be written is tried again.
-pub(crate) const FAILURE_DELAY: Duration = Duration::from_secs(5);
+pub(crate) const SNAPSHOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The space that a snapshot leaves free, for the database transaction that activates it.
 pub(crate) const SPARE_BYTES: u64 = 64 << 10;
@@ -76,7 +76,7 @@ impl SnapshotStore {
                 Err(error) if is_transient(&error) => tracing::debug!(%error, "could not store the leader's snapshot"),
                 result => return result,
             }
-            tokio::time::sleep(FAILURE_DELAY).await;
+            tokio::time::sleep(SNAPSHOT_WRITE_RETRY_DELAY).await;
         }
         Ok(())
     }
@@ -231,7 +231,7 @@ impl SnapshotBuilder {
         let usage = store.meter.usage();
         if store.check_space(2 * (usage.snapshot + usage.log)).is_err() {
             let state = state.clone();
-            store.check_space(off_runtime(move || encoding::size(&state)).await?)?;
+            store.check_space(run_off_runtime(move || encoding::size(&state)).await?)?;
         }
         if has_threads() {
             store.store_state_snapshot(&self.meta, state).await
@@ -268,7 +268,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 /// Reads a chunk without blocking the runtime.
 pub(crate) async fn read_chunk(data: &SnapshotData, offset: u64) -> io::Result<Vec<u8>> {
     let data = Arc::clone(data);
-    off_runtime(move || data.chunk_at(offset)).await?
+    run_off_runtime(move || data.chunk_at(offset)).await?
 }
 
 /// Whether work can run on other threads. Simulations have a single thread.
@@ -277,7 +277,7 @@ pub(crate) fn has_threads() -> bool {
 }
 
 /// Runs long work on the blocking pool, or inline on a single-threaded runtime.
-pub(crate) async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+pub(crate) async fn run_off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     match has_threads() {
         true => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
         false => Ok(work()),

@@ -26,7 +26,7 @@ use crate::machine::Machine;
 use crate::members::{ChangeError, initialize};
 use crate::network::{Network, Transport};
 use crate::proposals::Proposals;
-use crate::snapshot::{FAILURE_DELAY, SnapshotStore};
+use crate::snapshot::{SNAPSHOT_WRITE_RETRY_DELAY, SnapshotStore};
 use crate::types::{Membership, TypeConfig, is_quorum, raft_id};
 
 /// The timeout for transferring a whole snapshot. Chunks that have arrived by then are not resent.
@@ -36,13 +36,13 @@ const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long startup waits for Raft once the disk has stopped accepting writes.
-const BLOCKED_GRACE: Duration = Duration::from_millis(100);
+const DISK_FAULT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 /// The interval between requests for a snapshot that is still due.
-const SNAPSHOT_RETRY: Duration = Duration::from_millis(100);
+const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Generates a proposal's random ID and its wall time in milliseconds since the Unix epoch.
-pub type Stamp = Arc<dyn Fn() -> (u128, u64) + Send + Sync>;
+pub type ProposalStampFn = Arc<dyn Fn() -> (u128, u64) + Send + Sync>;
 
 /// Heartbeat and election timing. A single server never waits for either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub struct Config {
     /// The store to which the state is published.
     pub store: Arc<Store>,
     /// The source of IDs and wall time for proposals.
-    pub stamp: Stamp,
+    pub stamp: ProposalStampFn,
 }
 
 /// Why Raft did not start.
@@ -144,15 +144,15 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     }
     let machine = Machine::new(store.clone(), snapshots.clone());
     let reached = machine.applied_meta();
-    let settings = Arc::new(settings(timing)?);
+    let settings = Arc::new(build_openraft_config(timing)?);
     let network = Network { id, snapshots, transport: transport.clone() };
     let raft = Raft::build(id, settings, network, log.clone(), machine).await?;
 
     let reached = reached.lock().clone();
-    let tail = log.tail(reached.last_log_id).await.map_err(StartError::Disk)?;
+    let tail = log.summarize_unapplied(reached.last_log_id).await.map_err(StartError::Disk)?;
     // The newest membership in the log applies, whether or not it is committed.
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
-    let abstention = abstention(&*disk, &log, &membership, id, bootstrap).await;
+    let abstention = initial_abstention(&*disk, &log, &membership, id, bootstrap).await;
     // An incomplete log may end at a point where the cluster had only its first server.
     let is_complete = !abstention.is_incomplete(log.last());
     let bootstrap = bootstrap && is_complete;
@@ -162,7 +162,11 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let is_new = membership.nodes().next().is_none();
     let alone = (is_complete && is_alone(&membership, id)) || (is_new && bootstrap);
     let is_intact = is_complete && abstention.standing.integrity == Integrity::Intact;
-    store.reset_readiness(if alone { Readiness::Ready } else { readiness(&store, is_intact && !tail.has_writes) });
+    store.reset_readiness(if alone {
+        Readiness::Ready
+    } else {
+        initial_readiness(&store, is_intact && !tail.has_writes)
+    });
     raft.runtime_config().elect(is_intact);
     if !alone || voted_for_another(&log, id).await.map_err(StartError::Disk)? {
         // A lease granted before the restart is lost, but its holder may still serve reads under that lease. Wait for
@@ -224,7 +228,7 @@ async fn join_or_form_cluster(
     raft: &Raft,
     is_new: bool,
     alone: bool,
-    (server, stamp): (&Server, &Stamp),
+    (server, stamp): (&Server, &ProposalStampFn),
 ) -> Result<(), StartError> {
     if !is_new {
         wait_for_stored_membership(raft).await?;
@@ -237,7 +241,7 @@ async fn join_or_form_cluster(
 /// Waits until the disk accepts no writes and returns the cause, after giving Raft time for work that needs no writes.
 async fn wait_for_disk_fault(meter: &CompactionMeter) -> String {
     let fault = meter.health.until_suspended().await;
-    tokio::time::sleep(BLOCKED_GRACE).await;
+    tokio::time::sleep(DISK_FAULT_GRACE_PERIOD).await;
     fault
 }
 
@@ -250,7 +254,7 @@ async fn elect_after_disk_recovers(inner: Arc<Inner>) {
                 inner.store.advance_readiness(Readiness::Ready);
                 return inner.alone.store(inner.reject_if_stopped().is_ok(), Ordering::Release);
             }
-            Err(_) => tokio::time::sleep(BLOCKED_GRACE).await,
+            Err(_) => tokio::time::sleep(DISK_FAULT_GRACE_PERIOD).await,
         }
     }
 }
@@ -258,7 +262,7 @@ async fn elect_after_disk_recovers(inner: Arc<Inner>) {
 /// Whether the log is complete and names this server as the only member.
 async fn is_only_member(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> io::Result<bool> {
     let (stored, standing) = (snapshots.meta(), log.initial_standing);
-    let in_log = log.tail(stored.last_log_id).await?.membership;
+    let in_log = log.summarize_unapplied(stored.last_log_id).await?.membership;
     let is_complete = !Abstention::new(standing, false).is_incomplete(log.last())
         && (standing.integrity == Integrity::Intact || standing.has_other_voters != Some(true));
     Ok(is_complete && is_alone(in_log.as_ref().unwrap_or(stored.last_membership.membership()), id))
@@ -266,7 +270,7 @@ async fn is_only_member(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> i
 
 /// Returns the readiness of a cluster member. `is_applied` is whether the member's log is intact and has no unapplied
 /// writes.
-fn readiness(store: &Store, is_applied: bool) -> Readiness {
+fn initial_readiness(store: &Store, is_applied: bool) -> Readiness {
     match (is_applied, store.read(|state| state.index)) {
         (false, _) => Readiness::Behind,
         (true, 0) => Readiness::Empty,
@@ -275,7 +279,7 @@ fn readiness(store: &Store, is_applied: bool) -> Readiness {
 }
 
 /// Builds openraft's configuration. Settings not listed keep their defaults.
-fn settings(timing: Timing) -> Result<openraft::Config, StartError> {
+fn build_openraft_config(timing: Timing) -> Result<openraft::Config, StartError> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let settings = openraft::Config {
         cluster_name: "lictor".to_owned(),
@@ -302,7 +306,13 @@ fn settings(timing: Timing) -> Result<openraft::Config, StartError> {
 }
 
 /// Determines the voting restrictions with which a server starts.
-async fn abstention(disk: &dyn Disk, log: &LogStore, membership: &Membership, id: u64, bootstrap: bool) -> Abstention {
+async fn initial_abstention(
+    disk: &dyn Disk,
+    log: &LogStore,
+    membership: &Membership,
+    id: u64,
+    bootstrap: bool,
+) -> Abstention {
     let mut standing = log.initial_standing;
     let is_torn = standing.integrity == Integrity::TornTail;
     if is_torn && membership.voter_ids().all(|voter| voter == id) {
@@ -408,7 +418,7 @@ async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
             }
             drop(inner);
             let is_failing = meter.has_failed() || meter.health.fault().is_some();
-            tokio::time::sleep(if is_failing { FAILURE_DELAY } else { SNAPSHOT_RETRY }).await;
+            tokio::time::sleep(if is_failing { SNAPSHOT_WRITE_RETRY_DELAY } else { SNAPSHOT_REQUEST_INTERVAL }).await;
         }
     }
 }
@@ -442,7 +452,7 @@ fn finish_change(inner: &Weak<Inner>, metrics: &WatchReceiverOf<TypeConfig, Raft
         tokio::spawn(async move {
             let _one_at_a_time = inner.changing.lock().await;
             // If this fails, the next leader completes the change.
-            inner.finish_joint().await.ok();
+            inner.finish_joint_configuration().await.ok();
         });
     }
 }

@@ -13,7 +13,7 @@ use crate::types::{LogId, SnapshotMeta, SnapshotResponse, TypeConfig, Vote};
 
 /// The version byte that prefixes every message. Raft's own messages use openraft's layout, so increment the version
 /// when an openraft upgrade changes one of those messages.
-pub const WIRE_VERSION: u8 = 1;
+pub(crate) const WIRE_VERSION: u8 = 1;
 
 /// The maximum size of a message between servers, in bytes. The largest actual message is an entry of the maximum size
 /// that the HTTP API accepts.
@@ -43,13 +43,6 @@ pub enum Rpc {
     ReadIndex,
     /// Asks the leader to change the membership.
     Change,
-}
-
-impl Rpc {
-    /// Whether the message is small and useless if late. Such messages must not queue behind entries and snapshots.
-    pub fn is_urgent(self) -> bool {
-        matches!(self, Rpc::Heartbeat | Rpc::Vote | Rpc::PreVote | Rpc::TransferLeader | Rpc::ReadIndex)
-    }
 }
 
 /// The reason that a message was rejected. The message had no effect.
@@ -87,13 +80,13 @@ pub(crate) struct Envelope {
 }
 
 /// Encodes a message as `[version][envelope][message]`.
-pub(crate) fn seal<T: Serialize>(envelope: Envelope, message: &T) -> Vec<u8> {
+pub(crate) fn encode_with_envelope<T: Serialize>(envelope: Envelope, message: &T) -> Vec<u8> {
     let bytes = postcard::to_extend(&envelope, vec![WIRE_VERSION]).expect("Raft envelopes are serializable");
     postcard::to_extend(message, bytes).expect("Raft messages are serializable")
 }
 
 /// Splits a message into its envelope and the rest.
-pub(crate) fn open(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejection> {
+pub(crate) fn split_envelope(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejection> {
     match bytes {
         [WIRE_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(decode_rejection),
         [version, ..] => Err(RpcRejection::Version(*version)),
@@ -115,7 +108,7 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcRejection>
 /// # Errors
 /// [`RpcRejection`]: the message cannot be decoded.
 pub fn inspect(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
-    let (_, body) = open(message)?;
+    let (_, body) = split_envelope(message)?;
     match rpc {
         Rpc::Append | Rpc::Heartbeat => read::<AppendEntriesRequest<TypeConfig>>(body).map(drop),
         Rpc::Vote | Rpc::PreVote => read::<VoteRequest<TypeConfig>>(body).map(drop),
@@ -185,28 +178,28 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let sealed = seal(ENVELOPE, &Some(9u64));
+        let sealed = encode_with_envelope(ENVELOPE, &Some(9u64));
 
-        let (envelope, rest) = open(&sealed).unwrap();
+        let (envelope, rest) = split_envelope(&sealed).unwrap();
 
         assert_eq!((envelope, read(rest).unwrap()), (ENVELOPE, Some(9u64)));
-        assert_eq!(inspect(Rpc::ReadIndex, &seal(ENVELOPE, &true)), Ok(()));
-        assert!(inspect(Rpc::Vote, &seal(ENVELOPE, &true)).is_err());
+        assert_eq!(inspect(Rpc::ReadIndex, &encode_with_envelope(ENVELOPE, &true)), Ok(()));
+        assert!(inspect(Rpc::Vote, &encode_with_envelope(ENVELOPE, &true)).is_err());
         assert_eq!(sealed, [1, 7, 1, 172, 2, 1, 9]);
     }
 
     #[test]
     fn truncated_padded_or_newer_messages_are_rejected() {
-        let whole = seal(ENVELOPE, &Some(9u64));
+        let whole = encode_with_envelope(ENVELOPE, &Some(9u64));
         for cut in 0..whole.len() {
-            let read = open(&whole[..cut]).and_then(|(_, rest)| read::<Option<u64>>(rest));
+            let read = split_envelope(&whole[..cut]).and_then(|(_, rest)| read::<Option<u64>>(rest));
             assert!(matches!(read, Err(RpcRejection::Damaged(_))), "cut at {cut}");
         }
         let longer = [whole.as_slice(), &[0]].concat();
-        assert!(open(&longer).and_then(|(_, rest)| read::<Option<u64>>(rest)).is_err());
+        assert!(split_envelope(&longer).and_then(|(_, rest)| read::<Option<u64>>(rest)).is_err());
         let mut newer = whole;
         newer[0] = 2;
-        let refused = open(&newer).unwrap_err();
+        let refused = split_envelope(&newer).unwrap_err();
         assert_eq!(
             refused.to_string(),
             "the Raft message has version 2, but this server uses version 1: upgrade the older server"

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use agent_compat::go::{self, escape_path};
 use serde_json::Value as Json;
 
-use super::dependency::{Dependency, Instances};
+use super::dependency::{Dependency, InstanceSelector};
 use super::language::{Key, Record, Shape, Value};
 use super::notation::json::value_of;
 
 /// The Go type of a key and its value, as returned by `ls` and `tree`.
-pub static PAIR: Shape = Shape {
+pub(crate) static PAIR: Shape = Shape {
     name: "*dependency.KeyPair",
     fields: &["Path", "Key", "Value", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Session"],
 };
@@ -86,7 +86,7 @@ static ADDRESS: Shape = Shape { name: "api.ServiceAddress", fields: &["Address",
 static WEIGHTS: Shape = Shape { name: "api.AgentWeights", fields: &["Passing", "Warning"] };
 
 /// The Go type of a service's name and tags.
-pub static SNIPPET: Shape = Shape { name: "*dependency.CatalogSnippet", fields: &["Name", "Tags"] };
+pub(crate) static CATALOG_SNIPPET: Shape = Shape { name: "*dependency.CatalogSnippet", fields: &["Name", "Tags"] };
 
 static NODE: Shape =
     Shape { name: "*dependency.Node", fields: &["ID", "Node", "Address", "Datacenter", "TaggedAddresses", "Meta"] };
@@ -202,7 +202,7 @@ pub fn api_query_for(dependency: &Dependency, node: &str) -> Option<ApiQuery> {
 ///
 /// # Errors
 /// The agent returned an error status or an invalid body.
-pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, String> {
+pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, String> {
     match (status, dependency) {
         (200, _) => {}
         (404, Dependency::Key { .. }) => return Ok(Value::Nil),
@@ -221,28 +221,33 @@ pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, 
             None => Value::Nil,
         },
         Dependency::Keys { prefix, .. } => {
-            let pairs: Result<Vec<Value>, String> = items().iter().map(|pair| pair_of(pair, prefix)).collect();
+            let pairs: Result<Vec<Value>, String> = items().iter().map(|pair| convert_kv_pair(pair, prefix)).collect();
             Value::list(pairs?)
         }
-        Dependency::Service(asked) => instances(asked, items()),
+        Dependency::Service(asked) => convert_instances(asked, items()),
         Dependency::Services { .. } => {
             let services = json.as_object().into_iter().flatten();
             Value::list(
-                services.map(|(name, tags)| Value::record(&SNIPPET, vec![Value::from(name), sorted_tags(tags)])),
+                services
+                    .map(|(name, tags)| Value::record(&CATALOG_SNIPPET, vec![Value::from(name), sorted_tags(tags)])),
             )
         }
         Dependency::Nodes { near, .. } => {
-            let mut nodes: Vec<Value> = items().iter().map(node_of).collect();
+            let mut nodes: Vec<Value> = items().iter().map(convert_node).collect();
             if near.is_empty() {
                 nodes.sort_by_cached_key(|node| (field_text(node, "Node"), field_text(node, "Address")));
             }
             Value::list(nodes)
         }
         Dependency::Node { .. } => {
-            let mut services: Vec<Value> =
-                json["Services"].as_object().into_iter().flatten().map(|(_, service)| node_service(service)).collect();
+            let mut services: Vec<Value> = json["Services"]
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(|(_, service)| convert_node_service(service))
+                .collect();
             services.sort_by_cached_key(|service| (field_text(service, "Service"), field_text(service, "ID")));
-            let node = if json["Node"].is_object() { node_of(&json["Node"]) } else { Value::Nil };
+            let node = if json["Node"].is_object() { convert_node(&json["Node"]) } else { Value::Nil };
             Value::record(&NODE_WITH_SERVICES, vec![node, Value::list(services)])
         }
         Dependency::Datacenters { .. } => {
@@ -251,12 +256,12 @@ pub fn read(dependency: &Dependency, status: u16, body: &[u8]) -> Result<Value, 
             Value::texts(names)
         }
         Dependency::Peerings => {
-            let mut peerings: Vec<Value> = items().iter().map(peering).collect();
+            let mut peerings: Vec<Value> = items().iter().map(convert_peering).collect();
             peerings.sort_by_cached_key(|peering| field_text(peering, "Name"));
             Value::list(peerings)
         }
-        Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(root)),
-        Dependency::Leaf { .. } => leaf(&json),
+        Dependency::Roots => Value::list(json["Roots"].as_array().into_iter().flatten().map(convert_ca_root)),
+        Dependency::Leaf { .. } => convert_leaf_certificate(&json),
         Dependency::File { .. } | Dependency::Vault(_) => value_of(&json),
     })
 }
@@ -267,7 +272,7 @@ fn value_bytes(pair: &Json) -> Result<Value, String> {
 }
 
 /// Converts a KV pair. Its `Key` field is relative to `prefix`.
-fn pair_of(pair: &Json, prefix: &str) -> Result<Value, String> {
+fn convert_kv_pair(pair: &Json, prefix: &str) -> Result<Value, String> {
     let path = pair["Key"].as_str().unwrap_or_default();
     let key = path.strip_prefix(prefix).unwrap_or(path).trim_start_matches('/');
     let index = |name: &str| Value::Uint(pair[name].as_u64().unwrap_or(0));
@@ -279,12 +284,12 @@ fn pair_of(pair: &Json, prefix: &str) -> Result<Value, String> {
         index("ModifyIndex"),
         index("LockIndex"),
         index("Flags"),
-        text(&pair["Session"]),
+        convert_string(&pair["Session"]),
     ];
     Ok(Value::record(&PAIR, fields))
 }
 
-fn instances(asked: &Instances, entries: &[Json]) -> Value {
+fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
     let accepts = |status: &str| asked.statuses.iter().any(|accepted| accepted == status || accepted == "any");
     let mut found: Vec<Value> = Vec::with_capacity(entries.len());
     for entry in entries {
@@ -294,25 +299,31 @@ fn instances(asked: &Instances, entries: &[Json]) -> Value {
             continue;
         }
         let own = service["Address"].as_str().unwrap_or_default();
-        let address = if own.is_empty() { text(&node["Address"]) } else { Value::from(own) };
+        let address = if own.is_empty() { convert_string(&node["Address"]) } else { Value::from(own) };
         found.push(Value::record(
             &INSTANCE,
             vec![
-                text(&node["Node"]),
-                text(&node["ID"]),
-                text(&node["Address"]),
+                convert_string(&node["Node"]),
+                convert_string(&node["ID"]),
+                convert_string(&node["Address"]),
                 string_map(&node["TaggedAddresses"]),
                 string_map(&node["Meta"]),
                 string_map(&service["Meta"]),
                 address,
-                addresses(&service["TaggedAddresses"]),
-                text(&service["ID"]),
-                text(&service["Service"]),
+                convert_tagged_addresses(&service["TaggedAddresses"]),
+                convert_string(&service["ID"]),
+                convert_string(&service["Service"]),
                 sorted_tags(&service["Tags"]),
-                Value::list(checks.as_array().into_iter().flatten().map(check)),
+                Value::list(checks.as_array().into_iter().flatten().map(convert_check)),
                 Value::from(status),
-                int(&service["Port"]),
-                Value::record(&WEIGHTS, vec![int(&service["Weights"]["Passing"]), int(&service["Weights"]["Warning"])]),
+                convert_integer(&service["Port"]),
+                Value::record(
+                    &WEIGHTS,
+                    vec![
+                        convert_integer(&service["Weights"]["Passing"]),
+                        convert_integer(&service["Weights"]["Warning"]),
+                    ],
+                ),
             ],
         ));
     }
@@ -344,97 +355,97 @@ pub fn worst_status(checks: impl Iterator<Item = (String, String)>) -> &'static 
     worst
 }
 
-fn check(check: &Json) -> Value {
+fn convert_check(check: &Json) -> Value {
     let fields = CHECK.fields.iter().map(|name| match *name {
         "ServiceTags" => sorted_tags(&check[*name]),
-        "ExposedPort" => int(&check[*name]),
-        "Definition" => definition(&check[*name]),
+        "ExposedPort" => convert_integer(&check[*name]),
+        "Definition" => convert_check_definition(&check[*name]),
         "CreateIndex" | "ModifyIndex" => Value::Uint(check[*name].as_u64().unwrap_or(0)),
-        name => text(&check[name]),
+        name => convert_string(&check[name]),
     });
     Value::record(&CHECK, fields.collect())
 }
 
 /// A check's definition, with the zero values of the fields that the API omits.
-fn definition(definition: &Json) -> Value {
+fn convert_check_definition(definition: &Json) -> Value {
     let fields = DEFINITION.fields.iter().map(|name| match (*name, &definition[*name]) {
         ("Interval" | "Timeout" | "DeregisterCriticalServiceAfter", json) => Value::from(json.as_str().unwrap_or("0s")),
         ("TLSSkipVerify" | "TCPUseTLS" | "GRPCUseTLS", json) => Value::Bool(*json == true),
         ("Header", json) => value_of(json),
-        (_, json) => text(json),
+        (_, json) => convert_string(json),
     });
     Value::record(&DEFINITION, fields.collect())
 }
 
 /// Converts a service mesh CA root.
-fn root(root: &Json) -> Value {
+fn convert_ca_root(root: &Json) -> Value {
     let fields = ROOT.fields.iter().map(|name| match *name {
-        "RootCertPEM" => text(&root["RootCert"]),
+        "RootCertPEM" => convert_string(&root["RootCert"]),
         "Active" => Value::Bool(root["Active"].as_bool().unwrap_or(false)),
         "CreateIndex" | "ModifyIndex" => Value::Uint(root[*name].as_u64().unwrap_or(0)),
-        name => text(&root[name]),
+        name => convert_string(&root[name]),
     });
     Value::record(&ROOT, fields.collect())
 }
 
 /// Converts a leaf certificate.
-fn leaf(leaf: &Json) -> Value {
+fn convert_leaf_certificate(leaf: &Json) -> Value {
     let fields = LEAF.fields.iter().map(|name| match *name {
         "ValidAfter" | "ValidBefore" => Value::Time(go::parse_time(leaf[*name].as_str().unwrap_or_default())),
         "CreateIndex" | "ModifyIndex" => Value::Uint(leaf[*name].as_u64().unwrap_or(0)),
-        name => text(&leaf[name]),
+        name => convert_string(&leaf[name]),
     });
     Value::record(&LEAF, fields.collect())
 }
 
-fn peering(peering: &Json) -> Value {
-    let strings = |json: &Json| Value::list(json.as_array().into_iter().flatten().map(text));
+fn convert_peering(peering: &Json) -> Value {
+    let strings = |json: &Json| Value::list(json.as_array().into_iter().flatten().map(convert_string));
     let stream = PEERING_STREAM.fields.iter().map(|name| match &peering["StreamStatus"][*name] {
         json if name.ends_with("Services") => strings(json),
         json => json.as_str().map_or(Value::Nil, |time| Value::Time(go::parse_time(time))),
     });
-    let remote = PEERING_REMOTE.fields.iter().map(|name| text(&peering["Remote"][*name]));
+    let remote = PEERING_REMOTE.fields.iter().map(|name| convert_string(&peering["Remote"][*name]));
     let fields = PEERING.fields.iter().map(|name| match *name {
         "Meta" => string_map(&peering["Meta"]),
-        "PeeringState" => text(&peering["State"]),
+        "PeeringState" => convert_string(&peering["State"]),
         "PeerServerAddresses" => strings(&peering[*name]),
         "StreamStatus" => Value::record(&PEERING_STREAM, stream.clone().collect()),
         "Remote" => Value::record(&PEERING_REMOTE, remote.clone().collect()),
-        name => text(&peering[name]),
+        name => convert_string(&peering[name]),
     });
     Value::record(&PEERING, fields.collect())
 }
 
-fn node_of(node: &Json) -> Value {
+fn convert_node(node: &Json) -> Value {
     let fields = vec![
-        text(&node["ID"]),
-        text(&node["Node"]),
-        text(&node["Address"]),
-        text(&node["Datacenter"]),
+        convert_string(&node["ID"]),
+        convert_string(&node["Node"]),
+        convert_string(&node["Address"]),
+        convert_string(&node["Datacenter"]),
         string_map(&node["TaggedAddresses"]),
         string_map(&node["Meta"]),
     ];
     Value::record(&NODE, fields)
 }
 
-fn node_service(service: &Json) -> Value {
+fn convert_node_service(service: &Json) -> Value {
     let fields = vec![
-        text(&service["ID"]),
-        text(&service["Service"]),
+        convert_string(&service["ID"]),
+        convert_string(&service["Service"]),
         sorted_tags(&service["Tags"]),
         string_map(&service["Meta"]),
-        int(&service["Port"]),
-        text(&service["Address"]),
+        convert_integer(&service["Port"]),
+        convert_string(&service["Address"]),
         Value::Bool(service["EnableTagOverride"].as_bool().unwrap_or(false)),
     ];
     Value::record(&NODE_SERVICE, fields)
 }
 
-fn text(json: &Json) -> Value {
+fn convert_string(json: &Json) -> Value {
     Value::from(json.as_str().unwrap_or_default())
 }
 
-fn int(json: &Json) -> Value {
+fn convert_integer(json: &Json) -> Value {
     Value::Int(json.as_i64().unwrap_or(0))
 }
 
@@ -447,12 +458,13 @@ fn sorted_tags(tags: &Json) -> Value {
 
 fn string_map(json: &Json) -> Value {
     let members = json.as_object().into_iter().flatten();
-    let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), text(item))).collect();
+    let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), convert_string(item))).collect();
     Value::map_of(entries, Value::from(""))
 }
 
-fn addresses(json: &Json) -> Value {
-    let address = |item: &Json| Value::record(&ADDRESS, vec![text(&item["Address"]), int(&item["Port"])]);
+fn convert_tagged_addresses(json: &Json) -> Value {
+    let address =
+        |item: &Json| Value::record(&ADDRESS, vec![convert_string(&item["Address"]), convert_integer(&item["Port"])]);
     let members = json.as_object().into_iter().flatten();
     let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), address(item))).collect();
     Value::map_of(entries, Value::record(&ADDRESS, vec![Value::from(""), Value::Int(0)]))
@@ -460,7 +472,7 @@ fn addresses(json: &Json) -> Value {
 
 /// Returns a string field of a struct; empty if there is no such field.
 #[must_use]
-pub fn field_text(value: &Value, name: &str) -> String {
+pub(crate) fn field_text(value: &Value, name: &str) -> String {
     let field = |record: &Record| match record.get(name) {
         Some(Value::Text(text)) => text.chars().into_owned(),
         _ => String::new(),

@@ -27,7 +27,7 @@ pub enum Dependency {
         datacenter: String,
     },
     /// The instances of a service.
-    Service(Box<Instances>),
+    Service(Box<InstanceSelector>),
     /// The names and tags of all services.
     Services {
         /// The datacenter.
@@ -74,7 +74,7 @@ pub enum Dependency {
 
 /// Selects the instances of a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Instances {
+pub struct InstanceSelector {
     /// The service.
     pub name: String,
     /// The required tag; empty for any.
@@ -91,10 +91,10 @@ pub struct Instances {
     pub is_mesh: bool,
 }
 
-impl Instances {
+impl InstanceSelector {
     /// Whether only passing instances are selected, which the server can filter itself.
     #[must_use]
-    pub fn is_passing_only(&self) -> bool {
+    pub(crate) fn is_passing_only(&self) -> bool {
         self.statuses == ["passing"]
     }
 }
@@ -108,7 +108,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid. The messages match consul-template's.
     pub fn key(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("kv.get", written, "", is_key)?;
+        let parts = Parts::read("kv.get", written, "", is_key_character)?;
         Ok(Dependency::Key { path: parts.name, datacenter: parts.datacenter })
     }
 
@@ -117,7 +117,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn keys(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("kv.list", written, "", is_key)?;
+        let parts = Parts::read("kv.list", written, "", is_key_character)?;
         Ok(Dependency::Keys { prefix: parts.name, datacenter: parts.datacenter })
     }
 
@@ -127,7 +127,8 @@ impl Dependency {
     /// The syntax is invalid, or a status is unknown.
     pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, FunctionError> {
         let what = "health.service";
-        let parts = Parts::read(what, written, "~|?", |letter| is_word(letter) || matches!(letter, '.' | '=' | ':'))?;
+        let parts =
+            Parts::read(what, written, "~|?", |letter| is_word_character(letter) || matches!(letter, '.' | '=' | ':'))?;
         let (tag, name) = parts.name.rsplit_once('.').unwrap_or(("", &parts.name));
         if name.is_empty() || name.contains(['=', ':']) {
             return Err(invalid_format_error(what, written));
@@ -142,7 +143,7 @@ impl Dependency {
             statuses.push("passing".to_owned());
         }
         statuses.sort();
-        Ok(Dependency::Service(Box::new(Instances {
+        Ok(Dependency::Service(Box::new(InstanceSelector {
             name: name.to_owned(),
             tag: tag.to_owned(),
             datacenter: parts.datacenter,
@@ -189,7 +190,7 @@ impl Dependency {
     /// # Errors
     /// The syntax is invalid.
     pub fn node(written: &str) -> Result<Dependency, FunctionError> {
-        let parts = Parts::read("catalog.node", written, "", |letter| is_word(letter) || letter == '.')?;
+        let parts = Parts::read("catalog.node", written, "", |letter| is_word_character(letter) || letter == '.')?;
         Ok(Dependency::Node { name: parts.name, datacenter: parts.datacenter })
     }
 }
@@ -264,8 +265,9 @@ impl Parts {
             parts.peer = parse_tenancy_query(what, query, signs.contains('?'))?;
         }
         parts.name = rest.strip_prefix('/').filter(|rest| !rest.is_empty()).unwrap_or(rest).to_owned();
-        let is_place = |text: &str| text.chars().all(|letter| is_word(letter) || letter == '.');
-        let is_filter = |text: &str| text.chars().all(|letter| is_word(letter) || matches!(letter, ',' | ' '));
+        let is_place = |text: &str| text.chars().all(|letter| is_word_character(letter) || letter == '.');
+        let is_filter =
+            |text: &str| text.chars().all(|letter| is_word_character(letter) || matches!(letter, ',' | ' '));
         let fits = parts.name.chars().all(may_be_in_name)
             && is_place(&parts.datacenter)
             && is_place(&parts.near)
@@ -310,11 +312,11 @@ fn invalid_format_error(what: &str, written: &str) -> FunctionError {
     format!("{what}: invalid format: {}", go::quote(written)).into()
 }
 
-fn is_word(letter: char) -> bool {
+fn is_word_character(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-')
 }
 
-fn is_key(letter: char) -> bool {
+fn is_key_character(letter: char) -> bool {
     !matches!(letter, '@' | '?')
 }
 

@@ -14,7 +14,7 @@ pub struct Case {
 }
 
 /// Parses a case file: blocks of lines that start with `<` (template), `>` (output) or `!` (error).
-pub fn cases(text: &str) -> Vec<Case> {
+pub fn parse_cases(text: &str) -> Vec<Case> {
     let mut cases = Vec::new();
     for block in text.split("\n\n") {
         let lines = |sign: &str| {
@@ -38,14 +38,14 @@ const FUNCTIONS: &str = include_str!("../../../tests/cases/template/functions.tx
 const NEWER_FUNCTION_CASES: &str = include_str!("../../../tests/cases/template/newer.txt");
 const CONFD: &str = include_str!("../../../tests/cases/template/confd.txt");
 const SPRIG: &str = include_str!("../../../tests/cases/template/sprig.txt");
-const ANSWERS: &str = include_str!("../../../tests/cases/template/answers.json");
+const RECORDED_RESPONSES_JSON: &str = include_str!("../../../tests/cases/template/answers.json");
 
 /// Recorded responses from a real Consul, by path and query.
 struct RecordedResponses(BTreeMap<String, (u16, serde_json::Value)>);
 
 impl RecordedResponses {
     fn read() -> RecordedResponses {
-        RecordedResponses(serde_json::from_str(ANSWERS).expect("answers.json is JSON"))
+        RecordedResponses(serde_json::from_str(RECORDED_RESPONSES_JSON).expect("answers.json is JSON"))
     }
 
     fn dependency_value(&self, dependency: &Dependency) -> Value {
@@ -57,7 +57,7 @@ impl RecordedResponses {
             serde_json::Value::String(text) => text.clone(),
             json => json.to_string(),
         };
-        answer::read(dependency, *status, body.as_bytes()).expect("Consul's answer can be read")
+        answer::response_to_value(dependency, *status, body.as_bytes()).expect("Consul's answer can be read")
     }
 }
 
@@ -136,7 +136,7 @@ fn render_until_complete(source: &str, answers: &RecordedResponses) -> Result<St
 fn function_results_match_consul_template() {
     let answers = RecordedResponses::read();
     let mut wrong = Vec::new();
-    for case in [FUNCTIONS, NEWER_FUNCTION_CASES, SPRIG].into_iter().flat_map(cases) {
+    for case in [FUNCTIONS, NEWER_FUNCTION_CASES, SPRIG].into_iter().flat_map(parse_cases) {
         let got = render_until_complete(&case.template, &answers);
         if got != case.expected {
             wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));
@@ -202,7 +202,7 @@ fn function_results_match_confd() {
         render_keys(&template, &keys, &FakeHost).map(|text| String::from_utf8_lossy(&text).into_owned())
     };
     let mut wrong = Vec::new();
-    for case in cases(CONFD) {
+    for case in parse_cases(CONFD) {
         let got = run(&case.template).map_err(|error| error.to_string());
         if got != case.expected {
             wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));

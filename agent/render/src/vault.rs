@@ -67,26 +67,26 @@ static CERTIFICATE: Shape = Shape { name: "dependency.PemEncoded", fields: &["Ce
 
 /// Converts a Vault response to the value that `secret` returns.
 #[must_use]
-pub fn secret(response: &Json) -> Value {
+pub fn secret_value(response: &Json) -> Value {
     let text = |json: &Json| Value::from(json.as_str().unwrap_or_default());
     let lease = |json: &Json| {
         [Value::Int(json["lease_duration"].as_i64().unwrap_or(0)), Value::Bool(json["renewable"] == true)]
     };
     let auth = response.get("auth").filter(|auth| auth.is_object()).map_or(Value::Nil, |auth| {
         let [duration, renewable] = lease(auth);
-        let metadata = Value::map_of(entries(&auth["metadata"]), Value::from(""));
+        let metadata = Value::map_of(to_map_entries(&auth["metadata"]), Value::from(""));
         let (token, accessor) = (text(&auth["client_token"]), text(&auth["accessor"]));
-        Value::record(&AUTH, vec![token, accessor, strings(&auth["policies"]), metadata, duration, renewable])
+        Value::record(&AUTH, vec![token, accessor, to_string_list(&auth["policies"]), metadata, duration, renewable])
     });
     let [duration, renewable] = lease(response);
     let (request_id, lease_id) = (text(&response["request_id"]), text(&response["lease_id"]));
-    let (data, warnings) = (Value::map(entries(&response["data"])), strings(&response["warnings"]));
+    let (data, warnings) = (Value::map(to_map_entries(&response["data"])), to_string_list(&response["warnings"]));
     Value::record(&SECRET, vec![request_id, lease_id, duration, renewable, data, warnings, auth, Value::Nil])
 }
 
 /// Converts a Vault response to the value that `secrets` returns.
 #[must_use]
-pub fn names(response: &Json) -> Value {
+pub fn secret_names_value(response: &Json) -> Value {
     let mut names: Vec<&str> =
         response["data"]["keys"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
     names.sort();
@@ -95,7 +95,7 @@ pub fn names(response: &Json) -> Value {
 
 /// Builds the value that `pkiCert` returns from PEM strings. `chain` starts with the issuing CA.
 #[must_use]
-pub fn certificate(certificate: &str, key: &str, chain: &[String]) -> Value {
+pub fn certificate_value(certificate: &str, key: &str, chain: &[String]) -> Value {
     let ca = chain.first().map_or("", String::as_str);
     let [certificate, key, ca] = [certificate, key, ca].map(Value::from);
     // Older templates write `.Data.Cert`.
@@ -104,20 +104,20 @@ pub fn certificate(certificate: &str, key: &str, chain: &[String]) -> Value {
     Value::record(&CERTIFICATE, vec![certificate, key, ca, Value::texts(chain), data])
 }
 
-fn strings(json: &Json) -> Value {
+fn to_string_list(json: &Json) -> Value {
     Value::texts(json.as_array().into_iter().flatten().filter_map(Json::as_str))
 }
 
-fn entries(json: &Json) -> BTreeMap<Key, Value> {
-    json.as_object().into_iter().flatten().map(|(name, item)| (Key::from(name), value(item))).collect()
+fn to_map_entries(json: &Json) -> BTreeMap<Key, Value> {
+    json.as_object().into_iter().flatten().map(|(name, item)| (Key::from(name), json_to_value(item))).collect()
 }
 
 /// Converts JSON to a value. Unlike `parseJSON`, keeps numbers as text, as Vault's client does.
-fn value(json: &Json) -> Value {
+fn json_to_value(json: &Json) -> Value {
     match json {
         Json::Number(number) => Value::Text(Text::number(number)),
-        Json::Array(items) => Value::list(items.iter().map(value)),
-        Json::Object(_) => Value::map(entries(json)),
+        Json::Array(items) => Value::list(items.iter().map(json_to_value)),
+        Json::Object(_) => Value::map(to_map_entries(json)),
         other => super::notation::json::value_of(other),
     }
 }

@@ -6,7 +6,7 @@ use std::fs;
 ///
 /// # Errors
 /// There is no such user.
-pub fn user(name: &str) -> Result<Option<u32>, String> {
+pub fn look_up_user_id(name: &str) -> Result<Option<u32>, String> {
     find(name, "/etc/passwd", "user")
 }
 
@@ -14,7 +14,7 @@ pub fn user(name: &str) -> Result<Option<u32>, String> {
 ///
 /// # Errors
 /// There is no such group.
-pub fn group(name: &str) -> Result<Option<u32>, String> {
+pub fn look_up_group_id(name: &str) -> Result<Option<u32>, String> {
     find(name, "/etc/group", "group")
 }
 

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use agent_core::crash_guard::{Record, Subject};
+use agent_core::crash_guard::{CrashRecord, Subject};
 use agent_core::digest::Digest;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::time::{ClockId, clock_gettime};
@@ -24,7 +24,7 @@ static GUARD: OnceLock<Mutex<Guard>> = OnceLock::new();
 
 struct Guard {
     file: File,
-    record: Record,
+    record: CrashRecord,
     /// The end of the probation; `None` if no crash preceded this start, or if the probation has ended.
     probation_end: Option<Duration>,
 }
@@ -39,9 +39,9 @@ impl Guard {
         let mut bytes = [b' '; FILE_BYTES];
         file.read_at(&mut bytes, 0)?;
         let now = uptime();
-        let crashed = serde_json::from_slice::<Record>(&bytes).ok().and_then(|left| left.after_crash(&boot, now));
+        let crashed = serde_json::from_slice::<CrashRecord>(&bytes).ok().and_then(|left| left.after_crash(&boot, now));
         let probation_end = crashed.as_ref().map(|record| record.probation_end(now));
-        Ok(Guard { file, record: crashed.unwrap_or(Record { boot, ..Record::default() }), probation_end })
+        Ok(Guard { file, record: crashed.unwrap_or(CrashRecord { boot, ..CrashRecord::default() }), probation_end })
     }
 
     fn write(&self, mut content: Vec<u8>) {
@@ -59,7 +59,7 @@ fn uptime() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }
 
-fn guard() -> Option<MutexGuard<'static, Guard>> {
+fn lock_guard() -> Option<MutexGuard<'static, Guard>> {
     Some(GUARD.get()?.lock())
 }
 
@@ -79,7 +79,7 @@ pub fn start(data_dir: &Path) {
 
 /// Records an orderly exit, which also ends every quarantine. Blocks.
 pub fn stop() {
-    if let Some(mut guard) = guard() {
+    if let Some(mut guard) = lock_guard() {
         guard.probation_end = None;
         guard.write(Vec::new());
     }
@@ -104,7 +104,9 @@ pub struct Quarantine {
 /// [`Quarantine`].
 pub fn check(digest: Digest) -> Result<(), Quarantine> {
     let now = uptime();
-    let Some(suspicion) = guard().and_then(|guard| guard.record.quarantine(digest.into(), now)) else { return Ok(()) };
+    let Some(suspicion) = lock_guard().and_then(|guard| guard.record.quarantine(digest.into(), now)) else {
+        return Ok(());
+    };
     let (minutes, until) = (suspicion.quarantine().as_secs() / 60, Instant::now() + (suspicion.quarantine_end() - now));
     Err(Quarantine { crashes: suspicion.crashes, minutes, until })
 }
@@ -116,7 +118,7 @@ pub struct CrashAttributionGuard(Option<Subject>);
 
 /// Records that this thread begins to load or run the plugin file or template with this digest.
 pub fn enter(digest: Digest) -> CrashAttributionGuard {
-    let Some(mut guard) = guard() else { return CrashAttributionGuard(None) };
+    let Some(mut guard) = lock_guard() else { return CrashAttributionGuard(None) };
     let Some(end) = guard.probation_end else { return CrashAttributionGuard(None) };
     let subject = (uptime() < end).then(|| Subject::from(digest));
     match subject {
@@ -133,7 +135,7 @@ pub fn enter(digest: Digest) -> CrashAttributionGuard {
 impl Drop for CrashAttributionGuard {
     fn drop(&mut self) {
         if let Some(subject) = self.0
-            && let Some(mut guard) = guard().filter(|guard| guard.probation_end.is_some())
+            && let Some(mut guard) = lock_guard().filter(|guard| guard.probation_end.is_some())
             && let Some(position) = guard.record.running.iter().position(|running| *running == subject)
         {
             guard.record.running.swap_remove(position);

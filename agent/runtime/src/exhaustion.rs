@@ -13,13 +13,13 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 
 /// The interval at which a waiting listener checks for a free file descriptor.
-const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long an idle thread for file access is kept.
 pub const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(30);
 
-static OPEN_FILES: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
-static THREADS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+static DESCRIPTOR_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+static THREAD_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 
 tokio::task_local! {
     /// Whether the work in [`observe`] has lacked a descriptor or a thread.
@@ -36,7 +36,7 @@ fn signal(shortage: &watch::Sender<()>) {
 pub fn report(error: &io::Error) -> bool {
     let is_exhausted = matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
     if is_exhausted {
-        signal(&OPEN_FILES);
+        signal(&DESCRIPTOR_SHORTAGE);
     }
     is_exhausted
 }
@@ -45,7 +45,7 @@ pub fn report(error: &io::Error) -> bool {
 /// file descriptors.
 pub fn report_spawn(error: &io::Error) {
     if !report(error) && Errno::from_io_error(error) == Some(Errno::AGAIN) {
-        signal(&THREADS);
+        signal(&THREAD_SHORTAGE);
     }
 }
 
@@ -58,19 +58,19 @@ pub async fn wait_for_client_descriptor(listener: &impl AsFd) {
         lowest_free.is_some_and(|used| used < descriptors_for_clients(getrlimit(Resource::Nofile).current))
     };
     while !is_available() {
-        signal(&OPEN_FILES);
-        tokio::time::sleep(ACCEPT_RETRY).await;
+        signal(&DESCRIPTOR_SHORTAGE);
+        tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
     }
 }
 
 /// Returns a receiver that is notified of each later failure to open a file.
 pub fn subscribe_to_descriptor_shortage() -> watch::Receiver<()> {
-    OPEN_FILES.subscribe()
+    DESCRIPTOR_SHORTAGE.subscribe()
 }
 
 /// Returns a receiver that is notified of each later failure to start a thread or a process.
 pub fn subscribe_to_thread_shortage() -> watch::Receiver<()> {
-    THREADS.subscribe()
+    THREAD_SHORTAGE.subscribe()
 }
 
 /// Runs `work`. Returns `None` if its result `is_failure` and a lack of descriptors or threads may be the cause.

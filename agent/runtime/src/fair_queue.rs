@@ -58,7 +58,8 @@ pub struct Permit {
 impl FairQueue {
     /// A queue for `capacity` units.
     pub fn new(capacity: u32) -> Arc<FairQueue> {
-        let [all, slow] = [capacity, slow_share(capacity)].map(|units| Arc::new(Semaphore::new(units as usize)));
+        let [all, slow] =
+            [capacity, capacity_for_slow_jobs(capacity)].map(|units| Arc::new(Semaphore::new(units as usize)));
         Arc::new(FairQueue { capacity, all, slow, history: Mutex::default(), delayed: watch::Sender::default() })
     }
 
@@ -85,7 +86,7 @@ impl FairQueue {
         let take = |semaphore: &Arc<Semaphore>, units| Arc::clone(semaphore).acquire_many_owned(units);
         let mut acquired = pin!(async {
             let slow = match last.was_slow {
-                true => take(&self.slow, units.min(slow_share(self.capacity))).await.ok(),
+                true => take(&self.slow, units.min(capacity_for_slow_jobs(self.capacity))).await.ok(),
                 false => None,
             };
             (slow, take(&self.all, units).await.expect("the semaphore is never closed"))
@@ -101,7 +102,7 @@ impl FairQueue {
     }
 }
 
-fn slow_share(capacity: u32) -> u32 {
+fn capacity_for_slow_jobs(capacity: u32) -> u32 {
     capacity - capacity / 4
 }
 

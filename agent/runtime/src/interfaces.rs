@@ -38,7 +38,7 @@ impl Interface {
                 IfAddr::V4(address) => address.prefixlen,
                 IfAddr::V6(address) => address.prefixlen,
             },
-            flags: flags(&name).unwrap_or_else(|| u32::from(found.is_oper_up())),
+            flags: read_interface_flags(&name).unwrap_or_else(|| u32::from(found.is_oper_up())),
             default_route: default_route == Some(name.as_str()),
             only_guests: has_only_guests(&name),
             name,
@@ -58,7 +58,7 @@ pub fn all() -> Vec<Interface> {
     // The C library lists interfaces once for each family.
     found.sort_by_key(|found| found.index);
     let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let default_route = default_route(&routes);
+    let default_route = default_route_interface(&routes);
     found.iter().map(|found| Interface::from_if_addrs(found, default_route)).collect()
 }
 
@@ -77,14 +77,14 @@ pub fn ipv4_of(name: &str) -> Result<IpAddr, String> {
 }
 
 /// Reads an interface's flags; `None` without `/sys`. The lowest bit means that the interface is up.
-fn flags(name: &str) -> Option<u32> {
+fn read_interface_flags(name: &str) -> Option<u32> {
     let text = fs::read_to_string(format!("/sys/class/net/{name}/flags")).ok()?;
     u32::from_str_radix(text.trim().strip_prefix("0x")?, 16).ok()
 }
 
 /// Returns the interface of the first default route, which has a zero mask. `routes` is the contents of
 /// `/proc/net/route`; malformed lines are skipped.
-fn default_route(routes: &str) -> Option<&str> {
+fn default_route_interface(routes: &str) -> Option<&str> {
     routes.lines().skip(1).find_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         (u32::from_str_radix(words.get(7)?, 16) == Ok(0)).then_some(*words.first()?)
@@ -104,7 +104,7 @@ fn has_only_guests(name: &str) -> bool {
 }
 
 /// Returns the candidates for the advertised address.
-pub fn candidates(interfaces: &[Interface]) -> Vec<HostAddress> {
+pub fn advertise_candidates(interfaces: &[Interface]) -> Vec<HostAddress> {
     let of = |found: &Interface| HostAddress {
         address: found.address,
         default_route: found.default_route,
@@ -125,8 +125,8 @@ mod tests {
 
     #[test]
     fn the_default_route_is_the_first_with_a_zero_mask() {
-        assert_eq!(default_route(ROUTES), Some("eth0"));
-        assert_eq!(default_route(""), None);
+        assert_eq!(default_route_interface(ROUTES), Some("eth0"));
+        assert_eq!(default_route_interface(""), None);
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub const COPY_EXTENSIONS: [&str; 2] = ["copy", "copy2"];
 
 /// The time by which written files are backdated, so that an immediate edit is detectable even with FAT's coarse
 /// timestamps.
-const BACKDATE: Duration = Duration::from_secs(2);
+const MODIFICATION_TIME_BACKDATE: Duration = Duration::from_secs(2);
 
 /// How a usable file compares with its copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub enum Condition {
 }
 
 /// An intact copy.
-struct Replica {
+struct IntactCopy {
     content: Vec<u8>,
     /// The recorded modification time of the file.
     modified: i64,
@@ -126,7 +126,7 @@ pub fn inspect(path: &Path) -> io::Result<(Condition, Vec<u8>)> {
     if path.is_symlink() || !paths.iter().any(|copy| copy.exists()) {
         return Ok((Condition::Unprotected, found?));
     }
-    let copies: Vec<Replica> = paths.iter().filter_map(|copy| read_copy(path, copy)).collect();
+    let copies: Vec<IntactCopy> = paths.iter().filter_map(|copy| read_copy(path, copy)).collect();
     let Some(copy) = copies.first() else {
         return Err(unverifiable_file_error(path, "its backup copies are unreadable"));
     };
@@ -194,7 +194,7 @@ fn copy_checksum(path: &Path, bytes: &[u8]) -> u32 {
     checksum(&[path.file_name().unwrap_or_default().as_encoded_bytes(), bytes].concat())
 }
 
-fn read_copy(path: &Path, copy: &Path) -> Option<Replica> {
+fn read_copy(path: &Path, copy: &Path) -> Option<IntactCopy> {
     let bytes = read_bounded(copy).ok()?;
     let (expected, rest) = bytes.split_first_chunk()?;
     let (modified, content) = rest.split_first_chunk()?;
@@ -202,7 +202,7 @@ fn read_copy(path: &Path, copy: &Path) -> Option<Replica> {
     let has_original_time = fs::metadata(copy).ok()?.mtime() == modified;
     // Prereleases of 0.7 did not include the file name in the checksum.
     let is_intact = [copy_checksum(path, rest), checksum(rest)].contains(&u32::from_le_bytes(*expected));
-    is_intact.then(|| Replica { content: content.to_vec(), modified, has_original_time })
+    is_intact.then(|| IntactCopy { content: content.to_vec(), modified, has_original_time })
 }
 
 fn restore(path: &Path, content: &[u8]) -> io::Result<()> {
@@ -219,7 +219,7 @@ fn write_checksummed_copies(path: &Path, bytes: &[u8]) {
         if path.is_symlink() {
             return remove_copies(path);
         }
-        let time = fs::metadata(path)?.modified()? - BACKDATE;
+        let time = fs::metadata(path)?.modified()? - MODIFICATION_TIME_BACKDATE;
         set_modified(path, time)?;
         let rest = [&fs::metadata(path)?.mtime().to_le_bytes(), bytes].concat();
         let encoded = [&copy_checksum(path, &rest).to_le_bytes(), rest.as_slice()].concat();

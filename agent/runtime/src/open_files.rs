@@ -9,7 +9,7 @@ use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 /// The highest soft limit that is requested. More descriptors would not fit in the memory of most hosts.
 const SOFT_LIMIT_MAX: u64 = 1 << 20;
 
-static INHERITED: OnceLock<Rlimit> = OnceLock::new();
+static INHERITED_LIMIT: OnceLock<Rlimit> = OnceLock::new();
 
 /// Raises the soft limit to the hard limit. If that is not permitted, the limit stays as it is.
 pub fn raise_limit() {
@@ -18,7 +18,7 @@ pub fn raise_limit() {
     if inherited.current.is_some_and(|current| current < wanted)
         && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..inherited }).is_ok()
     {
-        INHERITED.get_or_init(|| inherited);
+        INHERITED_LIMIT.get_or_init(|| inherited);
     }
 }
 
@@ -26,7 +26,7 @@ pub fn raise_limit() {
 /// so a child has the higher limit briefly after it starts.
 pub fn restore_limit(process_id: Option<u32>) {
     let process = process_id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-    if let (Some(process), Some(inherited)) = (process, INHERITED.get()) {
+    if let (Some(process), Some(inherited)) = (process, INHERITED_LIMIT.get()) {
         // This fails if the process has exited or changed its user.
         let _ = prlimit(Some(process), Resource::Nofile, *inherited);
     }

@@ -24,7 +24,7 @@ pub fn reexec_with_eager_memory_release() -> io::Result<()> {
     }
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    Err(this_program(name, arguments)?.envs(EAGER_RELEASE_VARIABLES).exec())
+    Err(current_exe_command(name, arguments)?.envs(EAGER_RELEASE_VARIABLES).exec())
 }
 
 /// Re-executes with the same arguments. Returns only on failure.
@@ -32,7 +32,7 @@ pub fn restart_process() -> io::Error {
     crate::open_files::restore_limit(Some(std::process::id()));
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    match this_program(name, arguments) {
+    match current_exe_command(name, arguments) {
         Ok(mut program) => program.exec(),
         Err(error) => error,
     }
@@ -40,13 +40,13 @@ pub fn restart_process() -> io::Error {
 
 /// Re-executes as the given user, dropping `root` privileges. Returns only on failure.
 pub fn reexec_as_user(user: u32, group: u32, arguments: &[String]) -> io::Error {
-    match this_program("lictor".into(), arguments.iter().map(OsString::from)) {
+    match current_exe_command("lictor".into(), arguments.iter().map(OsString::from)) {
         Ok(mut program) => program.uid(user).gid(group).exec(),
         Err(error) => error,
     }
 }
 
-fn this_program(name: OsString, arguments: impl Iterator<Item = OsString>) -> io::Result<Command> {
+fn current_exe_command(name: OsString, arguments: impl Iterator<Item = OsString>) -> io::Result<Command> {
     // Use the real path: with `/proc/self/exe`, the process would be named `exe`.
     let mut command = Command::new(std::env::current_exe()?);
     command.arg0(name).args(arguments);

@@ -24,8 +24,8 @@ const STACK_BYTES: usize = 256 << 10;
 /// The timeout of a lookup, including the time in the queue. A caller may apply a shorter timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-type Answer = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
-type PendingLookup = watch::Receiver<Option<Answer>>;
+type LookupResult = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
+type PendingLookup = watch::Receiver<Option<LookupResult>>;
 
 static SYSTEM_RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(|| Resolver::new(system_lookup));
 
@@ -112,13 +112,13 @@ fn is_localhost(name: &str) -> bool {
 
 fn system_lookup(name: &str) -> io::Result<Vec<SocketAddr>> {
     if is_localhost(name) {
-        return Ok(localhost(&String::from_utf8_lossy(&fs::read("/etc/hosts").unwrap_or_default())));
+        return Ok(localhost_addresses(&String::from_utf8_lossy(&fs::read("/etc/hosts").unwrap_or_default())));
     }
     Ok((name, 0).to_socket_addrs()?.collect())
 }
 
 /// The addresses that a hosts file gives `localhost`, or else the loopback addresses (RFC 6761).
-fn localhost(hosts: &str) -> Vec<SocketAddr> {
+fn localhost_addresses(hosts: &str) -> Vec<SocketAddr> {
     let of_line = |line: &str| {
         let mut words = line.split('#').next()?.split_whitespace();
         words.next()?.parse::<IpAddr>().ok().filter(|_| words.any(is_localhost))
@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn localhost_needs_no_hosts_file() {
-        let addresses = |hosts| localhost(hosts).iter().map(|address| address.ip().to_string()).collect::<Vec<_>>();
+        let addresses =
+            |hosts| localhost_addresses(hosts).iter().map(|address| address.ip().to_string()).collect::<Vec<_>>();
         assert_eq!(addresses("10.0.0.1 till # localhost\n"), ["127.0.0.1", "::1"]);
         assert_eq!(addresses("127.0.0.1\ttill LOCALHOST\r\n"), ["127.0.0.1"]);
     }
@@ -151,7 +152,7 @@ mod tests {
         let resolver = Resolver::new(|name| {
             LOOKUPS.fetch_add(1, Ordering::Relaxed);
             let _silence = name.ends_with(".example").then(|| SILENCE.read());
-            Ok(localhost(""))
+            Ok(localhost_addresses(""))
         });
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_time().build();
         let _silence = SILENCE.write();

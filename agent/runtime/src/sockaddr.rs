@@ -12,8 +12,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use super::interfaces::Interface;
-use choose::{UP, is_forwardable, is_special, regex, selector_predicates};
-use order::{by_default, by_size, by_type, order, sort};
+use choose::{UP, compile_go_regex, is_forwardable, is_special, selector_predicates};
+use order::{by_default_route, by_size, by_type, parse_sort_key, sort};
 
 /// Replaces every `{{ ... }}` in an address; several results are separated by spaces.
 ///
@@ -42,9 +42,9 @@ enum Value<'a> {
 }
 
 fn evaluate(expression: &str, host: &[Interface]) -> Result<String, String> {
-    let stages = stages(expression)?;
+    let stages = split_into_stages(expression)?;
     let mut stages = stages.iter().map(|stage| stage.iter().map(String::as_str).collect::<Vec<&str>>());
-    let mut value = source(&stages.next().unwrap_or_default(), host)?;
+    let mut value = evaluate_source_stage(&stages.next().unwrap_or_default(), host)?;
     for stage in stages {
         value = match value {
             Value::Interfaces(found) => apply(&stage, found)?,
@@ -60,7 +60,7 @@ fn evaluate(expression: &str, host: &[Interface]) -> Result<String, String> {
 }
 
 /// Splits an expression into stages of words. A quoted string is one word.
-fn stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
+fn split_into_stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
     let mut stages = Vec::new();
     let mut words = Vec::new();
     let mut rest = expression.trim_start();
@@ -107,30 +107,32 @@ fn parse_quoted_string(text: &str) -> Option<(String, &str)> {
 }
 
 /// Evaluates the first stage of an expression.
-fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String> {
+fn evaluate_source_stage<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String> {
     let all = |wanted: &dyn Fn(&Interface) -> bool| host.iter().filter(|found| wanted(found)).collect::<Vec<_>>();
-    let named = |pattern: &str| regex(pattern).map(|name| all(&|found| name.is_match(&found.name)));
+    let named = |pattern: &str| compile_go_regex(pattern).map(|name| all(&|found| name.is_match(&found.name)));
     Ok(match words {
         ["GetAllInterfaces"] => Value::Interfaces(host.iter().collect()),
         ["GetDefaultInterfaces"] => Value::Interfaces(all(&|found| found.default_route)),
         ["GetPrivateInterfaces"] => Value::Interfaces(routable_addresses(all(&is_special))),
         ["GetPublicInterfaces"] => Value::Interfaces(routable_addresses(all(&|found| !is_special(found)))),
-        ["GetPrivateIP"] => Value::Text(format_first_address(&routable_addresses(all(&is_special)), address)),
+        ["GetPrivateIP"] => Value::Text(format_first_address(&routable_addresses(all(&is_special)), format_address)),
         ["GetPublicIP"] => {
-            Value::Text(format_first_address(&routable_addresses(all(&|found| !is_special(found))), address))
+            Value::Text(format_first_address(&routable_addresses(all(&|found| !is_special(found))), format_address))
         }
         ["GetPrivateIPs"] => Value::Text(join(
             &sort_by_type_and_size(all(&|found| is_special(found) && is_forwardable(found))),
-            address,
+            format_address,
             " ",
         )),
-        ["GetPublicIPs"] => Value::Text(join(&sort_by_type_and_size(all(&|found| !is_special(found))), address, " ")),
+        ["GetPublicIPs"] => {
+            Value::Text(join(&sort_by_type_and_size(all(&|found| !is_special(found))), format_address, " "))
+        }
         ["GetInterfaceIP", pattern] => {
             let mut found = named(pattern)?;
             found.retain(|found| is_forwardable(found));
-            Value::Text(format_first_address(&sort_by_type_and_size(found), address))
+            Value::Text(format_first_address(&sort_by_type_and_size(found), format_address))
         }
-        ["GetInterfaceIPs", pattern] => Value::Text(join(&sort_by_type_and_size(named(pattern)?), address, " ")),
+        ["GetInterfaceIPs", pattern] => Value::Text(join(&sort_by_type_and_size(named(pattern)?), format_address, " ")),
         [] => return Err("the expression is empty".to_owned()),
         other => {
             return Err(format!(
@@ -145,7 +147,7 @@ fn source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String
 /// first.
 fn routable_addresses(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found.retain(|found| is_forwardable(found) && found.flags & UP != 0);
-    sort(&mut found, &[(by_default, false), (by_type, false), (by_size, false)]);
+    sort(&mut found, &[(by_default_route, false), (by_type, false), (by_size, false)]);
     found
 }
 
@@ -167,15 +169,15 @@ fn apply<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>,
             found.retain(|one| !tests.iter().any(|test| test(one)));
         }
         ["sort", keys] => {
-            let orders = keys.split(',').map(order).collect::<Result<Vec<_>, String>>()?;
+            let orders = keys.split(',').map(parse_sort_key).collect::<Result<Vec<_>, String>>()?;
             sort(&mut found, &orders);
         }
-        ["limit", count] => found.truncate(number(count)?),
-        ["offset", count] => skip(&mut found, number(count)?)?,
+        ["limit", count] => found.truncate(parse_number(count)?),
+        ["offset", count] => skip(&mut found, parse_number(count)?)?,
         ["unique", "address"] => found.dedup_by(|one, before| one.to_cidr_string() == before.to_cidr_string()),
         ["unique", "name"] => found.dedup_by(|one, before| one.name == before.name),
-        ["attr", key] => return Ok(Value::Text(format_first_address(&found, attribute(key)?))),
-        ["join", key, separator] => return Ok(Value::Text(join(&found, attribute(key)?, separator))),
+        ["attr", key] => return Ok(Value::Text(format_first_address(&found, attribute_formatter(key)?))),
+        ["join", key, separator] => return Ok(Value::Text(join(&found, attribute_formatter(key)?, separator))),
         other => {
             return Err(format!(
                 "{:?} is not supported in an address expression: use a literal address",
@@ -196,29 +198,29 @@ fn skip(found: &mut Vec<&Interface>, count: isize) -> Result<(), String> {
     Ok(())
 }
 
-fn number<T: FromStr>(word: &str) -> Result<T, String> {
+fn parse_number<T: FromStr>(word: &str) -> Result<T, String> {
     word.parse().map_err(|_| format!("{word:?} is not a valid number"))
 }
 
 /// Formats one attribute of an address.
 type Attribute = fn(&Interface) -> String;
 
-fn attribute(key: &str) -> Result<Attribute, String> {
+fn attribute_formatter(key: &str) -> Result<Attribute, String> {
     match key.to_ascii_lowercase().as_str() {
-        "address" => Ok(address),
+        "address" => Ok(format_address),
         "name" => Ok(|found| found.name.clone()),
-        "network" => Ok(|found| network(found).to_string()),
+        "network" => Ok(|found| network_address(found).to_string()),
         "type" => Ok(|found| if found.address.is_ipv4() { "IPv4".to_owned() } else { "IPv6".to_owned() }),
         _ => Err(format!("unknown attribute {key:?}")),
     }
 }
 
-fn address(found: &Interface) -> String {
+fn format_address(found: &Interface) -> String {
     found.address.to_string()
 }
 
 /// The lowest address of the interface's network.
-fn network(found: &Interface) -> IpAddr {
+fn network_address(found: &Interface) -> IpAddr {
     let prefix = u32::from(found.prefix);
     match found.address {
         IpAddr::V4(address) => {

@@ -205,12 +205,12 @@ impl Block {
     }
 
     /// Returns whether the key holds a string rather than a block.
-    pub fn holds_string(&self, key: &str) -> bool {
+    pub(crate) fn holds_string(&self, key: &str) -> bool {
         matches!(self.keys.get(key), Some(Value::String(_)))
     }
 
     /// The full names of the keys that have not been read.
-    pub fn unread_keys(&self) -> Vec<String> {
+    pub(crate) fn unread_keys(&self) -> Vec<String> {
         self.keys.keys().map(|key| self.name(key)).collect()
     }
 

@@ -66,7 +66,7 @@ impl Retry {
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
-pub fn retry(block: &mut Block) -> Result<Retry, String> {
+pub fn parse_retry_block(block: &mut Block) -> Result<Retry, String> {
     let usual = Retry::default();
     let Some(mut retry) = block.block("retry")? else { return Ok(usual) };
     let enabled = retry.bool("enabled")?.unwrap_or(true);
@@ -83,7 +83,7 @@ pub fn retry(block: &mut Block) -> Result<Retry, String> {
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
-pub fn consul(mut block: Block) -> Result<Consul, String> {
+pub fn parse_consul_block(mut block: Block) -> Result<Consul, String> {
     let auth = match block.block("auth")? {
         Some(mut auth) => {
             let enabled = auth.bool("enabled")?.unwrap_or(true);
@@ -96,7 +96,7 @@ pub fn consul(mut block: Block) -> Result<Consul, String> {
         }
         None => None,
     };
-    let retry = retry(&mut block)?;
+    let retry = parse_retry_block(&mut block)?;
     // Ignored: these settings tune large connection pools, and our connections are few and short-lived.
     drop(block.block("transport")?);
     let mut consul = Consul { auth, retry, ..Consul::default() };

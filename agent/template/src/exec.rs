@@ -56,7 +56,7 @@ impl Default for Exec {
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
-pub fn exec(mut block: Block, timeout: Duration) -> Result<Option<Exec>, String> {
+pub fn parse_exec_block(mut block: Block, timeout: Duration) -> Result<Option<Exec>, String> {
     let usual = Exec::default();
     let enabled = block.bool("enabled")?.unwrap_or(true);
     let env = match block.block("env")? {
@@ -80,8 +80,8 @@ pub fn exec(mut block: Block, timeout: Duration) -> Result<Option<Exec>, String>
         command: block.texts("command")?.unwrap_or_default(),
         timeout: block.duration("timeout")?.unwrap_or(timeout),
         splay: block.duration("splay")?.unwrap_or(usual.splay),
-        reload_signal: signal(&mut block, "reload_signal", None)?,
-        kill_signal: signal(&mut block, "kill_signal", Some(Signal::INT))?.unwrap_or(Signal::INT),
+        reload_signal: take_signal(&mut block, "reload_signal", None)?,
+        kill_signal: take_signal(&mut block, "kill_signal", Some(Signal::INT))?.unwrap_or(Signal::INT),
         kill_timeout: block.duration("kill_timeout")?.unwrap_or(usual.kill_timeout),
         env,
     };
@@ -90,7 +90,7 @@ pub fn exec(mut block: Block, timeout: Duration) -> Result<Option<Exec>, String>
 }
 
 /// Takes a signal name from a block. An empty name means no signal.
-pub fn signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Result<Option<Signal>, String> {
+pub fn take_signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Result<Option<Signal>, String> {
     match block.text(key)?.as_deref() {
         None => Ok(usual),
         Some("" | "SIGNULL") => Ok(None),

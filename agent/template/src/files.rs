@@ -62,8 +62,8 @@ pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String>
     let shown = target.path.display();
     let named = |reason: String| format!("{shown}: {reason}");
     let said = |error: io::Error| named(io_error(&error));
-    let user = accounts::user(&target.user).map_err(named)?;
-    let group = accounts::group(&target.group).map_err(named)?;
+    let user = accounts::look_up_user_id(&target.user).map_err(named)?;
+    let group = accounts::look_up_group_id(&target.group).map_err(named)?;
     // Preserve a symlink by replacing the file that it points to.
     let path = fs::canonicalize(&target.path).unwrap_or_else(|_| target.path.clone());
     let before = match fs::metadata(&path) {
@@ -252,7 +252,7 @@ mod tests {
 
     use super::*;
 
-    fn target(path: PathBuf) -> Target {
+    fn target_with_defaults(path: PathBuf) -> Target {
         Target { path, mode: None, user: String::new(), group: String::new(), create_dirs: true, backup: false }
     }
 
@@ -260,15 +260,15 @@ mod tests {
     fn a_file_keeps_its_mode_and_is_written_only_when_it_changes() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("new/a.conf");
-        assert_eq!(write(&target(path.clone()), b"1"), Ok(true));
+        assert_eq!(write(&target_with_defaults(path.clone()), b"1"), Ok(true));
         let mode = || fs::metadata(&path).expect("it is there").mode() & 0o7777;
         assert_eq!(mode(), 0o644);
         fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("it is ours");
-        assert_eq!(write(&target(path.clone()), b"1"), Ok(false));
-        let backed_up = Target { backup: true, ..target(path.clone()) };
+        assert_eq!(write(&target_with_defaults(path.clone()), b"1"), Ok(false));
+        let backed_up = Target { backup: true, ..target_with_defaults(path.clone()) };
         assert_eq!(write(&backed_up, b"2"), Ok(true));
         assert_eq!((mode(), fs::read(folder.path().join("new/a.conf.bak")).ok()), (0o640, Some(b"1".to_vec())));
-        assert_eq!(write(&Target { mode: Some(0o600), ..target(path.clone()) }, b"2"), Ok(true));
+        assert_eq!(write(&Target { mode: Some(0o600), ..target_with_defaults(path.clone()) }, b"2"), Ok(true));
         assert_eq!(mode(), 0o600);
         let left: Vec<_> = fs::read_dir(folder.path().join("new")).expect("it is there").flatten().collect();
         assert_eq!(left.len(), 2, "{left:?}");
@@ -280,7 +280,7 @@ mod tests {
         let (real, link) = (folder.path().join("real"), folder.path().join("link"));
         fs::write(&real, "1").expect("a new file");
         symlink(&real, &link).expect("a new link");
-        assert_eq!(write(&target(link.clone()), b"2"), Ok(true));
+        assert_eq!(write(&target_with_defaults(link.clone()), b"2"), Ok(true));
         assert!(fs::symlink_metadata(&link).expect("it is there").is_symlink());
         assert_eq!(fs::read(&real).ok(), Some(b"2".to_vec()));
     }
@@ -289,11 +289,11 @@ mod tests {
     fn write_errors_include_the_path() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let shown = folder.path().display().to_string();
-        let refused = write(&target(folder.path().to_owned()), b"1").expect_err("it is a folder");
+        let refused = write(&target_with_defaults(folder.path().to_owned()), b"1").expect_err("it is a folder");
         assert_eq!(refused, format!("{shown}: is a directory"));
-        let missing = Target { create_dirs: false, ..target(folder.path().join("a/b")) };
+        let missing = Target { create_dirs: false, ..target_with_defaults(folder.path().join("a/b")) };
         assert!(write(&missing, b"1").expect_err("there is no folder").contains("parent directory does not exist"));
-        let nobody = Target { user: "no-such-user".to_owned(), ..target(folder.path().join("c")) };
+        let nobody = Target { user: "no-such-user".to_owned(), ..target_with_defaults(folder.path().join("c")) };
         assert_eq!(write(&nobody, b"1"), Err(format!("{shown}/c: there is no user \"no-such-user\"")));
         assert!(!folder.path().join("c").exists());
     }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::program::{Variables, run_line};
+use super::program::{Variables, run_shell_line};
 use super::runner::{Report, Runner};
 use super::settings::{Group, TemplateSettings};
 use super::staging::{Changes, RenderedOutput, as_file_name, base_directory, check_staged, stage_all};
@@ -27,7 +27,7 @@ use super::switch::{FileTransaction, ReplacedFile, recover};
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delay between attempts to acquire the reload lock.
-const LOCK_RETRY: Duration = Duration::from_secs(5);
+const LOCK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The KV prefix of the reload locks. Each group appends its own name.
 const LOCK_PREFIX: &str = "lictor/reload";
@@ -94,7 +94,7 @@ impl Groups {
     }
 
     /// Records a template's output. The group's files are replaced once all of its templates have output.
-    pub fn record_output(&mut self, runner: &Runner, name: &str, place: usize, product: RenderedOutput) {
+    pub(crate) fn record_output(&mut self, runner: &Runner, name: &str, place: usize, product: RenderedOutput) {
         if let Some(running) = self.groups.get(name) {
             let mut latest = running.latest.lock();
             latest.products.insert(place, product);
@@ -104,7 +104,7 @@ impl Groups {
     }
 
     /// Retries replacing the files of a group.
-    pub fn retry_replacement(&mut self, runner: &Runner, name: &str) {
+    pub(crate) fn retry_replacement(&mut self, runner: &Runner, name: &str) {
         if let Some(running) = self.groups.get(name).filter(|running| !running.is_busy) {
             running.latest.lock().is_new = true;
         }
@@ -213,14 +213,13 @@ impl ReplacementTask {
             };
             match taken {
                 Ok(keys) => break keys,
-                Err(reason) => {
-                    self.warn(&format!("could not acquire the reload lock: {reason} (retrying in {LOCK_RETRY:?})"))
-                }
+                Err(reason) => self
+                    .warn(&format!("could not acquire the reload lock: {reason} (retrying in {LOCK_RETRY_DELAY:?})")),
             }
             tokio::select! {
                 biased;
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => return Ok(false),
-                () = tokio::time::sleep(LOCK_RETRY) => {}
+                () = tokio::time::sleep(LOCK_RETRY_DELAY) => {}
             }
         };
         let mut replacing = pin!(self.replace());
@@ -302,7 +301,7 @@ impl ReplacementTask {
         };
         on_disk(FileTransaction::roll_back).await?;
         let after = match &self.group.reload {
-            Some(reload) => match run_line(reload, self.group.timeout, &self.variables).await {
+            Some(reload) => match run_shell_line(reload, self.group.timeout, &self.variables).await {
                 Ok(()) => "restored the previous files".to_owned(),
                 Err(also) => format!("restored the previous files, but the reload command failed again: {also}"),
             },
@@ -314,7 +313,7 @@ impl ReplacementTask {
     /// Runs the reload command, then polls the health check for `health_timeout`.
     async fn reload(&self) -> Result<(), String> {
         if let Some(reload) = &self.group.reload {
-            let done = run_line(reload, self.group.timeout, &self.variables).await;
+            let done = run_shell_line(reload, self.group.timeout, &self.variables).await;
             done.map_err(|reason| format!("reload {}: {reason}", quote(reload)))?;
         }
         let Some(check) = &self.group.health_check else { return Ok(()) };

@@ -28,7 +28,7 @@ const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a plugin's output, in bytes.
-const PLUGIN_OUTPUT_MAX: u64 = 16 << 20;
+const PLUGIN_OUTPUT_BYTES_MAX: u64 = 16 << 20;
 
 /// The real host that template functions access. Its methods block.
 #[derive(Clone)]
@@ -64,7 +64,7 @@ impl Host for SystemHost {
     fn generate_key(&self, key_type: KeyType) -> Result<String, String> {
         match key_type {
             KeyType::Ecdsa => Ok(NewKey::generate().map_err(|error| error.to_string())?.pem()),
-            KeyType::Ed25519 => supplied::ed25519_key().map_err(|error| error.to_string()),
+            KeyType::Ed25519 => supplied::generate_ed25519_key().map_err(|error| error.to_string()),
         }
     }
 
@@ -76,7 +76,7 @@ impl Host for SystemHost {
         let validity = Validity { from_ms, until_ms: from_ms + u64::from(*days) * 86_400_000 };
         let subject = supplied::read_key(key).map_err(|error| error.to_string())?;
         let issued = match issuer {
-            Issuer::Subject { is_ca } => supplied::self_signed(&subject, &names, validity, *is_ca),
+            Issuer::Subject { is_ca } => supplied::issue_self_signed(&subject, &names, validity, *is_ca),
             Issuer::Ca { certificate, key } => {
                 let ca = SigningCa::read(certificate.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
                 ca.sign(&subject.public(), &names, validity)
@@ -114,8 +114,8 @@ impl Host for SystemHost {
         let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
         let errors = readers.map_err(|error| failed(&io_error(&error)))?;
         let Ok(printed) = printed else { return Err(failed("the command did not finish in 30s")) };
-        if printed.len() as u64 > PLUGIN_OUTPUT_MAX {
-            return Err(failed(&format!("the command's output exceeds {PLUGIN_OUTPUT_MAX} bytes")));
+        if printed.len() as u64 > PLUGIN_OUTPUT_BYTES_MAX {
+            return Err(failed(&format!("the command's output exceeds {PLUGIN_OUTPUT_BYTES_MAX} bytes")));
         }
         match status.success() {
             true => Ok(printed),
@@ -138,7 +138,7 @@ impl Host for SystemHost {
     }
 
     fn resolve_service(&self, name: &str) -> Vec<(String, [u16; 3])> {
-        let mut found = service_records(name).unwrap_or_default();
+        let mut found = look_up_srv_records(name).unwrap_or_default();
         found.sort();
         found
     }
@@ -155,7 +155,7 @@ impl Host for SystemHost {
 }
 
 /// Looks up the SRV records of `name` on the first name server in `/etc/resolv.conf`.
-fn service_records(name: &str) -> Option<Vec<(String, [u16; 3])>> {
+fn look_up_srv_records(name: &str) -> Option<Vec<(String, [u16; 3])>> {
     let config = std::fs::read_to_string("/etc/resolv.conf").ok()?;
     let mut servers =
         config.lines().filter_map(|line| line.trim().strip_prefix("nameserver")?.trim().parse::<IpAddr>().ok());
@@ -178,7 +178,7 @@ fn read_plugin_pipe(from: Option<impl Read>) -> Vec<u8> {
     let mut read = Vec::new();
     if let Some(from) = from {
         // Treat a read error as the end of the output.
-        let _ = from.take(PLUGIN_OUTPUT_MAX + 1).read_to_end(&mut read);
+        let _ = from.take(PLUGIN_OUTPUT_BYTES_MAX + 1).read_to_end(&mut read);
     }
     read
 }

@@ -50,7 +50,7 @@ mod watcher;
 pub use host::SystemHost;
 pub use plugin::{PluginRenderer, PluginResult, PluginTemplate};
 pub use prepare::check_templates;
-pub use program::run_line;
+pub use program::run_shell_line;
 pub use receipts::Receipts;
 pub use runner::{Control, Exit, Renderers, Runner, STOP_SIGNALS};
 pub use settings::Settings;

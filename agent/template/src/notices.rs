@@ -14,10 +14,10 @@ use super::runner::Report;
 const WAITING_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum number of dependencies that one log message names.
-const NAMES_MAX: usize = 5;
+const LOGGED_DEPENDENCIES_MAX: usize = 5;
 
 /// The state that keeps a session from flooding the log with query failures and missing data.
-pub struct Notices {
+pub struct SessionLogState {
     report: Report,
     /// The recently logged causes of failures, each with the time at which the failed query is retried.
     rounds: BTreeMap<String, Instant>,
@@ -26,10 +26,15 @@ pub struct Notices {
     waiting_due: Option<Instant>,
 }
 
-impl Notices {
+impl SessionLogState {
     /// Creates an empty log state that writes its messages to `report`.
-    pub fn new(report: &Report) -> Notices {
-        Notices { report: Arc::clone(report), rounds: BTreeMap::new(), missing: BTreeMap::new(), waiting_due: None }
+    pub fn new(report: &Report) -> SessionLogState {
+        SessionLogState {
+            report: Arc::clone(report),
+            rounds: BTreeMap::new(),
+            missing: BTreeMap::new(),
+            waiting_due: None,
+        }
     }
 
     /// Logs a failed query, which is retried after `wait`. The failure is a warning, but further failures with the same
@@ -62,7 +67,7 @@ impl Notices {
         }
     }
 
-    /// Returns when to call [`Notices::log_waiting`].
+    /// Returns when to call [`SessionLogState::log_waiting`].
     pub fn waiting_due(&self) -> Option<Instant> {
         self.waiting_due
     }
@@ -74,9 +79,10 @@ impl Notices {
         if missing.is_empty() {
             return;
         }
-        let mut names = missing.iter().take(NAMES_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        if missing.len() > NAMES_MAX {
-            names = format!("{names} and {} more", missing.len() - NAMES_MAX);
+        let mut names =
+            missing.iter().take(LOGGED_DEPENDENCIES_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        if missing.len() > LOGGED_DEPENDENCIES_MAX {
+            names = format!("{names} and {} more", missing.len() - LOGGED_DEPENDENCIES_MAX);
         }
         (self.report)(Level::Warn, &format!("the child process has not started: templates are waiting for {names}"));
     }

@@ -20,7 +20,7 @@ use super::staging::{
 };
 
 /// The maximum number of concurrent file writes. Each write blocks on the disk.
-const WRITES_MAX: usize = 16;
+const CONCURRENT_WRITES_MAX: usize = 16;
 
 /// The write and command state of a session's templates.
 pub struct Output<'a> {
@@ -90,7 +90,7 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// Returns the error if the template has `error_fatal` set.
-    pub fn record_template_error(&self, place: usize, reason: String) -> Result<(), String> {
+    pub(crate) fn record_template_error(&self, place: usize, reason: String) -> Result<(), String> {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.clone(), true));
         }
@@ -98,7 +98,7 @@ impl<'a> Output<'a> {
     }
 
     /// Reports a quarantined template. This is never fatal, so that the other templates keep running.
-    pub fn report_quarantined(&self, place: usize, reason: &str) {
+    pub(crate) fn report_quarantined(&self, place: usize, reason: &str) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.to_owned(), true));
         }
@@ -117,7 +117,7 @@ impl<'a> Output<'a> {
     fn note_rendered(&self, place: usize) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {
-                state.rendered = now();
+                state.rendered = current_timestamp_text();
                 state.waits_for.clear();
             });
         }
@@ -152,7 +152,7 @@ impl<'a> Output<'a> {
         let template = &self.runner.settings.templates[place];
         (self.runner.report)(Level::Info, &format!("rendered {}", describe_template(template)));
         if let Some(states) = &self.runner.states {
-            states.note(place, |state| state.changed = now());
+            states.note(place, |state| state.changed = current_timestamp_text());
         }
     }
 
@@ -168,7 +168,7 @@ impl<'a> Output<'a> {
         self.unwritten.extend(made.clone());
         let mut waiting = made.into_iter();
         loop {
-            while writing.len() < WRITES_MAX
+            while writing.len() < CONCURRENT_WRITES_MAX
                 && let Some((place, product)) = waiting.next()
             {
                 let template = self.runner.settings.templates[place].clone();
@@ -221,7 +221,7 @@ impl<'a> Output<'a> {
     }
 
     /// Returns when to call [`Output::retry`] next.
-    pub fn next_retry(&self) -> Option<Instant> {
+    pub(crate) fn next_retry(&self) -> Option<Instant> {
         self.retries.next().into_iter().chain(self.rewrites.next()).min()
     }
 
@@ -279,7 +279,7 @@ impl<'a> Output<'a> {
     }
 
     /// Waits for a group's replacement to succeed or fail. This is cancel-safe.
-    pub async fn next_group(&mut self) -> Replacement {
+    pub(crate) async fn next_group(&mut self) -> Replacement {
         self.groups.next().await
     }
 
@@ -287,7 +287,7 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// As [`Output::write_and_run_commands`].
-    pub async fn finish_group_replacement(&mut self, replacement: Replacement) -> Result<bool, String> {
+    pub(crate) async fn finish_group_replacement(&mut self, replacement: Replacement) -> Result<bool, String> {
         let Replacement { name, places, outcome } = replacement;
         self.rewrites.record(places[0], !outcome.as_ref().is_err_and(|reason| is_temporary_write_error(reason)));
         let is_changed = match outcome {
@@ -315,7 +315,7 @@ impl<'a> Output<'a> {
     }
 }
 
-fn now() -> String {
+fn current_timestamp_text() -> String {
     let ms = i64::try_from(SystemClock.wall_ms()).unwrap_or(i64::MAX);
     agent_compat::go::format_time(ms, "2006-01-02T15:04:05.000Z07:00")
 }

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use agent_api::template_state::TemplateStates;
 use agent_core::plugin::render::{File, Read, RenderRequest};
 use agent_render::Dependency;
-use agent_render::dependency::Instances;
+use agent_render::dependency::InstanceSelector;
 use agent_runtime::env::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::data_errors::DataErrors;
-use super::watcher::{DataSource, QueryOptions, Task, Update, watch_dependency};
+use super::watcher::{AbortOnDropTask, DataSource, QueryOptions, Update, watch_dependency};
 
 /// A template that a plugin renders.
 pub struct PluginTemplate {
@@ -52,7 +52,7 @@ pub async fn render(
     tx: mpsc::Sender<(usize, PluginResult)>,
 ) {
     let (updates_tx, mut updates) = mpsc::channel(64);
-    let mut tasks: BTreeMap<Arc<Dependency>, Task> = BTreeMap::new();
+    let mut tasks: BTreeMap<Arc<Dependency>, AbortOnDropTask> = BTreeMap::new();
     // The dependencies whose watches are established, so that changes to them are reported.
     let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
     let mut data_errors = DataErrors::default();
@@ -65,7 +65,7 @@ pub async fn render(
     loop {
         let mut swaps = plugins.version_changes(&template.plugin);
         let (made, reads) = plugins.render(&template).await;
-        let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency).map(Arc::new).collect();
+        let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency_for_read).map(Arc::new).collect();
         tasks.retain(|followed, _| reads.contains(followed));
         known.retain(|followed| reads.contains(followed));
         publish(None, &reads);
@@ -76,7 +76,7 @@ pub async fn render(
                 Arc::clone(&options),
                 updates_tx.clone(),
             ));
-            tasks.insert(new, Task(task.abort_handle()));
+            tasks.insert(new, AbortOnDropTask(task.abort_handle()));
         }
         // Data may change before its watch starts, so send a result only once every dependency is watched.
         if reads.is_subset(&known) && tx.send((template.place, made)).await.is_err() {
@@ -116,12 +116,20 @@ pub async fn render(
 }
 
 /// Converts a query that a plugin made to a template dependency.
-fn dependency(read: &Read) -> Dependency {
+fn dependency_for_read(read: &Read) -> Dependency {
     match read.clone() {
         Read::Instances { service: name, tag, passing, datacenter } => {
             let statuses = vec![if passing { "passing" } else { "any" }.to_owned()];
             let (near, peer) = (String::new(), String::new());
-            Dependency::Service(Box::new(Instances { name, tag, datacenter, peer, near, statuses, is_mesh: false }))
+            Dependency::Service(Box::new(InstanceSelector {
+                name,
+                tag,
+                datacenter,
+                peer,
+                near,
+                statuses,
+                is_mesh: false,
+            }))
         }
         Read::Services { datacenter } => Dependency::Services { datacenter },
         Read::Nodes { datacenter } => Dependency::Nodes { datacenter, near: String::new() },

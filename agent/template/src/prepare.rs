@@ -40,7 +40,7 @@ pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -
     let mut sources = Vec::new();
     for (place, template) in settings.templates.iter().enumerate() {
         let read = match template.renderer.as_str() {
-            "" => contents(template).and_then(|text| {
+            "" => read_template_text(template).and_then(|text| {
                 sources.push(parse(template, &text)?);
                 prepared.places.push(place);
                 if let Some(quarantine) = prepared.quarantines.add(&text) {
@@ -63,7 +63,7 @@ pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -
 
 /// Reads and parses a template for the renderer.
 pub(crate) fn load_template_source(settings: &TemplateSettings) -> Result<Source, String> {
-    parse(settings, &contents(settings)?)
+    parse(settings, &read_template_text(settings)?)
 }
 
 fn parse(settings: &TemplateSettings, text: &str) -> Result<Source, String> {
@@ -89,7 +89,7 @@ fn prepare_plugin_template(
              block to an agent's configuration file"
         ));
     };
-    let (config, template) = (settings.config.clone(), contents(settings)?);
+    let (config, template) = (settings.config.clone(), read_template_text(settings)?);
     let request = RenderRequest { config, template, node, datacenter };
     Ok(PluginTemplate {
         place,
@@ -101,7 +101,7 @@ fn prepare_plugin_template(
 }
 
 /// Returns the text of a template, from its file or from the configuration.
-pub(crate) fn contents(settings: &TemplateSettings) -> Result<String, String> {
+pub(crate) fn read_template_text(settings: &TemplateSettings) -> Result<String, String> {
     if settings.source.is_empty() {
         return Ok(settings.contents.clone());
     }

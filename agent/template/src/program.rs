@@ -20,7 +20,7 @@ pub type Variables = Vec<(String, String)>;
 ///
 /// # Errors
 /// The command cannot be started, fails or times out.
-pub async fn run_line(line: &str, timeout: Duration, variables: &Variables) -> Result<(), String> {
+pub async fn run_shell_line(line: &str, timeout: Duration, variables: &Variables) -> Result<(), String> {
     run(&Exec { command: vec![line.to_owned()], timeout, ..Exec::default() }, variables).await
 }
 
@@ -49,7 +49,10 @@ pub fn spawn(
 ) -> Result<(Child, bool), String> {
     let start = |words: &[&str], is_shell: bool| {
         let mut command = Command::new(words.first().copied().unwrap_or_default());
-        command.args(words.get(1..).unwrap_or_default()).env_clear().envs(environment(&exec.env, variables));
+        command
+            .args(words.get(1..).unwrap_or_default())
+            .env_clear()
+            .envs(build_child_environment(&exec.env, variables));
         configure(command.kill_on_drop(true), is_shell);
         let child = command.spawn().map_err(|error| describe_spawn_error(exec, &error))?;
         agent_runtime::open_files::restore_limit(child.id());
@@ -59,7 +62,7 @@ pub fn spawn(
         return start(&exec.command.iter().map(String::as_str).collect::<Vec<_>>(), false);
     };
     let shell = || start(&["/bin/sh", "-c", line], true);
-    match plain_words(line).filter(|words| words.len() <= words_max) {
+    match split_without_shell_syntax(line).filter(|words| words.len() <= words_max) {
         // The first word may be a shell builtin, or a script without `#!`.
         Some(words) => start(&words, false).or_else(|error| shell().map_err(|_| error)),
         None => shell(),
@@ -67,14 +70,14 @@ pub fn spawn(
 }
 
 /// Splits a command line into words. Returns `None` if it uses shell syntax.
-fn plain_words(line: &str) -> Option<Vec<&str>> {
+fn split_without_shell_syntax(line: &str) -> Option<Vec<&str>> {
     let is_plain = line.chars().all(|letter| letter.is_alphanumeric() || " _-./:,=@+%".contains(letter));
     let words: Vec<&str> = line.split_whitespace().collect();
     (is_plain && !words.first()?.contains('=')).then_some(words)
 }
 
 /// Builds the environment of a child process.
-fn environment(chosen: &Environment, variables: &Variables) -> Variables {
+fn build_child_environment(chosen: &Environment, variables: &Variables) -> Variables {
     let of = |patterns: &[String], name: &str| patterns.iter().any(|pattern| matches(pattern, name));
     let ours = std::env::vars_os()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()));

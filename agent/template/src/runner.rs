@@ -15,7 +15,7 @@ use tokio::time::Instant as TokioInstant;
 
 use super::data_errors::DataErrors;
 use super::host::SystemHost;
-use super::notices::Notices;
+use super::notices::SessionLogState;
 use super::output::Output;
 use super::plugin::{PluginRenderer, PluginResult, PluginTemplate, render};
 use super::prepare::{PreparedTemplates, prepare};
@@ -25,10 +25,10 @@ use super::settings::Settings;
 use super::staging::RenderedOutput;
 use super::supervised::SupervisedProcess;
 use super::vault::Vault;
-use super::watcher::{DataSource, QueryOptions, Task, Update, watch_dependency};
+use super::watcher::{AbortOnDropTask, DataSource, QueryOptions, Update, watch_dependency};
 
 /// The capacity of the update queues.
-const UPDATES_MAX: usize = 1_024;
+const UPDATE_QUEUE_CAPACITY: usize = 1_024;
 
 /// The signals that stop a runner that has no supervised process.
 pub const STOP_SIGNALS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::TERM];
@@ -97,11 +97,11 @@ struct SessionWatches {
     /// The configuration index of each template in `renderer`, as in [`PreparedTemplates`].
     places: Vec<usize>,
     quarantines: Quarantines,
-    tasks: BTreeMap<Arc<Dependency>, Task>,
+    tasks: BTreeMap<Arc<Dependency>, AbortOnDropTask>,
     data_errors: DataErrors,
     options: Arc<QueryOptions>,
     /// The Vault client, and the task that maintains its token.
-    vault: Option<(Arc<Vault>, Task)>,
+    vault: Option<(Arc<Vault>, AbortOnDropTask)>,
     tx: mpsc::Sender<Update>,
     begun: TokioInstant,
 }
@@ -168,14 +168,14 @@ impl Runner {
         program: &mut Option<SupervisedProcess>,
         controls: &mut mpsc::Receiver<Control>,
     ) -> Result<Exit, String> {
-        let (tx, mut updates) = mpsc::channel(UPDATES_MAX);
-        let (results_tx, mut made) = mpsc::channel(UPDATES_MAX);
+        let (tx, mut updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
+        let (results_tx, mut made) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         let settings = &self.settings;
         let options = QueryOptions::new(settings.block_query_wait, settings.max_stale, settings.consul.retry);
         let _plugin_tasks = self.start_plugins(std::mem::take(&mut prepared.by_plugin), &options, &results_tx);
         let mut followed = self.start_watches(prepared, options, tx);
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
-        let mut notices = Notices::new(&self.report);
+        let mut notices = SessionLogState::new(&self.report);
         loop {
             let mut products = self.step(&mut followed, output, &mut notices).await?;
             while let Ok((place, made)) = made.try_recv() {
@@ -243,7 +243,7 @@ impl Runner {
     ) -> SessionWatches {
         let vault = self.settings.vault.clone().map(Vault::new).map(|vault| {
             let task = tokio::spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
-            (vault, Task(task.abort_handle()))
+            (vault, AbortOnDropTask(task.abort_handle()))
         });
         let (tasks, data_errors) = Default::default();
         let PreparedTemplates { renderer, places, quarantines, .. } = prepared;
@@ -265,7 +265,7 @@ impl Runner {
         &self,
         followed: &mut SessionWatches,
         output: &Output<'_>,
-        notices: &mut Notices,
+        notices: &mut SessionLogState,
     ) -> Result<Vec<(usize, RenderedOutput)>, String> {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
         let (host, now) = (self.host.clone(), Instant::from_start(followed.begun.elapsed()));
@@ -289,7 +289,7 @@ impl Runner {
                 Some((vault, _)) => tokio::spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), followed.tx.clone())),
                 None => tokio::spawn(watch_dependency(data, Arc::clone(&new), options, followed.tx.clone())),
             };
-            followed.tasks.insert(new, Task(task.abort_handle()));
+            followed.tasks.insert(new, AbortOnDropTask(task.abort_handle()));
         }
         self.publish_data_errors(followed);
         let places = &followed.places;
@@ -347,12 +347,12 @@ impl Runner {
         templates: Vec<PluginTemplate>,
         options: &Arc<QueryOptions>,
         tx: &mpsc::Sender<(usize, PluginResult)>,
-    ) -> Vec<Task> {
+    ) -> Vec<AbortOnDropTask> {
         let Some(renderers) = &self.renderers else { return Vec::new() };
         let start = |template| {
             let (plugins, data) = (Arc::clone(&renderers.plugins), Arc::clone(&self.data));
             let task = render(template, plugins, data, Arc::clone(options), self.states.clone(), tx.clone());
-            Task(tokio::spawn(task).abort_handle())
+            AbortOnDropTask(tokio::spawn(task).abort_handle())
         };
         templates.into_iter().map(start).collect()
     }
@@ -376,7 +376,12 @@ impl Runner {
         Ok(())
     }
 
-    fn apply_update(&self, renderer: &mut Renderer, updates: Update, notices: &mut Notices) -> Result<(), String> {
+    fn apply_update(
+        &self,
+        renderer: &mut Renderer,
+        updates: Update,
+        notices: &mut SessionLogState,
+    ) -> Result<(), String> {
         match updates {
             Update::Known(dependency, value) => renderer.set_dependency_value(&dependency, value),
             Update::Recovered(_) => {}

@@ -12,16 +12,16 @@ use serde_json::{Map, Value, json};
 
 use super::block::{Block, merge};
 pub use super::consul::Consul;
-use super::consul::consul;
+use super::consul::parse_consul_block;
 use super::directory::files_below;
 pub use super::exec::Exec;
-use super::exec::{exec, signal};
+use super::exec::{parse_exec_block, take_signal};
 use super::staging::base_directory;
 use super::vault::VaultSettings;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
 
 /// The default name for log files and the syslog tag.
-const NAME: &str = "consul-template";
+const DEFAULT_LOG_NAME: &str = "consul-template";
 
 /// The complete consul-template configuration.
 #[derive(Clone, Debug, PartialEq)]
@@ -151,7 +151,7 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
         }
     }
     merge(&mut keys, flags.clone());
-    with_groups(decode(keys)?)
+    validate_and_assign_groups(decode(keys)?)
 }
 
 /// Prefixes an error with the file name and the line of the key that the error starts with.
@@ -172,8 +172,8 @@ fn with_error_location(file: &str, text: &str, reason: &str) -> String {
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
-pub fn of_agent(keys: Map<String, Value>) -> Result<Settings, String> {
-    let mut settings = with_groups(decode(keys)?)?;
+pub fn decode_agent_templates(keys: Map<String, Value>) -> Result<Settings, String> {
+    let mut settings = validate_and_assign_groups(decode(keys)?)?;
     // A WAN outage can outlast any number of retries.
     settings.consul.retry.attempts = 0;
     settings.vault.iter_mut().for_each(|vault| vault.retry.attempts = 0);
@@ -185,7 +185,7 @@ pub fn of_agent(keys: Map<String, Value>) -> Result<Settings, String> {
 
 /// Validates the group of each template in the merged settings, and gives each ungrouped `for_each` template a group of
 /// its own.
-fn with_groups(mut settings: Settings) -> Result<Settings, String> {
+fn validate_and_assign_groups(mut settings: Settings) -> Result<Settings, String> {
     let groups = &mut settings.groups;
     for template in &mut settings.templates {
         if template.group.is_empty() && !template.for_each.is_empty() {
@@ -203,7 +203,7 @@ fn with_groups(mut settings: Settings) -> Result<Settings, String> {
 fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
     let mut all = Block::new(keys);
     let mut warnings = Vec::new();
-    let consul = all.block("consul")?.map(consul).transpose()?.unwrap_or_default();
+    let consul = all.block("consul")?.map(parse_consul_block).transpose()?.unwrap_or_default();
     let vault = all.block("vault")?.map(VaultSettings::decode).transpose()?.flatten();
     let wait = decode_wait(&mut all)?;
     let delimiters = match all.block("default_delimiters")? {
@@ -224,7 +224,7 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
         groups.insert(name, decode_group(block)?);
     }
     let exec = match all.block("exec")? {
-        Some(block) => exec(block, Duration::ZERO)?,
+        Some(block) => parse_exec_block(block, Duration::ZERO)?,
         None => None,
     };
     for (key, instead) in [
@@ -248,8 +248,8 @@ fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
         parse_only: all.bool("parse_only")?.unwrap_or(false),
         max_stale: all.duration("max_stale")?.unwrap_or(Duration::from_secs(2)),
         block_query_wait: all.duration("block_query_wait")?.unwrap_or(Duration::from_secs(60)),
-        reload_signal: signal(&mut all, "reload_signal", Some(Signal::HUP))?,
-        kill_signal: signal(&mut all, "kill_signal", Some(Signal::INT))?,
+        reload_signal: take_signal(&mut all, "reload_signal", Some(Signal::HUP))?,
+        kill_signal: take_signal(&mut all, "kill_signal", Some(Signal::INT))?,
         pid_file: all.text("pid_file")?.filter(|path| !path.is_empty()),
         log: decode_log_options(&mut all)?,
         warnings,
@@ -266,7 +266,7 @@ fn decode_log_options(all: &mut Block) -> Result<LogOptions, String> {
         known => Level::parse(known),
     };
     let level = level.ok_or_else(|| format!("log_level must be trace, debug, info, warn or err, not {written:?}"))?;
-    let mut options = LogOptions::console(level, NAME);
+    let mut options = LogOptions::console(level, DEFAULT_LOG_NAME);
     if let Some(mut block) = all.block("log_file")? {
         options.file = block.text("path")?.filter(|path| !path.is_empty()).map(PathBuf::from);
         options.rotate_bytes = block.number("log_rotate_bytes")?.unwrap_or(0);
@@ -280,7 +280,7 @@ fn decode_log_options(all: &mut Block) -> Result<LogOptions, String> {
     }
     if let Some(mut block) = all.block("syslog")? {
         let facility = block.text("facility")?.unwrap_or_else(|| "LOCAL0".to_owned());
-        let name = block.text("name")?.unwrap_or_else(|| NAME.to_owned());
+        let name = block.text("name")?.unwrap_or_else(|| DEFAULT_LOG_NAME.to_owned());
         let is_on = block.bool("enabled")?.unwrap_or(true);
         block.finish()?;
         if is_on {
@@ -359,7 +359,7 @@ fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSett
     let command_timeout = block.duration("command_timeout")?.unwrap_or(Duration::from_secs(30));
     let command = block.texts("command")?.filter(|words| words.iter().any(|word| !word.is_empty()));
     let inner = match block.block("exec")? {
-        Some(inner) => exec(inner, command_timeout)?,
+        Some(inner) => parse_exec_block(inner, command_timeout)?,
         None => None,
     };
     let own_wait = block.holds_string("wait") || !matches!(block.clone().block("wait"), Ok(None));
@@ -539,7 +539,7 @@ mod tests {
     #[test]
     fn agent_templates_have_no_fatal_errors_and_retry_forever() {
         let keys = json!({"template": {"contents": "x", "destination": "x"}}).as_object().cloned();
-        let settings = of_agent(keys.expect("an object")).expect("it is right");
+        let settings = decode_agent_templates(keys.expect("an object")).expect("it is right");
         assert!(!settings.templates[0].error_fatal);
         assert!(settings.consul.retry.wait(1_000_000).is_some());
     }

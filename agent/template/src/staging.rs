@@ -13,7 +13,7 @@ use agent_core::plugin::render::File;
 use agent_render::{FileToWrite, Rendering};
 
 use super::files::{StagedFile, Target, prepare_extra_file, resolve_in_sandbox, stage};
-use super::program::{expand_command, run_line};
+use super::program::{expand_command, run_shell_line};
 use super::settings::TemplateSettings;
 use super::switch::ReplacedFile;
 
@@ -91,7 +91,7 @@ pub fn describe_template(template: &TemplateSettings) -> String {
 }
 
 /// Returns the write target for one of a template's files.
-fn target(template: &TemplateSettings, path: &str) -> Target {
+fn write_target_for(template: &TemplateSettings, path: &str) -> Target {
     Target {
         path: path.into(),
         mode: template.perms,
@@ -109,7 +109,7 @@ fn target(template: &TemplateSettings, path: &str) -> Target {
 pub fn write(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
     let mut changed = write_extra_files(template, product)?;
     for (path, text) in product.destination_files() {
-        changed |= super::files::write(&target(template, path), text)?;
+        changed |= super::files::write(&write_target_for(template, path), text)?;
     }
     Ok(changed)
 }
@@ -157,7 +157,7 @@ pub fn stage_destination_files(
 ) -> Result<Vec<StagedFile>, String> {
     let mut staged = Vec::new();
     for (path, text) in product.destination_files() {
-        staged.extend(stage(&target(template, path), text)?);
+        staged.extend(stage(&write_target_for(template, path), text)?);
     }
     Ok(staged)
 }
@@ -177,7 +177,7 @@ pub async fn check_staged(check: &str, staged: &StagedFile) -> Result<(), String
 /// The check failed.
 pub async fn check_file(check: &str, new: &str, path: &str) -> Result<(), String> {
     let command = expand_command(check, new, path)?;
-    let done = run_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
+    let done = run_shell_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
     done.map_err(|reason| format!("check command {} failed for {path}: {reason}", quote(check)))
 }
 
@@ -199,7 +199,7 @@ impl Changes {
     }
 
     /// Converts the changes to file replacements and removals.
-    pub fn into_replaced(self) -> impl Iterator<Item = ReplacedFile> {
+    pub(crate) fn into_replaced(self) -> impl Iterator<Item = ReplacedFile> {
         let new = self.own.into_iter().chain(self.others).map(StagedFile::into_replaced);
         new.chain(self.gone.into_iter().map(ReplacedFile::for_removal))
     }
@@ -286,13 +286,13 @@ fn find_obsolete_files(
 }
 
 /// The maximum number of characters that `as_file_name` keeps.
-const NAME_MAX: usize = 40;
+const FILE_NAME_CHARS_MAX: usize = 40;
 
 /// Sanitizes `text` for use in a file name. If sanitizing changes the text, a digest prefix is appended to keep names
 /// distinct.
 pub fn as_file_name(text: &str) -> String {
     let plain = |letter: char| if letter.is_alphanumeric() || "._-".contains(letter) { letter } else { '-' };
-    let name: String = text.chars().map(plain).take(NAME_MAX).collect();
+    let name: String = text.chars().map(plain).take(FILE_NAME_CHARS_MAX).collect();
     if name == text { name } else { format!("{name}-{}", &Digest::of(text.as_bytes()).hex()[..8]) }
 }
 
@@ -301,7 +301,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::settings::of_agent;
+    use crate::settings::decode_agent_templates;
     use crate::switch::FileTransaction;
 
     /// Stages one file per element in `folder`, as an agent's `for_each` template would.
@@ -313,7 +313,7 @@ mod tests {
     ) -> Vec<ReplacedFile> {
         let destination = format!("{}/{{{{ . }}}}", folder.display());
         let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
-        let settings = of_agent(keys.as_object().cloned().expect("an object")).expect("it is right");
+        let settings = decode_agent_templates(keys.as_object().cloned().expect("an object")).expect("it is right");
         let path = |name: &&str| (folder.join(name).display().to_string(), b"x".to_vec());
         let product = RenderedOutput { own: names.iter().map(path).collect(), files: others };
         stage_all(&settings.templates[0], &product).expect("nothing is in the way").into_replaced().collect()

@@ -20,7 +20,7 @@ use super::runner::{Control, Exit, Report, STOP_SIGNALS};
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long to wait for killed processes to release their ports and files.
-const KILLED_WAIT: Duration = Duration::from_secs(1);
+const WAIT_AFTER_KILL: Duration = Duration::from_secs(1);
 
 /// The requests that arrived while the process was stopping.
 #[derive(Default)]
@@ -195,7 +195,7 @@ impl SupervisedProcess {
         // The process itself may have moved to another group.
         let _ = self.child.kill().await;
         // A zombie that its new parent does not reap stays in the group.
-        let _ = timeout(KILLED_WAIT, async {
+        let _ = timeout(WAIT_AFTER_KILL, async {
             while self.group.is_some_and(has_members) {
                 sleep(GROUP_POLL_INTERVAL).await;
             }

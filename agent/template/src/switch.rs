@@ -125,7 +125,7 @@ impl FileTransaction {
                 fs::write(&beside, text)?;
                 fs::File::open(&beside)?.sync_all()?;
                 fs::rename(&beside, &self.journal)?;
-                sync_folder(&self.journal)
+                sync_parent_directory(&self.journal)
             }
             Step::Keep(file) => {
                 let Some(old) = &file.old else { return Ok(()) };
@@ -135,14 +135,14 @@ impl FileTransaction {
                     fs::copy(&file.path, old)?;
                     fs::File::open(old)?.sync_all()?;
                 }
-                sync_folder(old)
+                sync_parent_directory(old)
             }
             Step::Install(file) => {
                 match &file.new {
                     Some(new) => fs::rename(new, &file.path)?,
                     None => ignore_not_found(fs::remove_file(&file.path))?,
                 }
-                sync_folder(&file.path)
+                sync_parent_directory(&file.path)
             }
             Step::Restore(file) => {
                 match &file.old {
@@ -154,11 +154,11 @@ impl FileTransaction {
                     }
                     None => {}
                 }
-                sync_folder(&file.path)
+                sync_parent_directory(&file.path)
             }
             Step::Forget => {
                 ignore_not_found(fs::remove_file(&self.journal))?;
-                sync_folder(&self.journal)
+                sync_parent_directory(&self.journal)
             }
             Step::Clean(file) => {
                 file.new.iter().chain(&file.old).try_for_each(|path| ignore_not_found(fs::remove_file(path)))
@@ -190,7 +190,7 @@ fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
     }
 }
 
-fn sync_folder(path: &Path) -> io::Result<()> {
+fn sync_parent_directory(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     // Some file systems can't sync a directory, and persist renames anyway.
     let _ = fs::File::open(folder)?.sync_all();

@@ -5,20 +5,20 @@ use std::cell::Cell;
 use agent_render::language::{FunctionError, Functions};
 use agent_render::{Delimiters, Dialect, Template, Value};
 
-use super::prepare::{contents, load_template_source};
+use super::prepare::{load_template_source, read_template_text};
 use super::settings::{Settings, TemplateSettings};
 
 /// Returns one warning for each template that cannot be rendered as configured. Blocks while reading the source files.
-pub fn warnings(settings: &Settings) -> Vec<String> {
+pub fn collect_template_warnings(settings: &Settings) -> Vec<String> {
     let warning = |template: &TemplateSettings| {
-        let mistake = check(template, settings.vault.is_some()).err()?;
+        let mistake = check_template_is_renderable(template, settings.vault.is_some()).err()?;
         Some(format!("the template for {} cannot be rendered: {mistake}", template.destination))
     };
     settings.templates.iter().filter_map(warning).collect()
 }
 
-fn check(template: &TemplateSettings, has_vault: bool) -> Result<(), String> {
-    let text = contents(template)?;
+fn check_template_is_renderable(template: &TemplateSettings, has_vault: bool) -> Result<(), String> {
+    let text = read_template_text(template)?;
     if !template.renderer.is_empty() {
         return Ok(());
     }
@@ -33,15 +33,15 @@ fn check(template: &TemplateSettings, has_vault: bool) -> Result<(), String> {
 }
 
 fn calls_vault(text: String, delimiters: &Delimiters) -> bool {
-    let calls = VaultCalls::default();
+    let calls = VaultCallDetector::default();
     Template::parse("", text, delimiters, &calls).is_ok() && calls.0.get()
 }
 
 /// Records whether the parser looks up a Vault function.
 #[derive(Default)]
-struct VaultCalls(Cell<bool>);
+struct VaultCallDetector(Cell<bool>);
 
-impl Functions for VaultCalls {
+impl Functions for VaultCallDetector {
     fn knows(&self, name: &str) -> bool {
         self.0.set(self.0.get() || matches!(name, "secret" | "secrets" | "pkiCert"));
         Dialect::ConsulTemplate.knows(name)

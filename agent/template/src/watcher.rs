@@ -12,7 +12,7 @@ use std::time::Duration;
 use agent_api::{BlockingQuery, Call, ChangeStreams, Client, Error, Request};
 use agent_compat::go::io_error;
 use agent_core::store::Watch;
-use agent_render::answer::{api_query_for, read};
+use agent_render::answer::{api_query_for, response_to_value};
 use agent_render::{Dependency, Value};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::file_watch::FileWatch;
@@ -77,9 +77,9 @@ impl DataSource for RemoteSource {
 }
 
 /// A task that is aborted on drop.
-pub struct Task(pub AbortHandle);
+pub struct AbortOnDropTask(pub AbortHandle);
 
-impl Drop for Task {
+impl Drop for AbortOnDropTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -264,7 +264,8 @@ impl Watcher {
         if let Some(query) = &mut self.query {
             return Ok(Some(query.next().await?.value));
         }
-        let request = request(&self.data.client(), &self.dependency).await?.max_stale(self.options.max_stale);
+        let request =
+            build_dependency_request(&self.data.client(), &self.dependency).await?.max_stale(self.options.max_stale);
         if self.changes.is_none() {
             let query = match self.data.streams() {
                 Some(streams) => request.watch_over(streams),
@@ -310,7 +311,7 @@ impl Watcher {
 }
 
 /// Builds the API request for any dependency except a file or a Vault secret.
-pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Request<Value>, Error> {
+pub async fn build_dependency_request(client: &Client, dependency: &Arc<Dependency>) -> Result<Request<Value>, Error> {
     let node = match &**dependency {
         Dependency::Node { name, .. } if name.is_empty() => client.agent().info().await?.node_name,
         _ => String::new(),
@@ -321,7 +322,7 @@ pub async fn request(client: &Client, dependency: &Arc<Dependency>) -> Result<Re
     let (call, dependency) = (Call { query: endpoint.query, ..Call::get(endpoint.path) }, Arc::clone(dependency));
     Ok(client.request(call, move |raw| match raw.status {
         403 => Err(Error::from_status(raw.status, &raw.body)),
-        status => read(&dependency, status, &raw.body).map_err(Error::Decode),
+        status => response_to_value(&dependency, status, &raw.body).map_err(Error::Decode),
     }))
 }
 

@@ -20,11 +20,11 @@ use super::certificate::names;
 use super::prefixed_stream::PrefixedStream;
 
 /// The content type of a TLS handshake record, which is the first byte that every TLS client sends.
-const HANDSHAKE: u8 = 0x16;
+const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 /// The policy for plaintext clients.
 #[derive(Clone, Copy, Debug)]
-pub enum PlainText {
+pub enum PlaintextPolicy {
     /// Send this message and close the connection.
     Refused(&'static str),
     /// Serve the client without TLS.
@@ -54,7 +54,7 @@ pub struct InboundStream {
     /// The handshake deadline, or `None` once the handshake is over.
     deadline: Option<Pin<Box<Sleep>>>,
     config: Option<Arc<ServerConfig>>,
-    plain_text: PlainText,
+    plain_text: PlaintextPolicy,
     proof: VerifiedNames,
 }
 
@@ -78,7 +78,7 @@ impl InboundStream {
         stream: Box<dyn Stream>,
         config: Option<Arc<ServerConfig>>,
         handshake_timeout: Duration,
-        plain_text: PlainText,
+        plain_text: PlaintextPolicy,
     ) -> Self {
         let deadline = Some(Box::pin(tokio::time::sleep(handshake_timeout)));
         InboundStream { state: State::Silent(stream), deadline, config, plain_text, proof: VerifiedNames::default() }
@@ -93,13 +93,15 @@ impl InboundStream {
     fn state_for_first_byte(&mut self, begun: PrefixedStream) -> io::Result<State> {
         Ok(match (begun.first.first().copied(), self.config.take()) {
             (None, _) => State::Plain(begun),
-            (Some(HANDSHAKE), Some(config)) => State::Handshake(Box::new(TlsAcceptor::from(config).accept(begun))),
-            (Some(HANDSHAKE), None) => {
+            (Some(HANDSHAKE_RECORD_TYPE), Some(config)) => {
+                State::Handshake(Box::new(TlsAcceptor::from(config).accept(begun)))
+            }
+            (Some(HANDSHAKE_RECORD_TYPE), None) => {
                 return Err(io::Error::other("cannot accept a TLS connection: no certificate is loaded"));
             }
             (Some(_), _) => match self.plain_text {
-                PlainText::Refused(_) => State::Refusing(begun, 0),
-                PlainText::Served => State::Plain(begun),
+                PlaintextPolicy::Refused(_) => State::Refusing(begun, 0),
+                PlaintextPolicy::Served => State::Plain(begun),
             },
         })
     }
@@ -141,8 +143,8 @@ impl InboundStream {
                 }
                 State::Refusing(begun, sent) => {
                     let text = match self.plain_text {
-                        PlainText::Refused(text) => text,
-                        PlainText::Served => "",
+                        PlaintextPolicy::Refused(text) => text,
+                        PlaintextPolicy::Served => "",
                     };
                     if *sent < text.len() {
                         *sent += ready!(Pin::new(begun).poll_write(context, &text.as_bytes()[*sent..]))?;

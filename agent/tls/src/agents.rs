@@ -18,13 +18,13 @@ use agent_runtime::env::{Clock, Network, Stream, SystemClock};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Mutex, Notify, watch};
 
-use super::accepted::{InboundStream, PlainText, VerifiedNames};
+use super::accepted::{InboundStream, PlaintextPolicy, VerifiedNames};
 use super::clock::TlsClock;
 use super::connector::handshake;
 use super::explain::HandshakeError;
 use super::{ConfigError, ConnectError, Defect, Expiry, TlsConnector, WanTls};
 pub use settings::{AgentTlsSettings, RpcLimits};
-use sources::{ActiveTls, Outgoing, Sources};
+use sources::{ActiveTls, OutgoingTlsMode, Sources};
 
 /// The authentication required of incoming connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -240,7 +240,8 @@ impl AgentTls {
     /// Wraps an incoming TLS or plaintext connection. The verified names are available after the first read.
     pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, VerifiedNames) {
         let Some(config) = self.current().incoming.clone() else { return (stream, VerifiedNames::default()) };
-        let accepted = InboundStream::new(stream, Some(config), self.limits().handshake_timeout, PlainText::Served);
+        let accepted =
+            InboundStream::new(stream, Some(config), self.limits().handshake_timeout, PlaintextPolicy::Served);
         let proof = accepted.verified_names();
         (Box::new(accepted), proof)
     }
@@ -265,7 +266,7 @@ impl AgentTls {
         to: SocketAddr,
     ) -> Result<Box<dyn Stream>, ConnectError> {
         let in_use = self.current();
-        let outgoing = in_use.anonymous.clone().map_or(Outgoing::Blocked, Outgoing::Required);
+        let outgoing = in_use.anonymous.clone().map_or(OutgoingTlsMode::Blocked, OutgoingTlsMode::Required);
         connect(network, to, &outgoing, &in_use.sources.settings).await
     }
 }
@@ -286,18 +287,18 @@ async fn build(sources: Sources) -> Result<ActiveTls, ConfigError> {
 async fn connect(
     network: &dyn Network,
     to: SocketAddr,
-    outgoing: &Outgoing,
+    outgoing: &OutgoingTlsMode,
     settings: &AgentTlsSettings,
 ) -> Result<Box<dyn Stream>, ConnectError> {
     let dial = async || network.connect(to).await.map_err(ConnectError::Unreachable);
     let config = match outgoing {
-        Outgoing::Plain => return dial().await,
-        Outgoing::Blocked => return Err(ConnectError::NoCa),
-        Outgoing::Preferred(config) | Outgoing::Required(config) => Arc::clone(config),
+        OutgoingTlsMode::Plain => return dial().await,
+        OutgoingTlsMode::Blocked => return Err(ConnectError::NoCa),
+        OutgoingTlsMode::Preferred(config) | OutgoingTlsMode::Required(config) => Arc::clone(config),
     };
     match handshake(config, dial().await?, &settings.server_name(), &TlsOptions::default()).await {
         Ok(session) => Ok(Box::new(session)),
-        Err(HandshakeError::NotTls) if matches!(outgoing, Outgoing::Preferred(_)) => dial().await,
+        Err(HandshakeError::NotTls) if matches!(outgoing, OutgoingTlsMode::Preferred(_)) => dial().await,
         Err(HandshakeError::NotTls) => Err(ConnectError::ServerWithoutTls),
         Err(error) => Err(error.into()),
     }

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     /// Returns midnight UTC of a date in 2000 or later.
-    fn day(year: i16, month: i8, day: i8) -> UnixTime {
+    fn midnight_utc(year: i16, month: i8, day: i8) -> UnixTime {
         let start = DateTime::new(year, month, day, 0, 0, 0, 0).unwrap().to_zoned(TimeZone::UTC).unwrap();
         UnixTime::since_unix_epoch(Duration::from_secs(start.timestamp().as_second().try_into().unwrap()))
     }
@@ -133,11 +133,11 @@ mod tests {
             let made = wanted.self_signed(&KeyPair::generate().unwrap()).unwrap();
             let read = Certificate::read(made.der()).unwrap();
             assert_eq!((read.version, read.rsa_bits), (3, None));
-            assert_eq!(read.check_dates(day(2025, 2, 28)), Err(CertificateError::NotValidYet));
-            assert_eq!(read.check_dates(day(2025, 3, 1)), Ok(()));
-            assert_eq!(read.check_dates(day(2026, 12, 31)), Ok(()));
+            assert_eq!(read.check_dates(midnight_utc(2025, 2, 28)), Err(CertificateError::NotValidYet));
+            assert_eq!(read.check_dates(midnight_utc(2025, 3, 1)), Ok(()));
+            assert_eq!(read.check_dates(midnight_utc(2026, 12, 31)), Ok(()));
             let after = if last_year == 2026 { Err(CertificateError::Expired) } else { Ok(()) };
-            assert_eq!(read.check_dates(day(2027, 1, 1)), after, "{last_year}");
+            assert_eq!(read.check_dates(midnight_utc(2027, 1, 1)), after, "{last_year}");
         }
     }
 

@@ -21,7 +21,7 @@ use super::first_bytes::FirstBytes;
 use super::protocols::Protocols;
 use super::roots::TrustedRoots;
 use super::system_roots::SystemRoots;
-use super::trusted_server::TrustedServer;
+use super::trusted_server::TrustedServerVerifier;
 
 /// A client TLS connection.
 pub type Session = TlsStream<FirstBytes<TcpStream>>;
@@ -117,7 +117,11 @@ impl TlsConnector {
         let builder = if options.skip_verify {
             builder.with_custom_certificate_verifier(Arc::new(AnyServer))
         } else if let Some(roots) = self.roots.clone() {
-            builder.with_custom_certificate_verifier(Arc::new(TrustedServer { roots, verifies_name: true, algorithms }))
+            builder.with_custom_certificate_verifier(Arc::new(TrustedServerVerifier {
+                roots,
+                verifies_name: true,
+                algorithms,
+            }))
         } else {
             let system_roots = self.system_roots.get_or_init(|| SystemRoots::read(algorithms)).await;
             builder.with_custom_certificate_verifier(Arc::clone(system_roots) as _)

@@ -10,7 +10,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, Error};
 
 use super::certificate::Certificate;
-use super::trusted_client::TrustedClient;
+use super::trusted_client::TrustedClientVerifier;
 use super::{AgentTlsSettings, OwnCertificate, TrustedRoots};
 
 /// A reason why other agents would reject a certificate that loads without errors.
@@ -61,14 +61,14 @@ impl Defect {
     ) -> Option<Defect> {
         let ((sent, intermediates), now) = (own.chain.split_first()?, UnixTime::now());
         let mut verified =
-            TrustedClient::mandatory(Arc::clone(roots)).verify_client_cert(sent, intermediates, now).map(drop);
+            TrustedClientVerifier::mandatory(Arc::clone(roots)).verify_client_cert(sent, intermediates, now).map(drop);
         if settings.is_server {
             verified = verified.and_then(|()| roots.verify_server(sent, intermediates, now));
         }
         let name = settings.server_name();
         let cause = match settings.is_server && settings.verify_server_name && !is_valid_for(sent, &name) {
             true => Cause::MissingServerName(name),
-            false => cause(&verified.err()?, &own.leaf()?),
+            false => classify_verification_error(&verified.err()?, &own.leaf()?),
         };
         Some(Defect { file: settings.cert_file.clone(), cause })
     }
@@ -111,7 +111,7 @@ fn is_valid_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
     }
 }
 
-fn cause(error: &Error, leaf: &Certificate) -> Cause {
+fn classify_verification_error(error: &Error, leaf: &Certificate) -> Cause {
     use CertificateError::{
         BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer, UnsupportedSignatureAlgorithmContext,
         UnsupportedSignatureAlgorithmForPublicKeyContext,

@@ -34,7 +34,7 @@ pub enum HandshakeError {
     Other(Error),
 }
 
-const EXPIRED: &str = "x509: certificate has expired or is not yet valid";
+const EXPIRED_CERTIFICATE_MESSAGE: &str = "x509: certificate has expired or is not yet valid";
 
 /// The offset of the chosen version in a `ServerHello`, after the record and handshake headers.
 const SERVER_VERSION_OFFSET: usize = 9;
@@ -48,7 +48,7 @@ pub fn explain(error: io::Error, first: &[u8], name: &ServerName<'_>) -> Handsha
         }
         Ok(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => HandshakeError::NotTls,
         Ok(Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13)) => {
-            HandshakeError::OldVersion { version: version(first) }
+            HandshakeError::OldVersion { version: server_tls_version_name(first) }
         }
         Ok(Error::AlertReceived(alert)) => HandshakeError::Refused(alert),
         Ok(other) => HandshakeError::Other(other),
@@ -74,13 +74,21 @@ fn describe_certificate_error(error: &CertificateError, server_name: &str) -> St
     match error {
         // `BadSignature` means a CA with the same name but another key, as after rerunning `tls ca create`.
         UnknownIssuer | BadSignature => "x509: certificate signed by unknown authority".to_owned(),
-        Expired | NotValidYet => EXPIRED.to_owned(),
+        Expired | NotValidYet => EXPIRED_CERTIFICATE_MESSAGE.to_owned(),
         // Include the current time, because a wrong clock is the usual cause on small hosts.
         ExpiredContext { time, not_after } => {
-            format!("{EXPIRED}: current time {} is after {}", date(*time), date(*not_after))
+            format!(
+                "{EXPIRED_CERTIFICATE_MESSAGE}: current time {} is after {}",
+                to_timestamp(*time),
+                to_timestamp(*not_after)
+            )
         }
         NotValidYetContext { time, not_before } => {
-            format!("{EXPIRED}: current time {} is before {}", date(*time), date(*not_before))
+            format!(
+                "{EXPIRED_CERTIFICATE_MESSAGE}: current time {} is before {}",
+                to_timestamp(*time),
+                to_timestamp(*not_before)
+            )
         }
         NotValidForName | NotValidForNameContext { .. } => {
             format!("x509: certificate is not valid for {server_name}")
@@ -94,14 +102,14 @@ fn describe_certificate_error(error: &CertificateError, server_name: &str) -> St
     }
 }
 
-fn date(time: UnixTime) -> Timestamp {
+fn to_timestamp(time: UnixTime) -> Timestamp {
     i64::try_from(time.as_secs())
         .ok()
         .and_then(|seconds| Timestamp::from_second(seconds).ok())
         .unwrap_or(Timestamp::MAX)
 }
 
-fn version(first: &[u8]) -> String {
+fn server_tls_version_name(first: &[u8]) -> String {
     match first.get(SERVER_VERSION_OFFSET..SERVER_VERSION_OFFSET + 2) {
         Some([3, 0]) => "SSL 3.0".to_owned(),
         Some([3, minor]) => format!("TLS 1.{}", minor - 1),

@@ -76,11 +76,11 @@ impl OwnCertificate {
     /// # Errors
     /// A file is unreadable or invalid.
     pub fn read(certificate: &str, key: &str) -> Result<OwnCertificate, PemError> {
-        let chain = certificates(certificate)?;
+        let chain = read_certificate_file(certificate)?;
         if chain.is_empty() {
             return Err(PemError::NoCertificate { file: certificate.to_owned() });
         }
-        Ok(OwnCertificate { chain, key: private_key(key)? })
+        Ok(OwnCertificate { chain, key: read_private_key_file(key)? })
     }
 
     /// Converts the certificate and key to a rustls certificate resolver. Unlike rustls' own constructor, this function
@@ -122,14 +122,14 @@ impl OwnCertificate {
 ///
 /// # Errors
 /// The file is unreadable or invalid.
-pub fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
+pub fn read_certificate_file(file: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let pem = read(file)?;
     CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<_, _>>()
         .map_err(|cause| PemError::InvalidCertificate { file: file.to_owned(), cause })
 }
 
-fn private_key(file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
+fn read_private_key_file(file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
     PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|cause| PemError::InvalidKey { file: file.to_owned(), cause })
 }
 

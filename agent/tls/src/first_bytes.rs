@@ -7,19 +7,19 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The number of bytes to record: up to and including the version in a `ServerHello`.
-const LENGTH: usize = 11;
+const RECORDED_BYTES_MAX: usize = 11;
 
 /// A transparent stream wrapper that records the first bytes read.
 #[derive(Debug)]
 pub struct FirstBytes<S> {
     stream: S,
-    bytes: [u8; LENGTH],
+    bytes: [u8; RECORDED_BYTES_MAX],
     count: usize,
 }
 
 impl<S> FirstBytes<S> {
     pub fn of(stream: S) -> Self {
-        FirstBytes { stream, bytes: [0; LENGTH], count: 0 }
+        FirstBytes { stream, bytes: [0; RECORDED_BYTES_MAX], count: 0 }
     }
 
     /// Returns the bytes recorded so far.
@@ -33,7 +33,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstBytes<S> {
         let before = into.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
         let (read, known) = (&into.filled()[before..], self.count);
-        let taken = read.len().min(LENGTH - known);
+        let taken = read.len().min(RECORDED_BYTES_MAX - known);
         self.bytes[known..known + taken].copy_from_slice(&read[..taken]);
         self.count += taken;
         Poll::Ready(Ok(()))

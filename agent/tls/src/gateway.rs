@@ -10,7 +10,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 
 use super::mesh::{provider, versions};
-use super::trusted_server::TrustedServer;
+use super::trusted_server::TrustedServerVerifier;
 use super::{ConfigError, KeyError, OwnCertificate, TrustedRoots};
 
 /// A certificate resolver that selects the first certificate that is valid for the client's SNI name. If no certificate
@@ -33,7 +33,7 @@ impl ResolvesServerCert for SniCertificateResolver {
 ///
 /// # Errors
 /// The certificate or the key is malformed, or the two do not match. The error contains no part of the key.
-pub fn certificate(chain: &str, key: &str) -> Result<OwnCertificate, ConfigError> {
+pub fn parse_certificate_and_key(chain: &str, key: &str) -> Result<OwnCertificate, ConfigError> {
     let own = OwnCertificate::of_pem(chain, key).map_err(|_| ConfigError::GatewayPem)?;
     resolver(&own)?;
     Ok(own)
@@ -76,7 +76,7 @@ pub fn client_config(
     let (mut roots, provider) = (TrustedRoots::none(), Arc::new(super::ciphers::provider()));
     roots.add_pem(ca_pem).map_err(ConfigError::GatewayRoots)?;
     let algorithms = provider.signature_verification_algorithms;
-    let verifier = Arc::new(TrustedServer { roots: Arc::new(roots), verifies_name: true, algorithms });
+    let verifier = Arc::new(TrustedServerVerifier { roots: Arc::new(roots), verifies_name: true, algorithms });
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder?.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match own {

@@ -24,7 +24,7 @@ use time::OffsetDateTime;
 use self::der::Tag;
 pub use self::error::{IssueError, ParseError};
 use super::certificate::Certificate;
-use super::keys::{PublicKey, key_pair};
+use super::keys::{PublicKey, parse_key_pair};
 
 /// A certificate with its key, both as PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ pub fn create_ca_with_uri(
     domains: &[String],
     validity: Validity,
 ) -> Result<CertificateWithKey, IssueError> {
-    let mut wanted = params(name, validity)?;
+    let mut wanted = base_certificate_params(name, validity)?;
     if let Some(uri) = uri {
         wanted.subject_alt_names.push(uri_name(uri)?);
     }
@@ -144,7 +144,7 @@ impl SigningCa {
     /// The certificate or the key is invalid.
     pub fn read(certificate: &[u8], key: &[u8]) -> Result<SigningCa, ParseError> {
         let certificate = CertificateDer::from_pem_slice(certificate).map_err(ParseError::CaCertificatePem)?;
-        let key = key_pair(&PrivateKeyDer::from_pem_slice(key).map_err(ParseError::CaKeyPem)?)?;
+        let key = parse_key_pair(&PrivateKeyDer::from_pem_slice(key).map_err(ParseError::CaKeyPem)?)?;
         let fields = Certificate::read(&certificate).ok_or(ParseError::CaCertificate)?;
         let mut issuer = CertificateParams::default();
         if let Some(id) = fields.key_id {
@@ -176,7 +176,7 @@ impl SigningCa {
     /// # Errors
     /// The certificate cannot be signed.
     pub fn cross_sign(&self, other: &SigningCa, validity: Validity) -> Result<String, IssueError> {
-        let mut wanted = params("", validity)?;
+        let mut wanted = base_certificate_params("", validity)?;
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         wanted.use_authority_key_identifier_extension = true;
@@ -199,7 +199,7 @@ impl SigningCa {
         subject: Option<&[u8]>,
     ) -> Result<CertificateDer<'static>, IssueError> {
         let draft = wanted.signed_by(key, &self.issuer).map_err(IssueError::Rcgen)?;
-        let signed = with_names(draft.der(), &self.subject, subject, self.issuer.key());
+        let signed = re_sign_with_names(draft.der(), &self.subject, subject, self.issuer.key());
         signed.map(CertificateDer::from).ok_or(IssueError::Signing)
     }
 
@@ -227,7 +227,7 @@ impl SigningCa {
 
 /// Builds the parameters of a leaf certificate for server and client authentication.
 fn leaf_params(names: &Names, validity: Validity) -> Result<CertificateParams, IssueError> {
-    let mut wanted = params(&names.common_name, validity)?;
+    let mut wanted = base_certificate_params(&names.common_name, validity)?;
     for name in &names.dns_names {
         let name = name.as_str().try_into().map_err(|_| IssueError::InvalidDnsName { name: name.clone() })?;
         wanted.subject_alt_names.push(SanType::DnsName(name));
@@ -246,22 +246,23 @@ fn uri_name(uri: &str) -> Result<SanType, IssueError> {
     uri.try_into().map(SanType::URI).map_err(|_| IssueError::InvalidUri { uri: uri.to_owned() })
 }
 
-fn params(common_name: &str, validity: Validity) -> Result<CertificateParams, IssueError> {
+fn base_certificate_params(common_name: &str, validity: Validity) -> Result<CertificateParams, IssueError> {
     let mut wanted = CertificateParams::default();
     wanted.distinguished_name = DistinguishedName::new();
     wanted.distinguished_name.push(DnType::CommonName, common_name);
-    (wanted.not_before, wanted.not_after) = (date(validity.from_ms)?, date(validity.until_ms)?);
+    (wanted.not_before, wanted.not_after) =
+        (to_offset_date_time(validity.from_ms)?, to_offset_date_time(validity.until_ms)?);
     Ok(wanted)
 }
 
-fn date(at_ms: UnixMs) -> Result<OffsetDateTime, IssueError> {
+fn to_offset_date_time(at_ms: UnixMs) -> Result<OffsetDateTime, IssueError> {
     let seconds = i64::try_from(at_ms / 1000).map_err(|_| IssueError::DateOutOfRange)?;
     OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| IssueError::DateOutOfRange)
 }
 
 /// Re-signs a certificate with the given issuer and subject names. rcgen cannot encode repeated or multi-valued name
 /// parts, and an issuer name must match the CA's subject byte for byte.
-fn with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
+fn re_sign_with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
     let mut fields = der::elements(der::elements(draft)?.first()?)?;
     let [_version, _serial, algorithm, draft_issuer, _validity, draft_subject, ..] = &mut fields[..] else {
         return None;

@@ -12,7 +12,7 @@ use crate::issue::der::{self, Tag};
 
 /// Reads a key in PKCS#8, PKCS#1 or SEC1 form. rcgen takes only PKCS#8, so the other forms are wrapped in PKCS#8 (RFC
 /// 5208).
-pub(super) fn key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, ParseError> {
+pub(super) fn parse_key_pair(key: &PrivateKeyDer<'_>) -> Result<KeyPair, ParseError> {
     let wrapped = |algorithm: AlgorithmIdentifier| {
         let fields = [
             der::encode(Tag::Integer, &[0]),

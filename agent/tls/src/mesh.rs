@@ -12,7 +12,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 
 use super::clock::now;
-use super::sites::{AnyAgent, unverified_names, verified_leaf_names};
+use super::sites::{AnyCertificateVerifier, unverified_names, verified_leaf_names};
 use super::{ConfigError, OwnCertificate, RootsError, TrustedRoots, VerifyError, validity_of};
 
 /// A service's mTLS configuration and trusted roots.
@@ -72,8 +72,8 @@ impl MeshTls {
     ) -> Result<MeshTls, ConfigError> {
         let own = OwnCertificate::of_pem(chain, key)?;
         let roots = MeshRoots::new(roots)?;
-        let incoming = incoming(&own, &policy.incoming)?;
-        let outgoing = outgoing(&own, &policy.outgoing)?;
+        let incoming = build_inbound_config(&own, &policy.incoming)?;
+        let outgoing = build_outbound_config(&own, &policy.outgoing)?;
         Ok(MeshTls { incoming: Arc::new(incoming), outgoing: Arc::new(outgoing), roots })
     }
 
@@ -91,17 +91,17 @@ pub fn claimed_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
     chain.first().and_then(|first| unverified_names(first).ok()).unwrap_or_default()
 }
 
-fn incoming(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ServerConfig, rustls::Error> {
+fn build_inbound_config(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ServerConfig, rustls::Error> {
     let provider = provider(allowed);
-    let verifier = Arc::new(AnyAgent(provider.signature_verification_algorithms));
+    let verifier = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
     let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(allowed))?;
     let config = builder.with_client_cert_verifier(verifier).with_single_cert(own.chain.clone(), own.key.clone_key());
     config.map(super::ciphers::apply_preference)
 }
 
-fn outgoing(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ClientConfig, rustls::Error> {
+fn build_outbound_config(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ClientConfig, rustls::Error> {
     let provider = provider(allowed);
-    let verifier = Arc::new(AnyAgent(provider.signature_verification_algorithms));
+    let verifier = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions(allowed))?.dangerous();
     builder.with_custom_certificate_verifier(verifier).with_client_auth_cert(own.chain.clone(), own.key.clone_key())
 }

@@ -17,7 +17,7 @@ use super::connector::handshake;
 use super::explain::HandshakeError;
 use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
-use super::trusted_server::TrustedServer;
+use super::trusted_server::TrustedServerVerifier;
 
 /// Why [`connect_with_pinned_ca`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub async fn connect_with_pinned_ca(
     clock: Arc<dyn Clock>,
 ) -> Result<Box<dyn Stream>, PinnedError> {
     let provider = Arc::new(ring::default_provider());
-    let verifier = Arc::new(PinnedServer {
+    let verifier = Arc::new(PinnedCaVerifier {
         authority,
         algorithms: provider.signature_verification_algorithms,
         is_clock_behind: AtomicBool::new(false),
@@ -64,13 +64,13 @@ pub async fn connect_with_pinned_ca(
 }
 
 #[derive(Debug)]
-struct PinnedServer {
+struct PinnedCaVerifier {
     authority: Digest,
     algorithms: WebPkiSupportedAlgorithms,
     is_clock_behind: AtomicBool,
 }
 
-impl ServerCertVerifier for PinnedServer {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         sent: &CertificateDer<'_>,
@@ -87,7 +87,8 @@ impl ServerCertVerifier for PinnedServer {
         self.is_clock_behind.store(dates == Some(Err(CertificateError::NotValidYet)), Ordering::Relaxed);
         let mut roots = TrustedRoots::none();
         roots.add(authority)?;
-        let trusted = TrustedServer { roots: Arc::new(roots), verifies_name: true, algorithms: self.algorithms };
+        let trusted =
+            TrustedServerVerifier { roots: Arc::new(roots), verifies_name: true, algorithms: self.algorithms };
         trusted.verify_server_cert(sent, intermediates, name, response, now)
     }
 

@@ -10,8 +10,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{Error, ServerConfig};
 use tokio::sync::Mutex;
 
-use super::accepted::{InboundStream, PlainText};
-use super::trusted_client::TrustedClient;
+use super::accepted::{InboundStream, PlaintextPolicy};
+use super::trusted_client::TrustedClientVerifier;
 use super::{
     ConfigError, Defect, Expiry, IssuedCertificate, KeyError, MissingSetting, OwnCertificate, Protocols, TrustedRoots,
 };
@@ -157,7 +157,8 @@ impl Listener for TlsListener {
         Box::pin(async move {
             let (stream, peer) = self.listener.accept().await?;
             let config = self.tls.in_use.load().as_ref().map(|in_use| Arc::clone(&in_use.config));
-            let secured = InboundStream::new(stream, config, self.handshake_timeout, PlainText::Refused(self.refusal));
+            let secured =
+                InboundStream::new(stream, config, self.handshake_timeout, PlaintextPolicy::Refused(self.refusal));
             Ok((Box::new(secured) as Box<dyn Stream>, peer))
         })
     }
@@ -190,7 +191,7 @@ impl Sources {
             let roots = TrustedRoots::read_cas(ca_file, ca_path)?;
             let roots = roots.ok_or(MissingSetting::ClientCa)?;
             expiry.ca_ms = roots.until_ms();
-            builder.with_client_cert_verifier(Arc::new(TrustedClient::mandatory(Arc::new(roots))))
+            builder.with_client_cert_verifier(Arc::new(TrustedClientVerifier::mandatory(Arc::new(roots))))
         } else {
             builder.with_no_client_auth()
         };

@@ -13,7 +13,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{Error, RootCertStore};
 
 use super::certificate::{Certificate, may_sign};
-use super::files::{PemError, certificates};
+use super::files::{PemError, read_certificate_file};
 use super::version1;
 
 /// Why CA certificates could not be loaded.
@@ -185,7 +185,7 @@ fn read_files(file: &str, folder: &str) -> Result<Option<Vec<(String, Certificat
     };
     let mut found = Vec::new();
     for file in files {
-        let read = certificates(&file).map_err(RootsError::UnreadableFile)?;
+        let read = read_certificate_file(&file).map_err(RootsError::UnreadableFile)?;
         if read.is_empty() {
             return Err(RootsError::NoCertificate { file });
         }

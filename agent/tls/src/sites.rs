@@ -132,7 +132,7 @@ impl WanTls {
     /// TLS 1.3 is unavailable.
     pub fn outgoing_tunnel() -> Result<ClientConfig, Error> {
         let provider = Arc::new(super::ciphers::provider());
-        let anyone = Arc::new(AnyAgent(provider.signature_verification_algorithms));
+        let anyone = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
         let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?.dangerous();
         let mut config = builder.with_custom_certificate_verifier(anyone).with_no_client_auth();
         config.alpn_protocols = vec![SITE_PROTOCOL.to_vec()];
@@ -158,7 +158,7 @@ pub(super) fn incoming(
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ServerConfig, Error> {
     let provider = Arc::new(super::ciphers::provider());
-    let anyone = Arc::new(AnyAgent(provider.signature_verification_algorithms));
+    let anyone = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
     let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
     let config = builder.with_client_cert_verifier(anyone).with_single_cert(own.chain.clone(), own.key.clone_key());
     config.map(super::ciphers::apply_preference)
@@ -173,7 +173,7 @@ pub(super) fn outgoing(
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ClientConfig, Error> {
     let provider = Arc::new(super::ciphers::provider());
-    let anyone = Arc::new(AnyAgent(provider.signature_verification_algorithms));
+    let anyone = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions)?.dangerous();
     builder.with_custom_certificate_verifier(anyone).with_client_auth_cert(own.chain.clone(), own.key.clone_key())
 }
@@ -210,9 +210,9 @@ pub(super) fn unverified_names(certificate: &CertificateDer<'_>) -> Result<Vec<S
 
 /// A verifier that accepts any peer that has the private key of its certificate.
 #[derive(Debug)]
-pub(super) struct AnyAgent(pub(super) WebPkiSupportedAlgorithms);
+pub(super) struct AnyCertificateVerifier(pub(super) WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for AnyAgent {
+impl ServerCertVerifier for AnyCertificateVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -227,7 +227,7 @@ impl ServerCertVerifier for AnyAgent {
     verifies_signatures!(0);
 }
 
-impl ClientCertVerifier for AnyAgent {
+impl ClientCertVerifier for AnyCertificateVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

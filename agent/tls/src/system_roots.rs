@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::roots::TrustedRoots;
 use super::signatures::verifies_signatures;
-use super::trusted_server::TrustedServer;
+use super::trusted_server::TrustedServerVerifier;
 
 /// The minimum interval between rereads of a non-empty CA bundle. Without this limit, a server with a self-signed
 /// certificate would trigger a reread on every handshake.
@@ -69,7 +69,7 @@ impl ServerCertVerifier for SystemRoots {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verifier =
-            TrustedServer { roots: self.roots.load_full(), verifies_name: true, algorithms: self.algorithms };
+            TrustedServerVerifier { roots: self.roots.load_full(), verifies_name: true, algorithms: self.algorithms };
         let result = verifier.verify_server_cert(sent, intermediates, name, ocsp, now);
         // A self-signed certificate that is not in the bundle fails as `Other`.
         if let Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) = result {

@@ -13,7 +13,7 @@ use super::signatures::verifies_signatures;
 
 /// Verifies client certificates.
 #[derive(Debug)]
-pub(super) struct TrustedClient {
+pub(super) struct TrustedClientVerifier {
     roots: Arc<TrustedRoots>,
     /// The verifier that builds certificate paths, or `None` if no trusted certificate is a CA.
     paths: Option<Arc<dyn ClientCertVerifier>>,
@@ -21,22 +21,22 @@ pub(super) struct TrustedClient {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl TrustedClient {
+impl TrustedClientVerifier {
     /// Creates a verifier that fails the handshake of a client without a certificate.
-    pub fn mandatory(roots: Arc<TrustedRoots>) -> TrustedClient {
+    pub fn mandatory(roots: Arc<TrustedRoots>) -> TrustedClientVerifier {
         let provider = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let paths = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.authorities().clone()), provider);
-        TrustedClient { roots, paths: paths.build().ok(), is_mandatory: true, algorithms }
+        TrustedClientVerifier { roots, paths: paths.build().ok(), is_mandatory: true, algorithms }
     }
 
     /// Creates a verifier that checks a certificate only if the client presents one.
-    pub fn optional(roots: Arc<TrustedRoots>) -> TrustedClient {
-        TrustedClient { is_mandatory: false, ..TrustedClient::mandatory(roots) }
+    pub fn optional(roots: Arc<TrustedRoots>) -> TrustedClientVerifier {
+        TrustedClientVerifier { is_mandatory: false, ..TrustedClientVerifier::mandatory(roots) }
     }
 }
 
-impl ClientCertVerifier for TrustedClient {
+impl ClientCertVerifier for TrustedClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.is_mandatory
     }

@@ -19,14 +19,14 @@ const RSA_BITS_MIN: usize = 2048;
 
 /// Verifies server certificates as Go does, within the limits of `algorithms`.
 #[derive(Debug)]
-pub struct TrustedServer {
+pub struct TrustedServerVerifier {
     pub roots: Arc<TrustedRoots>,
     /// Whether the certificate must match the dialed host name.
     pub verifies_name: bool,
     pub algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for TrustedServer {
+impl ServerCertVerifier for TrustedServerVerifier {
     fn verify_server_cert(
         &self,
         sent: &CertificateDer<'_>,

@@ -36,7 +36,7 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limit on connection attempts that wait to be accepted. `PENDING_BYTES_MAX` limits the bytes buffered for each
 /// attempt.
-pub(crate) const PENDING_MAX: usize = 512;
+pub(crate) const PENDING_CONNECTIONS_MAX: usize = 512;
 const PENDING_BYTES_MAX: u64 = 8 << 10;
 
 /// The flow control windows, in bytes.
@@ -66,15 +66,16 @@ pub(crate) struct Config {
 
 impl Config {
     pub fn new(env: &Env, allowed: AllowList, path_mtu: Option<u16>, tls: &WanTls) -> Result<Config, EndpointError> {
-        let mut server = ServerConfig::new(Arc::new(QuicServerConfig::try_from(tls.incoming()?)?), token_key(env));
+        let mut server =
+            ServerConfig::new(Arc::new(QuicServerConfig::try_from(tls.incoming()?)?), generate_retry_token_key(env));
         server
-            .transport_config(Arc::new(transport(path_mtu, idle_timeout(*KEEP_ALIVE_RANGE.end()))))
-            .max_incoming(PENDING_MAX)
+            .transport_config(Arc::new(build_transport_config(path_mtu, idle_timeout(*KEEP_ALIVE_RANGE.end()))))
+            .max_incoming(PENDING_CONNECTIONS_MAX)
             .incoming_buffer_size(PENDING_BYTES_MAX)
             .time_source(Arc::new(SteadyClock(env.clone())));
-        let mut pool = transport(path_mtu, POOL_IDLE_TIMEOUT);
+        let mut pool = build_transport_config(path_mtu, POOL_IDLE_TIMEOUT);
         pool.keep_alive_interval(Some(POOL_KEEP_ALIVE)).max_concurrent_bidi_streams(POOL_INITIAL_STREAM_LIMIT.into());
-        let mut pool_client = client(env, QuicClientConfig::try_from(tls.outgoing()?)?);
+        let mut pool_client = build_quic_client_config(env, QuicClientConfig::try_from(tls.outgoing()?)?);
         pool_client.transport_config(Arc::new(pool));
         Ok(Config {
             env: env.clone(),
@@ -82,7 +83,7 @@ impl Config {
             path_mtu,
             server,
             pool_client,
-            site_client: client(env, QuicClientConfig::try_from(tls.outgoing_to_hub()?)?),
+            site_client: build_quic_client_config(env, QuicClientConfig::try_from(tls.outgoing_to_hub()?)?),
             tunnel_acceptor: Arc::new(tls.incoming_tunnel()?).into(),
             tunnel_connector: Arc::new(WanTls::outgoing_tunnel()?).into(),
         })
@@ -90,8 +91,8 @@ impl Config {
 
     /// Builds the client configuration for one connection attempt of a site over UDP. `responded` is set when the hub
     /// responds.
-    pub fn site_over_udp(&self, keep_alive: Duration, responded: ResponseFlag) -> ClientConfig {
-        let mut transport = transport(self.path_mtu, idle_timeout(keep_alive));
+    pub(crate) fn site_over_udp(&self, keep_alive: Duration, responded: ResponseFlag) -> ClientConfig {
+        let mut transport = build_transport_config(self.path_mtu, idle_timeout(keep_alive));
         transport.congestion_controller_factory(Arc::new(MinimumWindowFactory::reporting_to(responded)));
         self.site(transport, keep_alive)
     }
@@ -101,8 +102,8 @@ impl Config {
     /// With TCP's headers and acknowledgments a keepalive costs 2.5 times as much as over UDP, but NATs keep TCP
     /// mappings longer. The keepalive interval is therefore stretched: the default becomes 55 seconds, just below the
     /// idle timeout of many proxies.
-    pub fn site_over_tcp(&self, keep_alive: Duration) -> ClientConfig {
-        self.site(transport(self.path_mtu, idle_timeout(keep_alive)), tcp_interval(keep_alive))
+    pub(crate) fn site_over_tcp(&self, keep_alive: Duration) -> ClientConfig {
+        self.site(build_transport_config(self.path_mtu, idle_timeout(keep_alive)), tcp_keep_alive_interval(keep_alive))
     }
 
     fn site(&self, mut transport: TransportConfig, interval: Duration) -> ClientConfig {
@@ -134,11 +135,11 @@ impl Config {
 /// Generates the key for QUIC Retry tokens from the environment's random source. By default, quinn takes this key and a
 /// client's first connection ID from the system's generator. The simulator could then not repeat a run, because a
 /// closing connection reacts to the bytes of a Retry packet.
-fn token_key(env: &Env) -> Arc<hkdf::Prk> {
+fn generate_retry_token_key(env: &Env) -> Arc<hkdf::Prk> {
     Arc::new(hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&random_bytes::<64>(&*env.random)))
 }
 
-fn client(env: &Env, tls: QuicClientConfig) -> ClientConfig {
+fn build_quic_client_config(env: &Env, tls: QuicClientConfig) -> ClientConfig {
     let (mut config, random) = (ClientConfig::new(Arc::new(tls)), Arc::clone(&env.random));
     config.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&random_bytes::<20>(&*random))));
     config
@@ -148,7 +149,7 @@ fn random_bytes<const N: usize>(random: &dyn Random) -> [u8; N] {
     std::array::from_fn(|_| random.u64() as u8)
 }
 
-pub(crate) fn tcp_interval(keep_alive: Duration) -> Duration {
+pub(crate) fn tcp_keep_alive_interval(keep_alive: Duration) -> Duration {
     keep_alive * 11 / 5
 }
 
@@ -156,7 +157,7 @@ fn idle_timeout(keep_alive: Duration) -> Duration {
     keep_alive * 3 + Duration::from_secs(5)
 }
 
-fn transport(path_mtu: Option<u16>, idle_timeout: Duration) -> TransportConfig {
+fn build_transport_config(path_mtu: Option<u16>, idle_timeout: Duration) -> TransportConfig {
     let mut transport = TransportConfig::default();
     transport
         .max_idle_timeout(Some(IdleTimeout::try_from(idle_timeout).expect("the timeout is at most 905 seconds")))

@@ -121,7 +121,11 @@ impl Proxy {
     }
 
     /// Turns a connection to the proxy into a connection to `target`.
-    pub async fn request_tunnel(&self, stream: &mut Box<dyn Stream>, target: &HostPort) -> Result<(), ProxyError> {
+    pub(crate) async fn request_tunnel(
+        &self,
+        stream: &mut Box<dyn Stream>,
+        target: &HostPort,
+    ) -> Result<(), ProxyError> {
         let authorization = self.credentials.as_ref().map(|basic| format!("Proxy-Authorization: Basic {basic}\r\n"));
         let request =
             format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", authorization.unwrap_or_default());
@@ -134,7 +138,7 @@ impl Proxy {
             }
             head.push(stream.read_u8().await.map_err(ProxyError::Read)?);
         }
-        match status(&head).ok_or(ProxyError::NotHttp)? {
+        match parse_status_code(&head).ok_or(ProxyError::NotHttp)? {
             200..300 => Ok(()),
             407 => Err(ProxyError::Unauthorized),
             status => Err(ProxyError::Status(status)),
@@ -142,7 +146,7 @@ impl Proxy {
     }
 }
 
-fn status(head: &[u8]) -> Option<u16> {
+fn parse_status_code(head: &[u8]) -> Option<u16> {
     String::from_utf8_lossy(head).strip_prefix("HTTP/1.")?.split_ascii_whitespace().nth(1)?.parse().ok()
 }
 

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::address::AllowList;
-use crate::config::{Config, PENDING_MAX};
+use crate::config::{Config, PENDING_CONNECTIONS_MAX};
 use crate::connection::{Path, Uplink};
 use crate::dial::Dialer;
 use crate::reset_key::ResetKey;
@@ -59,7 +59,7 @@ impl Quic {
         let config = Config::new(env, AllowList(allowed.into()), path_mtu, tls)?;
         let (settings, server) = (config.endpoint(reset_key, path_mtu)?, Some(config.server.clone()));
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime));
-        let (tcp_tx, tcp_rx) = mpsc::channel(PENDING_MAX);
+        let (tcp_tx, tcp_rx) = mpsc::channel(PENDING_CONNECTIONS_MAX);
         Ok(Quic {
             endpoint: endpoint?,
             config: Arc::new(config),

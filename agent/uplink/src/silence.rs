@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::config::tcp_interval;
+use crate::config::tcp_keep_alive_interval;
 use crate::{Transport, Uplink};
 
 /// How long a keepalive may stay unanswered. QUIC retransmits the keepalive several times during this period.
@@ -16,7 +16,8 @@ impl Uplink {
     /// Closes the connection once a keepalive goes unanswered, and returns the close reason. `keep_alive` is the
     /// interval that the connection was dialed with.
     pub async fn close_when_silent(&self, keep_alive: Duration) -> String {
-        let interval = if self.transport() == Transport::Tcp { tcp_interval(keep_alive) } else { keep_alive };
+        let interval =
+            if self.transport() == Transport::Tcp { tcp_keep_alive_interval(keep_alive) } else { keep_alive };
         let (mut received, mut silence) = (self.counts().bytes_received, Duration::ZERO);
         while silence < interval + KEEPALIVE_RESPONSE_TIMEOUT {
             sleep(CHECK_INTERVAL).await;

@@ -21,20 +21,20 @@ const ANY_PORT: &str = "127.0.0.1:0";
 /// How long a test waits to confirm that an event does not happen.
 const NO_EVENT_WAIT: Duration = Duration::from_millis(200);
 
-fn tls() -> WanTls {
+fn new_wan_tls() -> WanTls {
     let files = Files::new();
     let leaf = files.issue("server.dc1.consul");
     WanTls::from_pem(&leaf.certificate, &leaf.key, &files.ca.certificate).unwrap()
 }
 
-fn endpoint(allowed: &[Cidr]) -> Quic {
-    Quic::listen(&Env::real(), ANY_PORT.parse().unwrap(), allowed, &tls(), &[7; 32]).unwrap()
+fn start_endpoint(allowed: &[Cidr]) -> Quic {
+    Quic::listen(&Env::real(), ANY_PORT.parse().unwrap(), allowed, &new_wan_tls(), &[7; 32]).unwrap()
 }
 
 /// Starts a hub endpoint that listens on the same port number for UDP and TCP.
-async fn hub(allowed: &[Cidr]) -> (Quic, SocketAddr) {
+async fn start_hub(allowed: &[Cidr]) -> (Quic, SocketAddr) {
     loop {
-        let mut hub = endpoint(allowed);
+        let mut hub = start_endpoint(allowed);
         let address = hub.local_address().unwrap();
         if hub.listen_tcp(address).await.is_ok() {
             return (hub, address);
@@ -56,12 +56,12 @@ async fn accept(hub: &Quic) -> Uplink {
 
 /// Opens a connection, and returns the site's end and the hub's end.
 async fn connect(hub: &Quic, address: impl ToString, options: &HubDialOptions) -> (Uplink, Uplink) {
-    let dialer = endpoint(&[]).dialer();
+    let dialer = start_endpoint(&[]).dialer();
     tokio::join!(async { dialer.dial_hub(&address.to_string(), options).await.unwrap() }, accept(hub))
 }
 
 async fn connected_pair(transport: Transport) -> (Uplink, Uplink) {
-    let (hub, address) = hub(&[]).await;
+    let (hub, address) = start_hub(&[]).await;
     let (site, hub) = connect(&hub, address, &dial_options_preferring(transport)).await;
     assert_eq!((site.transport(), hub.transport()), (transport, transport));
     (site, hub)
@@ -86,7 +86,7 @@ async fn echo(client: &Uplink, server: &Uplink, bytes: usize) {
 }
 
 /// Starts a proxy that expects one request for `hub.invalid:443`, responds, and forwards the connection to `to`.
-async fn proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinHandle<()>) {
+async fn start_proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinHandle<()>) {
     let listener = TcpListener::bind(ANY_PORT).await.unwrap();
     let proxy = ProxySettings::new(&format!("http://me:p%40ss@{}", listener.local_addr().unwrap()), "");
     let task = tokio::spawn(async move {
@@ -106,8 +106,8 @@ async fn proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinHandle<
 
 #[tokio::test]
 async fn one_port_accepts_both_sites_and_wan_pool_members() {
-    let (hub, address) = hub(&[]).await;
-    let dialer = endpoint(&[]).dialer();
+    let (hub, address) = start_hub(&[]).await;
+    let dialer = start_endpoint(&[]).dialer();
     let (member, accepted) = tokio::join!(dialer.dial(address), accept(&hub));
     assert!(!member.unwrap().is_site() && !accepted.is_site());
     for transport in TRANSPORTS {
@@ -118,7 +118,7 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
 
 #[tokio::test]
 async fn both_transports_present_the_renewed_certificate() {
-    let ((mut hub, address), renewed) = (hub(&[]).await, tls());
+    let ((mut hub, address), renewed) = (start_hub(&[]).await, new_wan_tls());
     hub.renew(&renewed).unwrap();
     for transport in TRANSPORTS {
         let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
@@ -168,7 +168,7 @@ async fn closing_sends_the_reason_and_fails_open_streams() {
 
 #[tokio::test]
 async fn a_site_falls_back_to_tcp_after_only_a_few_unanswered_udp_packets() {
-    let mut hub = endpoint(&[]);
+    let mut hub = start_endpoint(&[]);
     let silent = loop {
         let socket = std::net::UdpSocket::bind(ANY_PORT).unwrap();
         if hub.listen_tcp(socket.local_addr().unwrap()).await.is_ok() {
@@ -192,7 +192,7 @@ async fn udp_is_tried_again_once_the_hub_accepts_tcp() {
             break (udp, tcp);
         }
     };
-    let (dialer, address) = (endpoint(&[]).dialer(), tcp.local_addr().unwrap().to_string());
+    let (dialer, address) = (start_endpoint(&[]).dialer(), tcp.local_addr().unwrap().to_string());
     let connection_id = async || {
         let mut packet = [0; 1500];
         udp.recv(&mut packet).await.unwrap();
@@ -211,8 +211,8 @@ async fn udp_is_tried_again_once_the_hub_accepts_tcp() {
 
 #[tokio::test]
 async fn a_site_whose_handshake_is_postponed_does_not_fall_back_to_tcp() {
-    let (hub, address) = hub(&[]).await;
-    let (dialer, address, options) = (endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
+    let (hub, address) = start_hub(&[]).await;
+    let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
     let busy = async {
         hub.next().await.unwrap().postpone();
         accept(&hub).await
@@ -223,8 +223,8 @@ async fn a_site_whose_handshake_is_postponed_does_not_fall_back_to_tcp() {
 
 #[tokio::test]
 async fn the_proxy_resolves_the_hub_name_and_a_proxy_failure_closes_both_ends() {
-    let (hub, address) = hub(&[]).await;
-    let (options, task) = proxy("HTTP/1.0 200 OK\r\nVia: test\r\n\r\n".to_owned(), address).await;
+    let (hub, address) = start_hub(&[]).await;
+    let (options, task) = start_proxy("HTTP/1.0 200 OK\r\nVia: test\r\n\r\n".to_owned(), address).await;
     let (site, hub) = connect(&hub, "hub.invalid:443", &options).await;
     echo(&hub, &site, 10_000).await;
     let mut stream = site.open().await.unwrap();
@@ -237,8 +237,8 @@ async fn the_proxy_resolves_the_hub_name_and_a_proxy_failure_closes_both_ends() 
 
 #[tokio::test]
 async fn dropping_a_connection_closes_its_tunnel() {
-    let (hub, address) = hub(&[]).await;
-    let (options, task) = proxy("HTTP/1.1 200 OK\r\n\r\n".to_owned(), address).await;
+    let (hub, address) = start_hub(&[]).await;
+    let (options, task) = start_proxy("HTTP/1.1 200 OK\r\n\r\n".to_owned(), address).await;
     let (site, hub) = connect(&hub, "hub.invalid:443", &options).await;
     echo(&site, &hub, 1).await;
     drop(site);
@@ -248,7 +248,7 @@ async fn dropping_a_connection_closes_its_tunnel() {
 
 #[tokio::test]
 async fn proxy_failures_are_explained() {
-    let (_hub, address) = hub(&[]).await;
+    let (_hub, address) = start_hub(&[]).await;
     let target = address::HostPort::parse("hub.invalid", 443).unwrap();
     for (response, expected) in [
         ("HTTP/1.1 407 No\r\n\r\n".to_owned(), "check the user and password"),
@@ -256,7 +256,7 @@ async fn proxy_failures_are_explained() {
         ("hello 200\r\n\r\n".to_owned(), "not HTTP"),
         ("x".repeat(9_000), "exceeds"),
     ] {
-        let (options, _task) = proxy(response, address).await;
+        let (options, _task) = start_proxy(response, address).await;
         let proxy = options.proxy.proxy_for(&target).unwrap().unwrap();
         let mut stream = Env::real().network.connect(proxy.address.to_string().parse().unwrap()).await.unwrap();
         let error = proxy.request_tunnel(&mut stream, &target).await.unwrap_err();
@@ -267,15 +267,15 @@ async fn proxy_failures_are_explained() {
 #[tokio::test]
 async fn allowed_cidrs_apply_to_both_transports_and_both_directions() {
     let others = [Cidr::parse("192.0.2.0/24").unwrap()];
-    let (hub, address) = hub(&others).await;
-    let (dialer, address, options) = (endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
+    let (hub, address) = start_hub(&others).await;
+    let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
     tokio::select! {
         biased;
         _ = hub.next() => panic!("the address is not allowed"),
         result = dialer.dial_hub(&address, &options) => assert!(result.is_err()),
     }
     for proxy in [ProxySettings::default(), ProxySettings::new(&address, "")] {
-        let result = endpoint(&others).dialer().dial_hub(&address, &HubDialOptions { proxy, ..options }).await;
+        let result = start_endpoint(&others).dialer().dial_hub(&address, &HubDialOptions { proxy, ..options }).await;
         assert!(matches!(result, Err(DialError::Rejected { .. })));
         assert_eq!(result.err().unwrap().to_string(), "127.0.0.1 is not in serf_wan_allowed_cidrs");
     }
@@ -283,7 +283,7 @@ async fn allowed_cidrs_apply_to_both_transports_and_both_directions() {
 
 #[tokio::test]
 async fn an_invalid_packet_length_ends_the_tunnel() {
-    let (hub, address) = hub(&[]).await;
+    let (hub, address) = start_hub(&[]).await;
     for length in [0, u16::MAX] {
         let site = async {
             let (config, stream) = (hub.dialer().config, TcpStream::connect(address).await.unwrap());
@@ -298,7 +298,7 @@ async fn an_invalid_packet_length_ends_the_tunnel() {
 
 #[tokio::test]
 async fn a_restarted_hub_resets_a_site_at_its_next_keepalive() {
-    let (old, new, relay) = (endpoint(&[]), endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
+    let (old, new, relay) = (start_endpoint(&[]), start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
     let hubs = [old.local_address().unwrap(), new.local_address().unwrap()];
     let current = std::cell::Cell::new(hubs[0]);
     let relaying = async {
@@ -321,7 +321,7 @@ async fn a_restarted_hub_resets_a_site_at_its_next_keepalive() {
 
 #[tokio::test]
 async fn quic_stateless_resets_are_not_rate_limited() {
-    let (hub, socket) = (endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
+    let (hub, socket) = (start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
     socket.connect(hub.local_address().unwrap()).await.unwrap();
     let keepalive = [0x40; 30];
     for _ in 0..200 {

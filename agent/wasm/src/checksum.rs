@@ -18,14 +18,14 @@ pub(crate) fn append(mut image: Vec<u8>) -> Vec<u8> {
 
 /// Returns the ELF image in a precompiled file, after verifying the checksum if the file has one.
 pub(crate) fn verify(file: &[u8]) -> Result<&[u8], LoadError> {
-    match image_bytes(file).and_then(|size| file.split_at_checked(size)) {
+    match elf_image_size(file).and_then(|size| file.split_at_checked(size)) {
         Some((image, checksum)) if checksum.is_empty() || checksum == digest(&SHA256, image).as_ref() => Ok(image),
         _ => Err(LoadError::DamagedPrecompiled),
     }
 }
 
 /// Returns the size of a 64-bit little-endian ELF image, which ends with its section table.
-fn image_bytes(file: &[u8]) -> Option<usize> {
+fn elf_image_size(file: &[u8]) -> Option<usize> {
     let half = |at: usize| Some(usize::from(u16::from_le_bytes(*file.get(at..)?.first_chunk()?)));
     let table = usize::try_from(u64::from_le_bytes(*file.get(40..)?.first_chunk()?)).ok()?;
     table.checked_add(half(58)? * half(60)?)

@@ -31,7 +31,7 @@ use wasmtime::Engine;
 use wasmtime::component::Component;
 
 /// The maximum number of cache entries that are kept although no loaded plugin uses them. The newest entries are kept.
-const UNUSED_MAX: usize = 64;
+const UNUSED_ENTRIES_MAX: usize = 64;
 /// The size of a MAC and of the MAC key, in bytes.
 const MAC_BYTES: usize = 32;
 const SUFFIX: &str = ".cwasm";
@@ -202,7 +202,7 @@ impl Cache {
         }
         unused.sort();
         let dead = unused.iter().filter(|(_, name)| name.ends_with(".new")).count();
-        let old = (unused.len() - dead).saturating_sub(UNUSED_MAX);
+        let old = (unused.len() - dead).saturating_sub(UNUSED_ENTRIES_MAX);
         for (_, name) in unused.iter().take(dead + old) {
             if let Err(error) = fs::remove_file(self.folder.join(name)) {
                 log(LogLevel::Warn, &format!("could not remove plugin cache file {name}: {error}"));

@@ -5,7 +5,7 @@ use crate::bindings::exports::lictor::plugin::about;
 use agent_core::plugin::Schema;
 
 /// The maximum length of a summary or of one requested grant, in characters.
-const SUMMARY_MAX: usize = 1024;
+const SUMMARY_CHARS_MAX: usize = 1024;
 const REQUESTED_GRANTS_MAX: usize = 64;
 
 /// A plugin's self-description.
@@ -53,7 +53,7 @@ pub(crate) fn validate_description(said: about::Description) -> Result<Descripti
     if !is_printable_line(&summary) {
         return bad(
             "summary",
-            format!("must be one line of at most {SUMMARY_MAX} characters, without control characters"),
+            format!("must be one line of at most {SUMMARY_CHARS_MAX} characters, without control characters"),
         );
     }
     let schema = match Schema::parse(&config_schema) {
@@ -66,7 +66,7 @@ pub(crate) fn validate_description(said: about::Description) -> Result<Descripti
             return bad(
                 "wants",
                 format!(
-                    "must have at most {REQUESTED_GRANTS_MAX} entries per list. Each entry is limited to {SUMMARY_MAX} \
+                    "must have at most {REQUESTED_GRANTS_MAX} entries per list. Each entry is limited to {SUMMARY_CHARS_MAX} \
                      printable characters"
                 ),
             );
@@ -77,7 +77,7 @@ pub(crate) fn validate_description(said: about::Description) -> Result<Descripti
 
 /// Returns whether `text` is short enough and safe to print in a terminal.
 fn is_printable_line(text: &str) -> bool {
-    text.chars().count() <= SUMMARY_MAX && !text.contains(char::is_control)
+    text.chars().count() <= SUMMARY_CHARS_MAX && !text.contains(char::is_control)
 }
 
 fn clip_for_message(text: &str) -> String {

@@ -26,7 +26,7 @@ const GUEST_STACK_BYTES: usize = 1 << 20;
 const HOST_STACK_BYTES: usize = 512 << 10;
 
 /// The target of portable code.
-const PORTABLE: &str = "pulley64";
+const PORTABLE_TARGET: &str = "pulley64";
 
 /// Returns the engine configuration. It is recorded in every compiled file, and code compiled with another
 /// configuration fails to load.
@@ -59,16 +59,16 @@ pub(crate) fn native_engine() -> wasmtime::Result<Engine> {
 }
 
 pub(crate) fn portable_engine() -> wasmtime::Result<Engine> {
-    Engine::new(&config(Some(PORTABLE))?)
+    Engine::new(&config(Some(PORTABLE_TARGET))?)
 }
 
 /// Returns the target triple to compile for.
 #[cfg(feature = "compiler")]
-pub(crate) fn triple(target: crate::Target) -> &'static str {
+pub(crate) fn target_triple(target: crate::Target) -> &'static str {
     match target {
         crate::Target::Aarch64 => "aarch64-unknown-linux-musl",
         crate::Target::X86_64 => "x86_64-unknown-linux-musl",
-        crate::Target::Portable => PORTABLE,
+        crate::Target::Portable => PORTABLE_TARGET,
     }
 }
 
@@ -77,9 +77,9 @@ pub(crate) fn triple(target: crate::Target) -> &'static str {
 /// A kernel timer is armed when the first guest starts executing and disarmed when the last guest yields. A run that
 /// finishes within a tick, or is blocked, therefore causes no wakeup. On an idle machine, a thread wakeup costs more
 /// than a short run.
-pub(crate) struct Ticker(Arc<Ticks>);
+pub(crate) struct Ticker(Arc<TickerState>);
 
-struct Ticks {
+struct TickerState {
     /// The number of executing guests. The timer is armed and disarmed under this lock, so the count and the timer stay
     /// consistent.
     running: Mutex<usize>,
@@ -90,7 +90,7 @@ struct Ticks {
 
 impl Ticker {
     pub(crate) fn start() -> io::Result<Ticker> {
-        let ticks = Arc::new(Ticks {
+        let ticks = Arc::new(TickerState {
             running: Mutex::new(0),
             timer: timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?,
             ended: AtomicBool::new(false),
@@ -125,7 +125,7 @@ impl Drop for Ticker {
 }
 
 /// A guard for an executing guest.
-pub(crate) struct ActiveGuest<'a>(&'a Ticks);
+pub(crate) struct ActiveGuest<'a>(&'a TickerState);
 
 impl Drop for ActiveGuest<'_> {
     fn drop(&mut self) {
@@ -137,7 +137,7 @@ impl Drop for ActiveGuest<'_> {
     }
 }
 
-impl Ticks {
+impl TickerState {
     /// Arms the timer with this interval, or disarms it for `None`. Pending expirations are discarded.
     fn set(&self, every: Option<Duration>) {
         let every = every.unwrap_or_default();

@@ -85,10 +85,10 @@ const DENIALS_MAX: usize = 8;
 
 /// The operations denied during a run. Shared with the host functions that deny them.
 #[derive(Debug, Default)]
-pub(crate) struct Denials(Mutex<Denied>);
+pub(crate) struct Denials(Mutex<DenialRecords>);
 
 #[derive(Debug, Default)]
-struct Denied {
+struct DenialRecords {
     clauses: Vec<String>,
     memory_limit: bool,
     memory_budget: bool,
@@ -154,7 +154,7 @@ impl Denials {
         self.lock().clauses.clone()
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, Denied> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, DenialRecords> {
         self.0.lock()
     }
 }

@@ -8,7 +8,7 @@ mod url;
 use std::net::SocketAddr;
 use std::path::{Component, PathBuf};
 
-pub use network::{Hosts, NetworkGrant, multicast_group};
+pub use network::{Hosts, NetworkGrant, parse_multicast_grant};
 pub(crate) use network::{canonical_host, may_resolve_to};
 pub use url::UrlGrant;
 pub(crate) use url::port_of;
@@ -46,7 +46,7 @@ impl Grants {
     /// Returns the first `allow` key whose grants go beyond `limit`. `limit` must list each path exactly, because a
     /// symlink under an allowed directory could point outside that directory.
     pub fn exceeds(&self, limit: &Grants) -> Option<&'static str> {
-        fn within<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
+        fn are_all_covered<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
         }
         let Grants {
@@ -64,15 +64,18 @@ impl Grants {
             closed_ports: _,
         } = self;
         let keys = [
-            ("network", within(network, &limit.network, NetworkGrant::covers)),
-            ("urls", within(urls, &limit.urls, UrlGrant::covers)),
-            ("directories", within(directories, &limit.directories, |limit, wanted| limit.host == wanted.host)),
-            ("environment", within(environment, &limit.environment, PartialEq::eq)),
-            ("icmp", within(icmp, &limit.icmp, Hosts::covers)),
-            ("multicast", within(multicast, &limit.multicast, PartialEq::eq)),
-            ("serial", within(serial, &limit.serial, PartialEq::eq)),
-            ("unix", within(unix, &limit.unix, PartialEq::eq)),
-            ("disks", within(disks, &limit.disks, PartialEq::eq)),
+            ("network", are_all_covered(network, &limit.network, NetworkGrant::covers)),
+            ("urls", are_all_covered(urls, &limit.urls, UrlGrant::covers)),
+            (
+                "directories",
+                are_all_covered(directories, &limit.directories, |limit, wanted| limit.host == wanted.host),
+            ),
+            ("environment", are_all_covered(environment, &limit.environment, PartialEq::eq)),
+            ("icmp", are_all_covered(icmp, &limit.icmp, Hosts::covers)),
+            ("multicast", are_all_covered(multicast, &limit.multicast, PartialEq::eq)),
+            ("serial", are_all_covered(serial, &limit.serial, PartialEq::eq)),
+            ("unix", are_all_covered(unix, &limit.unix, PartialEq::eq)),
+            ("disks", are_all_covered(disks, &limit.disks, PartialEq::eq)),
             ("system", !system || limit.system),
             ("state", !state || limit.state),
         ];
@@ -102,7 +105,7 @@ impl Grants {
 
     /// Returns whether this URL may be requested. The scheme, host and port must match a grant, and the path must be
     /// under that grant's path.
-    pub fn url_allows(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
+    pub(crate) fn url_allows(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
         self.urls.iter().any(|grant| grant.allows(scheme, host, port, path))
     }
 }

@@ -65,7 +65,7 @@ struct LinkedEngine {
 
 impl LinkedEngine {
     fn new(engine: Engine) -> wasmtime::Result<LinkedEngine> {
-        let linker = state::linker(&engine)?;
+        let linker = state::build_linker(&engine)?;
         Ok(LinkedEngine { engine, linker })
     }
 }
@@ -307,7 +307,7 @@ fn compile(_: &Engine, _: &[u8], _: impl FnOnce(&[u8]) -> Option<Component>) -> 
 #[cfg(feature = "compiler")]
 fn ahead(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
     let failed = |error: wasmtime::Error| LoadError::DoesNotCompile(format!("{error:#}"));
-    let config = engine::config(Some(engine::triple(target))).map_err(failed)?;
+    let config = engine::config(Some(engine::target_triple(target))).map_err(failed)?;
     let engine = Engine::new(&config).map_err(failed)?;
     engine.precompile_component(component).map_err(failed)
 }

@@ -7,7 +7,7 @@ use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::{canonical_host, may_resolve_to, port_of};
 use crate::lookup::Lookup;
-use crate::sockets::SocketCount;
+use crate::sockets::SocketQuotas;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
@@ -36,7 +36,7 @@ const HTTP_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Http {
     pub(crate) grants: Arc<Grants>,
     pub(crate) denials: Arc<Denials>,
-    pub(crate) opened: Arc<SocketCount>,
+    pub(crate) opened: Arc<SocketQuotas>,
     pub(crate) lookup: Arc<dyn Lookup>,
     pub(crate) tls: Arc<rustls::ClientConfig>,
 }

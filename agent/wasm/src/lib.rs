@@ -50,14 +50,14 @@ pub use description::{Description, RequestedGrants};
 pub use error::{HostError, LoadError};
 pub use failure::{Failure, FailureKind};
 pub use grants::{
-    DirectoryGrant, GrantError, Grants, Hosts, NetworkGrant, UrlGrant, multicast_group, parse_environment_grant,
-    parse_exact_path_grant,
+    DirectoryGrant, GrantError, Grants, Hosts, NetworkGrant, UrlGrant, parse_environment_grant, parse_exact_path_grant,
+    parse_multicast_grant,
 };
 pub use host::{Host, HostSettings, Target};
 pub use limits::Limits;
 pub use load::{COMPILED_BYTES_MAX, COMPONENT_BYTES_MAX};
 pub use log::{LogLevel, LogLine, PluginLog};
-pub use lookup::{Addresses, Lookup, SystemLookup};
+pub use lookup::{Lookup, LookupFuture, SystemLookup};
 pub use outcome::{CheckOutcome, File, Metric, MetricKind, RenderRequest, RunReport, Status, Usage};
 pub use platform::{PLATFORM, check_precompiled};
 pub use plugin::{Plugin, World};

@@ -74,7 +74,7 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn new(max: u64) -> Arc<Budget> {
-        Arc::new(Budget { max, used: AtomicU64::new(0), queue: FairQueue::new(kib(max)) })
+        Arc::new(Budget { max, used: AtomicU64::new(0), queue: FairQueue::new(bytes_to_kib(max)) })
     }
 
     pub(crate) fn used(&self) -> u64 {
@@ -82,7 +82,7 @@ impl Budget {
     }
 }
 
-fn kib(bytes: u64) -> u32 {
+fn bytes_to_kib(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
 }
 
@@ -93,7 +93,7 @@ const TABLE_ELEMENTS_MAX: usize = 100_000;
 const CORE_ITEMS_MAX: usize = 64;
 
 /// Tracks the memory of one run, and returns that memory to the budget when the run's store is dropped.
-pub(crate) struct Meter {
+pub(crate) struct MemoryMeter {
     budget: Arc<Budget>,
     permit: Permit,
     denials: Arc<Denials>,
@@ -102,7 +102,7 @@ pub(crate) struct Meter {
     table_elements: usize,
 }
 
-impl Meter {
+impl MemoryMeter {
     /// Waits for a share of the budget. `job` identifies runs with similar memory use.
     pub(crate) async fn acquire(
         budget: Arc<Budget>,
@@ -110,9 +110,9 @@ impl Meter {
         job: String,
         expected: u64,
         max: u64,
-    ) -> Meter {
-        let permit = budget.queue.acquire(job, kib(expected.min(max))).await;
-        Meter { budget, permit, denials, max, used: 0, table_elements: 0 }
+    ) -> MemoryMeter {
+        let permit = budget.queue.acquire(job, bytes_to_kib(expected.min(max))).await;
+        MemoryMeter { budget, permit, denials, max, used: 0, table_elements: 0 }
     }
 
     /// Returns the peak memory use. This is the current use, because memory never shrinks within a run.
@@ -125,7 +125,7 @@ impl Meter {
             self.denials.record_memory_limit_exceeded();
             return false;
         };
-        let grown = self.permit.grow_to(kib(wanted));
+        let grown = self.permit.grow_to(bytes_to_kib(wanted));
         match grown {
             Ok(()) => {
                 self.budget.used.fetch_add(by, Ordering::Relaxed);
@@ -138,13 +138,13 @@ impl Meter {
     }
 }
 
-impl Drop for Meter {
+impl Drop for MemoryMeter {
     fn drop(&mut self) {
         self.budget.used.fetch_sub(self.used, Ordering::Relaxed);
     }
 }
 
-impl ResourceLimiter for Meter {
+impl ResourceLimiter for MemoryMeter {
     fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
         // Growth beyond the module's own maximum always fails, so it must not be counted.
         if maximum.is_some_and(|max| desired > max) {

@@ -21,9 +21,9 @@ pub const COMPILED_BYTES_MAX: u64 = 256 << 20;
 
 /// The interface version that this agent provides.
 const INTERFACE_VERSION: &str = "1.1.0";
-const PACKAGE: &str = "lictor:plugin/";
+const PLUGIN_PACKAGE_PREFIX: &str = "lictor:plugin/";
 /// The WASI packages that are linked. Any 0.2 release is accepted.
-const WASI: [&str; 7] =
+const LINKED_WASI_PACKAGES: [&str; 7] =
     ["wasi:cli/", "wasi:clocks/", "wasi:filesystem/", "wasi:http/", "wasi:io/", "wasi:random/", "wasi:sockets/"];
 
 /// A linked and type-checked component, which each run instantiates.
@@ -69,7 +69,9 @@ pub(crate) fn link_component(
         check_interface_version(name)?;
     }
     let has = |interface: &str| {
-        exports.iter().any(|name| name.strip_prefix(PACKAGE).and_then(|n| n.split('@').next()) == Some(interface))
+        exports
+            .iter()
+            .any(|name| name.strip_prefix(PLUGIN_PACKAGE_PREFIX).and_then(|n| n.split('@').next()) == Some(interface))
     };
     // Only a renderer can import the catalog, and only the other kinds can import capabilities.
     let renders = has("renderer");
@@ -93,7 +95,9 @@ pub(crate) fn link_component(
 
 /// Checks that a lictor interface has our major version and no newer minor version. See `wit/README.md`.
 fn check_interface_version(name: &str) -> Result<(), LoadError> {
-    let Some((_, version)) = name.strip_prefix(PACKAGE).and_then(|rest| rest.split_once('@')) else { return Ok(()) };
+    let Some((_, version)) = name.strip_prefix(PLUGIN_PACKAGE_PREFIX).and_then(|rest| rest.split_once('@')) else {
+        return Ok(());
+    };
     let parts = |version: &str| -> Option<(u64, u64)> {
         let mut parts = version.split(['.', '-', '+']).map(|part| part.parse().ok());
         Some((parts.next()??, parts.next()??))
@@ -112,7 +116,7 @@ fn check_interface_version(name: &str) -> Result<(), LoadError> {
 }
 
 fn is_import_provided(name: &str, renders: bool) -> bool {
-    match name.strip_prefix(PACKAGE).map(|rest| rest.split('@').next().unwrap_or(rest)) {
+    match name.strip_prefix(PLUGIN_PACKAGE_PREFIX).map(|rest| rest.split('@').next().unwrap_or(rest)) {
         Some("logging") => true,
         Some("catalog") => renders,
         Some("device" | "icmp" | "serial" | "unix" | "udp" | "state" | "system") => !renders,
@@ -120,7 +124,7 @@ fn is_import_provided(name: &str, renders: bool) -> bool {
         // support.
         Some("about" | "check" | "renderer" | "notifier" | "discoverer") => true,
         Some(_) => false,
-        None => WASI.iter().any(|package| name.starts_with(package)) && name.contains("@0.2."),
+        None => LINKED_WASI_PACKAGES.iter().any(|package| name.starts_with(package)) && name.contains("@0.2."),
     }
 }
 

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::pin::Pin;
 
 /// The pending result of a DNS lookup.
-pub type Addresses = Pin<Box<dyn Future<Output = io::Result<Vec<IpAddr>>> + Send>>;
+pub type LookupFuture = Pin<Box<dyn Future<Output = io::Result<Vec<IpAddr>>> + Send>>;
 
 /// Resolves host names.
 pub trait Lookup: Send + Sync {
     /// Returns the addresses of a name, in the order to try them. The run's wall time limit applies.
-    fn lookup(&self, name: &str) -> Addresses;
+    fn lookup(&self, name: &str) -> LookupFuture;
 }
 
 /// The host's resolver.
@@ -18,7 +18,7 @@ pub trait Lookup: Send + Sync {
 pub struct SystemLookup;
 
 impl Lookup for SystemLookup {
-    fn lookup(&self, name: &str) -> Addresses {
+    fn lookup(&self, name: &str) -> LookupFuture {
         let name = name.to_owned();
         Box::pin(async move {
             let found = agent_runtime::resolver::resolve(&name, 0).await?;

@@ -203,7 +203,7 @@ impl Plugin {
             export.call_run(&mut run.store, config).await
         });
         let ended = ended.await;
-        self.finish(run, key, ended).map(|outcome| Ok(results::outcome(outcome, limits)))
+        self.finish(run, key, ended).map(|outcome| Ok(results::validate_check_outcome(outcome, limits)))
     }
 
     async fn notify_once(
@@ -279,7 +279,7 @@ impl Plugin {
             export.call_render(&mut run.store, &request).await
         });
         let ended = ended.await;
-        run.finish(ended).map(|rendered| results::files(rendered, limits))
+        run.finish(ended).map(|rendered| results::validate_rendered_files(rendered, limits))
     }
 
     /// Prepares a run with the state that the previous run saved. The returned state key is `None` unless `allow.state`

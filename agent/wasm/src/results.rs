@@ -26,7 +26,7 @@ impl<T> RunReport<Result<T, Failure>> {
     }
 }
 
-pub(crate) fn outcome(outcome: check::Outcome, limits: &Limits) -> CheckOutcome {
+pub(crate) fn validate_check_outcome(outcome: check::Outcome, limits: &Limits) -> CheckOutcome {
     let check::Outcome { status, mut output, metrics } = outcome;
     let max = usize::try_from(limits.output_bytes).unwrap_or(usize::MAX);
     output.truncate(output.floor_char_boundary(max));
@@ -36,10 +36,14 @@ pub(crate) fn outcome(outcome: check::Outcome, limits: &Limits) -> CheckOutcome 
         check::Status::Warning => Status::Warning,
         check::Status::Critical => Status::Critical,
     };
-    CheckOutcome { status, output, metrics: metrics.into_iter().take(METRICS_MAX).filter_map(metric).collect() }
+    CheckOutcome {
+        status,
+        output,
+        metrics: metrics.into_iter().take(METRICS_MAX).filter_map(validate_metric).collect(),
+    }
 }
 
-fn metric(metric: check::Metric) -> Option<Metric> {
+fn validate_metric(metric: check::Metric) -> Option<Metric> {
     let check::Metric { name, kind, value, labels } = metric;
     let kind = match kind {
         check::Kind::Gauge => MetricKind::Gauge,
@@ -70,7 +74,10 @@ fn truncate_error(mut error: String) -> String {
     error
 }
 
-pub(crate) fn files(rendered: Result<Vec<renderer::File>, String>, limits: &Limits) -> Result<Vec<File>, FailureKind> {
+pub(crate) fn validate_rendered_files(
+    rendered: Result<Vec<renderer::File>, String>,
+    limits: &Limits,
+) -> Result<Vec<File>, FailureKind> {
     let files = rendered.map_err(|text| FailureKind::Renderer(truncate_error(text)))?;
     let broken = |why: String| Err(FailureKind::InvalidResult(why));
     if files.len() > FILES_MAX {

@@ -10,9 +10,9 @@ use crate::error::is_out_of_memory;
 use crate::failure::{Denials, Failure, FailureKind};
 use crate::host::Shared;
 use crate::http::Http;
-use crate::limits::Meter;
+use crate::limits::MemoryMeter;
 use crate::lines::{GuestOutput, RunLog};
-use crate::sockets::{ResolvedNames, SocketCount};
+use crate::sockets::{ResolvedNames, SocketQuotas};
 use crate::state::RunState;
 use crate::{Grants, Limits, RunReport, Usage};
 use agent_core::backoff::Backoff;
@@ -74,13 +74,13 @@ impl Run {
         let RunParams { shared, engine, digest, plugin, subject, grants, limits, catalog, initial_bytes } = start;
         let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
         let meter =
-            Meter::acquire(shared.budget.clone(), denials.clone(), job, initial_bytes, limits.memory_bytes).await;
+            MemoryMeter::acquire(shared.budget.clone(), denials.clone(), job, initial_bytes, limits.memory_bytes).await;
         let started = Instant::now();
-        let opened = SocketCount::new(limits.sockets);
+        let opened = SocketQuotas::new(limits.sockets);
         let grants = Arc::new(grants.clone());
         let lines = RunLog::new(shared.settings.log.clone(), plugin, subject);
         let names = Arc::new(ResolvedNames::default());
-        let wasi = context(&grants, &names, &denials, &lines, limits.wall).await?;
+        let wasi = build_wasi_context(&grants, &names, &denials, &lines, limits.wall).await?;
         let mut table = ResourceTable::new();
         table.set_max_capacity(RESOURCES_MAX);
         let (lookup, tls) = (shared.settings.lookup.clone(), shared.tls.clone());
@@ -108,7 +108,7 @@ impl Run {
             reads: BTreeSet::new(),
         };
         let clock = Arc::new(CpuClock::new(digest, limits.cpu));
-        let store = store(engine, state, limits, &clock);
+        let store = create_store(engine, state, limits, &clock);
         Ok(Run { store, clock, limits: limits.clone(), started, denials, lines })
     }
 
@@ -174,7 +174,7 @@ pub(crate) fn start_failure_report<T>(failure: Failure) -> RunReport<Result<T, F
     RunReport { result: Err(failure), usage: Usage::default(), reads: Vec::new(), denied: Vec::new() }
 }
 
-fn store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<CpuClock>) -> Store<RunState> {
+fn create_store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<CpuClock>) -> Store<RunState> {
     let mut store = Store::new(engine, state);
     store.limiter(|state| &mut state.meter);
     let handed = usize::try_from(HOSTCALL_BYTES_MAX + limits.files_bytes).unwrap_or(usize::MAX);
@@ -189,7 +189,7 @@ fn store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<CpuClock
 }
 
 /// Builds a WASI context with only the granted capabilities.
-async fn context(
+async fn build_wasi_context(
     grants: &Arc<Grants>,
     names: &Arc<ResolvedNames>,
     denials: &Arc<Denials>,

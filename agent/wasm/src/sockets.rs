@@ -6,7 +6,7 @@
 use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::canonical_host;
-use crate::lookup::{Addresses, Lookup};
+use crate::lookup::{Lookup, LookupFuture};
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -23,22 +23,22 @@ use wasmtime_wasi::sockets::{SocketAddrUse, WasiSocketsCtxView};
 pub(crate) const ADDRESSES_MAX: usize = 64;
 /// The maximum number of DNS lookups per run. This is half the process's limit on concurrent lookups, so that one run
 /// can't starve other runs.
-pub(crate) const NAMES_MAX: u32 = 16;
+pub(crate) const DNS_LOOKUPS_MAX: u32 = 16;
 
 /// The denial reason for a connection to a closed port.
 pub(crate) const CLOSED_PORT_REASON: &str = "is the agent's own API and is not listed in shared_ports";
 
 /// Tracks a run's remaining socket and DNS lookup quotas.
 #[derive(Debug)]
-pub(crate) struct SocketCount {
+pub(crate) struct SocketQuotas {
     left: AtomicU32,
     max: u32,
     names_left: AtomicU32,
 }
 
-impl SocketCount {
-    pub(crate) fn new(max: u32) -> Arc<SocketCount> {
-        Arc::new(SocketCount { left: AtomicU32::new(max), max, names_left: AtomicU32::new(NAMES_MAX) })
+impl SocketQuotas {
+    pub(crate) fn new(max: u32) -> Arc<SocketQuotas> {
+        Arc::new(SocketQuotas { left: AtomicU32::new(max), max, names_left: AtomicU32::new(DNS_LOOKUPS_MAX) })
     }
 
     /// Consumes one socket from the quota. Records a denial and returns `false` if none is left.
@@ -54,7 +54,7 @@ impl SocketCount {
     pub(crate) fn take_name(&self, denials: &Denials) -> bool {
         let taken = take_one(&self.names_left);
         if !taken {
-            denials.add(|| format!("exceeded its limit of {NAMES_MAX} DNS lookups"));
+            denials.add(|| format!("exceeded its limit of {DNS_LOOKUPS_MAX} DNS lookups"));
         }
         taken
     }
@@ -112,7 +112,7 @@ pub(crate) fn is_socket_use_allowed(
 /// A view of a run's socket state during one host call.
 pub(crate) struct Sockets<'a> {
     pub(crate) wasi: WasiSocketsCtxView<'a>,
-    pub(crate) opened: &'a SocketCount,
+    pub(crate) opened: &'a SocketQuotas,
     pub(crate) denials: &'a Denials,
     pub(crate) grants: &'a Grants,
     pub(crate) lookup: &'a Arc<dyn Lookup>,
@@ -140,7 +140,7 @@ impl Sockets<'_> {
     }
 
     /// Starts a DNS lookup and records its result, so that the run's host name grants cover the returned addresses.
-    fn look_up(&self, name: &str) -> Addresses {
+    fn look_up(&self, name: &str) -> LookupFuture {
         let (pending, names, name) = (self.lookup.lookup(name), self.names.clone(), canonical_host(name));
         Box::pin(async move {
             let mut addresses = pending.await?;
@@ -185,7 +185,7 @@ impl udp_create_socket::Host for Sockets<'_> {
 /// A pending or completed DNS lookup. It replaces wasmtime-wasi's resource type in the resource table, and only this
 /// module accesses it.
 struct NameLookup {
-    pending: Option<Addresses>,
+    pending: Option<LookupFuture>,
     found: Result<std::vec::IntoIter<IpAddr>, ErrorCode>,
 }
 

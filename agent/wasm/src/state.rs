@@ -5,11 +5,11 @@ use crate::capability::{self, Capabilities};
 use crate::catalog::{Catalog, Read};
 use crate::failure::Denials;
 use crate::http::Http;
-use crate::limits::Meter;
+use crate::limits::MemoryMeter;
 use crate::lines::RunLog;
 use crate::log::LogLevel;
 use crate::lookup::Lookup;
-use crate::sockets::{HasSockets, ResolvedNames, SocketCount, Sockets};
+use crate::sockets::{HasSockets, ResolvedNames, SocketQuotas, Sockets};
 use crate::{Grants, READS_MAX};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,9 +32,9 @@ pub(crate) struct RunState {
     pub(crate) table: ResourceTable,
     pub(crate) http: WasiHttpCtx,
     pub(crate) requests: Http,
-    pub(crate) meter: Meter,
+    pub(crate) meter: MemoryMeter,
     pub(crate) denials: Arc<Denials>,
-    pub(crate) opened: Arc<SocketCount>,
+    pub(crate) opened: Arc<SocketQuotas>,
     pub(crate) grants: Arc<Grants>,
     pub(crate) lookup: Arc<dyn Lookup>,
     pub(crate) names: Arc<ResolvedNames>,
@@ -46,7 +46,7 @@ pub(crate) struct RunState {
 
 /// Links the WASI 0.2 command interfaces, outgoing HTTP and lictor's interfaces. Each run's store holds its
 /// permissions.
-pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>> {
+pub(crate) fn build_linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>> {
     let mut linker = Linker::new(engine);
     wasmtime_wasi::p2::add_to_linker_proxy_interfaces_async(&mut linker)?;
     wasmtime_wasi_http::p2::add_only_http_to_linker_async(&mut linker)?;

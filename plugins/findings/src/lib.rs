@@ -53,7 +53,7 @@ impl Findings {
 }
 
 /// Shortens text from a device and replaces its control characters, so that it stays on one line of the output.
-pub fn printable(text: &str) -> String {
+pub fn to_printable_line(text: &str) -> String {
     let mut characters = text.chars().map(|character| if character.is_control() { ' ' } else { character });
     let mut shown: String = characters.by_ref().take(TEXT_CHARS_MAX).collect();
     if characters.next().is_some() {
@@ -92,8 +92,8 @@ mod tests {
 
     #[test]
     fn device_text_is_short_and_has_no_control_characters() {
-        assert_eq!(printable("a\n\x1b[2Jb"), "a  [2Jb");
-        assert_eq!(printable(&"é".repeat(201)), "é".repeat(200) + "...");
+        assert_eq!(to_printable_line("a\n\x1b[2Jb"), "a  [2Jb");
+        assert_eq!(to_printable_line(&"é".repeat(201)), "é".repeat(200) + "...");
     }
 
     #[test]

@@ -32,13 +32,13 @@ fn render(config: Config, _: Rendering) -> Result<Vec<File>> {
     let mut text = String::from("# Written by lictor.\n");
     for service in &config.services {
         let instances = catalog::instances(&service.name, &service.tag, true, &service.datacenter)?;
-        text.push_str(&backend(service, &instances));
+        text.push_str(&render_backend_section(service, &instances));
     }
     Ok(vec![File::destination(text)])
 }
 
 /// Renders one `backend` section. If the backend has no servers, HAProxy correctly responds with 503.
-fn backend(service: &Service, instances: &[catalog::Instance]) -> String {
+fn render_backend_section(service: &Service, instances: &[catalog::Instance]) -> String {
     let mut text = format!("\nbackend {}\n", word(service.backend.as_ref().unwrap_or(&service.name)));
     for option in &service.options {
         text.push_str(&format!("    {option}\n"));
@@ -71,6 +71,6 @@ mod tests {
             options: Vec::new(),
             server_options: String::new(),
         };
-        assert_eq!(backend(&service, &[]), "\nbackend web_listen_evil\n");
+        assert_eq!(render_backend_section(&service, &[]), "\nbackend web_listen_evil\n");
     }
 }

@@ -20,9 +20,9 @@ struct Config {
 #[derive(Deserialize)]
 struct Disk {
     path: String,
-    #[serde(default = "nearly_full")]
+    #[serde(default = "default_usage_thresholds")]
     used_percent: Thresholds,
-    #[serde(default = "nearly_full")]
+    #[serde(default = "default_usage_thresholds")]
     inodes_used_percent: Thresholds,
     #[serde(default)]
     available_bytes: Thresholds,
@@ -30,7 +30,7 @@ struct Disk {
 
 #[derive(Deserialize)]
 struct Memory {
-    #[serde(default = "nearly_full")]
+    #[serde(default = "default_usage_thresholds")]
     used_percent: Thresholds,
     #[serde(default)]
     swap_used_percent: Thresholds,
@@ -38,17 +38,17 @@ struct Memory {
 
 #[derive(Deserialize)]
 struct Load {
-    #[serde(default = "five")]
+    #[serde(default = "default_load_minutes")]
     minutes: u8,
     #[serde(default)]
     per_cpu: Thresholds,
 }
 
-fn nearly_full() -> Thresholds {
+fn default_usage_thresholds() -> Thresholds {
     Thresholds { warning_above: Some(85.0), critical_above: Some(95.0), ..Default::default() }
 }
 
-fn five() -> u8 {
+fn default_load_minutes() -> u8 {
     5
 }
 
@@ -95,7 +95,7 @@ fn run(config: Config) -> Result<Outcome> {
 
 fn check_memory(findings: &mut Findings, memory: &Memory, usage: &MemoryUsage) {
     if let Some(used) = percent(usage.total.saturating_sub(usage.available), usage.total) {
-        let line = format!("memory ({} available) is {used:.1}% used", size(usage.available));
+        let line = format!("memory ({} available) is {used:.1}% used", format_size(usage.available));
         findings.compare(line, used, &memory.used_percent, "%");
         findings.gauge("memory_used_percent", used, &[]);
         findings.gauge("memory_available_bytes", usage.available as f64, &[]);
@@ -129,7 +129,7 @@ fn check_disk(findings: &mut Findings, disk: &Disk, usage: &DiskUsage) {
         return findings.add(Status::Critical, format!("disk {path} has a size of 0 bytes: check the mount point"));
     };
     findings.compare(format!("disk {path} is {used:.1}% used"), used, &disk.used_percent, "%");
-    let line = format!("disk {path} has {} available", size(usage.available));
+    let line = format!("disk {path} has {} available", format_size(usage.available));
     findings.compare(line, usage.available as f64, &disk.available_bytes, " bytes");
     findings.gauge("disk_used_percent", used, &labels);
     findings.gauge("disk_available_bytes", usage.available as f64, &labels);
@@ -143,7 +143,7 @@ fn percent(part: u64, whole: u64) -> Option<f64> {
     (whole > 0).then(|| 100.0 * part as f64 / whole as f64)
 }
 
-fn size(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     let units = [("TiB", 1_u64 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match units.into_iter().find(|(_, unit)| bytes >= *unit) {
         Some((name, unit)) => format!("{:.1} {name}", bytes as f64 / unit as f64),
@@ -159,8 +159,8 @@ mod tests {
     fn disk_usage_excludes_reserved_space_and_tolerates_a_missing_inode_count() {
         let disk = Disk {
             path: "/".into(),
-            used_percent: nearly_full(),
-            inodes_used_percent: nearly_full(),
+            used_percent: default_usage_thresholds(),
+            inodes_used_percent: default_usage_thresholds(),
             available_bytes: Thresholds::default(),
         };
         let usage =
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn swap_has_its_own_thresholds() {
-        let memory = Memory { used_percent: nearly_full(), swap_used_percent: nearly_full() };
+        let memory = Memory { used_percent: default_usage_thresholds(), swap_used_percent: default_usage_thresholds() };
         let usage = MemoryUsage { total: 1 << 30, available: 1 << 29, swap_total: 100, swap_free: 0 };
         let mut findings = Findings::default();
         check_memory(&mut findings, &memory, &usage);

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use findings::{Findings, matches, printable};
+use findings::{Findings, matches, to_printable_line};
 use lictor_plugin::{Context, Result, Status, Thresholds, ensure, files};
 use serde::Deserialize;
 
-const THERMAL: &str = "/sys/class/thermal";
-const HWMON: &str = "/sys/class/hwmon";
+const THERMAL_DIRECTORY: &str = "/sys/class/thermal";
+const HWMON_DIRECTORY: &str = "/sys/class/hwmon";
 
 /// The size limit of a sysfs attribute.
 const ATTRIBUTE_BYTES_MAX: u64 = 4096;
@@ -30,11 +30,11 @@ struct Sensor {
 ///
 /// Some sensors cannot be read while their device is off, so a rule fails only if it matches no readable sensor.
 pub fn check(findings: &mut Findings, rules: &[Rule]) -> Result<()> {
-    let sensors = find()?;
+    let sensors = find_sensors()?;
     let mut readings = Vec::new();
     for sensor in &sensors {
         let Some(rule) = rules.iter().find(|rule| matches(&rule.sensor, &sensor.name)) else { continue };
-        let reading = celsius(&sensor.input);
+        let reading = read_celsius(&sensor.input);
         if let Ok(celsius) = reading {
             findings.compare(format!("{} is {celsius:.1} °C", sensor.name), celsius, &rule.thresholds, " °C");
             findings.gauge("temperature_celsius", celsius, &[("sensor", &sensor.name)]);
@@ -57,26 +57,29 @@ pub fn check(findings: &mut Findings, rules: &[Rule]) -> Result<()> {
     Ok(())
 }
 
-fn find() -> Result<Vec<Sensor>> {
-    let (thermal, hwmon) = (files::is_granted(THERMAL), files::is_granted(HWMON));
+fn find_sensors() -> Result<Vec<Sensor>> {
+    let (thermal, hwmon) = (files::is_granted(THERMAL_DIRECTORY), files::is_granted(HWMON_DIRECTORY));
     ensure!(
         thermal || hwmon,
-        "{THERMAL} and {HWMON} do not exist on this host, or are not listed in allow.directories"
+        "{THERMAL_DIRECTORY} and {HWMON_DIRECTORY} do not exist on this host, or are not listed in allow.directories"
     );
     let mut sensors = Vec::new();
     if thermal {
-        for zone in numbered(THERMAL, "thermal_zone", "")? {
-            let directory = format!("{THERMAL}/thermal_zone{zone}");
-            sensors.push(Sensor { name: attribute(&format!("{directory}/type"))?, input: format!("{directory}/temp") });
+        for zone in list_entry_numbers(THERMAL_DIRECTORY, "thermal_zone", "")? {
+            let directory = format!("{THERMAL_DIRECTORY}/thermal_zone{zone}");
+            sensors.push(Sensor {
+                name: read_sysfs_attribute(&format!("{directory}/type"))?,
+                input: format!("{directory}/temp"),
+            });
         }
     }
     if hwmon {
-        for device in numbered(HWMON, "hwmon", "")? {
-            let directory = format!("{HWMON}/hwmon{device}");
-            let chip = attribute(&format!("{directory}/name")).unwrap_or_else(|_| format!("hwmon{device}"));
-            for input in numbered(&directory, "temp", "_input")? {
+        for device in list_entry_numbers(HWMON_DIRECTORY, "hwmon", "")? {
+            let directory = format!("{HWMON_DIRECTORY}/hwmon{device}");
+            let chip = read_sysfs_attribute(&format!("{directory}/name")).unwrap_or_else(|_| format!("hwmon{device}"));
+            for input in list_entry_numbers(&directory, "temp", "_input")? {
                 let prefix = format!("{directory}/temp{input}");
-                let label = attribute(&format!("{prefix}_label")).unwrap_or_else(|_| format!("temp{input}"));
+                let label = read_sysfs_attribute(&format!("{prefix}_label")).unwrap_or_else(|_| format!("temp{input}"));
                 sensors.push(Sensor { name: format!("{chip}/{label}"), input: format!("{prefix}_input") });
             }
         }
@@ -94,18 +97,19 @@ fn find() -> Result<Vec<Sensor>> {
 
 /// Returns the numbers in the names of a directory's entries, in ascending order. Only names that consist of `prefix`,
 /// a number and `suffix` count.
-fn numbered(directory: &str, prefix: &str, suffix: &str) -> Result<Vec<u32>> {
+fn list_entry_numbers(directory: &str, prefix: &str, suffix: &str) -> Result<Vec<u32>> {
     let number = |name: &String| name.strip_prefix(prefix)?.strip_suffix(suffix)?.parse().ok();
     let mut numbers: Vec<u32> = files::list(directory)?.iter().filter_map(number).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }
 
-fn attribute(path: &str) -> Result<String> {
-    Ok(printable(files::read_to_string(path, ATTRIBUTE_BYTES_MAX)?.trim()))
+fn read_sysfs_attribute(path: &str) -> Result<String> {
+    Ok(to_printable_line(files::read_to_string(path, ATTRIBUTE_BYTES_MAX)?.trim()))
 }
 
-fn celsius(path: &str) -> Result<f64> {
-    let thousandths: i32 = attribute(path)?.parse().ok().with_context(|| format!("{path} contains no temperature"))?;
+fn read_celsius(path: &str) -> Result<f64> {
+    let thousandths: i32 =
+        read_sysfs_attribute(path)?.parse().ok().with_context(|| format!("{path} contains no temperature"))?;
     Ok(f64::from(thousandths) / 1000.0)
 }

@@ -10,32 +10,32 @@ use serde_json::Value;
 #[derive(Deserialize)]
 struct Config {
     url: String,
-    #[serde(default = "get")]
+    #[serde(default = "default_method")]
     method: String,
     #[serde(default)]
     headers: BTreeMap<String, String>,
     #[serde(default)]
     body: String,
-    #[serde(default = "ok")]
+    #[serde(default = "default_expected_status")]
     status: u16,
     pointer: Option<String>,
     equals: Option<Value>,
     not_equals: Option<Value>,
     #[serde(flatten)]
     thresholds: Thresholds,
-    #[serde(default = "ten")]
+    #[serde(default = "default_timeout_seconds")]
     timeout_seconds: u64,
 }
 
-fn get() -> String {
+fn default_method() -> String {
     "GET".into()
 }
 
-fn ok() -> u16 {
+fn default_expected_status() -> u16 {
     200
 }
 
-fn ten() -> u64 {
+fn default_timeout_seconds() -> u64 {
     10
 }
 

@@ -23,7 +23,7 @@ const PACKETS_PER_ROUND: usize = 24;
 
 /// A service type to browse.
 #[derive(Deserialize)]
-pub struct Wanted {
+pub struct WantedServiceType {
     #[serde(rename = "type")]
     service_type: String,
     name: Option<String>,
@@ -33,7 +33,7 @@ pub struct Wanted {
 }
 
 /// The labels of a DNS name in lowercase. An instance's label may contain dots.
-type Key = Vec<Vec<u8>>;
+type NameLabels = Vec<Vec<u8>>;
 
 /// The records of one service instance.
 #[derive(Default)]
@@ -42,28 +42,28 @@ struct Instance {
     label: String,
     /// The indexes of the wanted service types whose PTR records name this instance.
     types: BTreeSet<usize>,
-    location: Option<Location>,
+    location: Option<SrvRecord>,
     txt: Option<BTreeMap<String, String>>,
 }
 
 /// An SRV record.
-struct Location {
-    host: Key,
+struct SrvRecord {
+    host: NameLabels,
     port: u16,
     sender: IpAddr,
 }
 
 /// The state of one run.
 pub struct Browser {
-    wanted: Vec<(Key, Wanted)>,
-    instances: BTreeMap<Key, Instance>,
-    hosts: BTreeMap<Key, BTreeSet<IpAddr>>,
+    wanted: Vec<(NameLabels, WantedServiceType)>,
+    instances: BTreeMap<NameLabels, Instance>,
+    hosts: BTreeMap<NameLabels, BTreeSet<IpAddr>>,
 }
 
 impl Browser {
     /// Creates a browser for these service types. Fails if a service type is malformed.
-    pub fn new(wanted: Vec<Wanted>) -> Result<Browser> {
-        let wanted = wanted.into_iter().map(|wanted| Ok((type_key(&wanted.service_type)?, wanted)));
+    pub fn new(wanted: Vec<WantedServiceType>) -> Result<Browser> {
+        let wanted = wanted.into_iter().map(|wanted| Ok((parse_service_type(&wanted.service_type)?, wanted)));
         Ok(Browser { wanted: wanted.collect::<Result<_>>()?, instances: BTreeMap::new(), hosts: BTreeMap::new() })
     }
 
@@ -74,7 +74,7 @@ impl Browser {
         for (key, instance) in self.instances.iter().filter(|(_, instance)| !instance.types.is_empty()) {
             match &instance.location {
                 None => questions.push((key, TYPE::SRV)),
-                Some(Location { host, .. }) if !self.hosts.contains_key(host) => {
+                Some(SrvRecord { host, .. }) if !self.hosts.contains_key(host) => {
                     questions.extend([(host, TYPE::A), (host, TYPE::AAAA)]);
                 }
                 Some(_) => {}
@@ -106,13 +106,13 @@ impl Browser {
 
     /// Adds one record. A record with a TTL of 0 withdraws an earlier record instead.
     fn add(&mut self, record: &ResourceRecord<'_>, sender: IpAddr) {
-        let (name, is_valid) = (key(&record.name), record.ttl > 0);
+        let (name, is_valid) = (lowercase_labels(&record.name), record.ttl > 0);
         match &record.rdata {
             RData::PTR(pointer) => {
                 let positions: Vec<usize> = (0..self.wanted.len()).filter(|at| self.wanted[*at].0 == name).collect();
                 // A subtype's instances are named after the main type.
-                let is_of_type = |target: &Key| target.len() == 4 && name.ends_with(&target[1..]);
-                if is_of_type(&key(&pointer.0))
+                let is_of_type = |target: &NameLabels| target.len() == 4 && name.ends_with(&target[1..]);
+                if is_of_type(&lowercase_labels(&pointer.0))
                     && let Some(instance) = self.instance(&pointer.0)
                 {
                     instance.types.retain(|position| !positions.contains(position));
@@ -121,12 +121,13 @@ impl Browser {
             }
             RData::SRV(srv) => {
                 if let Some(instance) = self.instance(&record.name) {
-                    instance.location = is_valid.then(|| Location { host: key(&srv.target), port: srv.port, sender });
+                    instance.location =
+                        is_valid.then(|| SrvRecord { host: lowercase_labels(&srv.target), port: srv.port, sender });
                 }
             }
             RData::TXT(txt) => {
                 if let Some(instance) = self.instance(&record.name) {
-                    instance.txt = is_valid.then(|| attributes(txt));
+                    instance.txt = is_valid.then(|| parse_txt_attributes(txt));
                 }
             }
             RData::A(a) => self.add_address(name, Ipv4Addr::from(a.address).into(), is_valid),
@@ -137,13 +138,13 @@ impl Browser {
 
     /// Returns the entry of an instance, or `None` if the instance's service type is not wanted.
     fn instance(&mut self, name: &Name<'_>) -> Option<&mut Instance> {
-        let key = key(name);
+        let key = lowercase_labels(name);
         let is_wanted = key.len() == 4 && self.wanted.iter().any(|(wanted, _)| wanted.ends_with(&key[1..]));
         let label = String::from_utf8_lossy(name.as_bytes().next()?).into_owned();
         is_wanted.then(|| self.instances.entry(key).or_insert_with(|| Instance { label, ..Instance::default() }))
     }
 
-    fn add_address(&mut self, host: Key, address: IpAddr, is_valid: bool) {
+    fn add_address(&mut self, host: NameLabels, address: IpAddr, is_valid: bool) {
         // A link-local IPv6 address is unusable without its interface, which the catalog cannot store.
         if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
             return;
@@ -160,18 +161,18 @@ impl Browser {
     pub fn services(&self) -> Vec<Service> {
         let mut services = Vec::new();
         for instance in self.instances.values() {
-            let Some(Location { host, port, sender }) = &instance.location else { continue };
+            let Some(SrvRecord { host, port, sender }) = &instance.location else { continue };
             // A device also lists its addresses in other networks. Prefer the address that it sent from, which is
             // reachable from this host.
             let rank =
                 |address: &&IpAddr| (*address != sender, matches!(address, IpAddr::V4(ip) if ip.is_link_local()));
             let Some(address) = self.hosts.get(host).and_then(|all| all.iter().min_by_key(rank)) else { continue };
             for (key, wanted) in instance.types.iter().map(|position| &self.wanted[*position]) {
-                let service_type = dotted(&key[..key.len() - 1]);
+                let service_type = join_labels_with_dots(&key[..key.len() - 1]);
                 let mut meta = vec![
                     ("mdns-instance".to_owned(), instance.label.clone()),
                     ("mdns-type".to_owned(), service_type.clone()),
-                    ("mdns-host".to_owned(), dotted(host)),
+                    ("mdns-host".to_owned(), join_labels_with_dots(host)),
                 ];
                 let is_copied = |key: &str| {
                     wanted.txt.as_ref().is_none_or(|keys| keys.iter().any(|wanted| wanted.eq_ignore_ascii_case(key)))
@@ -194,7 +195,7 @@ impl Browser {
 }
 
 /// Parses `_ipp._tcp` or `_color._sub._ipp._tcp`, with or without the domain `local`.
-fn type_key(text: &str) -> Result<Key> {
+fn parse_service_type(text: &str) -> Result<NameLabels> {
     let lowercase = text.trim_end_matches('.').to_ascii_lowercase();
     let labels: Vec<&str> = lowercase.strip_suffix(".local").unwrap_or(&lowercase).split('.').collect();
     let is_valid = match labels[..] {
@@ -207,16 +208,16 @@ fn type_key(text: &str) -> Result<Key> {
     Ok(labels.into_iter().chain(["local"]).map(Vec::from).collect())
 }
 
-fn key(name: &Name<'_>) -> Key {
+fn lowercase_labels(name: &Name<'_>) -> NameLabels {
     name.as_bytes().map(<[u8]>::to_ascii_lowercase).collect()
 }
 
-fn dotted(labels: &[Vec<u8>]) -> String {
+fn join_labels_with_dots(labels: &[Vec<u8>]) -> String {
     String::from_utf8_lossy(&labels.join(&b'.')).into_owned()
 }
 
 /// Returns the text attributes of a TXT record. If several attributes have the same key, the first applies.
-fn attributes(txt: &TXT<'_>) -> BTreeMap<String, String> {
+fn parse_txt_attributes(txt: &TXT<'_>) -> BTreeMap<String, String> {
     let mut attributes = BTreeMap::new();
     for (key, value) in txt.iter_raw().take(TXT_KEYS_MAX) {
         if let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(value.unwrap_or_default())) {

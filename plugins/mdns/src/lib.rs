@@ -12,12 +12,12 @@ use lictor_plugin::discover::Service;
 use lictor_plugin::{Context, Result, udp};
 use serde::Deserialize;
 
-use browser::{Browser, Wanted};
+use browser::{Browser, WantedServiceType};
 
-const GROUP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 251)), 5353);
+const MDNS_MULTICAST_GROUP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 251)), 5353);
 
 /// The time between queries. A device multicasts each record at most once per second.
-const ROUND: Duration = Duration::from_secs(1);
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The default number of query rounds, which is enough for a device that sends its PTR, SRV and address records only
 /// one at a time.
@@ -25,7 +25,7 @@ const ROUNDS_DEFAULT: u32 = 3;
 
 #[derive(Deserialize)]
 struct Config {
-    services: Vec<Wanted>,
+    services: Vec<WantedServiceType>,
     interface: Option<String>,
     wait_seconds: Option<u32>,
 }
@@ -38,18 +38,18 @@ lictor_plugin::discoverer! {
 
 fn discover(config: Config) -> Result<Vec<Service>> {
     let mut browser = Browser::new(config.services)?;
-    let socket = udp::Socket::join(GROUP, config.interface.as_deref())
+    let socket = udp::Socket::join(MDNS_MULTICAST_GROUP, config.interface.as_deref())
         .context("could not join the mDNS group (without a default route, set config.interface)")?;
     for round in 0..config.wait_seconds.unwrap_or(ROUNDS_DEFAULT) {
         // The browse query is repeated after 1, 2, 4... seconds, in case a packet was lost.
         for query in browser.queries((round + 1).is_power_of_two())? {
             socket.send(&query).context("could not send an mDNS query")?;
         }
-        let end = Instant::now() + ROUND;
+        let end = Instant::now() + QUERY_INTERVAL;
         while let Some(timeout) = end.checked_duration_since(Instant::now())
             && let Some((packet, sender)) = socket.receive(timeout)?
         {
-            if sender.port() == GROUP.port() {
+            if sender.port() == MDNS_MULTICAST_GROUP.port() {
                 browser.receive(&packet, sender.ip())?;
             }
         }

@@ -39,12 +39,15 @@ fn environment() -> Environment<'static> {
     environment.set_syntax(syntax.expect("the default Jinja delimiters are valid"));
     environment.add_function("service", service);
     environment.add_function("services", || {
-        read(catalog::services("")).map(|all| list(all, |(name, tags)| context! { name, tags }))
+        to_jinja_result(catalog::services("")).map(|all| to_list_value(all, |(name, tags)| context! { name, tags }))
     });
-    environment
-        .add_function("nodes", || read(catalog::nodes("")).map(|all| list(all, |node| to_value(Node::from(node)))));
+    environment.add_function("nodes", || {
+        to_jinja_result(catalog::nodes("")).map(|all| to_list_value(all, |node| to_value(Node::from(node))))
+    });
     environment.add_function("key", key);
-    environment.add_function("tree", |prefix: String| read(catalog::tree(&prefix)).map(|all| list(all, entry)));
+    environment.add_function("tree", |prefix: String| {
+        to_jinja_result(catalog::tree(&prefix)).map(|all| to_list_value(all, kv_entry_to_value))
+    });
     environment
 }
 
@@ -68,8 +71,8 @@ fn service(name: String, named: Kwargs) -> Result<Value, Error> {
     let passing: Option<bool> = named.get("passing")?;
     named.assert_all_used()?;
     let (tag, datacenter) = (tag.unwrap_or_default(), datacenter.unwrap_or_default());
-    let instances = read(catalog::instances(&name, &tag, passing.unwrap_or(true), &datacenter))?;
-    Ok(list(instances, |instance| {
+    let instances = to_jinja_result(catalog::instances(&name, &tag, passing.unwrap_or(true), &datacenter))?;
+    Ok(to_list_value(instances, |instance| {
         let catalog::Instance { id, service, node, address, port, tags, meta, weights, health } = instance;
         let meta: BTreeMap<_, _> = meta.into_iter().collect();
         let health = match health {
@@ -84,7 +87,7 @@ fn service(name: String, named: Kwargs) -> Result<Value, Error> {
 }
 
 fn key(path: String, default: Option<String>) -> Result<String, Error> {
-    match (read(catalog::key(&path))?, default) {
+    match (to_jinja_result(catalog::key(&path))?, default) {
         (Some(entry), _) => Ok(String::from_utf8_lossy(&entry.value).into_owned()),
         (None, Some(default)) => Ok(default),
         (None, None) => {
@@ -93,7 +96,7 @@ fn key(path: String, default: Option<String>) -> Result<String, Error> {
     }
 }
 
-fn entry(catalog::Entry { key, value, flags }: catalog::Entry) -> Value {
+fn kv_entry_to_value(catalog::Entry { key, value, flags }: catalog::Entry) -> Value {
     context! { key, value => String::from_utf8_lossy(&value).into_owned(), flags }
 }
 
@@ -101,11 +104,11 @@ fn to_value(value: impl Serialize) -> Value {
     Value::from(Serde(value))
 }
 
-fn list<T>(items: Vec<T>, each: impl Fn(T) -> Value) -> Value {
+fn to_list_value<T>(items: Vec<T>, each: impl Fn(T) -> Value) -> Value {
     Value::from(items.into_iter().map(each).collect::<Vec<_>>())
 }
 
-fn read<T>(result: Result<T>) -> Result<T, Error> {
+fn to_jinja_result<T>(result: Result<T>) -> Result<T, Error> {
     result.map_err(|error| Error::new(ErrorKind::InvalidOperation, format!("{error:#}")))
 }
 

@@ -14,8 +14,8 @@ use serde::Deserialize;
 #[derive(Deserialize)]
 struct Config {
     address: Option<String>,
-    serial: Option<rtu::Line>,
-    #[serde(default = "one")]
+    serial: Option<rtu::SerialLine>,
+    #[serde(default = "default_unit_id")]
     unit: u8,
     #[serde(default)]
     table: Table,
@@ -23,8 +23,8 @@ struct Config {
     #[serde(default)]
     r#type: Type,
     #[serde(default)]
-    words: Words,
-    #[serde(default = "unscaled")]
+    words: WordOrder,
+    #[serde(default = "default_scale")]
     scale: f64,
     name: Option<String>,
     #[serde(flatten)]
@@ -54,7 +54,7 @@ enum Type {
 /// The word order of a value that spans several registers.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Words {
+enum WordOrder {
     #[default]
     Big,
     Little,
@@ -69,7 +69,7 @@ struct Request {
 impl Request {
     fn new(config: &Config, protocol: ModbusProto) -> Result<Request> {
         let (mut codec, mut frame) = (ModbusRequest::new(config.unit, protocol), Vec::new());
-        let count = registers(config.r#type);
+        let count = register_count(config.r#type);
         match config.table {
             Table::Holding => codec.generate_get_holdings(config.register, count, &mut frame)?,
             Table::Input => codec.generate_get_inputs(config.register, count, &mut frame)?,
@@ -78,11 +78,11 @@ impl Request {
     }
 }
 
-fn one() -> u8 {
+fn default_unit_id() -> u8 {
     1
 }
 
-fn unscaled() -> f64 {
+fn default_scale() -> f64 {
     1.0
 }
 
@@ -99,7 +99,7 @@ fn run(config: Config) -> Result<Outcome> {
         (None, Some(line)) => rtu::exchange(line, &Request::new(&config, ModbusProto::Rtu)?)?,
         _ => bail!("set either address for Modbus TCP or serial for Modbus RTU, but not both"),
     };
-    let bytes = read_reply(config.table, registers(config.r#type), &reply)?;
+    let bytes = read_reply(config.table, register_count(config.r#type), &reply)?;
     let value = decode(config.r#type, config.words, &bytes) * config.scale;
     let what = config.name.clone().unwrap_or_else(|| format!("register {}", config.register));
     Ok(config.thresholds.outcome(&what, value).gauge("value", value))
@@ -117,7 +117,7 @@ fn exchange_over_tcp(address: &str, request: &Request) -> Result<Vec<u8>> {
     Ok(device.exactly(length - 1)?)
 }
 
-fn registers(r#type: Type) -> u16 {
+fn register_count(r#type: Type) -> u16 {
     match r#type {
         Type::U16 | Type::I16 => 1,
         Type::U32 | Type::I32 | Type::F32 => 2,
@@ -125,7 +125,7 @@ fn registers(r#type: Type) -> u16 {
     }
 }
 
-fn function(table: Table) -> u8 {
+fn read_function_code(table: Table) -> u8 {
     match table {
         Table::Holding => 3,
         Table::Input => 4,
@@ -135,11 +135,11 @@ fn function(table: Table) -> u8 {
 /// Extracts the register bytes from a reply whose header has been removed.
 fn read_reply(table: Table, count: u16, reply: &[u8]) -> Result<Vec<u8>> {
     match reply {
-        [code, exception, ..] if *code == function(table) | 0x80 => {
+        [code, exception, ..] if *code == read_function_code(table) | 0x80 => {
             bail!("the device rejected the request: {}", exception_name(*exception))
         }
         [code, size, bytes @ ..]
-            if *code == function(table)
+            if *code == read_function_code(table)
                 && bytes.len() == usize::from(count) * 2
                 && usize::from(*size) == bytes.len() =>
         {
@@ -161,12 +161,12 @@ fn exception_name(code: u8) -> String {
     }
 }
 
-fn decode(r#type: Type, words: Words, bytes: &[u8]) -> f64 {
+fn decode(r#type: Type, words: WordOrder, bytes: &[u8]) -> f64 {
     let ordered: Vec<[u8; 2]> = bytes.chunks_exact(2).map(|word| [word[0], word[1]]).collect();
     let big = |word: u64, next: &[u8; 2]| word << 16 | u64::from(u16::from_be_bytes(*next));
     let bits = match words {
-        Words::Big => ordered.iter().fold(0, big),
-        Words::Little => ordered.iter().rev().fold(0, big),
+        WordOrder::Big => ordered.iter().fold(0, big),
+        WordOrder::Little => ordered.iter().rev().fold(0, big),
     };
     match r#type {
         Type::U16 | Type::U32 => bits as f64,
@@ -183,13 +183,13 @@ mod tests {
 
     #[test]
     fn decodes_each_type_and_word_order() {
-        let cases: [(Type, Words, &[u8], f64); 6] = [
-            (Type::U16, Words::Big, &[1, 2], 258.0),
-            (Type::I16, Words::Big, &[0xff, 0xfe], -2.0),
-            (Type::U32, Words::Big, &[0, 1, 0, 0], 65536.0),
-            (Type::U32, Words::Little, &[0, 1, 0, 0], 1.0),
-            (Type::F32, Words::Little, &[0, 0, 0x41, 0x48], 12.5),
-            (Type::F64, Words::Big, &[0x40, 0x29, 0, 0, 0, 0, 0, 0], 12.5),
+        let cases: [(Type, WordOrder, &[u8], f64); 6] = [
+            (Type::U16, WordOrder::Big, &[1, 2], 258.0),
+            (Type::I16, WordOrder::Big, &[0xff, 0xfe], -2.0),
+            (Type::U32, WordOrder::Big, &[0, 1, 0, 0], 65536.0),
+            (Type::U32, WordOrder::Little, &[0, 1, 0, 0], 1.0),
+            (Type::F32, WordOrder::Little, &[0, 0, 0x41, 0x48], 12.5),
+            (Type::F64, WordOrder::Big, &[0x40, 0x29, 0, 0, 0, 0, 0, 0], 12.5),
         ];
         for (r#type, words, bytes, expected) in cases {
             assert_eq!(decode(r#type, words, bytes), expected, "{type:?} {words:?}");

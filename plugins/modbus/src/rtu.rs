@@ -11,12 +11,12 @@ use serde::Deserialize;
 
 use crate::Request;
 
-const CORRUPT: &str = "the response is corrupt: check the baud rate, parity and wiring";
+const CORRUPT_RESPONSE_MESSAGE: &str = "the response is corrupt: check the baud rate, parity and wiring";
 
 /// A serial port and its line settings.
 #[derive(Deserialize)]
 #[serde(default)]
-pub struct Line {
+pub struct SerialLine {
     port: String,
     baud: u32,
     parity: Parity,
@@ -25,9 +25,9 @@ pub struct Line {
     wait_seconds: f64,
 }
 
-impl Default for Line {
-    fn default() -> Line {
-        Line {
+impl Default for SerialLine {
+    fn default() -> SerialLine {
+        SerialLine {
             port: String::new(),
             baud: 19_200,
             parity: Parity::Even,
@@ -47,7 +47,7 @@ enum Parity {
 }
 
 /// Sends a request, and returns the reply without its unit ID and CRC.
-pub fn exchange(line: &Line, request: &Request) -> Result<Vec<u8>> {
+pub fn exchange(line: &SerialLine, request: &Request) -> Result<Vec<u8>> {
     let (path, unit) = (&line.port, request.codec.unit_id);
     ensure!(unit != 0, "unit 0 is the broadcast address of Modbus RTU and never responds: set unit to the device's ID");
     let parity = match line.parity {
@@ -90,12 +90,16 @@ fn read_reply(port: &mut impl Read, codec: &ModbusRequest) -> Result<Option<Vec<
             Err(error) if error.kind() == ErrorKind::TimedOut => return Ok(None),
             read => read?,
         }
-        port.read_exact(&mut frame[1..]).context(CORRUPT)?;
-        let length = rmodbus::guess_response_frame_len(&frame, ModbusProto::Rtu).ok().context(CORRUPT)?;
+        port.read_exact(&mut frame[1..]).context(CORRUPT_RESPONSE_MESSAGE)?;
+        let length =
+            rmodbus::guess_response_frame_len(&frame, ModbusProto::Rtu).ok().context(CORRUPT_RESPONSE_MESSAGE)?;
         frame.resize(usize::from(length), 0);
-        port.read_exact(&mut frame[3..]).context(CORRUPT)?;
+        port.read_exact(&mut frame[3..]).context(CORRUPT_RESPONSE_MESSAGE)?;
         // Check only the CRC here. The caller interprets Modbus exceptions, as it does for Modbus TCP.
-        ensure!(codec.parse_ok(&frame) != Err(rmodbus::ErrorKind::FrameCRCError), "{CORRUPT}: wrong CRC");
+        ensure!(
+            codec.parse_ok(&frame) != Err(rmodbus::ErrorKind::FrameCRCError),
+            "{CORRUPT_RESPONSE_MESSAGE}: wrong CRC"
+        );
         if frame[0] == codec.unit_id {
             return Ok(Some(frame[1..frame.len() - 2].to_vec()));
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use lictor_plugin::{Context, Outcome, Password, Result, bail, tcp};
 use serde::Deserialize;
 
-const READ_MAX: usize = 64 << 10;
+const READ_BYTES_MAX: usize = 64 << 10;
 const CONNECT: u8 = 0x10;
 const CONNACK: u8 = 0x20;
 const PUBLISH: u8 = 0x30;
@@ -39,21 +39,21 @@ lictor_plugin::check! {
 lictor_plugin::notifier! { notify: notify::publish }
 
 /// Returns a string that is unique to this run.
-fn stamp() -> String {
+fn unique_run_id() -> String {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos().to_string()
 }
 
 fn run(config: Config) -> Result<Outcome> {
     let began = Instant::now();
-    let stamp = stamp();
-    let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_MAX);
+    let stamp = unique_run_id();
+    let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_BYTES_MAX);
     sign_in(&mut broker, &config, &stamp)?;
     if let Some(topic) = &config.topic {
         round_trip(&mut broker, topic, stamp.as_bytes())
             .with_context(|| format!("the test message on topic {topic} was not delivered"))?;
     }
     // It does not matter if the broker has already closed the connection.
-    let _ = broker.write_all(&packet(DISCONNECT, &[]));
+    let _ = broker.write_all(&encode_packet(DISCONNECT, &[]));
     let took = began.elapsed().as_secs_f64();
     let what = if config.topic.is_some() { "the test message was delivered" } else { "connected to the broker" };
     let text = format!("{what} in {:.0} ms", took * 1000.0);
@@ -69,14 +69,14 @@ fn sign_in<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Config, stamp
     let secret = u8::from(config.username.is_some() && password.is_some());
     // Protocol level 4, a clean session and a keep-alive of 30 seconds.
     let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 4, named << 7 | secret << 6 | 2, 0, 30];
-    text(&mut body, id.as_bytes())?;
+    append_mqtt_string(&mut body, id.as_bytes())?;
     if let Some(username) = &config.username {
-        text(&mut body, username.as_bytes())?;
+        append_mqtt_string(&mut body, username.as_bytes())?;
         if let Some(password) = &password {
-            text(&mut body, password.as_bytes())?;
+            append_mqtt_string(&mut body, password.as_bytes())?;
         }
     }
-    broker.write_all(&packet(CONNECT, &body))?;
+    broker.write_all(&encode_packet(CONNECT, &body))?;
     match receive(broker)? {
         (CONNACK, answer) if answer.len() == 2 && answer[1] == 0 => Ok(()),
         (CONNACK, answer) if answer.len() == 2 => {
@@ -99,16 +99,16 @@ fn connack_error_message(code: u8) -> String {
 
 fn round_trip<S: Read + Write>(broker: &mut tcp::Bounded<S>, topic: &str, message: &[u8]) -> Result<()> {
     let mut body = vec![0, 1];
-    text(&mut body, topic.as_bytes())?;
+    append_mqtt_string(&mut body, topic.as_bytes())?;
     body.push(0);
-    broker.write_all(&packet(SUBSCRIBE, &body))?;
+    broker.write_all(&encode_packet(SUBSCRIBE, &body))?;
     wait_for(broker, |kind, body| (kind == SUBACK).then(|| body.get(2).copied()))?
         .filter(|granted| *granted < 0x80)
         .context("the broker refused the subscription")?;
     let mut publish = Vec::new();
-    text(&mut publish, topic.as_bytes())?;
+    append_mqtt_string(&mut publish, topic.as_bytes())?;
     publish.extend(message);
-    broker.write_all(&packet(PUBLISH, &publish))?;
+    broker.write_all(&encode_packet(PUBLISH, &publish))?;
     // Skip other messages on the topic, such as a retained message.
     wait_for(broker, |kind, body| (kind & 0xf0 == PUBLISH && body.ends_with(message)).then_some(()))
 }
@@ -123,7 +123,7 @@ fn wait_for<S: Read + Write, T>(broker: &mut tcp::Bounded<S>, wanted: impl Fn(u8
     }
 }
 
-fn text(body: &mut Vec<u8>, bytes: &[u8]) -> Result<()> {
+fn append_mqtt_string(body: &mut Vec<u8>, bytes: &[u8]) -> Result<()> {
     body.extend(
         u16::try_from(bytes.len())
             .context("a config value exceeds the MQTT string limit of 65535 bytes")?
@@ -134,7 +134,7 @@ fn text(body: &mut Vec<u8>, bytes: &[u8]) -> Result<()> {
 }
 
 /// Encodes a packet: the type, the length in 1 to 4 groups of 7 bits, and the body.
-fn packet(kind: u8, body: &[u8]) -> Vec<u8> {
+fn encode_packet(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut packet = vec![kind];
     let mut left = body.len();
     loop {
@@ -170,14 +170,14 @@ mod tests {
     fn packets_round_trip() {
         for length in [0, 127, 128, 20_000] {
             let body = vec![7; length];
-            let mut wire = tcp::Bounded::new(tcp::Script::new(packet(PUBLISH, &body)), READ_MAX);
+            let mut wire = tcp::Bounded::new(tcp::Script::new(encode_packet(PUBLISH, &body)), READ_BYTES_MAX);
             assert_eq!(receive(&mut wire).expect("a packet"), (PUBLISH, body));
         }
     }
 
     #[test]
     fn an_unterminated_length_is_rejected() {
-        let mut wire = tcp::Bounded::new(tcp::Script::new([0xff; 64]), READ_MAX);
+        let mut wire = tcp::Bounded::new(tcp::Script::new([0xff; 64]), READ_BYTES_MAX);
         assert!(receive(&mut wire).is_err());
     }
 }

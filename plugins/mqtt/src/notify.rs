@@ -6,7 +6,9 @@ use std::time::Duration;
 use lictor_plugin::notify::{Notification, to_json};
 use lictor_plugin::{Context, Result, ensure, tcp};
 
-use crate::{Config, DISCONNECT, PUBLISH, READ_MAX, packet, sign_in, stamp, text, wait_for};
+use crate::{
+    Config, DISCONNECT, PUBLISH, READ_BYTES_MAX, append_mqtt_string, encode_packet, sign_in, unique_run_id, wait_for,
+};
 
 const QOS_1: u8 = 0x02;
 const PUBACK: u8 = 0x40;
@@ -19,16 +21,16 @@ pub fn publish(config: Config, notification: Notification) -> Result<()> {
     ensure!(!topic.contains(['+', '#']), "config: the topic must not contain the wildcards + or #");
     ensure!(config.warning_seconds.is_none(), "config: warning_seconds applies only to checks: remove it");
     let mut body = Vec::new();
-    text(&mut body, topic.as_bytes())?;
+    append_mqtt_string(&mut body, topic.as_bytes())?;
     body.extend(PACKET_ID);
     body.extend(to_json(&notification).to_string().into_bytes());
 
-    let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_MAX);
-    sign_in(&mut broker, &config, &stamp())?;
-    broker.write_all(&packet(PUBLISH | QOS_1, &body)).context("could not send the message")?;
+    let mut broker = tcp::Bounded::new(tcp::connect(&config.address, Duration::from_secs(5))?, READ_BYTES_MAX);
+    sign_in(&mut broker, &config, &unique_run_id())?;
+    broker.write_all(&encode_packet(PUBLISH | QOS_1, &body)).context("could not send the message")?;
     wait_for(&mut broker, |kind, body| (kind == PUBACK && body == PACKET_ID).then_some(()))
         .context("the broker did not acknowledge the message")?;
     // The message is delivered even if the broker has already closed the connection.
-    let _ = broker.write_all(&packet(DISCONNECT, &[]));
+    let _ = broker.write_all(&encode_packet(DISCONNECT, &[]));
     Ok(())
 }

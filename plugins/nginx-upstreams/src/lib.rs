@@ -30,14 +30,14 @@ fn render(config: Config, _: Rendering) -> Result<Vec<File>> {
     let mut text = String::from("# Written by lictor.\n");
     for service in &config.services {
         let instances = catalog::instances(&service.name, &service.tag, true, &service.datacenter)?;
-        text.push_str(&upstream(service, &instances));
+        text.push_str(&render_upstream_block(service, &instances));
     }
     Ok(vec![File::destination(text)])
 }
 
 /// Renders one `upstream` block. nginx rejects an empty block, so a service without instances gets a server that is
 /// always down, which yields 502.
-fn upstream(service: &Service, instances: &[catalog::Instance]) -> String {
+fn render_upstream_block(service: &Service, instances: &[catalog::Instance]) -> String {
     let mut text = format!("\nupstream {} {{\n", word(service.upstream.as_ref().unwrap_or(&service.name)));
     for option in &service.options {
         text.push_str(&format!("    {option};\n"));
@@ -69,6 +69,9 @@ mod tests {
             upstream: None,
             options: vec!["least_conn".into()],
         };
-        assert_eq!(upstream(&service, &[]), "\nupstream web {\n    least_conn;\n    server 127.0.0.1:65535 down;\n}\n");
+        assert_eq!(
+            render_upstream_block(&service, &[]),
+            "\nupstream web {\n    least_conn;\n    server 127.0.0.1:65535 down;\n}\n"
+        );
     }
 }

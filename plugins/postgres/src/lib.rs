@@ -12,7 +12,7 @@ use lictor_plugin::{Context, Demands, Outcome, Password, Result, tcp};
 use serde::Deserialize;
 
 /// The maximum number of bytes that one run reads.
-const READ_MAX: usize = 256 << 10;
+const READ_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Deserialize)]
 struct Config {

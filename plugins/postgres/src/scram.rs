@@ -44,7 +44,7 @@ impl Exchange {
         if !(1..=ROUNDS_MAX).contains(&rounds) {
             bail!("the server's SCRAM iteration count of {rounds} is not supported");
         }
-        let salted = stretch(password.as_bytes(), &salt, rounds);
+        let salted = pbkdf2_block(password.as_bytes(), &salt, rounds);
         let client_key = hmac(&salted, b"Client Key");
         let last = format!("c=biws,r={nonce}");
         let signed = format!("n=,r={},{challenge},{last}", self.nonce);
@@ -61,7 +61,7 @@ fn hmac(key: &[u8], message: &[u8]) -> [u8; 32] {
 }
 
 /// Computes one block of PBKDF2 with HMAC-SHA-256.
-fn stretch(password: &[u8], salt: &[u8], rounds: u32) -> [u8; 32] {
+fn pbkdf2_block(password: &[u8], salt: &[u8], rounds: u32) -> [u8; 32] {
     let keyed = Hmac::<Sha256>::new_from_slice(password).expect("HMAC takes keys of any length");
     let mut last: [u8; 32] = keyed.clone().chain_update(salt).chain_update([0, 0, 0, 1]).finalize().into_bytes().into();
     let mut sum = last;
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn key_derivation_matches_the_rfc_7677_example() {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").expect("base64");
-        let salted = stretch(b"pencil", &salt, 4096);
+        let salted = pbkdf2_block(b"pencil", &salt, 4096);
         let auth = "n=user,r=rOprNGfwEbeRWgbNEkqO,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096,\
                     c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         let server = hmac(&hmac(&salted, b"Server Key"), auth.as_bytes());

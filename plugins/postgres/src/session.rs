@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use lictor_plugin::{Context, Result, bail, tcp};
 use md5::{Digest, Md5};
 
-use crate::{READ_MAX, scram};
+use crate::{READ_BYTES_MAX, scram};
 
 /// An authenticated session that is ready for a query.
 pub struct Session<S> {
@@ -16,16 +16,16 @@ pub struct Session<S> {
 impl<S: Read + Write> Session<S> {
     /// Logs in with the method that the server requests: trust, password, md5 or SCRAM-SHA-256.
     pub fn start(stream: S, user: &str, database: &str, password: Option<&str>) -> Result<Session<S>> {
-        let mut session = Session { stream: tcp::Bounded::new(stream, READ_MAX) };
+        let mut session = Session { stream: tcp::Bounded::new(stream, READ_BYTES_MAX) };
         let mut body = 196_608_u32.to_be_bytes().to_vec();
         for word in ["user", user, "database", database, "application_name", "lictor"] {
-            text(&mut body, word)?;
+            append_c_string(&mut body, word)?;
         }
         body.push(0);
-        session.stream.write_all(&length_of(&body))?;
+        session.stream.write_all(&encode_message_length(&body))?;
         session.stream.write_all(&body)?;
         session.authenticate(user, password)?;
-        session.until_ready(|_, _| Ok(()))?;
+        session.read_until_ready_for_query(|_, _| Ok(()))?;
         Ok(session)
     }
 
@@ -38,7 +38,7 @@ impl<S: Read + Write> Session<S> {
             match u32::from_be_bytes([kind[0], kind[1], kind[2], kind[3]]) {
                 0 => return Ok(()),
                 3 => self.send_password(secret()?)?,
-                5 => self.send_password(&md5_answer(user, secret()?, rest))?,
+                5 => self.send_password(&md5_password_response(user, secret()?, rest))?,
                 10 => self.scram(secret()?, rest)?,
                 other => bail!("the server requires authentication method {other}, which this check does not support"),
             }
@@ -47,7 +47,7 @@ impl<S: Read + Write> Session<S> {
 
     fn send_password(&mut self, password: &str) -> Result<()> {
         let mut body = Vec::new();
-        text(&mut body, password)?;
+        append_c_string(&mut body, password)?;
         self.send(b'p', &body)
     }
 
@@ -61,16 +61,16 @@ impl<S: Read + Write> Session<S> {
         body.extend((first.len() as u32).to_be_bytes());
         body.extend(first.as_bytes());
         self.send(b'p', &body)?;
-        let challenge = self.sasl(11)?;
+        let challenge = self.receive_sasl_message(11)?;
         let (last, signature) = exchange.answer(password, &challenge)?;
         self.send(b'p', last.as_bytes())?;
-        if self.sasl(12)?.trim_end() != format!("v={signature}") {
+        if self.receive_sasl_message(12)?.trim_end() != format!("v={signature}") {
             bail!("could not authenticate the server: its SCRAM signature is invalid");
         }
         Ok(())
     }
 
-    fn sasl(&mut self, kind: u32) -> Result<String> {
+    fn receive_sasl_message(&mut self, kind: u32) -> Result<String> {
         let body = self.expect(b'R')?;
         let rest = body
             .strip_prefix(&kind.to_be_bytes()[..])
@@ -82,10 +82,10 @@ impl<S: Read + Write> Session<S> {
     /// no rows.
     pub fn first_value(&mut self, query: &str) -> Result<Option<String>> {
         let mut body = Vec::new();
-        text(&mut body, query)?;
+        append_c_string(&mut body, query)?;
         self.send(b'Q', &body)?;
         let mut first = None;
-        self.until_ready(|kind, body| {
+        self.read_until_ready_for_query(|kind, body| {
             if kind == b'D' && first.is_none() {
                 first = Some(first_column(body)?);
             }
@@ -99,7 +99,7 @@ impl<S: Read + Write> Session<S> {
         let _ = self.send(b'X', &[]);
     }
 
-    fn until_ready(&mut self, mut each: impl FnMut(u8, &[u8]) -> Result<()>) -> Result<()> {
+    fn read_until_ready_for_query(&mut self, mut each: impl FnMut(u8, &[u8]) -> Result<()>) -> Result<()> {
         loop {
             let (kind, body) = self.receive()?;
             if kind == b'Z' {
@@ -120,7 +120,7 @@ impl<S: Read + Write> Session<S> {
     fn receive(&mut self) -> Result<(u8, Vec<u8>)> {
         let head = self.stream.exactly(5)?;
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-        if !head[0].is_ascii_alphabetic() || !(4..READ_MAX).contains(&length) {
+        if !head[0].is_ascii_alphabetic() || !(4..READ_BYTES_MAX).contains(&length) {
             bail!("the server's response is not in the PostgreSQL protocol");
         }
         let body = self.stream.exactly(length - 4)?;
@@ -131,15 +131,15 @@ impl<S: Read + Write> Session<S> {
     }
 
     fn send(&mut self, kind: u8, body: &[u8]) -> Result<()> {
-        Ok(self.stream.write_all(&[&[kind][..], &length_of(body), body].concat())?)
+        Ok(self.stream.write_all(&[&[kind][..], &encode_message_length(body), body].concat())?)
     }
 }
 
-fn length_of(body: &[u8]) -> [u8; 4] {
+fn encode_message_length(body: &[u8]) -> [u8; 4] {
     (body.len() as u32 + 4).to_be_bytes()
 }
 
-fn text(body: &mut Vec<u8>, word: &str) -> Result<()> {
+fn append_c_string(body: &mut Vec<u8>, word: &str) -> Result<()> {
     if word.contains('\0') {
         bail!("a config value contains a NUL byte");
     }
@@ -169,7 +169,7 @@ fn first_column(row: &[u8]) -> Result<Option<String>> {
 }
 
 /// Computes the MD5 password response: `"md5" + hex(md5(hex(md5(password + user)) + salt))`.
-fn md5_answer(user: &str, password: &str, salt: &[u8]) -> String {
+fn md5_password_response(user: &str, password: &str, salt: &[u8]) -> String {
     let hex = |bytes: &[u8]| -> String { Md5::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect() };
     let inner = hex(format!("{password}{user}").as_bytes());
     format!("md5{}", hex(&[inner.as_bytes(), salt].concat()))

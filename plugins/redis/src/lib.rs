@@ -8,7 +8,7 @@ use lictor_plugin::{Context, Demands, Outcome, Password, Result, bail, tcp};
 use serde::Deserialize;
 
 /// The maximum number of bytes that one run reads. An INFO reply is about 5 KiB.
-const READ_MAX: usize = 256 << 10;
+const READ_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Deserialize)]
 struct Config {
@@ -31,7 +31,7 @@ lictor_plugin::check! {
 fn run(config: Config) -> Result<Outcome> {
     let began = Instant::now();
     let stream = tcp::connect(&config.address, Duration::from_secs(5))?;
-    let mut server = tcp::Bounded::new(stream, READ_MAX);
+    let mut server = tcp::Bounded::new(stream, READ_BYTES_MAX);
     if let Some(password) = config.password.get()? {
         let mut words = vec!["AUTH"];
         words.extend(config.username.as_deref());
@@ -69,7 +69,7 @@ fn send_command<S: Read + Write>(server: &mut tcp::Bounded<S>, words: &[&str]) -
             let length: usize = rest
                 .parse()
                 .ok()
-                .filter(|length| *length < READ_MAX)
+                .filter(|length| *length < READ_BYTES_MAX)
                 .context("the server's reply is malformed or too large")?;
             let bytes = server.exactly(length + 2)?;
             Ok(String::from_utf8_lossy(&bytes[..length]).into_owned())
@@ -99,7 +99,7 @@ mod tests {
             ("HTTP/1.1 400\r\n", Err("the server's response is not in the Redis protocol")),
         ];
         for (said, expected) in cases {
-            let mut server = tcp::Bounded::new(tcp::Script::new(said), READ_MAX);
+            let mut server = tcp::Bounded::new(tcp::Script::new(said), READ_BYTES_MAX);
             let found = send_command(&mut server, &["PING"]).map_err(|error| error.to_string());
             assert_eq!(found, expected.map(str::to_owned).map_err(str::to_owned), "{said:?}");
         }

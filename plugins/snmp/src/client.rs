@@ -16,7 +16,7 @@ use crate::usm::{Reply, Session};
 use crate::value::Value;
 
 /// The maximum number of invalid datagrams that one attempt ignores.
-const INVALID_MAX: usize = 16;
+const INVALID_DATAGRAMS_MAX: usize = 16;
 
 /// A device's address and credentials.
 #[derive(Deserialize)]
@@ -72,7 +72,7 @@ impl Device {
 /// Reads the OIDs from the device, and returns one value for each OID. `keys` caches the SNMPv3 keys.
 pub fn get(device: &Device, oids: &[ObjectIdentifier], keys: &mut Option<Keys>) -> Result<Vec<Value>> {
     device.validate()?;
-    let address = with_port(&device.address);
+    let address = with_default_snmp_port(&device.address);
     let connection = Connection {
         socket: Socket::connect(&address)?,
         timeout: Duration::try_from_secs_f64(device.timeout_seconds.unwrap_or(2.0))?,
@@ -103,8 +103,8 @@ pub fn get(device: &Device, oids: &[ObjectIdentifier], keys: &mut Option<Keys>) 
 }
 
 fn get_with_community(connection: &Connection, device: &Device, oids: &[ObjectIdentifier]) -> Result<Pdu> {
-    let community = device.community_env.as_deref().map_or(Ok("public".into()), secret)?;
-    let pdu = request(oids);
+    let community = device.community_env.as_deref().map_or(Ok("public".into()), read_secret_from_env)?;
+    let pdu = build_get_pdu(oids);
     let id = pdu.request_id;
     // The messages of SNMPv1 and SNMPv2c have the same structure.
     let message = v2c::Message {
@@ -128,7 +128,7 @@ fn get_as_user(
     keys: &mut Option<Keys>,
 ) -> Result<Pdu> {
     let exchange = |session: &Session, oids, hint| {
-        let pdu = request(oids);
+        let pdu = build_get_pdu(oids);
         let id = pdu.request_id;
         let datagram = session.encode_get(pdu, get_random_u64().to_be_bytes())?;
         connection.exchange(&datagram, hint, |datagram| session.decode(id, datagram))
@@ -163,21 +163,21 @@ fn get_as_user(
 fn derive_keys(device: &Device, engine_id: &[u8]) -> Result<Keys> {
     let mut keys = Keys { engine_id: engine_id.to_vec(), ..Keys::default() };
     if let Some((auth, variable)) = device.auth_protocol.zip(device.auth_password_env.as_deref()) {
-        keys.auth = auth.key(secret(variable)?.as_bytes(), engine_id);
+        keys.auth = auth.key(read_secret_from_env(variable)?.as_bytes(), engine_id);
         if let Some((privacy, variable)) = device.privacy_protocol.zip(device.privacy_password_env.as_deref()) {
-            keys.privacy = privacy.key(auth, secret(variable)?.as_bytes(), engine_id);
+            keys.privacy = privacy.key(auth, read_secret_from_env(variable)?.as_bytes(), engine_id);
         }
     }
     Ok(keys)
 }
 
 /// Reads a secret from an environment variable. The error omits the cause, which could contain the secret.
-fn secret(variable: &str) -> Result<String> {
+fn read_secret_from_env(variable: &str) -> Result<String> {
     let value = std::env::var(variable).ok().filter(|value| !value.is_empty());
     value.with_context(|| format!("environment variable {variable} is empty, or not listed in allow.environment"))
 }
 
-fn request(oids: &[ObjectIdentifier]) -> Pdu {
+fn build_get_pdu(oids: &[ObjectIdentifier]) -> Pdu {
     let binding = |oid: &ObjectIdentifier| VarBind { name: oid.clone(), value: VarBindValue::Unspecified };
     let request_id = (get_random_u64() >> 33) as i32;
     Pdu { request_id, error_status: 0, error_index: 0, variable_bindings: oids.iter().map(binding).collect() }
@@ -199,7 +199,7 @@ fn values_of(response: Pdu, oids: &[ObjectIdentifier]) -> Result<Vec<Value>> {
     Ok(bindings.into_iter().map(|binding| binding.value.into()).collect())
 }
 
-fn with_port(address: &str) -> String {
+fn with_default_snmp_port(address: &str) -> String {
     match address.parse::<Ipv6Addr>() {
         Ok(_) => format!("[{address}]:161"),
         Err(_) if address.ends_with(']') || !address.contains(':') => format!("{address}:161"),
@@ -221,7 +221,7 @@ impl Connection {
         for _ in 0..=self.retries {
             self.socket.send(request)?;
             let deadline = Instant::now() + self.timeout;
-            for _ in 0..INVALID_MAX {
+            for _ in 0..INVALID_DATAGRAMS_MAX {
                 let Some(left) = deadline.checked_duration_since(Instant::now()) else { break };
                 let Some((datagram, _)) = self.socket.receive(left)? else { break };
                 match accept(&datagram) {
@@ -259,7 +259,7 @@ mod tests {
             ("[::1]:7", "[::1]:7"),
         ];
         for (address, expected) in cases {
-            assert_eq!(with_port(address), expected);
+            assert_eq!(with_default_snmp_port(address), expected);
         }
     }
 

@@ -9,7 +9,7 @@ mod value;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use findings::{Findings, printable};
+use findings::{Findings, to_printable_line};
 use lictor_plugin::{Context, Outcome, Result, Status, Thresholds, anyhow, bail, ensure, state};
 use rasn::types::ObjectIdentifier;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ struct Object {
 
 /// The state that is saved between runs.
 #[derive(Default, Deserialize, Serialize)]
-struct Saved {
+struct SavedState {
     keys: Option<keys::Keys>,
     sample: Option<Sample>,
 }
@@ -58,7 +58,7 @@ lictor_plugin::check! {
 fn run(config: Config) -> Result<Outcome> {
     let has_rates = config.oids.iter().any(|object| object.rate);
     if !has_rates && !config.device.uses_keys() {
-        return check(&config, false, &mut Saved::default());
+        return check(&config, false, &mut SavedState::default());
     }
     let mut saved = state::load().context("rates and SNMPv3 keys are stored between runs")?.unwrap_or_default();
     let outcome = check(&config, has_rates, &mut saved);
@@ -66,10 +66,10 @@ fn run(config: Config) -> Result<Outcome> {
     outcome
 }
 
-fn check(config: &Config, has_rates: bool, saved: &mut Saved) -> Result<Outcome> {
+fn check(config: &Config, has_rates: bool, saved: &mut SavedState) -> Result<Outcome> {
     let mut oids = parse_oids(&config.oids)?;
     if has_rates {
-        oids.push(ObjectIdentifier::new_unchecked(rate::UPTIME.into()));
+        oids.push(ObjectIdentifier::new_unchecked(rate::UPTIME_OID.into()));
     }
     let started = Instant::now();
     let values = client::get(&config.device, &oids, &mut saved.keys)?;
@@ -121,7 +121,7 @@ impl Object {
         if let Some(number) = number {
             findings.gauge("value", number, &[("name", self.name())]);
         }
-        let shown = printable(&text);
+        let shown = to_printable_line(&text);
         if let Some(expected) = self.equals.as_ref().filter(|expected| **expected != text) {
             bail!("is {shown:?}, not {expected:?}");
         }
@@ -133,7 +133,7 @@ impl Object {
             warning_above.or(critical_above).or(warning_below).or(critical_below).or(self.scale).is_some();
         match number {
             Some(number) => {
-                let shown = if self.scale.is_some() { rounded(number) } else { shown };
+                let shown = if self.scale.is_some() { format_rounded(number) } else { shown };
                 findings.compare(format!("{} is {shown}", self.name()), number, &self.thresholds, "");
             }
             None if needs_number => bail!("is {shown:?}, which is not a number"),
@@ -147,7 +147,7 @@ impl Object {
         match rate {
             Rate::PerSecond(rate) => {
                 let rate = rate * self.scale.unwrap_or(1.0);
-                findings.compare(format!("{name} is {} per second", rounded(rate)), rate, &self.thresholds, "");
+                findings.compare(format!("{name} is {} per second", format_rounded(rate)), rate, &self.thresholds, "");
                 findings.gauge("rate", rate, &[("name", name)]);
             }
             Rate::FirstSample => findings.add(Status::Passing, format!("{name} has no rate until the next run")),
@@ -161,7 +161,7 @@ impl Object {
 }
 
 /// Formats a number with at most 6 decimal places, which hides the rounding errors of scaled values.
-fn rounded(number: f64) -> String {
+fn format_rounded(number: f64) -> String {
     format!("{number:.6}").trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 

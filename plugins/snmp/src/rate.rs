@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::value::Value;
 
 /// The OID of `sysUpTime.0`.
-pub const UPTIME: &[u32] = &[1, 3, 6, 1, 2, 1, 1, 3, 0];
+pub const UPTIME_OID: &[u32] = &[1, 3, 6, 1, 2, 1, 1, 3, 0];
 
 /// The counters of one response.
 #[derive(Deserialize, Serialize)]
@@ -33,7 +33,7 @@ pub enum Rate {
 }
 
 impl Sample {
-    /// Creates a sample from the values of a response. The last value must be the value of [`UPTIME`].
+    /// Creates a sample from the values of a response. The last value must be the value of [`UPTIME_OID`].
     pub fn of(values: &[Value]) -> Result<Sample> {
         let [values @ .., Value::TimeTicks(uptime_ticks)] = values else {
             bail!("rates need sysUpTime (1.3.6.1.2.1.1.3.0): add it to the device's SNMP view");

@@ -16,13 +16,13 @@ const ENCRYPTED: u8 = 2;
 const REPORTABLE: u8 = 4;
 
 /// The ID of the user-based security model.
-const USM: u8 = 3;
+const USM_SECURITY_MODEL: u8 = 3;
 
 /// The largest UDP payload.
 const MESSAGE_BYTES_MAX: u16 = 65_507;
 
 /// The OID of `usmStats`, whose counters name the reason for a report.
-const STATISTICS: &[u32] = &[1, 3, 6, 1, 6, 3, 15, 1, 1];
+const USM_STATS_OID: &[u32] = &[1, 3, 6, 1, 6, 3, 15, 1, 1];
 
 /// The identity and clock of a device.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -80,7 +80,7 @@ impl Session {
                 message_id: id.into(),
                 max_size: MESSAGE_BYTES_MAX.into(),
                 flags: [self.level() | REPORTABLE].into(),
-                security_model: USM.into(),
+                security_model: USM_SECURITY_MODEL.into(),
             },
             security_parameters: encode(&security)?.into(),
             scoped_data: match self.privacy {
@@ -101,7 +101,10 @@ impl Session {
     /// Verifies and decodes the reply to the request with this ID.
     pub fn decode(&self, id: i32, datagram: &[u8]) -> Result<Reply> {
         let Message { version, global_data: header, security_parameters, scoped_data } = decode(datagram)?;
-        ensure!(version == 3.into() && header.security_model == USM.into(), "wrong SNMP version or security model");
+        ensure!(
+            version == 3.into() && header.security_model == USM_SECURITY_MODEL.into(),
+            "wrong SNMP version or security model"
+        );
         ensure!(header.message_id == id.into(), "wrong message ID");
         let security: USMSecurityParameters = decode(&security_parameters)?;
         let engine = Engine {
@@ -124,7 +127,7 @@ impl Session {
             _ => bail!("wrong security level"),
         };
         match scoped.data {
-            Pdus::Report(report) => Ok(explain(&report.0, engine, level != 0)),
+            Pdus::Report(report) => Ok(interpret_report(&report.0, engine, level != 0)),
             Pdus::Response(response) => {
                 ensure!(level == self.level(), "wrong security level");
                 ensure!(engine.id == self.engine.id, "wrong engine ID");
@@ -150,11 +153,11 @@ impl Session {
     }
 }
 
-fn explain(report: &Pdu, engine: Engine, is_authenticated: bool) -> Reply {
+fn interpret_report(report: &Pdu, engine: Engine, is_authenticated: bool) -> Reply {
     let Some(counter) = report.variable_bindings.first().map(|binding| &binding.name) else {
         return Reply::Report(engine, "empty report".into());
     };
-    let reason = match counter.strip_prefix(STATISTICS) {
+    let reason = match counter.strip_prefix(USM_STATS_OID) {
         Some([2, 0]) if is_authenticated => return Reply::Clock(engine),
         Some([1, 0]) => "unsupported security level: check auth_protocol and privacy_protocol",
         Some([2, 0]) => "wrong engine time",
@@ -162,7 +165,7 @@ fn explain(report: &Pdu, engine: Engine, is_authenticated: bool) -> Reply {
         Some([4, 0]) => "unknown engine ID",
         Some([5, 0]) => "authentication failed: check auth_protocol and the password",
         Some([6, 0]) => "decryption failed: check privacy_protocol and the password",
-        _ => &format!("report {}", findings::printable(&counter.to_string())),
+        _ => &format!("report {}", findings::to_printable_line(&counter.to_string())),
     };
     Reply::Report(engine, reason.to_owned())
 }
@@ -182,22 +185,22 @@ mod tests {
         Session { engine, username: "monitor".into(), context: String::new(), auth, privacy, keys }
     }
 
-    fn pdu() -> Pdu {
-        let name = ObjectIdentifier::new([STATISTICS, &[2, 0]].concat()).unwrap();
+    fn sample_pdu() -> Pdu {
+        let name = ObjectIdentifier::new([USM_STATS_OID, &[2, 0]].concat()).unwrap();
         let variable_bindings = vec![VarBind { name, value: VarBindValue::Value(7_u8.into()) }];
         Pdu { request_id: ID, error_status: 0, error_index: 0, variable_bindings }
     }
 
-    fn response(session: &Session) -> Vec<u8> {
-        session.encode(ID, Pdus::Response(Response(pdu())), [9; 8]).unwrap()
+    fn encode_sample_response(session: &Session) -> Vec<u8> {
+        session.encode(ID, Pdus::Response(Response(sample_pdu())), [9; 8]).unwrap()
     }
 
     #[test]
     fn every_truncated_or_changed_response_is_rejected() {
         for privacy in [None, Some(Privacy::Des), Some(Privacy::Aes)] {
             let session = session(Some(Auth::Sha), privacy);
-            let valid = response(&session);
-            assert_eq!(session.decode(ID, &valid).unwrap(), Reply::Response(pdu()));
+            let valid = encode_sample_response(&session);
+            assert_eq!(session.decode(ID, &valid).unwrap(), Reply::Response(sample_pdu()));
             for position in 0..valid.len() {
                 assert!(session.decode(ID, &valid[..position]).is_err(), "{position} bytes");
                 for change in [1, 2, 3, 4, 8, 16, 32, 64, 128, 255] {
@@ -213,15 +216,21 @@ mod tests {
     fn a_response_with_a_lower_security_level_or_another_request_id_is_rejected() {
         let client = session(Some(Auth::Sha), Some(Privacy::Aes));
         for weaker in [session(None, None), session(Some(Auth::Sha), None)] {
-            assert_eq!(client.decode(ID, &response(&weaker)).unwrap_err().to_string(), "wrong security level");
+            assert_eq!(
+                client.decode(ID, &encode_sample_response(&weaker)).unwrap_err().to_string(),
+                "wrong security level"
+            );
         }
-        assert_eq!(client.decode(ID + 1, &response(&client)).unwrap_err().to_string(), "wrong message ID");
+        assert_eq!(
+            client.decode(ID + 1, &encode_sample_response(&client)).unwrap_err().to_string(),
+            "wrong message ID"
+        );
     }
 
     #[test]
     fn only_an_authenticated_report_corrects_the_clock() {
         let client = session(Some(Auth::Sha), Some(Privacy::Aes));
-        let report = |auth| session(auth, None).encode(ID, Pdus::Report(Report(pdu())), [0; 8]).unwrap();
+        let report = |auth| session(auth, None).encode(ID, Pdus::Report(Report(sample_pdu())), [0; 8]).unwrap();
         assert_eq!(client.decode(ID, &report(Some(Auth::Sha))).unwrap(), Reply::Clock(client.engine.clone()));
         assert!(matches!(client.decode(ID, &report(None)).unwrap(), Reply::Report(..)));
     }

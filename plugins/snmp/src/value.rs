@@ -27,7 +27,7 @@ impl From<VarBindValue> for Value {
                 Ok(number) => number.to_string(),
                 Err(_) => "an integer that is out of range".into(),
             },
-            ObjectSyntax::Simple(SimpleSyntax::String(bytes)) => text(&bytes),
+            ObjectSyntax::Simple(SimpleSyntax::String(bytes)) => format_snmp_string(&bytes),
             ObjectSyntax::Simple(SimpleSyntax::ObjectId(oid)) => oid.to_string(),
             ObjectSyntax::ApplicationWide(value) => match value {
                 ApplicationSyntax::Counter(counter) => return Value::Counter32(counter.0),
@@ -38,7 +38,7 @@ impl From<VarBindValue> for Value {
                 ApplicationSyntax::Arbitrary(opaque) => match *opaque.as_ref() {
                     // Net-SNMP's encoding of a float.
                     [0x9f, 0x78, 4, a, b, c, d] => f32::from_be_bytes([a, b, c, d]).to_string(),
-                    _ => hex(opaque.as_ref()),
+                    _ => format_hex(opaque.as_ref()),
                 },
             },
         })
@@ -58,17 +58,17 @@ impl fmt::Display for Value {
 
 /// Formats an SNMP string as text, without the trailing NUL byte that some devices add. Binary strings, such as MAC
 /// addresses, are shown in hexadecimal.
-fn text(bytes: &[u8]) -> String {
+fn format_snmp_string(bytes: &[u8]) -> String {
     let content = bytes.strip_suffix(&[0]).filter(|content| !content.is_empty()).unwrap_or(bytes);
     match str::from_utf8(content) {
         Ok(text) if text.chars().all(|character| !character.is_control() || character.is_ascii_whitespace()) => {
             text.into()
         }
-        _ => hex(bytes),
+        _ => format_hex(bytes),
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn format_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }
 
@@ -78,9 +78,9 @@ mod tests {
 
     #[test]
     fn binary_strings_are_formatted_as_hexadecimal() {
-        assert_eq!(text(b"eth0\0"), "eth0");
-        assert_eq!(text("Küche\r\n".as_bytes()), "Küche\r\n");
-        assert_eq!(text(b"\x00\x1b\x21\xaa\xbb\x00"), "00:1b:21:aa:bb:00");
-        assert_eq!(text(b"\x1b[2J"), "1b:5b:32:4a");
+        assert_eq!(format_snmp_string(b"eth0\0"), "eth0");
+        assert_eq!(format_snmp_string("Küche\r\n".as_bytes()), "Küche\r\n");
+        assert_eq!(format_snmp_string(b"\x00\x1b\x21\xaa\xbb\x00"), "00:1b:21:aa:bb:00");
+        assert_eq!(format_snmp_string(b"\x1b[2J"), "1b:5b:32:4a");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::io::{Read, Write};
 
-use findings::printable;
+use findings::to_printable_line;
 use lictor_plugin::{Context, Result, bail, ensure, tcp::Bounded};
 use zbus::message::{Message, PrimaryHeader, Type};
 
@@ -27,7 +27,7 @@ impl<S: Read + Write> Bus<S> {
             stream.write_all(b"DATA\r\n")?;
             reply = stream.line()?;
         }
-        ensure!(reply.starts_with("OK "), "authentication failed: {}", printable(&reply));
+        ensure!(reply.starts_with("OK "), "authentication failed: {}", to_printable_line(&reply));
         stream.write_all(b"BEGIN\r\n")?;
         let hello = Message::method_call("/org/freedesktop/DBus", "Hello")
             .destination("org.freedesktop.DBus")
@@ -52,7 +52,7 @@ impl<S: Read + Write> Bus<S> {
                 Type::Error => {
                     let name = header.error_name().map_or("error", |name| name.as_str());
                     let text: String = message.body().deserialize().unwrap_or_default();
-                    bail!("{name}: {}", printable(&text));
+                    bail!("{name}: {}", to_printable_line(&text));
                 }
                 _ => {}
             }

@@ -4,7 +4,7 @@ mod bus;
 
 use std::time::Duration;
 
-use findings::{Findings, matches, printable};
+use findings::{Findings, matches, to_printable_line};
 use lictor_plugin::{Channel, Context, Outcome, Result, Status, Thresholds, ensure, unix};
 use serde::Deserialize;
 use zbus::ObjectPath;
@@ -17,7 +17,7 @@ const UNIT_TYPES: [&str; 11] =
     ["service", "socket", "target", "device", "mount", "automount", "swap", "timer", "path", "slice", "scope"];
 
 /// The maximum number of failed units that the output names.
-const NAMES_MAX: usize = 20;
+const LISTED_FAILED_UNITS_MAX: usize = 20;
 
 #[derive(Deserialize)]
 #[serde(default)]
@@ -64,14 +64,14 @@ fn run(config: Config) -> Result<Outcome> {
     let mut bus = Bus::open(socket).with_context(|| format!("could not connect to D-Bus at {}", config.socket))?;
     let mut findings = Findings::default();
     if let Some(thresholds) = failed_units {
-        let mut failed = list(&mut bus, "ListUnitsFiltered", "failed")?;
+        let mut failed = list_units(&mut bus, "ListUnitsFiltered", "failed")?;
         failed.retain(|unit| !config.ignore.iter().any(|pattern| matches(&full_name(pattern), &unit.name)));
         check_failed(&mut findings, &failed, &thresholds);
     }
     for name in config.units.iter().map(|name| full_name(name)) {
         // Make one call per unit, because the reply omits invalid names and replaces an alias with the unit's main
         // name.
-        let unit = list(&mut bus, "ListUnitsByNames", &name)?.pop();
+        let unit = list_units(&mut bus, "ListUnitsByNames", &name)?.pop();
         let (status, state) = match &unit {
             Some(unit) => evaluate(unit, &config.states),
             None => (Status::Critical, "not a valid unit name".into()),
@@ -90,7 +90,7 @@ fn full_name(name: &str) -> String {
 }
 
 /// Calls a method that takes a list of strings and returns units.
-fn list(bus: &mut Bus<Channel>, method: &str, argument: &str) -> Result<Vec<Unit>> {
+fn list_units(bus: &mut Bus<Channel>, method: &str, argument: &str) -> Result<Vec<Unit>> {
     type Row<'a> = (&'a str, &'a str, &'a str, &'a str, &'a str, &'a str, ObjectPath<'a>, u32, &'a str, ObjectPath<'a>);
     let call = Message::method_call("/org/freedesktop/systemd1", method)
         .destination("org.freedesktop.systemd1")
@@ -100,10 +100,10 @@ fn list(bus: &mut Bus<Channel>, method: &str, argument: &str) -> Result<Vec<Unit
     let body = bus.call(&call).context("could not query systemd")?.body();
     let rows: Vec<Row<'_>> = body.deserialize().context("systemd returned an invalid list of units")?;
     let unit = |(name, _, load_state, active_state, sub_state, ..): Row<'_>| Unit {
-        name: printable(name),
-        load_state: printable(load_state),
-        active_state: printable(active_state),
-        sub_state: printable(sub_state),
+        name: to_printable_line(name),
+        load_state: to_printable_line(load_state),
+        active_state: to_printable_line(active_state),
+        sub_state: to_printable_line(sub_state),
     };
     Ok(rows.into_iter().map(unit).collect())
 }
@@ -128,8 +128,8 @@ fn evaluate(unit: &Unit, passing_states: &[String]) -> (Status, String) {
 fn check_failed(findings: &mut Findings, failed: &[Unit], thresholds: &Thresholds) {
     let mut names: Vec<&str> = failed.iter().map(|unit| unit.name.as_str()).collect();
     names.sort_unstable();
-    if names.len() > NAMES_MAX {
-        names.truncate(NAMES_MAX);
+    if names.len() > LISTED_FAILED_UNITS_MAX {
+        names.truncate(LISTED_FAILED_UNITS_MAX);
         names.push("...");
     }
     let line = match failed.len() {

@@ -9,24 +9,24 @@ const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xa0;
 
 /// Returns the start and end of the validity period, in Unix seconds.
-pub fn validity(certificate: &[u8]) -> Result<(i64, i64)> {
-    let (certificate, _) = element(certificate, SEQUENCE)?;
-    let (mut fields, _) = element(certificate, SEQUENCE)?;
+pub fn parse_validity_period(certificate: &[u8]) -> Result<(i64, i64)> {
+    let (certificate, _) = parse_der_element(certificate, SEQUENCE)?;
+    let (mut fields, _) = parse_der_element(certificate, SEQUENCE)?;
     if fields.first() == Some(&VERSION) {
-        fields = element(fields, VERSION)?.1;
+        fields = parse_der_element(fields, VERSION)?.1;
     }
     // Skip the serial number, the signature algorithm and the issuer.
     for tag in [INTEGER, SEQUENCE, SEQUENCE] {
-        fields = element(fields, tag)?.1;
+        fields = parse_der_element(fields, tag)?.1;
     }
-    let (validity, _) = element(fields, SEQUENCE)?;
-    let (start, rest) = time(validity)?;
-    let (end, _) = time(rest)?;
+    let (validity, _) = parse_der_element(fields, SEQUENCE)?;
+    let (start, rest) = parse_der_time(validity)?;
+    let (end, _) = parse_der_time(rest)?;
     Ok((start, end))
 }
 
 /// Parses an element with this tag. Returns its contents and the remaining bytes.
-fn element(bytes: &[u8], tag: u8) -> Result<(&[u8], &[u8])> {
+fn parse_der_element(bytes: &[u8], tag: u8) -> Result<(&[u8], &[u8])> {
     let (head, rest) = bytes.split_at_checked(2).context("the certificate is truncated")?;
     if head[0] != tag {
         bail!("the data is not an X.509 certificate");
@@ -43,17 +43,17 @@ fn element(bytes: &[u8], tag: u8) -> Result<(&[u8], &[u8])> {
     rest.split_at_checked(length).context("the certificate is truncated")
 }
 
-fn time(bytes: &[u8]) -> Result<(i64, &[u8])> {
+fn parse_der_time(bytes: &[u8]) -> Result<(i64, &[u8])> {
     let tag = *bytes.first().context("the certificate is truncated")?;
-    let (text, rest) = element(bytes, tag)?;
+    let (text, rest) = parse_der_element(bytes, tag)?;
     let text =
         std::str::from_utf8(text).ok().filter(|text| text.is_ascii()).context("a validity date is not valid UTF-8")?;
     let (year, text) = match tag {
         // Two-digit years cover 1950 to 2049.
         UTC_TIME => text
             .split_at_checked(2)
-            .map(|(year, text)| (number(year).map(|year| year + if year < 50 { 2000 } else { 1900 }), text)),
-        GENERALIZED_TIME => text.split_at_checked(4).map(|(year, text)| (number(year), text)),
+            .map(|(year, text)| (parse_date_digits(year).map(|year| year + if year < 50 { 2000 } else { 1900 }), text)),
+        GENERALIZED_TIME => text.split_at_checked(4).map(|(year, text)| (parse_date_digits(year), text)),
         _ => bail!("the validity period is missing"),
     }
     .context("a validity date is truncated")?;
@@ -62,13 +62,13 @@ fn time(bytes: &[u8]) -> Result<(i64, &[u8])> {
     }
     let mut parts = [0; 5];
     for (place, part) in parts.iter_mut().enumerate() {
-        *part = number(&text[place * 2..place * 2 + 2])?;
+        *part = parse_date_digits(&text[place * 2..place * 2 + 2])?;
     }
     let [month, day, hour, minute, second] = parts;
-    Ok((((days(year?, month, day) * 24 + hour) * 60 + minute) * 60 + second, rest))
+    Ok((((days_since_unix_epoch(year?, month, day) * 24 + hour) * 60 + minute) * 60 + second, rest))
 }
 
-fn number(digits: &str) -> Result<i64> {
+fn parse_date_digits(digits: &str) -> Result<i64> {
     if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         bail!("a validity date contains non-digit characters");
     }
@@ -76,7 +76,7 @@ fn number(digits: &str) -> Result<i64> {
 }
 
 /// Converts a Gregorian date to days since 1970 (Howard Hinnant's `days_from_civil`).
-fn days(year: i64, month: i64, day: i64) -> i64 {
+fn days_since_unix_epoch(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
     let year_of_era = year.rem_euclid(400);
@@ -98,14 +98,14 @@ mod tests {
         ];
         for (tag, text, expected) in cases {
             let bytes = [&[tag, text.len() as u8], text.as_bytes()].concat();
-            assert_eq!(time(&bytes).expect("a time").0, expected, "{text}");
+            assert_eq!(parse_der_time(&bytes).expect("a time").0, expected, "{text}");
         }
     }
 
     #[test]
     fn malformed_certificates_are_rejected() {
         for bytes in [&[][..], &[0x30], &[0x30, 0x84, 1, 1, 1, 1], &[0x30, 2, 0x30, 0], &[0xff; 40]] {
-            assert!(validity(bytes).is_err(), "{bytes:?}");
+            assert!(parse_validity_period(bytes).is_err(), "{bytes:?}");
         }
     }
 }

@@ -16,24 +16,24 @@ use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, Signa
 use serde::Deserialize;
 
 /// The maximum number of bytes that one run reads. A chain is about 5 KiB.
-const READ_MAX: usize = 256 << 10;
-const DAY: f64 = 86_400.0;
+const READ_BYTES_MAX: usize = 256 << 10;
+const SECONDS_PER_DAY: f64 = 86_400.0;
 
 #[derive(Deserialize)]
 struct Config {
     address: String,
     server_name: Option<String>,
-    #[serde(default = "thirty")]
+    #[serde(default = "default_warning_days")]
     warning_days: f64,
-    #[serde(default = "seven")]
+    #[serde(default = "default_critical_days")]
     critical_days: f64,
 }
 
-fn thirty() -> f64 {
+fn default_warning_days() -> f64 {
     30.0
 }
 
-fn seven() -> f64 {
+fn default_critical_days() -> f64 {
     7.0
 }
 
@@ -51,14 +51,19 @@ fn run(config: Config) -> Result<Outcome> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs() as i64;
     let mut validities = Vec::new();
     for certificate in &chain {
-        validities
-            .push(certificate::validity(certificate).context("could not parse a certificate in the server's chain")?);
+        validities.push(
+            certificate::parse_validity_period(certificate)
+                .context("could not parse a certificate in the server's chain")?,
+        );
     }
     if let Some((start, _)) = validities.iter().find(|(start, _)| *start > now) {
-        bail!("a certificate is not valid yet: its validity starts in {:.1} days", (start - now) as f64 / DAY);
+        bail!(
+            "a certificate is not valid yet: its validity starts in {:.1} days",
+            (start - now) as f64 / SECONDS_PER_DAY
+        );
     }
     let first = validities.iter().map(|(_, end)| *end).min().context("the server presented no certificate")?;
-    Ok(expiry_outcome(&config, (first - now) as f64 / DAY))
+    Ok(expiry_outcome(&config, (first - now) as f64 / SECONDS_PER_DAY))
 }
 
 fn expiry_outcome(config: &Config, days: f64) -> Outcome {
@@ -83,7 +88,7 @@ fn fetch_certificate_chain(address: &str, name: String) -> Result<Vec<Certificat
         .with_no_client_auth();
     let name = ServerName::try_from(name).context("server_name is not a valid host name")?;
     let mut connection = ClientConnection::new(Arc::new(config), name)?;
-    let mut stream = tcp::Bounded::new(tcp::connect(address, Duration::from_secs(5))?, READ_MAX);
+    let mut stream = tcp::Bounded::new(tcp::connect(address, Duration::from_secs(5))?, READ_BYTES_MAX);
     let mut shaken = Ok(());
     while connection.is_handshaking() && shaken.is_ok() {
         shaken = connection.complete_io(&mut stream).map(|_| ());

@@ -10,20 +10,20 @@ use lictor_plugin::http::{Request, Response};
 use lictor_plugin::notify::{Event, Notification, Severity, severity_name};
 use serde_json::{Value, json};
 
-use crate::{details, send_json};
+use crate::{format_check_outputs, send_json};
 
 /// The end time of a firing alert: the year 2200, in Unix milliseconds.
 const FAR_FUTURE_MS: u64 = 7_258_118_400_000;
 
 pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     let end_ms = notification.occurred_at_ms;
-    let response = send_json(request.clone(), &alerts(notification, end_ms))?;
+    let response = send_json(request.clone(), &build_alerts_payload(notification, end_ms))?;
     // If the end time is still in the future by Alertmanager's clock, Alertmanager keeps the later of the two end
     // times, and the alert would fire forever. In that case, send the alert again with Alertmanager's own time.
     if let Some(receiver_ms) = receiver_time_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
         && ended_severity(notification).is_some()
     {
-        send_json(request.clone(), &alerts(notification, receiver_ms))?;
+        send_json(request.clone(), &build_alerts_payload(notification, receiver_ms))?;
     }
     Ok(())
 }
@@ -38,23 +38,23 @@ fn ended_severity(notification: &Notification) -> Option<Severity> {
     }
 }
 
-fn alerts(notification: &Notification, end_ms: u64) -> Value {
+fn build_alerts_payload(notification: &Notification, end_ms: u64) -> Value {
     let with_times = |severity, end_ms: u64| {
-        let mut alert = alert(notification, severity);
-        alert["startsAt"] = timestamp(notification.started_at_ms.min(end_ms)).into();
-        alert["endsAt"] = timestamp(end_ms).into();
+        let mut alert = build_alert(notification, severity);
+        alert["startsAt"] = format_rfc3339(notification.started_at_ms.min(end_ms)).into();
+        alert["endsAt"] = format_rfc3339(end_ms).into();
         alert
     };
     let firing = match notification.event {
         Event::Failure => Some(with_times(notification.severity, FAR_FUTURE_MS)),
         // An alert without times ends after Alertmanager's resolve_timeout.
-        Event::Test => Some(alert(notification, notification.severity)),
+        Event::Test => Some(build_alert(notification, notification.severity)),
         Event::Recovery => None,
     };
     firing.into_iter().chain(ended_severity(notification).map(|severity| with_times(severity, end_ms))).collect()
 }
 
-fn alert(notification: &Notification, severity: Severity) -> Value {
+fn build_alert(notification: &Notification, severity: Severity) -> Value {
     let name = if notification.event == Event::Test { "LictorTest" } else { "LictorAlert" };
     let mut labels = json!({"alertname": name, "severity": severity_name(severity)});
     // A configured label may replace the alert's name, but not its severity: with a fixed severity, an update would end
@@ -62,8 +62,7 @@ fn alert(notification: &Notification, severity: Severity) -> Value {
     for (name, value) in notification.labels.iter().filter(|(name, _)| name != "severity") {
         labels[name] = value.as_str().into();
     }
-    let annotations =
-        json!({"summary": notification.title, "description": details(notification), "alert_id": notification.alert_id});
+    let annotations = json!({"summary": notification.title, "description": format_check_outputs(notification), "alert_id": notification.alert_id});
     json!({"labels": labels, "annotations": annotations})
 }
 
@@ -74,6 +73,6 @@ fn receiver_time_ms(response: &Response) -> Option<u64> {
 }
 
 /// Formats a time as in RFC 3339.
-pub fn timestamp(unix_ms: u64) -> String {
+pub fn format_rfc3339(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(FAR_FUTURE_MS))).to_string()
 }

@@ -6,7 +6,7 @@ use lictor_plugin::http::Request;
 use lictor_plugin::notify::{Event, Notification, Severity};
 use serde_json::{Value, json};
 
-use crate::details;
+use crate::format_check_outputs;
 
 /// The size limit of the text in a Slack section. Slack rejects a section of more than 3,000 characters.
 const SLACK_BYTES_MAX: usize = 2900;
@@ -15,14 +15,14 @@ const SLACK_BYTES_MAX: usize = 2900;
 const NTFY_BYTES_MAX: usize = 3000;
 
 /// Builds the Slack payload. Slack shows the blocks, which are plain text, and uses `text` for push notifications.
-pub fn slack(notification: &Notification) -> Value {
-    let plain = |text: &str| json!({"type": "plain_text", "text": slack_escaped(text), "emoji": false});
-    let parts = [notification.title.clone(), details(notification)];
+pub fn slack_payload(notification: &Notification) -> Value {
+    let plain = |text: &str| json!({"type": "plain_text", "text": escape_for_slack(text), "emoji": false});
+    let parts = [notification.title.clone(), format_check_outputs(notification)];
     let sections =
         parts.iter().filter(|text| !text.is_empty()).map(|text| json!({"type": "section", "text": plain(text)}));
     let footer = json!({"type": "context", "elements": [plain(&footer(notification))]});
     json!({
-        "text": slack_escaped(&notification.title),
+        "text": escape_for_slack(&notification.title),
         "mrkdwn": false,
         "parse": "none",
         "unfurl_links": false,
@@ -31,7 +31,7 @@ pub fn slack(notification: &Notification) -> Value {
     })
 }
 
-fn slack_escaped(text: &str) -> String {
+fn escape_for_slack(text: &str) -> String {
     let mut escaped = String::new();
     for character in text.chars() {
         match character {
@@ -53,18 +53,18 @@ pub fn ntfy_headers(request: Request, notification: &Notification) -> Request {
         (Event::Test, _) => ("default", "test_tube"),
     };
     let request = request.header("content-type", "text/plain; charset=utf-8");
-    request.header("title", &header_value(&notification.title)).header("priority", priority).header("tags", tag)
+    request.header("title", &encode_header_value(&notification.title)).header("priority", priority).header("tags", tag)
 }
 
 pub fn ntfy_body(notification: &Notification) -> String {
-    let details = details(notification);
+    let details = format_check_outputs(notification);
     let details = &details[..details.floor_char_boundary(NTFY_BYTES_MAX)];
     format!("{details}\n\n{}", footer(notification)).trim_start().to_owned()
 }
 
 /// Encodes a header value as in RFC 2047, unless it is printable ASCII. Text that already looks encoded is encoded too,
 /// so that the receiver shows it literally.
-fn header_value(text: &str) -> String {
+fn encode_header_value(text: &str) -> String {
     match text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && !text.contains("=?") {
         true => text.to_owned(),
         false => format!("=?UTF-8?B?{}?=", STANDARD.encode(text)),
@@ -75,5 +75,5 @@ fn header_value(text: &str) -> String {
 fn footer(notification: &Notification) -> String {
     let datacenter = notification.labels.iter().find(|(name, _)| name == "datacenter");
     let place = datacenter.map(|(_, datacenter)| format!("{datacenter}, ")).unwrap_or_default();
-    format!("{place}{}, message {}", crate::alertmanager::timestamp(notification.occurred_at_ms), notification.id)
+    format!("{place}{}, message {}", crate::alertmanager::format_rfc3339(notification.occurred_at_ms), notification.id)
 }

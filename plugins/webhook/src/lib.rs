@@ -67,7 +67,7 @@ fn notify(config: Config, mut notification: Notification) -> Result<()> {
     }
     match config.format {
         Format::Generic => send_json(request, &to_json(&notification)).map(drop),
-        Format::Slack => send_json(request, &chat::slack(&notification)).map(drop),
+        Format::Slack => send_json(request, &chat::slack_payload(&notification)).map(drop),
         Format::Ntfy => send_body(chat::ntfy_headers(request, &notification), chat::ntfy_body(&notification)).map(drop),
         Format::Alertmanager => alertmanager::deliver(&request, &notification),
     }
@@ -78,7 +78,7 @@ impl Config {
     fn request(&self) -> Result<Request> {
         let url = match (&self.url, &self.url_env) {
             (Some(url), None) => url.clone(),
-            (None, Some(name)) => variable(name)?.trim().to_owned(),
+            (None, Some(name)) => read_env_variable(name)?.trim().to_owned(),
             _ => bail!("config: set exactly one of url and url_env"),
         };
         let authority = url.split('/').nth(2).unwrap_or_default();
@@ -90,9 +90,9 @@ impl Config {
         let request = Request::new("POST", &url).timeout(timeout);
         let authorization = match (&self.token_env, &self.username, &self.password_env) {
             (None, None, None) => return Ok(request),
-            (Some(name), None, None) => format!("Bearer {}", variable(name)?.trim()),
+            (Some(name), None, None) => format!("Bearer {}", read_env_variable(name)?.trim()),
             (None, Some(user), Some(name)) => {
-                format!("Basic {}", STANDARD.encode(format!("{user}:{}", variable(name)?)))
+                format!("Basic {}", STANDARD.encode(format!("{user}:{}", read_env_variable(name)?)))
             }
             _ => bail!("config: set either token_env, or both username and password_env"),
         };
@@ -100,7 +100,7 @@ impl Config {
     }
 }
 
-fn variable(name: &str) -> Result<String> {
+fn read_env_variable(name: &str) -> Result<String> {
     let value = std::env::var(name).ok();
     value.with_context(|| format!("environment variable {name} is not set, or not listed in allow.environment"))
 }
@@ -123,7 +123,7 @@ fn send_body(request: Request, body: String) -> Result<Response> {
 }
 
 /// Returns the outputs of the notification's checks as one string.
-fn details(notification: &Notification) -> String {
+fn format_check_outputs(notification: &Notification) -> String {
     let outputs = notification.checks.iter().map(|check| check.output.trim()).filter(|output| !output.is_empty());
     outputs.collect::<Vec<_>>().join("\n")
 }

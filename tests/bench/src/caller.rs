@@ -13,21 +13,21 @@ use crate::wire::{self, Connection, Head};
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A blocking client that reconnects when its connection is lost.
-pub struct Caller {
+pub struct SetupClient {
     address: Ipv4Addr,
     runtime: Runtime,
     connection: Option<Connection>,
     request: Vec<u8>,
 }
 
-impl Caller {
+impl SetupClient {
     /// Creates a client for the agent at this address. It connects on the first request.
     ///
     /// # Errors
     /// The async runtime can't be created.
-    pub fn new(address: Ipv4Addr) -> io::Result<Caller> {
+    pub fn new(address: Ipv4Addr) -> io::Result<SetupClient> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        Ok(Caller { address, runtime, connection: None, request: Vec::new() })
+        Ok(SetupClient { address, runtime, connection: None, request: Vec::new() })
     }
 
     /// PUTs a body, and expects the status 200.
@@ -36,7 +36,7 @@ impl Caller {
     /// The request failed or returned another status. A status error includes the path and the response.
     pub fn put(&mut self, path: &str, body: &[u8]) -> io::Result<Vec<u8>> {
         self.request.clear();
-        wire::put(&mut self.request, format_args!("{path}"), body);
+        wire::encode_put(&mut self.request, format_args!("{path}"), body);
         self.expect_success(path)
     }
 
@@ -46,7 +46,7 @@ impl Caller {
     /// The request failed or returned another status. A status error includes the path and the response.
     pub fn delete(&mut self, path: &str) -> io::Result<Vec<u8>> {
         self.request.clear();
-        wire::delete(&mut self.request, format_args!("{path}"));
+        wire::encode_delete(&mut self.request, format_args!("{path}"));
         self.expect_success(path)
     }
 
@@ -56,7 +56,7 @@ impl Caller {
     /// The request failed or returned another status. A status error includes the path and the response.
     pub fn get(&mut self, path: &str) -> io::Result<Vec<u8>> {
         self.request.clear();
-        wire::get(&mut self.request, format_args!("{path}"));
+        wire::encode_get(&mut self.request, format_args!("{path}"));
         self.expect_success(path)
     }
 
@@ -69,11 +69,11 @@ impl Caller {
     }
 
     fn exchange(&mut self) -> io::Result<(Head, Vec<u8>)> {
-        let Caller { address, runtime, connection, request } = self;
+        let SetupClient { address, runtime, connection, request } = self;
         let exchange = async {
             let mut open = match connection.take() {
                 Some(open) => open,
-                None => Connection::open(wire::api(*address)).await?,
+                None => Connection::open(wire::api_address(*address)).await?,
             };
             let head = open.exchange(request).await?;
             let body = std::mem::take(&mut open.body);

@@ -31,13 +31,13 @@ pub struct WatcherPool {
     count: usize,
     /// The number of responses waited for so far.
     counted: usize,
-    tally: Arc<Tally>,
+    tally: Arc<ResponseTally>,
 }
 
 /// The response count of all watchers. The waiting thread is woken only by the last expected response, because waking a
 /// third thread for each of 10,000 responses would take CPU time from the two cores being measured.
 #[derive(Default)]
-struct Tally {
+struct ResponseTally {
     seen: Mutex<ResponseCounts>,
     enough: Condvar,
 }
@@ -51,7 +51,7 @@ struct ResponseCounts {
     is_over: bool,
 }
 
-impl Tally {
+impl ResponseTally {
     fn lock_counts(&self) -> MutexGuard<'_, ResponseCounts> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -138,7 +138,12 @@ impl Drop for WatcherPool {
 }
 
 /// Runs one thread's watchers. The watchers fail when the agent exits, which is how every benchmark run ends.
-fn run_watcher_thread(address: SocketAddr, way: WatchMethod, paths: Vec<String>, tally: &Arc<Tally>) -> io::Result<()> {
+fn run_watcher_thread(
+    address: SocketAddr,
+    way: WatchMethod,
+    paths: Vec<String>,
+    tally: &Arc<ResponseTally>,
+) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let tasks = LocalSet::new();
     tasks.block_on(&runtime, async {
@@ -149,7 +154,7 @@ fn run_watcher_thread(address: SocketAddr, way: WatchMethod, paths: Vec<String>,
             let tally = Arc::clone(tally);
             running.push(match way {
                 WatchMethod::Queries => tokio::task::spawn_local(watch(connection, path, tally)),
-                WatchMethod::Events => tokio::task::spawn_local(listen(connection, path, tally)),
+                WatchMethod::Events => tokio::task::spawn_local(read_event_stream(connection, path, tally)),
             });
         }
         for watcher in running {
@@ -159,9 +164,9 @@ fn run_watcher_thread(address: SocketAddr, way: WatchMethod, paths: Vec<String>,
     })
 }
 
-async fn watch(mut connection: Connection, path: String, tally: Arc<Tally>) -> io::Result<()> {
+async fn watch(mut connection: Connection, path: String, tally: Arc<ResponseTally>) -> io::Result<()> {
     let mut request = Vec::new();
-    wire::get(&mut request, format_args!("{path}"));
+    wire::encode_get(&mut request, format_args!("{path}"));
     let joint = if path.contains('?') { '&' } else { '?' };
     loop {
         let head = connection.exchange(&request).await?;
@@ -170,13 +175,13 @@ async fn watch(mut connection: Connection, path: String, tally: Arc<Tally>) -> i
         }
         let index = head.index.ok_or_else(|| io::Error::other("an answer without an index"))?;
         request.clear();
-        wire::get(&mut request, format_args!("{path}{joint}index={index}&wait=10m"));
+        wire::encode_get(&mut request, format_args!("{path}{joint}index={index}&wait=10m"));
     }
 }
 
-async fn listen(mut connection: Connection, path: String, tally: Arc<Tally>) -> io::Result<()> {
+async fn read_event_stream(mut connection: Connection, path: String, tally: Arc<ResponseTally>) -> io::Result<()> {
     let mut request = Vec::new();
-    wire::get(&mut request, format_args!("{path}"));
+    wire::encode_get(&mut request, format_args!("{path}"));
     connection.open_event_stream(&request).await?;
     drop((request, path));
     loop {

@@ -23,7 +23,7 @@ pub const SRV: u16 = 33;
 
 /// The maximum number of answers that lictor and Consul return without EDNS. Every queried service has at least this
 /// many instances.
-const ANSWERS: u16 = 3;
+const ANSWERS_WITHOUT_EDNS_MAX: u16 = 3;
 
 struct Resolver {
     socket: UdpSocket,
@@ -71,14 +71,14 @@ pub fn is_answer(packet: &[u8], query: &[u8]) -> bool {
     question[..2] == query[..2]
         && question[2] & 0x80 != 0
         && question[3] & 0x0f == 0
-        && question[6..8] == ANSWERS.to_be_bytes()
+        && question[6..8] == ANSWERS_WITHOUT_EDNS_MAX.to_be_bytes()
         && question[12..] == query[12..]
         && records.starts_with(&[0xc0, 12])
         && records[2..].starts_with(kind)
 }
 
 /// Encodes a query with ID 0.
-pub fn query(name: &str, kind: u16) -> Vec<u8> {
+pub fn encode_query(name: &str, kind: u16) -> Vec<u8> {
     // Recursion desired, one question.
     let mut packet = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -95,13 +95,13 @@ pub fn query(name: &str, kind: u16) -> Vec<u8> {
 ///
 /// # Errors
 /// A socket cannot be created, or the agent has exited. Query errors are reported in the outcome.
-pub fn load(plan: Plan, subject: &ProcessUnderTest, name: &'static str, kind: u16) -> io::Result<Outcome> {
+pub fn run_dns_load(plan: Plan, subject: &ProcessUnderTest, name: &'static str, kind: u16) -> io::Result<Outcome> {
     let address = subject.dns();
     let echoed = subject.kind == Kind::Limit;
     run(plan, subject, |_| async move {
         let socket = UdpSocket::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await?;
         socket.connect(address).await?;
-        Ok(Resolver { socket, query: query(name, kind), answer: vec![0; 4096], echoed })
+        Ok(Resolver { socket, query: encode_query(name, kind), answer: vec![0; 4096], echoed })
     })
 }
 
@@ -111,13 +111,13 @@ mod tests {
 
     #[test]
     fn queries_are_encoded_as_in_rfc_1035() {
-        let packet = query("web.service.consul", SRV);
+        let packet = encode_query("web.service.consul", SRV);
         assert_eq!(&packet[12..], b"\x03web\x07service\x06consul\x00\x00\x21\x00\x01");
     }
 
     #[test]
     fn only_complete_successful_responses_are_accepted() {
-        let query = query("a.b", A);
+        let query = encode_query("a.b", A);
         let answer = |header: &[u8; 12], kind: u8| {
             [&header[..], &query[12..], &[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 0, 0, 4, 10, 0, 0, 1]].concat()
         };

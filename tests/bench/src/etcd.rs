@@ -57,7 +57,7 @@ impl Client for Writer {
         let request = Request::post(&self.uri)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .body(Full::new(put(key.as_bytes(), format!("{turn:0>100}").as_bytes())))
+            .body(Full::new(encode_put_request(key.as_bytes(), format!("{turn:0>100}").as_bytes())))
             .map_err(io::Error::other)?;
         let response = self.connection.send_request(request).await.map_err(io::Error::other)?;
         let refused = response.headers().get("grpc-status").is_some_and(|status| status != "0");
@@ -69,7 +69,7 @@ impl Client for Writer {
 }
 
 /// Encodes an uncompressed `PutRequest`. The key is field 1 and the value is field 2.
-fn put(key: &[u8], value: &[u8]) -> Bytes {
+fn encode_put_request(key: &[u8], value: &[u8]) -> Bytes {
     let mut message = Vec::with_capacity(key.len() + value.len() + 9);
     for (tag, field) in [(0x0a, key), (0x12, value)] {
         message.extend([tag, u8::try_from(field.len()).expect("fields are shorter than 128 bytes")]);
@@ -85,7 +85,7 @@ fn put(key: &[u8], value: &[u8]) -> Bytes {
 ///
 /// # Errors
 /// A client cannot connect, or etcd has exited. Request errors are reported in the outcome.
-pub fn load(plan: Plan, target: &impl Target, keys: u64) -> io::Result<Outcome> {
+pub fn run_etcd_write_load(plan: Plan, target: &impl Target, keys: u64) -> io::Result<Outcome> {
     let address = target.api();
     run(plan, target, |number| open(address, number, keys))
 }
@@ -105,6 +105,6 @@ mod tests {
 
     #[test]
     fn a_put_request_uses_grpc_framing() {
-        assert_eq!(&put(b"k", b"vv")[..], [0, 0, 0, 0, 7, 0x0a, 1, b'k', 0x12, 2, b'v', b'v']);
+        assert_eq!(&encode_put_request(b"k", b"vv")[..], [0, 0, 0, 0, 7, 0x0a, 1, b'k', 0x12, 2, b'v', b'v']);
     }
 }

@@ -27,7 +27,7 @@ impl Histogram {
     /// Records one latency.
     pub fn record(&mut self, latency: Duration) {
         let nanoseconds = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        self.counts[bucket(nanoseconds)] += 1;
+        self.counts[bucket_index(nanoseconds)] += 1;
         self.total += 1;
         self.longest = self.longest.max(latency);
     }
@@ -67,7 +67,7 @@ impl Histogram {
 
 /// Returns the bucket index of a latency. Values below `2^PRECISION_BITS` are exact; larger values keep their top
 /// `PRECISION_BITS + 1` bits.
-fn bucket(nanoseconds: u64) -> usize {
+fn bucket_index(nanoseconds: u64) -> usize {
     let magnitude = nanoseconds.checked_ilog2().unwrap_or(0);
     let shift = magnitude.saturating_sub(PRECISION_BITS);
     let index = ((shift as usize) << PRECISION_BITS) + (nanoseconds >> shift) as usize;
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn every_latency_lies_in_its_bucket() {
         for nanoseconds in (0..200).chain([1_000, 65_535, 65_536, 1_234_567, 999_999_999, 60_000_000_000]) {
-            let top = bucket_upper_bound(bucket(nanoseconds));
+            let top = bucket_upper_bound(bucket_index(nanoseconds));
             assert!(top >= nanoseconds, "{nanoseconds} is above its bucket's {top}");
             assert!(top - nanoseconds <= nanoseconds / 64, "{nanoseconds} is far below its bucket's {top}");
         }

@@ -49,7 +49,7 @@ impl<R: Fn(RequestSequence, &mut Vec<u8>) + 'static> Client for HttpLoadClient<R
 ///
 /// # Errors
 /// A client cannot connect, or the agent has exited. Request errors are reported in the outcome.
-pub fn load<R>(plan: Plan, target: &impl Target, render: R) -> io::Result<Outcome>
+pub fn run_http_load<R>(plan: Plan, target: &impl Target, render: R) -> io::Result<Outcome>
 where
     R: Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
 {

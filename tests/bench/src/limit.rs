@@ -35,7 +35,7 @@ const RESPONSE_BODY: &[u8] = &[b'h'; 250];
 pub fn serve(address: Ipv4Addr) -> io::Result<()> {
     echo((address, 8600).into())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(serve_baseline_http(wire::api(address)))
+    runtime.block_on(serve_baseline_http(wire::api_address(address)))
 }
 
 /// Starts one echo thread per core, all on the same socket.

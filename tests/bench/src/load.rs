@@ -18,11 +18,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::histogram::Histogram;
 use crate::options::Options;
 use crate::process::{Usage, own_usage};
-use crate::report::{ANONYMOUS, CPU, Figure, GENERATOR, P50, P99, RATE, RESIDENT, mib};
+use crate::report::{ANONYMOUS, CPU, Figure, GENERATOR_CPU, P50, P99, RATE, RESIDENT, bytes_to_mib};
 use crate::subject::Target;
 
 /// How long after the measurement window a response may still arrive. A later response counts as an error.
-const GRACE: Duration = Duration::from_secs(10);
+const LATE_RESPONSE_GRACE: Duration = Duration::from_secs(10);
 
 /// A load-generating client.
 pub trait Client: 'static {
@@ -90,9 +90,9 @@ impl Outcome {
             figure(P50, micros(self.seen.latency.quantile(0.5))),
             figure(P99, micros(self.seen.latency.quantile(0.99))),
             figure(CPU, micros(self.after.cpu - self.before.cpu) / self.exchanges()),
-            figure(GENERATOR, micros(self.own_cpu) / self.exchanges()),
-            figure(RESIDENT, mib(self.after.resident)),
-            figure(ANONYMOUS, mib(self.after.anonymous)),
+            figure(GENERATOR_CPU, micros(self.own_cpu) / self.exchanges()),
+            figure(RESIDENT, bytes_to_mib(self.after.resident)),
+            figure(ANONYMOUS, bytes_to_mib(self.after.anonymous)),
         ]
     }
 
@@ -200,7 +200,8 @@ where
     let (runtime, Some(clients)) = (runtime?, clients) else { return Err(io::Error::other("no event loop")) };
     let window = Window::from_now(plan);
     let tasks = LocalSet::new();
-    let running: Vec<_> = clients?.into_iter().map(|client| tasks.spawn_local(repeat(client, window))).collect();
+    let running: Vec<_> =
+        clients?.into_iter().map(|client| tasks.spawn_local(send_requests_until_window_ends(client, window))).collect();
     let mut seen = ClientStats { latency: Histogram::new(), errors: 0, first_error: None };
     tasks.block_on(&runtime, async {
         for client in running {
@@ -215,7 +216,7 @@ where
     })
 }
 
-async fn repeat<C: Client>(mut client: C, window: Window) -> (Histogram, io::Result<()>) {
+async fn send_requests_until_window_ends<C: Client>(mut client: C, window: Window) -> (Histogram, io::Result<()>) {
     let mut latency = Histogram::new();
     let repeated = async {
         let mut begun = Instant::now();
@@ -232,6 +233,6 @@ async fn repeat<C: Client>(mut client: C, window: Window) -> (Histogram, io::Res
         }
         Ok(())
     };
-    let result = timeout_at(window.end + GRACE, repeated).await.unwrap_or_else(|late| Err(late.into()));
+    let result = timeout_at(window.end + LATE_RESPONSE_GRACE, repeated).await.unwrap_or_else(|late| Err(late.into()));
     (latency, result)
 }

@@ -34,13 +34,13 @@ use tokio::time::Instant;
 
 use crate::options::{Kind, Options, USAGE};
 use crate::parts::{PARTS, Part};
-use crate::relay::Relay;
+use crate::relay::LoadInterleaver;
 use crate::report::{Figure, Report};
 
 fn main() -> ExitCode {
     let mut arguments = env::args().skip(1).peekable();
     let result = if arguments.next_if_eq("serve-limit").is_some() {
-        serve_limit(arguments.next())
+        serve_baseline(arguments.next())
     } else if arguments.next_if_eq("serve-sites").is_some() {
         parts::fleet::serve_sites(arguments)
     } else {
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs the baseline server process.
-fn serve_limit(address: Option<String>) -> io::Result<bool> {
+fn serve_baseline(address: Option<String>) -> io::Result<bool> {
     let address: Option<Ipv4Addr> = address.and_then(|text| text.parse().ok());
     limit::serve(address.ok_or_else(|| io::Error::other("serve-limit needs an address"))?)?;
     Ok(true)
@@ -90,7 +90,7 @@ fn select_parts(options: Options) -> Result<(Options, Vec<&'static Part>), Strin
 }
 
 fn measure(options: &Options, parts: &[&Part]) -> io::Result<bool> {
-    process::raise_descriptors()?;
+    process::raise_open_file_limit()?;
     let mut report = Report::default();
     let mut printed = 0;
     for part in parts {
@@ -111,8 +111,10 @@ fn run(options: &Options, part: &Part, report: &mut Report) -> io::Result<()> {
     for _ in 0..rounds {
         turns.extend(part.kinds.iter().filter(wanted));
     }
-    let options =
-        Options { relay: Arc::new(Relay::of(if part.together { turns.len() } else { 1 })), ..options.clone() };
+    let options = Options {
+        relay: Arc::new(LoadInterleaver::of(if part.together { turns.len() } else { 1 })),
+        ..options.clone()
+    };
     let turn = |kind| {
         let figures = (part.turn)(&options, kind);
         figures.map_err(|error| io::Error::other(format!("{}, {kind:?}: {error}", part.name)))

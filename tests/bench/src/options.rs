@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::relay::Relay;
+use crate::relay::LoadInterleaver;
 
 /// The usage text, printed for invalid arguments.
 pub const USAGE: &str = "usage: bench [--rounds N] [--seconds N] [--soak-seconds N] [--followers N] [--sites N]
@@ -63,7 +63,7 @@ pub struct Options {
     /// The names of the parts to run. If empty, all parts that are not long-running are run.
     pub parts: Vec<String>,
     /// The coordinator of interleaved loads.
-    pub relay: Arc<Relay>,
+    pub relay: Arc<LoadInterleaver>,
 }
 
 impl Options {
@@ -84,7 +84,7 @@ impl Options {
                 "--sites" => options.sites = parse_positive_integer(&value()?)? as usize,
                 "--nodes" => options.nodes = parse_positive_integer(&value()?)?.max(NODES_MIN),
                 "--agents" => options.agents = parse_positive_integer(&value()?)? as usize,
-                "--only" => options.only = Some(kind(&value()?)?),
+                "--only" => options.only = Some(parse_system_kind(&value()?)?),
                 flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}")),
                 name => options.parts.push(name.to_owned()),
             }
@@ -113,7 +113,7 @@ impl Options {
             agents: 50,
             only: None,
             parts: Vec::new(),
-            relay: Arc::new(Relay::of(1)),
+            relay: Arc::new(LoadInterleaver::of(1)),
         })
     }
 }
@@ -122,7 +122,7 @@ fn parse_positive_integer(text: &str) -> Result<u64, String> {
     text.parse().ok().filter(|number| *number > 0).ok_or(format!("{text:?} is not a whole number above zero"))
 }
 
-fn kind(text: &str) -> Result<Kind, String> {
+fn parse_system_kind(text: &str) -> Result<Kind, String> {
     match text {
         "lictor" => Ok(Kind::Lictor),
         "consul" => Ok(Kind::Consul),

@@ -14,7 +14,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The number of file descriptors that the agents and the load generator need for 10,000 watchers.
-const DESCRIPTORS: u64 = 20_000;
+const FILE_DESCRIPTORS_NEEDED: u64 = 20_000;
 
 /// A snapshot of a process's resource counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,8 @@ pub struct Usage {
 pub fn usage(id: u32) -> io::Result<Usage> {
     let read = |name: &str| fs::read_to_string(format!("/proc/{id}/{name}"));
     let status = read("status")?;
-    let (cpu, children) = cpu(&read("stat")?).ok_or_else(|| io::Error::other("/proc/PID/stat has an unknown shape"))?;
+    let (cpu, children) =
+        parse_cpu_times(&read("stat")?).ok_or_else(|| io::Error::other("/proc/PID/stat has an unknown shape"))?;
     Ok(Usage {
         cpu,
         children,
@@ -114,7 +115,7 @@ pub fn own_usage() -> io::Result<Usage> {
 
 /// Parses the CPU times of the process and its children from fields 14 to 17 of `/proc/PID/stat`. Fields are counted
 /// from the end of the process name, which may contain any character.
-fn cpu(stat: &str) -> Option<(Duration, Duration)> {
+fn parse_cpu_times(stat: &str) -> Option<(Duration, Duration)> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace().skip(11);
     let mut both = || -> Option<Duration> {
@@ -154,12 +155,13 @@ pub fn size_on_disk(folder: &Path) -> io::Result<u64> {
 ///
 /// # Errors
 /// The system's limit is too low.
-pub fn raise_descriptors() -> io::Result<()> {
+pub fn raise_open_file_limit() -> io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
-    let maximum = limit.maximum.map_or(DESCRIPTORS, |maximum| maximum.max(DESCRIPTORS));
+    let maximum = limit.maximum.map_or(FILE_DESCRIPTORS_NEEDED, |maximum| maximum.max(FILE_DESCRIPTORS_NEEDED));
     let wanted = Rlimit { current: Some(maximum), maximum: limit.maximum.map(|_| maximum) };
-    setrlimit(Resource::Nofile, wanted)
-        .map_err(|error| io::Error::other(format!("{DESCRIPTORS} open files are needed: {error}; raise `ulimit -Hn`")))
+    setrlimit(Resource::Nofile, wanted).map_err(|error| {
+        io::Error::other(format!("{FILE_DESCRIPTORS_NEEDED} open files are needed: {error}; raise `ulimit -Hn`"))
+    })
 }
 
 #[cfg(test)]
@@ -169,7 +171,7 @@ mod tests {
     #[test]
     fn cpu_time_is_parsed_with_any_process_name() {
         let stat = "12 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 150 50 30 20 20 0 1 0 100";
-        assert_eq!(cpu(stat), Some((Duration::from_secs(2), Duration::from_millis(500))));
+        assert_eq!(parse_cpu_times(stat), Some((Duration::from_secs(2), Duration::from_millis(500))));
     }
 
     #[test]

@@ -12,22 +12,22 @@ use std::time::Duration;
 use crate::load::{Outcome, Plan};
 
 /// The measured duration of a time slice.
-const TURN: Duration = Duration::from_millis(100);
+const TIME_SLICE: Duration = Duration::from_millis(100);
 /// The warm-up before each time slice, because an idle agent has cold caches.
 const WARM_UP: Duration = Duration::from_millis(20);
 
 /// Coordinates threads that take turns generating load.
 #[derive(Debug)]
-pub struct Relay {
+pub struct LoadInterleaver {
     runners: usize,
     joined: AtomicUsize,
     turn: Barrier,
 }
 
-impl Relay {
-    /// Creates a relay for this many threads, all of which must call [`Relay::run`] equally often.
-    pub fn of(runners: usize) -> Relay {
-        Relay { runners, joined: AtomicUsize::new(0), turn: Barrier::new(runners) }
+impl LoadInterleaver {
+    /// Creates a relay for this many threads, all of which must call [`LoadInterleaver::run`] equally often.
+    pub fn of(runners: usize) -> LoadInterleaver {
+        LoadInterleaver { runners, joined: AtomicUsize::new(0), turn: Barrier::new(runners) }
     }
 
     /// Runs `load` in time slices that add up to `length`, never concurrently with another runner. `load` receives the
@@ -37,10 +37,10 @@ impl Relay {
     /// Returns the first error from `load`. The other runners continue.
     pub fn run(&self, length: Duration, load: impl Fn(Plan, u64) -> io::Result<Outcome>) -> io::Result<Outcome> {
         let place = self.joined.fetch_add(1, Ordering::Relaxed) % self.runners;
-        let plan = Plan { clients: 1, warm_up: WARM_UP, length: TURN };
+        let plan = Plan { clients: 1, warm_up: WARM_UP, length: TIME_SLICE };
         let mut sum: Option<io::Result<Outcome>> = None;
         self.turn.wait();
-        for number in 0..length.div_duration_f64(TURN).ceil() as u64 {
+        for number in 0..length.div_duration_f64(TIME_SLICE).ceil() as u64 {
             for turn in 0..self.runners {
                 if turn == place {
                     sum = Some(match sum.take() {

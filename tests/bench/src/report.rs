@@ -28,7 +28,7 @@ pub const P99: Metric = metric("p99", "µs");
 /// The agent's CPU time per request.
 pub const CPU: Metric = metric("agent's CPU", "µs each");
 /// The load generator's CPU time per request.
-pub const GENERATOR: Metric = metric("generator's CPU", "µs each");
+pub const GENERATOR_CPU: Metric = metric("generator's CPU", "µs each");
 /// The resident memory at the end of the measurement.
 pub const RESIDENT: Metric = metric("resident memory", "MiB");
 /// The anonymous memory at the end of the measurement.
@@ -48,7 +48,7 @@ pub const TOTAL_WRITTEN: Metric = metric("written in all", "KiB");
 /// The resident memory per additional item, such as a watcher or a plugin.
 pub const MEMORY_PER_ITEM: Metric = metric("memory", "KiB each");
 /// The number of connections.
-pub const COUNT: Metric = metric("connections", "in all");
+pub const CONNECTION_COUNT: Metric = metric("connections", "in all");
 /// The anonymous memory per watcher.
 pub const WATCHER_ANONYMOUS: Metric = metric("anonymous memory", "KiB each");
 /// The number of clients that failed.
@@ -70,7 +70,7 @@ pub struct Figure {
 }
 
 /// Converts bytes to MiB.
-pub fn mib(size_bytes: u64) -> f64 {
+pub fn bytes_to_mib(size_bytes: u64) -> f64 {
     size_bytes as f64 / f64::from(1 << 20)
 }
 
@@ -139,13 +139,13 @@ fn format_median_and_range(values: &[f64]) -> String {
     let least = values.iter().copied().fold(f64::INFINITY, f64::min);
     let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
     if least == most {
-        return number(least);
+        return format_number(least);
     }
-    format!("{} ({}–{})", number(median(values)), number(least), number(most))
+    format!("{} ({}–{})", format_number(median(values)), format_number(least), format_number(most))
 }
 
 /// Formats a number with about 3 or 4 significant digits, separating thousands with spaces.
-pub fn number(value: f64) -> String {
+pub fn format_number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
         large if large >= 1000.0 => {
@@ -173,7 +173,7 @@ mod tests {
         let cases =
             [(0.0, "0"), (0.123, "0.12"), (12.34, "12.3"), (999.4, "999"), (1234.5, "1 234"), (1e6, "1 000 000")];
         for (value, text) in cases {
-            assert_eq!(number(value), text);
+            assert_eq!(format_number(value), text);
         }
     }
 

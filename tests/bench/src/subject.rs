@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use crate::caller::Caller;
+use crate::caller::SetupClient;
 use crate::etcd;
 use crate::options::{Kind, Options};
 use crate::process::{Usage, size_on_disk, usage};
@@ -62,7 +62,7 @@ pub trait Target {
 
 impl Target for ProcessUnderTest {
     fn api(&self) -> SocketAddr {
-        wire::api(self.address)
+        wire::api_address(self.address)
     }
 
     fn pause(&self, length: Duration) {
@@ -83,7 +83,7 @@ limits { http_max_conns_per_client = 15000 }
 "#;
 
 /// The file in the agent's directory that receives its standard output.
-const OUTPUT: &str = "output";
+const OUTPUT_FILE: &str = "output";
 
 /// The file in the agent's directory that holds its additional configuration.
 const EXTRA_CONFIG_FILE: &str = "more.hcl";
@@ -97,7 +97,7 @@ pub struct ProcessUnderTest {
     /// The address that the process listens on.
     pub address: Ipv4Addr,
     /// An HTTP client for the process.
-    pub caller: Caller,
+    pub caller: SetupClient,
     process: Child,
     folder: TempDir,
     mode: Mode,
@@ -141,7 +141,7 @@ impl ProcessUnderTest {
     ) -> io::Result<ProcessUnderTest> {
         let folder = tempfile::Builder::new().prefix("bench-").tempdir_in(data_folder()?)?;
         let mut command = command(prefix, options, kind, mode, &role, address, folder.path())?;
-        let caller = Caller::new(address)?;
+        let caller = SetupClient::new(address)?;
         let started = Instant::now();
         let process = spawn(&mut command, folder.path(), !prefix.is_empty())?;
         Ok(ProcessUnderTest { kind, started, address, caller, process, folder, mode, role })
@@ -174,7 +174,7 @@ impl ProcessUnderTest {
         let ProcessUnderTest { caller, process, folder, .. } = self;
         let running = || matches!(process.try_wait(), Ok(None));
         caller.get_until(path, running, enough).map_err(|error| {
-            let said = fs::read_to_string(folder.path().join(OUTPUT)).unwrap_or_default();
+            let said = fs::read_to_string(folder.path().join(OUTPUT_FILE)).unwrap_or_default();
             let from = said.lines().count().saturating_sub(20);
             let last: Vec<_> = said.lines().skip(from).collect();
             io::Error::other(format!("{error}\n{}", last.join("\n")))
@@ -210,7 +210,7 @@ impl ProcessUnderTest {
     fn restart_after(&mut self, signal: Signal, options: &Options) -> io::Result<()> {
         kill_process(Pid::from_child(&self.process), signal)?;
         self.process.wait()?;
-        self.caller = Caller::new(self.address)?;
+        self.caller = SetupClient::new(self.address)?;
         let mut command = command(&[], options, self.kind, self.mode, &self.role, self.address, self.folder.path())?;
         self.started = Instant::now();
         self.process = spawn(&mut command, self.folder.path(), false)?;
@@ -297,7 +297,7 @@ pub fn data_folder() -> io::Result<std::path::PathBuf> {
 }
 
 fn spawn(command: &mut Command, folder: &Path, keep_errors: bool) -> io::Result<Child> {
-    let output = File::create(folder.join(OUTPUT))?;
+    let output = File::create(folder.join(OUTPUT_FILE))?;
     let errors = if keep_errors { Stdio::piped() } else { Stdio::from(output.try_clone()?) };
     command.stdin(Stdio::null()).stdout(output).stderr(errors);
     command.spawn().map_err(|error| io::Error::other(format!("could not start {command:?}: {error}")))

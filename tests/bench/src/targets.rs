@@ -8,7 +8,7 @@ use crate::parts::{
 };
 use crate::report::{
     ANONYMOUS, CPU, CPU_PERCENT, DISK, ERRORS, GROWTH, MEMORY_PER_ITEM, Metric, P50, P99, RATE, RESIDENT, Report, TIME,
-    TOTAL_WRITTEN, WORST_LATENCY, WRITTEN, number,
+    TOTAL_WRITTEN, WORST_LATENCY, WRITTEN, format_number,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -195,7 +195,9 @@ fn evaluate_target(
             let ratio = ours / theirs?;
             (format!("{share:.2} of Consul's or less"), format!("{ratio:.3}"), ratio <= share)
         }
-        Bound::AtMost(most) => (format!("{} {} or less", number(most), metric.unit), number(ours), ours <= most),
+        Bound::AtMost(most) => {
+            (format!("{} {} or less", format_number(most), metric.unit), format_number(ours), ours <= most)
+        }
     })
 }
 

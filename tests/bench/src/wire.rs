@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 /// The maximum size of a response.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum size of a response head.
-const HEAD_MAX: usize = 64 << 10;
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// A keep-alive connection.
 pub struct Connection {
@@ -42,17 +42,17 @@ enum Framing {
 }
 
 /// Encodes a GET request.
-pub fn get(buffer: &mut Vec<u8>, path: Arguments<'_>) {
+pub fn encode_get(buffer: &mut Vec<u8>, path: Arguments<'_>) {
     write!(buffer, "GET {path} HTTP/1.1\r\nHost: agent\r\n\r\n").expect("a vector takes all that is written");
 }
 
 /// Encodes a DELETE request.
-pub fn delete(buffer: &mut Vec<u8>, path: Arguments<'_>) {
+pub fn encode_delete(buffer: &mut Vec<u8>, path: Arguments<'_>) {
     write!(buffer, "DELETE {path} HTTP/1.1\r\nHost: agent\r\n\r\n").expect("a vector takes all that is written");
 }
 
 /// Encodes a PUT request with a body.
-pub fn put(buffer: &mut Vec<u8>, path: Arguments<'_>, body: &[u8]) {
+pub fn encode_put(buffer: &mut Vec<u8>, path: Arguments<'_>, body: &[u8]) {
     write!(buffer, "PUT {path} HTTP/1.1\r\nHost: agent\r\nContent-Length: {}\r\n\r\n", body.len())
         .expect("a vector takes all that is written");
     buffer.extend_from_slice(body);
@@ -122,7 +122,9 @@ impl Connection {
                     self.received.drain(..length);
                     return Ok(());
                 }
-                Some(Head { status, .. }) => return Err(invalid(&format!("status {status} and no stream"))),
+                Some(Head { status, .. }) => {
+                    return Err(invalid_response_error(&format!("status {status} and no stream")));
+                }
             }
         }
     }
@@ -140,7 +142,7 @@ impl Connection {
 
     async fn receive(&mut self) -> io::Result<()> {
         if self.received.len() > RESPONSE_BYTES_MAX {
-            return Err(invalid("the answer is too long"));
+            return Err(invalid_response_error("the answer is too long"));
         }
         let room = self.received.capacity() - self.received.len();
         if room < 1024 {
@@ -153,7 +155,7 @@ impl Connection {
     }
 }
 
-fn invalid(what: &str) -> io::Error {
+fn invalid_response_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -162,12 +164,12 @@ fn parse_head(received: &[u8]) -> io::Result<Option<Head>> {
     let status = received.get(9..12).and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
     let Some(first_end) = find(received, b"\r\n") else { return Ok(None) };
     let status = status.filter(|_| received.starts_with(b"HTTP/1.1 "));
-    let status = status.ok_or_else(|| invalid("not an HTTP/1.1 status line"))?;
+    let status = status.ok_or_else(|| invalid_response_error("not an HTTP/1.1 status line"))?;
     let mut head = Head { status, index: None, framing: Framing::Length(0), length: 0 };
     let mut at = first_end + 2;
     loop {
         let Some(end) = find(&received[at..], b"\r\n") else {
-            return if at > HEAD_MAX { Err(invalid("the head is too long")) } else { Ok(None) };
+            return if at > HEAD_BYTES_MAX { Err(invalid_response_error("the head is too long")) } else { Ok(None) };
         };
         let line = &received[at..at + end];
         at += end + 2;
@@ -175,14 +177,14 @@ fn parse_head(received: &[u8]) -> io::Result<Option<Head>> {
             head.length = at;
             return Ok(Some(head));
         }
-        field(&mut head, line)?;
+        parse_header_line(&mut head, line)?;
     }
 }
 
-fn field(head: &mut Head, line: &[u8]) -> io::Result<()> {
+fn parse_header_line(head: &mut Head, line: &[u8]) -> io::Result<()> {
     let number = |value: &[u8]| {
-        let text = std::str::from_utf8(value).map_err(|_| invalid("a header is not text"))?;
-        text.trim().parse::<u64>().map_err(|_| invalid("a header is not a number"))
+        let text = std::str::from_utf8(value).map_err(|_| invalid_response_error("a header is not text"))?;
+        text.trim().parse::<u64>().map_err(|_| invalid_response_error("a header is not a number"))
     };
     if let Some(value) = value_of(line, b"content-length:") {
         head.framing = Framing::Length(number(value)? as usize);
@@ -232,7 +234,9 @@ fn unchunk(mut framed: &[u8], body: &mut Vec<u8>) -> io::Result<bool> {
 fn first_chunk(framed: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
     let Some(end) = find(framed, b"\r\n") else { return Ok(None) };
     let size = std::str::from_utf8(&framed[..end]).ok().and_then(|digits| usize::from_str_radix(digits, 16).ok());
-    let size = size.filter(|size| *size <= RESPONSE_BYTES_MAX).ok_or_else(|| invalid("not the size of a chunk"))?;
+    let size = size
+        .filter(|size| *size <= RESPONSE_BYTES_MAX)
+        .ok_or_else(|| invalid_response_error("not the size of a chunk"))?;
     let after = &framed[end + 2..];
     Ok(after.get(size + 2..).map(|rest| (&after[..size], rest)))
 }
@@ -251,14 +255,14 @@ fn take_change_event(received: &mut Vec<u8>, text: &mut Vec<u8>) -> io::Result<b
             Some(b'i') => return Ok(true),
             // A keep-alive comment.
             Some(b':') => {}
-            _ => return Err(invalid("not an event with news")),
+            _ => return Err(invalid_response_error("not an event with news")),
         }
     }
     Ok(false)
 }
 
 /// Returns the HTTP API address of the agent at this IP address.
-pub fn api(address: Ipv4Addr) -> SocketAddr {
+pub fn api_address(address: Ipv4Addr) -> SocketAddr {
     (address, 8500).into()
 }
 

@@ -5,7 +5,7 @@
 use agent_core::acl::jwt::verify;
 use agent_core::acl::key_set::{Discovery, KeySet};
 use agent_core::acl::kubernetes::ServiceAccount;
-use agent_core::acl::login::{Identity, fill};
+use agent_core::acl::login::{Identity, interpolate_bind_name};
 use agent_core::acl::rules::{Notation, parse, translate};
 use libfuzzer_sys::fuzz_target;
 
@@ -20,7 +20,7 @@ fuzz_target!(|text: &str| {
         assert_eq!(parse(&translated, Notation::Current), parse(text, Notation::Legacy));
     }
     let identity = Identity { values: [("name".to_owned(), "x".to_owned())].into(), ..Identity::default() };
-    if let Ok(filled) = fill(text, &identity) {
+    if let Ok(filled) = interpolate_bind_name(text, &identity) {
         assert!(!filled.contains("${"));
     }
     if let Ok(keys) = KeySet::parse(text.as_bytes()) {

@@ -13,22 +13,22 @@ use rand::rngs::StdRng;
 
 const ANSWER_DELAY_MAX: Duration = Duration::from_secs(5);
 
-fn address(number: u8) -> SocketAddr {
+fn member_address(number: u8) -> SocketAddr {
     ([10, 0, 0, number], 8301).into()
 }
 
-fn member(number: u8) -> Gossip {
-    let config = Config::lan(&format!("m{number}"), NodeId(number.into()), address(number), "l");
+fn new_gossip_member(number: u8) -> Gossip {
+    let config = Config::lan(&format!("m{number}"), NodeId(number.into()), member_address(number), "l");
     Gossip::new(Instant::START, config, StdRng::seed_from_u64(number.into()))
 }
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((kind, body)) = bytes.split_first() else { return };
     let bytes = [b"L\x01\x00\x01l", body].concat();
-    let mut gossip = member(0);
-    let others = [1, 2].map(|number| member(number).me().profile);
+    let mut gossip = new_gossip_member(0);
+    let others = [1, 2].map(|number| new_gossip_member(number).me().profile);
     gossip.assume_alive(Instant::START, &others);
-    let from = address(1);
+    let from = member_address(1);
     let outputs = match kind % 3 {
         0 => gossip.step(Instant::START, Input::Datagram { from, bytes }),
         1 => {

@@ -2,8 +2,8 @@
 //! message, and the result is never larger than the input.
 #![no_main]
 
-use agent_cluster::rpc::frame::{self, FrameError, Head, ReplyHead};
-use agent_cluster::rpc::wire::{self, Kind, PartialMessage};
+use agent_cluster::rpc::frame::{self, FrameError, ReplyHead, RequestHead};
+use agent_cluster::rpc::wire::{self, FrameKind, PartialMessage};
 use agent_core::acl::{Access, Resource};
 use agent_core::fleet::wire::{Hello, RuleSet, SiteRequest};
 use agent_raft::{Rpc, wire as raft};
@@ -44,10 +44,10 @@ fn fuzz_connection_frames(bytes: &[u8]) {
                 assert!(frame.body.len() <= BODY_BYTES_MAX && size <= rest.len());
                 assert_eq!(wire::parse(&rest[..size - 1], BODY_BYTES_MAX), Ok(None));
                 let added = match (frame.kind, &mut partial) {
-                    (Kind::Begin, _) => {
+                    (FrameKind::Begin, _) => {
                         PartialMessage::begin(frame.body, MESSAGE_BYTES_MAX).map(|begun| partial = Some(begun))
                     }
-                    (Kind::More, Some(partial)) => partial.add(frame.body),
+                    (FrameKind::More, Some(partial)) => partial.add(frame.body),
                     _ => Ok(()),
                 };
                 if let Err(error) = added {
@@ -64,8 +64,8 @@ fn fuzz_connection_frames(bytes: &[u8]) {
     }
 }
 
-fn check<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
-    match frame::open(bytes) {
+fn open_frame_checked<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    match frame::split_head_and_payload(bytes) {
         Ok((head, payload)) => {
             assert!(bytes.ends_with(payload));
             Some(head)
@@ -79,10 +79,10 @@ fn check<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 
 /// Processes a message from a site, up to the permission check.
 fn fuzz_site_message(bytes: &[u8]) {
-    if let Some(hello) = check::<Hello>(bytes) {
+    if let Some(hello) = open_frame_checked::<Hello>(bytes) {
         hello.server.is_valid();
     }
-    if let Some(SiteRequest::Call(mut call)) = check(bytes) {
+    if let Some(SiteRequest::Call(mut call)) = open_frame_checked(bytes) {
         call.caller.limits.push(RuleSet::deny_by_default(Vec::new()));
         assert!(!call.caller.resolve(0).rights.allows(Access::Read, Resource::Service(&call.to)));
     }
@@ -93,11 +93,11 @@ fuzz_target!(|bytes: &[u8]| {
     match usize::from(*kind) {
         0 => {
             // The conversion into a request may be rejected too.
-            if let Some(Head::Http(head)) = check(bytes) {
+            if let Some(RequestHead::Http(head)) = open_frame_checked(bytes) {
                 drop(head.request(Bytes::new()));
             }
         }
-        1 => drop(check::<ReplyHead<'_>>(bytes)),
+        1 => drop(open_frame_checked::<ReplyHead<'_>>(bytes)),
         2 => fuzz_connection_frames(bytes),
         255 => fuzz_site_message(bytes),
         kind => {

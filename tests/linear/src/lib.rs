@@ -29,35 +29,37 @@ pub enum KeyOperation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyResponse {
     /// The result of a read.
-    Read(Key),
+    Read(KeyState),
     /// Whether a write succeeded.
     Done(bool),
 }
 
 /// The state of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
+pub struct KeyState {
     /// The value, or `None` if the key is absent.
     pub value: Option<u64>,
     /// The session that holds the lock.
     pub holder: Option<u8>,
 }
 
-impl Key {
+impl KeyState {
     /// Applies an operation, and returns the new state and the response.
-    fn apply_operation(self, asked: KeyOperation) -> (Key, KeyResponse) {
+    fn apply_operation(self, asked: KeyOperation) -> (KeyState, KeyResponse) {
         let is_free_for = |session| self.holder.is_none_or(|holder| holder == session);
         let (after, done) = match asked {
             KeyOperation::Get => return (self, KeyResponse::Read(self)),
-            KeyOperation::Put(value) => (Key { value: Some(value), ..self }, true),
-            KeyOperation::Cas(expected, value) if self.value == expected => (Key { value: Some(value), ..self }, true),
+            KeyOperation::Put(value) => (KeyState { value: Some(value), ..self }, true),
+            KeyOperation::Cas(expected, value) if self.value == expected => {
+                (KeyState { value: Some(value), ..self }, true)
+            }
             KeyOperation::Lock(session, value) if is_free_for(session) => {
-                (Key { value: Some(value), holder: Some(session) }, true)
+                (KeyState { value: Some(value), holder: Some(session) }, true)
             }
             KeyOperation::Unlock(session, value) if self.holder == Some(session) => {
-                (Key { value: Some(value), holder: None }, true)
+                (KeyState { value: Some(value), holder: None }, true)
             }
-            KeyOperation::Delete => (Key::default(), true),
+            KeyOperation::Delete => (KeyState::default(), true),
             KeyOperation::Cas(..) | KeyOperation::Lock(..) | KeyOperation::Unlock(..) => (self, false),
         };
         (after, KeyResponse::Done(done))
@@ -135,7 +137,7 @@ impl Histories {
 /// A search step that can be undone when backtracking.
 struct Step {
     operation: usize,
-    before: Key,
+    before: KeyState,
 }
 
 fn is_linearizable(history: &[Operation]) -> bool {
@@ -144,8 +146,8 @@ fn is_linearizable(history: &[Operation]) -> bool {
         history.iter().copied().filter(|op| op.answered.is_some() || op.asked != KeyOperation::Get).collect();
     left.sort_by_key(|operation| operation.called_at);
     let mut taken = OperationSet(vec![0; left.len().div_ceil(64)]);
-    let mut key = Key::default();
-    let mut seen: BTreeSet<(OperationSet, Key)> = BTreeSet::new();
+    let mut key = KeyState::default();
+    let mut seen: BTreeSet<(OperationSet, KeyState)> = BTreeSet::new();
     let mut steps: Vec<Step> = Vec::new();
     let mut from = 0;
     loop {
@@ -207,10 +209,10 @@ impl OperationSet {
 mod tests {
     use super::*;
 
-    const ABSENT_KEY: Key = Key { value: None, holder: None };
+    const ABSENT_KEY: KeyState = KeyState { value: None, holder: None };
 
     fn read(value: u64) -> KeyResponse {
-        KeyResponse::Read(Key { value: Some(value), holder: None })
+        KeyResponse::Read(KeyState { value: Some(value), holder: None })
     }
 
     /// Builds a history of sequential operations.

@@ -12,7 +12,7 @@ const SECOND_OCTETS: RangeInclusive<u8> = 100..=127;
 const THIRD_OCTETS: RangeInclusive<u8> = 100..=255;
 
 /// The port that is bound to reserve a block of addresses. No test listens on it, and ephemeral ports are higher.
-const PORT: u16 = 7099;
+const RESERVATION_PORT: u16 = 7099;
 
 /// A reserved block of addresses that share their first three octets.
 struct Block {
@@ -29,7 +29,7 @@ impl Block {
             .collect();
         let from = std::process::id() as usize % all.len();
         let free = all[from..].iter().chain(&all[..from]).find_map(|first| {
-            let socket = UdpSocket::bind((*first, PORT)).ok()?;
+            let socket = UdpSocket::bind((*first, RESERVATION_PORT)).ok()?;
             Some(Block { claim: (*first, socket), next: 100 })
         });
         free.expect("fewer processes than blocks of addresses run at a time")

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::address::unique_address;
 use crate::namespaces::Host;
-use crate::pool::until;
+use crate::pool::poll_until;
 use crate::tools::{binaries_dir, peers_dir};
 
 /// The timeout for an agent to become leader, exit, or log an expected line.
@@ -71,7 +71,7 @@ impl Agent {
 
     /// Starts `lictor agent` with fast elections and a data directory under `folder`. The agent joins `seeds`.
     pub fn start_member(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr], more: &[&str]) -> Agent {
-        let quick = config_file(folder, "quick.hcl", "performance { raft_multiplier = 1 }");
+        let quick = write_config_file(folder, "quick.hcl", "performance { raft_multiplier = 1 }");
         let mut arguments =
             vec![format!("-node={name}"), format!("-config-file={quick}"), "-retry-interval=1s".to_owned()];
         arguments.push(format!("-data-dir={}", folder.join(name).display()));
@@ -181,7 +181,7 @@ impl Agent {
     /// # Panics
     /// If the agent is killed by a signal or does not exit within [`AGENT_TIMEOUT`].
     pub fn wait(mut self) -> (i32, String) {
-        let status = until(AGENT_TIMEOUT, "end of the agent", || {
+        let status = poll_until(AGENT_TIMEOUT, "end of the agent", || {
             self.process.try_wait().expect("our own child can be waited for")
         });
         let code = status.code().expect("it exited by itself");
@@ -224,7 +224,7 @@ impl Drop for Agent {
 }
 
 /// Writes a configuration file into `folder` and returns its path.
-pub fn config_file(folder: &Path, name: &str, text: &str) -> String {
+pub fn write_config_file(folder: &Path, name: &str, text: &str) -> String {
     let path = folder.join(name);
     fs::write(&path, text).expect("a temporary folder is writable");
     path.to_string_lossy().into_owned()

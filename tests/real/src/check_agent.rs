@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::address::unique_address;
-use crate::agent::{Agent, config_file};
+use crate::agent::{Agent, write_config_file};
 use crate::http::{get, request};
-use crate::plugins::{Case, component};
-use crate::pool::until;
+use crate::plugins::{Case, built_component_path};
+use crate::pool::poll_until;
 use crate::readme::blocks;
 
 /// The timeout for each wait. It includes the time for an unoptimized agent to compile a plugin on a busy machine.
@@ -32,14 +32,15 @@ pub struct CheckAgent {
 ///
 /// # Panics
 /// If the block does not contain a string that is to be replaced.
-pub fn example(plugin: &str, index: usize, replacements: &[(&str, &str)]) -> String {
+pub fn readme_example_config(plugin: &str, index: usize, replacements: &[(&str, &str)]) -> String {
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../plugins/{plugin}/README.md"));
     let page = fs::read_to_string(readme).expect("the plugin has a README");
     let block = blocks(&page).into_iter().filter(|block| block.language == "hcl").nth(index).expect("an hcl block");
     let is_kept = |line: &&str| !line.starts_with("  path ") && !line.starts_with("  limits ");
     let mut text = block.text.lines().filter(is_kept).collect::<Vec<_>>().join("\n");
     let opening = format!("plugin {plugin:?} {{");
-    let settings = format!("{opening} path = {:?} limits {{ cpu = \"10s\" wall = \"60s\" }}", component(plugin));
+    let settings =
+        format!("{opening} path = {:?} limits {{ cpu = \"10s\" wall = \"60s\" }}", built_component_path(plugin));
     for (old, new) in replacements.iter().chain([&(opening.as_str(), settings.as_str())]) {
         assert!(text.contains(old), "the README of {plugin} does not contain {old}");
         text = text.replace(old, new);
@@ -51,11 +52,11 @@ impl CheckAgent {
     /// Starts an agent with this configuration, and waits until the plugin is loaded. `command` runs the binary.
     pub fn start(command: Command, plugin: &'static str, configuration: &str) -> CheckAgent {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let file = config_file(directory.path(), "agent.hcl", configuration);
+        let file = write_config_file(directory.path(), "agent.hcl", configuration);
         let mut agent = Agent::spawn(command, unique_address(), &["-dev", &format!("-config-file={file}")]);
         agent.wait_for_leadership();
         let is_loaded = || get(agent.address, "/v1/agent/plugins")[0]["Serving"].is_object();
-        until(TIMEOUT, "loaded plugin", || is_loaded().then_some(()));
+        poll_until(TIMEOUT, "loaded plugin", || is_loaded().then_some(()));
         CheckAgent { agent, plugin, _directory: directory }
     }
 
@@ -88,7 +89,7 @@ impl CheckAgent {
     pub fn wait_for(&self, id: &str, status: &str, part: &str) -> String {
         // The last attempt panics with the check's output, before `until` would time out without showing the output.
         let last_attempt = Instant::now() + TIMEOUT / 2;
-        until(TIMEOUT, "check result", || {
+        poll_until(TIMEOUT, "check result", || {
             let (found, output) = self.result(id);
             let is_expected = found == status && output.contains(part);
             assert!(

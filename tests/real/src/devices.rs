@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use crate::agent::AGENT_TIMEOUT;
-use crate::pool::until;
+use crate::pool::poll_until;
 use crate::tools::{installed_command, tools_dir};
 
 /// A running peer.
@@ -46,7 +46,10 @@ impl Device {
     pub fn modbus_rtu(delay_seconds: f64) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(tools_dir().join("python/bin/python"));
-        command.arg(script("modbus_rtu.py")).arg(directory.path().join("port")).arg(delay_seconds.to_string());
+        command
+            .arg(peer_script_path("modbus_rtu.py"))
+            .arg(directory.path().join("port"))
+            .arg(delay_seconds.to_string());
         Device::start(command, directory, false, |device| device.output().contains("ready"))
     }
 
@@ -59,7 +62,7 @@ impl Device {
             let text = format!("[Unit]\nDefaultDependencies=no\n{content}\n");
             fs::write(directory.path().join("units").join(name), text).expect("the directory is writable");
         }
-        let mut command = installed_command(&script("systemd").to_string_lossy());
+        let mut command = installed_command(&peer_script_path("systemd").to_string_lossy());
         command.arg(directory.path());
         Device::start(command, directory, true, |device| Path::new(&device.path("bus")).exists())
     }
@@ -69,7 +72,7 @@ impl Device {
         command.stdin(Stdio::piped()).stderr(output.try_clone().expect("a file descriptor")).stdout(output);
         let process = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/setup first"));
         let mut device = Device { process, directory, exits_by_itself };
-        until(2 * AGENT_TIMEOUT, "device that is ready", || {
+        poll_until(2 * AGENT_TIMEOUT, "device that is ready", || {
             let status = device.process.try_wait().expect("the child can be waited for");
             assert!(status.is_none(), "{command:?} exited: {}", device.output());
             is_ready(&device).then_some(())
@@ -88,6 +91,6 @@ impl Device {
     }
 }
 
-fn script(name: &str) -> PathBuf {
+fn peer_script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("peers").join(name)
 }

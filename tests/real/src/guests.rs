@@ -51,7 +51,7 @@ pub fn write(folder: &Path, name: &str, bytes: &[u8]) -> String {
 ///
 /// # Panics
 /// When `sha256sum` can't read the file.
-pub fn digest(file: &str) -> String {
+pub fn sha256_of_file(file: &str) -> String {
     let ran = Command::new("sha256sum").arg(file).output().expect("sha256sum can be started");
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
     format!("sha256:{}", String::from_utf8_lossy(&ran.stdout[..64]))
@@ -61,7 +61,7 @@ pub fn digest(file: &str) -> String {
 ///
 /// # Panics
 /// If the agent does not respond.
-pub fn plugin(address: Ipv4Addr) -> Value {
+pub fn only_plugin_status(address: Ipv4Addr) -> Value {
     get(address, "/v1/agent/plugins")[0].take()
 }
 

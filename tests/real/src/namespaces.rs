@@ -76,17 +76,32 @@ impl Network {
 
     fn create_namespaces(&self) {
         let switch = self.switch();
-        ip(&["netns", "add", &switch]);
-        ip(&["-n", &switch, "link", "add", "name", "br0", "type", "bridge", "stp_state", "0", "forward_delay", "0"]);
-        ip(&["-n", &switch, "link", "set", "dev", "br0", "up"]);
+        run_ip_command(&["netns", "add", &switch]);
+        run_ip_command(&[
+            "-n",
+            &switch,
+            "link",
+            "add",
+            "name",
+            "br0",
+            "type",
+            "bridge",
+            "stp_state",
+            "0",
+            "forward_delay",
+            "0",
+        ]);
+        run_ip_command(&["-n", &switch, "link", "set", "dev", "br0", "up"]);
         for (place, host) in self.hosts.iter().enumerate() {
             let (port, inside, address) = (format!("port{place}"), &host.namespace, format!("{}/24", host.address));
-            ip(&["netns", "add", inside]);
-            ip(&["-n", &switch, "link", "add", "name", &port, "type", "veth", "peer", "name", "eth0", "netns", inside]);
-            ip(&["-n", &switch, "link", "set", "dev", &port, "master", "br0", "up"]);
-            ip(&["-n", inside, "address", "add", &address, "dev", "eth0"]);
-            ip(&["-n", inside, "link", "set", "dev", "lo", "up"]);
-            ip(&["-n", inside, "link", "set", "dev", "eth0", "up"]);
+            run_ip_command(&["netns", "add", inside]);
+            run_ip_command(&[
+                "-n", &switch, "link", "add", "name", &port, "type", "veth", "peer", "name", "eth0", "netns", inside,
+            ]);
+            run_ip_command(&["-n", &switch, "link", "set", "dev", &port, "master", "br0", "up"]);
+            run_ip_command(&["-n", inside, "address", "add", &address, "dev", "eth0"]);
+            run_ip_command(&["-n", inside, "link", "set", "dev", "lo", "up"]);
+            run_ip_command(&["-n", inside, "link", "set", "dev", "eth0", "up"]);
         }
         self.nft(&format!(
             "table bridge faults {{
@@ -156,7 +171,7 @@ impl Network {
         assert!(usize::from(number) > HOSTS_MAX, "up to {HOSTS_MAX} hosts may have that address");
         let Host { namespace, address } = &self.hosts[place];
         let outside = Ipv4Addr::new(10, 77, 0, number);
-        ip(&["-n", namespace, "address", "replace", &format!("{outside}/32"), "dev", "eth0"]);
+        run_ip_command(&["-n", namespace, "address", "replace", &format!("{outside}/32"), "dev", "eth0"]);
         let rules = format!(
             r#"table ip translation
             delete table ip translation
@@ -304,7 +319,7 @@ impl SmallDisk {
 
     /// Fills the disk completely with a file that [`SmallDisk::free_space`] removes.
     pub fn fill(&self) {
-        let mut filler = File::create(self.filler()).expect("a file can be made on it");
+        let mut filler = File::create(self.filler_file_path()).expect("a file can be made on it");
         let block = vec![0_u8; 64 * 1024];
         while filler.write_all(&block).is_ok() {}
         while filler.write_all(&[0]).is_ok() {}
@@ -312,7 +327,7 @@ impl SmallDisk {
 
     /// Undoes [`SmallDisk::fill`].
     pub fn free_space(&self) {
-        fs::remove_file(self.filler()).expect("the disk was filled");
+        fs::remove_file(self.filler_file_path()).expect("the disk was filled");
     }
 
     /// Remounts the disk with these options, such as `ro`.
@@ -320,7 +335,7 @@ impl SmallDisk {
         run(Command::new("mount").args(["-o", &format!("remount,{options}")]).arg(&self.path));
     }
 
-    fn filler(&self) -> PathBuf {
+    fn filler_file_path(&self) -> PathBuf {
         self.path.join("filler")
     }
 }
@@ -365,7 +380,7 @@ fn remove_orphans() {
     orphans(&temporary).iter().for_each(|name| unmount(&temporary.join(name)));
 }
 
-fn ip(words: &[&str]) {
+fn run_ip_command(words: &[&str]) {
     run(installed_command("ip").args(words));
 }
 

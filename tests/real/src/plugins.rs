@@ -8,16 +8,16 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use crate::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use crate::http::{Response, get, request};
-use crate::pool::until;
+use crate::pool::poll_until;
 use crate::tools::{expect_success, target_dir};
 
 /// Returns the path of a component built by `just plugins`.
 ///
 /// # Panics
 /// If the component is missing. The message names the command that builds it.
-pub fn component(name: &str) -> PathBuf {
+pub fn built_component_path(name: &str) -> PathBuf {
     let folder = target_dir().join("plugins/wasm32-wasip2/release");
     let file = folder.join(format!("{}.wasm", name.replace('-', "_")));
     assert!(file.exists(), "{} is not there: run `just plugins` first", file.display());
@@ -33,7 +33,7 @@ pub type Case = (Value, &'static str, &'static str);
 /// If a case has an unexpected result.
 pub fn expect(plugin: &str, allow: &str, cases: &[Case]) {
     let cases: Vec<_> = cases.iter().map(|case| (plugin, case.clone())).collect();
-    PluginAgent::start(&[(plugin, &component(plugin), allow)]).expect(&cases);
+    PluginAgent::start(&[(plugin, &built_component_path(plugin), allow)]).expect(&cases);
 }
 
 /// A development agent with plugins.
@@ -55,7 +55,7 @@ impl PluginAgent {
             )
         };
         let text: String = plugins.iter().map(block).collect();
-        let config = config_file(folder.path(), "plugins.hcl", &text);
+        let config = write_config_file(folder.path(), "plugins.hcl", &text);
         let mut agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
         plugins.iter().for_each(|_| drop(agent.wait_for_line("activated a plugin version")));
         PluginAgent { agent, _folder: folder }
@@ -97,7 +97,7 @@ impl PluginAgent {
     /// # Panics
     /// On timeout.
     pub fn wait_for(&self, name: &str, status: &str, part: &str) {
-        until(AGENT_TIMEOUT, &format!("check {name} that is {status} and says {part:?}"), || {
+        poll_until(AGENT_TIMEOUT, &format!("check {name} that is {status} and says {part:?}"), || {
             let (found, output) = self.outcome(name);
             (found == status && output.contains(part)).then_some(())
         });
@@ -105,7 +105,7 @@ impl PluginAgent {
 
     /// Waits for a check to run, and returns its status and output.
     pub fn outcome(&self, name: &str) -> (String, String) {
-        until(AGENT_TIMEOUT, "outcome of the check", || {
+        poll_until(AGENT_TIMEOUT, "outcome of the check", || {
             let checks = get(self.agent.address, "/v1/agent/checks");
             let field = |field: &str| checks[name][field].as_str().unwrap_or_default().to_owned();
             let (status, output) = (field("Status"), field("Output"));
@@ -119,13 +119,13 @@ impl PluginAgent {
     /// When rendering fails.
     pub fn render(&self, renderer: &str, config: &Value, template: &str) -> String {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let file = config_file(folder.path(), "template", template);
-        let done = lictor(&["plugin", "run", "-cpu=2s"])
+        let file = write_config_file(folder.path(), "template", template);
+        let done = lictor_command(&["plugin", "run", "-cpu=2s"])
             .env("CONSUL_HTTP_ADDR", format!("http://{}:8500", self.agent.address))
             .arg(format!("-template={file}"))
             .arg(format!("-out={}", folder.path().join("out").display()))
             .arg(format!("-config={config}"))
-            .arg(component(renderer))
+            .arg(built_component_path(renderer))
             .output();
         expect_success(done.expect("the binary can be started"));
         fs::read_to_string(folder.path().join("out/out")).expect("the renderer's file")
@@ -133,7 +133,7 @@ impl PluginAgent {
 }
 
 /// Returns a `lictor` command with these arguments.
-pub fn lictor(words: &[&str]) -> Command {
+pub fn lictor_command(words: &[&str]) -> Command {
     let mut command = Command::new(Binary::Lictor.path());
     command.args(words);
     command

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::agent::{AGENT_TIMEOUT, Agent, config_file};
+use crate::agent::{AGENT_TIMEOUT, Agent, write_config_file};
 use crate::http::Response;
 use crate::namespaces::{Host, Network, SmallDisk};
 use crate::tools::faketime_library;
@@ -70,8 +70,9 @@ impl Pool {
         let Plan { servers, clients, .. } = *plan;
         let network = Network::of(servers + clients);
         let folder = tempfile::tempdir().expect("a temporary folder");
-        config_file(folder.path(), CONFIG, plan.config);
-        let members = (0..servers + clients).map(|place| member(plan, place, &network, folder.path())).collect();
+        write_config_file(folder.path(), CONFIG, plan.config);
+        let members =
+            (0..servers + clients).map(|place| member_launch_settings(plan, place, &network, folder.path())).collect();
         let agents = (0..servers + clients).map(|_| None).collect();
         let mut pool = Pool { agents, members, network, _folder: folder, servers };
         (0..servers).for_each(|place| pool.start_agent(place));
@@ -80,13 +81,13 @@ impl Pool {
         }
         (servers..servers + clients).for_each(|place| pool.start_agent(place));
         for place in servers..servers + clients {
-            until(AGENT_TIMEOUT, "client that reaches a leader", || pool.leader_seen_by(place));
+            poll_until(AGENT_TIMEOUT, "client that reaches a leader", || pool.leader_seen_by(place));
         }
         pool
     }
 
     fn wait_for_peers(&self, place: usize, count: usize) {
-        until(AGENT_TIMEOUT, "a cluster with a leader", || {
+        poll_until(AGENT_TIMEOUT, "a cluster with a leader", || {
             let peers = self.get(place, "/v1/status/peers")?;
             (peers.as_array()?.len() == count && self.leader_seen_by(place).is_some()).then_some(())
         });
@@ -190,7 +191,7 @@ impl Pool {
         agent.signal(signal);
         if signal == Signal::STOP {
             let id = agent.id();
-            until(AGENT_TIMEOUT, "agent that stands still", || is_stopped(id).then_some(()));
+            poll_until(AGENT_TIMEOUT, "agent that stands still", || is_stopped(id).then_some(()));
         }
     }
 
@@ -230,7 +231,7 @@ impl Pool {
 
     /// Waits until all running servers agree on the leader, and returns the leader's index.
     pub fn leader(&self) -> usize {
-        until(AGENT_TIMEOUT, "servers that agree on a leader", || {
+        poll_until(AGENT_TIMEOUT, "servers that agree on a leader", || {
             let mut running = self.servers().filter(|place| self.agents[*place].is_some());
             let leader = self.leader_seen_by(running.next()?)?;
             (self.agents[leader].is_some() && running.all(|place| self.leader_seen_by(place) == Some(leader)))
@@ -248,7 +249,7 @@ impl Pool {
     }
 }
 
-fn member(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member {
+fn member_launch_settings(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member {
     let is_server = place < plan.servers;
     let name = if is_server { format!("s{}", place + 1) } else { format!("c{}", place - plan.servers + 1) };
     let data = match plan.disk {
@@ -264,7 +265,7 @@ fn member(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member
     arguments.extend(seeds.map(|seed| format!("-retry-join={seed}")));
     let mut variables = Vec::new();
     if plan.clocks {
-        let clock = config_file(folder, &format!("{name}.clock"), "+0");
+        let clock = write_config_file(folder, &format!("{name}.clock"), "+0");
         let only_the_wall_clock = ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned());
         let at_once = ("FAKETIME_NO_CACHE", "1".to_owned());
         variables.extend([
@@ -282,7 +283,7 @@ fn member(plan: &Plan, place: usize, network: &Network, folder: &Path) -> Member
 /// # Panics
 /// If `look` returns no value within `patience`.
 #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "processes run in real time")]
-pub fn until<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn poll_until<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let began = std::time::Instant::now();
     loop {
         if let Some(found) = look() {

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::agent::{AGENT_TIMEOUT, Agent};
 use crate::namespaces::Network;
-use crate::pool::until;
+use crate::pool::poll_until;
 
 /// A hub and two datacenters behind NAT, each on its own host.
 pub struct NatDatacenters {
@@ -63,7 +63,7 @@ impl NatDatacenters {
     /// On timeout.
     pub fn wait_until_all_reachable(&self) {
         for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))) {
-            until(AGENT_TIMEOUT, Self::NAMES[to], || self.reaches(from, to).then_some(()));
+            poll_until(AGENT_TIMEOUT, Self::NAMES[to], || self.reaches(from, to).then_some(()));
         }
     }
 }

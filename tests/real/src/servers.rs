@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::address::unique_address;
 use crate::agent::AGENT_TIMEOUT;
-use crate::pool::until;
+use crate::pool::poll_until;
 use crate::tools::{expect_success, installed_command};
 
 /// A process that listens on loopback.
@@ -53,7 +53,7 @@ impl Server {
         let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let process = process.unwrap_or_else(|error| panic!("{command:?}: {error}; run tests/setup first"));
         let server = Server { address, process, folder };
-        until(AGENT_TIMEOUT, "server that accepts", || TcpStream::connect(address).ok());
+        poll_until(AGENT_TIMEOUT, "server that accepts", || TcpStream::connect(address).ok());
         server
     }
 
@@ -64,7 +64,7 @@ impl Server {
 }
 
 /// Starts a Redis server with a password.
-pub fn redis(password: &str) -> Server {
+pub fn start_redis(password: &str) -> Server {
     Server::start(|folder, address| {
         let mut command = installed_command("redis-server");
         command.args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string(), "--save", ""]);
@@ -74,7 +74,7 @@ pub fn redis(password: &str) -> Server {
 }
 
 /// Starts a Mosquitto broker that accepts the user `edge` with the password `secret`.
-pub fn mosquitto() -> Server {
+pub fn start_mosquitto() -> Server {
     Server::start(|folder, address| {
         let passwords = folder.join("passwords");
         let made =
@@ -100,7 +100,7 @@ pub fn nginx_paths(directory: &Path) -> String {
 }
 
 /// Starts `openssl s_server` with these extra arguments and a self-signed certificate that is valid for `days`.
-pub fn tls(days: u32, arguments: &[&str]) -> Server {
+pub fn start_tls_server(days: u32, arguments: &[&str]) -> Server {
     Server::start(|folder, address| {
         let (key, certificate) = (folder.join("key.pem"), folder.join("cert.pem"));
         let mut make = installed_command("openssl");
@@ -142,7 +142,7 @@ pub fn random_bytes_server() -> SocketAddr {
 
 /// Starts a Modbus TCP device. The holding registers contain `holding`, starting at 0, and every input register is 7.
 /// Reads past the holding registers fail as the standard specifies.
-pub fn modbus(holding: Vec<u16>) -> SocketAddr {
+pub fn start_modbus_device(holding: Vec<u16>) -> SocketAddr {
     mock_server(move |mut stream| {
         let mut request = [0; 12];
         while stream.read_exact(&mut request).is_ok() {
@@ -171,7 +171,7 @@ pub fn modbus(holding: Vec<u16>) -> SocketAddr {
 }
 
 /// Starts an HTTP server that responds to every request with this status line and body.
-pub fn http(status: &'static str, body: &'static str) -> SocketAddr {
+pub fn start_fixed_http_server(status: &'static str, body: &'static str) -> SocketAddr {
     mock_server(move |mut stream| {
         let mut head = [0; 4096];
         if stream.read(&mut head).is_ok_and(|read| read > 0) {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::agent::{Agent, Binary, config_file};
+use crate::agent::{Agent, Binary, write_config_file};
 use crate::tools::{installed_command, peers_dir, tools_dir};
 
 /// The secret of the management token in ACL stories.
@@ -30,7 +30,7 @@ pub enum Story {
 }
 
 /// Runs a Go program against the client source that `get-consul --go` unpacks.
-fn go(program: &Path) -> Command {
+fn go_run_command(program: &Path) -> Command {
     let mut command = installed_command("go");
     command.arg("run").arg(program).env("GOPATH", peers_dir().join("go/usr/share/gocode"));
     command.env("GO111MODULE", "off").env("CGO_ENABLED", "0");
@@ -56,7 +56,7 @@ impl Story {
             Story::PythonAccess | Story::PyConsulAccess => python("access.py"),
             Story::Npm => of("node".into(), "story.mjs"),
             Story::NpmAccess => of("node".into(), "access.mjs"),
-            Story::Go => go(&clients.join("go/story.go")),
+            Story::Go => go_run_command(&clients.join("go/story.go")),
         };
         if self == Story::PyConsulAccess {
             command.env("PYTHONPATH", tools.join("py-consul"));
@@ -90,7 +90,7 @@ impl Story {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let agent = Agent::start(
             binary,
-            &["-dev", &format!("-config-file={}", config_file(folder.path(), "story.json", &self.config()))],
+            &["-dev", &format!("-config-file={}", write_config_file(folder.path(), "story.json", &self.config()))],
         );
         let output = self.command(agent.address).output().expect("the client can be started: run tests/setup");
         let transcript = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -17,7 +17,7 @@ pub fn peers_dir() -> PathBuf {
 }
 
 /// The link or wrapper that `tests/setup` creates for a program of `tests/programs.txt`.
-pub fn tool(program: &str) -> PathBuf {
+pub fn installed_tool_path(program: &str) -> PathBuf {
     tools_dir().join("bin").join(program)
 }
 

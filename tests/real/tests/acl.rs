@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::cases;
 use real::command_case::CliHarness;
 use real::http::{Connection, Response};
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::installed_command;
 use serde_json::{Value, json};
 
 /// The secret of the bootstrap token.
-const MASTER: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
+const BOOTSTRAP_SECRET: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
 
 fn send(address: Ipv4Addr, method: &str, path: &str, body: &str) -> Response {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
@@ -32,9 +32,9 @@ fn with_token_param(token: &str, path: &str) -> String {
 fn default_deny_argument(folder: &Path) -> String {
     let config = json!({
         "ports": {"grpc": -1}, "primary_datacenter": "dc1",
-        "acl": {"enabled": true, "default_policy": "deny", "token_ttl": "1ms", "tokens": {"master": MASTER, "agent": MASTER}},
+        "acl": {"enabled": true, "default_policy": "deny", "token_ttl": "1ms", "tokens": {"master": BOOTSTRAP_SECRET, "agent": BOOTSTRAP_SECRET}},
     });
-    format!("-config-file={}", config_file(folder, "acl.json", &config.to_string()))
+    format!("-config-file={}", write_config_file(folder, "acl.json", &config.to_string()))
 }
 
 /// Starts a default-deny agent, and waits until its bootstrap token works and its node is in the catalog.
@@ -51,7 +51,7 @@ fn wait_until_in_catalog(agent: Agent) -> Agent {
     let mut index = "0".to_owned();
     loop {
         // Until the token exists, the response is empty and its index is meaningless.
-        let path = with_token_param(MASTER, &format!("/v1/catalog/node/n1?wait=1s&index={index}"));
+        let path = with_token_param(BOOTSTRAP_SECRET, &format!("/v1/catalog/node/n1?wait=1s&index={index}"));
         let response = send(agent.address, "GET", &path, "");
         if response.status == 200 && response.text().contains("consul-network-segment") {
             return agent;
@@ -65,7 +65,8 @@ fn replay_acl_stories(binary: Binary) {
     for file in cases::files("acl", "json") {
         let agent = start(binary, &[]);
         let tell = async |request: cases::http::Request| {
-            let (path, body) = (request.path.replace("MASTER", MASTER), String::from_utf8_lossy(&request.body));
+            let (path, body) =
+                (request.path.replace("MASTER", BOOTSTRAP_SECRET), String::from_utf8_lossy(&request.body));
             send(agent.address, &request.method, &path, &body)
         };
         differences.extend(cases::expect_ready(cases::http::replay(&file, tell)));
@@ -77,7 +78,8 @@ fn replay_acl_stories(binary: Binary) {
 fn replay_acl_cli_cases(program: Binary, binary: Binary) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let agent = start(binary, &[]);
-    let mut bench = CliHarness::new(program, agent.address, folder.path()).with_variable("CONSUL_HTTP_TOKEN", MASTER);
+    let mut bench =
+        CliHarness::new(program, agent.address, folder.path()).with_variable("CONSUL_HTTP_TOKEN", BOOTSTRAP_SECRET);
     for file in cases::files("acl", "txt").into_iter().filter(|file| file.ends_with("cli.txt")) {
         let (differences, recorded) = bench.replay(&fs::read_to_string(&file).expect("cases are text"));
         if binary == Binary::Consul && env::var_os("RECORD").is_some() {
@@ -108,7 +110,7 @@ fn format_matrix_response(response: &Response) -> String {
     format!("{status} {}", shown.join(" ")).trim_end().to_owned()
 }
 
-fn file(name: &str) -> PathBuf {
+fn acl_case_file(name: &str) -> PathBuf {
     cases::files("acl", "txt").into_iter().find(|file| file.ends_with(name)).expect("it is there")
 }
 
@@ -130,9 +132,9 @@ fn create_test_tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
     ];
     let made = sets.map(|(name, rules)| {
         let policy = json!({"Name": name, "Rules": rules}).to_string();
-        assert_eq!(send(address, "PUT", &with_token_param(MASTER, "/v1/acl/policy"), &policy).status, 200);
+        assert_eq!(send(address, "PUT", &with_token_param(BOOTSTRAP_SECRET, "/v1/acl/policy"), &policy).status, 200);
         let token = json!({"Policies": [{"Name": name}]}).to_string();
-        let token = send(address, "PUT", &with_token_param(MASTER, "/v1/acl/token"), &token).text();
+        let token = send(address, "PUT", &with_token_param(BOOTSTRAP_SECRET, "/v1/acl/token"), &token).text();
         let token: Value = serde_json::from_str(&token).expect("a token");
         (name, token["SecretID"].as_str().expect("a secret").to_owned())
     });
@@ -166,7 +168,7 @@ impl MatrixTarget {
 /// file re-recorded with this agent's responses.
 fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
     let MatrixTarget { binary, world, by: (address, parameter), tokens } = asked;
-    let text = fs::read_to_string(file(name)).expect("the matrix is text");
+    let text = fs::read_to_string(acl_case_file(name)).expect("the matrix is text");
     let (mut differences, mut count, mut recorded) = (Vec::new(), 0, String::new());
     for block in text.split("\n\n") {
         let mut kept: BTreeMap<String, String> = BTreeMap::new();
@@ -197,7 +199,7 @@ fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) 
             continue;
         }
         let Some(request) = request.first() else {
-            before.iter().for_each(|line| assert!(run(line, MASTER, *world, "").status < 300, "{line}"));
+            before.iter().for_each(|line| assert!(run(line, BOOTSTRAP_SECRET, *world, "").status < 300, "{line}"));
             recorded.push('\n');
             continue;
         };
@@ -208,7 +210,7 @@ fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) 
                 recorded.push_str(&format!("  {name:<6}-\n"));
                 continue;
             }
-            before.iter().for_each(|line| assert!(run(line, MASTER, *world, "").status < 300, "{line}"));
+            before.iter().for_each(|line| assert!(run(line, BOOTSTRAP_SECRET, *world, "").status < 300, "{line}"));
             let got = format_matrix_response(&run(request, token, *address, parameter));
             let (theirs, ours) = match expected.and_then(|line| line.split_once(" ~ ")) {
                 Some((theirs, ours)) => (Some(theirs), Some(ours)),
@@ -237,7 +239,7 @@ fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) 
 fn compare(name: &str, asked: &MatrixTarget) {
     let (differences, _, recorded) = run_matrix(name, asked);
     if env::var_os("RECORD").is_some() {
-        return fs::write(file(name), recorded).expect("the tree is writable");
+        return fs::write(acl_case_file(name), recorded).expect("the tree is writable");
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
@@ -247,7 +249,7 @@ fn lictor_enforces_acls_as_recorded() {
     let agent = start(Binary::Lictor, &[]);
     let (differences, count, _) = run_matrix("matrix.txt", &MatrixTarget::single_agent(Binary::Lictor, &agent));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
-    let text = fs::read_to_string(file("matrix.txt")).expect("the matrix is text");
+    let text = fs::read_to_string(acl_case_file("matrix.txt")).expect("the matrix is text");
     let on_purpose = text.lines().filter(|line| line.contains(" ~ ")).count();
     assert!(on_purpose * 100 <= count, "{on_purpose} of {count} answers differ from Consul's");
 }
@@ -305,7 +307,7 @@ fn a_client_agent_uses_cached_tokens_while_servers_are_down() {
     let (server, client) = start_server_and_client(folder.path());
     let [seen, never_seen] = [(); 2].map(|()| {
         let token = json!({"ServiceIdentities": [{"ServiceName": "web"}]}).to_string();
-        let token = send(server.address, "PUT", &with_token_param(MASTER, "/v1/acl/token"), &token).text();
+        let token = send(server.address, "PUT", &with_token_param(BOOTSTRAP_SECRET, "/v1/acl/token"), &token).text();
         let token: Value = serde_json::from_str(&token).expect("a token");
         token["SecretID"].as_str().expect("a secret").to_owned()
     });
@@ -314,7 +316,7 @@ fn a_client_agent_uses_cached_tokens_while_servers_are_down() {
         send(client.address, "PUT", &with_token_param(&seen, "/v1/agent/service/register"), &body).status
     };
     assert_eq!((register("web"), register("db")), (200, 403));
-    until(AGENT_TIMEOUT, "the service in the catalog", || {
+    poll_until(AGENT_TIMEOUT, "the service in the catalog", || {
         let found = send(server.address, "GET", &with_token_param(&seen, "/v1/catalog/service/web"), "").text();
         found.contains("\"n1\"").then_some(())
     });
@@ -330,11 +332,11 @@ fn a_client_agent_uses_cached_tokens_while_servers_are_down() {
 #[test]
 fn anonymous_requests_to_a_remote_datacenter_are_subject_to_acls() {
     let hub = start(Binary::Lictor, &[]);
-    let (invited, line) = hub.command(&["invite", "-wan", &format!("-token={MASTER}")]);
+    let (invited, line) = hub.command(&["invite", "-wan", &format!("-token={BOOTSTRAP_SECRET}")]);
     assert!(invited, "{line}");
     let line = line.lines().next().expect("it prints the invitation");
     let far = start(Binary::Lictor, &["-datacenter=far", "-retry-join-wan", line]);
-    until(AGENT_TIMEOUT, "the other datacenter", || {
+    poll_until(AGENT_TIMEOUT, "the other datacenter", || {
         let known = send(hub.address, "GET", "/v1/catalog/datacenters", "").text();
         known.contains("far").then_some(())
     });
@@ -359,22 +361,26 @@ fn dns_uses_the_permissions_of_the_dns_token() {
     let answers = || [["web.service.consul", "A"], ["n1.node.consul", "A"], ["7.0.0.10.in-addr.arpa", "PTR"]].map(ask);
     let service = r#"{"Name": "web", "Address": "10.0.0.7"}"#;
     assert_eq!(
-        send(agent.address, "PUT", &with_token_param(MASTER, "/v1/agent/service/register"), service).status,
+        send(agent.address, "PUT", &with_token_param(BOOTSTRAP_SECRET, "/v1/agent/service/register"), service).status,
         200
     );
     assert_eq!(answers(), ["", "", ""]);
     let token = json!({"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}).to_string();
-    let token: Value =
-        serde_json::from_str(&send(agent.address, "PUT", &with_token_param(MASTER, "/v1/acl/token"), &token).text())
-            .expect("a token");
+    let token: Value = serde_json::from_str(
+        &send(agent.address, "PUT", &with_token_param(BOOTSTRAP_SECRET, "/v1/acl/token"), &token).text(),
+    )
+    .expect("a token");
     // A prepared query with its own token runs with that token.
     for (name, token, expected) in [("shown", &token["SecretID"], "10.0.0.7"), ("hidden", &json!(""), "")] {
         let query = json!({"Name": name, "Token": token, "Service": {"Service": "web"}}).to_string();
-        assert_eq!(send(agent.address, "POST", &with_token_param(MASTER, "/v1/query"), &query).status, 200);
+        assert_eq!(send(agent.address, "POST", &with_token_param(BOOTSTRAP_SECRET, "/v1/query"), &query).status, 200);
         assert_eq!(ask([&format!("{name}.query.consul"), "A"]), expected);
     }
     let token = json!({"Token": token["SecretID"]}).to_string();
-    assert_eq!(send(agent.address, "PUT", &with_token_param(MASTER, "/v1/agent/token/dns"), &token).status, 200);
+    assert_eq!(
+        send(agent.address, "PUT", &with_token_param(BOOTSTRAP_SECRET, "/v1/agent/token/dns"), &token).status,
+        200
+    );
     assert_eq!(answers(), ["10.0.0.7", &agent.address.to_string(), "web.service.dc1.consul."]);
 }
 

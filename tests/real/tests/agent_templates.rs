@@ -8,12 +8,12 @@ use std::process::{Child, Command};
 use std::thread;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
-use real::plugins::component;
-use real::pool::until;
+use real::plugins::built_component_path;
+use real::pool::poll_until;
 use real::servers::nginx_paths;
-use real::tools::{installed_command, tool};
+use real::tools::{installed_command, installed_tool_path};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ fn put(agent: &Agent, path: &str, body: &[u8]) {
 }
 
 fn wait_for(file: &Path, text: &str) {
-    until(AGENT_TIMEOUT, &format!("{text:?} in {}", file.display()), || {
+    poll_until(AGENT_TIMEOUT, &format!("{text:?} in {}", file.display()), || {
         fs::read_to_string(file).is_ok_and(|found| found == text).then_some(())
     });
 }
@@ -43,10 +43,12 @@ fn the_agent_renders_a_template_and_reports_its_status() {
             "template {{\n  contents = \"{{{{ key \\\"colour\\\" }}}}\"\n  destination = \"{shown}/colour\"\n  command = \"echo changed >>{shown}/log\"\n}}\n{more}"
         )
     };
-    let config = config_file(folder, "agent.hcl", &text(""));
+    let config = write_config_file(folder, "agent.hcl", &text(""));
     let agent = start(&config, &[]);
     let states = || get(agent.address, "/v1/agent/templates");
-    until(AGENT_TIMEOUT, "what it waits for", || (states()[0]["WaitsFor"] == json!(["kv.get(colour)"])).then_some(()));
+    poll_until(AGENT_TIMEOUT, "what it waits for", || {
+        (states()[0]["WaitsFor"] == json!(["kv.get(colour)"])).then_some(())
+    });
     put(&agent, "/v1/kv/colour", b"red");
     wait_for(&folder.join("colour"), "red");
     wait_for(&folder.join("log"), "changed\n");
@@ -58,9 +60,9 @@ fn the_agent_renders_a_template_and_reports_its_status() {
     assert!(state["Changed"].as_str().is_some_and(|at| at.len() == 24), "{state}");
 
     let broken = "template {\n  contents = \"{{ \\\"x\\\" | parseInt }}\"\n  destination = \"/nowhere/never\"\n}\n";
-    config_file(folder, "agent.hcl", &text(broken));
+    write_config_file(folder, "agent.hcl", &text(broken));
     agent.signal(Signal::HUP);
-    until(AGENT_TIMEOUT, "the mistake of the second template", || {
+    poll_until(AGENT_TIMEOUT, "the mistake of the second template", || {
         states()[1]["Error"].as_str().is_some_and(|error| error.contains("error calling parseInt")).then_some(())
     });
     put(&agent, "/v1/kv/colour", b"green");
@@ -76,16 +78,16 @@ fn reload_rereads_template_files_and_a_bad_template_does_not_block_others() {
     let template = |name: &str| {
         format!("template {{\n  source = \"{shown}/{name}.ctmpl\"\n  destination = \"{shown}/{name}\"\n}}\n")
     };
-    config_file(folder, "a.ctmpl", "{{ nope }}");
-    config_file(folder, "b.ctmpl", "one");
-    let agent = start(&config_file(folder, "agent.hcl", &["a", "b", "c"].map(template).concat()), &[]);
+    write_config_file(folder, "a.ctmpl", "{{ nope }}");
+    write_config_file(folder, "b.ctmpl", "one");
+    let agent = start(&write_config_file(folder, "agent.hcl", &["a", "b", "c"].map(template).concat()), &[]);
     wait_for(&folder.join("b"), "one");
     let error = |place: usize| get(agent.address, "/v1/agent/templates")[place]["Error"].to_string();
-    until(AGENT_TIMEOUT, "both mistakes", || {
+    poll_until(AGENT_TIMEOUT, "both mistakes", || {
         (error(0).contains("function \\\"nope\\\" not defined") && error(2).contains("no such file")).then_some(())
     });
-    config_file(folder, "a.ctmpl", "mended");
-    config_file(folder, "b.ctmpl", "two");
+    write_config_file(folder, "a.ctmpl", "mended");
+    write_config_file(folder, "b.ctmpl", "two");
     agent.signal(Signal::HUP);
     wait_for(&folder.join("a"), "mended");
     wait_for(&folder.join("b"), "two");
@@ -116,7 +118,7 @@ fn a_group_rolls_back_when_its_reload_fails() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let shown = folder.display();
-    let config = config_file(
+    let config = write_config_file(
         folder,
         "agent.hcl",
         &group_config(folder, &format!("cat {shown}/c >>{shown}/log; ! grep -q broken {shown}/c")),
@@ -124,32 +126,34 @@ fn a_group_rolls_back_when_its_reload_fails() {
     let agent = start(&config, &[]);
     let error = || get(agent.address, "/v1/agent/templates")[0]["Error"].as_str().unwrap_or_default().to_owned();
     put(&agent, "/v1/kv/release", b"1;");
-    until(AGENT_TIMEOUT, "the first release", || {
+    poll_until(AGENT_TIMEOUT, "the first release", || {
         (read_group_files(folder) == expected_group_files("1;")).then_some(())
     });
     put(&agent, "/v1/kv/release", b"bad;");
-    until(AGENT_TIMEOUT, "the refusal of the check", || {
+    poll_until(AGENT_TIMEOUT, "the refusal of the check", || {
         error().contains("check command \"! grep -q bad").then_some(())
     });
     assert_eq!(read_group_files(folder), expected_group_files("1;"));
     put(&agent, "/v1/kv/release", b"broken;");
-    until(AGENT_TIMEOUT, "the failed reload", || error().contains("restored the previous files").then_some(()));
+    poll_until(AGENT_TIMEOUT, "the failed reload", || error().contains("restored the previous files").then_some(()));
     assert_eq!(read_group_files(folder), expected_group_files("1;"));
     // The reload command ran with the new files, and again after the rollback.
     wait_for(&folder.join("log"), "1;broken;1;");
     put(&agent, "/v1/kv/release", b"2;");
-    until(AGENT_TIMEOUT, "the next release", || (read_group_files(folder) == expected_group_files("2;")).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the next release", || {
+        (read_group_files(folder) == expected_group_files("2;")).then_some(())
+    });
     // The directory holds the group's three files, the log and the configuration.
     let count = || fs::read_dir(folder).expect("it is there").count();
-    until(AGENT_TIMEOUT, "nothing else in the folder", || (count() == 5).then_some(()));
-    until(AGENT_TIMEOUT, "a status without the error", || error().is_empty().then_some(()));
+    poll_until(AGENT_TIMEOUT, "nothing else in the folder", || (count() == 5).then_some(()));
+    poll_until(AGENT_TIMEOUT, "a status without the error", || error().is_empty().then_some(()));
 }
 
 #[test]
 fn a_group_is_consistent_after_kills_at_any_moment() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    let config = config_file(folder, "agent.hcl", &group_config(folder, "sleep 0.01"));
+    let config = write_config_file(folder, "agent.hcl", &group_config(folder, "sleep 0.01"));
     let data = format!("-data-dir={}", folder.join("data").display());
     let mut release = 0;
     for round in 0..8_u64 {
@@ -170,10 +174,10 @@ fn a_group_is_consistent_after_kills_at_any_moment() {
     let mut agent =
         Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-node=n1", &data, &format!("-config-file={config}")]);
     agent.wait_for_leadership();
-    until(AGENT_TIMEOUT, "the last release", || {
+    poll_until(AGENT_TIMEOUT, "the last release", || {
         (read_group_files(folder) == expected_group_files(&format!("{release};"))).then_some(())
     });
-    until(AGENT_TIMEOUT, "nothing that is left", || {
+    poll_until(AGENT_TIMEOUT, "nothing that is left", || {
         let names = fs::read_dir(folder).expect("it is there").flatten().map(|entry| entry.file_name());
         (!names.into_iter().any(|name| name.to_string_lossy().ends_with("template-group"))).then_some(())
     });
@@ -198,7 +202,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
           destination = "{shown}/others/{{{{ .Value }}}}"
         }}"#
     );
-    let config = config_file(folder, "agent.hcl", &text);
+    let config = write_config_file(folder, "agent.hcl", &text);
     let names = || {
         let all = fs::read_dir(folder.join("sites")).into_iter().flatten().flatten();
         let mut names: Vec<String> = all.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
@@ -207,7 +211,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
         names
     };
     let wait_for_names =
-        |expected: &[&str]| until(AGENT_TIMEOUT, &format!("{expected:?}"), || (names() == expected).then_some(()));
+        |expected: &[&str]| poll_until(AGENT_TIMEOUT, &format!("{expected:?}"), || (names() == expected).then_some(()));
     {
         let agent = start(&config, &[]);
         put(&agent, "/v1/kv/sites/a", b"1");
@@ -220,7 +224,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
         wait_for(&folder.join("log"), "a.conf\na.conf\nb.conf\nb.conf\n");
         // An element's name cannot escape the directory.
         put(&agent, "/v1/kv/sites/b", b"../outside");
-        until(AGENT_TIMEOUT, "a refusal", || {
+        poll_until(AGENT_TIMEOUT, "a refusal", || {
             let states = get(agent.address, "/v1/agent/templates");
             states[1]["Error"]
                 .as_str()
@@ -251,7 +255,7 @@ fn a_group_waits_while_its_reload_limit_is_reached() {
           template_group = "web"
         }}"#
     );
-    let agent = start(&config_file(folder, "agent.hcl", &text), &[]);
+    let agent = start(&write_config_file(folder, "agent.hcl", &text), &[]);
     // Simulate another agent that is reloading.
     let session = request(agent.address, "PUT", "/v1/session/create", br#"{"Name": "other"}"#).text();
     let session: Value = serde_json::from_str(&session).expect("an id");
@@ -259,7 +263,7 @@ fn a_group_waits_while_its_reload_limit_is_reached() {
     let lock = |verb: &str| put(&agent, &format!("/v1/kv/lictor/reload/web/.lock?{verb}={id}&flags={LOCK_FLAGS}"), b"");
     lock("acquire");
     put(&agent, "/v1/kv/release", b"1");
-    until(AGENT_TIMEOUT, "the agent to ask for its turn", || {
+    poll_until(AGENT_TIMEOUT, "the agent to ask for its turn", || {
         let sessions = get(agent.address, "/v1/session/list");
         sessions.as_array()?.iter().any(|session| session["Name"] == "reload of group web").then_some(())
     });
@@ -268,7 +272,7 @@ fn a_group_waits_while_its_reload_limit_is_reached() {
     put(&agent, "/v1/kv/release", b"2");
     lock("release");
     wait_for(&folder.join("release"), "2");
-    until(AGENT_TIMEOUT, "the end of its turn", || {
+    poll_until(AGENT_TIMEOUT, "the end of its turn", || {
         let sessions = get(agent.address, "/v1/session/list");
         (sessions.as_array()?.len() == 1).then_some(())
     });
@@ -316,7 +320,7 @@ impl Drop for Daemon {
 
 /// Polls until 20 consecutive requests are served by exactly these instances.
 fn wait_for_instances(address: SocketAddr, expected: &[&str]) {
-    until(AGENT_TIMEOUT, &format!("{expected:?} behind {address}"), || {
+    poll_until(AGENT_TIMEOUT, &format!("{expected:?} behind {address}"), || {
         let mut answers: Vec<String> = (0..20)
             .map(|_| {
                 let ran = Command::new("curl").args(["-s", "-m", "5", &format!("http://{address}/")]).output();
@@ -338,7 +342,10 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
         serve_instance_name(address, port, name);
     }
     let plugin = |name: &str| {
-        format!("plugin {name:?} {{ path = {:?} limits {{ cpu = \"2s\" wall = \"5s\" }} }}\n", component(name))
+        format!(
+            "plugin {name:?} {{ path = {:?} limits {{ cpu = \"2s\" wall = \"5s\" }} }}\n",
+            built_component_path(name)
+        )
     };
     let template = |name: &str, destination: &str, reload: &str| {
         format!(
@@ -347,25 +354,25 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     };
     let nginx_reload = format!(
         "test ! -e {shown}/nginx.pid || '{}' -e stderr -c {shown}/nginx.conf -s reload",
-        tool("nginx").display()
+        installed_tool_path("nginx").display()
     );
     let haproxy = format!(
         "defaults\n    mode http\n    timeout connect 1s\n    timeout client 5s\n    timeout server 5s\nfrontend all\n    bind {address}:8081\n    default_backend web\n"
     );
-    let haproxy = config_file(folder, "haproxy.cfg", &haproxy);
+    let haproxy = write_config_file(folder, "haproxy.cfg", &haproxy);
     // HAProxy ignores SIGUSR2 while it is reloading. This command returns only when the new process runs.
     let haproxy_reload = format!(
         "'{}' -D -p {shown}/haproxy.pid -f {haproxy} -f {shown}/backends.cfg -sf $(cat {shown}/haproxy.pid)",
-        tool("haproxy").display()
+        installed_tool_path("haproxy").display()
     );
-    let _haproxy = Daemon(config_file(folder, "haproxy.pid", ""));
+    let _haproxy = Daemon(write_config_file(folder, "haproxy.pid", ""));
     let config = [
         plugin("nginx-upstreams"),
         plugin("haproxy-backends"),
         template("nginx-upstreams", "upstreams.conf", &nginx_reload),
         template("haproxy-backends", "backends.cfg", &haproxy_reload),
     ];
-    let config = config_file(folder, "agent.hcl", &config.concat());
+    let config = write_config_file(folder, "agent.hcl", &config.concat());
     let agent = start(&config, &[]);
     let register = |name: &str, port: u16| {
         let service = json!({"ID": name, "Name": "web", "Address": address.to_string(), "Port": port});
@@ -373,7 +380,7 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     };
     register("one", 9001);
     for file in ["upstreams.conf", "backends.cfg"] {
-        until(AGENT_TIMEOUT, file, || {
+        poll_until(AGENT_TIMEOUT, file, || {
             fs::read_to_string(folder.join(file)).is_ok_and(|text| text.contains("9001")).then_some(())
         });
     }
@@ -381,7 +388,7 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     let nginx = format!(
         "daemon off;\npid {shown}/nginx.pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/upstreams.conf; server {{ listen {address}:8080; location / {{ proxy_pass http://web; }} }} }}\n"
     );
-    let nginx = config_file(folder, "nginx.conf", &nginx);
+    let nginx = write_config_file(folder, "nginx.conf", &nginx);
     let _nginx =
         Proxy(installed_command("nginx").args(["-e", "stderr", "-c", &nginx]).spawn().expect("run tests/setup first"));
     let proxies = [8080, 8081].map(|port| SocketAddr::from((address, port)));

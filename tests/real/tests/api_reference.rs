@@ -3,10 +3,10 @@
 use std::net::Ipv4Addr;
 use std::{fs, thread};
 
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::cases;
 use real::http::{Connection, Response, get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::installed_command;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ fn start(more: &[&str]) -> Agent {
     let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#);
     let mut agent = Agent::start(Binary::Lictor, &[&["-dev", "-node=n1", &acl], more].concat());
     agent.wait_for_leadership();
-    until(AGENT_TIMEOUT, "the node's registration", || {
+    poll_until(AGENT_TIMEOUT, "the node's registration", || {
         let node = request(agent.address, "GET", "/v1/health/service/consul", b"").text();
         (node.contains("serfHealth") && node.contains("consul-network-segment")).then_some(())
     });
@@ -103,7 +103,7 @@ fn a_filtered_service_list_query_unblocks_when_only_metadata_changes() {
         |line: &str| line.split_once("queries_blocking ").is_some_and(|(_, n)| n.parse().is_ok_and(|n: u32| n > 0));
     let second = thread::scope(|scope| {
         let second = scope.spawn(|| send(address, &blocking));
-        until(AGENT_TIMEOUT, "the blocking query", || {
+        poll_until(AGENT_TIMEOUT, "the blocking query", || {
             let metrics = send(address, "GET agent/metrics?format=prometheus").text();
             let is_blocking = metrics.lines().any(is_positive);
             (is_blocking || second.is_finished()).then_some(())
@@ -118,15 +118,15 @@ fn a_filtered_service_list_query_unblocks_when_only_metadata_changes() {
 fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
     let folder = tempfile::tempdir().unwrap();
     let ports = r#"ports = [{ name = "http" port = 80 }, { name = "grpc" port = 9000 default = true }]"#;
-    let web = config_file(folder.path(), "web.hcl", &format!(r#"service {{ name = "web" {ports} }}"#));
-    let db = config_file(folder.path(), "db.hcl", r#"service { name = "db" socket_path = "/run/db.sock" }"#);
+    let web = write_config_file(folder.path(), "web.hcl", &format!(r#"service {{ name = "web" {ports} }}"#));
+    let db = write_config_file(folder.path(), "db.hcl", r#"service { name = "db" socket_path = "/run/db.sock" }"#);
     let api = r#"service { name = "api" ports { name = "a" port = 1 } }"#;
-    let api = config_file(folder.path(), "api.hcl", api);
+    let api = write_config_file(folder.path(), "api.hcl", api);
     let agent = start(&[&format!("-config-file={web}")]);
     let (is_registered, output) = agent.command(&["services", "register", &db, &api]);
     assert!(is_registered, "{output}");
     let instance = |name: &str| {
-        until(AGENT_TIMEOUT, name, || get(agent.address, &format!("/v1/catalog/service/{name}")).get(0).cloned())
+        poll_until(AGENT_TIMEOUT, name, || get(agent.address, &format!("/v1/catalog/service/{name}")).get(0).cloned())
     };
     assert_eq!(instance("web")["ServicePorts"][0], json!({"Name": "http", "Port": 80, "Default": false}));
     assert_eq!(instance("api")["ServicePorts"], json!([{"Name": "a", "Port": 1, "Default": true}]));

@@ -9,7 +9,7 @@ use std::thread;
 use real::agent::{AGENT_TIMEOUT, Binary};
 use real::http::{Connection, Response};
 use real::namespaces::{Host, Network};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -72,7 +72,7 @@ fn plug_in(host: &Host) {
 }
 
 fn wait_until_writable(device: &Device, address: impl Into<SocketAddr> + Copy) {
-    until(AGENT_TIMEOUT, "write", || {
+    poll_until(AGENT_TIMEOUT, "write", || {
         let answer = device.ask(address, "PUT", "/v1/kv/a").ok()?;
         (answer.text().trim_end() == "true").then_some(())
     });
@@ -89,10 +89,10 @@ fn assert_boots_without_network(arguments: &[&str]) {
     plug_in(host);
 
     let expected = format!("{}:8300", host.address);
-    until(AGENT_TIMEOUT, "leader at the new address", || {
+    poll_until(AGENT_TIMEOUT, "leader at the new address", || {
         (device.get("/v1/status/leader")? == expected.as_str()).then_some(())
     });
-    until(AGENT_TIMEOUT, "catalog with the new address", || {
+    poll_until(AGENT_TIMEOUT, "catalog with the new address", || {
         let nodes = device.get("/v1/catalog/nodes")?;
         (nodes[0]["Address"] == host.address.to_string().as_str()).then_some(())
     });
@@ -119,12 +119,12 @@ fn a_device_with_a_link_local_address_joins_once_it_gets_a_routable_address() {
     let server = Device::boot(other, &["-node=server", "-server", "-bootstrap"]);
     let join = format!("-retry-join={}", other.address);
     let device = Device::boot(host, &["-node=device", "-retry-interval=1s", &join]);
-    until(AGENT_TIMEOUT, "agent that answers", || device.get("/v1/agent/self"));
+    poll_until(AGENT_TIMEOUT, "agent that answers", || device.get("/v1/agent/self"));
 
     ip(host, &format!("address add {}/24 dev eth0", host.address));
 
     let expected = host.address.to_string();
-    until(AGENT_TIMEOUT, "member at its new address", || {
+    poll_until(AGENT_TIMEOUT, "member at its new address", || {
         let members = server.get("/v1/agent/members")?;
         let is_there = |member: &Value| member["Name"] == "device" && member["Addr"] == expected.as_str();
         members.as_array()?.iter().any(is_there).then_some(())
@@ -150,7 +150,7 @@ fn localhost_is_served_over_ipv4_and_ipv6() {
     wait_until_writable(&device, (Ipv4Addr::LOCALHOST, 8500));
     wait_until_writable(&device, (Ipv6Addr::LOCALHOST, 8500));
     for address in [SocketAddr::from((Ipv4Addr::LOCALHOST, 8600)), (Ipv6Addr::LOCALHOST, 8600).into()] {
-        until(AGENT_TIMEOUT, "answer by DNS", || {
+        poll_until(AGENT_TIMEOUT, "answer by DNS", || {
             resolves_consul_service(device.host, address).ok().filter(|found| *found)
         });
     }

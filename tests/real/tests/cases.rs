@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::cases;
 use real::http::{Connection, Response};
 
@@ -78,7 +78,7 @@ fn replay_dns(binary: Binary, file: &Path) -> String {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let dns = cases::dns::config(&case).unwrap_or("{}");
     let config =
-        config_file(folder.path(), "dns.json", &format!(r#"{{"dns_config": {dns}, "ports": {{"grpc": -1}}}}"#));
+        write_config_file(folder.path(), "dns.json", &format!(r#"{{"dns_config": {dns}, "ports": {{"grpc": -1}}}}"#));
     let mut agent = Agent::start(binary, &["-dev", "-node=agent", &format!("-config-file={config}")]);
     agent.wait_for_leadership();
     let answered = cases::dns::with_actual_answers(&case, &mut SocketDnsTarget { address: agent.address });

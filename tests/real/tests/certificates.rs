@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use tempfile::TempDir;
 
 const EC: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
@@ -139,7 +139,7 @@ fn checks_use_the_agents_certificates_only_with_enable_agent_tls_for_checks() {
     );
     let agent = site.start("agent", &[], &[&files, &check]);
     let wait_for_output = |text: &str| {
-        until(AGENT_TIMEOUT, text, || {
+        poll_until(AGENT_TIMEOUT, text, || {
             get(agent.address, "/v1/agent/checks")["c"]["Output"].as_str()?.contains(text).then_some(())
         });
     };
@@ -184,14 +184,14 @@ fn an_auto_encrypt_client_renews_with_its_token_and_serves_https() {
         let client = start();
         server.wait_for_line("issued a certificate");
         site.write("roots.pem", &request(server.address, "GET", "/v1/connect/ca/roots?pem=true", b"").text());
-        until(AGENT_TIMEOUT, "HTTPS by ip_san", || site.curl(&client, "--cacert roots.pem").then_some(()));
+        poll_until(AGENT_TIMEOUT, "HTTPS by ip_san", || site.curl(&client, "--cacert roots.pem").then_some(()));
     }
 
     server.kill();
     let _client = start();
     let by_name =
         format!("--cacert roots.pem --resolve web.example.test:8501:{address} https://web.example.test:8501/");
-    until(AGENT_TIMEOUT, "HTTPS by dns_san without a server", || {
+    poll_until(AGENT_TIMEOUT, "HTTPS by dns_san without a server", || {
         site.run(Path::new("curl"), &format!("--noproxy * {by_name}")).0.then_some(())
     });
 }
@@ -226,11 +226,11 @@ fn a_server_without_a_leader_rejects_agents_without_a_certificate() {
     for (name, files) in [("files", site.tls_file_settings("ca", "server")), ("built-in", String::new())] {
         let mut server = site.start(name, &[], &["server = true bootstrap_expect = 2", VERIFY_HOSTNAME_CONFIG, &files]);
         let _plain = site.start(&format!("plain-{name}"), &[server.address], &[]);
-        until(AGENT_TIMEOUT, "rejection", || {
+        poll_until(AGENT_TIMEOUT, "rejection", || {
             server.output_lines().iter().any(|line| line.contains("presented no certificate")).then_some(())
         });
         if files.is_empty() {
-            until(AGENT_TIMEOUT, "remedy", || {
+            poll_until(AGENT_TIMEOUT, "remedy", || {
                 server.output_lines().iter().any(|line| line.contains("lictor invite -server")).then_some(())
             });
         }
@@ -257,13 +257,13 @@ fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
     let servers = start(VERIFY_HOSTNAME_CONFIG);
     servers.iter().for_each(wait_for_write);
     let mut plain = site.start("plain", &addresses, &[]);
-    until(AGENT_TIMEOUT, "rejection", || {
+    poll_until(AGENT_TIMEOUT, "rejection", || {
         plain.output_lines().iter().any(|line| line.contains("presented no certificate")).then_some(())
     });
 }
 
 fn wait_for_write(agent: &Agent) {
-    until(AGENT_TIMEOUT, "successful write", || {
+    poll_until(AGENT_TIMEOUT, "successful write", || {
         (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
     });
 }
@@ -284,7 +284,7 @@ impl Site {
     }
 
     fn write(&self, name: &str, text: &str) -> String {
-        config_file(self.0.path(), name, text)
+        write_config_file(self.0.path(), name, text)
     }
 
     fn run(&self, program: &Path, words: &str) -> (bool, String) {

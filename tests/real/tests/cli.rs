@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use real::address::unique_address;
-use real::agent::{Agent, Binary, config_file};
+use real::agent::{Agent, Binary, write_config_file};
 use real::command_case::CliHarness;
 use real::http::Connection;
 
-fn files() -> Vec<PathBuf> {
+fn cli_case_files() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/cli");
     let entries = fs::read_dir(folder).expect("the cases are there").map(|entry| entry.expect("readable").path());
     let mut files: Vec<PathBuf> = entries.filter(|path| path.extension().is_some_and(|kind| kind == "txt")).collect();
@@ -43,13 +43,13 @@ fn replay(binary: Binary) {
             "addresses": {{"http": "{address} unix://{}"}}}}"#,
         socket.display()
     );
-    let config = config_file(folder.path(), "agent.json", &config);
+    let config = write_config_file(folder.path(), "agent.json", &config);
     let mut agent = Agent::start_at(address, binary, &["-dev", &format!("-config-file={config}")]);
     agent.wait_for_leadership();
     wait_for_registration(address);
     let mut bench = CliHarness::new(binary, address, folder.path());
     let mut different = String::new();
-    for file in files() {
+    for file in cli_case_files() {
         let text = fs::read_to_string(&file).expect("cases are text");
         let (differences, recorded) = bench.replay(&text);
         if binary == Binary::Consul && env::var_os("RECORD").is_some() {
@@ -78,7 +78,7 @@ fn debug_captures_contain_no_secrets() {
     const SECRET: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
     let folder = tempfile::tempdir().expect("a temporary folder");
     let text = format!("acl {{ enabled = true\n tokens {{ initial_management = \"{SECRET}\" }} }}");
-    let config = format!("-config-file={}", config_file(folder.path(), "acl.hcl", &text));
+    let config = format!("-config-file={}", write_config_file(folder.path(), "acl.hcl", &text));
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config, "-log-level=trace"]);
     agent.wait_for_leadership();
     let output = folder.path().join("found");

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, get, get_until, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::readme::blocks;
 use real::tools::tools_dir;
 use rustix::process::Signal;
 use serde_json::Value;
 
-fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr], expect: usize) -> Agent {
-    let quick = config_file(folder, "quick.hcl", "performance { raft_multiplier = 1 }");
+fn start_server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr], expect: usize) -> Agent {
+    let quick = write_config_file(folder, "quick.hcl", "performance { raft_multiplier = 1 }");
     let data_dir = format!("-data-dir={}", folder.join(name).display());
     let mut arguments = vec![format!("-node={name}"), format!("-config-file={quick}"), data_dir];
     arguments.extend(["-server".to_owned(), format!("-bootstrap-expect={expect}"), "-retry-interval=1s".to_owned()]);
@@ -24,7 +24,7 @@ fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr], expe
     Agent::start_at(address, Binary::Lictor, &arguments)
 }
 
-fn client(folder: &Path, name: &str, seeds: &[Ipv4Addr]) -> Agent {
+fn start_client(folder: &Path, name: &str, seeds: &[Ipv4Addr]) -> Agent {
     start_client_with_join_flag("retry-join", folder, name, seeds)
 }
 
@@ -39,9 +39,9 @@ fn start_client_with_join_flag(flag: &str, folder: &Path, name: &str, seeds: &[I
 /// Starts a server and a client that has joined it.
 fn start_server_and_client(folder: &Path) -> (Agent, Agent) {
     let address = unique_address();
-    let mut server = server(folder, "s1", address, &[], 1);
+    let mut server = start_server(folder, "s1", address, &[], 1);
     server.wait_for_leadership();
-    let mut client = client(folder, "c1", &[address]);
+    let mut client = start_client(folder, "c1", &[address]);
     client.wait_for_line("Adding server");
     (server, client)
 }
@@ -144,12 +144,12 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let addresses = [unique_address(), unique_address(), unique_address()];
     let names = ["one", "two", "three"];
-    let start = |place: usize| server(folder.path(), names[place], addresses[place], &addresses, 3);
+    let start = |place: usize| start_server(folder.path(), names[place], addresses[place], &addresses, 3);
     let mut servers: Vec<Agent> = (0..3).map(start).collect();
     for server in &mut servers {
         server.wait_for_line("New leader elected");
     }
-    let mut client = client(folder.path(), "c1", &addresses);
+    let mut client = start_client(folder.path(), "c1", &addresses);
     client.wait_for_line("Adding server");
 
     let address = client.address;
@@ -167,7 +167,7 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
         count
     });
     let is_written = || (request(address, "GET", "/v1/kv/count", b"").status == 200).then_some(());
-    until(AGENT_TIMEOUT, "first write", is_written);
+    poll_until(AGENT_TIMEOUT, "first write", is_written);
     let mut restarted = Vec::new();
     for (place, server) in servers.into_iter().enumerate() {
         server.signal(Signal::TERM);
@@ -187,7 +187,7 @@ fn no_request_through_a_client_fails_while_every_server_is_restarted() {
 /// Waits until the server's health response for a service satisfies `wanted`, and returns the response.
 fn wait_for_service_health(server: &Agent, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let path = format!("/v1/health/service/{name}?stale");
-    until(AGENT_TIMEOUT, "service as it should be", || {
+    poll_until(AGENT_TIMEOUT, "service as it should be", || {
         let answer = request(server.address, "GET", &path, b"");
         let found: Value = serde_json::from_str(&answer.text()).ok()?;
         wanted(&found).then_some(found)
@@ -208,9 +208,9 @@ fn running_clients_resync_their_services_to_a_wiped_server() {
     first.kill();
     std::fs::remove_dir_all(folder.path().join("s1")).expect("nobody uses it");
 
-    let second = server(folder.path(), "s1", address, &[], 1);
+    let second = start_server(folder.path(), "s1", address, &[], 1);
 
-    until(AGENT_TIMEOUT, "new server that answers", || Connection::open(address).ok());
+    poll_until(AGENT_TIMEOUT, "new server that answers", || Connection::open(address).ok());
     wait_for_service_health(&second, "door", has_one_instance);
     assert_eq!(get(client.address, "/v1/catalog/node/c1")["Services"]["door"]["Service"], "door");
 }
@@ -218,18 +218,18 @@ fn running_clients_resync_their_services_to_a_wiped_server() {
 fn assert_client_finds_moved_server(flag: &str) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (before, after) = (unique_address(), unique_address());
-    let mut first = server(folder.path(), "s1", before, &[], 1);
+    let mut first = start_server(folder.path(), "s1", before, &[], 1);
     first.wait_for_leadership();
     let mut client = start_client_with_join_flag(flag, folder.path(), "c1", &[before, after]);
     client.wait_for_line("Adding server");
     put(&client, "/v1/agent/service/register", r#"{"Name": "door"}"#);
     first.kill();
 
-    let second = server(folder.path(), "s1", after, &[], 1);
+    let second = start_server(folder.path(), "s1", after, &[], 1);
 
     client.wait_for_line(&format!("server={after}:8300"));
     wait_for_service_health(&second, "door", has_one_instance);
-    until(AGENT_TIMEOUT, "answer through the client", || {
+    poll_until(AGENT_TIMEOUT, "answer through the client", || {
         (request(client.address, "PUT", "/v1/kv/a", b"x").status == 200).then_some(())
     });
 }
@@ -256,8 +256,8 @@ fn replacing_a_client_host_leaves_no_stale_services() {
 
     // A replacement host with the same name, an empty disk and a different address.
     std::fs::remove_dir_all(folder.path().join("c1")).expect("nobody uses it");
-    let new = client(folder.path(), "c1", &[server.address]);
-    until(AGENT_TIMEOUT, "new client that answers", || Connection::open(new.address).ok());
+    let new = start_client(folder.path(), "c1", &[server.address]);
+    poll_until(AGENT_TIMEOUT, "new client that answers", || Connection::open(new.address).ok());
     put(&new, "/v1/agent/service/register", r#"{"Name": "door", "Port": 2}"#);
 
     let at_new = |found: &Value| {
@@ -299,7 +299,7 @@ fn streams_survive_a_server_restart() {
 
     let address = server.address;
     server.kill();
-    let mut server = self::server(folder.path(), "s1", address, &[], 1);
+    let mut server = self::start_server(folder.path(), "s1", address, &[], 1);
     server.wait_for_leadership();
     put(&server, "/v1/kv/app/b", "2");
 

@@ -8,9 +8,9 @@ use std::process::Command;
 use std::thread;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -19,13 +19,19 @@ use tempfile::TempDir;
 const FAST_ELECTIONS: &str = "raft_multiplier = 1";
 
 /// Starts one of three servers, which listens on `address` and joins `seeds`.
-fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
-    server_with(FAST_ELECTIONS, folder, name, address, seeds)
+fn start_server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
+    start_server_with_performance(FAST_ELECTIONS, folder, name, address, seeds)
 }
 
 /// Starts a server like `server`, with these settings in the `performance` block.
-fn server_with(performance: &str, folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
-    let quick = config_file(folder, &format!("{name}.hcl"), &format!("performance {{ {performance} }}"));
+fn start_server_with_performance(
+    performance: &str,
+    folder: &Path,
+    name: &str,
+    address: Ipv4Addr,
+    seeds: &[Ipv4Addr],
+) -> Agent {
+    let quick = write_config_file(folder, &format!("{name}.hcl"), &format!("performance {{ {performance} }}"));
     let data_dir = format!("-data-dir={}", folder.join(name).display());
     let mut arguments = vec![format!("-node={name}"), format!("-config-file={quick}"), data_dir];
     arguments.extend(["-server", "-bootstrap-expect=3", "-retry-interval=1s"].map(str::to_owned));
@@ -41,7 +47,7 @@ fn start_three_servers(folder: &Path) -> Vec<Agent> {
 
 fn start_three_servers_with(performance: &str, folder: &Path) -> Vec<Agent> {
     let addresses = [unique_address(), unique_address(), unique_address()];
-    let start = |(name, address)| server_with(performance, folder, name, address, &addresses);
+    let start = |(name, address)| start_server_with_performance(performance, folder, name, address, &addresses);
     let mut servers: Vec<Agent> = ["one", "two", "three"].into_iter().zip(addresses).map(start).collect();
     for server in &mut servers {
         server.wait_for_line("New leader elected");
@@ -54,7 +60,7 @@ fn put(address: Ipv4Addr, key: &str, value: &str) {
     assert_eq!((answer.status, answer.text().trim_end()), (200, "true"), "{key}");
 }
 
-fn value(address: Ipv4Addr, key: &str) -> String {
+fn read_key(address: Ipv4Addr, key: &str) -> String {
     request(address, "GET", &format!("/v1/kv/{key}?raw"), b"").text()
 }
 
@@ -70,7 +76,7 @@ fn wait_for_health(address: Ipv4Addr, wanted: &[(&str, &str)]) {
             .as_array()
             .expect("a list")
             .iter()
-            .map(|one| (text(&one["Node"]["Node"]), text(&one["Checks"][0]["Status"])))
+            .map(|one| (json_str(&one["Node"]["Node"]), json_str(&one["Checks"][0]["Status"])))
             .collect();
         seen.sort_unstable();
         if seen == wanted {
@@ -82,26 +88,26 @@ fn wait_for_health(address: Ipv4Addr, wanted: &[(&str, &str)]) {
     }
 }
 
-fn text(value: &Value) -> &str {
+fn json_str(value: &Value) -> &str {
     value.as_str().expect("text")
 }
 
-fn leader(address: Ipv4Addr) -> Option<Ipv4Addr> {
+fn leader_address(address: Ipv4Addr) -> Option<Ipv4Addr> {
     let leader = get(address, "/v1/status/leader");
-    text(&leader).split(':').next()?.parse().ok()
+    json_str(&leader).split(':').next()?.parse().ok()
 }
 
 /// Waits until all servers agree on the leader, and returns the leader and the followers.
 fn split_leader_and_followers(mut servers: Vec<Agent>) -> (Agent, Vec<Agent>) {
-    let leading = until(AGENT_TIMEOUT, "servers that agree on a leader", || {
-        let leading = leader(servers[0].address)?;
-        servers.iter().all(|server| leader(server.address) == Some(leading)).then_some(leading)
+    let leading = poll_until(AGENT_TIMEOUT, "servers that agree on a leader", || {
+        let leading = leader_address(servers[0].address)?;
+        servers.iter().all(|server| leader_address(server.address) == Some(leading)).then_some(leading)
     });
     let place = servers.iter().position(|server| server.address == leading).expect("the leader is one of them");
     (servers.remove(place), servers)
 }
 
-fn folder() -> TempDir {
+fn temporary_directory() -> TempDir {
     tempfile::tempdir().expect("a temporary folder")
 }
 
@@ -109,14 +115,14 @@ const ALL_PASSING: [(&str, &str); 3] = [("one", "passing"), ("three", "passing")
 
 #[test]
 fn three_servers_form_a_cluster_and_any_of_them_answers() {
-    let folder = folder();
+    let folder = temporary_directory();
     let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
 
     put(others[0].address, "by/a/follower", "1");
     put(leading.address, "by/the/leader", "2");
     for server in others.iter().chain([&leading]) {
-        assert_eq!(value(server.address, "by/a/follower"), "1");
+        assert_eq!(read_key(server.address, "by/a/follower"), "1");
         let consistent = request(server.address, "GET", "/v1/kv/by/the/leader?raw&consistent", b"").text();
         assert_eq!(consistent, "2");
         assert_eq!(get(server.address, "/v1/status/peers").as_array().map(Vec::len), Some(3));
@@ -124,7 +130,7 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
     let mut peers = Command::new(Binary::Lictor.path());
     peers.args(["operator", "raft", "list-peers"]).env("CONSUL_HTTP_ADDR", format!("{}:8500", others[1].address));
     // A server forgets the leader after a second without contact.
-    until(AGENT_TIMEOUT, "list of a leader and two followers", || {
+    poll_until(AGENT_TIMEOUT, "list of a leader and two followers", || {
         let printed = String::from_utf8(peers.output().expect("the binary can be started").stdout).expect("text");
         (printed.lines().filter(|line| line.contains("follower")).count() == 2).then_some(())
     });
@@ -132,14 +138,14 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
 
 #[test]
 fn a_session_can_be_renewed_through_a_follower() {
-    let folder = folder();
+    let folder = temporary_directory();
     let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
     let created: Value = serde_json::from_str(
         &request(others[0].address, "PUT", "/v1/session/create", br#"{"TTL": "10s", "Node": "one"}"#).text(),
     )
     .expect("JSON");
-    let renew = format!("/v1/session/renew/{}", text(&created["ID"]));
+    let renew = format!("/v1/session/renew/{}", json_str(&created["ID"]));
     let renewed = request(others[1].address, "PUT", &renew, b"");
     assert_eq!(renewed.status, 200, "{}", renewed.text());
     drop(leading);
@@ -147,32 +153,32 @@ fn a_session_can_be_renewed_through_a_follower() {
 
 #[test]
 fn a_cluster_survives_losing_its_leader_which_can_rejoin() {
-    let folder = folder();
+    let folder = temporary_directory();
     let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
     put(others[0].address, "before", "1");
     let address = leading.address;
-    let lost = text(&get(address, "/v1/agent/self")["Config"]["NodeName"]).to_owned();
+    let lost = json_str(&get(address, "/v1/agent/self")["Config"]["NodeName"]).to_owned();
 
     leading.kill();
 
     // A read blocks until a new leader is elected. A write in flight to the dead leader would have an unknown outcome.
-    assert_eq!(value(others[0].address, "before"), "1");
+    assert_eq!(read_key(others[0].address, "before"), "1");
     put(others[0].address, "after", "2");
-    assert_eq!(value(others[1].address, "before"), "1");
+    assert_eq!(read_key(others[1].address, "before"), "1");
     let with_lost = |status| ALL_PASSING.map(|(name, passing)| (name, if name == lost { status } else { passing }));
     wait_for_health(others[1].address, &with_lost("critical"));
 
     let seeds: Vec<Ipv4Addr> = others.iter().map(|other| other.address).collect();
-    let mut back = server(folder.path(), &lost, address, &seeds);
+    let mut back = start_server(folder.path(), &lost, address, &seeds);
     back.wait_for_line("New leader elected");
     wait_for_health(others[1].address, &ALL_PASSING);
-    assert_eq!(value(address, "after"), "2");
+    assert_eq!(read_key(address, "after"), "2");
 }
 
 #[test]
 fn a_server_that_leaves_is_no_longer_a_peer() {
-    let folder = folder();
+    let folder = temporary_directory();
     let (leading, mut others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
     let leaver = others.remove(0);
@@ -188,7 +194,7 @@ fn a_server_that_leaves_is_no_longer_a_peer() {
 
 #[test]
 fn a_leaving_server_serves_requests_during_leave_drain_time() {
-    let folder = folder();
+    let folder = temporary_directory();
     let (leading, mut others) = split_leader_and_followers(start_three_servers_with(
         &format!("{FAST_ELECTIONS} leave_drain_time = \"1h\""),
         folder.path(),
@@ -196,7 +202,7 @@ fn a_leaving_server_serves_requests_during_leave_drain_time() {
     wait_for_health(others[0].address, &ALL_PASSING);
     put(leading.address, "known", "1");
     let mut leaver = others.remove(0);
-    assert_eq!(value(leaver.address, "known"), "1");
+    assert_eq!(read_key(leaver.address, "known"), "1");
 
     let address = leaver.address;
     let asked = thread::spawn(move || request(address, "PUT", "/v1/agent/leave", b"").status);
@@ -229,13 +235,13 @@ fn servers_of_two_clusters_do_not_merge_their_raft_state() {
     one.wait_for_line("EventMemberJoin: two");
     put(one.address, "whose", "one");
     put(two.address, "whose", "two");
-    assert_eq!((value(one.address, "whose"), value(two.address, "whose")), ("one".to_owned(), "two".to_owned()));
+    assert_eq!((read_key(one.address, "whose"), read_key(two.address, "whose")), ("one".to_owned(), "two".to_owned()));
     assert_eq!(get(one.address, "/v1/status/peers").as_array().map(Vec::len), Some(1));
 }
 
 #[test]
 fn trace_logs_follow_a_write_and_a_check_across_servers() {
-    let folder = folder();
+    let folder = temporary_directory();
     let addresses = [unique_address(), unique_address()];
     let traced = ["-server", "-bootstrap-expect=2", "-log-level=trace"];
     let start = |(name, address)| Agent::start_member(folder.path(), name, address, &addresses, &traced);

@@ -10,9 +10,9 @@ use std::thread;
 use std::time::Duration;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, get_until, request};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::{Value, json};
 
 /// The maximum delay from an event to its effect in the catalog.
@@ -133,7 +133,7 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
 }
 
 /// Returns the IDs of a service's instances.
-fn ids(found: &Value) -> Vec<&str> {
+fn instance_ids(found: &Value) -> Vec<&str> {
     found.as_array().expect("a list").iter().map(|one| one["ServiceID"].as_str().expect("an id")).collect()
 }
 
@@ -142,7 +142,7 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = Engine::start(folder.path());
     let text = format!("containers {{ socket = \"{}\" }}\nenable_script_checks = true", engine.socket.display());
-    let config = config_file(folder.path(), "containers.hcl", &text);
+    let config = write_config_file(folder.path(), "containers.hcl", &text);
     let (address, data) = (unique_address(), format!("-data-dir={}", folder.path().join("data").display()));
     let start = || {
         let arguments = ["-server", "-bootstrap", "-node=box", &data, &format!("-config-file={config}")];
@@ -153,11 +153,13 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     let web = "/v1/catalog/service/web";
     engine.run("aaaaaaaaaaaaaaaa", "one", &["SERVICE_NAME=web", "SERVICE_TAGS=v1", "SERVICE_ODD LABEL=x"], 8001);
     let agent = start();
-    let found = get_until(address, web, |found| ids(found).len() == 1);
+    let found = get_until(address, web, |found| instance_ids(found).len() == 1);
     assert_eq!((&found[0]["ServicePort"], &found[0]["ServiceTags"]), (&json!(8001), &json!(["v1"])));
 
     let count = |wanted| {
-        until(EVENT_DELAY_MAX, "change in the catalog", || (ids(&get(address, web)).len() == wanted).then_some(()))
+        poll_until(EVENT_DELAY_MAX, "change in the catalog", || {
+            (instance_ids(&get(address, web)).len() == wanted).then_some(())
+        })
     };
     engine.run("bbbbbbbbbbbbbbbb", "two", &["SERVICE_NAME=web"], 8002);
     count(2);
@@ -169,12 +171,12 @@ fn services_follow_containers_across_restarts_of_agent_and_engine() {
     agent.kill();
     engine.run("cccccccccccccccc", "three", &["SERVICE_NAME=web"], 8003);
     let _agent = start();
-    let found = get_until(address, web, |found| ids(found).len() == 3);
-    assert!(ids(&found).contains(&"by-hand"), "{found}");
+    let found = get_until(address, web, |found| instance_ids(found).len() == 3);
+    assert!(instance_ids(&found).contains(&"by-hand"), "{found}");
     engine.restart();
     engine.stop_container("aaaaaaaaaaaaaaaa");
-    let found = get_until(address, web, |found| ids(found).len() == 2);
-    assert!(!ids(&found).iter().any(|id| id.ends_with(":one:80")), "{found}");
+    let found = get_until(address, web, |found| instance_ids(found).len() == 2);
+    assert!(!instance_ids(&found).iter().any(|id| id.ends_with(":one:80")), "{found}");
 }
 
 #[test]
@@ -182,8 +184,8 @@ fn a_check_runs_in_its_container() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = Engine::start(folder.path());
     let text = format!("containers {{ socket = \"{}\" }}", engine.socket.display());
-    let config = config_file(folder.path(), "containers.hcl", &text);
-    let allowed = config_file(folder.path(), "scripts.hcl", "enable_script_checks = true");
+    let config = write_config_file(folder.path(), "containers.hcl", &text);
+    let allowed = write_config_file(folder.path(), "scripts.hcl", "enable_script_checks = true");
     let env = ["SERVICE_NAME=db", "SERVICE_CHECK_CMD=pg_isready", "SERVICE_CHECK_INTERVAL=1s"];
     engine.run("aaaaaaaaaaaaaaaa", "db", &env, 5432);
     let checks = "/v1/health/checks/db";
@@ -215,9 +217,9 @@ fn containers_are_registered_with_the_configured_token() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=box", acl, &containers]);
     agent.wait_for_leadership();
     let catalog = || request(agent.address, "GET", "/v1/catalog/service/web?token=root", b"");
-    until(AGENT_TIMEOUT, "the management token", || (catalog().status == 200).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the management token", || (catalog().status == 200).then_some(()));
 
     engine.run("aaaaaaaaaaaaaaaa", "one", &["SERVICE_NAME=web"], 8001);
 
-    until(AGENT_TIMEOUT, "the service in the catalog", || catalog().text().contains("ServiceID").then_some(()));
+    poll_until(AGENT_TIMEOUT, "the service in the catalog", || catalog().text().contains("ServiceID").then_some(()));
 }

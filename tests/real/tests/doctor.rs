@@ -3,9 +3,9 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::namespaces::{Host, Network, SmallDisk};
-use real::pool::{Plan, Pool, until};
+use real::pool::{Plan, Pool, poll_until};
 use real::tools::expect_success;
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ fn lictor(host: &Host, arguments: &[&str]) -> Output {
 /// Runs `doctor` until the reported problems satisfy `is_expected`. Returns the exit code and the report.
 fn wait_for_report(host: &Host, is_expected: impl Fn(&[Value]) -> bool) -> (Option<i32>, Value) {
     let mut previous = Value::Null;
-    until(AGENT_TIMEOUT * 3, "expected report", || {
+    poll_until(AGENT_TIMEOUT * 3, "expected report", || {
         let output = lictor(host, &["doctor", "-format=json"]);
         let report: Value = serde_json::from_slice(&output.stdout).ok()?;
         if report != previous {
@@ -61,7 +61,7 @@ fn a_healthy_secured_cluster_has_no_problems() {
     let mut agents = vec![start(0, &["-server", "-bootstrap", "-encrypt", key.trim(), "-hcl=backup { retain = 1 }"])];
     for (index, role) in [(1, "-server"), (2, "-server"), (3, "-server=false")] {
         let invite = || Some(lictor(first, &["invite", role])).filter(|output| output.status.success());
-        let invitation = expect_success(until(AGENT_TIMEOUT, "invitation", invite));
+        let invitation = expect_success(poll_until(AGENT_TIMEOUT, "invitation", invite));
         agents.push(start(index, &[role, "-join", invitation.trim()]));
         agents[index].wait_for_line("Synced node info");
     }
@@ -145,7 +145,7 @@ fn each_planted_problem_is_reported_by_doctor() {
 #[test]
 fn the_doctor_exit_code_reflects_reloaded_settings_and_skipped_checks() {
     let directory = tempfile::tempdir().unwrap();
-    let file = config_file(directory.path(), "agent.hcl", "");
+    let file = write_config_file(directory.path(), "agent.hcl", "");
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-config-file", &file]);
     agent.wait_for_leadership();
     let address = format!("-http-addr={}:8500", agent.address);

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 
 use real::address::unique_address;
-use real::agent::{Agent, Binary, config_file};
+use real::agent::{Agent, Binary, write_config_file};
 use real::tools::installed_command;
 use tempfile::TempDir;
 
@@ -16,7 +16,7 @@ const VERIFY_SERVER_OPTIONS: [&str; 2] = ["+tls-ca=consul-agent-ca.pem", "+tls-h
 
 /// Starts an agent with the service `web`. Also returns the directory with the agent's certificate and the CA
 /// certificate.
-fn agent() -> (Agent, TempDir) {
+fn start_agent_with_certificate() -> (Agent, TempDir) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
         let made = Command::new(Binary::Lictor.path()).args(words).current_dir(folder.path()).output();
@@ -29,7 +29,7 @@ fn agent() -> (Agent, TempDir) {
         key_file = "{at}/dc1-server-consul-0-key.pem"
         service {{ name = "web", address = "10.1.2.3", port = 80 }}"#
     );
-    let config = format!("-config-file={}", config_file(folder.path(), "agent.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(folder.path(), "agent.hcl", &config));
     let mut agent = Agent::start_at(unique_address(), Binary::Lictor, &["-dev", &config]);
     // Syncing the service is the last step of startup, after the election.
     agent.wait_for_line("Synced service");
@@ -55,7 +55,7 @@ fn ask_by_each_protocol(agent: &Agent, folder: &Path) -> [String; 3] {
 
 #[test]
 fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
-    let (agent, folder) = agent();
+    let (agent, folder) = start_agent_with_certificate();
     let answer = ["10.1.2.3\n"; 3];
     assert_eq!(ask_by_each_protocol(&agent, folder.path()), answer);
 
@@ -81,7 +81,7 @@ fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
 
 #[test]
 fn a_stalled_handshake_does_not_block_other_clients() {
-    let (agent, folder) = agent();
+    let (agent, folder) = start_agent_with_certificate();
     // Capture a client's initial packet with a server that never responds.
     let silent = UdpSocket::bind((unique_address(), 0)).expect("a free port");
     let port = silent.local_addr().expect("it is bound").port().to_string();

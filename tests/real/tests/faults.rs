@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use real::http::Connection;
 use real::namespaces::SmallDisk;
-use real::pool::{Plan, Pool, repeat_for, until};
+use real::pool::{Plan, Pool, poll_until, repeat_for};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -52,7 +52,7 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
 
     pool.kill(lost);
     let died = Instant::now();
-    until(TIMEOUT, "acknowledged write", || pool.put(others[0], "after", "2").then_some(()));
+    poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "after", "2").then_some(()));
     let took = died.elapsed();
 
     // Both followers sometimes time out at the same moment and vote for themselves.
@@ -61,7 +61,7 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
     assert!(split_votes <= 3 && took < FAILOVER_MAX + split_votes * ELECTION_MAX, "{took:?}, {split_votes}");
     assert_eq!(pool.value(others[1], "before", "").as_deref(), Some("1"));
     pool.start_agent(lost);
-    until(TIMEOUT, "leader that caught up", || pool.value(lost, "after", "&stale").filter(|value| value == "2"));
+    poll_until(TIMEOUT, "leader that caught up", || pool.value(lost, "after", "&stale").filter(|value| value == "2"));
 }
 
 /// Checks for stale reads because a paused leader briefly believes that it is still the leader when it resumes.
@@ -79,7 +79,7 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
     for connection in &mut asleep {
         connection.send(b"GET /v1/kv/key?raw HTTP/1.1\r\nHost: agent\r\n\r\n").expect("the kernel takes it");
     }
-    until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then_some(()));
+    poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then_some(()));
     pool.signal(sleeper, Signal::CONT);
 
     let answers: Vec<(u16, String)> = asleep
@@ -88,10 +88,14 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
         .map(|it| (it.status, it.text()))
         .collect();
     assert!(answers.iter().all(|(status, text)| *status != 200 || text == "new"), "{answers:?}");
-    until(TIMEOUT, "answer of the one that slept", || pool.value(sleeper, "key", "").filter(|value| value == "new"));
+    poll_until(TIMEOUT, "answer of the one that slept", || {
+        pool.value(sleeper, "key", "").filter(|value| value == "new")
+    });
     // If the election was slow, the other servers marked the paused server as failed. That server refutes the failure
     // when it learns of it.
-    until(TIMEOUT, "member that is alive", || pool.status_of(sleeper, others[0]).filter(|status| *status == "alive"));
+    poll_until(TIMEOUT, "member that is alive", || {
+        pool.status_of(sleeper, others[0]).filter(|status| *status == "alive")
+    });
 }
 
 #[test]
@@ -102,15 +106,15 @@ fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
     let (lost, other) = (others[0], others[1]);
 
     pool.network().cut_off(&[lost]);
-    until(TIMEOUT, "failed member", || pool.status_of(lost, leader).filter(|status| *status == "failed"));
+    poll_until(TIMEOUT, "failed member", || pool.status_of(lost, leader).filter(|status| *status == "failed"));
     for number in 0..100 {
         assert!(pool.put(other, &format!("meanwhile/{number}"), "1"), "two of three take writes");
     }
     assert_eq!(pool.value(lost, "meanwhile/0", "&stale"), None);
     pool.network().heal();
 
-    until(TIMEOUT, "member that is alive", || pool.status_of(lost, leader).filter(|status| *status == "alive"));
-    until(TIMEOUT, "follower that caught up", || pool.value(lost, "meanwhile/99", "&stale"));
+    poll_until(TIMEOUT, "member that is alive", || pool.status_of(lost, leader).filter(|status| *status == "alive"));
+    poll_until(TIMEOUT, "follower that caught up", || pool.value(lost, "meanwhile/99", "&stale"));
     assert_eq!(pool.value(lost, "meanwhile/50", "").as_deref(), Some("1"), "and it answers default reads");
     assert_eq!(pool.leader(), leader, "who comes back disturbs nobody");
 }
@@ -124,7 +128,8 @@ fn a_partitioned_leader_rejects_writes_and_default_reads() {
 
     pool.network().cut_off(&[lost]);
     let cut = Instant::now();
-    let is_written = until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
+    let is_written =
+        poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
     println!("writes were accepted again {} ms after the leader was cut off", is_written.as_millis());
     // Send these requests concurrently, because each request waits for a leader until its hold timeout.
     let ask = |head: &str, body: &str| {
@@ -142,7 +147,7 @@ fn a_partitioned_leader_rejects_writes_and_default_reads() {
     assert_eq!(pool.value(lost, "key", "&stale").as_deref(), Some("old"), "what is known to be old is answered");
     pool.network().heal();
 
-    until(TIMEOUT, "answer of the old leader", || pool.value(lost, "key", "").filter(|value| value == "new"));
+    poll_until(TIMEOUT, "answer of the old leader", || pool.value(lost, "key", "").filter(|value| value == "new"));
     assert_eq!(pool.value(others[1], "key", "").as_deref(), Some("new"));
 }
 
@@ -155,10 +160,10 @@ fn a_leader_that_receives_no_packets_is_replaced() {
 
     pool.network().drop_inbound(&[deaf]);
     let began = Instant::now();
-    until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "1").then_some(()));
+    poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "1").then_some(()));
     println!("writes were accepted again {} ms after the leader went deaf", began.elapsed().as_millis());
     pool.network().heal();
-    until(TIMEOUT, "leader that follows", || pool.value(deaf, "key", "&stale"));
+    poll_until(TIMEOUT, "leader that follows", || pool.value(deaf, "key", "&stale"));
 }
 
 /// Unanswered UDP probes are retried over TCP, so a firewall that blocks UDP does not make a member fail.
@@ -171,7 +176,7 @@ fn a_member_without_udp_stays_alive() {
     // Keep checking for as long as it takes to detect two dead members in turn.
     for dead in pool.clients() {
         pool.network().cut_off(&[dead]);
-        until(TIMEOUT, "failed member", || {
+        poll_until(TIMEOUT, "failed member", || {
             for place in pool.servers() {
                 let seen: Vec<_> = pool.servers().map(|member| pool.status_of(member, place)).collect();
                 assert_eq!(seen, [Some("alive"); 3], "seen by {}", pool.name(place));
@@ -190,7 +195,7 @@ fn writes_succeed_with_20_percent_packet_loss() {
     let mut slowest = Duration::ZERO;
     for number in 0..WRITES_UNDER_LOSS {
         let began = Instant::now();
-        until(TIMEOUT, "acknowledged write", || pool.put(number % 3, "key", "1").then_some(()));
+        poll_until(TIMEOUT, "acknowledged write", || pool.put(number % 3, "key", "1").then_some(()));
         slowest = slowest.max(began.elapsed());
     }
 
@@ -208,7 +213,7 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     // A session needs its node in the catalog, and a new leader registers nodes only after the other servers know that
     // it is the leader.
     let health = format!("/v1/health/node/{}", pool.name(other));
-    until(TIMEOUT, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
+    poll_until(TIMEOUT, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
     let created = pool.request(other, "PUT", "/v1/session/create", br#"{"TTL": "10s"}"#).expect("it answers").text();
     let session = serde_json::from_str::<Value>(&created).expect("JSON")["ID"].as_str().expect("an id").to_owned();
     assert!(pool.put(other, &format!("lock?acquire={session}"), "1"));
@@ -241,10 +246,10 @@ fn no_request_through_a_client_fails_during_a_rolling_restart() {
             pool.terminate(place);
             assert!(pool.put(client, &written, "1"));
             pool.start_agent(place);
-            until(TIMEOUT, "server that caught up", || pool.value(place, &written, "&stale"));
-            until(TIMEOUT, "member that is alive", || pool.status_of(place, client).filter(|is| *is == "alive"));
+            poll_until(TIMEOUT, "server that caught up", || pool.value(place, &written, "&stale"));
+            poll_until(TIMEOUT, "member that is alive", || pool.status_of(place, client).filter(|is| *is == "alive"));
             // Restart the next server only when the restarted server is healthy again.
-            until(TIMEOUT, "healthy cluster", || pool.get(client, "/v1/operator/autopilot/health"));
+            poll_until(TIMEOUT, "healthy cluster", || pool.get(client, "/v1/operator/autopilot/health"));
         }
         drop(end);
         let (requests, failed) = user.join().expect("the user does not panic");
@@ -308,14 +313,18 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
     println!("{} of 100 writes were acknowledged while a disk filled up, not {refused:#?}", acknowledged.len());
     assert!(acknowledged.len() > 90, "the other two go on");
     pool.agent(full).wait_for_line("resource shortage");
-    until(TIMEOUT, "a write that the full server forwards", || pool.put(full, "forwarded", "1").then_some(()));
+    poll_until(TIMEOUT, "a write that the full server forwards", || pool.put(full, "forwarded", "1").then_some(()));
     assert_eq!(pool.value(full, "forwarded", "").as_deref(), Some("1"));
     pool.request(full, "PUT", "/v1/agent/service/register", br#"{"Name": "late"}"#).expect("a response");
-    until(TIMEOUT, "a service of the full server", || pool.get(other, "/v1/catalog/service/late")?.get(0).cloned());
+    poll_until(TIMEOUT, "a service of the full server", || {
+        pool.get(other, "/v1/catalog/service/late")?.get(0).cloned()
+    });
 
     disk.free_space();
     for (key, _) in acknowledged {
-        until(TIMEOUT, "acknowledged write on the server whose disk was full", || pool.value(full, &key, "&stale"));
+        poll_until(TIMEOUT, "acknowledged write on the server whose disk was full", || {
+            pool.value(full, &key, "&stale")
+        });
         let answer = pool.request(other, "GET", &format!("/v1/kv/{key}?raw"), b"").expect("an answer");
         assert_eq!((answer.status, answer.body.len()), (200, value.len()), "{key}: {}", answer.text());
     }

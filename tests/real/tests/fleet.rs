@@ -7,7 +7,7 @@ use std::process::Command;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{Connection, Response, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::installed_command;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -49,7 +49,7 @@ impl Disks {
             Agent::start_member(self.0.path(), &node, *address, &addresses, &[&common, more].concat())
         };
         let servers: Vec<Agent> = addresses.iter().enumerate().map(start).collect();
-        until(AGENT_TIMEOUT, "three voters", || {
+        poll_until(AGENT_TIMEOUT, "three voters", || {
             let (_, peers) = servers[0].command(&["operator", "raft", "list-peers"]);
             (peers.matches("true").count() == 3).then_some(())
         });
@@ -77,13 +77,13 @@ fn put(agent: &Agent, path: &str, body: impl ToString) -> u16 {
 }
 
 fn wait_for_site(hub: &Agent, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    until(AGENT_TIMEOUT, "expected state of the site", || {
+    poll_until(AGENT_TIMEOUT, "expected state of the site", || {
         serde_json::from_str(&get(hub, &format!("/v1/site/{name}")).text()).ok().filter(&condition)
     })
 }
 
 fn wait_until_datacenter_is_reachable(from: &Agent, datacenter: &str) {
-    until(AGENT_TIMEOUT, datacenter, || {
+    poll_until(AGENT_TIMEOUT, datacenter, || {
         (get(from, &format!("/v1/catalog/nodes?dc={datacenter}")).status == 200).then_some(())
     });
 }
@@ -101,13 +101,13 @@ fn register(agent: &Agent, service: &str) {
     assert_eq!(put(agent, &format!("/v1/catalog/register?token={ROOT}"), body), 200);
 }
 
-fn acls(token: &str) -> String {
+fn default_deny_acl_flag(token: &str) -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{token}" }} }}"#)
 }
 
-fn contains(path: &Path, text: &str) -> bool {
+fn any_file_contains(path: &Path, text: &str) -> bool {
     match std::fs::read_dir(path) {
-        Ok(entries) => entries.flatten().any(|entry| contains(&entry.path(), text)),
+        Ok(entries) => entries.flatten().any(|entry| any_file_contains(&entry.path(), text)),
         Err(_) => std::fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text)),
     }
 }
@@ -161,7 +161,7 @@ fn a_site_can_access_other_datacenters_only_as_a_site_policy_allows() {
     blocked
         .send(format!("GET /v1/kv/sites/shop/a?dc=hub&index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes())
         .unwrap();
-    until(AGENT_TIMEOUT, "blocking query", || {
+    poll_until(AGENT_TIMEOUT, "blocking query", || {
         get(&hub, "/v1/agent/metrics?format=prometheus").text().contains("rpc_queries_blocking 1").then_some(())
     });
     run(&hub, &["site", "policy", "delete", "at-hub"]);
@@ -171,10 +171,10 @@ fn a_site_can_access_other_datacenters_only_as_a_site_policy_allows() {
 #[test]
 fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
     let disks = Disks::new();
-    let hub = disks.start("hub", "hub", &[&acls(ROOT)]);
+    let hub = disks.start("hub", "hub", &[&default_deny_acl_flag(ROOT)]);
     let mut open = disks.site(&hub, "open", &["-log-level=debug"]);
     let narrow = r#"-hcl=wan { hub_policy = "key_prefix \"app/\" { policy = \"write\" }" }"#;
-    let strict = disks.site(&hub, "strict", &[&acls("own-root"), narrow]);
+    let strict = disks.site(&hub, "strict", &[&default_deny_acl_flag("own-root"), narrow]);
     let rules = r#"-rules=key_prefix "app/" { policy = "write" }"#;
     run(&hub, &["acl", "policy", "create", "-name=app", "-valid-datacenter=open", rules]);
     let app = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
@@ -194,9 +194,9 @@ fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
     assert_eq!(get(&hub, &format!("/v1/snapshot?dc=open&token={app}")).status, 403);
     assert_eq!(get(&hub, &format!("/v1/acl/tokens?dc=strict&token={ROOT}")).status, 403);
     let disk = disks.0.path().join("open");
-    assert!(contains(&disk, "stored-key"));
+    assert!(any_file_contains(&disk, "stored-key"));
     for secret in [ROOT, app] {
-        assert!(!contains(&disk, secret) && !open.output_lines().concat().contains(secret));
+        assert!(!any_file_contains(&disk, secret) && !open.output_lines().concat().contains(secret));
     }
 
     run(&hub, &["site", "policy", "write", "app", rules]);
@@ -315,7 +315,9 @@ fn all_servers_share_one_site_connection_that_fails_over_when_either_end_is_lost
     shops.remove(index(&site["Device"]["Node"])).kill();
     let site = all_connected(&hubs, &shops);
     hubs.remove(index(&site["HubServer"])).kill();
-    until(AGENT_TIMEOUT * 3, "failover", || (get(&hubs[0], "/v1/catalog/nodes?dc=shop").status == 200).then_some(()));
+    poll_until(AGENT_TIMEOUT * 3, "failover", || {
+        (get(&hubs[0], "/v1/catalog/nodes?dc=shop").status == 200).then_some(())
+    });
     all_connected(&hubs, &shops);
 }
 
@@ -349,7 +351,7 @@ fn a_site_replicates_from_one_hub_and_relays_nothing_to_another_hub() {
     let shop = disks.site(&first, "shop", &[r#"-hcl=replicate { datacenter = "first" source = "config/" }"#]);
     assert!(shop.command(&["join", "-wan", &invite(&second, &[])]).0);
     put(&first, "/v1/kv/config/a", "value");
-    until(AGENT_TIMEOUT, "replication", || {
+    poll_until(AGENT_TIMEOUT, "replication", || {
         (get(&second, "/v1/kv/config/a?dc=shop&raw").text() == "value").then_some(())
     });
     assert_eq!(get(&second, "/v1/kv/config/a?dc=first").text(), "No path to datacenter");

@@ -8,13 +8,13 @@ use std::process::Command;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get;
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 
 const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// Runs a command with a token. Returns the exit code, and the output of both streams.
-fn lictor(address: Ipv4Addr, token: &str, words: &[&str]) -> (i32, String) {
+fn run_lictor(address: Ipv4Addr, token: &str, words: &[&str]) -> (i32, String) {
     let mut command = Command::new(Binary::Lictor.path());
     command.args(words).env("CONSUL_HTTP_ADDR", format!("{address}:8500")).env("CONSUL_HTTP_TOKEN", token);
     let output = command.output().expect("the binary starts");
@@ -25,7 +25,7 @@ fn lictor(address: Ipv4Addr, token: &str, words: &[&str]) -> (i32, String) {
 }
 
 #[track_caller]
-fn expect((code, output): (i32, String), expected_code: i32, texts: &[&str]) -> String {
+fn assert_exit_code_and_output((code, output): (i32, String), expected_code: i32, texts: &[&str]) -> String {
     assert!(code == expected_code && texts.iter().all(|text| output.contains(text)), "{texts:?}: {code}: {output}");
     output
 }
@@ -47,8 +47,8 @@ fn a_directory_is_planned_and_applied_for_a_site() {
     let acls =
         format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" }} }}"#);
     let mut hub = start("hub", &acls);
-    let run = |words: &[&str]| lictor(hub.address, ROOT, words);
-    let invitation = until(AGENT_TIMEOUT, "an invitation", || {
+    let run = |words: &[&str]| run_lictor(hub.address, ROOT, words);
+    let invitation = poll_until(AGENT_TIMEOUT, "an invitation", || {
         let (code, output) = run(&["invite", "-site", "-label=ring=1"]);
         output.lines().next().filter(|_| code == 0).map(str::to_owned)
     });
@@ -73,36 +73,60 @@ fn a_directory_is_planned_and_applied_for_a_site() {
 
     describe("1", "hunter1");
     let unmatched = "fleet.hcl:6: assignment \"swiss\" matches no site";
-    expect(fleet(&["plan", "-detailed-exitcode"]), 2, &["+ key c/price (1 site: shop)", unmatched]);
-    expect(fleet(&["apply", "-author=ann", "-message=first"]), 0, &["Stored revision 1."]);
-    expect(fleet(&["plan", "-detailed-exitcode"]), 0, &["No changes"]);
-    expect(fleet(&["apply"]), 0, &["No changes"]);
+    assert_exit_code_and_output(
+        fleet(&["plan", "-detailed-exitcode"]),
+        2,
+        &["+ key c/price (1 site: shop)", unmatched],
+    );
+    assert_exit_code_and_output(fleet(&["apply", "-author=ann", "-message=first"]), 0, &["Stored revision 1."]);
+    assert_exit_code_and_output(fleet(&["plan", "-detailed-exitcode"]), 0, &["No changes"]);
+    assert_exit_code_and_output(fleet(&["apply"]), 0, &["No changes"]);
 
     describe("2\\x1b", "hunter2");
-    let plan = expect(fleet(&["apply", "-store-only"]), 0, &["    - 1\n    + 2\\u001b\n", "~ key private/pin"]);
+    let plan = assert_exit_code_and_output(
+        fleet(&["apply", "-store-only"]),
+        0,
+        &["    - 1\n    + 2\\u001b\n", "~ key private/pin"],
+    );
     assert!(!plan.contains("hunter"), "{plan}");
-    expect(fleet(&["apply", "-base=0"]), 1, &["The stable revision is 1, not 0"]);
+    assert_exit_code_and_output(fleet(&["apply", "-base=0"]), 1, &["The stable revision is 1, not 0"]);
     let list: Value = serde_json::from_str(&run(&["fleet", "revisions", "-format=json"]).1).unwrap();
     assert_eq!([&list[0]["Status"], &list[1]["Status"], &list[1]["Author"]], ["stored", "stable", "ann"]);
     assert_eq!(list[1]["AccessorID"].as_str().map(str::len), Some(ROOT.len()));
 
-    expect(run(&["acl", "policy", "create", "-name=review", "-rules=operator = \"read\" acl = \"read\""]), 0, &[]);
+    assert_exit_code_and_output(
+        run(&["acl", "policy", "create", "-name=review", "-rules=operator = \"read\" acl = \"read\""]),
+        0,
+        &[],
+    );
     let token: Value =
         serde_json::from_str(&run(&["acl", "token", "create", "-policy-name=review", "-format=json"]).1).unwrap();
-    let review = |verb| lictor(hub.address, token["SecretID"].as_str().unwrap(), &["fleet", verb, &path]);
-    expect(review("plan"), 0, &["~ key c/price", "needs acl = \"write\""]);
-    expect(review("apply"), 1, &["Permission denied"]);
+    let review = |verb| run_lictor(hub.address, token["SecretID"].as_str().unwrap(), &["fleet", verb, &path]);
+    assert_exit_code_and_output(review("plan"), 0, &["~ key c/price", "needs acl = \"write\""]);
+    assert_exit_code_and_output(review("apply"), 1, &["Permission denied"]);
 
-    expect(run(&["site", "label", "shop", "country=ch"]), 0, &[]);
-    expect(fleet(&["apply"]), 1, &["fleet.hcl:8: ", "give site shop different content for key \"c/price\""]);
-    expect(run(&["fleet", "show", "shop", "-revision=1"]), 0, &["5      assignment \"swiss\"", "Warning: assignment"]);
+    assert_exit_code_and_output(run(&["site", "label", "shop", "country=ch"]), 0, &[]);
+    assert_exit_code_and_output(
+        fleet(&["apply"]),
+        1,
+        &["fleet.hcl:8: ", "give site shop different content for key \"c/price\""],
+    );
+    assert_exit_code_and_output(
+        run(&["fleet", "show", "shop", "-revision=1"]),
+        0,
+        &["5      assignment \"swiss\"", "Warning: assignment"],
+    );
 
     write(&Path::new(&path).join("fleet.hcl"), r#"site "typo" { keys "c/" {} }"#);
-    expect(fleet(&["apply"]), 1, &["- key c/price (1 site: shop)", "pass -allow-empty"]);
-    expect(lictor(shop.address, "", &["fleet", "apply", &path]), 1, &["shop is a site of hub"]);
+    assert_exit_code_and_output(fleet(&["apply"]), 1, &["- key c/price (1 site: shop)", "pass -allow-empty"]);
+    assert_exit_code_and_output(
+        run_lictor(shop.address, "", &["fleet", "apply", &path]),
+        1,
+        &["shop is a site of hub"],
+    );
     write(&Path::new(&path).join("fleet.hcl"), "");
-    expect(fleet(&["apply"]), 1, &["assigns nothing"]);
-    expect(fleet(&["apply", "-allow-empty"]), 0, &["Stored revision 3."]);
+    assert_exit_code_and_output(fleet(&["apply"]), 1, &["assigns nothing"]);
+    assert_exit_code_and_output(fleet(&["apply", "-allow-empty"]), 0, &["Stored revision 3."]);
     assert!(!hub.output_lines().iter().any(|line| line.contains("hunter")));
 }
 
@@ -124,15 +148,16 @@ fn only_one_of_several_concurrent_applies_wins() {
         root
     };
     let paths: Vec<String> = (0..agents.len()).map(|index| directory(index).display().to_string()).collect();
-    until(AGENT_TIMEOUT, "three voters, and a plan through every agent", || {
+    poll_until(AGENT_TIMEOUT, "three voters, and a plan through every agent", || {
         let has_voters =
-            lictor(agents[0].address, "", &["operator", "raft", "list-peers"]).1.matches("true").count() == 3;
-        (has_voters && agents.iter().all(|agent| lictor(agent.address, "", &["fleet", "plan", &paths[0]]).0 == 0))
+            run_lictor(agents[0].address, "", &["operator", "raft", "list-peers"]).1.matches("true").count() == 3;
+        (has_voters && agents.iter().all(|agent| run_lictor(agent.address, "", &["fleet", "plan", &paths[0]]).0 == 0))
             .then_some(())
     });
 
     let results: Vec<(i32, String)> = std::thread::scope(|scope| {
-        let apply = |(address, path)| scope.spawn(move || lictor(address, "", &["fleet", "apply", "-base=0", path]));
+        let apply =
+            |(address, path)| scope.spawn(move || run_lictor(address, "", &["fleet", "apply", "-base=0", path]));
         let threads: Vec<_> =
             agents.iter().map(|agent| agent.address).zip(paths.iter().map(String::as_str)).map(apply).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
@@ -141,10 +166,10 @@ fn only_one_of_several_concurrent_applies_wins() {
     assert_eq!(results.iter().filter(|(code, _)| *code == 0).count(), 1, "{results:#?}");
     for ((code, output), (agent, path)) in results.iter().zip(agents.iter().zip(&paths)) {
         assert!(*code == 0 || output.contains("stable revision"), "{output}");
-        assert_eq!(lictor(agent.address, "", &["fleet", "plan", "-detailed-exitcode", path]).0, 2 * code);
+        assert_eq!(run_lictor(agent.address, "", &["fleet", "plan", "-detailed-exitcode", path]).0, 2 * code);
     }
     for (agent, path) in agents.iter().zip(&paths).rev() {
-        expect(lictor(agent.address, "", &["fleet", "apply", path]), 0, &[]);
+        assert_exit_code_and_output(run_lictor(agent.address, "", &["fleet", "apply", path]), 0, &[]);
         let stable = get(agent.address, "/v1/fleet/rollout")["Stable"].clone();
         let items = get(agent.address, &format!("/v1/fleet/revision/{stable}"))["Assignments"][0]["Items"].clone();
         let own = format!("/v1/fleet/blob/{}", items[1]["Content"]["Digest"].as_str().unwrap());

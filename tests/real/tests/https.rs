@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use real::address::unique_address;
-use real::agent::{Agent, Binary, config_file};
+use real::agent::{Agent, Binary, write_config_file};
 use real::tools::tools_dir;
 use tempfile::TempDir;
 
@@ -16,7 +16,7 @@ fn run(folder: &Path, program: &Path, words: &[&str]) -> (bool, String) {
 }
 
 /// Creates a directory with a new CA, a certificate for a server at `address`, and a client certificate.
-fn certificates(issuer: Binary, address: &str) -> TempDir {
+fn create_certificates(issuer: Binary, address: &str) -> TempDir {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let address = format!("-additional-ipaddress={address}");
     for words in [
@@ -41,7 +41,7 @@ fn curl(agent: &Agent, folder: &Path, with_certificate: bool, path: &str) -> (bo
 }
 
 /// Returns two commands that print the key `a`: one uses python-consul, and the other uses the npm client.
-fn client_libraries(address: &str) -> [(PathBuf, Vec<String>); 2] {
+fn client_library_commands(address: &str) -> [(PathBuf, Vec<String>); 2] {
     let tools = tools_dir();
     let python = format!(
         "import consul\n\
@@ -63,7 +63,7 @@ fn client_libraries(address: &str) -> [(PathBuf, Vec<String>); 2] {
 fn curl_and_both_clis_use_https_with_certificates_from_either_cli() {
     for issuer in [Binary::Lictor, Binary::Consul] {
         let address = unique_address();
-        let files = certificates(issuer, &address.to_string());
+        let files = create_certificates(issuer, &address.to_string());
         let folder = files.path().display();
         let config = format!(
             r#"ports {{ https = 8501 }}
@@ -74,7 +74,7 @@ fn curl_and_both_clis_use_https_with_certificates_from_either_cli() {
                 verify_incoming = true
             }} }}"#
         );
-        let config = format!("-config-file={}", config_file(files.path(), "agent.hcl", &config));
+        let config = format!("-config-file={}", write_config_file(files.path(), "agent.hcl", &config));
         let mut agent = Agent::start_at(address, Binary::Lictor, &["-dev", &config]);
         agent.wait_for_leadership();
 
@@ -89,7 +89,7 @@ fn curl_and_both_clis_use_https_with_certificates_from_either_cli() {
             assert_eq!(run(files.path(), &program.path(), &words), (true, "Success! Data written to: a\n".to_owned()));
             assert_eq!(curl(&agent, files.path(), true, "/v1/kv/a?raw"), (true, value.to_owned()), "{issuer:?}");
         }
-        for (program, words) in client_libraries(&address.to_string()) {
+        for (program, words) in client_library_commands(&address.to_string()) {
             let words: Vec<&str> = words.iter().map(String::as_str).collect();
             assert_eq!(run(files.path(), &program, &words), (true, "2\n".to_owned()), "{issuer:?} {program:?}");
         }
@@ -101,19 +101,19 @@ fn curl_and_both_clis_use_https_with_certificates_from_either_cli() {
 #[test]
 fn reload_replaces_certificates_and_rejects_bad_files() {
     let address = unique_address();
-    let files = certificates(Binary::Lictor, &address.to_string());
+    let files = create_certificates(Binary::Lictor, &address.to_string());
     let folder = files.path().display();
     let config = format!(
         r#"ports {{ https = 8501 }}
         cert_file = "{folder}/dc1-server-consul-0.pem"
         key_file = "{folder}/dc1-server-consul-0-key.pem""#
     );
-    let config = format!("-config-file={}", config_file(files.path(), "agent.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(files.path(), "agent.hcl", &config));
     let mut agent = Agent::start_at(address, Binary::Lictor, &["-dev", &config]);
     agent.wait_for_leadership();
     assert!(curl(&agent, files.path(), false, "/v1/status/leader").0);
 
-    let later = certificates(Binary::Lictor, &address.to_string());
+    let later = create_certificates(Binary::Lictor, &address.to_string());
     let copy = |name: &str| std::fs::copy(later.path().join(name), files.path().join(name)).expect("both are there");
     copy("dc1-server-consul-0.pem");
     let (succeeded, said) = agent.command(&["reload"]);
@@ -129,7 +129,7 @@ fn reload_replaces_certificates_and_rejects_bad_files() {
 #[test]
 fn certificates_are_read_again_when_their_files_change() {
     let address = unique_address();
-    let files = certificates(Binary::Lictor, &address.to_string());
+    let files = create_certificates(Binary::Lictor, &address.to_string());
     let folder = files.path().display();
     let config = format!(
         r#"auto_reload_config = true
@@ -137,10 +137,10 @@ fn certificates_are_read_again_when_their_files_change() {
         cert_file = "{folder}/dc1-server-consul-0.pem"
         key_file = "{folder}/dc1-server-consul-0-key.pem""#
     );
-    let config = format!("-config-file={}", config_file(files.path(), "agent.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(files.path(), "agent.hcl", &config));
     let mut agent = Agent::start_at(address, Binary::Lictor, &["-dev", &config]);
     agent.wait_for_leadership();
-    let later = certificates(Binary::Lictor, &address.to_string());
+    let later = create_certificates(Binary::Lictor, &address.to_string());
     for name in ["dc1-server-consul-0.pem", "dc1-server-consul-0-key.pem"] {
         std::fs::copy(later.path().join(name), files.path().join(name)).expect("both are there");
     }

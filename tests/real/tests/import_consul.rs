@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, Response};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::{Value, json};
 
 const ROOT: &str = "11111111-2222-3333-4444-555555555555";
@@ -23,7 +23,7 @@ fn ask(agent: &Agent, token: &str, method: &str, path: &str, body: &str) -> Resp
 /// Populates Consul with the data to migrate.
 fn populate_consul(agent: &Agent) {
     // The leader creates the bootstrap token shortly after its election.
-    until(AGENT_TIMEOUT, "the first token", || {
+    poll_until(AGENT_TIMEOUT, "the first token", || {
         (ask(agent, ROOT, "GET", "/v1/acl/token/self", "").status == 200).then_some(())
     });
     let put = |path: &str, body: &Value| {
@@ -106,7 +106,7 @@ fn without_varying_fields(mut answer: Value) -> Value {
 fn imported_data_yields_the_same_responses_as_consul() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let text = format!("acl {{ enabled = true\n default_policy = \"deny\"\n tokens {{ master = \"{ROOT}\" }} }}");
-    let file = config_file(folder.path(), "acl.hcl", &text);
+    let file = write_config_file(folder.path(), "acl.hcl", &text);
     let arguments = ["-dev", &format!("-config-file={file}")];
     let mut consul = Agent::start(Binary::Consul, &[arguments[0], arguments[1], "-node=old"]);
     consul.wait_for_leadership();

@@ -4,14 +4,14 @@ use std::path::Path;
 use std::process::Command;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
-use real::pool::until;
+use real::pool::poll_until;
 
 const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 
 /// Starts a server that requires every agent to present a certificate from the datacenter's built-in CA.
-fn server(folder: &Path) -> Agent {
+fn start_server(folder: &Path) -> Agent {
     let settings = format!(
         r#"encrypt = "{KEY}"
         datacenter = "plant-7"
@@ -19,7 +19,7 @@ fn server(folder: &Path) -> Agent {
         verify_outgoing = true
         performance {{ raft_multiplier = 1 }}"#
     );
-    let settings = format!("-config-file={}", config_file(folder, "server.hcl", &settings));
+    let settings = format!("-config-file={}", write_config_file(folder, "server.hcl", &settings));
     let data_dir = format!("-data-dir={}", folder.join("server").display());
     let mut server = Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-node=first", &settings, &data_dir]);
     server.wait_for_leadership();
@@ -39,7 +39,7 @@ fn join(folder: &Path, name: &str, invitation: &str) -> Agent {
 }
 
 fn join_with(folder: &Path, name: &str, invitation: &str, settings: &str) -> Agent {
-    let settings = format!("-config-file={}", config_file(folder, &format!("{name}.hcl"), settings));
+    let settings = format!("-config-file={}", write_config_file(folder, &format!("{name}.hcl"), settings));
     let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", folder.join(name).display()));
     Agent::start_at(unique_address(), Binary::Lictor, &[&node, &data_dir, &settings, &format!("-join={invitation}")])
 }
@@ -47,18 +47,18 @@ fn join_with(folder: &Path, name: &str, invitation: &str, settings: &str) -> Age
 #[test]
 fn an_unconfigured_machine_joins_with_an_invitation() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let server = server(folder.path());
+    let server = start_server(folder.path());
     let invitation = invite(&server, &[]);
 
     let mut second = join(folder.path(), "second", &invitation);
     second.wait_for_line("agent running!");
-    until(AGENT_TIMEOUT, "answer of a server", || {
+    poll_until(AGENT_TIMEOUT, "answer of a server", || {
         let written = request(second.address, "PUT", "/v1/kv/a", b"1");
         (written.status == 200).then_some(())
     });
     assert_eq!(request(server.address, "GET", "/v1/kv/a?raw", b"").text(), "1");
     assert_eq!(get(second.address, "/v1/agent/self")["Config"]["Datacenter"], "plant-7");
-    until(AGENT_TIMEOUT, "node of the new member", || {
+    poll_until(AGENT_TIMEOUT, "node of the new member", || {
         let nodes = get(server.address, "/v1/catalog/nodes");
         nodes.as_array().is_some_and(|nodes| nodes.iter().any(|node| node["Node"] == "second")).then_some(())
     });
@@ -67,7 +67,7 @@ fn an_unconfigured_machine_joins_with_an_invitation() {
     second.kill();
     let mut again = join(folder.path(), "second", &invitation);
     again.wait_for_line("agent running!");
-    until(AGENT_TIMEOUT, "answer of a server", || {
+    poll_until(AGENT_TIMEOUT, "answer of a server", || {
         (request(again.address, "GET", "/v1/kv/a?raw", b"").text() == "1").then_some(())
     });
     let (code, said) = join(folder.path(), "third", &invitation).wait();
@@ -78,7 +78,7 @@ fn an_unconfigured_machine_joins_with_an_invitation() {
 #[test]
 fn invited_servers_and_clients_start_with_every_verification_on() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let server = server(folder.path());
+    let server = start_server(folder.path());
     for (name, words) in [("client", &[][..]), ("second", &["-server"])] {
         let settings = format!(
             "server = {} verify_incoming = true verify_outgoing = true verify_server_hostname = true",
@@ -86,7 +86,7 @@ fn invited_servers_and_clients_start_with_every_verification_on() {
         );
         let mut agent = join_with(folder.path(), name, &invite(&server, words), &settings);
         agent.wait_for_line("agent running!");
-        until(AGENT_TIMEOUT, "successful write", || {
+        poll_until(AGENT_TIMEOUT, "successful write", || {
             (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
         });
     }
@@ -95,7 +95,7 @@ fn invited_servers_and_clients_start_with_every_verification_on() {
 #[test]
 fn invalid_invitations_are_rejected_with_the_reason() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let server = server(folder.path());
+    let server = start_server(folder.path());
     let for_a_server = invite(&server, &["-server", "-ttl=10m"]);
     let (code, said) = join(folder.path(), "other", &for_a_server).wait();
     assert_eq!(code, 1);
@@ -129,15 +129,15 @@ fn auto_encrypt_issues_certificates_to_clients() {
         verify_server_hostname = true
         ca_file = "{path}/consul-agent-ca.pem""#
     );
-    let servers = format!("-config-file={}", config_file(folder.path(), "servers.hcl", &servers));
-    let clients = format!("-config-file={}", config_file(folder.path(), "clients.hcl", &clients));
+    let servers = format!("-config-file={}", write_config_file(folder.path(), "servers.hcl", &servers));
+    let clients = format!("-config-file={}", write_config_file(folder.path(), "clients.hcl", &clients));
     let mut server = Agent::start(Binary::Lictor, &["-dev", "-node=server", &servers]);
     server.wait_for_leadership();
     let data_dir = format!("-data-dir={}", folder.path().join("client").display());
     let join = format!("-retry-join={}", server.address);
     let mut client = Agent::start(Binary::Lictor, &["-node=client", &clients, &data_dir, &join]);
     client.wait_for_line("agent running!");
-    until(AGENT_TIMEOUT, "answer of a server", || {
+    poll_until(AGENT_TIMEOUT, "answer of a server", || {
         (request(client.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
     });
 }

@@ -101,12 +101,16 @@ fn verify(address: std::net::Ipv4Addr, newest: &std::collections::BTreeMap<Strin
     for (key, value) in newest {
         let found = connection.request("GET", &format!("/v1/kv/{key}?raw"), b"").expect("a leading agent answers");
         assert_eq!(found.status, 200, "{key} is gone; {value} was acknowledged");
-        assert!(position(&found.text()) >= position(value), "{key} is {}, but {value} was acknowledged", found.text());
+        assert!(
+            position_in_writer_sequence(&found.text()) >= position_in_writer_sequence(value),
+            "{key} is {}, but {value} was acknowledged",
+            found.text()
+        );
     }
 }
 
 /// Returns the position of a value in its writer's sequence.
-fn position(value: &str) -> (usize, u32) {
+fn position_in_writer_sequence(value: &str) -> (usize, u32) {
     let (round, number) = value.split_once('-').expect("values are ROUND-NUMBER");
     (round.parse().expect("a number"), number.parse().expect("a number"))
 }

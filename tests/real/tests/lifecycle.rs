@@ -6,9 +6,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::Connection;
-use real::pool::until;
+use real::pool::poll_until;
 use rustix::process::Signal;
 
 fn start_persistent_server(data_dir: &Path, more: &[&str]) -> Agent {
@@ -90,16 +90,16 @@ fn sighup_loads_new_definitions_and_a_failed_reload_keeps_the_old_ones() {
     let data = folder.path().join("data");
     let config_dir = folder.path().join("config");
     fs::create_dir_all(&config_dir).expect("a temporary folder is writable");
-    config_file(&config_dir, "one.hcl", "service { name = \"one\" port = 1 }");
+    write_config_file(&config_dir, "one.hcl", "service { name = \"one\" port = 1 }");
     let mut agent = start_persistent_server(&data, &[&format!("-config-dir={}", config_dir.display())]);
     assert!(get(&agent, "/v1/agent/services").contains("\"one\""));
 
-    config_file(&config_dir, "two.json", r#"{"service": {"name": "two", "port": 2}}"#);
+    write_config_file(&config_dir, "two.json", r#"{"service": {"name": "two", "port": 2}}"#);
     agent.signal(Signal::HUP);
     agent.wait_for_line("Configuration reload complete");
     assert!(get(&agent, "/v1/agent/services").contains("\"two\""));
 
-    config_file(&config_dir, "three.json", r#"{"servise": {}}"#);
+    write_config_file(&config_dir, "three.json", r#"{"servise": {}}"#);
     assert_eq!(put(&agent, "/v1/agent/reload", ""), 500);
     let services = get(&agent, "/v1/agent/services");
     assert!(services.contains("\"one\"") && services.contains("\"two\""), "{services}");
@@ -108,10 +108,10 @@ fn sighup_loads_new_definitions_and_a_failed_reload_keeps_the_old_ones() {
 #[test]
 fn a_reload_changes_the_metadata_of_the_node() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let config = config_file(folder.path(), "meta.hcl", "node_meta { rack = \"one\" }");
+    let config = write_config_file(folder.path(), "meta.hcl", "node_meta { rack = \"one\" }");
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
     agent.wait_for_leadership();
-    config_file(folder.path(), "meta.hcl", "node_meta { rack = \"two\" }");
+    write_config_file(folder.path(), "meta.hcl", "node_meta { rack = \"two\" }");
     assert_eq!(put(&agent, "/v1/agent/reload", ""), 200);
     assert!(get(&agent, "/v1/agent/self").contains("\"rack\": \"two\""));
     wait_until(&agent, "/v1/catalog/nodes", "\"rack\": \"two\"");
@@ -133,7 +133,7 @@ fn a_definition_that_cannot_be_registered_fails_startup() {
             "Failed to register check 'orphan': ServiceID \"nope\" does not exist",
         ),
     ] {
-        let config = format!("-config-file={}", config_file(folder.path(), name, definition));
+        let config = format!("-config-file={}", write_config_file(folder.path(), name, definition));
         for binary in [Binary::Consul, Binary::Lictor] {
             let (code, said) = Agent::start(binary, &["-dev", &config]).wait();
             // The log may or may not escape quotes with a backslash.
@@ -148,7 +148,7 @@ fn the_api_answers_on_a_unix_socket() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let socket = folder.path().join("api.sock");
     let config = format!(r#"{{"addresses": {{"http": "unix://{}"}}}}"#, socket.display());
-    let config = config_file(folder.path(), "socket.json", &config);
+    let config = write_config_file(folder.path(), "socket.json", &config);
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
     agent.wait_for_leadership();
     let mut stream = UnixStream::connect(&socket).expect("the socket is there");
@@ -182,7 +182,7 @@ fn two_agents_cannot_share_a_data_dir() {
 #[test]
 fn a_data_dir_that_is_a_file_is_refused_and_left_alone() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = config_file(folder.path(), "data", "not a folder");
+    let file = write_config_file(folder.path(), "data", "not a folder");
     let (code, said) = Agent::start(Binary::Lictor, &["-server", "-bootstrap", &format!("-data-dir={file}")]).wait();
     assert_eq!(code, 1);
     assert!(said.contains(&file), "{said}");
@@ -225,7 +225,7 @@ fn an_idle_server_writes_nothing() {
     wait_until(&agent, "/v1/health/node/life", "serfHealth");
     // The first leader also writes the autopilot configuration, concurrently. The configuration has no index until that
     // write.
-    until(AGENT_TIMEOUT, "settings of autopilot", || {
+    poll_until(AGENT_TIMEOUT, "settings of autopilot", || {
         let settings = get(&agent, "/v1/operator/autopilot/configuration");
         let settings: serde_json::Value = serde_json::from_str(&settings).expect("JSON");
         settings["CreateIndex"].as_u64().filter(|index| *index > 0)

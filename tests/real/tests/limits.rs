@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use real::Binary;
-use real::agent::{AGENT_TIMEOUT, Agent, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
 use real::http::{Connection, Response};
 
 fn start_leader(binary: Binary, arguments: &[&str]) -> Agent {
@@ -200,7 +200,7 @@ fn a_stale_unix_socket_is_replaced_with_the_configured_mode() {
         drop(UnixListener::bind(&path).expect("a temporary folder is writable"));
         let text =
             format!(r#"{{"addresses": {{"http": "unix://{}"}}, "unix_sockets": {{"mode": "0640"}}}}"#, path.display());
-        let config = config_file(folder.path(), "unix.json", &text);
+        let config = write_config_file(folder.path(), "unix.json", &text);
         let _agent = start_leader(binary, &[&format!("-config-file={config}")]);
 
         let mode = fs::metadata(&path).expect("the socket is there").permissions().mode();

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{self, get_until};
-use real::pool::until;
+use real::pool::poll_until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -18,14 +18,14 @@ fn start_agent() -> Agent {
     agent
 }
 
-fn lock(address: Ipv4Addr, words: &[&str]) -> Command {
+fn lock_command(address: Ipv4Addr, words: &[&str]) -> Command {
     let mut command = Command::new(Binary::Lictor.path());
     command.arg("lock").args(words).env("CONSUL_HTTP_ADDR", format!("{address}:8500"));
     command
 }
 
-fn output(address: Ipv4Addr, words: &[&str]) -> Output {
-    lock(address, words).output().expect("the binary can be started")
+fn run_lock_command(address: Ipv4Addr, words: &[&str]) -> Output {
+    lock_command(address, words).output().expect("the binary can be started")
 }
 
 fn request(address: Ipv4Addr, method: &str, path: &str) -> String {
@@ -39,7 +39,7 @@ impl LockHolder {
     /// Starts the command with these flags and this prefix. Returns once its child is running.
     fn start(address: Ipv4Addr, flags: &[&str], prefix: &str) -> LockHolder {
         let words = [&["-pass-stdin"][..], flags, &[prefix, "echo held; read line; echo done"]].concat();
-        let mut command = lock(address, &words);
+        let mut command = lock_command(address, &words);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the binary can be started");
         let output = child.stdout.as_mut().expect("it is piped");
@@ -62,13 +62,13 @@ impl LockHolder {
 fn a_lock_is_exclusive_and_leaves_no_session_or_key_behind() {
     let agent = start_agent();
     let holder = LockHolder::start(agent.address, &[], "jobs/backup");
-    let late = output(agent.address, &["-timeout=100ms", "jobs/backup", "echo never"]);
+    let late = run_lock_command(agent.address, &["-timeout=100ms", "jobs/backup", "echo never"]);
     assert_eq!(late.status.code(), Some(1));
     assert_eq!(String::from_utf8_lossy(&late.stderr), "Shutdown triggered or timeout during lock acquisition\n");
 
     assert_eq!(holder.end(), "done\n");
     assert_eq!(request(agent.address, "GET", "/v1/session/list").trim(), "[]");
-    let next = output(agent.address, &["-n=2", "jobs/backup", "echo $CONSUL_LOCK_HELD"]);
+    let next = run_lock_command(agent.address, &["-n=2", "jobs/backup", "echo $CONSUL_LOCK_HELD"]);
     assert_eq!(String::from_utf8_lossy(&next.stdout), "true\n");
     assert_eq!(request(agent.address, "GET", "/v1/kv/?keys").trim(), "[]", "no key is left");
 }
@@ -79,7 +79,7 @@ fn an_existing_non_lock_key_is_not_modified() {
     http::request(agent.address, "PUT", "/v1/kv/jobs/.lock", b"precious");
     let cases: [(&[&str], &str); 2] = [(&[], "lock"), (&["-n=2"], "semaphore")];
     for (flags, ours) in cases {
-        let refused = output(agent.address, &[flags, &["jobs", "echo never"]].concat());
+        let refused = run_lock_command(agent.address, &[flags, &["jobs", "echo never"]].concat());
         let expected = format!("Lock acquisition failed: Existing key does not match {ours} use\n");
         assert_eq!(String::from_utf8_lossy(&refused.stderr), expected);
         assert_eq!((refused.status.code(), &*refused.stdout), (Some(1), &b""[..]));
@@ -95,7 +95,7 @@ fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
     let cases: [(&[&str], &[&str], &str); 2] = [(&["-n=2"], &[], "lock"), (&[], &["-n=2"], "semaphore")];
     for (flags, others, ours) in cases {
         let holder = LockHolder::start(agent.address, flags, "jobs");
-        let refused = output(agent.address, &[others, &["jobs", "echo never"]].concat());
+        let refused = run_lock_command(agent.address, &[others, &["jobs", "echo never"]].concat());
         let expected = format!("Lock acquisition failed: Existing key does not match {ours} use\n");
         assert_eq!(String::from_utf8_lossy(&refused.stderr), expected);
         assert_eq!((refused.status.code(), &*refused.stdout), (Some(1), &b""[..]));
@@ -115,7 +115,8 @@ fn revoke_lock(address: Ipv4Addr, prefix: &str) {
 #[test]
 fn the_child_is_terminated_when_the_lock_is_lost() {
     let agent = start_agent();
-    let mut command = lock(agent.address, &["-shell=false", "-child-exit-code", "jobs/backup", "sleep", "1000"]);
+    let mut command =
+        lock_command(agent.address, &["-shell=false", "-child-exit-code", "jobs/backup", "sleep", "1000"]);
     let holder = command.stderr(Stdio::piped()).spawn().expect("the binary can be started");
     revoke_lock(agent.address, "jobs/backup");
     let ended = holder.wait_with_output().expect("our own child can be waited for");
@@ -127,7 +128,7 @@ fn the_child_is_terminated_when_the_lock_is_lost() {
 fn a_child_failure_sets_the_exit_code_only_with_child_exit_code() {
     let agent = start_agent();
     for (words, code) in [(&["jobs", "exit 3"][..], 0), (&["-child-exit-code", "jobs", "exit 3"], 2)] {
-        let failed = output(agent.address, words);
+        let failed = run_lock_command(agent.address, words);
         assert_eq!(failed.status.code(), Some(code), "{words:?}");
         assert_eq!(String::from_utf8_lossy(&failed.stderr), "Error running handler: exit status 3\n");
     }
@@ -145,7 +146,8 @@ fn termination_signals_are_forwarded_and_the_lock_is_released() {
         while :; do wait $!; done"#;
     let agent = start_agent();
     for (signal, heard) in [(Signal::INT, "interrupted\nterminated\n"), (Signal::TERM, "terminated\n")] {
-        let mut command = lock(agent.address, &["-shell=false", "-child-exit-code", "jobs", "/bin/sh", "-c", SCRIPT]);
+        let mut command =
+            lock_command(agent.address, &["-shell=false", "-child-exit-code", "jobs", "/bin/sh", "-c", SCRIPT]);
         let holder = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut holder = holder.expect("the binary can be started");
         let output = holder.stdout.as_mut().expect("it is piped");
@@ -195,7 +197,7 @@ fn the_whole_process_tree_exits_before_the_lock_command_does() {
     let cases: [(&str, &dyn Fn(&Child)); 3] =
         [(PROCESS_TREE_SCRIPT, &asked), (PROCESS_TREE_SCRIPT, &lost), (&deaf, &lost)];
     for (program, end) in cases {
-        let (mut holder, pids) = start_with_children(&mut lock(agent.address, &["jobs", program]));
+        let (mut holder, pids) = start_with_children(&mut lock_command(agent.address, &["jobs", program]));
         end(&holder);
         assert!(holder.wait().expect("our own child can be waited for").success(), "it did not fail by itself");
         for pid in pids {
@@ -207,14 +209,16 @@ fn the_whole_process_tree_exits_before_the_lock_command_does() {
 #[test]
 fn killing_the_lock_command_kills_its_child() {
     let agent = start_agent();
-    let (mut holder, pids) = start_with_children(&mut lock(agent.address, &["jobs", PROCESS_TREE_SCRIPT]));
+    let (mut holder, pids) = start_with_children(&mut lock_command(agent.address, &["jobs", PROCESS_TREE_SCRIPT]));
     holder.kill().expect("our own child can be killed");
     holder.wait().expect("our own child can be waited for");
-    until(AGENT_TIMEOUT, "the end of the program", || pids.iter().all(|pid| has_process_exited(pid)).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the end of the program", || {
+        pids.iter().all(|pid| has_process_exited(pid)).then_some(())
+    });
 }
 
 /// Runs `lock` in the foreground of a pseudoterminal created by `script`.
-fn in_terminal(address: Ipv4Addr, words: &str) -> Command {
+fn lock_command_in_terminal(address: Ipv4Addr, words: &str) -> Command {
     let mut command = Command::new("script");
     command.args(["-qec", &format!("{} lock {words}", Binary::Lictor.path().display()), "/dev/null"]);
     command.env("CONSUL_HTTP_ADDR", format!("{address}:8500")).env("SHELL", "/bin/sh");
@@ -225,7 +229,7 @@ fn in_terminal(address: Ipv4Addr, words: &str) -> Command {
 fn a_foreground_child_reads_terminal_input() {
     let agent = start_agent();
     for words in ["-pass-stdin jobs 'read line; echo heard $line'", "jobs 'read line </dev/tty; echo heard $line'"] {
-        let mut command = in_terminal(agent.address, words);
+        let mut command = lock_command_in_terminal(agent.address, words);
         let mut terminal = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("script is installed");
         terminal.stdin.as_mut().expect("it is piped").write_all(b"you\n").expect("the terminal takes it");
         let ended = terminal.wait_with_output().expect("our own child can be waited for");
@@ -237,7 +241,7 @@ fn a_foreground_child_reads_terminal_input() {
 #[test]
 fn losing_the_lock_terminates_a_foreground_process_tree() {
     let agent = start_agent();
-    let mut command = in_terminal(agent.address, &format!("jobs '{PROCESS_TREE_SCRIPT}'"));
+    let mut command = lock_command_in_terminal(agent.address, &format!("jobs '{PROCESS_TREE_SCRIPT}'"));
     let (mut terminal, pids) = start_with_children(command.stdin(Stdio::piped()));
     revoke_lock(agent.address, "jobs");
     assert!(terminal.wait().expect("our own child can be waited for").success(), "it did not fail by itself");

@@ -144,7 +144,7 @@ fn disconnecting_mid_request_leaks_no_file_descriptors() {
     };
     // The agent opens a netlink socket for address changes, possibly after its election. Wait for that socket, so that
     // the baseline count of open files includes it.
-    real::pool::until(AGENT_TIMEOUT, "netlink socket", || {
+    real::pool::poll_until(AGENT_TIMEOUT, "netlink socket", || {
         let netlink = fs::read_to_string(format!("/proc/{}/net/netlink", agent.id())).ok()?;
         let inodes = netlink.lines().filter_map(|line| line.split_whitespace().last());
         let sockets: Vec<String> = inodes.map(|inode| format!("socket:[{inode}]")).collect();

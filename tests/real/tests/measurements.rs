@@ -3,11 +3,11 @@
 use std::net::Ipv4Addr;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
 use real::http::{Connection, request};
-use real::plugins::component;
-use real::pool::until;
-use real::servers::http;
+use real::plugins::built_component_path;
+use real::pool::poll_until;
+use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
 
 const NODES: [&str; 3] = ["s1", "s2", "c1"];
@@ -16,7 +16,7 @@ const NODES: [&str; 3] = ["s1", "s2", "c1"];
 const NODE_READER: &str = "1f0c7b9e-52d4-4a3b-8c6f-0e9d2a7b5c41";
 
 fn call(agent: Ipv4Addr, method: &str, path: &str, body: &Value) -> (u16, Value) {
-    until(AGENT_TIMEOUT, "HTTP listener", || Connection::open(agent).ok());
+    poll_until(AGENT_TIMEOUT, "HTTP listener", || Connection::open(agent).ok());
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let response = request(agent, method, path, body.as_bytes());
     (response.status, serde_json::from_str(&response.text()).unwrap_or_else(|_| response.text().into()))
@@ -24,7 +24,7 @@ fn call(agent: Ipv4Addr, method: &str, path: &str, body: &Value) -> (u16, Value)
 
 /// Polls until the history has at least two runs, and returns the current value of the series `value`.
 fn current_value(agent: Ipv4Addr, path: &str) -> Value {
-    let history = until(2 * AGENT_TIMEOUT, &format!("two runs at {agent}{path}"), || {
+    let history = poll_until(2 * AGENT_TIMEOUT, &format!("two runs at {agent}{path}"), || {
         Some(call(agent, "GET", path, &Value::Null).1).filter(|history| history["AgesSeconds"][1].is_number())
     });
     let series = history["Series"].as_array().into_iter().flatten().find(|series| series["Name"] == "value");
@@ -35,7 +35,8 @@ fn current_value(agent: Ipv4Addr, path: &str) -> Value {
 
 #[test]
 fn any_agent_serves_the_measurements_of_servers_to_authorized_tokens() {
-    let (folder, device) = (tempfile::tempdir().unwrap(), http("200 OK", r#"{"s1": 1, "s2": 2, "c1": 3}"#));
+    let (folder, device) =
+        (tempfile::tempdir().unwrap(), start_fixed_http_server("200 OK", r#"{"s1": 1, "s2": 2, "c1": 3}"#));
     let addresses = NODES.map(|_| unique_address());
     let start = |(node, address): (&str, Ipv4Addr)| {
         let text = format!(
@@ -45,9 +46,9 @@ fn any_agent_serves_the_measurements_of_servers_to_authorized_tokens() {
               name = "pump" token = "root"
               check {{ id = "a b&c" plugin = "json" interval = "1s" config = {{ url = "http://{device}/" pointer = "/{node}" }} }}
             }}"#,
-            component("http-json")
+            built_component_path("http-json")
         );
-        let config = format!("-config-file={}", config_file(folder.path(), &format!("{node}.hcl"), &text));
+        let config = format!("-config-file={}", write_config_file(folder.path(), &format!("{node}.hcl"), &text));
         let role: &[&str] = if node == "c1" { &[] } else { &["-server", "-bootstrap-expect=2"] };
         Agent::start_member(folder.path(), node, address, &addresses[..2], &[role, &[&config]].concat())
     };
@@ -73,7 +74,7 @@ fn any_agent_serves_the_measurements_of_servers_to_authorized_tokens() {
     assert_eq!(call(s1, "PUT", "/v1/acl/token?token=root", &token).0, 200);
     for (agent, path) in [(c1, own(NODE_READER)), (c1, of("s1", NODE_READER)), (s1, of("s2", NODE_READER))] {
         // A follower returns 403 until it has the new token.
-        let response = until(AGENT_TIMEOUT, "replicated token", || {
+        let response = poll_until(AGENT_TIMEOUT, "replicated token", || {
             Some(call(agent, "GET", &path, &Value::Null)).filter(|found| found.0 != 403)
         });
         assert_eq!(response, (404, json!(r#"Unknown check ID "a b&c""#)), "{path}");

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::routed::{NatDatacenters, request_on_host};
 use regex::bytes::Regex;
 use serde_json::{Value, json};
@@ -61,7 +61,7 @@ fn write(address: Ipv4Addr, method: &str, path: &str, body: &Value) {
 }
 
 /// Returns the definitions of `db` and `web`, each with a sidecar whose check starts as passing.
-fn services(address: Ipv4Addr, datacenter_of_db: &str) -> [Value; 2] {
+fn db_and_web_definitions(address: Ipv4Addr, datacenter_of_db: &str) -> [Value; 2] {
     let local = address.to_string();
     let upstream = json!({"DestinationName": "db", "Datacenter": datacenter_of_db, "LocalBindAddress": local, "LocalBindPort": WEB_UPSTREAM_PORT});
     let check = json!({"TTL": "1h", "Status": "passing"});
@@ -73,7 +73,7 @@ fn services(address: Ipv4Addr, datacenter_of_db: &str) -> [Value; 2] {
 }
 
 fn register(address: Ipv4Addr) {
-    for service in services(address, "") {
+    for service in db_and_web_definitions(address, "") {
         write(address, "PUT", "/v1/agent/service/register", &service);
     }
 }
@@ -103,7 +103,7 @@ fn assert_proxies_interoperate(db: Binary, web: Binary) {
     serve_uppercase_echo(TcpListener::bind((agent.address, DB_PORT)).expect("the address is the test's own"));
     register(agent.address);
     let _proxies = [Proxy::start(db, &agent, "db"), Proxy::start(web, &agent, "web")];
-    until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
+    poll_until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
     let address = agent.address;
     serve_uppercase_echo(TcpListener::bind((address, DB_PORT)).expect("the address is the test's own"));
     register(address);
-    let mut open = until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(address));
+    let mut open = poll_until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(address));
 
     let root = generate_custom_root();
     let (ends, made) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
@@ -147,7 +147,7 @@ fn sidecars_survive_root_rotation_and_close_denied_connections() {
     });
     let more = |count: usize| {
         let before = made.load(Ordering::Relaxed);
-        until(AGENT_TIMEOUT, "connections", || {
+        poll_until(AGENT_TIMEOUT, "connections", || {
             (load.is_finished() || made.load(Ordering::Relaxed) > before + count).then_some(())
         });
     };
@@ -173,14 +173,14 @@ fn agent_with_proxies() -> (Agent, TcpStream) {
     agent.wait_for_leadership();
     serve_uppercase_echo(TcpListener::bind((agent.address, DB_PORT)).expect("the address is the test's own"));
     register(agent.address);
-    let open = until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(agent.address));
+    let open = poll_until(AGENT_TIMEOUT, "a connection through the agent's proxies", || connect(agent.address));
     (agent, open)
 }
 
 /// Writes a config entry and waits until new connections succeed or fail as expected.
 fn write_entry_and_await_effect(agent: &Agent, entry: &Value, connects: bool) {
     write(agent.address, "PUT", "/v1/config", entry);
-    until(AGENT_TIMEOUT, &format!("effect of {entry}"), || {
+    poll_until(AGENT_TIMEOUT, &format!("effect of {entry}"), || {
         (connect(agent.address).is_some() == connects).then_some(())
     });
 }
@@ -225,10 +225,10 @@ fn a_jwt_intention_denies_tcp_connections_and_config_write_warns_about_it() {
     let entry = r#"Kind = "service-intentions" Name = "DB" JWT { Providers = [{ Name = "idp" }] }
         Sources = [{ Name = "web" Action = "allow" }]"#;
 
-    let (succeeded, output) = agent.command(&["config", "write", &config_file(folder.path(), "db.hcl", entry)]);
+    let (succeeded, output) = agent.command(&["config", "write", &write_config_file(folder.path(), "db.hcl", entry)]);
 
     assert!(succeeded && output.contains("JWT applies to HTTP requests, so this entry denies"), "{output}");
-    until(AGENT_TIMEOUT, "a denied connection", || connect(agent.address).is_none().then_some(()));
+    poll_until(AGENT_TIMEOUT, "a denied connection", || connect(agent.address).is_none().then_some(()));
 }
 
 /// Returns whether a process's memory contains `wanted`.
@@ -267,10 +267,10 @@ fn a_hub_relays_traffic_between_two_datacenters_without_decrypting_it() {
             ""
         );
     };
-    register(1, &services(east.address, "")[0]);
-    register(2, &services(west.address, "east")[1]);
+    register(1, &db_and_web_definitions(east.address, "")[0]);
+    register(2, &db_and_web_definitions(west.address, "east")[1]);
     let reach = || verify_round_trip(west.connect_to_port(WEB_UPSTREAM_PORT).ok()?);
-    let mut open = until(AGENT_TIMEOUT, "a connection through the hub", reach);
+    let mut open = poll_until(AGENT_TIMEOUT, "a connection through the hub", reach);
     assert!(hub.connect_to_port(WEB_UPSTREAM_PORT).is_err());
 
     let secret = format!("what {} says to db", std::process::id());
@@ -280,15 +280,15 @@ fn a_hub_relays_traffic_between_two_datacenters_without_decrypting_it() {
     assert_eq!((at_hub, at_east), (false, true), "whether the hub and the proxy of db have seen it");
 
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let mut far = services(west.address, "east")[1].clone();
+    let mut far = db_and_web_definitions(west.address, "east")[1].clone();
     far["Connect"]["SidecarService"]["Proxy"]["Upstreams"][0]["LocalBindPort"] = CLIENT_UPSTREAM_PORT.into();
     let config = json!({
         "service": far, "connect": {"sidecars": true}, "ports": {"http": 8501, "serf_lan": 8401, "dns": -1, "sidecar_min_port": 22000, "sidecar_max_port": 22009},
         "datacenter": "west", "node_name": "client", "data_dir": folder.path(), "retry_join": [format!("{}:8301", west.address)],
     });
-    let config = format!("-config-file={}", config_file(folder.path(), "client.json", &config.to_string()));
+    let config = format!("-config-file={}", write_config_file(folder.path(), "client.json", &config.to_string()));
     let _client = Agent::start_on_host(west, &[], &[config]);
-    until(AGENT_TIMEOUT, "a connection of a client's proxy", || {
+    poll_until(AGENT_TIMEOUT, "a connection of a client's proxy", || {
         verify_round_trip(west.connect_to_port(CLIENT_UPSTREAM_PORT).ok()?)
     });
 
@@ -315,14 +315,14 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     let mut shop = start(&["-datacenter=shop", "-retry-join-wan", invitation.lines().next().unwrap()]);
     shop.wait_for_line("site connection established");
     serve_uppercase_echo(TcpListener::bind((hub.address, DB_PORT)).unwrap());
-    write(hub.address, "PUT", "/v1/agent/service/register", &services(hub.address, "")[0]);
-    write(shop.address, "PUT", "/v1/agent/service/register", &services(shop.address, "hub")[1]);
+    write(hub.address, "PUT", "/v1/agent/service/register", &db_and_web_definitions(hub.address, "")[0]);
+    write(shop.address, "PUT", "/v1/agent/service/register", &db_and_web_definitions(shop.address, "hub")[1]);
     let direct = json!({"Target": "db", "ClientCertURI": "spiffe://any.consul/ns/default/dc/shop/svc/web"}).to_string();
     let decision = request(hub.address, "POST", "/v1/agent/connect/authorize", direct.as_bytes()).text();
     assert!(decision.contains("no site policy grants datacenter shop"), "{decision}");
 
     assert!(hub.command(&["site", "policy", "write", "db", "-service=db"]).0);
-    let open = until(AGENT_TIMEOUT, "a connection to the hub's service", || connect(shop.address));
+    let open = poll_until(AGENT_TIMEOUT, "a connection to the hub's service", || connect(shop.address));
 
     let mut stalled = connect(shop.address).unwrap();
     stalled.set_write_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
@@ -330,8 +330,10 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
     assert!(connect(shop.address).is_some(), "a client that does not read blocks no other");
 
     assert!(hub.command(&["site", "policy", "delete", "db"]).0);
-    until(AGENT_TIMEOUT, "closed connection", || verify_round_trip(open.try_clone().unwrap()).is_none().then_some(()));
-    until(AGENT_TIMEOUT, "rejected connection", || connect(shop.address).is_none().then_some(()));
+    poll_until(AGENT_TIMEOUT, "closed connection", || {
+        verify_round_trip(open.try_clone().unwrap()).is_none().then_some(())
+    });
+    poll_until(AGENT_TIMEOUT, "rejected connection", || connect(shop.address).is_none().then_some(()));
 }
 
 #[test]
@@ -344,7 +346,7 @@ fn a_proxy_whose_token_is_deleted_stops_calling_its_upstreams() {
     assert_token_deletion_stops_traffic(1);
 }
 
-/// Deletes the token of one of the two [`services`], and expects all traffic between them to stop.
+/// Deletes the token of one of the two [`db_and_web_definitions`], and expects all traffic between them to stop.
 fn assert_token_deletion_stops_traffic(place: usize) {
     let config = r#"-hcl=connect { sidecars = true } acl { enabled = true tokens { master = "root" } }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", config]);
@@ -354,12 +356,12 @@ fn assert_token_deletion_stops_traffic(place: usize) {
     write(agent.address, "PUT", "/v1/acl/token?token=root", &json!({"AccessorID": accessor, "SecretID": secret}));
     let mut tokens = ["root"; 2];
     tokens[place] = secret;
-    for (service, token) in services(agent.address, "").iter().zip(tokens) {
+    for (service, token) in db_and_web_definitions(agent.address, "").iter().zip(tokens) {
         write(agent.address, "PUT", &format!("/v1/agent/service/register?token={token}"), service);
     }
-    let open = until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
+    let open = poll_until(AGENT_TIMEOUT, "a connection through both proxies", || connect(agent.address));
     write(agent.address, "DELETE", &format!("/v1/acl/token/{accessor}?token=root"), &Value::Null);
-    until(AGENT_TIMEOUT, "closed connection", || {
+    poll_until(AGENT_TIMEOUT, "closed connection", || {
         verify_round_trip(open.try_clone().expect("a socket")).is_none().then_some(())
     });
     assert!(connect(agent.address).is_none());

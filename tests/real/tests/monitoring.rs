@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::servers::Server;
 use real::tools::{expect_success, installed_command};
 use regex::Regex;
@@ -26,7 +26,7 @@ fn read(path: &str) -> String {
 
 /// Starts a Prometheus server with the shipped rules. Prometheus selects the metrics format only through its `Accept`
 /// header.
-fn prometheus(agents: &[Agent]) -> Server {
+fn start_prometheus(agents: &[Agent]) -> Server {
     let targets: Vec<String> = agents.iter().map(|agent| format!("{}:8500", agent.address)).collect();
     Server::start(|directory, address| {
         let config = format!(
@@ -78,9 +78,9 @@ fn prometheus_answers_the_queries_of_the_dashboard() {
         let flags = ["-server", "-bootstrap-expect=2", config];
         Agent::start_member(directory.path(), &format!("s{place}"), addresses[place], &addresses[..place], &flags)
     });
-    let prometheus = prometheus(&servers);
+    let prometheus = start_prometheus(&servers);
     let wait_for = |expression: &str| {
-        until(AGENT_TIMEOUT, expression, || {
+        poll_until(AGENT_TIMEOUT, expression, || {
             request(addresses[0], "PUT", "/v1/kv/a", b"1");
             query(prometheus.address, expression).filter(|series| !series.is_empty())
         })

@@ -9,7 +9,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{get, request};
 use real::namespaces::{Host, Network};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -44,7 +44,7 @@ impl Cluster {
     }
 
     fn start_server(&mut self, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) {
-        let server = server(self.folder.path(), name, name, address, seeds);
+        let server = start_server_with_disk(self.folder.path(), name, name, address, seeds);
         self.servers.insert(name.to_owned(), server);
     }
 
@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Returns the name of a running follower.
     fn follower(&self) -> String {
-        until(AGENT_TIMEOUT, "server that follows", || {
+        poll_until(AGENT_TIMEOUT, "server that follows", || {
             let leader = get(self.addresses()[0], "/v1/status/leader");
             let leader = leader.as_str()?.strip_suffix(":8300")?.to_owned();
             self.servers.iter().find(|(_, server)| server.address.to_string() != leader).map(|(name, _)| name.clone())
@@ -89,15 +89,15 @@ impl Cluster {
             .map(|(name, server)| (name.clone(), format!("{}:8300", server.address), true))
             .collect();
         for server in self.servers.values() {
-            until(AGENT_TIMEOUT, "cluster of the servers that run", || {
-                (peers(server.address) == running).then_some(())
+            poll_until(AGENT_TIMEOUT, "cluster of the servers that run", || {
+                (raft_peers(server.address) == running).then_some(())
             });
         }
     }
 }
 
 /// Starts a server with the data directory `disk`.
-fn server(folder: &Path, disk: &str, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
+fn start_server_with_disk(folder: &Path, disk: &str, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
     let node = format!("-node={name}");
     let mut server = Agent::start_member(folder, disk, address, seeds, &["-server", "-bootstrap-expect=3", &node]);
     server.wait_for_line("agent running!");
@@ -105,7 +105,7 @@ fn server(folder: &Path, disk: &str, name: &str, address: Ipv4Addr, seeds: &[Ipv
 }
 
 /// Returns each server's name, address and voter status as reported by `address`. Empty without a leader.
-fn peers(address: Ipv4Addr) -> Vec<(String, String, bool)> {
+fn raft_peers(address: Ipv4Addr) -> Vec<(String, String, bool)> {
     parse_raft_peers(&request(address, "GET", "/v1/operator/raft/configuration", b"").text())
 }
 
@@ -123,12 +123,12 @@ fn put(address: Ipv4Addr, key: &str) {
     assert_eq!((answer.status, answer.text().trim_end()), (200, "true"), "{key}");
 }
 
-fn value(address: Ipv4Addr, key: &str) -> String {
+fn read_key(address: Ipv4Addr, key: &str) -> String {
     request(address, "GET", &format!("/v1/kv/{key}?raw"), b"").text()
 }
 
 /// Returns the name and address of each healthy server in the catalog.
-fn nodes(address: Ipv4Addr) -> Vec<(String, String)> {
+fn healthy_server_nodes(address: Ipv4Addr) -> Vec<(String, String)> {
     let found = get(address, "/v1/health/service/consul?passing");
     let text = |value: &Value| value.as_str().expect("text").to_owned();
     let mut nodes: Vec<_> = found
@@ -153,7 +153,7 @@ fn a_cluster_recovers_with_its_data_after_all_addresses_change() {
 
     cluster.wait_for_voters();
     for address in cluster.addresses() {
-        assert_eq!(value(address, "kept"), "kept");
+        assert_eq!(read_key(address, "kept"), "kept");
         put(address, "after");
     }
 }
@@ -168,8 +168,8 @@ fn a_follower_rejoins_as_a_voter_at_a_new_address() {
 
     cluster.wait_for_voters();
     let expected: Vec<_> = cluster.servers.iter().map(|(name, at)| (name.clone(), at.address.to_string())).collect();
-    until(AGENT_TIMEOUT, "catalog that knows where it is", || {
-        (nodes(cluster.address(&moving)) == expected).then_some(())
+    poll_until(AGENT_TIMEOUT, "catalog that knows where it is", || {
+        (healthy_server_nodes(cluster.address(&moving)) == expected).then_some(())
     });
     // The moved server counts toward the quorum, so the cluster survives losing another server.
     let other = NAMES.iter().find(|name| **name != moving).expect("there are three");
@@ -202,10 +202,10 @@ fn assert_rejoins_after(misfortune: fn(&Cluster, &str)) {
     assert_ne!(get(address, "/v1/agent/self")["Config"]["NodeID"], id, "it is a new server");
 
     cluster.wait_for_voters();
-    until(AGENT_TIMEOUT, "catalog of three", || (nodes(address).len() == 3).then_some(()));
+    poll_until(AGENT_TIMEOUT, "catalog of three", || (healthy_server_nodes(address).len() == 3).then_some(()));
     let other = NAMES.iter().find(|name| **name != unlucky).expect("there are three");
     cluster.kill(other);
-    assert_eq!(value(address, "kept"), "kept");
+    assert_eq!(read_key(address, "kept"), "kept");
     put(address, "after");
 }
 
@@ -222,7 +222,7 @@ fn two_of_three_servers_can_be_replaced_in_turn() {
         cluster.wait_for_voters();
     }
     cluster.kill("one");
-    assert_eq!(value(cluster.address("two"), "kept"), "kept");
+    assert_eq!(read_key(cluster.address("two"), "kept"), "kept");
     put(cluster.address("three"), "after");
 }
 
@@ -232,12 +232,12 @@ fn a_renamed_server_keeps_its_identity() {
     let old = cluster.follower();
     let address = cluster.kill(&old);
 
-    let renamed = server(cluster.folder.path(), &old, "renamed", address, &cluster.addresses());
+    let renamed = start_server_with_disk(cluster.folder.path(), &old, "renamed", address, &cluster.addresses());
     cluster.servers.insert("renamed".to_owned(), renamed);
 
     cluster.wait_for_voters();
     let wanted: Vec<String> = cluster.servers.keys().cloned().collect();
-    until(AGENT_TIMEOUT, "catalog without the old name", || {
+    poll_until(AGENT_TIMEOUT, "catalog without the old name", || {
         let all = get(address, "/v1/catalog/nodes");
         let mut names: Vec<_> = all.as_array()?.iter().map(|node| node["Node"].as_str().map(str::to_owned)).collect();
         names.sort();
@@ -262,7 +262,7 @@ fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
         let answer = host.connect().ok()?.request("GET", "/v1/operator/raft/configuration", b"").ok()?;
         Some(parse_raft_peers(&answer.text()))
     };
-    until(AGENT_TIMEOUT, "cluster", || (peers(network.host(0))?.len() == 3).then_some(()));
+    poll_until(AGENT_TIMEOUT, "cluster", || (peers(network.host(0))?.len() == 3).then_some(()));
     let mut moved = network.host(2).clone();
     let old = format!("{}/24", moved.address);
     moved.address = Ipv4Addr::new(10, 77, 0, 99);
@@ -274,7 +274,7 @@ fn an_agent_advertises_its_new_address_when_the_host_address_changes() {
 
     let expected = (NAMES[2].to_owned(), "10.77.0.99:8300".to_owned(), true);
     for host in [network.host(0), &moved] {
-        until(AGENT_TIMEOUT, "server at its new address", || peers(host)?.contains(&expected).then_some(()));
+        poll_until(AGENT_TIMEOUT, "server at its new address", || peers(host)?.contains(&expected).then_some(()));
     }
 }
 
@@ -298,7 +298,7 @@ fn ipv6_only_servers_reconnect_after_all_addresses_change() {
         Agent::start_on_host(host, &[], &arguments)
     };
     let write = |place: usize, key: &str| {
-        until(AGENT_TIMEOUT, "write", || {
+        poll_until(AGENT_TIMEOUT, "write", || {
             let mut connection = network.host(place).connect().ok()?;
             let answer = connection.request("PUT", &format!("/v1/kv/{key}"), b"1").ok()?;
             (answer.status == 200).then_some(())

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use rustix::process::Signal;
 
 /// The number of concurrent writers.
@@ -37,7 +37,7 @@ impl TlsCluster {
             }} }}"#,
             own.display()
         );
-        format!("-config-file={}", config_file(&own, "tls.hcl", &certificates))
+        format!("-config-file={}", write_config_file(&own, "tls.hcl", &certificates))
     }
 
     /// Starts an agent with these TLS settings.
@@ -57,7 +57,7 @@ impl TlsCluster {
             let role = if name == "client" { "client" } else { "server" };
             let own = self.folder.join(name);
             fs::create_dir_all(&own).expect("a folder");
-            tls(from, &["cert", "create", &format!("-{role}")]);
+            run_tls_command(from, &["cert", "create", &format!("-{role}")]);
             let made = |end: &str| from.join(format!("dc1-{role}-consul-0{end}.pem"));
             for (file, copy) in [(made(""), "agent.pem"), (made("-key"), "agent-key.pem")] {
                 fs::rename(file, own.join(copy)).expect("both are there");
@@ -77,7 +77,7 @@ impl TlsCluster {
 }
 
 /// Runs `lictor tls` in a folder.
-fn tls(folder: &Path, words: &[&str]) {
+fn run_tls_command(folder: &Path, words: &[&str]) {
     let made = Command::new(Binary::Lictor.path()).arg("tls").args(words).current_dir(folder).output();
     let made = made.expect("the binary can be started");
     assert!(made.status.success(), "{words:?}: {}", String::from_utf8_lossy(&made.stderr));
@@ -85,7 +85,7 @@ fn tls(folder: &Path, words: &[&str]) {
 
 fn create_ca() -> tempfile::TempDir {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    tls(folder.path(), &["ca", "create"]);
+    run_tls_command(folder.path(), &["ca", "create"]);
     folder
 }
 
@@ -103,7 +103,7 @@ fn write(address: Ipv4Addr, writer: usize, stop: &AtomicBool) -> usize {
 
 /// Waits until the cluster can tolerate the loss of one server.
 fn wait_until_healthy(address: Ipv4Addr) {
-    until(AGENT_TIMEOUT, "cluster that can lose a server", || {
+    poll_until(AGENT_TIMEOUT, "cluster that can lose a server", || {
         let answer = request(address, "GET", "/v1/operator/autopilot/health", b"");
         let report: serde_json::Value = serde_json::from_str(&answer.text()).ok()?;
         (report["FailureTolerance"] == 1 && report["Healthy"] == true).then_some(())

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::installed_command;
 use serde_json::{Value, json};
 
-fn cluster(node: &str) -> Agent {
+fn start_single_server_cluster(node: &str) -> Agent {
     let node = format!("-node={node}");
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &node, "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
@@ -55,7 +55,7 @@ fn dig(agent: &Agent, words: &[&str]) -> String {
 
 #[test]
 fn peers_with_the_same_datacenter_name_see_each_others_exported_services() {
-    let [west, east, north] = ["w1", "e1", "n1"].map(cluster);
+    let [west, east, north] = ["w1", "e1", "n1"].map(start_single_server_cluster);
     register(&west, "web", "10.0.0.7");
     register(&west, "db", "10.0.0.8");
     register(&east, "mail", "10.9.0.7");
@@ -73,7 +73,7 @@ fn peers_with_the_same_datacenter_name_see_each_others_exported_services() {
     assert_eq!(get(east.address, "/v1/health/service/db?peer=west"), json!([]));
     let folder = tempfile::tempdir().unwrap();
     let text = r#"{{ range service "web?peer=west" }}{{ .Address }}{{ end }} {{ service "web" }} {{ range peerings }}{{ .Name }}={{ .PeeringState }}{{ end }}"#;
-    let template = format!("-template={}:out", real::agent::config_file(folder.path(), "t", text));
+    let template = format!("-template={}:out", real::agent::write_config_file(folder.path(), "t", text));
     let (_, said) = east.command(&["template", "-once", "-dry", &template]);
     assert!(said.contains("10.0.0.7 [] west=ACTIVE"), "{said}");
     assert_eq!(get(west.address, "/v1/catalog/service/mail?peer=east")[0]["ServiceAddress"], "10.9.0.7");
@@ -95,13 +95,13 @@ fn peers_with_the_same_datacenter_name_see_each_others_exported_services() {
         far.request("GET", &path, b"").expect("the peer answers").text()
     });
     export(&west, &["db"], "east");
-    until(Duration::from_secs(1), "who waits is told, and DNS has forgotten it", || {
+    poll_until(Duration::from_secs(1), "who waits is told, and DNS has forgotten it", || {
         (waiting.is_finished() && dig(&east, &["web.service.west.peer.consul"]).is_empty()).then_some(())
     });
     assert_eq!(waiting.join().expect("it does not panic").trim(), "[]");
 
     run(&east, &["peering", "delete", "-name=west"]);
-    until(AGENT_TIMEOUT, "the end of the peering", || {
+    poll_until(AGENT_TIMEOUT, "the end of the peering", || {
         run(&west, &["peering", "read", "-name=east"]).contains("TERMINATED").then_some(())
     });
     assert_eq!(dig(&east, &["db.service.west.peer.consul"]), "");
@@ -126,7 +126,7 @@ fn echo(listener: TcpListener) {
 #[test]
 fn a_service_reaches_an_upstream_exported_by_a_peer() {
     const PORT: u16 = 9191;
-    let [west, east] = ["w1", "e1"].map(cluster);
+    let [west, east] = ["w1", "e1"].map(start_single_server_cluster);
     let [at_west, at_east] = [&west, &east].map(|agent| agent.address.to_string());
     establish_peering(&west, &east);
     echo(TcpListener::bind((west.address, 9000)).expect("the address is the test's own"));
@@ -148,15 +148,15 @@ fn a_service_reaches_an_upstream_exported_by_a_peer() {
         stream.read_exact(&mut answer).ok()?;
         (&answer == b"hello").then_some(stream)
     };
-    until(AGENT_TIMEOUT, "the proxy of web", || TcpStream::connect((east.address, PORT)).ok());
+    poll_until(AGENT_TIMEOUT, "the proxy of web", || TcpStream::connect((east.address, PORT)).ok());
     assert!(connect().is_none(), "db is not exported");
     export(&west, &["db"], "east");
-    let mut open = until(AGENT_TIMEOUT, "a connection to the peer's db", connect);
+    let mut open = poll_until(AGENT_TIMEOUT, "a connection to the peer's db", connect);
     export(&west, &["other"], "east");
     let ended = open.read(&mut [0; 1]);
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}, though it is not exported any more");
     export(&west, &["db"], "east");
-    let mut open = until(AGENT_TIMEOUT, "another connection", connect);
+    let mut open = poll_until(AGENT_TIMEOUT, "another connection", connect);
 
     let source = json!([{"Name": "web", "Peer": "east", "Action": "deny"}]);
     write(&west, "PUT", "/v1/config", &json!({"Kind": "service-intentions", "Name": "db", "Sources": source}));
@@ -174,14 +174,14 @@ fn disabling_peering_cuts_off_an_existing_peer() {
         agent.wait_for_leadership();
         agent
     };
-    let (west, east) = (start("-hcl=peering { enabled = true }"), cluster("e1"));
+    let (west, east) = (start("-hcl=peering { enabled = true }"), start_single_server_cluster("e1"));
     establish_peering(&west, &east);
     west.signal(rustix::process::Signal::TERM);
     west.wait();
 
     let west = start("-hcl=peering { enabled = false }");
 
-    until(2 * AGENT_TIMEOUT, "the rejection", || {
+    poll_until(2 * AGENT_TIMEOUT, "the rejection", || {
         get(east.address, "/v1/peering/west")["LastError"].to_string().contains("peering.enabled").then_some(())
     });
     for (method, path) in [("POST", "/v1/peering/token"), ("GET", "/v1/health/service/web?peer=east")] {
@@ -191,7 +191,7 @@ fn disabling_peering_cuts_off_an_existing_peer() {
 
 #[test]
 fn the_services_of_a_peer_are_never_confused_with_local_services() {
-    let agent = cluster("w1");
+    let agent = start_single_server_cluster("w1");
     let body =
         json!({"Target": "db", "Peer": "deleted", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/web"});
     let decision = request(agent.address, "POST", "/v1/agent/connect/authorize", body.to_string().as_bytes()).text();

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use real::agent::{Agent, Binary};
-use real::guests::{digest, guest, write};
-use real::plugins::lictor;
+use real::guests::{guest, sha256_of_file, write};
+use real::plugins::lictor_command;
 use real::servers::{Server, mock_server};
 use real::tools::{expect_success, installed_command};
 use serde_json::{Value, json};
@@ -54,8 +54,12 @@ impl Workspace {
 
     /// Runs `lictor plugin`. Returns its standard output, or its standard error if it fails.
     fn plugin(&self, words: &[&str], flags: &[&str]) -> Result<String, String> {
-        let done =
-            lictor(&["plugin"]).args(words).args(flags).current_dir(self.0.path()).output().expect("lictor runs");
+        let done = lictor_command(&["plugin"])
+            .args(words)
+            .args(flags)
+            .current_dir(self.0.path())
+            .output()
+            .expect("lictor runs");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
         assert!(!text(&done.stderr).contains(PASSWORD));
         if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
@@ -119,7 +123,7 @@ fn a_signed_release_travels_through_a_registry_in_the_wasm_layout() {
     let reference = work.publish(&registry, &flags).unwrap();
 
     assert_eq!(work.publish(&registry, &flags).unwrap(), reference, "the same files have the same digest");
-    let component = digest(&work.path("trivial.wasm").display().to_string());
+    let component = sha256_of_file(&work.path("trivial.wasm").display().to_string());
     let manifest = work.document(manifest_digest(&reference));
     let [layer] = &manifest["layers"].as_array().unwrap()[..] else { panic!("not one layer: {manifest}") };
     assert_eq!((&layer["mediaType"], &layer["digest"]), (&json!("application/wasm"), &json!(component)));

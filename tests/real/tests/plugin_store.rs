@@ -7,16 +7,16 @@ use std::process::{Command, Output, Stdio};
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
-use real::guests::{another_version, digest, guest, pad_component, write};
+use real::guests::{another_version, guest, pad_component, sha256_of_file, write};
 use real::http::{get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 
 /// The size of a plugin chunk. It equals `agent_core::state::plugin::CHUNK_BYTES`.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Starts three servers that agree on a leader, and a client that knows the servers.
-fn cluster(folder: &Path) -> (Vec<Agent>, Agent) {
+fn start_cluster(folder: &Path) -> (Vec<Agent>, Agent) {
     let addresses = [unique_address(), unique_address(), unique_address()];
     let server = |(name, address): (&&str, Ipv4Addr)| {
         Agent::start_member(folder, name, address, &addresses, &["-server", "-bootstrap-expect=3"])
@@ -32,11 +32,11 @@ fn cluster(folder: &Path) -> (Vec<Agent>, Agent) {
     (servers, client)
 }
 
-fn text(value: &Value) -> &str {
+fn json_str(value: &Value) -> &str {
     value.as_str().expect("text")
 }
 
-fn plugin(address: Ipv4Addr, words: &[&str]) -> Command {
+fn plugin_command(address: Ipv4Addr, words: &[&str]) -> Command {
     let mut command = Command::new(Binary::Lictor.path());
     command.arg("plugin").args(words).env("CONSUL_HTTP_ADDR", format!("{address}:8500"));
     command
@@ -77,16 +77,16 @@ fn download(address: Ipv4Addr, digest: &str) -> Vec<u8> {
 #[test]
 fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (mut servers, client) = cluster(folder.path());
+    let (mut servers, client) = start_cluster(folder.path());
     let file = write(folder.path(), "large.wasm", &large_plugin());
     // The leader may change after the first election.
-    let place = until(AGENT_TIMEOUT, "leader", || {
+    let place = poll_until(AGENT_TIMEOUT, "leader", || {
         let leader = get(client.address, "/v1/status/leader");
-        servers.iter().position(|server| text(&leader).starts_with(&format!("{}:", server.address)))
+        servers.iter().position(|server| json_str(&leader).starts_with(&format!("{}:", server.address)))
     });
     let leader = servers.remove(place);
 
-    let mut push = plugin(client.address, &["push", &file, "-name=large"]);
+    let mut push = plugin_command(client.address, &["push", &file, "-name=large"]);
     let mut push = push.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary can be started");
     let mut told = BufReader::new(push.stderr.take().expect("standard error is piped")).lines().map_while(Result::ok);
     assert!(told.any(|line| line.starts_with("30 %")), "it tells how far it is");
@@ -102,11 +102,11 @@ fn a_push_through_a_client_survives_leader_loss_and_is_replicated() {
     }
     assert!(download(client.address, &digest) == large_plugin(), "also through a client");
     let small_file = write(folder.path(), "small.wasm", &small_plugin());
-    run_successfully(plugin(client.address, &["push", &small_file, "-name=large"]));
+    run_successfully(plugin_command(client.address, &["push", &small_file, "-name=large"]));
     let rolled_back = request(servers[0].address, "PUT", "/v1/kv/lictor/plugins/large", digest.as_bytes());
     assert_eq!(rolled_back.text().trim_end(), "true");
     let shown = get(servers[1].address, "/v1/plugin/name/large");
-    assert_eq!((text(&shown["Digest"]), shown["Versions"].as_array().map(Vec::len)), (digest.as_str(), Some(2)));
+    assert_eq!((json_str(&shown["Digest"]), shown["Versions"].as_array().map(Vec::len)), (digest.as_str(), Some(2)));
 }
 
 #[test]
@@ -117,10 +117,10 @@ fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
     let mut server = start();
     server.wait_for_leadership();
     let small_file = write(folder.path(), "small.wasm", &small_plugin());
-    let pushed = run_successfully(plugin(address, &["push", &small_file, "-name=small", "-version=1.2.3"])).0;
+    let pushed = run_successfully(plugin_command(address, &["push", &small_file, "-name=small", "-version=1.2.3"])).0;
     let small_digest = pushed.trim_end().rsplit(' ').next().expect("a digest").to_owned();
     let file = write(folder.path(), "large.wasm", &large_plugin());
-    let digest = digest(&file);
+    let digest = sha256_of_file(&file);
     for (at, piece) in large_plugin().chunks(CHUNK_BYTES).take(5).enumerate() {
         let path = format!("/v1/plugin/chunk/{digest}?offset={}&size={}", at * CHUNK_BYTES, 3 << 20);
         assert_eq!(request(address, "PUT", &path, piece).status, 200);
@@ -130,17 +130,17 @@ fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
     let mut server = start();
     server.wait_for_leadership();
 
-    let (out, err) = run_successfully(plugin(address, &["push", "-name=large", &file]));
+    let (out, err) = run_successfully(plugin_command(address, &["push", "-name=large", &file]));
     assert_eq!(out, format!("Pushed plugin large: {digest}\n"));
     assert!(err.starts_with("40 % of 3145728 bytes\n"), "it goes on where it was: {err}");
     assert!(download(address, &digest) == large_plugin());
-    let listed = run_successfully(plugin(address, &["list"])).0;
+    let listed = run_successfully(plugin_command(address, &["list"])).0;
     let rows: Vec<Vec<&str>> = listed.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(rows[0], ["Name", "Version", "Digest", "Size", "Signed", "Summary"]);
     let size = small_plugin().len().to_string();
     assert_eq!(rows[1], ["large", "1.0.0", &digest[7..19], "3145728", "no", "Passes."]);
     assert_eq!(rows[2], ["small", "1.2.3", &small_digest[7..19], &size, "no", "Passes."]);
-    run_successfully(plugin(address, &["remove", "small"]));
-    let gone = plugin(address, &["show", "small"]).output().expect("the binary can be started");
+    run_successfully(plugin_command(address, &["remove", "small"]));
+    let gone = plugin_command(address, &["show", "small"]).output().expect("the binary can be started");
     assert_eq!((gone.status.code(), gone.stderr.as_slice()), (Some(1), b"There is no plugin small\n".as_slice()));
 }

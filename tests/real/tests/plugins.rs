@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use real::address::unique_address;
-use real::agent::{Agent, Binary, config_file};
-use real::guests::{another_version, digest, guest, plugin, wait_for_status, write};
+use real::agent::{Agent, Binary, write_config_file};
+use real::guests::{another_version, guest, only_plugin_status, sha256_of_file, wait_for_status, write};
 use real::http::{get, get_until, request};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -26,7 +26,7 @@ fn agent_with_file(folder: &Path, component: &[u8], config: &str) -> (Agent, Pat
         "plugin \"check\" {{ path = {file:?} }}
          service {{ name = \"web\" check {{ plugin = \"check\" interval = \"1s\" config {{ {config} }} }} }}"
     );
-    let config = config_file(folder, "agent.hcl", &text);
+    let config = write_config_file(folder, "agent.hcl", &text);
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
     agent.wait_for_line("activated a plugin version");
     (agent, file)
@@ -67,12 +67,12 @@ fn a_changed_file_is_activated_after_its_trial_runs() {
     let trivial = guest("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
-    let before = plugin(agent.address)["Serving"]["Digest"].clone();
+    let before = only_plugin_status(agent.address)["Serving"]["Digest"].clone();
 
     install(&file, &another_version(&trivial, 2));
 
     agent.wait_for_line("activated a plugin version");
-    let now = plugin(agent.address);
+    let now = only_plugin_status(agent.address);
     assert_ne!(now["Serving"]["Digest"], before);
     assert_eq!((&now["Swapped"], &now["Refused"]), (&1.into(), &Value::Null));
 }
@@ -91,7 +91,7 @@ fn the_last_of_many_rapid_changes_is_activated() {
         std::thread::yield_now();
     }
 
-    agent.wait_for_line(&format!("activated a plugin version: plugin=check digest={}", digest(&last)));
+    agent.wait_for_line(&format!("activated a plugin version: plugin=check digest={}", sha256_of_file(&last)));
 }
 
 #[test]
@@ -100,19 +100,19 @@ fn a_truncated_or_failing_version_is_rejected_and_the_old_version_stays_active()
     let trivial = guest("trivial");
     let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
-    let before = plugin(agent.address)["Serving"].clone();
+    let before = only_plugin_status(agent.address)["Serving"].clone();
     let hostile = guest("hostile");
     for (component, reason) in [(&trivial[..trivial.len() / 2], "component"), (&hostile[..], "a trial run of check")] {
         install(&file, component);
         agent.wait_for_line("refused a new version of a plugin");
-        let now = plugin(agent.address);
+        let now = only_plugin_status(agent.address);
         let said = now["Refused"]["Reason"].as_str().expect("a reason").to_owned();
         assert!(said.contains(reason), "{said}");
         assert_eq!(now["Serving"], before);
     }
     install(&file, &another_version(&trivial, 3));
     agent.wait_for_line("activated a plugin version");
-    assert_eq!(plugin(agent.address)["Refused"], Value::Null, "what came after is good again");
+    assert_eq!(only_plugin_status(agent.address)["Refused"], Value::Null, "what came after is good again");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_plugin_that_fails_to_load_makes_its_check_critical_with_the_reason() {
          plugin \"check\" {{ path = {file:?} }}
          service {{ name = \"web\" check {{ plugin = \"check\" interval = \"1s\" }} }}"
     );
-    let config = config_file(folder.path(), "agent.hcl", &text);
+    let config = write_config_file(folder.path(), "agent.hcl", &text);
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &format!("-config-file={config}")]);
     agent.wait_for_line("could not read a plugin");
     let path = "/v1/health/checks/web";
@@ -148,7 +148,7 @@ fn reload_updates_grants_and_loads_new_plugins() {
          service {{ name = \"web\" check {{ plugin = \"check\" interval = \"1s\" config {{ do = \"variable\" with = \"PATH\" }} }} }}
          service {{ name = \"db\" check {{ plugin = \"second\" interval = \"1s\" config {{ do = \"pass\" }} }} }}"
     );
-    config_file(folder.path(), "agent.hcl", &text);
+    write_config_file(folder.path(), "agent.hcl", &text);
 
     agent.signal(Signal::HUP);
 
@@ -172,7 +172,7 @@ fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
     servers[0].wait_for_line("New leader elected");
     let text = r#"plugin "published" { trials = 2 }
         service { name = "web" check { plugin = "published" interval = "1s" } }"#;
-    let config = config_file(folder.path(), "client.hcl", text);
+    let config = write_config_file(folder.path(), "client.hcl", text);
     let mut client =
         Agent::start_member(folder.path(), "c1", unique_address(), &addresses, &[&format!("-config-file={config}")]);
     let trivial = guest("trivial");
@@ -183,12 +183,12 @@ fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
     client.wait_for_line("Adding server");
     push(&client, &write(folder.path(), "one.wasm", &trivial));
     wait_for_status(client.address, "web", "passing");
-    let first = plugin(client.address)["Serving"]["Digest"].as_str().expect("it serves").to_owned();
+    let first = only_plugin_status(client.address)["Serving"]["Digest"].as_str().expect("it serves").to_owned();
 
     push(&servers[1], &write(folder.path(), "two.wasm", &another_version(&trivial, 2)));
     client.wait_for_line("activated a plugin version");
     client.wait_for_line("activated a plugin version");
-    assert_ne!(plugin(client.address)["Serving"]["Digest"], first.as_str());
+    assert_ne!(only_plugin_status(client.address)["Serving"]["Digest"], first.as_str());
 
     push(&client, &write(folder.path(), "worse.wasm", &guest("hostile")));
     client.wait_for_line("refused a new version of a plugin");
@@ -197,5 +197,5 @@ fn a_client_tracks_the_published_version_and_rolls_back_on_a_kv_write() {
     let (ok, said) = client.command(&["kv", "put", "lictor/plugins/published", &first]);
     assert!(ok, "{said}");
     client.wait_for_line("activated a plugin version");
-    assert_eq!(plugin(client.address)["Serving"]["Digest"], first.as_str());
+    assert_eq!(only_plugin_status(client.address)["Serving"]["Digest"], first.as_str());
 }

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use real::plugins::{PluginAgent, component, expect};
+use real::plugins::{PluginAgent, built_component_path, expect};
 use real::servers::{self, free_address};
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ fn assert_all_checks_critical(address: SocketAddr, part: &'static str) {
         ("modbus", json!({"register": 0})),
         ("tls-expiry", json!({"server_name": "localhost"})),
     ];
-    let files = connecting.each_ref().map(|(name, _)| component(name));
+    let files = connecting.each_ref().map(|(name, _)| built_component_path(name));
     let allow = network_grant(address);
     let plugins: Vec<_> =
         connecting.iter().zip(&files).map(|((name, _), file)| (*name, file.as_path(), allow.as_str())).collect();
@@ -39,7 +39,7 @@ fn assert_all_checks_critical(address: SocketAddr, part: &'static str) {
 
 #[test]
 fn the_redis_check_pings_and_evaluates_an_info_field() {
-    let server = servers::redis("secret");
+    let server = servers::start_redis("secret");
     let ask = |more| config_for(server.address, more);
     let cases = [
         (ask(json!({"password": "secret"})), "passing", "PONG"),
@@ -54,7 +54,7 @@ fn the_redis_check_pings_and_evaluates_an_info_field() {
 
 #[test]
 fn the_mqtt_check_round_trips_a_message() {
-    let broker = servers::mosquitto();
+    let broker = servers::start_mosquitto();
     let ask = |more| config_for(broker.address, more);
     let cases = [
         (
@@ -74,7 +74,7 @@ fn the_mqtt_check_round_trips_a_message() {
 
 #[test]
 fn the_modbus_check_decodes_several_register_types() {
-    let device = servers::modbus(vec![258, 0xfffe, 0x4148, 0]);
+    let device = servers::start_modbus_device(vec![258, 0xfffe, 0x4148, 0]);
     let ask = |more| config_for(device, more);
     let cases = [
         (ask(json!({"register": 0})), "passing", "is 258"),
@@ -89,7 +89,7 @@ fn the_modbus_check_decodes_several_register_types() {
 #[test]
 fn the_tls_expiry_check_works_with_tls_1_2_and_1_3() {
     let servers = [(90, "-tls1_3", "passing"), (20, "-tls1_2", "warning"), (3, "-tls1_3", "critical")]
-        .map(|(days, version, status)| (servers::tls(days, &[version]), status));
+        .map(|(days, version, status)| (servers::start_tls_server(days, &[version]), status));
     let cases = servers.each_ref().map(|(server, status)| {
         (config_for(server.address, json!({"server_name": "localhost"})), *status, "more days")
     });
@@ -98,7 +98,7 @@ fn the_tls_expiry_check_works_with_tls_1_2_and_1_3() {
 
 #[test]
 fn the_http_json_check_evaluates_status_and_json_fields() {
-    let server = servers::http("200 OK", r#"{"queue": {"depth": 7}}"#);
+    let server = servers::start_fixed_http_server("200 OK", r#"{"queue": {"depth": 7}}"#);
     let url = format!("http://{server}/status");
     let cases = [
         (json!({"url": url}), "passing", "answered 200"),

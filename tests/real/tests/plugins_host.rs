@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 
 use real::Binary;
-use real::check_agent::{CheckAgent, example};
+use real::check_agent::{CheckAgent, readme_example_config};
 use real::namespaces::SmallDisk;
-use real::plugins::lictor;
+use real::plugins::lictor_command;
 use real::tools::expect_success;
 use serde_json::json;
 
@@ -36,7 +36,7 @@ fn temperatures_are_read_from_thermal_zones_and_hwmon() {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", r#"mount --bind "$0" /sys/class && exec "$@""#]);
     command.arg(sysfs.join("class")).arg(Binary::Lictor.path());
-    let agent = CheckAgent::start(command, "host", &example("host", 1, &[("30s", "1s")]));
+    let agent = CheckAgent::start(command, "host", &readme_example_config("host", 1, &[("30s", "1s")]));
 
     let expected =
         "cpu-thermal is 48.5 °C\nnvme/Composite is 40.0 °C\nlm75/temp1 is -5.5 °C\nnvme/Composite#2 is 41.0 °C";
@@ -61,7 +61,11 @@ fn disks_memory_and_load_are_compared_with_thresholds() {
     let disk = SmallDisk::of(4);
     let path = disk.path().to_str().unwrap();
     expect_success(Command::new("mount").args(["-o", "remount,nr_inodes=20", path]).output().unwrap());
-    let agent = CheckAgent::start(lictor(&[]), "host", &example("host", 0, &[("/data", path), ("30s", "1s")]));
+    let agent = CheckAgent::start(
+        lictor_command(&[]),
+        "host",
+        &readme_example_config("host", 0, &[("/data", path), ("30s", "1s")]),
+    );
     // The README's check also covers the machine's own disk and load, so only the output line for the small disk is
     // predictable.
     agent.wait_for("host", "critical", &format!("disk {path} has 4.0 MiB available, below 1000000000 bytes"));

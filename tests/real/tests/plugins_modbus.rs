@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use real::check_agent::{CheckAgent, example};
+use real::check_agent::{CheckAgent, readme_example_config};
 use real::devices::Device;
-use real::plugins::lictor;
-use real::pool::until;
+use real::plugins::lictor_command;
+use real::pool::poll_until;
 use serde_json::json;
 
 #[test]
 fn registers_of_several_units_are_read_over_a_serial_port() {
     let bus = Device::modbus_rtu(0.0);
     let port = bus.path("port");
-    let configuration = example("modbus", 1, &[("/dev/ttyUSB0", &port), (r#""10s""#, r#""1s""#)]);
-    let agent = CheckAgent::start(lictor(&[]), "modbus", &configuration);
+    let configuration = readme_example_config("modbus", 1, &[("/dev/ttyUSB0", &port), (r#""10s""#, r#""1s""#)]);
+    let agent = CheckAgent::start(lictor_command(&[]), "modbus", &configuration);
     agent.wait_for("service:meter", "passing", "voltage is 230.5");
     assert_eq!(agent.gauge("service:meter", "value", &[]), Some(230.5));
 
@@ -38,15 +38,15 @@ fn two_checks_take_turns_on_one_bus() {
     // Each request takes longer than the interval, so the two checks always compete for the bus.
     let bus = Device::modbus_rtu(1.2);
     let port = bus.path("port");
-    let configuration = example("modbus", 1, &[("/dev/ttyUSB0", &port)]);
+    let configuration = readme_example_config("modbus", 1, &[("/dev/ttyUSB0", &port)]);
     let (plugin_block, _) = configuration.split_once("\nservice").unwrap();
-    let agent = CheckAgent::start(lictor(&[]), "modbus", plugin_block);
+    let agent = CheckAgent::start(lictor_command(&[]), "modbus", plugin_block);
     let checks = [("first", 0, "register 0 is 258"), ("second", 1, "register 1 is 65534")];
     for (id, register, _) in checks {
         let serial = json!({"port": port, "timeout_seconds": 20, "wait_seconds": 30});
         agent.register(id, &json!({"serial": serial, "register": register}));
     }
-    until(Duration::from_secs(120), "eighth request", || {
+    poll_until(Duration::from_secs(120), "eighth request", || {
         assert!(!bus.output().contains("collision"), "{}", bus.output());
         for (id, _, expected) in checks {
             let (_, output) = agent.result(id);

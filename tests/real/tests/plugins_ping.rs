@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use real::check_agent::{CheckAgent, example};
+use real::check_agent::{CheckAgent, readme_example_config};
 use real::namespaces::Network;
-use real::plugins::lictor;
+use real::plugins::lictor_command;
 use real::tools::expect_success;
 use serde_json::json;
 
@@ -13,7 +13,7 @@ fn start(network: &Network) -> CheckAgent {
     network.host(0).enter();
     let grants = r#""10.77.0.0/24", "10.78.0.1", "127.0.0.1", "::1", "localhost""#;
     let replacements = [(r#""10.0.4.0/24""#, grants), ("10.0.4.1", "10.77.0.2"), (r#""10s""#, r#""1s""#)];
-    CheckAgent::start(lictor(&[]), "ping", &example("ping", 0, &replacements))
+    CheckAgent::start(lictor_command(&[]), "ping", &readme_example_config("ping", 0, &replacements))
 }
 
 #[test]

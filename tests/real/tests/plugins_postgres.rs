@@ -8,17 +8,17 @@ use std::process::Command;
 
 use real::agent::AGENT_TIMEOUT;
 use real::plugins::expect;
-use real::pool::until;
+use real::pool::poll_until;
 use real::servers::Server;
 use real::tools::{expect_success, installed_command};
 use serde_json::json;
 
 /// The UID of Debian's `nobody` user. PostgreSQL refuses to run as root.
-const NOBODY: u32 = 65_534;
+const NOBODY_UID: u32 = 65_534;
 
 #[track_caller]
 fn assert_authenticates_with(method: &str) {
-    let server = postgres(method);
+    let server = start_postgres(method);
     let ask = |password: &str, query: Option<&str>| {
         let address = server.address.to_string();
         let mut config = json!({"address": address, "user": "monitor", "database": "postgres", "password": password});
@@ -65,14 +65,14 @@ fn non_root_command(name: &str) -> Command {
         return installed_command(name);
     }
     let mut command = installed_command("setpriv");
-    command.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]).arg("--clear-groups");
+    command.args([format!("--reuid={NOBODY_UID}"), format!("--regid={NOBODY_UID}")]).arg("--clear-groups");
     // PostgreSQL may be unpacked in root's home directory. The secure bit makes the capability apply to access(2) too.
     command.args(["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", "--securebits=+no_setuid_fixup"]);
     command.arg(name).current_dir("/");
     command
 }
 
-fn postgres(method: &str) -> Server {
+fn start_postgres(method: &str) -> Server {
     let at =
         |address: SocketAddr| ["-h".to_owned(), address.ip().to_string(), "-p".to_owned(), address.port().to_string()];
     let server = Server::start(|folder, address| {
@@ -82,7 +82,7 @@ fn postgres(method: &str) -> Server {
         command
     });
     // PostgreSQL listens before it is ready, and rejects all clients until then.
-    until(AGENT_TIMEOUT, "PostgreSQL that lets clients in", || {
+    poll_until(AGENT_TIMEOUT, "PostgreSQL that lets clients in", || {
         let asked = installed_command("pg_isready").arg("-q").args(at(server.address)).status();
         asked.expect("pg_isready runs").success().then_some(())
     });
@@ -94,8 +94,8 @@ fn init_database_cluster(folder: &Path, method: &str) -> PathBuf {
     let (data, secret) = (folder.join("data"), folder.join("secret"));
     fs::write(&secret, "secret\n").expect("a file");
     if rustix::process::geteuid().is_root() {
-        chown(folder, Some(NOBODY), Some(NOBODY)).expect("a folder of nobody's");
-        chown(&secret, Some(NOBODY), Some(NOBODY)).expect("a file of nobody's");
+        chown(folder, Some(NOBODY_UID), Some(NOBODY_UID)).expect("a folder of nobody's");
+        chown(&secret, Some(NOBODY_UID), Some(NOBODY_UID)).expect("a file of nobody's");
     }
     let mut make = non_root_command("initdb");
     // The locale of the user running the tests may not be installed.

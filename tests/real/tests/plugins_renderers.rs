@@ -10,7 +10,7 @@ use real::tools::installed_command;
 use serde_json::{Value, json};
 
 /// Starts an agent with its own catalog entry, a service `web` with two instances, and a key.
-fn agent() -> PluginAgent {
+fn start_agent_with_catalog() -> PluginAgent {
     let mut agent = PluginAgent::start(&[]);
     agent.agent.wait_for_leadership();
     // The leader registers itself in the catalog only after logging its leadership.
@@ -33,7 +33,7 @@ fn put(agent: &PluginAgent, path: &str, body: &Value) {
 
 #[test]
 fn nginx_accepts_the_rendered_upstreams() {
-    let text = agent().render(
+    let text = start_agent_with_catalog().render(
         "nginx-upstreams",
         &json!({"services": [{"name": "web", "options": ["least_conn"]}, {"name": "none"}]}),
         "",
@@ -51,7 +51,7 @@ fn nginx_accepts_the_rendered_upstreams() {
 #[test]
 fn haproxy_accepts_the_rendered_backends() {
     let config = json!({"services": [{"name": "web", "options": ["balance leastconn"], "server_options": "check inter 2s"}, {"name": "none"}]});
-    let text = agent().render("haproxy-backends", &config, "");
+    let text = start_agent_with_catalog().render("haproxy-backends", &config, "");
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("haproxy.cfg");
     let defaults = "defaults\n    mode http\n    timeout connect 1s\n    timeout client 1s\n    timeout server 1s\n";
@@ -65,7 +65,7 @@ fn haproxy_accepts_the_rendered_backends() {
 fn templates_see_services_and_keys() {
     let template = "{% for it in service('web') %}\n{{ it.address }}:{{ it.port }} {{ it.node.name }} {{ it.meta.zone }}\n{% endfor %}\n\
                     {{ key('color') }} {{ key('none', 'default') }} {{ greeting }} {{ services()|length }}\n";
-    let text = agent().render("minijinja", &json!({"vars": {"greeting": "hello"}}), template);
+    let text = start_agent_with_catalog().render("minijinja", &json!({"vars": {"greeting": "hello"}}), template);
     assert_eq!(text, "10.0.0.1:8080 edge-1 a\n2001:db8::1:8080 edge-2 b\n\"blue\" default hello 2\n");
 }
 

@@ -3,17 +3,17 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::thread;
 
-use real::check_agent::{CheckAgent, example};
+use real::check_agent::{CheckAgent, readme_example_config};
 use real::devices::Device;
-use real::plugins::{Case, lictor};
+use real::plugins::{Case, lictor_command};
 use real::servers::free_address;
 use serde_json::{Value, json};
 
-const LOCATION: &str = "1.3.6.1.2.1.1.6.0";
+const SYS_LOCATION_OID: &str = "1.3.6.1.2.1.1.6.0";
 /// `snmpInPkts`, which counts the requests that snmpd receives.
-const PACKETS: &str = "1.3.6.1.2.1.11.1.0";
+const IN_PACKETS_OID: &str = "1.3.6.1.2.1.11.1.0";
 /// The subtree that Net-SNMP reserves for experiments.
-const TEST: &str = "1.3.6.1.4.1.8072.9999";
+const EXPERIMENTAL_OID: &str = "1.3.6.1.4.1.8072.9999";
 
 const SECRETS: [(&str, &str); 4] = [
     ("SNMP_COMMUNITY", "community-secret"),
@@ -35,10 +35,10 @@ const PROTOCOLS: [(&str, &str, &str, &str); 8] = [
     ("md5", "MD5", "aes192c", "AES-192-C"),
 ];
 
-fn snmpd(address: SocketAddr) -> Device {
+fn start_snmpd(address: SocketAddr) -> Device {
     let mut configuration = format!(
-        "rocommunity community-secret\nsysLocation Pump room 4\noverride .{TEST}.1.0 integer -215\n\
-         override .{TEST}.2.0 octet_str 12.5\noverride .{TEST}.3.0 uinteger 4000000000\n\
+        "rocommunity community-secret\nsysLocation Pump room 4\noverride .{EXPERIMENTAL_OID}.1.0 integer -215\n\
+         override .{EXPERIMENTAL_OID}.2.0 octet_str 12.5\noverride .{EXPERIMENTAL_OID}.3.0 uinteger 4000000000\n\
          createUser monitor SHA-256 auth-secret AES privacy-secret\nrouser monitor priv\n\
          createUser signed SHA auth-secret\nrouser signed auth\ncreateUser open\nrouser open noauth\n"
     );
@@ -59,9 +59,9 @@ fn start(index: usize, address: SocketAddr) -> CheckAgent {
         ("environment = [", r#"environment = ["WRONG", "#),
         ("60s", "1s"),
     ];
-    let mut command = lictor(&[]);
+    let mut command = lictor_command(&[]);
     command.envs(SECRETS);
-    CheckAgent::start(command, "snmp", &example("snmp", index, &replacements))
+    CheckAgent::start(command, "snmp", &readme_example_config("snmp", index, &replacements))
 }
 
 fn merge_config(mut config: Value, more: Value) -> Value {
@@ -91,26 +91,27 @@ fn start_lossy_relay(device: SocketAddr) -> SocketAddr {
 #[test]
 fn versions_1_and_2c_check_values_and_rates() {
     let address = free_address();
-    let device = snmpd(address);
+    let device = start_snmpd(address);
     let agent = start(0, address);
     let output = agent.wait_for("service:switch", "passing", "per second");
     assert!(output.contains("port 1 status is 1"), "{output}");
 
-    let base = json!({"address": address.to_string(), "community_env": "SNMP_COMMUNITY", "oids": [{"oid": LOCATION}]});
+    let base =
+        json!({"address": address.to_string(), "community_env": "SNMP_COMMUNITY", "oids": [{"oid": SYS_LOCATION_OID}]});
     let with = |more| merge_config(base.clone(), more);
     let read = |object| with(json!({"oids": [object]}));
-    let test = |number| format!("{TEST}.{number}.0");
-    let some_missing = json!([{"oid": test(9), "name": "a"}, {"oid": LOCATION, "name": "b"}]);
+    let test = |number| format!("{EXPERIMENTAL_OID}.{number}.0");
+    let some_missing = json!([{"oid": test(9), "name": "a"}, {"oid": SYS_LOCATION_OID, "name": "b"}]);
     let only_a_is_missing = "a does not exist on the device, or is not readable\nb is \"Pump room 4\"";
     agent.expect(&[
         (with(json!({"version": "1"})), "passing", "is \"Pump room 4\""),
         (with(json!({"version": "1", "oids": some_missing})), "critical", only_a_is_missing),
         (with(json!({"oids": some_missing})), "critical", only_a_is_missing),
-        (read(json!({"oid": LOCATION, "equals": "Pump room 4", "contains": "room"})), "passing", "Pump"),
-        (read(json!({"oid": LOCATION, "equals": "Pump"})), "critical", "not \"Pump\""),
-        (read(json!({"oid": LOCATION, "contains": "Office"})), "critical", "does not contain \"Office\""),
-        (read(json!({"oid": LOCATION, "warning_above": 1})), "critical", "not a number"),
-        (read(json!({"oid": LOCATION, "rate": true})), "critical", "not a Counter32"),
+        (read(json!({"oid": SYS_LOCATION_OID, "equals": "Pump room 4", "contains": "room"})), "passing", "Pump"),
+        (read(json!({"oid": SYS_LOCATION_OID, "equals": "Pump"})), "critical", "not \"Pump\""),
+        (read(json!({"oid": SYS_LOCATION_OID, "contains": "Office"})), "critical", "does not contain \"Office\""),
+        (read(json!({"oid": SYS_LOCATION_OID, "warning_above": 1})), "critical", "not a number"),
+        (read(json!({"oid": SYS_LOCATION_OID, "rate": true})), "critical", "not a Counter32"),
         (read(json!({"oid": test(1), "scale": 0.1, "critical_below": -20})), "critical", "is -21.5, below -20"),
         (read(json!({"oid": test(2), "warning_above": 12})), "warning", "is 12.5, above 12"),
         (read(json!({"oid": test(3)})), "passing", "is 4000000000"),
@@ -124,7 +125,7 @@ fn versions_1_and_2c_check_values_and_rates() {
     ]);
 
     // The two remaining checks each send about one request per second.
-    agent.register("rate", &read(json!({"oid": PACKETS, "name": "in", "rate": true, "warning_below": 3})));
+    agent.register("rate", &read(json!({"oid": IN_PACKETS_OID, "name": "in", "rate": true, "warning_below": 3})));
     agent.wait_for("rate", "warning", "per second, below 3");
     assert!(agent.gauge("rate", "rate", &[("name", "in")]).is_some_and(|rate| rate > 0.0));
     drop(device);
@@ -134,11 +135,11 @@ fn versions_1_and_2c_check_values_and_rates() {
 #[test]
 fn version_3_authenticates_and_encrypts() {
     let address = free_address();
-    let device = snmpd(address);
+    let device = start_snmpd(address);
     let agent = start(1, address);
     agent.wait_for("service:switch", "passing", "uptime is ");
 
-    let open = json!({"address": address.to_string(), "version": "3", "username": "open", "oids": [{"oid": LOCATION}]});
+    let open = json!({"address": address.to_string(), "version": "3", "username": "open", "oids": [{"oid": SYS_LOCATION_OID}]});
     let signed = json!({"username": "signed", "auth_protocol": "sha", "auth_password_env": "SNMP_AUTH"});
     let signed = merge_config(open.clone(), signed);
     let encrypted = |username: &str, auth, privacy| {
@@ -168,6 +169,6 @@ fn version_3_authenticates_and_encrypts() {
     drop(device);
     let output = agent.wait_for("service:switch", "critical", "failed");
     assert!(!output.contains("secret"), "{output}");
-    let _device = snmpd(address);
+    let _device = start_snmpd(address);
     agent.wait_for("service:switch", "passing", "uptime is ");
 }

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use real::check_agent::{CheckAgent, example};
+use real::check_agent::{CheckAgent, readme_example_config};
 use real::devices::Device;
-use real::plugins::lictor;
+use real::plugins::lictor_command;
 use serde_json::{Value, json};
 
 /// The systemd units under test. `nginx.service` fails once the file `crash` exists in the manager's home directory.
@@ -24,7 +24,7 @@ fn unit_states_and_failed_units_are_reported() {
     let bus = systemd.path("bus");
     let with_socket = format!("config = {{ socket = {bus:?}");
     let replacements = [("/run/dbus/system_bus_socket", bus.as_str()), ("config = {", &with_socket), ("30s", "1s")];
-    let agent = CheckAgent::start(lictor(&[]), "systemd", &example("systemd", 0, &replacements));
+    let agent = CheckAgent::start(lictor_command(&[]), "systemd", &readme_example_config("systemd", 0, &replacements));
     let expected = "no failed units\nnginx.service is active (running)\nbackup.timer is active (waiting)";
     agent.wait_for("units", "passing", expected);
     assert_eq!(agent.gauge("units", "unit_active", &[("unit", "nginx.service")]), Some(1.0));

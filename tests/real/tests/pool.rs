@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get;
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 
 const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
@@ -28,7 +28,7 @@ fn start_three_agents(more: &[&str]) -> [Agent; 3] {
     two.wait_for_line("Join cluster completed. Synced with initial agents: cluster=LAN num_agents=1");
     let mut three = start("three", more);
     let joined = lictor(three.address, &["join", &two.address.to_string()]);
-    assert_eq!(text(&joined), "Successfully joined cluster by contacting 1 nodes.\n");
+    assert_eq!(stdout_text(&joined), "Successfully joined cluster by contacting 1 nodes.\n");
     one.wait_for_line("EventMemberJoin: three");
     two.wait_for_line("EventMemberJoin: three");
     three.wait_for_line("EventMemberJoin: one");
@@ -41,13 +41,13 @@ fn lictor(address: Ipv4Addr, words: &[&str]) -> Output {
     command.output().expect("the binary can be started")
 }
 
-fn text(output: &Output) -> String {
+fn stdout_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Returns the name and status of every member, as printed by `members`.
 fn members(address: Ipv4Addr) -> Vec<String> {
-    let printed = text(&lictor(address, &["members"]));
+    let printed = stdout_text(&lictor(address, &["members"]));
     let columns = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
         format!("{} {}", words[0], words[2])
@@ -73,7 +73,7 @@ fn a_killed_agent_is_marked_failed_and_a_leaving_agent_is_marked_left() {
     one.wait_for_line("EventMemberFailed: three");
     assert_eq!(members(one.address), ["one alive", "three failed", "two alive"]);
 
-    assert_eq!(text(&lictor(two.address, &["leave"])), "Graceful leave complete\n");
+    assert_eq!(stdout_text(&lictor(two.address, &["leave"])), "Graceful leave complete\n");
     assert_eq!(two.wait().0, 0, "leaving is a success");
     one.wait_for_line("EventMemberLeave: two");
     assert_eq!(members(one.address), ["one alive", "three failed", "two left"]);
@@ -87,7 +87,7 @@ fn a_killed_agent_is_marked_failed_and_a_leaving_agent_is_marked_left() {
 fn an_event_reaches_every_agent() {
     let agents = start_three_agents(&[]);
     let fired = lictor(agents[1].address, &["event", "-name=deploy", "1.2.3"]);
-    assert!(text(&fired).starts_with("Event ID: "), "{fired:?}");
+    assert!(stdout_text(&fired).starts_with("Event ID: "), "{fired:?}");
     for agent in &agents {
         // An empty event list has index 1.
         let heard = get(agent.address, "/v1/event/list?name=deploy&index=1&wait=30s");
@@ -107,7 +107,7 @@ fn gossip_key_rotation_reaches_every_agent() {
         let changed = lictor(agents[0].address, &["keyring", action, key]);
         assert!(changed.status.success(), "{action}: {changed:?}");
     }
-    let listed = text(&lictor(agents[2].address, &["keyring", "-list"]));
+    let listed = stdout_text(&lictor(agents[2].address, &["keyring", "-list"]));
     assert_eq!(listed, format!("==> Gathering installed encryption keys...\n\ndc1 (LAN):\n  {OTHER_KEY} [3/3]\n"));
 }
 
@@ -161,7 +161,7 @@ fn gossip_peers_and_keys_survive_a_restart() {
     two.wait_for_line("EventMemberJoin: one");
     // Writes of the peer list are batched for 500 ms, and shutdown waits only a limited time for those writes.
     let kept = folder.path().join("serf/local.snapshot");
-    until(AGENT_TIMEOUT, "peer on disk", || fs::read_to_string(&kept).ok().filter(|peers| peers.contains("two")));
+    poll_until(AGENT_TIMEOUT, "peer on disk", || fs::read_to_string(&kept).ok().filter(|peers| peers.contains("two")));
     let address = one.address;
     one.signal(rustix::process::Signal::INT);
     one.wait();

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Response, request};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::{Value, json};
 
 /// Starts one of three servers, which listens on `address` and joins `seeds`.
-fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
+fn start_server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
     // Shorten the promotion delay, which is not under test.
     let text = r#"performance { raft_multiplier = 1 } autopilot { server_stabilization_time = "1s" }"#;
-    let quick = config_file(folder, "quick.hcl", text);
+    let quick = write_config_file(folder, "quick.hcl", text);
     let data_dir = format!("-data-dir={}", folder.join(name).display());
     let mut arguments = vec![format!("-node={name}"), format!("-config-file={quick}"), data_dir];
     arguments.extend(["-server", "-bootstrap-expect=3", "-retry-interval=1s"].map(str::to_owned));
@@ -28,8 +28,8 @@ fn server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> A
 /// with an empty log was never a member, and would later belong to a different cluster.
 fn start_three_servers(folder: &Path, addresses: [Ipv4Addr; 3]) -> [Agent; 3] {
     let [one, two, three] = addresses;
-    let mut servers =
-        [("one", one), ("two", two), ("three", three)].map(|(name, address)| server(folder, name, address, &addresses));
+    let mut servers = [("one", one), ("two", two), ("three", three)]
+        .map(|(name, address)| start_server(folder, name, address, &addresses));
     for server in &mut servers {
         server.wait_for_line("New leader elected");
     }
@@ -63,7 +63,7 @@ fn recover(folder: &Path, name: &str, more: &[&str]) -> (Output, String) {
 }
 
 /// Returns the number of voters listed in a response.
-fn voters(answer: &Response) -> usize {
+fn count_voters(answer: &Response) -> usize {
     let found: Value = serde_json::from_str(&answer.text()).unwrap_or_default();
     found["Servers"].as_array().map_or(0, |servers| servers.iter().filter(|server| server["Voter"] == true).count())
 }
@@ -87,9 +87,9 @@ fn wait_for_health(address: Ipv4Addr, what: &str, is_wanted: impl Fn(&Response) 
 /// the leader, can then be killed.
 fn wait_until_healthy(addresses: [Ipv4Addr; 3]) {
     let all = addresses.len();
-    let knows = |address| voters(&request(address, "GET", "/v1/operator/raft/configuration", b"")) == all;
+    let knows = |address| count_voters(&request(address, "GET", "/v1/operator/raft/configuration", b"")) == all;
     wait_for_health(addresses[0], "three healthy voters", |health| {
-        health.status == 200 && voters(health) == all && addresses.into_iter().all(knows)
+        health.status == 200 && count_voters(health) == all && addresses.into_iter().all(knows)
     });
 }
 
@@ -109,7 +109,7 @@ fn the_last_of_three_servers_is_recovered_and_new_servers_join_it() {
     let refused = request(addresses[0], "PUT", "/v1/kv/without/quorum", b"");
     assert_eq!(refused.status, 500, "{}", refused.text());
     let is_alone = || request(addresses[0], "GET", "/v1/status/leader", b"").text().trim_end() == r#""""#;
-    until(AGENT_TIMEOUT, "server that knows no leader", || is_alone().then_some(()));
+    poll_until(AGENT_TIMEOUT, "server that knows no leader", || is_alone().then_some(()));
     let about: Value = serde_json::from_str(&request(addresses[0], "GET", "/v1/agent/self", b"").text()).expect("JSON");
     assert_eq!(
         (&about["Stats"]["raft"]["state"], &about["Stats"]["consul"]["leader"]),
@@ -124,7 +124,7 @@ fn the_last_of_three_servers_is_recovered_and_new_servers_join_it() {
     let (output, said) = recover(folder, "one", &["-yes"]);
     assert!(output.status.success() && said.contains("Removes     three"), "{said}");
 
-    let mut one = server(folder, "one", addresses[0], &addresses);
+    let mut one = start_server(folder, "one", addresses[0], &addresses);
     one.wait_for_leadership();
     for key in &keys {
         assert_eq!(request(addresses[0], "GET", &format!("/v1/kv/{key}?raw"), b"").text(), *key);
@@ -134,8 +134,8 @@ fn the_last_of_three_servers_is_recovered_and_new_servers_join_it() {
     for name in ["two", "three"] {
         fs::remove_dir_all(folder.join(name)).expect("the folder of a dead server can be removed");
     }
-    let _two = server(folder, "two", addresses[1], &addresses);
-    let _three = server(folder, "three", addresses[2], &addresses);
+    let _two = start_server(folder, "two", addresses[1], &addresses);
+    let _three = start_server(folder, "three", addresses[2], &addresses);
     wait_until_healthy(addresses);
     assert_eq!(request(addresses[1], "GET", "/v1/kv/key/7?raw", b"").text(), "key/7");
     one.kill();
@@ -158,10 +158,10 @@ fn lost_servers_that_return_cannot_rejoin_the_recovered_cluster() {
     let (output, said) = recover(folder, "one", &["-yes"]);
     assert!(output.status.success(), "{said}");
 
-    let mut one = server(folder, "one", addresses[0], &addresses);
+    let mut one = start_server(folder, "one", addresses[0], &addresses);
     one.wait_for_leadership();
-    let _two = server(folder, "two", addresses[1], &addresses);
-    let mut three = server(folder, "three", addresses[2], &addresses);
+    let _two = start_server(folder, "two", addresses[1], &addresses);
+    let mut three = start_server(folder, "three", addresses[2], &addresses);
     // The old servers form a quorum of the old cluster, and stay separate from the recovered cluster.
     three.wait_for_line("New leader elected");
     one.wait_for_line("EventMemberJoin: three");

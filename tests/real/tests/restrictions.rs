@@ -3,29 +3,35 @@
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, Response, get};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const ROOT: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
-const CHECK: &str = "/v1/connect/intentions/check?source=web&destination=db";
+const INTENTION_CHECK_PATH: &str = "/v1/connect/intentions/check?source=web&destination=db";
 const NONE: &Value = &Value::Null;
 
 #[test]
 fn the_default_intention_policy_overrides_the_acl_default() {
-    let denying = server(r#"default_intention_policy = "deny""#);
-    assert_eq!(get(denying.address, CHECK)["Allowed"], false);
-    let allowing = secured_server(r#"default_intention_policy = "allow""#);
-    assert_eq!(body(&send(&allowing, &token_header(ROOT), "GET", CHECK, NONE))["Allowed"], true);
+    let denying = start_server(r#"default_intention_policy = "deny""#);
+    assert_eq!(get(denying.address, INTENTION_CHECK_PATH)["Allowed"], false);
+    let allowing = start_secured_server(r#"default_intention_policy = "allow""#);
+    assert_eq!(
+        expect_json_body(&send(&allowing, &token_header(ROOT), "GET", INTENTION_CHECK_PATH, NONE))["Allowed"],
+        true
+    );
 }
 
 #[test]
 fn a_client_agent_applies_its_own_default_intention_policy() {
-    let server = server("");
-    let (client, _data) = client(&server, r#"default_intention_policy = "deny""#);
+    let server = start_server("");
+    let (client, _data) = start_client(&server, r#"default_intention_policy = "deny""#);
     let connection = json!({"Target": "db", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/web"});
     for (agent, expected) in [(&server, true), (&client, false)] {
-        assert_eq!(body(&send(agent, "", "POST", "/v1/agent/connect/authorize", &connection))["Authorized"], expected);
+        assert_eq!(
+            expect_json_body(&send(agent, "", "POST", "/v1/agent/connect/authorize", &connection))["Authorized"],
+            expected
+        );
     }
 }
 
@@ -42,7 +48,7 @@ fn disabling_connect_stops_an_existing_ca() {
 
 #[test]
 fn mesh_and_peering_rules_override_the_operator_rule() {
-    let agent = secured_server("");
+    let agent = start_secured_server("");
     for (name, rules, expected) in [
         ("own", r#"mesh = "write" peering = "read""#, 200),
         ("inherited", r#"operator = "write""#, 200),
@@ -56,9 +62,9 @@ fn mesh_and_peering_rules_override_the_operator_rule() {
 
 #[test]
 fn a_token_learns_nothing_about_a_service_that_it_cannot_read() {
-    let agent = secured_server("");
+    let agent = start_secured_server("");
     let exact = |source: &str| format!("/v1/connect/intentions/exact?source={source}&destination=db");
-    body(&send(&agent, &token_header(ROOT), "PUT", &exact("api"), &json!({"Action": "deny"})));
+    expect_json_body(&send(&agent, &token_header(ROOT), "PUT", &exact("api"), &json!({"Action": "deny"})));
     let web = new_token_header(&agent, "web", r#"operator = "read" service "web" { policy = "write" }"#);
 
     for path in [exact("api"), exact("absent"), "/v1/internal/config/records".to_owned()] {
@@ -75,27 +81,30 @@ fn a_token_learns_nothing_about_a_service_that_it_cannot_read() {
 
 #[test]
 fn the_service_list_of_a_peer_is_filtered_by_acls() {
-    let (west, east) = (server(""), secured_server(""));
+    let (west, east) = (start_server(""), start_secured_server(""));
     for name in ["web", "db"] {
         let instance = json!({"Node": "n", "Address": "127.0.0.1", "Service": {"Service": name}});
-        body(&send(&west, "", "PUT", "/v1/catalog/register", &instance));
+        expect_json_body(&send(&west, "", "PUT", "/v1/catalog/register", &instance));
     }
     let exports = json!({"Kind": "exported-services", "Services": [{"Name": "*", "Consumers": [{"Peer": "east"}]}]});
-    body(&send(&west, "", "PUT", "/v1/config", &exports));
-    let mut peering = body(&send(&west, "", "POST", "/v1/peering/token", &json!({"PeerName": "east"})));
+    expect_json_body(&send(&west, "", "PUT", "/v1/config", &exports));
+    let mut peering = expect_json_body(&send(&west, "", "POST", "/v1/peering/token", &json!({"PeerName": "east"})));
     peering["PeerName"] = "west".into();
     let operator = new_token_header(&east, "operator", r#"peering = "write" service "web" { policy = "read" }"#);
-    body(&send(&east, &operator, "POST", "/v1/peering/establish", &peering));
+    expect_json_body(&send(&east, &operator, "POST", "/v1/peering/establish", &peering));
 
-    assert_eq!(body(&send(&east, &operator, "GET", "/v1/catalog/services?peer=west", NONE)), json!({"web": []}));
+    assert_eq!(
+        expect_json_body(&send(&east, &operator, "GET", "/v1/catalog/services?peer=west", NONE)),
+        json!({"web": []})
+    );
 }
 
 #[test]
 fn request_limits_apply_to_direct_and_forwarded_requests() {
     for (mode, expected) in [("enforcing", [503, 429, 200]), ("permissive", [200; 3])] {
         let server =
-            server(&format!(r#"limits {{ request_limits {{ mode = "{mode}" read_rate = 0 write_rate = 0 }} }}"#));
-        let (client, _data) = client(&server, "");
+            start_server(&format!(r#"limits {{ request_limits {{ mode = "{mode}" read_rate = 0 write_rate = 0 }} }}"#));
+        let (client, _data) = start_client(&server, "");
         for agent in [&server, &client] {
             let requests = [("PUT", "/v1/kv/a"), ("GET", "/v1/kv/a"), ("GET", "/v1/operator/raft/configuration")];
             assert_eq!(requests.map(|(method, path)| send(agent, "", method, path, NONE).status), expected, "{mode}");
@@ -109,7 +118,7 @@ fn request_limits_apply_to_direct_and_forwarded_requests() {
 
 #[test]
 fn an_agent_enforces_its_rpc_rate_and_header_size() {
-    let agent = server("limits { rpc_rate = 0.0001 rpc_max_burst = 2 } http_config { max_header_bytes = 1000 }");
+    let agent = start_server("limits { rpc_rate = 0.0001 rpc_max_burst = 2 } http_config { max_header_bytes = 1000 }");
     assert_eq!([(); 3].map(|()| send(&agent, "", "GET", "/v1/catalog/nodes", NONE).status), [200, 200, 429]);
     let with_header =
         |bytes| send(&agent, &format!("X-Pad: {}\r\n", "a".repeat(bytes)), "GET", "/v1/agent/self", NONE).status;
@@ -118,17 +127,17 @@ fn an_agent_enforces_its_rpc_rate_and_header_size() {
 
 #[test]
 fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
-    let server = secured_server("");
-    let (client, _data) = client(&server, r#"acl { enabled = true default_policy = "deny" }"#);
+    let server = start_secured_server("");
+    let (client, _data) = start_client(&server, r#"acl { enabled = true default_policy = "deny" }"#);
     for agent in [&server, &client] {
         let login = send(agent, "", "POST", "/v1/internal/ui/login", &json!({"Token": ROOT}));
         let cookie = login.header("set-cookie").and_then(|cookie| cookie.split(';').next()).expect("a cookie");
         let session = format!("Cookie: {cookie}\r\nX-Lictor-UI: signed-in\r\n");
-        let own = body(&send(agent, &session, "GET", "/v1/acl/token/self", NONE));
+        let own = expect_json_body(&send(agent, &session, "GET", "/v1/acl/token/self", NONE));
         let by_accessor = &*format!("/v1/acl/token/{}", own["AccessorID"].as_str().expect("an accessor"));
 
         for path in ["/v1/acl/token/self", by_accessor, "/v1/acl/tokens", "/v1/agent/self"] {
-            assert!(!body(&send(agent, &session, "GET", path, NONE)).to_string().contains(ROOT), "{path}");
+            assert!(!expect_json_body(&send(agent, &session, "GET", path, NONE)).to_string().contains(ROOT), "{path}");
         }
         for (method, path) in [
             ("GET", "/v1/acl/token/self?stream"),
@@ -147,15 +156,16 @@ fn a_web_ui_session_cookie_cannot_be_used_to_read_secrets() {
             assert_eq!(send(agent, &session, method, path, NONE).status, 403, "{method} {path}");
         }
 
-        let page = format!("{session}X-Lictor-UI-Key: {}\r\n", body(&login)["PageKey"].as_str().expect("a key"));
-        assert!(body(&send(agent, &page, "PUT", "/v1/acl/token", &json!({})))["SecretID"].is_string());
-        assert!(!body(&send(agent, &page, "PUT", by_accessor, &own)).to_string().contains(ROOT));
+        let page =
+            format!("{session}X-Lictor-UI-Key: {}\r\n", expect_json_body(&login)["PageKey"].as_str().expect("a key"));
+        assert!(expect_json_body(&send(agent, &page, "PUT", "/v1/acl/token", &json!({})))["SecretID"].is_string());
+        assert!(!expect_json_body(&send(agent, &page, "PUT", by_accessor, &own)).to_string().contains(ROOT));
     }
 }
 
 #[test]
 fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
-    let mut agent = secured_server("");
+    let mut agent = start_secured_server("");
     for (method, path) in [("GET", "acl/info/"), ("PUT", "acl/clone/"), ("PUT", "acl/destroy/"), ("PUT", "acl/token/")]
     {
         send(&agent, &token_header(ROOT), method, &format!("/v1/{path}{ROOT}"), &json!({}));
@@ -169,21 +179,22 @@ fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
     assert_eq!(agent.output_lines().iter().find(|line| line.contains(ROOT)), None);
 }
 
-fn server(hcl: &str) -> Agent {
+fn start_server(hcl: &str) -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=s1", &format!("-hcl={hcl}")]);
     agent.wait_for_leadership();
     agent
 }
 
-fn secured_server(hcl: &str) -> Agent {
-    let agent =
-        server(&format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" }} }} {hcl}"#));
+fn start_secured_server(hcl: &str) -> Agent {
+    let agent = start_server(&format!(
+        r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" }} }} {hcl}"#
+    ));
     let has_token = || send(&agent, &token_header(ROOT), "GET", "/v1/acl/token/self", NONE).status == 200;
-    until(AGENT_TIMEOUT, "the management token", || has_token().then_some(()));
+    poll_until(AGENT_TIMEOUT, "the management token", || has_token().then_some(()));
     agent
 }
 
-fn client(server: &Agent, hcl: &str) -> (Agent, TempDir) {
+fn start_client(server: &Agent, hcl: &str) -> (Agent, TempDir) {
     let data = tempfile::tempdir().expect("a temporary directory");
     let mut agent =
         Agent::start_member(data.path(), "c1", unique_address(), &[server.address], &[&format!("-hcl={hcl}")]);
@@ -198,9 +209,20 @@ fn token_header(secret: &str) -> String {
 
 /// The header line for a new token with these rules.
 fn new_token_header(agent: &Agent, name: &str, rules: &str) -> String {
-    body(&send(agent, &token_header(ROOT), "PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules})));
-    let created =
-        body(&send(agent, &token_header(ROOT), "PUT", "/v1/acl/token", &json!({"Policies": [{"Name": name}]})));
+    expect_json_body(&send(
+        agent,
+        &token_header(ROOT),
+        "PUT",
+        "/v1/acl/policy",
+        &json!({"Name": name, "Rules": rules}),
+    ));
+    let created = expect_json_body(&send(
+        agent,
+        &token_header(ROOT),
+        "PUT",
+        "/v1/acl/token",
+        &json!({"Policies": [{"Name": name}]}),
+    ));
     token_header(created["SecretID"].as_str().expect("a secret"))
 }
 
@@ -213,7 +235,7 @@ fn send(agent: &Agent, headers: &str, method: &str, path: &str, body: &Value) ->
 }
 
 #[track_caller]
-fn body(response: &Response) -> Value {
+fn expect_json_body(response: &Response) -> Value {
     assert_eq!(response.status, 200, "{}", response.text());
     serde_json::from_str(&response.text()).expect("JSON")
 }

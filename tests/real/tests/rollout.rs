@@ -10,7 +10,7 @@ use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use real::guests::{another_version, guest};
 use real::http::{get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 
 /// The timeout for each wait. It allows for 100 debug builds of the agent that compile a plugin at the same time.
@@ -22,7 +22,7 @@ struct Fleet {
     invitation: String,
 }
 
-fn server(root: &Path, name: &str, address: Ipv4Addr, more: &[&str]) -> Agent {
+fn start_server(root: &Path, name: &str, address: Ipv4Addr, more: &[&str]) -> Agent {
     let data = format!("-data-dir={}", root.join(name).display());
     let common =
         ["-server", "-bootstrap", "-node=box", "-datacenter", name, &data, r#"-hcl=wan { keep_alive = "5s" }"#];
@@ -32,7 +32,7 @@ fn server(root: &Path, name: &str, address: Ipv4Addr, more: &[&str]) -> Agent {
 impl Fleet {
     fn start(sites: usize) -> Fleet {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let mut hub = server(root.path(), "hub", unique_address(), &[]);
+        let mut hub = start_server(root.path(), "hub", unique_address(), &[]);
         hub.wait_for_leadership();
         let (_, invitation) = hub.command(&["invite", "-site", &format!("-uses={sites}")]);
         Fleet { root, hub, invitation: invitation.lines().next().expect("an invitation").to_owned() }
@@ -43,7 +43,12 @@ impl Fleet {
         let output = self.output(number);
         fs::create_dir_all(&output).expect("a writable directory");
         let limits = format!("-hcl=fleet {{ template_directories = [{output:?}] }}");
-        server(self.root.path(), &format!("shop-{number}"), address, &["-retry-join-wan", &self.invitation, &limits])
+        start_server(
+            self.root.path(),
+            &format!("shop-{number}"),
+            address,
+            &["-retry-join-wan", &self.invitation, &limits],
+        )
     }
 
     fn output(&self, site: usize) -> PathBuf {
@@ -85,7 +90,7 @@ impl Fleet {
     }
 
     fn until_sites(&self, count: usize, what: &str, condition: impl Fn(&Value) -> bool) {
-        until(DEADLINE, what, || {
+        poll_until(DEADLINE, what, || {
             let sites = get(self.hub.address, "/v1/sites");
             (sites.as_array()?.iter().filter(|site| condition(site)).count() == count).then_some(())
         });

@@ -28,15 +28,15 @@ async fn the_example_and_the_typed_endpoints_work_with_lictor_and_consul() {
             let mut output = Vec::new();
             example::run(&client, &mut output).await.unwrap();
             assert_eq!(String::from_utf8_lossy(&output), "found example on port 8080\nelected leader: true\n");
-            keys(&client).await.unwrap();
-            sessions(&client).await.unwrap();
-            discovery(&client).await.unwrap();
+            exercise_kv_endpoints(&client).await.unwrap();
+            exercise_session_endpoints(&client).await.unwrap();
+            exercise_discovery_endpoints(&client).await.unwrap();
         };
         tokio::time::timeout(AGENT_TIMEOUT * 3, scenario).await.unwrap();
     }
 }
 
-async fn keys(client: &Client) -> Result<(), Error> {
+async fn exercise_kv_endpoints(client: &Client) -> Result<(), Error> {
     let (kv, key) = (client.kv(), "app/a b?#%ü");
     let mut query = kv.get(key).watch();
     assert_eq!(query.next().await?.value, None);
@@ -53,7 +53,7 @@ async fn keys(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-async fn sessions(client: &Client) -> Result<(), Error> {
+async fn exercise_session_endpoints(client: &Client) -> Result<(), Error> {
     let sessions = client.sessions();
     let id = sessions.create(&NewSession { name: "job".into(), ..NewSession::default() }).await?;
     let session = sessions.renew(&id).await?.expect("the session exists");
@@ -64,7 +64,7 @@ async fn sessions(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-async fn discovery(client: &Client) -> Result<(), Error> {
+async fn exercise_discovery_endpoints(client: &Client) -> Result<(), Error> {
     let (agent, catalog, health) = (client.agent(), client.catalog(), client.health());
     let info = agent.info().await?;
     assert_eq!(client.status().leader().await?, client.status().peers().await?.pop());

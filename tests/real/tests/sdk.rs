@@ -14,9 +14,9 @@ use std::thread;
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get_until;
-use real::plugins::{PluginAgent, lictor};
+use real::plugins::{PluginAgent, lictor_command};
 use real::readme::{Block, blocks};
-use real::servers::{free_address, http, mock_server};
+use real::servers::{free_address, mock_server, start_fixed_http_server};
 use real::tools::{binaries_dir, expect_success, target_dir, tools_dir};
 use serde_json::{Value, json};
 
@@ -84,7 +84,7 @@ fn cargo_folder() -> PathBuf {
 
 #[test]
 fn examples_in_rust_python_and_javascript_run_on_one_agent() {
-    let server = http("200 OK", "");
+    let server = start_fixed_http_server("200 OK", "");
     let [rust, python, javascript] = thread::scope(|scope| {
         let built = [RUST, PYTHON, JAVASCRIPT].map(|example| scope.spawn(move || example.component()));
         built.map(|component| component.join().expect("the example builds"))
@@ -189,8 +189,10 @@ fn plugin_new_creates_nothing_for_an_unsupported_kind_or_language() {
         ("notifier", "python", "-kind notifier is not available with -lang python: use -lang rust"),
         ("renderer", "js", "-kind renderer is not available with -lang js: use -lang rust"),
     ] {
-        let done =
-            lictor(&["plugin", "new", "-kind", kind, "-lang", language, "x"]).current_dir(&folder).output().unwrap();
+        let done = lictor_command(&["plugin", "new", "-kind", kind, "-lang", language, "x"])
+            .current_dir(&folder)
+            .output()
+            .unwrap();
         assert!(!done.status.success() && String::from_utf8_lossy(&done.stderr).contains(expected), "{done:?}");
         assert!(!folder.path().join("x").exists());
     }
@@ -240,7 +242,7 @@ const JAVASCRIPT: Example = Example {
 impl Example {
     /// Runs `plugin new` in a temporary directory, and returns the project's directory.
     fn create(&self, parent: &Path) -> PathBuf {
-        let mut command = lictor(&["plugin", "new", "-kind", self.kind, "-lang", self.language, "example"]);
+        let mut command = lictor_command(&["plugin", "new", "-kind", self.kind, "-lang", self.language, "example"]);
         expect_success(command.current_dir(parent).output().expect("the agent runs"));
         parent.join("example")
     }
@@ -305,10 +307,10 @@ fn precompile_cached(component: &Path) -> PathBuf {
     let kept = component.with_extension("cwasm");
     // No plugin kind accepts the config `1`. The config is validated after loading, so a config error shows that the
     // cached file loads.
-    let taken = lictor(&["plugin", "run", "-config=1"]).arg(&kept).output().expect("the agent runs");
+    let taken = lictor_command(&["plugin", "run", "-config=1"]).arg(&kept).output().expect("the agent runs");
     if !String::from_utf8_lossy(&taken.stderr).contains("-config: ") {
         let draft = component.with_extension("draft");
-        let mut compile = lictor(&["plugin", "compile", "-target", std::env::consts::ARCH]);
+        let mut compile = lictor_command(&["plugin", "compile", "-target", std::env::consts::ARCH]);
         expect_success(compile.arg("-out").arg(&draft).arg(component).output().expect("the agent runs"));
         fs::rename(draft, &kept).expect("the target folder can be written");
     }

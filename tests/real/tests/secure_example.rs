@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::expect_success;
 use real::{plugins, readme, servers};
 
@@ -46,8 +46,9 @@ impl Machines<'_> {
 fn the_secure_cluster_discovers_and_renders_a_service_with_a_plugin_check() {
     let directory = tempfile::tempdir().unwrap();
     let addresses = ["server1", "server2", "server3", "client1"].map(|name| (name, unique_address())).into();
-    let machines = Machines { directory: directory.path(), addresses, web: servers::http("200 OK", "{}") };
-    let copy = format!("install -D {:?} /etc/lictor/http_json.wasm", plugins::component("http_json"));
+    let machines =
+        Machines { directory: directory.path(), addresses, web: servers::start_fixed_http_server("200 OK", "{}") };
+    let copy = format!("install -D {:?} /etc/lictor/http_json.wasm", plugins::built_component_path("http_json"));
     expect_success(machines.run("client1", &copy));
 
     let blocks = readme::blocks(PAGE);
@@ -61,13 +62,13 @@ fn the_secure_cluster_discovers_and_renders_a_service_with_a_plugin_check() {
         }
     }
 
-    until(AGENT_TIMEOUT, "three voters", || {
+    poll_until(AGENT_TIMEOUT, "three voters", || {
         (expect_success(machines.run("server1", &peers.text)).matches(" true ").count() == 3).then_some(())
     });
     let client = machines.addresses["client1"];
     let expected = format!("{client}\nserver {client}:8080;\nPermission denied");
     let works = || (machines.run("client1", &results.text).stdout == expected.as_bytes()).then_some(());
-    until(AGENT_TIMEOUT * 2, "service in DNS and in the file", works);
+    poll_until(AGENT_TIMEOUT * 2, "service in DNS and in the file", works);
 
     // The gossip key alone does not give access to the servers.
     let key = format!("-hcl={}", fs::read_to_string(directory.path().join("server1/etc/gossip.hcl")).unwrap());
@@ -77,5 +78,5 @@ fn the_secure_cluster_discovers_and_renders_a_service_with_a_plugin_check() {
     assert_eq!(real::http::request(uninvited.address, "GET", "/v1/status/leader", b"").status, 500);
 
     agents.remove(0).kill();
-    until(AGENT_TIMEOUT, "service without the first server", works);
+    poll_until(AGENT_TIMEOUT, "service without the first server", works);
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, Response, get, request};
 use real::namespaces::SmallDisk;
-use real::pool::{repeat_for, until};
+use real::pool::{poll_until, repeat_for};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ fn put(agent: &Agent, key: &str, size: usize) -> Response {
 }
 
 fn poll(address: Ipv4Addr, path: &str, is_wanted: impl Fn(&Value) -> bool) {
-    until(AGENT_TIMEOUT, path, || is_wanted(&get(address, path)).then_some(()));
+    poll_until(AGENT_TIMEOUT, path, || is_wanted(&get(address, path)).then_some(()));
 }
 
 /// Whether DNS has an address for `till.service.consul`.
@@ -44,7 +44,7 @@ mod disk {
         let arguments = [&["-server", "-bootstrap", "-node=shop", "-profile=edge", &data, till], more].concat();
         let mut agent = Agent::start_at(address, Binary::Lictor, &arguments);
         agent.wait_for_leadership();
-        until(AGENT_TIMEOUT, "the service in DNS", || resolves_till(&agent).then_some(()));
+        poll_until(AGENT_TIMEOUT, "the service in DNS", || resolves_till(&agent).then_some(()));
         agent
     }
 
@@ -129,13 +129,13 @@ mod disk {
     #[test]
     fn a_service_sync_rejected_for_a_full_disk_does_not_delay_check_results() {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::of(32));
-        config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
+        write_config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
         let mut agent = start(&disk, unique_address(), &[&format!("-config-dir={}", directory.path().display())]);
         poll(agent.address, "/v1/health/state/passing", |checks| checks.to_string().contains("door"));
         disk.fill();
         // The server measures the free space after each write.
         assert!((0..3).any(|number| put(&agent, &number.to_string(), 10).status == 503));
-        config_file(directory.path(), "new.hcl", r#"service { name = "new" }"#);
+        write_config_file(directory.path(), "new.hcl", r#"service { name = "new" }"#);
         assert!(agent.command(&["reload"]).0);
         agent.wait_for_line("failed to sync changes");
 
@@ -143,7 +143,7 @@ mod disk {
 
         // A failed sync delays the next sync by at least 15 seconds.
         let has_result = || (get(agent.address, "/v1/health/state/warning") != json!([])).then_some(());
-        until(Duration::from_secs(12), "the check's result", has_result);
+        poll_until(Duration::from_secs(12), "the check's result", has_result);
     }
 
     #[test]
@@ -159,7 +159,7 @@ mod disk {
 
         assert!(failed.expect("the log cannot grow forever").text().contains("disk is nearly full"));
         fs::remove_dir_all(filler).expect("our own files");
-        until(3 * AGENT_TIMEOUT, "a compaction", || (put(&agent, "new", 10).status == 200).then_some(()));
+        poll_until(3 * AGENT_TIMEOUT, "a compaction", || (put(&agent, "new", 10).status == 200).then_some(()));
     }
 
     #[test]
@@ -204,7 +204,7 @@ mod disk {
             path("grouped")
         );
         disk.fill();
-        let config = format!("-config-file={}", config_file(directory.path(), "templates.hcl", &config));
+        let config = format!("-config-file={}", write_config_file(directory.path(), "templates.hcl", &config));
         let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
         agent.wait_for_leadership();
         poll(agent.address, "/v1/agent/templates", |all| {
@@ -213,7 +213,7 @@ mod disk {
 
         disk.free_space();
 
-        until(AGENT_TIMEOUT, "both files", || (path("single").exists() && path("grouped").exists()).then_some(()));
+        poll_until(AGENT_TIMEOUT, "both files", || (path("single").exists() && path("grouped").exists()).then_some(()));
     }
 
     #[test]
@@ -241,7 +241,7 @@ mod disk {
             Agent::start_member(path, name, unique_address(), &[leader.address], &["-server", acl, more])
         };
         let (_other, mut full) = (join(directory.path(), "b", "-server"), join(disk.path(), "c", &template));
-        until(3 * AGENT_TIMEOUT, "three voters", || {
+        poll_until(3 * AGENT_TIMEOUT, "three voters", || {
             let servers = call(&leader, "GET", "/v1/operator/raft/configuration?token=root", b"").text();
             (servers.matches(r#""Voter":true"#).count() == 3).then_some(())
         });
@@ -252,8 +252,9 @@ mod disk {
         let write = |agent: &Agent| call(agent, "PUT", &format!("/v1/kv/a?token={secret}"), b"1").status;
         assert_eq!(call(&leader, "PUT", "/v1/kv/late", b"early").status, 200);
         assert_eq!(write(&full), 200);
-        let shows =
-            |text: &str| until(AGENT_TIMEOUT, text, || (fs::read_to_string(&rendered).ok()? == text).then_some(()));
+        let shows = |text: &str| {
+            poll_until(AGENT_TIMEOUT, text, || (fs::read_to_string(&rendered).ok()? == text).then_some(()))
+        };
         shows("1");
         let waiting = format!("/v1/kv/late?index={}", get(full.address, "/v1/kv/a")[0]["ModifyIndex"]);
         let address = full.address;
@@ -264,7 +265,7 @@ mod disk {
             call(&leader, "PUT", &format!("/v1/kv/large/{number}?token=root"), &[b'x'; 400_000]);
         }
         full.wait_for_line("stores no writes");
-        until(AGENT_TIMEOUT, "a forwarded write", || (write(&full) == 200).then_some(()));
+        poll_until(AGENT_TIMEOUT, "a forwarded write", || (write(&full) == 200).then_some(()));
         assert_eq!(call(&leader, "DELETE", &format!("/v1/acl/token/{id}?token=root"), b"").status, 200);
 
         assert_eq!(write(&full), 403);
@@ -278,7 +279,7 @@ mod disk {
         let woken = waiting.join().expect("the blocking query returns");
         assert!(woken.text().contains(r#""Value":null"#), "{}", woken.text());
         assert_eq!(call(&leader, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
-        until(AGENT_TIMEOUT, "the new service in DNS", || resolves_till(&full).then_some(()));
+        poll_until(AGENT_TIMEOUT, "the new service in DNS", || resolves_till(&full).then_some(()));
         assert_eq!(get(full.address, SHORTAGES)[0]["Resource"], "disk");
 
         disk.free_space();
@@ -296,7 +297,7 @@ mod disk {
         let join = ["-datacenter=shop", "-retry-join-wan", invitation.lines().next().expect("an invitation")];
         let site = start(&disk, unique_address(), &join);
         let report = |has: &dyn Fn(&Value) -> bool| {
-            until(3 * AGENT_TIMEOUT, "the site's report", || {
+            poll_until(3 * AGENT_TIMEOUT, "the site's report", || {
                 let body = request(hub.address, "GET", "/v1/site/shop", b"").body;
                 has(&serde_json::from_slice::<Value>(&body).ok()?["Report"]["Problems"]).then_some(())
             });
@@ -304,7 +305,7 @@ mod disk {
         report(&|problems| *problems == json!([]));
 
         disk.fill();
-        until(AGENT_TIMEOUT, "a rejected write", || (put(&site, "new", 500_000).status == 503).then_some(()));
+        poll_until(AGENT_TIMEOUT, "a rejected write", || (put(&site, "new", 500_000).status == 503).then_some(()));
         report(&|problems| problems[0]["Name"] == "shortage:disk");
         disk.free_space();
         report(&|problems| *problems == json!([]));
@@ -346,7 +347,7 @@ mod host {
     #[test]
     fn a_check_script_that_uses_much_memory_is_killed_when_the_host_is_out_of_memory() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let meminfo = config_file(directory.path(), "meminfo", "MemTotal: 800000 kB\nMemAvailable: 1000 kB\n");
+        let meminfo = write_config_file(directory.path(), "meminfo", "MemTotal: 800000 kB\nMemAvailable: 1000 kB\n");
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-ec", "mount --bind \"$0\" /proc/meminfo; exec \"$@\"", &meminfo]);
         command.arg(Binary::Lictor.path());
@@ -364,7 +365,7 @@ fn the_agent_raises_its_limit_of_open_files_but_not_that_of_scripts() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let check = r#"enable_local_script_checks = true
         check { name = "limit" args = ["sh", "-c", "until [ $(ulimit -Sn) = 100 ]; do :; done"] interval = "1s" }"#;
-    let config = format!("-config-file={}", config_file(directory.path(), "check.hcl", check));
+    let config = format!("-config-file={}", write_config_file(directory.path(), "check.hcl", check));
     let mut command = Command::new("bash");
     command.args(["-c", "ulimit -Sn 100; exec \"$0\" \"$@\""]).arg(Binary::Lictor.path());
     let mut agent = Agent::spawn(command, unique_address(), &["-dev", &config]);
@@ -399,7 +400,7 @@ fn deleting_keys_frees_their_memory_after_a_restart() {
 
     assert_eq!(request(agent.address, "DELETE", "/v1/kv/junk/?recurse", b"").status, 200);
 
-    until(AGENT_TIMEOUT, "release of half of the memory", || (heap_mib(&agent)? < empty + 30).then_some(()));
+    poll_until(AGENT_TIMEOUT, "release of half of the memory", || (heap_mib(&agent)? < empty + 30).then_some(()));
 }
 
 #[test]
@@ -420,7 +421,9 @@ fn idle_connections_leave_descriptors_for_checks() {
     assert!(text(SHORTAGES).contains("open-files"));
     repeat_for(Duration::from_secs(2), || assert!(text("/v1/agent/checks").contains("passing")));
     fs::write(down, "").expect("a writable directory");
-    until(AGENT_TIMEOUT, "the failure of the check", || text("/v1/agent/checks").contains("warning").then_some(()));
+    poll_until(AGENT_TIMEOUT, "the failure of the check", || {
+        text("/v1/agent/checks").contains("warning").then_some(())
+    });
 }
 
 #[test]
@@ -452,24 +455,24 @@ fn the_agent_starts_without_a_template_that_crashes_it() {
         path("fatal"),
         path("harmless")
     );
-    let config = format!("-config-file={}", config_file(directory.path(), "templates.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(directory.path(), "templates.hcl", &config));
     let address = unique_address();
     let start = || Agent::start_at(address, Binary::Lictor, &["-server", "-bootstrap", &config]);
     for _ in 0..3 {
         let mut agent = start();
-        until(AGENT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
+        poll_until(AGENT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
     }
 
     let mut agent = start();
 
     agent.wait_for_line("the template is disabled for 10 minutes because it was running during 2 crashes");
-    until(AGENT_TIMEOUT, "the other template", || path("harmless").exists().then_some(()));
+    poll_until(AGENT_TIMEOUT, "the other template", || path("harmless").exists().then_some(()));
     assert!(get(address, "/v1/agent/templates")[0]["Error"].to_string().contains("disabled"));
     // An orderly restart ends the template's quarantine.
     agent.signal(Signal::INT);
     agent.wait();
     let mut agent = start();
-    until(AGENT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
+    poll_until(AGENT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
 }
 
 #[test]
@@ -489,7 +492,7 @@ fn a_ca_bundle_that_is_installed_later_needs_no_restart() {
     );
     let mut command = Command::new(Binary::Lictor.path());
     command.env("SSL_CERT_FILE", path("bundle.pem")).env("SSL_CERT_DIR", path("none"));
-    let config = format!("-config-file={}", config_file(directory.path(), "https.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(directory.path(), "https.hcl", &config));
     let mut agent = Agent::spawn(command, address, &["-dev", &config]);
     agent.wait_for_leadership();
     poll(address, "/v1/agent/checks", |checks| checks["api"]["Output"].to_string().contains("x509"));
@@ -512,8 +515,8 @@ fn the_openrc_script_fails_for_a_rejected_configuration() {
         shell.args(["-c", &format!("supervise-daemon() {{ :; }}\n{script}")]);
         shell.env("LICTOR_OPTS", "-data-dir=/var/lib/lictor -bind=127.0.0.1").status().expect("bash").success()
     };
-    config_file(directory.path(), "late.hcl", r#"advertise_addr = "{{ GetInterfaceIP \"late0\" }}""#);
+    write_config_file(directory.path(), "late.hcl", r#"advertise_addr = "{{ GetInterfaceIP \"late0\" }}""#);
     assert_eq!(["start_pre", "reload"].map(succeeds), [true, true]);
-    config_file(directory.path(), "typo.hcl", "servr = true");
+    write_config_file(directory.path(), "typo.hcl", "servr = true");
     assert_eq!(["start_pre", "reload"].map(succeeds), [false, false]);
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{Connection, Response, request};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::{Value, json};
 
 const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
@@ -14,20 +14,20 @@ const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 /// The timeout for each wait. It allows for the delays between a few paced reports.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
-fn acls() -> String {
+fn default_deny_acl_flag() -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" }} }}"#)
 }
 
-fn server(directory: &Path, name: &str, more: &[&str]) -> Agent {
+fn start_server(directory: &Path, name: &str, more: &[&str]) -> Agent {
     let arguments = [&["-server", "-bootstrap", "-datacenter", name], more].concat();
     let mut agent = Agent::start_member(directory, name, unique_address(), &[], &arguments);
     agent.wait_for_leadership();
     agent
 }
 
-fn site(directory: &Path, hub: &Agent, name: &str, more: &[&str]) -> Agent {
+fn start_site(directory: &Path, hub: &Agent, name: &str, more: &[&str]) -> Agent {
     let invitation = invite(hub, &["-site", &format!("-label=ring={}", name.len())]);
-    let mut site = server(directory, name, &[&["-retry-join-wan", &invitation], more].concat());
+    let mut site = start_server(directory, name, &[&["-retry-join-wan", &invitation], more].concat());
     site.wait_for_line("site connection established");
     site
 }
@@ -61,12 +61,12 @@ fn set_check_status(agent: &Agent, service: &str, status: &str, output: &str) {
 }
 
 fn wait_for_report(hub: &Agent, site: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    until(TIMEOUT, "expected report", || {
+    poll_until(TIMEOUT, "expected report", || {
         Some(json_of(&get(hub, &format!("/v1/site/{site}?token={ROOT}")))["Report"].take()).filter(&condition)
     })
 }
 
-fn names(response: &Response) -> Vec<String> {
+fn site_names(response: &Response) -> Vec<String> {
     let sites = json_of(response);
     let sites = sites.as_array().unwrap_or_else(|| panic!("{}", response.text()));
     sites.iter().map(|site| site["Name"].as_str().expect("a name").to_owned()).collect()
@@ -82,19 +82,19 @@ fn start_get(agent: &Agent, path: &str) -> Connection {
 #[test]
 fn the_hub_answers_fleet_queries_from_reports() {
     let directory = tempfile::tempdir().unwrap();
-    let hub = server(directory.path(), "hub", &[]);
-    let [depot, shop] = ["depot", "shop"].map(|name| site(directory.path(), &hub, name, &[]));
+    let hub = start_server(directory.path(), "hub", &[]);
+    let [depot, shop] = ["depot", "shop"].map(|name| start_site(directory.path(), &hub, name, &[]));
     ["depot", "shop"].iter().for_each(|name| drop(wait_for_report(&hub, name, |report| report["Converged"] == true)));
     let index = get(&hub, "/v1/sites").header("X-Consul-Index").unwrap().to_owned();
     let mut blocked = start_get(&hub, &format!("/v1/sites?failing&service=till&index={index}"));
     let metrics = || get(&hub, "/v1/agent/metrics?format=prometheus").text();
-    until(AGENT_TIMEOUT, "blocking query", || metrics().contains("rpc_queries_blocking 1").then_some(()));
+    poll_until(AGENT_TIMEOUT, "blocking query", || metrics().contains("rpc_queries_blocking 1").then_some(()));
 
     set_check_status(&depot, "till", "passing", "");
     wait_for_report(&hub, "depot", |report| report["Services"][0]["Name"] == "till");
     set_check_status(&shop, "till", "critical", "<b>jam</b>\u{1b}[2J");
 
-    assert_eq!(names(&blocked.response().unwrap()), ["shop"]);
+    assert_eq!(site_names(&blocked.response().unwrap()), ["shop"]);
     for (query, expected) in [
         ("service=till", &["depot", "shop"][..]),
         ("failing", &["shop"]),
@@ -108,7 +108,7 @@ fn the_hub_answers_fleet_queries_from_reports() {
         ("filter=Health==passing", &["depot"]),
         ("filter=Report.Problems.Detail+contains+jam+and+Labels.ring==4", &["shop"]),
     ] {
-        assert_eq!(names(&get(&hub, &format!("/v1/sites?{query}"))), expected, "{query}");
+        assert_eq!(site_names(&get(&hub, &format!("/v1/sites?{query}"))), expected, "{query}");
     }
     assert_eq!(get(&hub, "/v1/sites?limit=1").header("X-Lictor-Total"), Some("2"));
     for query in ["limit=0", "failing=maybe", "cause=till", "filter=Color==red", "service="] {
@@ -131,9 +131,9 @@ fn the_hub_answers_fleet_queries_from_reports() {
 #[test]
 fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
     let directory = tempfile::tempdir().unwrap();
-    let hub = server(directory.path(), "hub", &[]);
+    let hub = start_server(directory.path(), "hub", &[]);
     let mutual_tls = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";
-    let shop = site(directory.path(), &hub, "shop", &[&acls(), mutual_tls]);
+    let shop = start_site(directory.path(), &hub, "shop", &[&default_deny_acl_flag(), mutual_tls]);
     let file = directory.path().join("till.conf");
     let template = format!(r#"-hcl=template {{ contents = "a" destination = {file:?} command = "exit 3" }}"#);
     let arguments = ["-datacenter=shop", "-retry-join", &invite(&shop, &[]), &template];
@@ -147,7 +147,7 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
     // A new leader starts without any template status, and must not report that the problem is gone.
     let address = shop.address;
     shop.kill();
-    let arguments = ["-server", "-bootstrap", "-datacenter=shop", &acls(), mutual_tls];
+    let arguments = ["-server", "-bootstrap", "-datacenter=shop", &default_deny_acl_flag(), mutual_tls];
     let mut shop = Agent::start_member(directory.path(), "shop", address, &[], &arguments);
     shop.wait_for_leadership();
     set_check_status(&shop, "till", "passing", "");
@@ -160,10 +160,14 @@ fn a_failing_template_command_on_a_client_reaches_the_hub_under_default_deny() {
 #[test]
 fn reading_a_sites_agent_api_via_the_hub_needs_agent_read_in_token_and_hub_policy() {
     let directory = tempfile::tempdir().unwrap();
-    let hub = server(directory.path(), "hub", &[&acls()]);
-    let shop =
-        site(directory.path(), &hub, "shop", &[r#"-hcl=http_config { block_endpoints = ["/v1/agent/plugins"] }"#]);
-    let _strict = site(directory.path(), &hub, "strict", &[r#"-hcl=wan { hub_policy = "operator = \"read\"" }"#]);
+    let hub = start_server(directory.path(), "hub", &[&default_deny_acl_flag()]);
+    let shop = start_site(
+        directory.path(),
+        &hub,
+        "shop",
+        &[r#"-hcl=http_config { block_endpoints = ["/v1/agent/plugins"] }"#],
+    );
+    let _strict = start_site(directory.path(), &hub, "strict", &[r#"-hcl=wan { hub_policy = "operator = \"read\"" }"#]);
     let token = |name: &str, rules: &str| {
         let secret = format!("0d5c2a1e-3f4b-4c6d-8e7f-{:012}", name.len());
         run(&hub, &["acl", "policy", "create", "-name", name, "-rules", rules]);

@@ -7,9 +7,9 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::routed::{NatDatacenters, request_on_host};
 use real::tools::installed_command;
 use serde_json::Value;
@@ -38,7 +38,7 @@ fn datacenters(agent: &Agent) -> Vec<String> {
 }
 
 fn wait_for_datacenters(agent: &Agent, names: &[&str]) {
-    until(AGENT_TIMEOUT, "all datacenters", || {
+    poll_until(AGENT_TIMEOUT, "all datacenters", || {
         let mut known = datacenters(agent);
         assert_eq!(known.first().map(String::as_str), names.first().copied(), "its own comes first");
         known.sort();
@@ -97,7 +97,7 @@ fn a_datacenter_with_certificate_files_can_invite_others() {
         cert_file = "{at}/hub-server-consul-0.pem"
         key_file = "{at}/hub-server-consul-0-key.pem""#
     );
-    let config = format!("-config-file={}", config_file(folder.path(), "hub.hcl", &files));
+    let config = format!("-config-file={}", write_config_file(folder.path(), "hub.hcl", &files));
     let hub = start_datacenter("hub", &[&config]);
     let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub)]);
     wait_for_datacenters(&spoke, &["spoke", "hub"]);
@@ -142,16 +142,16 @@ fn a_prepared_query_fails_over_to_the_next_datacenter() {
     let mut client = Agent::start(Binary::Lictor, &["-datacenter=hub", "-node=client", &words[0], &words[1]]);
     client.wait_for_line("Adding server");
     for asked in [&hub, &client] {
-        until(AGENT_TIMEOUT, "answer here", || (dig(asked, "hub.query.consul") == "10.0.0.7\n").then_some(()));
+        poll_until(AGENT_TIMEOUT, "answer here", || (dig(asked, "hub.query.consul") == "10.0.0.7\n").then_some(()));
         assert_eq!(dig(asked, "spoke.query.consul"), "10.0.0.7\n", "the next site answers");
     }
     let failing = br#"{"Name":"in-hub","Address":"10.0.0.7","Port":80,"Check":{"TTL":"1m"}}"#;
     request(hub.address, "PUT", "/v1/agent/service/register", failing);
-    until(Duration::from_secs(1), "no answer without an instance", || {
+    poll_until(Duration::from_secs(1), "no answer without an instance", || {
         dig(&hub, "hub.query.consul").is_empty().then_some(())
     });
     request(spoke.address, "PUT", "/v1/agent/service/register", br#"{"Name":"in-hub","Address":"10.0.0.8","Port":80}"#);
-    until(Duration::from_secs(1), "answer of the next site", || {
+    poll_until(Duration::from_secs(1), "answer of the next site", || {
         (dig(&hub, "hub.query.consul") == "10.0.0.8\n").then_some(())
     });
 }
@@ -197,7 +197,7 @@ fn servers_reach_remote_datacenters_through_the_server_with_a_wan_connection() {
     for server in &mut servers {
         server.wait_for_line("New leader elected");
     }
-    until(AGENT_TIMEOUT, "a key by way of a sibling", || {
+    poll_until(AGENT_TIMEOUT, "a key by way of a sibling", || {
         let found = request(servers[2].address, "GET", "/v1/kv/where?dc=hub&raw", b"");
         (found.text() == "hub").then_some(())
     });
@@ -225,12 +225,12 @@ fn a_wan_connection_survives_a_change_of_the_nat_address() {
             serde_json::from_str(&request_on_host(&sites.network, 0, "GET", "/v1/operator/links", b"")).ok()?;
         links.as_array()?.iter().find(|link| link["Datacenter"] == "east")?["UpSeconds"].as_u64()
     };
-    until(AGENT_TIMEOUT, "link that has spoken up", || up_seconds().filter(|seconds| *seconds > 2));
+    poll_until(AGENT_TIMEOUT, "link that has spoken up", || up_seconds().filter(|seconds| *seconds > 2));
 
     sites.network.set_nat_address(1, 211);
 
     // An idle WAN connection sends a keepalive every 10 seconds.
-    until(Duration::from_secs(5), "answer from behind the new address", || {
+    poll_until(Duration::from_secs(5), "answer from behind the new address", || {
         (sites.reaches(0, 1) && sites.reaches(2, 1)).then_some(())
     });
     assert!(up_seconds() > Some(2), "the link is the one from before: {:?}", up_seconds());
@@ -254,7 +254,7 @@ fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
 
     let hub = start();
     // A connection that is merely silent would time out after 30 seconds.
-    until(Duration::from_secs(20), "link after the restart", || {
+    poll_until(Duration::from_secs(20), "link after the restart", || {
         (request(hub.address, "GET", "/v1/kv/where?dc=spoke&raw", b"").text() == "spoke").then_some(())
     });
     drop(spoke);
@@ -293,14 +293,14 @@ fn an_event_fires_only_in_the_target_datacenter() {
     let (succeeded, said) = hub.command(&["event", "-name=deploy", "-datacenter=spoke", "now"]);
     assert!(succeeded, "{said}");
     let heard = |agent: &Agent| request(agent.address, "GET", "/v1/event/list?name=deploy", b"").text();
-    until(AGENT_TIMEOUT, "event", || heard(&spoke).contains("\"Name\": \"deploy\"").then_some(()));
+    poll_until(AGENT_TIMEOUT, "event", || heard(&spoke).contains("\"Name\": \"deploy\"").then_some(()));
     assert_eq!(heard(&hub).trim(), "[]");
 }
 
 #[test]
 fn translate_wan_addrs_returns_wan_addresses_for_remote_datacenters() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let config = config_file(folder.path(), "hub.hcl", "translate_wan_addrs = true");
+    let config = write_config_file(folder.path(), "hub.hcl", "translate_wan_addrs = true");
     let hub = start_datacenter("hub", &[&format!("-config-file={config}")]);
     let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub), "-advertise-wan=198.51.100.7"]);
     let service =
@@ -308,7 +308,7 @@ fn translate_wan_addrs_returns_wan_addresses_for_remote_datacenters() {
     request(spoke.address, "PUT", "/v1/agent/service/register", service);
     wait_for_datacenters(&hub, &["hub", "spoke"]);
 
-    let found = until(AGENT_TIMEOUT, "service", || {
+    let found = poll_until(AGENT_TIMEOUT, "service", || {
         let found = request(hub.address, "GET", "/v1/health/service/web?dc=spoke", b"").text();
         let found: Value = serde_json::from_str(&found).ok()?;
         found.get(0).cloned()
@@ -326,23 +326,23 @@ fn keys_are_replicated_from_a_remote_datacenter() {
     let hub = start_datacenter("hub", &[]);
     let folder = tempfile::tempdir().expect("a temporary folder");
     let rule = r#"replicate { datacenter = "hub" source = "app/" destination = "hub/app/" exclude = ["app/own/"] }"#;
-    let config = format!("-config-file={}", config_file(folder.path(), "copy.hcl", rule));
+    let config = format!("-config-file={}", write_config_file(folder.path(), "copy.hcl", rule));
     let put = |key: &str, value: &str| request(hub.address, "PUT", &format!("/v1/kv/{key}"), value.as_bytes());
     for key in ["app/a", "app/b", "app/own/c", "apple"] {
         put(key, "1");
     }
     let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub), &config]);
     let copies = || request(spoke.address, "GET", "/v1/kv/?keys", b"").text().replace(char::is_whitespace, "");
-    until(AGENT_TIMEOUT, "first copy", || (copies() == r#"["hub/app/a","hub/app/b","where"]"#).then_some(()));
+    poll_until(AGENT_TIMEOUT, "first copy", || (copies() == r#"["hub/app/a","hub/app/b","where"]"#).then_some(()));
 
     put("app/a?flags=3", "2");
     request(hub.address, "DELETE", "/v1/kv/app/b", b"");
 
-    until(AGENT_TIMEOUT, "change", || (copies() == r#"["hub/app/a","where"]"#).then_some(()));
+    poll_until(AGENT_TIMEOUT, "change", || (copies() == r#"["hub/app/a","where"]"#).then_some(()));
     let copy: Value =
         serde_json::from_str(&request(spoke.address, "GET", "/v1/kv/hub/app/a", b"").text()).expect("JSON");
     assert_eq!((&copy[0]["Value"], &copy[0]["Flags"]), (&"Mg==".into(), &3.into()));
-    let progress = until(AGENT_TIMEOUT, "copy that is not behind", || {
+    let progress = poll_until(AGENT_TIMEOUT, "copy that is not behind", || {
         let progress = request(spoke.address, "GET", "/v1/operator/replication", b"").text();
         let progress: Value = serde_json::from_str(&progress).expect("JSON");
         (progress[0]["BehindMs"] == 0).then(|| progress[0].clone())
@@ -352,9 +352,9 @@ fn keys_are_replicated_from_a_remote_datacenter() {
     let is = |value: &str| request(spoke.address, "GET", "/v1/kv/hub/app/a?raw", b"").text() == value;
     let saved = request(spoke.address, "GET", "/v1/snapshot", b"").body;
     put("app/a", "since then");
-    until(AGENT_TIMEOUT, "another change", || is("since then").then_some(()));
+    poll_until(AGENT_TIMEOUT, "another change", || is("since then").then_some(()));
     assert_eq!(request(spoke.address, "PUT", "/v1/snapshot", &saved).status, 200);
-    until(AGENT_TIMEOUT, "copy of what the restored snapshot had not", || is("since then").then_some(()));
+    poll_until(AGENT_TIMEOUT, "copy of what the restored snapshot had not", || is("since then").then_some(()));
 }
 
 #[test]
@@ -366,7 +366,7 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
         let text = format!(
             r#"{more} acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {token} = "{MASTER}" }} }}"#
         );
-        format!("-config-file={}", config_file(folder.path(), name, &text))
+        format!("-config-file={}", write_config_file(folder.path(), name, &text))
     };
     let ask = |agent: &Agent, method: &str, path: &str, token: &str, body: &str| {
         let answer = request(agent.address, method, &format!("/v1/{path}?token={token}"), body.as_bytes());
@@ -374,7 +374,9 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     };
     let hub = start_datacenter("hub", &[&acl("hub.hcl", "", "initial_management")]);
     let policy = r#"{"Name": "read", "Rules": "key_prefix \"\" { policy = \"read\" }"}"#;
-    until(AGENT_TIMEOUT, "first token", || (ask(&hub, "PUT", "acl/policy", MASTER, policy).0 == 200).then_some(()));
+    poll_until(AGENT_TIMEOUT, "first token", || {
+        (ask(&hub, "PUT", "acl/policy", MASTER, policy).0 == 200).then_some(())
+    });
     let reader = format!(r#"{{"SecretID": "{READER}", "Policies": [{{"Name": "read"}}]}}"#);
     let (_, reader) = ask(&hub, "PUT", "acl/token", MASTER, &reader);
     let reader: Value = serde_json::from_str(&reader).expect("the new token");
@@ -385,7 +387,7 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     let spoke = start_datacenter("spoke", &["-retry-join-wan", line, &spoke]);
 
     let reads = |agent: &Agent| ask(agent, "GET", "kv/none", READER, "").0 == 404;
-    until(AGENT_TIMEOUT, "copy of the token", || reads(&spoke).then_some(()));
+    poll_until(AGENT_TIMEOUT, "copy of the token", || reads(&spoke).then_some(()));
     assert_eq!(ask(&spoke, "PUT", "kv/none", READER, "x").0, 403);
     assert_eq!(ask(&spoke, "PUT", "acl/bootstrap", "", "").0, 403, "there is a first token");
     let (_, progress) = ask(&spoke, "GET", "acl/replication", "", "");
@@ -395,7 +397,7 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     let (status, said) = ask(&spoke, "PUT", "acl/role", MASTER, r#"{"Name": "made-there"}"#);
     assert_eq!(status, 200, "{said}");
     assert_eq!(ask(&hub, "GET", "acl/role/name/made-there", MASTER, "").0, 200, "it belongs to the primary one");
-    until(AGENT_TIMEOUT, "its copy", || {
+    poll_until(AGENT_TIMEOUT, "its copy", || {
         (ask(&spoke, "GET", "acl/role/name/made-there", MASTER, "").0 == 200).then_some(())
     });
     let (_, local) = ask(&spoke, "PUT", "acl/token", MASTER, r#"{"Local": true}"#);
@@ -406,7 +408,7 @@ fn tokens_of_the_primary_datacenter_are_valid_in_secondaries() {
     let path = format!("acl/token/{}", reader["AccessorID"].as_str().expect("its id"));
     assert_eq!(ask(&spoke, "DELETE", &path, MASTER, "").0, 200);
     assert!(!reads(&hub));
-    until(AGENT_TIMEOUT, "end of the copy", || (!reads(&spoke)).then_some(()));
+    poll_until(AGENT_TIMEOUT, "end of the copy", || (!reads(&spoke)).then_some(()));
 }
 
 #[test]
@@ -424,18 +426,18 @@ fn intentions_and_config_entries_replicate_from_the_primary_datacenter() {
     intention(&hub, "PUT", "deny");
     let config = r#"-hcl=primary_datacenter = "hub" connect { enabled = true }"#;
     let spoke = start_datacenter("spoke", &["-retry-join-wan", &invite(&hub), config]);
-    until(AGENT_TIMEOUT, "copy of the intention", || (!allowed(&spoke)).then_some(()));
+    poll_until(AGENT_TIMEOUT, "copy of the intention", || (!allowed(&spoke)).then_some(()));
 
     // Writes in the secondary datacenter are forwarded to the primary.
     intention(&spoke, "PUT", "allow");
     assert!(allowed(&hub));
-    until(AGENT_TIMEOUT, "copy of the change", || allowed(&spoke).then_some(()));
+    poll_until(AGENT_TIMEOUT, "copy of the change", || allowed(&spoke).then_some(()));
     let defaults = br#"{"Kind": "service-defaults", "Name": "db", "Protocol": "http"}"#;
     assert_eq!(request(spoke.address, "PUT", "/v1/config", defaults).text().trim(), "true");
     let show = |agent: &Agent| request(agent.address, "GET", "/v1/config/service-defaults/db", b"");
     assert!(show(&hub).text().contains(r#""Protocol": "http""#));
-    until(AGENT_TIMEOUT, "copy of the entry", || (show(&spoke).status == 200).then_some(()));
+    poll_until(AGENT_TIMEOUT, "copy of the entry", || (show(&spoke).status == 200).then_some(()));
     assert!(!show(&spoke).text().contains("SourceDatacenter"), "clients of Consul know no such member");
     assert_eq!(request(spoke.address, "DELETE", "/v1/config/service-defaults/db", b"").status, 200);
-    until(AGENT_TIMEOUT, "end of the copy", || (show(&spoke).status == 404).then_some(()));
+    poll_until(AGENT_TIMEOUT, "end of the copy", || (show(&spoke).status == 404).then_some(()));
 }

@@ -17,7 +17,7 @@ use real::agent::Agent;
 use real::http::Connection;
 
 /// The allowed growth over the baseline, in percent.
-const GROWTH_MAX: u64 = 10;
+const GROWTH_PERCENT_MAX: u64 = 10;
 
 /// The time allowed for memory usage to drop below the limit.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const KEYS: u64 = 20_000;
 /// The maximum number of operations in a transaction.
 const TXN_OPS: u64 = 64;
 
-fn baseline(name: &str) -> u64 {
+fn read_baseline(name: &str) -> u64 {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/sizes.txt");
     let text = fs::read_to_string(file).expect("sizes.txt is beside this file");
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
@@ -36,7 +36,7 @@ fn baseline(name: &str) -> u64 {
 
 /// Polls `figure` until it is at most 10% above the baseline.
 fn assert_within_baseline(name: &str, mut figure: impl FnMut() -> u64) {
-    let limit = baseline(name) * (100 + GROWTH_MAX) / 100;
+    let limit = read_baseline(name) * (100 + GROWTH_PERCENT_MAX) / 100;
     let began = Instant::now();
     let mut now = figure();
     while now > limit && began.elapsed() < SETTLE_TIMEOUT {
@@ -58,7 +58,7 @@ fn anonymous_kib(agent: &Agent) -> u64 {
 }
 
 /// Returns a KV value of 99 bytes, encoded as base64.
-fn value() -> String {
+fn base64_test_value() -> String {
     "dmFs".repeat(33)
 }
 
@@ -70,7 +70,8 @@ fn memory_usage_stays_within_the_baseline() {
 
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
     for first in (0..KEYS).step_by(TXN_OPS as usize) {
-        let set = |number| format!(r#"{{"KV":{{"Verb":"set","Key":"size/{number:06}","Value":"{}"}}}}"#, value());
+        let set =
+            |number| format!(r#"{{"KV":{{"Verb":"set","Key":"size/{number:06}","Value":"{}"}}}}"#, base64_test_value());
         let ops: Vec<String> = (first..KEYS.min(first + TXN_OPS)).map(set).collect();
         let body = format!("[{}]", ops.join(","));
         let answer = connection.request("PUT", "/v1/txn", body.as_bytes()).expect("the agent answers");

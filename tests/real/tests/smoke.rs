@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::{env, fs};
 
 use real::address::unique_address;
-use real::agent::{Agent, Binary, config_file};
+use real::agent::{Agent, Binary, write_config_file};
 use real::guests::guest;
 use real::http::Connection;
 use real::tools::installed_command;
@@ -102,7 +102,7 @@ fn a_plugin_loads_and_runs_as_a_check() {
         "plugin \"trivial\" {{ path = {plugin:?} }}
          service {{ name = \"web\" check {{ plugin = \"trivial\" interval = \"1s\" }} }}"
     );
-    let config = format!("-config-file={}", config_file(folder.path(), "agent.hcl", &text));
+    let config = format!("-config-file={}", write_config_file(folder.path(), "agent.hcl", &text));
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
     agent.wait_for_line("activated a plugin version");
     wait_for_status(agent.address, "web", "passing");

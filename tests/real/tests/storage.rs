@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::installed_command;
 use serde_json::Value;
 
@@ -49,7 +49,7 @@ fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
         verify_outgoing = true
         performance { raft_multiplier = 5 }
         autopilot { server_stabilization_time = "1s" }"#;
-    let settings = format!("-config-file={}", config_file(root, "server.hcl", settings));
+    let settings = format!("-config-file={}", write_config_file(root, "server.hcl", settings));
     let start_first = || Agent::start_member(root, "0", addresses[0], &addresses[1..], &["-bootstrap", &settings]);
     let mut first = start_first();
     first.wait_for_leadership();
@@ -58,7 +58,7 @@ fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
         let join = format!("-join={}", invitation.lines().next().unwrap());
         Agent::start_member(root, &id.to_string(), addresses[id], &[], &[&join, &settings])
     });
-    until(AGENT_TIMEOUT, "three voters", || {
+    poll_until(AGENT_TIMEOUT, "three voters", || {
         let raft = get(addresses[0], "/v1/operator/raft/configuration");
         (raft["Servers"].as_array()?.iter().filter(|server| server["Voter"] == true).count() == 3).then_some(())
     });
@@ -75,7 +75,7 @@ fn the_first_server_of_a_cluster_with_the_built_in_ca_repairs_itself() {
     first.wait_for_line("raft/log.redb is damaged");
     first.wait_for_line("can vote in Raft elections again");
     second.kill();
-    until(AGENT_TIMEOUT, "a quorum with the repaired server", || (count_keys(addresses[0])? == 20).then_some(()));
+    poll_until(AGENT_TIMEOUT, "a quorum with the repaired server", || (count_keys(addresses[0])? == 20).then_some(()));
     assert_eq!(fs::read_to_string(root.join("0/node-id")).unwrap(), node_id);
 }
 
@@ -87,7 +87,7 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
         bootstrap_expect = 3
         performance { raft_multiplier = 5, rpc_hold_timeout = "2s" }
         acl { enabled = true, default_policy = "deny", tokens { initial_management = "root", default = "root" } }"#;
-    let settings = format!("-config-file={}", config_file(root, "server.hcl", settings));
+    let settings = format!("-config-file={}", write_config_file(root, "server.hcl", settings));
     let start = |id: usize| {
         let mut server = Agent::start_member(root, &id.to_string(), addresses[id], &addresses, &[&settings]);
         server.wait_for_line("agent running!");
@@ -100,7 +100,7 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
     let with_token = format!("/v1/agent/self?token={}", token["SecretID"].as_str().unwrap());
     assert_eq!(status(&with_token), 200);
     request(address, "DELETE", &format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap()), b"");
-    until(AGENT_TIMEOUT, "rejection of the token", || (status(&with_token) == 403).then_some(()));
+    poll_until(AGENT_TIMEOUT, "rejection of the token", || (status(&with_token) == 403).then_some(()));
     servers.into_iter().for_each(Agent::kill);
 
     // The commit index of the last write may or may not have reached the disk.
@@ -118,7 +118,7 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
     assert!(dig(address).contains("SERVFAIL"));
 
     let _others = [1, 2].map(start);
-    until(AGENT_TIMEOUT, "an answer", || dig(address).contains("127.0.0.8").then_some(()));
+    poll_until(AGENT_TIMEOUT, "an answer", || dig(address).contains("127.0.0.8").then_some(()));
     assert_eq!(status(&with_token), 403);
 }
 
@@ -127,7 +127,7 @@ fn an_empty_server_can_be_joined_but_serves_no_reads_until_it_has_caught_up() {
     let directory = tempfile::tempdir().unwrap();
     let (root, [first, new]) = (directory.path(), [(); 2].map(|()| unique_address()));
     let settings = "server = true\nacl { enabled = true, default_policy = \"allow\" }";
-    let settings = format!("-config-file={}", config_file(root, "server.hcl", settings));
+    let settings = format!("-config-file={}", write_config_file(root, "server.hcl", settings));
     let mut leader = Agent::start_member(root, "first", first, &[], &["-bootstrap", &settings]);
     leader.wait_for_leadership();
     put(first, "/v1/catalog/register", r#"{"Node":"store","Address":"127.0.0.8","Service":{"Service":"db"}}"#);
@@ -139,7 +139,7 @@ fn an_empty_server_can_be_joined_but_serves_no_reads_until_it_has_caught_up() {
     assert!(dig(new).contains("SERVFAIL"));
 
     assert_eq!(request(new, "PUT", &format!("/v1/agent/join/{first}"), b"").status, 200);
-    let response = until(AGENT_TIMEOUT, "a stale read", || Some(read()).filter(|response| response.status == 200));
+    let response = poll_until(AGENT_TIMEOUT, "a stale read", || Some(read()).filter(|response| response.status == 200));
     assert!(response.text().contains("127.0.0.8"));
 }
 
@@ -151,7 +151,7 @@ fn verify_covers_every_stored_file_and_an_unverifiable_key_stops_the_agent() {
         verify_incoming = true
         verify_outgoing = true
         acl { enabled = true, enable_token_persistence = true, default_policy = "allow" }"#;
-    let settings = format!("-config-file={}", config_file(root, "server.hcl", settings));
+    let settings = format!("-config-file={}", write_config_file(root, "server.hcl", settings));
     let start = || Agent::start_member(root, "one", address, &[], &["-server", "-bootstrap", &settings]);
     let mut server = start();
     server.wait_for_leadership();
@@ -163,7 +163,7 @@ fn verify_covers_every_stored_file_and_an_unverifiable_key_stops_the_agent() {
     ] {
         assert_eq!(request(address, "PUT", &format!("/v1/agent/{path}"), body.as_bytes()).status, 200, "{path}");
     }
-    until(AGENT_TIMEOUT, "a stored certificate", || data.join("tls/server.pem.copy2").exists().then_some(()));
+    poll_until(AGENT_TIMEOUT, "a stored certificate", || data.join("tls/server.pem.copy2").exists().then_some(()));
     server.kill();
 
     let (code, report) = verify(&data, &[]);
@@ -201,7 +201,9 @@ fn files_under(path: &Path) -> Vec<String> {
 }
 
 fn put(address: Ipv4Addr, path: &str, body: &str) -> Value {
-    until(AGENT_TIMEOUT, path, || serde_json::from_str(&request(address, "PUT", path, body.as_bytes()).text()).ok())
+    poll_until(AGENT_TIMEOUT, path, || {
+        serde_json::from_str(&request(address, "PUT", path, body.as_bytes()).text()).ok()
+    })
 }
 
 fn write_keys(address: Ipv4Addr) {

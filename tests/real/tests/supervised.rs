@@ -4,7 +4,7 @@ use std::os::unix::net::UnixDatagram;
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::Connection;
-use real::pool::until;
+use real::pool::poll_until;
 use rustix::process::Signal;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -93,5 +93,5 @@ fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
 
     assert_eq!(ask("DELETE", "/v1/kv/full/?recurse", b""), 200);
     let is_back = || (ask("PUT", "/v1/kv/next", &value) == 200).then_some(());
-    until(AGENT_TIMEOUT, "room for a value", is_back);
+    poll_until(AGENT_TIMEOUT, "room for a value", is_back);
 }

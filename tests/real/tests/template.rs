@@ -16,9 +16,9 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::Connection;
-use real::pool::until;
+use real::pool::poll_until;
 use rustix::process::{Pid, Signal, kill_process};
 
 fn put(address: Ipv4Addr, path: &str, body: &str) {
@@ -34,7 +34,7 @@ fn start_agent(binary: Binary) -> Agent {
 }
 
 /// Returns a `lictor template` command that runs in `folder` against the agent at `address`.
-fn template(folder: &Path, address: Ipv4Addr, words: &[&str]) -> Command {
+fn template_command(folder: &Path, address: Ipv4Addr, words: &[&str]) -> Command {
     let mut command = Command::new(Binary::Lictor.path());
     command.arg("template").args(words).current_dir(folder).env("CONSUL_HTTP_ADDR", format!("{address}:8500"));
     command
@@ -57,7 +57,7 @@ impl RunningCommand {
     }
 
     fn wait_for_exit_code(&mut self) -> Option<i32> {
-        until(AGENT_TIMEOUT, "end of the command", || self.0.try_wait().expect("our own child can be waited for"))
+        poll_until(AGENT_TIMEOUT, "end of the command", || self.0.try_wait().expect("our own child can be waited for"))
             .code()
     }
 }
@@ -71,7 +71,7 @@ impl Drop for RunningCommand {
 }
 
 fn wait_for(file: &Path, text: &str) {
-    until(AGENT_TIMEOUT, &format!("{text:?} in {}", file.display()), || {
+    poll_until(AGENT_TIMEOUT, &format!("{text:?} in {}", file.display()), || {
         fs::read_to_string(file).is_ok_and(|found| found == text).then_some(())
     });
 }
@@ -80,7 +80,7 @@ fn wait_for(file: &Path, text: &str) {
 fn a_key_change_rerenders_the_file_and_runs_the_command() {
     let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
-    config_file(
+    write_config_file(
         folder,
         "greeting.ctmpl",
         "GREETING = '{{ keyOrDefault \"python-web-service/greeting\" \"Hello World\" }}'",
@@ -89,8 +89,9 @@ fn a_key_change_rerenders_the_file_and_runs_the_command() {
         "consul {{\n  address = \"{}:8500\"\n}}\n\ntemplate {{\n  source = \"greeting.ctmpl\"\n  destination = \"app/settings.py\"\n  command = \"echo changed >>log\"\n}}\n",
         agent.address
     );
-    config_file(folder, "config.hcl", &config);
-    let mut running = RunningCommand::start(template(folder, Ipv4Addr::UNSPECIFIED, &["-config", "config.hcl"]));
+    write_config_file(folder, "config.hcl", &config);
+    let mut running =
+        RunningCommand::start(template_command(folder, Ipv4Addr::UNSPECIFIED, &["-config", "config.hcl"]));
     wait_for(&folder.join("app/settings.py"), "GREETING = 'Hello World'");
     wait_for(&folder.join("log"), "changed\n");
     put(agent.address, "/v1/kv/other", "x");
@@ -98,7 +99,7 @@ fn a_key_change_rerenders_the_file_and_runs_the_command() {
     wait_for(&folder.join("app/settings.py"), "GREETING = 'Moin'");
     wait_for(&folder.join("log"), "changed\nchanged\n");
     let more = "template {\n  contents = \"x\"\n  destination = \"second\"\n}\n";
-    config_file(folder, "config.hcl", &(config.replace("echo changed", "echo new") + more));
+    write_config_file(folder, "config.hcl", &(config.replace("echo changed", "echo new") + more));
     running.signal(Signal::HUP);
     wait_for(&folder.join("second"), "x");
     put(agent.address, "/v1/kv/python-web-service/greeting", "Hej");
@@ -113,18 +114,18 @@ fn ready_is_notified_after_rendering_and_logs_go_to_the_log_file() {
     let folder = folder.path();
     let socket = UnixDatagram::bind(folder.join("manager")).expect("a socket");
     socket.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a time");
-    config_file(folder, "late.ctmpl", r#"{{ key "late" }}{{ file "none" }}"#);
+    write_config_file(folder, "late.ctmpl", r#"{{ key "late" }}{{ file "none" }}"#);
     let words = ["-template", "late.ctmpl:late", "-log-file", "logs/"];
-    let mut command = template(folder, agent.address, &words);
+    let mut command = template_command(folder, agent.address, &words);
     command.env("NOTIFY_SOCKET", folder.join("manager"));
     let _running = RunningCommand::start(command);
-    let log = until(AGENT_TIMEOUT, "a message in the log file", || {
+    let log = poll_until(AGENT_TIMEOUT, "a message in the log file", || {
         let file = fs::read_dir(folder.join("logs")).ok()?.next()?.expect("the folder is readable").path();
         fs::read_to_string(&file).ok().filter(|text| text.ends_with('\n')).map(|text| (file, text))
     });
     assert!(log.0.display().to_string().contains("/logs/consul-template-"), "{log:?}");
     assert!(log.1.contains(" [WARN]  template: file(none): "), "{log:?}");
-    config_file(folder, "none", "!");
+    write_config_file(folder, "none", "!");
     put(agent.address, "/v1/kv/late", "x");
     let mut heard = [0; 100];
     let count = socket.recv(&mut heard).expect("it is told");
@@ -153,10 +154,11 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
             );
             put(agent.address, "/v1/agent/service/register", &service);
         }
-        config_file(folder.path(), "all.ctmpl", text);
+        write_config_file(folder.path(), "all.ctmpl", text);
         // The services reach the catalog shortly after they are registered with the agent.
-        until(AGENT_TIMEOUT, "both instances and the server's own service", || {
-            let done = template(folder.path(), agent.address, &["-template", "all.ctmpl:all", "-once"]).output();
+        poll_until(AGENT_TIMEOUT, "both instances and the server's own service", || {
+            let done =
+                template_command(folder.path(), agent.address, &["-template", "all.ctmpl:all", "-once"]).output();
             assert_eq!(exit_code_and_stderr(&done.expect("the binary can be started")), (Some(0), String::new()));
             let file = fs::read_to_string(folder.path().join("all")).expect("it was rendered");
             file.contains(" has 3\n").then_some(file)
@@ -171,10 +173,10 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
 fn exec_starts_the_child_after_rendering_and_signals_it_on_changes() {
     let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
-    config_file(folder, "port.ctmpl", "{{ key \"port\" }}");
+    write_config_file(folder, "port.ctmpl", "{{ key \"port\" }}");
     let program = "trap 'cat port >>log; echo >>log' USR1; trap 'exit 7' TERM; cat port >log; echo >>log; while :; do sleep 0.05; done";
     let words = ["-template", "port.ctmpl:port", "-exec", program, "-exec-reload-signal=SIGUSR1"];
-    let mut running = RunningCommand::start(template(folder, agent.address, &words));
+    let mut running = RunningCommand::start(template_command(folder, agent.address, &words));
     put(agent.address, "/v1/kv/port", "1");
     wait_for(&folder.join("log"), "1\n");
     put(agent.address, "/v1/kv/port", "2");
@@ -188,11 +190,11 @@ fn errors_name_the_file_and_line_and_other_templates_keep_rendering() {
     let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     let run = |words: &[&str]| {
-        exit_code_and_stderr(&template(folder, agent.address, words).output().expect("it can be started"))
+        exit_code_and_stderr(&template_command(folder, agent.address, words).output().expect("it can be started"))
     };
-    config_file(folder, "bad.ctmpl", "a\n{{ nothing }}");
-    config_file(folder, "late.ctmpl", "\u{feff}a\r\n{{ parseInt \"x\" }}");
-    config_file(folder, "good.ctmpl", "\u{feff}good\r\n");
+    write_config_file(folder, "bad.ctmpl", "a\n{{ nothing }}");
+    write_config_file(folder, "late.ctmpl", "\u{feff}a\r\n{{ parseInt \"x\" }}");
+    write_config_file(folder, "good.ctmpl", "\u{feff}good\r\n");
     fs::create_dir(folder.join("taken")).expect("a new folder");
     for (words, expected) in [
         (
@@ -230,7 +232,7 @@ fn errors_name_the_file_and_line_and_other_templates_keep_rendering() {
     let (code, said) = run(&["-unknown"]);
     assert_eq!((code, said.lines().next()), (Some(13), Some("flag provided but not defined: -unknown")));
 
-    let running = RunningCommand::start(template(
+    let running = RunningCommand::start(template_command(
         folder,
         agent.address,
         &["-template-error-fatal=false", "-template", "late.ctmpl:late", "-template", "good.ctmpl:fine"],
@@ -248,8 +250,8 @@ fn a_hung_command_is_killed_with_its_child_processes() {
     let folder = folder.path();
     // Any surviving process would keep the pipe open.
     let config = "template {\n  contents = \"x\"\n  destination = \"file\"\n  command = \"sleep 600 & sleep 600\"\n  command_timeout = \"100ms\"\n}\n";
-    config_file(folder, "config.hcl", config);
-    let done = template(folder, Ipv4Addr::LOCALHOST, &["-config", "config.hcl", "-once"]).output();
+    write_config_file(folder, "config.hcl", config);
+    let done = template_command(folder, Ipv4Addr::LOCALHOST, &["-config", "config.hcl", "-once"]).output();
     let (code, text) = exit_code_and_stderr(&done.expect("the binary can be started"));
     assert_eq!(code, Some(14), "{text}");
     assert!(text.contains("command did not exit within 0.1s and was killed"), "{text}");
@@ -261,7 +263,7 @@ fn a_symlink_named_consul_template_runs_the_template_command() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let link = folder.path().join("consul-template");
     symlink(Binary::Lictor.path(), &link).expect("a new link");
-    config_file(folder.path(), "a.ctmpl", "{{ env \"NAME\" }}\n");
+    write_config_file(folder.path(), "a.ctmpl", "{{ env \"NAME\" }}\n");
     let mut command = Command::new(&link);
     command.args(["-template", "a.ctmpl:a", "-once", "-dry"]).env("NAME", "lictor").current_dir(folder.path());
     let printed = command.output().expect("the link can be started");

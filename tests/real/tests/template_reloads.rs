@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::{Child, Command};
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::Connection;
-use real::pool::until;
+use real::pool::poll_until;
 use real::servers::nginx_paths;
-use real::tools::{expect_success, installed_command, tool};
+use real::tools::{expect_success, installed_command, installed_tool_path};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Returns the nginx site configuration. `name` may be a template expression.
@@ -37,7 +37,7 @@ impl Nginx {
             "daemon off;\npid {shown}/pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/sites.conf; }}\n"
         );
         fs::write(&main, text).expect("a new file");
-        until(AGENT_TIMEOUT, "sites.conf", || folder.join("sites.conf").exists().then_some(()));
+        poll_until(AGENT_TIMEOUT, "sites.conf", || folder.join("sites.conf").exists().then_some(()));
         let server = installed_command("nginx").args(["-e", "stderr", "-c"]).arg(&main).spawn();
         Nginx { server: server.expect("run tests/setup first"), renders }
     }
@@ -61,7 +61,7 @@ fn put(agent: &Agent, key: &str, value: &str) {
 }
 
 fn wait_for_answer(address: Ipv4Addr, expected: &str) {
-    until(AGENT_TIMEOUT, &format!("{expected} from nginx"), || {
+    poll_until(AGENT_TIMEOUT, &format!("{expected} from nginx"), || {
         let ran = Command::new("curl").args(["-s", "-m", "5", &format!("http://{address}:8080/")]).output();
         (ran.expect("curl is installed").stdout == expected.as_bytes()).then_some(())
     });
@@ -69,7 +69,7 @@ fn wait_for_answer(address: Ipv4Addr, expected: &str) {
 
 /// Returns the command that reloads the nginx in `folder`. The command fails until nginx is running.
 fn nginx_reload_command(folder: &Path) -> String {
-    format!("'{}' -e stderr -c {}/nginx.conf -s reload", tool("nginx").display(), folder.display())
+    format!("'{}' -e stderr -c {}/nginx.conf -s reload", installed_tool_path("nginx").display(), folder.display())
 }
 
 fn start_agent(folder: &Path) -> Agent {
@@ -85,13 +85,13 @@ fn start_agent(folder: &Path) -> Agent {
 fn a_consul_template_configuration_reloads_nginx() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (agent, address, folder) = (start_agent(folder.path()), unique_address(), folder.path());
-    config_file(folder, "sites.ctmpl", &nginx_site_config(address, "{{ key \"nginx/http/server/proxy\" }}"));
+    write_config_file(folder, "sites.ctmpl", &nginx_site_config(address, "{{ key \"nginx/http/server/proxy\" }}"));
     let config = format!(
         "consul {{\n  address = \"{}:8500\"\n}}\n\ntemplate {{\n  source = \"sites.ctmpl\"\n  destination = \"sites.conf\"\n  command = \"test ! -e pid || {}\"\n}}\n",
         agent.address,
         nginx_reload_command(folder)
     );
-    config_file(folder, "config.hcl", &config);
+    write_config_file(folder, "config.hcl", &config);
     let mut command = Command::new(Binary::Lictor.path());
     command.args(["template", "-config", "config.hcl"]).current_dir(folder);
     let _nginx = Nginx::start(folder, command.spawn().expect("the binary can be started"));
@@ -108,12 +108,12 @@ fn a_confd_directory_reloads_nginx() {
         fs::create_dir(folder.join(inner)).expect("a new folder");
     }
     let name = "{{getv \"/nginx/http/server/proxy\"}}";
-    config_file(&folder.join("templates"), "sites.tmpl", &nginx_site_config(address, name));
+    write_config_file(&folder.join("templates"), "sites.tmpl", &nginx_site_config(address, name));
     let resource = format!(
         "[template]\nsrc = \"sites.tmpl\"\ndest = \"sites.conf\"\nkeys = [\n\"/nginx\",\n]\ncheck_cmd = \"grep -q proxy_pass {{{{.src}}}}\"\nreload_cmd = \"test ! -e pid || {}\"\n",
         nginx_reload_command(folder)
     );
-    config_file(&folder.join("conf.d"), "config.toml", &resource);
+    write_config_file(&folder.join("conf.d"), "config.toml", &resource);
     let node = format!("{}:8500", agent.address);
     let words =
         ["-confdir=./", "-config-file=./conf.d/config.toml", "-interval=2", "-backend", "consul", "-node", &node];
@@ -132,14 +132,14 @@ fn a_confd_directory_reloads_nginx() {
 
     let mut following = confd(&["-watch"]).spawn().expect("the binary can be started");
     put(&agent, "nginx/http/server/proxy", "third.example");
-    until(AGENT_TIMEOUT, "the change", || {
+    poll_until(AGENT_TIMEOUT, "the change", || {
         fs::read_to_string(folder.join("sites.conf")).is_ok_and(|text| text.contains("third.example")).then_some(())
     });
     following.kill().expect("our own child can be killed");
     following.wait().expect("our own child can be waited for");
 
     let checked = fs::read_to_string(folder.join("conf.d/config.toml")).expect("it is there");
-    config_file(&folder.join("conf.d"), "config.toml", &checked.replace("grep -q proxy_pass", "grep -q nothing"));
+    write_config_file(&folder.join("conf.d"), "config.toml", &checked.replace("grep -q proxy_pass", "grep -q nothing"));
     put(&agent, "nginx/http/server/proxy", "fourth.example");
     let refused = confd(&["-onetime"]).output().expect("the binary can be started");
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();

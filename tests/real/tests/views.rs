@@ -9,13 +9,15 @@ use real::http::{Connection, Response};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::authorization::api::{Api, ROOT, default_deny_flag, dig, eventually, root_token_flag, server};
+use crate::authorization::api::{
+    Api, ROOT, default_deny_flag, dig, eventually, root_token_flag, start_default_deny_server,
+};
 
 const READ_ALL: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 /// Starts a server and a client agent with ACLs. Also returns their APIs with the management token.
-fn cluster(directory: &Path) -> ([Agent; 2], [Api; 2]) {
-    let (server, root) = server(Binary::Lictor, &[]);
+fn start_server_and_client(directory: &Path) -> ([Agent; 2], [Api; 2]) {
+    let (server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let acl = default_deny_flag(&format!("tokens {{ agent = {ROOT:?} }}"));
     let flags = [&acl, r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
     let mut client = Agent::start_member(directory, "c1", unique_address(), &[root.address], &flags);
@@ -31,7 +33,7 @@ fn register(root: &Api, number: usize, status: &str) {
     root.call_ok(&format!("PUT catalog/register {body}"));
 }
 
-fn metric(root: &Api, series: &str) -> u64 {
+fn read_metric(root: &Api, series: &str) -> u64 {
     let text = root.call("GET agent/metrics?format=prometheus").text();
     // The names of gauges include the host name.
     let mut samples = text.lines().filter_map(|line| line.split_once(' '));
@@ -41,7 +43,7 @@ fn metric(root: &Api, series: &str) -> u64 {
 
 const LIVE_VIEWS_METRIC: &str = r#"view_count{state="live"}"#;
 
-fn index(response: &Response) -> u64 {
+fn consul_index(response: &Response) -> u64 {
     response.header("x-consul-index").and_then(|index| index.parse().ok()).expect("an index")
 }
 
@@ -70,12 +72,12 @@ fn with_cache_control(api: &Api, path: &str, directives: &str) -> Response {
 #[test]
 fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
     let directory = tempfile::tempdir().unwrap();
-    let (_agents, [root, local]) = cluster(directory.path());
+    let (_agents, [root, local]) = start_server_and_client(directory.path());
     (0..100).for_each(|number| register(&root, number, "passing"));
-    let before = index(&local.call("GET health/service/web?cached"));
-    eventually("subscription", || metric(&local, LIVE_VIEWS_METRIC) == 1);
+    let before = consul_index(&local.call("GET health/service/web?cached"));
+    eventually("subscription", || read_metric(&local, LIVE_VIEWS_METRIC) == 1);
     let [received, forwarded, hits] =
-        ["view_received_bytes", "client_rpc", "view_hits"].map(|name| metric(&local, name));
+        ["view_received_bytes", "client_rpc", "view_hits"].map(|name| read_metric(&local, name));
     let queries = ["passing", "tag=v1", "stale", "filter=Node.Node!=n3", "pretty"];
     let queries = queries.map(|query| format!("health/service/web?{query}"));
     let watchers: Vec<_> = queries.iter().cycle().take(10).map(|query| (query, watch(&local, query, before))).collect();
@@ -85,10 +87,10 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
     for (query, watcher) in watchers {
         assert_same(&watcher.join().unwrap(), &root.call(&format!("GET {query}")));
     }
-    assert!(metric(&local, "view_received_bytes") - received < 1024);
-    assert!(metric(&local, "client_rpc") - forwarded < 10);
+    assert!(read_metric(&local, "view_received_bytes") - received < 1024);
+    assert!(read_metric(&local, "client_rpc") - forwarded < 10);
     assert_eq!(
-        [LIVE_VIEWS_METRIC, "view_snapshots", "view_hits"].map(|series| metric(&local, series)),
+        [LIVE_VIEWS_METRIC, "view_snapshots", "view_hits"].map(|series| read_metric(&local, series)),
         [1, 1, hits + 10]
     );
     assert_same(&local.call("GET health/connect/web?index=1"), &root.call("GET health/connect/web"));
@@ -103,17 +105,17 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
 #[test]
 fn a_view_follows_the_permissions_of_its_token() {
     let directory = tempfile::tempdir().unwrap();
-    let ([server, client], [root, _]) = cluster(directory.path());
+    let ([server, client], [root, _]) = start_server_and_client(directory.path());
     (0..3).for_each(|number| register(&root, number, "passing"));
     let reader = root.token("reader", READ_ALL).for_agent(&client);
-    let watcher = watch(&reader, "health/service/web?", index(&reader.call("GET health/service/web?cached")));
+    let watcher = watch(&reader, "health/service/web?", consul_index(&reader.call("GET health/service/web?cached")));
 
     root.set_rules("reader", &format!(r#"{READ_ALL} node "n1" {{ policy = "deny" }}"#));
     let filtered = watcher.join().unwrap();
     assert_eq!(filtered.header("x-consul-results-filtered-by-acls"), Some("true"));
     assert_same(&filtered, &reader.for_agent(&server).call("GET health/service/web"));
 
-    let watcher = watch(&reader, "health/service/web?", index(&filtered));
+    let watcher = watch(&reader, "health/service/web?", consul_index(&filtered));
     root.delete_token(&reader);
     assert_eq!(watcher.join().unwrap().status, 403);
     assert_eq!(reader.status("GET health/service/web?cached"), 403);
@@ -126,32 +128,32 @@ fn a_view_follows_the_permissions_of_its_token() {
 #[test]
 fn dns_is_answered_from_a_view_and_keeps_its_latest_answer_in_an_outage() {
     let directory = tempfile::tempdir().unwrap();
-    let ([server, client], [root, local]) = cluster(directory.path());
+    let ([server, client], [root, local]) = start_server_and_client(directory.path());
     local.set_agent_token("dns", &root);
     register(&root, 1, "passing");
     assert_eq!(dig(&client, "web.service.consul"), "10.0.0.1");
-    eventually("subscription", || metric(&local, LIVE_VIEWS_METRIC) == 1);
+    eventually("subscription", || read_metric(&local, LIVE_VIEWS_METRIC) == 1);
     register(&root, 2, "passing");
     register(&root, 1, "critical");
     eventually("new answer", || dig(&client, "web.service.consul") == "10.0.0.2");
 
-    let hits = metric(&local, "view_hits");
+    let hits = read_metric(&local, "view_hits");
     assert_eq!(["v0.web.service.consul", "v1.web.service.dc1.consul"].map(|name| dig(&client, name)), ["10.0.0.2", ""]);
-    assert_eq!(metric(&local, "view_hits"), hits + 2);
+    assert_eq!(read_metric(&local, "view_hits"), hits + 2);
 
     server.kill();
-    eventually("failed subscription", || metric(&local, LIVE_VIEWS_METRIC) == 0);
+    eventually("failed subscription", || read_metric(&local, LIVE_VIEWS_METRIC) == 0);
     assert_eq!(dig(&client, "web.service.consul"), "10.0.0.2");
 }
 
 #[test]
 fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_frozen() {
     let directory = tempfile::tempdir().unwrap();
-    let ([server, _client], [root, local]) = cluster(directory.path());
+    let ([server, _client], [root, local]) = start_server_and_client(directory.path());
     let lines = ["GET health/service/web?cached", "GET catalog/service/web?cached"];
     let status = |response: Response| ["x-cache", "age"].map(|name| response.header(name).unwrap_or("").to_owned());
     assert_eq!(lines.map(|line| status(local.call(line))), [["MISS", "0"]; 2]);
-    eventually("subscriptions", || metric(&local, LIVE_VIEWS_METRIC) == 2);
+    eventually("subscriptions", || read_metric(&local, LIVE_VIEWS_METRIC) == 2);
     assert_eq!(lines.map(|line| status(local.call(line))), [["HIT", "0"]; 2]);
     register(&root, 1, "passing");
     eventually("refresh", || lines.iter().all(|line| local.call(line).text().contains("10.0.0.1")));
@@ -172,7 +174,7 @@ fn cached_responses_are_refreshed_and_report_their_age_while_the_server_is_froze
 #[test]
 fn cache_control_applies_to_prepared_queries() {
     let directory = tempfile::tempdir().unwrap();
-    let ([server, _client], [root, local]) = cluster(directory.path());
+    let ([server, _client], [root, local]) = start_server_and_client(directory.path());
     root.call_ok(r#"POST query {"Name": "q", "Service": {"Service": "web"}}"#);
     let execute = |directives| {
         let response = with_cache_control(&local, "query/q/execute?cached", directives);
@@ -193,19 +195,19 @@ fn cache_control_applies_to_prepared_queries() {
 #[test]
 fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
     let directory = tempfile::tempdir().unwrap();
-    let (_agents, [root, local]) = cluster(directory.path());
+    let (_agents, [root, local]) = start_server_and_client(directory.path());
     let denied = Api { address: local.address, ..root.token("denied", READ_ALL) };
     // A watcher that arrives after the change shares no request, so repeat until enough watchers have arrived before
     // the change.
     eventually("a shared response", || {
         root.call_ok("PUT kv/a old");
         let before = root.call("GET kv/a?raw");
-        let watchers: Vec<_> = (0..5).map(|_| watch(&local, "kv/a?raw", index(&before))).collect();
-        assert_same(&watch(&local, "kv/a?raw&wait=200ms", index(&before)).join().unwrap(), &before);
-        assert_eq!(watch(&denied, "kv/a?raw&wait=1s", index(&before)).join().unwrap().status, 403);
+        let watchers: Vec<_> = (0..5).map(|_| watch(&local, "kv/a?raw", consul_index(&before))).collect();
+        assert_same(&watch(&local, "kv/a?raw&wait=200ms", consul_index(&before)).join().unwrap(), &before);
+        assert_eq!(watch(&denied, "kv/a?raw&wait=1s", consul_index(&before)).join().unwrap().status, 403);
         root.call_ok("PUT kv/a new");
         watchers.into_iter().for_each(|watcher| assert_same(&watcher.join().unwrap(), &root.call("GET kv/a?raw")));
-        metric(&local, "view_shared_queries") >= 4
+        read_metric(&local, "view_shared_queries") >= 4
     });
 }
 
@@ -227,31 +229,34 @@ fn start_remote_datacenter(directory: &Path, hub: &Agent, kind: &str) -> (Agent,
 fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
     (0..100).for_each(|number| register(root, number, "passing"));
     let snapshot = remote.call("GET health/service/web?dc=dc1&cached");
-    eventually("subscription", || metric(remote, LIVE_VIEWS_METRIC) == 1);
-    let received = metric(remote, "view_received_bytes");
+    eventually("subscription", || read_metric(remote, LIVE_VIEWS_METRIC) == 1);
+    let received = read_metric(remote, "view_received_bytes");
     assert!(received > 0 && received * 20 < snapshot.body.len() as u64, "{received}");
-    let watcher = watch(remote, "health/service/web?dc=dc1&passing", index(&snapshot));
+    let watcher = watch(remote, "health/service/web?dc=dc1&passing", consul_index(&snapshot));
     register(root, 7, "critical");
     let changed = watcher.join().expect("the watcher gets a response");
     assert_same(&changed, &remote.call("GET health/service/web?dc=dc1&passing"));
-    assert!(metric(remote, "view_received_bytes") - received < 512);
-    index(&changed)
+    assert!(read_metric(remote, "view_received_bytes") - received < 512);
+    consul_index(&changed)
 }
 
 #[test]
 fn a_federated_server_receives_compressed_deltas_and_serves_them_in_an_outage() {
-    let (directory, (dc1, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
+    let (directory, (dc1, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let (_dc2, remote) = start_remote_datacenter(directory.path(), &dc1, "-wan");
     let latest = watch_remote_change(&root, &remote);
     dc1.signal(Signal::TERM);
     dc1.wait();
     let stale = remote.call("GET health/service/web?dc=dc1&tag=v1&stale");
-    assert_eq!((stale.status, index(&stale), stale.header("x-consul-knownleader")), (200, latest, Some("false")));
+    assert_eq!(
+        (stale.status, consul_index(&stale), stale.header("x-consul-knownleader")),
+        (200, latest, Some("false"))
+    );
 }
 
 #[test]
 fn a_sites_subscription_is_limited_by_the_site_policy_and_the_local_token() {
-    let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
+    let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let (_site, remote) = start_remote_datacenter(directory.path(), &hub, "-site");
     let allow = |rules: &str| root.call_ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));
     allow(READ_ALL);
@@ -259,7 +264,7 @@ fn a_sites_subscription_is_limited_by_the_site_policy_and_the_local_token() {
 
     let reader = remote.token("reader", READ_ALL);
     let watcher = watch(&reader, "health/service/web?dc=dc1", latest);
-    eventually("second subscription", || metric(&remote, LIVE_VIEWS_METRIC) == 2);
+    eventually("second subscription", || read_metric(&remote, LIVE_VIEWS_METRIC) == 2);
     remote.delete_token(&reader);
     assert_eq!(watcher.join().unwrap().status, 403);
     assert_eq!(reader.status("GET health/service/web?dc=dc1&cached"), 403);
@@ -280,7 +285,7 @@ fn a_cached_response_reports_its_age_when_its_server_has_no_leader() {
     let get = |agent: &Agent, path: &str| real::http::request(agent.address, "GET", path, b"");
     let cached = || get(&client, "/v1/catalog/services?cached");
     eventually("a view", || cached().header("x-cache") == Some("HIT"));
-    let query = format!("GET /v1/kv/absent?index={}&needs-leader", index(&get(&first, "/v1/kv/absent")));
+    let query = format!("GET /v1/kv/absent?index={}&needs-leader", consul_index(&get(&first, "/v1/kv/absent")));
     let mut waiting = Connection::open(first.address).unwrap();
     waiting.send(format!("{query} HTTP/1.1\r\nHost: agent\r\n\r\n").as_bytes()).unwrap();
 

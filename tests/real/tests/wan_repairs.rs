@@ -9,7 +9,7 @@ use std::process::Command;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::request;
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::{faketime_library, installed_command};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -70,7 +70,7 @@ fn get(agent: &Agent, path: &str) -> String {
 
 fn wait_until_reachable(agent: &Agent, datacenter: &str) {
     let path = format!("catalog/nodes?dc={datacenter}");
-    until(AGENT_TIMEOUT, &path, || get(agent, &path).contains("\"box\"").then_some(()));
+    poll_until(AGENT_TIMEOUT, &path, || get(agent, &path).contains("\"box\"").then_some(()));
 }
 
 fn lists_datacenter(agent: &Agent, datacenter: &str) -> bool {
@@ -81,7 +81,7 @@ fn lists_datacenter(agent: &Agent, datacenter: &str) -> bool {
 }
 
 fn wait_until_unlisted(agent: &Agent, datacenter: &str) {
-    until(AGENT_TIMEOUT, "removal from all lists", || (!lists_datacenter(agent, datacenter)).then_some(()));
+    poll_until(AGENT_TIMEOUT, "removal from all lists", || (!lists_datacenter(agent, datacenter)).then_some(()));
 }
 
 /// Sends a DNS query and returns the response code.
@@ -136,7 +136,7 @@ fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed
     run(&hub, &["site", "remove", "east"]);
     wait_until_unlisted(&hub, "east");
     run(&second, &join);
-    until(AGENT_TIMEOUT, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the second datacenter", || is_served_by(&hosts[2]).then_some(()));
     // `join` also succeeds if the servers are already connected.
     run(&second, &join);
 }
@@ -158,7 +158,7 @@ fn a_shared_ca_admits_no_duplicate_datacenter_and_a_removed_one_needs_an_invitat
     let mut east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
     wait_until_reachable(&hub, "east");
     let second = hosts[2].start(&[&tls("east"), "-node=other"]);
-    until(AGENT_TIMEOUT, "the rejection of the second cluster", || {
+    poll_until(AGENT_TIMEOUT, "the rejection of the second cluster", || {
         let (succeeded, output) = second.command(&["join", "-wan", &hub.address.to_string()]);
         assert!(!succeeded, "{output}");
         output.contains("two different clusters").then_some(())
@@ -191,7 +191,7 @@ fn a_datacenter_converted_to_a_site_leaves_the_wan_pool_and_keeps_its_name() {
     east.kill();
     stop(hub);
     let hub = hosts[0].start(&[]);
-    until(AGENT_TIMEOUT, "the cached answer", || {
+    poll_until(AGENT_TIMEOUT, "the cached answer", || {
         (dns_response_code(&hub, "box.node.east.consul") == "NOERROR").then_some(())
     });
     assert!(get(&hub, "catalog/nodes?dc=east&stale").contains("\"box\""));
@@ -209,7 +209,7 @@ fn force_leave_marks_and_prunes_a_server_in_all_datacenters() {
     assert_fails(&hub, &["force-leave", "-wan", "box"], "No node found");
     run(&hub, &["force-leave", "-wan", "box.east"]);
     let has_left = || west.command(&["members", "-wan", "-status=left"]).1.contains("box.east");
-    until(AGENT_TIMEOUT, "the status left", || has_left().then_some(()));
+    poll_until(AGENT_TIMEOUT, "the status left", || has_left().then_some(()));
     run(&hub, &["force-leave", "-wan", "-prune", "box.east"]);
     wait_until_unlisted(&west, "east");
     assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nwest\n");
@@ -246,7 +246,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
 
     let file = hosts[1].directory.path().join("wan/cache");
     let stored = || String::from_utf8_lossy(&fs::read(&file).unwrap_or_default()).into_owned();
-    until(AGENT_TIMEOUT, "the cache file", || stored().contains("twelve").then_some(()));
+    poll_until(AGENT_TIMEOUT, "the cache file", || stored().contains("twelve").then_some(()));
     assert!(!stored().contains(TOKEN));
     assert_eq!(fs::metadata(&file).expect("the file exists").permissions().mode() & 0o777, 0o600);
     drop((east, hub, west));
@@ -262,7 +262,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     for agent in [&east, &client] {
         assert_eq!(dns_response_code(agent, "other.node.west.consul"), "SERVFAIL");
         for (name, code) in [("box.node.west.consul", "NOERROR"), ("box.node.nowhere.consul", "NXDOMAIN")] {
-            until(AGENT_TIMEOUT, name, || (dns_response_code(agent, name) == code).then_some(()));
+            poll_until(AGENT_TIMEOUT, name, || (dns_response_code(agent, name) == code).then_some(()));
         }
     }
 
@@ -280,7 +280,7 @@ fn a_configured_datacenter_that_was_never_reached_gets_servfail() {
     let invitation = invite(&hosts[0].start(&[]), &["-wan"]);
     let config = r#"-hcl=primary_datacenter = "main" replicate { datacenter = "source" source = "app/" }"#;
     let east = hosts[1].start(&["-retry-join-wan", &invitation, config]);
-    until(AGENT_TIMEOUT, "a usable catalog", || {
+    poll_until(AGENT_TIMEOUT, "a usable catalog", || {
         (dns_response_code(&east, "web.service.nowhere.consul") == "NXDOMAIN").then_some(())
     });
     assert_eq!(
@@ -322,7 +322,7 @@ fn a_first_boot_in_1970_connects_to_the_hub_once_the_clock_is_set() {
 
     fs::write(&staged, "+0").and_then(|()| fs::rename(staged, clock)).expect("the directory is writable");
     wait_until_reachable(&hub, "east");
-    until(AGENT_TIMEOUT, "the client's node", || get(&hub, "catalog/nodes").contains("device").then_some(()));
+    poll_until(AGENT_TIMEOUT, "the client's node", || get(&hub, "catalog/nodes").contains("device").then_some(()));
 }
 
 #[test]
@@ -360,9 +360,11 @@ fn a_rejected_dns_token_gets_no_cached_answers() {
     let hub = hosts[0].start(&[&acl]);
     let token = format!(r#"{{"AccessorID": "{ACCESSOR}", "SecretID": "{DNS}"}}"#);
     let create = || request(hub.address, "PUT", &format!("/v1/acl/token?token={ROOT}"), token.as_bytes());
-    until(AGENT_TIMEOUT, "the DNS token", || (create().status == 200).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the DNS token", || (create().status == 200).then_some(()));
     let _east = hosts[1].start(&["-retry-join-wan", &invite(&hub, &["-site", "-token", ROOT])]);
-    until(AGENT_TIMEOUT, "an answer", || (dns_response_code(&hub, "box.node.east.consul") == "NOERROR").then_some(()));
+    poll_until(AGENT_TIMEOUT, "an answer", || {
+        (dns_response_code(&hub, "box.node.east.consul") == "NOERROR").then_some(())
+    });
     run(&hub, &["acl", "token", "delete", "-token", ROOT, "-id", ACCESSOR]);
     assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "SERVFAIL");
 }

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, ChildStderr, ChildStdout, Command, Stdio};
 use std::thread;
 
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, get_until, request};
-use real::pool::until;
+use real::pool::poll_until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -17,14 +17,14 @@ fn put(address: Ipv4Addr, path: &str, body: &str) {
     assert_eq!(status, 200, "{path}");
 }
 
-fn lictor(address: Ipv4Addr, words: &[&str]) -> Command {
+fn lictor_command(address: Ipv4Addr, words: &[&str]) -> Command {
     let mut command = Command::new(Binary::Lictor.path());
     command.args(words).env("CONSUL_HTTP_ADDR", format!("{address}:8500"));
     command
 }
 
-fn watch(address: Ipv4Addr, words: &[&str]) -> Command {
-    lictor(address, &[&["watch"][..], words].concat())
+fn watch_command(address: Ipv4Addr, words: &[&str]) -> Command {
+    lictor_command(address, &[&["watch"][..], words].concat())
 }
 
 fn start_agent() -> Agent {
@@ -56,7 +56,7 @@ impl RunningCommand {
     }
 }
 
-fn next(lines: &mut Lines<impl BufRead>) -> String {
+fn next_line(lines: &mut Lines<impl BufRead>) -> String {
     lines.next().expect("a line").expect("text")
 }
 
@@ -72,15 +72,15 @@ impl Drop for RunningCommand {
 fn the_handler_runs_for_every_change() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
-    let mut command = watch(agent.address, &["-type=key", "-key=colour", "cat"]);
+    let mut command = watch_command(agent.address, &["-type=key", "-key=colour", "cat"]);
     let mut following = RunningCommand(command.stdout(Stdio::piped()).spawn().expect("the binary can be started"));
     let mut lines = BufReader::new(following.0.stdout.take().expect("it is piped")).lines();
-    let mut next = || lines.next().expect("a line").expect("text");
-    assert_eq!(next(), "null");
+    let mut next_line = || lines.next().expect("a line").expect("text");
+    assert_eq!(next_line(), "null");
     put(agent.address, "/v1/kv/other", "x");
     for colour in ["red", "blue"] {
         put(agent.address, "/v1/kv/colour", colour);
-        let news: Value = serde_json::from_str(&next()).expect("JSON");
+        let news: Value = serde_json::from_str(&next_line()).expect("JSON");
         let expected = if colour == "red" { "cmVk" } else { "Ymx1ZQ==" };
         assert_eq!((&news["Key"], &news["Value"]), (&"colour".into(), &expected.into()));
     }
@@ -97,11 +97,11 @@ fn agent_service_watches_work_in_the_watch_command_and_in_the_agent_config() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
     agent.wait_for_leadership();
     let (_following, mut output, _errors) =
-        RunningCommand::start(watch(agent.address, &["-type=agent_service", "-service-id=web", "cat"]));
+        RunningCommand::start(watch_command(agent.address, &["-type=agent_service", "-service-id=web", "cat"]));
     let port_in = |text: &str| serde_json::from_str::<Value>(text).ok()?["Port"].as_u64();
     for port in 1..=3 {
-        assert_eq!(port_in(&next(&mut output)), Some(port));
-        until(AGENT_TIMEOUT, "run of the handler", || {
+        assert_eq!(port_in(&next_line(&mut output)), Some(port));
+        poll_until(AGENT_TIMEOUT, "run of the handler", || {
             port_in(&std::fs::read_to_string(&file).ok()?).filter(|seen| *seen == port)
         });
         put(agent.address, "/v1/agent/service/register", &format!(r#"{{"Name": "web", "Port": {}}}"#, port + 1));
@@ -123,7 +123,7 @@ fn watches_filter_records_and_read_mesh_certificates() {
     }
     let instances = current(&["-type=service", "-service=web", "-filter=Service.Port == 81"]).unwrap();
     assert_eq!((instances.as_array().unwrap().len(), &instances[0]["Node"]["Node"]), (1, &"n81".into()));
-    let leaf = until(AGENT_TIMEOUT, "leaf certificate", || current(&["-type=connect_leaf", "-service=web"]));
+    let leaf = poll_until(AGENT_TIMEOUT, "leaf certificate", || current(&["-type=connect_leaf", "-service=web"]));
     assert_eq!(leaf["Service"], "web");
     assert!(current(&["-type=connect_roots"]).unwrap()["Roots"][0]["RootCert"].is_string());
 }
@@ -134,13 +134,16 @@ fn a_keyprefix_handler_gets_all_keys_from_lictor_and_consul() {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();
         let words = ["-type=keyprefix", "-prefix=app/", "cat"];
-        let (_following, mut output, mut errors) = RunningCommand::start(watch(agent.address, &words));
-        assert_eq!(next(&mut output), "null");
+        let (_following, mut output, mut errors) = RunningCommand::start(watch_command(agent.address, &words));
+        assert_eq!(next_line(&mut output), "null");
         if binary == Binary::Consul {
-            assert_eq!(next(&mut errors), "This server does not support streaming; using blocking queries instead.");
+            assert_eq!(
+                next_line(&mut errors),
+                "This server does not support streaming; using blocking queries instead."
+            );
         }
         let mut keys = || {
-            let entries: Value = serde_json::from_str(&next(&mut output)).expect("JSON");
+            let entries: Value = serde_json::from_str(&next_line(&mut output)).expect("JSON");
             let key = |entry: &Value| entry["Key"].as_str().expect("a name").to_owned();
             entries.as_array().expect("a list").iter().map(key).collect::<Vec<_>>()
         };
@@ -159,9 +162,10 @@ fn watch_prints_once_without_a_handler_and_exits_when_a_handler_fails() {
     agent.wait_for_leadership();
     // The leader registers its service in the catalog only after logging its leadership.
     get_until(agent.address, "/v1/health/service/consul", |found| found[0].is_object());
-    let printed = watch(agent.address, &["-type=services"]).output().expect("the binary can be started");
+    let printed = watch_command(agent.address, &["-type=services"]).output().expect("the binary can be started");
     assert_eq!(String::from_utf8_lossy(&printed.stdout), "{\n    \"consul\": []\n}\n");
-    let failed = watch(agent.address, &["-type=nodes", "-shell=false", "false"]).output().expect("it can be started");
+    let failed =
+        watch_command(agent.address, &["-type=nodes", "-shell=false", "false"]).output().expect("it can be started");
     assert_eq!(failed.status.code(), Some(1));
     assert_eq!(String::from_utf8_lossy(&failed.stderr), "Error executing handler: exit status 1\n");
 }
@@ -171,15 +175,15 @@ fn the_handler_runs_again_after_the_agent_restarts() {
     let agent = start_agent();
     let address = agent.address;
     let (_following, mut output, mut errors) =
-        RunningCommand::start(watch(address, &["-type=key", "-key=colour", "cat"]));
-    assert_eq!(next(&mut output), "null");
+        RunningCommand::start(watch_command(address, &["-type=key", "-key=colour", "cat"]));
+    assert_eq!(next_line(&mut output), "null");
     agent.kill();
-    let error = next(&mut errors);
+    let error = next_line(&mut errors);
     assert!(error.contains(" [ERROR] watch.watch: Watch errored: type=key error="), "{error}");
     assert!(error.ends_with(" retry=5s"), "{error}");
     let mut agent = Agent::start_at(address, Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
-    assert_eq!(next(&mut output), "null");
+    assert_eq!(next_line(&mut output), "null");
 }
 
 fn index_of(connection: &mut Connection, path: &str) -> u64 {
@@ -213,8 +217,8 @@ fn a_blocking_query_with_an_index_from_before_data_loss_returns_at_once() {
 fn watch_without_a_handler_retries_after_errors() {
     let agent = start_agent();
     let words = ["-type=nodes", "-datacenter=dc9"];
-    let (mut following, mut output, mut errors) = RunningCommand::start(watch(agent.address, &words));
-    let error = next(&mut errors);
+    let (mut following, mut output, mut errors) = RunningCommand::start(watch_command(agent.address, &words));
+    let error = next_line(&mut errors);
     let expected = "Watch errored: type=nodes error=\"Unexpected response code: 500 (No path to datacenter)\" retry=5s";
     assert!(error.ends_with(expected), "{error}");
     following.signal(Signal::TERM);
@@ -227,8 +231,8 @@ fn watch_exits_cleanly_on_sigint_and_sigterm() {
     let agent = start_agent();
     for signal in [Signal::INT, Signal::TERM] {
         let words = ["-type=key", "-key=colour", "cat"];
-        let (mut following, mut output, _errors) = RunningCommand::start(watch(agent.address, &words));
-        assert_eq!(next(&mut output), "null");
+        let (mut following, mut output, _errors) = RunningCommand::start(watch_command(agent.address, &words));
+        assert_eq!(next_line(&mut output), "null");
         following.signal(Signal::USR1);
         following.signal(signal);
         assert_eq!(following.wait_for_exit_code(), Some(0), "{signal:?}");
@@ -244,21 +248,21 @@ fn sigterm_is_forwarded_to_a_running_handler() {
         wait"#;
     let agent = start_agent();
     let words = ["-type=nodes", "-shell=false", "/bin/sh", "-c", SCRIPT];
-    let (mut following, mut output, _errors) = RunningCommand::start(watch(agent.address, &words));
-    assert_eq!(next(&mut output), "ready");
+    let (mut following, mut output, _errors) = RunningCommand::start(watch_command(agent.address, &words));
+    assert_eq!(next_line(&mut output), "ready");
     following.signal(Signal::TERM);
     assert_eq!(following.wait_for_exit_code(), Some(0));
-    assert_eq!(next(&mut output), "terminated");
+    assert_eq!(next_line(&mut output), "terminated");
 }
 
 #[test]
 fn monitor_exits_cleanly_on_sigint_and_sigterm() {
     let agent = start_agent();
     for signal in [Signal::INT, Signal::TERM] {
-        let command = lictor(agent.address, &["monitor", "-log-level=debug"]);
+        let command = lictor_command(agent.address, &["monitor", "-log-level=debug"]);
         let (mut following, mut output, _errors) = RunningCommand::start(command);
-        let reader = thread::spawn(move || next(&mut output));
-        until(AGENT_TIMEOUT, "line of the log", || {
+        let reader = thread::spawn(move || next_line(&mut output));
+        poll_until(AGENT_TIMEOUT, "line of the log", || {
             request(agent.address, "GET", "/v1/status/leader", b"");
             reader.is_finished().then_some(())
         });
@@ -278,7 +282,7 @@ fn agent_watches_run_a_script_for_an_event_and_post_a_key_change_over_http() {
             {{ type = "key", key = "colour", handler_type = "http", http_handler_config {{ path = "{url}" }} }}
         ]"#
     );
-    let file = config_file(folder.path(), "watches.hcl", &text);
+    let file = write_config_file(folder.path(), "watches.hcl", &text);
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-config-file", &file]);
     agent.wait_for_leadership();
 
@@ -300,7 +304,7 @@ fn agent_watches_run_a_script_for_an_event_and_post_a_key_change_over_http() {
 #[test]
 fn validate_reports_an_invalid_watch() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = config_file(
+    let file = write_config_file(
         folder.path(),
         "watches.hcl",
         r#"data_dir = "/x" bind_addr = "127.0.0.1" watches = [{ type = "key", args = ["cat"] }]"#,

@@ -33,7 +33,7 @@ pub enum ServiceToken {
 
 /// Starts the server, and requires that its service reaches the catalog without being rejected first.
 pub fn run(seed: u64, token: ServiceToken) -> Report {
-    let (ground, _, users) = driver::environment(seed);
+    let (ground, _, users) = driver::create_environment(seed);
     let mut hosts = [Host::with_config(SERVER, configuration(token), seed, &ground)];
     hosts[0].disks.set_speed(SLOW_DISK);
     hosts[0].boot(&ground);
@@ -42,7 +42,7 @@ pub fn run(seed: u64, token: ServiceToken) -> Report {
         if let Err(failure) = driver::advance(&ground, &mut hosts, &users, 1) {
             break Err(failure);
         }
-        match progress(&hosts[0]) {
+        match first_sync_progress(&hosts[0]) {
             Progress::Blocked => break Err("sync: ACLs rejected the registration".to_owned()),
             Progress::Registered if raced => break Ok(()),
             Progress::Registered => break Err("race: the server never led without the token".to_owned()),
@@ -64,7 +64,7 @@ enum Progress {
     Registered,
 }
 
-fn progress(host: &Host) -> Progress {
+fn first_sync_progress(host: &Host) -> Progress {
     let is_registered = |state: &State| state.instances("web").is_some();
     let progress = host.life.as_ref().and_then(|life| {
         life.with_agent(|agent| match agent.server() {

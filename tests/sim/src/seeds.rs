@@ -84,7 +84,7 @@ impl Seeds {
     /// cores to other tests.
     fn select(self) -> (Range<u64>, usize) {
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
-        match (requested(), env::var("SIM_SEEDS").unwrap_or_default().as_str()) {
+        match (requested_seeds(), env::var("SIM_SEEDS").unwrap_or_default().as_str()) {
             (Some(seeds), _) => (seeds, cores),
             (None, "all") => (0..self.all, cores),
             (None, "") => (0..self.ci, 1),
@@ -97,7 +97,7 @@ impl Seeds {
 ///
 /// # Panics
 /// A value is not a number.
-pub fn requested() -> Option<Range<u64>> {
+pub fn requested_seeds() -> Option<Range<u64>> {
     let number = |name: &str| {
         let text = env::var(name).ok()?;
         Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")))

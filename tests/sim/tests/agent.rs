@@ -4,23 +4,24 @@ use sim::runtime::on_virtual_time;
 use sim::seeds::Seeds;
 use sim::world::{Plan, Report, run};
 
-fn world(seed: u64, plan: Plan) -> Report {
+fn simulate_agent(seed: u64, plan: Plan) -> Report {
     on_virtual_time(seed, run(seed, plan))
 }
 
 #[test]
 fn seeded_faults() {
-    Seeds { ci: 60, all: 500 }.check(|seed| world(seed, Plan::of(seed)));
+    Seeds { ci: 60, all: 500 }.check(|seed| simulate_agent(seed, Plan::of(seed)));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    Seeds { ci: 10, all: 10 }.check_repeatable(|seed| world(seed, Plan::of(seed)));
+    Seeds { ci: 10, all: 10 }.check_repeatable(|seed| simulate_agent(seed, Plan::of(seed)));
 }
 
 #[test]
 fn acknowledging_before_flushing_is_detected() {
     let lying = Plan { disk_lies: true, ..Plan::SHORT };
-    let found = (0..20).flat_map(|seed| world(seed, lying).broken).any(|broken| broken.starts_with("durability: "));
+    let found =
+        (0..20).flat_map(|seed| simulate_agent(seed, lying).broken).any(|broken| broken.starts_with("durability: "));
     assert!(found, "no acknowledged write was missed");
 }

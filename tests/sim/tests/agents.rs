@@ -5,13 +5,13 @@ use sim::first_sync::{self, ServiceToken};
 use sim::seeds::{Seeds, first_failure};
 use sim::world::Report;
 
-fn world(seed: u64, bugs: Bugs) -> Report {
+fn simulate_datacenter(seed: u64, bugs: Bugs) -> Report {
     run(seed, Plan { bugs, ..Plan::of(seed) })
 }
 
 #[test]
 fn seeded_faults() {
-    Seeds { ci: 12, all: 80 }.check(|seed| world(seed, Bugs::default()));
+    Seeds { ci: 12, all: 80 }.check(|seed| simulate_datacenter(seed, Bugs::default()));
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn three_servers_survive_disk_outages() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    Seeds { ci: 2, all: 4 }.check_repeatable(|seed| world(seed, Bugs::default()));
+    Seeds { ci: 2, all: 4 }.check_repeatable(|seed| simulate_datacenter(seed, Bugs::default()));
 }
 
 #[test]
@@ -93,17 +93,19 @@ fn a_denied_request_that_reaches_its_service_is_detected() {
 
 #[test]
 fn acknowledging_before_flushing_is_detected() {
-    first_failure(30, |seed| world(seed, Bugs { lying_disks: true, ..Bugs::default() }));
+    first_failure(30, |seed| simulate_datacenter(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 
 #[test]
 fn stale_leader_reads_are_detected() {
-    let found = first_failure(4, |seed| world(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
+    let found =
+        first_failure(4, |seed| simulate_datacenter(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
     assert!(found.starts_with("linear: ") || found.starts_with("index: "), "{found}");
 }
 
 #[test]
 fn lost_wakeups_are_detected() {
-    let found = first_failure(0, |seed| world(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
+    let found =
+        first_failure(0, |seed| simulate_datacenter(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
     assert!(found.starts_with("wake: "), "{found}");
 }

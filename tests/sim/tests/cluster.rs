@@ -5,33 +5,33 @@ use sim::runtime::on_virtual_time;
 use sim::seeds::{Seeds, first_failure};
 use sim::world::Report;
 
-fn cluster(seed: u64, bugs: Bugs) -> Report {
+fn simulate_cluster(seed: u64, bugs: Bugs) -> Report {
     on_virtual_time(seed, run(seed, Plan { bugs, ..Plan::of(seed) }))
 }
 
 #[test]
 fn seeded_faults() {
-    Seeds { ci: 40, all: 380 }.check(|seed| cluster(seed, Bugs::default()));
+    Seeds { ci: 40, all: 380 }.check(|seed| simulate_cluster(seed, Bugs::default()));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    Seeds { ci: 3, all: 8 }.check_repeatable(|seed| cluster(seed, Bugs::default()));
+    Seeds { ci: 3, all: 8 }.check_repeatable(|seed| simulate_cluster(seed, Bugs::default()));
 }
 
 #[test]
 fn acknowledging_before_flushing_is_detected() {
-    first_failure(0, |seed| cluster(seed, Bugs { lying_disks: true, ..Bugs::default() }));
+    first_failure(0, |seed| simulate_cluster(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 
 #[test]
 fn stale_leader_reads_are_detected() {
-    let found = first_failure(13, |seed| cluster(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
+    let found = first_failure(13, |seed| simulate_cluster(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
     assert!(found.starts_with("linear: ") || found.starts_with("index: "), "{found}");
 }
 
 #[test]
 fn lost_wakeups_are_detected() {
-    let found = first_failure(0, |seed| cluster(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
+    let found = first_failure(0, |seed| simulate_cluster(seed, Bugs { late_subscriptions: true, ..Bugs::default() }));
     assert!(found.starts_with("wake: "), "{found}");
 }

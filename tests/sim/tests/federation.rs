@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sim::federation::Datacenter::Hub;
-use sim::federation::{Bug, DAY, Fault, Plan, Scope, run};
+use sim::federation::{Bug, Fault, Plan, SECONDS_PER_DAY, Scope, run};
 use sim::seeds::{Seeds, first_failure};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ fn certificates_from_1970_are_replaced() {
 
 #[test]
 fn certificates_from_the_future_are_replaced() {
-    assert_recovers_from(Fault::ClockStep(Scope::All, 30 * DAY, MINUTE));
+    assert_recovers_from(Fault::ClockStep(Scope::All, 30 * SECONDS_PER_DAY, MINUTE));
 }
 
 #[test]

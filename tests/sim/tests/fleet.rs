@@ -54,7 +54,7 @@ fn a_site_that_is_connected_over_tcp_detects_a_dead_connection() {
 
 #[test]
 fn reports_stay_within_the_monthly_traffic_budget_of_a_site() {
-    let report = sim::fleet::reports::traffic(0);
+    let report = sim::fleet::reports::measure_report_traffic(0);
     println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
     assert!(report.broken.is_empty(), "{:#?}", report.broken);
 }
@@ -62,7 +62,7 @@ fn reports_stay_within_the_monthly_traffic_budget_of_a_site() {
 #[test]
 fn reports_survive_failures_of_the_site_and_the_hub() {
     sim::log::init_logging();
-    sim::fleet::reports::failures(0).assert_passed();
+    sim::fleet::reports::run_report_failures(0).assert_passed();
 }
 
 #[test]

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_gossip::{Config, Counters, Event, Gossip, Input, Key, KeyOperation, KeyRing, Status, Ticket, Timing};
-use sim::gossip::world::{address, build_tags, config};
+use sim::gossip::world::{build_tags, member_address, member_config};
 use sim::gossip::{NetworkConditions, World};
 
-fn members() -> usize {
+fn member_count() -> usize {
     std::env::var("GOSSIP_MEMBERS").ok().and_then(|text| text.parse().ok()).unwrap_or(1000)
 }
 
@@ -17,39 +17,39 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-fn show(what: &str, time: Option<Duration>) {
-    println!("{:>6} members  {what:<52} {:>8.2} s", members(), time.map_or(f64::NAN, |time| time.as_secs_f64()));
+fn print_measurement(what: &str, time: Option<Duration>) {
+    println!("{:>6} members  {what:<52} {:>8.2} s", member_count(), time.map_or(f64::NAN, |time| time.as_secs_f64()));
 }
 
 /// Returns a converged pool that has run for 2 seconds.
-fn pool(weather: NetworkConditions) -> World {
-    let mut world = World::new_converged(members(), weather);
+fn converged_pool(weather: NetworkConditions) -> World {
+    let mut world = World::new_converged(member_count(), weather);
     world.run(seconds(2));
     world
 }
 
 #[test]
 fn a_tag_change_and_a_failure_propagate_in_time() {
-    let mut world = pool(NetworkConditions::reliable(1));
+    let mut world = converged_pool(NetworkConditions::reliable(1));
     world.feed_input(7, Input::SetTags(build_tags("2")));
     let name = world.member(7).me().profile.name.clone();
     let has_heard =
         |member: &Gossip| member.member(&name).is_some_and(|member| member.profile.tags.get("build") == Some("2"));
     let most = world.run_until(0.99, seconds(30), has_heard);
-    show("a change reaches 99 % after", most);
-    show("  memberlist's defaults, by Monte Carlo, for 1,000", Some(Duration::from_millis(1400)));
+    print_measurement("a change reaches 99 % after", most);
+    print_measurement("  memberlist's defaults, by Monte Carlo, for 1,000", Some(Duration::from_millis(1400)));
     assert!(most.unwrap() < Duration::from_millis(1600), "{most:?}");
 
     let name = world.member(8).me().profile.name.clone();
     world.kill(8);
     let has_failed = |member: &Gossip| member.member(&name).is_some_and(|member| member.status == Status::Failed);
-    let first = world.run_until(0.5 / members() as f64, seconds(120), has_failed);
+    let first = world.run_until(0.5 / member_count() as f64, seconds(120), has_failed);
     let most = world.run_until(0.99, seconds(60), has_failed).zip(first).map(|(rest, first)| first + rest);
-    let shortest = Timing::LAN.suspicion_min(members());
-    show("a death is noticed by the first after", first);
-    show("a death is noticed by 99 % after", most);
-    show("  memberlist's shortest suspicion", Some(shortest));
-    show("  memberlist's longest suspicion", Some(Timing::LAN.suspicion_max(members())));
+    let shortest = Timing::LAN.suspicion_min(member_count());
+    print_measurement("a death is noticed by the first after", first);
+    print_measurement("a death is noticed by 99 % after", most);
+    print_measurement("  memberlist's shortest suspicion", Some(shortest));
+    print_measurement("  memberlist's longest suspicion", Some(Timing::LAN.suspicion_max(member_count())));
     assert!(first.unwrap() >= shortest);
     assert!(most.unwrap() < shortest + seconds(8), "{most:?}");
     assert!(world.falsely_failed(Instant::START).0.is_empty());
@@ -95,7 +95,7 @@ fn a_partitioned_pool_merges_after_healing() {
 
 #[test]
 fn packet_loss_causes_no_false_failures() {
-    let mut world = pool(NetworkConditions { loss: 0.05, ..NetworkConditions::reliable(2) });
+    let mut world = converged_pool(NetworkConditions { loss: 0.05, ..NetworkConditions::reliable(2) });
     world.run(seconds(40));
     let sum = |count: fn(&Counters) -> u64| -> u64 {
         world.running_members().map(|number| count(world.member(number).counters())).sum()
@@ -134,9 +134,9 @@ fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
 #[test]
 fn slow_members_do_not_mark_healthy_members_as_failed() {
     let mut weather = NetworkConditions::reliable(3);
-    weather.slow = (0..members()).step_by(100).collect();
+    weather.slow = (0..member_count()).step_by(100).collect();
     let slow = weather.slow.clone();
-    let mut world = pool(weather);
+    let mut world = converged_pool(weather);
     world.run(seconds(20));
     let (accused, opinions) = world.falsely_failed(Instant::START);
     let healthy = accused.difference(&slow).count();
@@ -170,7 +170,8 @@ fn local_health_awareness_reduces_false_suspicions_by_lagging_members() {
     let healthy_accused = |awareness_max| {
         let timing = Timing { awareness_max, ..Timing::LAN };
         let weather = NetworkConditions { late: (0..100).step_by(20).collect(), ..NetworkConditions::reliable(9) };
-        let mut world = World::new_converged_with_config(100, weather, |number| Config { timing, ..config(number) });
+        let mut world =
+            World::new_converged_with_config(100, weather, |number| Config { timing, ..member_config(number) });
         world.run(seconds(60));
         assert!(world.falsely_failed(Instant::START).0.iter().all(|number| number % 20 == 0));
         let healthy = world.running_members().filter(|number| number % 20 != 0);
@@ -193,17 +194,17 @@ fn a_member_whose_datagrams_are_blocked_stays_alive() {
     assert!(world.running_members().all(|at| world.status(5, at) == Some(Status::Alive)));
 }
 
-fn key(byte: u8) -> Key {
+fn gossip_key(byte: u8) -> Key {
     Key::new(&[byte; 32]).expect("32 bytes are a key")
 }
 
 fn encrypted_pool(count: usize, weather: NetworkConditions) -> World {
     let mut world = World::new(weather);
     for number in 0..count {
-        world.add(Config { keys: KeyRing::new([key(1)]), ..config(number) });
+        world.add(Config { keys: KeyRing::new([gossip_key(1)]), ..member_config(number) });
     }
     for number in 1..count {
-        world.feed_input(number, Input::Join { ticket: Ticket(0), addresses: vec![address(0)] });
+        world.feed_input(number, Input::Join { ticket: Ticket(0), addresses: vec![member_address(0)] });
     }
     world.run(seconds(20));
     world
@@ -212,8 +213,8 @@ fn encrypted_pool(count: usize, weather: NetworkConditions) -> World {
 #[test]
 fn a_member_with_the_wrong_key_is_rejected() {
     let mut world = encrypted_pool(20, NetworkConditions::reliable(5));
-    world.add(Config { keys: KeyRing::new([key(9)]), ..config(20) });
-    world.feed_input(20, Input::Join { ticket: Ticket(0), addresses: vec![address(0), address(1)] });
+    world.add(Config { keys: KeyRing::new([gossip_key(9)]), ..member_config(20) });
+    world.feed_input(20, Input::Join { ticket: Ticket(0), addresses: vec![member_address(0), member_address(1)] });
     world.run(seconds(30));
     let contacted = world.events_of(20).find_map(|event| match event {
         Event::Joined { contacted, .. } => Some(*contacted),
@@ -228,7 +229,8 @@ fn a_member_with_the_wrong_key_is_rejected() {
 fn key_rotation_succeeds_under_packet_loss() {
     let count = 50;
     let mut world = encrypted_pool(count, NetworkConditions { loss: 0.05, ..NetworkConditions::reliable(6) });
-    let steps = [KeyOperation::Install(key(2)), KeyOperation::Use(key(2)), KeyOperation::Remove(key(1))];
+    let steps =
+        [KeyOperation::Install(gossip_key(2)), KeyOperation::Use(gossip_key(2)), KeyOperation::Remove(gossip_key(1))];
     for (number, operation) in steps.into_iter().enumerate() {
         let ticket = Ticket(number as u64);
         world.feed_input(3, Input::Keys { ticket, operation });
@@ -240,7 +242,7 @@ fn key_rotation_succeeds_under_packet_loss() {
         assert_eq!(answered, Some(count));
     }
     world.run(seconds(60));
-    assert!(world.running_members().all(|number| world.member(number).keys() == &KeyRing::new([key(2)])));
+    assert!(world.running_members().all(|number| world.member(number).keys() == &KeyRing::new([gossip_key(2)])));
     assert!(world.falsely_failed(Instant::START).0.is_empty());
 }
 

@@ -6,18 +6,18 @@ use sim::week::{run, run_after_loss};
 const ONE_SEED: Seeds = Seeds { ci: 1, all: 1 };
 
 /// Returns the number of events, which is larger for explicitly requested seeds.
-fn events(ordinary: usize, requested: usize) -> usize {
-    if seeds::requested().is_some() { requested } else { ordinary }
+fn event_count(ordinary: usize, requested: usize) -> usize {
+    if seeds::requested_seeds().is_some() { requested } else { ordinary }
 }
 
 #[test]
 fn seeded_faults() {
-    ONE_SEED.check(|seed| run(seed, events(4, 20)));
+    ONE_SEED.check(|seed| run(seed, event_count(4, 20)));
 }
 
 #[test]
 fn the_cluster_recovers_after_every_server_loses_its_disk() {
-    ONE_SEED.check(|seed| run_after_loss(seed, events(0, 4)));
+    ONE_SEED.check(|seed| run_after_loss(seed, event_count(0, 4)));
 }
 
 #[test]

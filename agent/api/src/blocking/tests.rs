@@ -22,7 +22,7 @@ impl Transport for ScriptedAgent {
     }
 }
 
-fn request(indexes: impl IntoIterator<Item = Option<u64>>) -> Request<String> {
+fn scripted_request(indexes: impl IntoIterator<Item = Option<u64>>) -> Request<String> {
     Client::new(ScriptedAgent(indexes.into_iter().collect(), AtomicUsize::new(0))).json(Call::get("/"))
 }
 
@@ -35,7 +35,7 @@ async fn timed_next_result(query: &mut BlockingQuery<String>) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn a_lower_index_counts_as_a_change_and_is_used_for_the_next_request() {
-    let mut query = request([9, 3, 4].map(Some)).watch();
+    let mut query = scripted_request([9, 3, 4].map(Some)).watch();
     for expected in ["0 /", "0 /?index=9&wait=300000ms", "0 /?index=3&wait=300000ms"] {
         assert_eq!(timed_next_result(&mut query).await, expected);
     }
@@ -43,7 +43,7 @@ async fn a_lower_index_counts_as_a_change_and_is_used_for_the_next_request() {
 
 #[tokio::test(start_paused = true)]
 async fn an_agent_that_does_not_block_is_polled_slowly() {
-    let mut query = request([0, 0, 7, 7, 7, 8].map(Some)).watch().wait(Duration::ZERO);
+    let mut query = scripted_request([0, 0, 7, 7, 7, 8].map(Some)).watch().wait(Duration::ZERO);
     for expected in ["0 /", "10000 /", "10000 /", "2000 /?index=7&wait=300000ms"] {
         assert_eq!(timed_next_result(&mut query).await, expected);
     }
@@ -51,7 +51,7 @@ async fn an_agent_that_does_not_block_is_polled_slowly() {
 
 #[tokio::test(start_paused = true)]
 async fn errors_back_off_and_reset_the_index() {
-    let mut query = request([Some(5)].into_iter().chain([None; 9]).chain([Some(5), None, Some(5)])).watch();
+    let mut query = scripted_request([Some(5)].into_iter().chain([None; 9]).chain([Some(5), None, Some(5)])).watch();
     assert_eq!(timed_next_result(&mut query).await, "0 /");
     for delay in [0, 250, 500, 1000, 2000, 4000, 8000, 16_000, 30_000] {
         assert_eq!(timed_next_result(&mut query).await, format!("{delay} refused"));
@@ -64,7 +64,7 @@ async fn errors_back_off_and_reset_the_index() {
 
 #[tokio::test(start_paused = true)]
 async fn constant_change_is_rate_limited_after_a_burst() {
-    let (mut query, started) = (request((1..=151).map(Some)).watch(), Instant::now());
+    let (mut query, started) = (scripted_request((1..=151).map(Some)).watch(), Instant::now());
     for (requests, seconds) in [(51, 0), (100, 2)] {
         for _ in 0..requests {
             query.next().await.unwrap();
@@ -76,6 +76,6 @@ async fn constant_change_is_rate_limited_after_a_burst() {
 #[tokio::test]
 async fn a_response_that_is_too_stale_is_requested_from_the_leader() {
     for (limit, target) in [(5, "/?stale="), (4, "/"), (0, "/")] {
-        assert_eq!(request([Some(1); 2]).max_stale(Duration::from_secs(limit)).await.unwrap(), target);
+        assert_eq!(scripted_request([Some(1); 2]).max_stale(Duration::from_secs(limit)).await.unwrap(), target);
     }
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::catalog::Service;
 use super::health::{Check, CheckStatus};
-use super::{call_with_name, encode, wire};
+use super::{call_with_name, encode_json_body, wire};
 use crate::{Call, Client, Request};
 
 /// The identity of an agent.
@@ -148,7 +148,7 @@ impl Agent<'_> {
 
     /// Lists the members of the LAN gossip pool.
     pub fn members(&self) -> Request<Vec<Member>> {
-        self.0.collection(Call::get("/v1/agent/members"))
+        self.0.collection_request(Call::get("/v1/agent/members"))
     }
 
     /// Lists the servers of all federated datacenters.
@@ -158,17 +158,17 @@ impl Agent<'_> {
 
     /// Lists the agent's services by instance ID.
     pub fn services(&self) -> Request<BTreeMap<String, Service>> {
-        self.0.collection(Call::get("/v1/agent/services"))
+        self.0.collection_request(Call::get("/v1/agent/services"))
     }
 
     /// Lists the agent's checks by ID.
     pub fn checks(&self) -> Request<BTreeMap<String, Check>> {
-        self.0.collection(Call::get("/v1/agent/checks"))
+        self.0.collection_request(Call::get("/v1/agent/checks"))
     }
 
     /// Registers or replaces a service instance. The agent syncs it to the catalog in the background.
     pub fn register(&self, service: &NewService) -> Request<()> {
-        self.0.execute(Call::new("PUT", "/v1/agent/service/register").body(encode(service)))
+        self.0.execute(Call::new("PUT", "/v1/agent/service/register").body(encode_json_body(service)))
     }
 
     /// Removes a service instance and its checks.

@@ -90,12 +90,12 @@ pub struct Catalog<'a>(pub(super) &'a Client);
 impl Catalog<'_> {
     /// Lists the known datacenters.
     pub fn datacenters(&self) -> Request<Vec<String>> {
-        self.0.collection(Call::get("/v1/catalog/datacenters"))
+        self.0.collection_request(Call::get("/v1/catalog/datacenters"))
     }
 
     /// Lists all nodes.
     pub fn nodes(&self) -> Request<Vec<Node>> {
-        self.0.collection(Call::get("/v1/catalog/nodes"))
+        self.0.collection_request(Call::get("/v1/catalog/nodes"))
     }
 
     /// Reads a node by name or ID.
@@ -110,6 +110,6 @@ impl Catalog<'_> {
 
     /// Lists the node of each instance of a service. For the instances, see [`crate::health::Health::service`].
     pub fn service_nodes(&self, service: &str) -> Request<Vec<Node>> {
-        self.0.collection(call_with_name("GET", "/v1/catalog/service", service))
+        self.0.collection_request(call_with_name("GET", "/v1/catalog/service", service))
     }
 }

@@ -46,18 +46,18 @@ pub struct Kv<'a>(pub(super) &'a Client);
 impl Kv<'_> {
     /// Reads a key.
     pub fn get(&self, key: &str) -> Request<Option<KvEntry>> {
-        self.0.first(call("GET", key))
+        self.0.first_element_request(key_call("GET", key))
     }
 
     /// Reads all keys with a prefix.
     pub fn list(&self, prefix: &str) -> Request<Vec<KvEntry>> {
-        self.0.request(call("GET", prefix).with("recurse", ""), |raw| raw.optional().map(Option::unwrap_or_default))
+        self.0.request(key_call("GET", prefix).with("recurse", ""), |raw| raw.optional().map(Option::unwrap_or_default))
     }
 
     /// Lists the names of keys with a prefix. Unless `separator` is empty, each name is cut off after the first
     /// `separator` that follows the prefix.
     pub fn keys(&self, prefix: &str, separator: &str) -> Request<Vec<String>> {
-        let call = call("GET", prefix).with("keys", "").with("separator", separator);
+        let call = key_call("GET", prefix).with("keys", "").with("separator", separator);
         self.0.request(call, |raw| raw.optional().map(Option::unwrap_or_default))
     }
 
@@ -74,7 +74,7 @@ impl Kv<'_> {
         flags: u64,
         condition: Condition<'_>,
     ) -> Request<bool> {
-        let mut call = call("PUT", key).body(value.into());
+        let mut call = key_call("PUT", key).body(value.into());
         if flags != 0 {
             call = call.with("flags", flags.to_string());
         }
@@ -88,7 +88,7 @@ impl Kv<'_> {
 
     /// Deletes a key. A missing key is not an error.
     pub fn delete(&self, key: &str) -> Request<bool> {
-        self.0.json(call("DELETE", key))
+        self.0.json(key_call("DELETE", key))
     }
 
     /// Deletes a key if it has this modify index.
@@ -102,6 +102,6 @@ impl Kv<'_> {
     }
 }
 
-fn call(method: &'static str, key: &str) -> Call {
+fn key_call(method: &'static str, key: &str) -> Call {
     call_with_name(method, "/v1/kv", key)
 }

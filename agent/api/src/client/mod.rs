@@ -89,12 +89,12 @@ impl Client {
     }
 
     /// A request for a list or map, which Go may encode as `null` when it is empty.
-    fn collection<T: DeserializeOwned + Default + 'static>(&self, call: Call) -> Request<T> {
+    fn collection_request<T: DeserializeOwned + Default + 'static>(&self, call: Call) -> Request<T> {
         self.request(call, |raw| raw.json().map(Option::unwrap_or_default))
     }
 
     /// Builds a request for a single record, which the agent returns as a list with one element.
-    fn first<T: DeserializeOwned + 'static>(&self, call: Call) -> Request<Option<T>> {
+    fn first_element_request<T: DeserializeOwned + 'static>(&self, call: Call) -> Request<Option<T>> {
         self.request(call, |raw| Ok(raw.optional::<Vec<T>>()?.into_iter().flatten().next()))
     }
 
@@ -109,6 +109,6 @@ fn call_with_name(method: &'static str, path: &str, name: &str) -> Call {
     Call::new(method, format!("{path}/{}", escape_path(name)))
 }
 
-fn encode(body: &impl Serialize) -> Vec<u8> {
+fn encode_json_body(body: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(body).expect("request types have only string keys")
 }

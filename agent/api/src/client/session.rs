@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{call_with_name, encode, wire};
+use super::{call_with_name, encode_json_body, wire};
 use crate::{Call, Client, Request};
 
 /// What happens to locked keys when their session ends.
@@ -61,13 +61,14 @@ pub struct Sessions<'a>(pub(super) &'a Client);
 impl Sessions<'_> {
     /// Creates a session and returns its ID.
     pub fn create(&self, session: &NewSession) -> Request<String> {
-        self.0
-            .request(Call::new("PUT", "/v1/session/create").body(encode(session)), |raw| Ok(raw.json::<Session>()?.id))
+        self.0.request(Call::new("PUT", "/v1/session/create").body(encode_json_body(session)), |raw| {
+            Ok(raw.json::<Session>()?.id)
+        })
     }
 
     /// Restarts the TTL of a session. The result is `None` if the session has ended.
     pub fn renew(&self, id: &str) -> Request<Option<Session>> {
-        self.0.first(call_with_name("PUT", "/v1/session/renew", id))
+        self.0.first_element_request(call_with_name("PUT", "/v1/session/renew", id))
     }
 
     /// Ends a session. A missing session is not an error.
@@ -77,11 +78,11 @@ impl Sessions<'_> {
 
     /// Reads a session.
     pub fn get(&self, id: &str) -> Request<Option<Session>> {
-        self.0.first(call_with_name("GET", "/v1/session/info", id))
+        self.0.first_element_request(call_with_name("GET", "/v1/session/info", id))
     }
 
     /// Lists all sessions.
     pub fn list(&self) -> Request<Vec<Session>> {
-        self.0.collection(Call::get("/v1/session/list"))
+        self.0.collection_request(Call::get("/v1/session/list"))
     }
 }

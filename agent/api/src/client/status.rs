@@ -15,6 +15,6 @@ impl Status<'_> {
 
     /// The Raft addresses of the servers.
     pub fn peers(&self) -> Request<Vec<String>> {
-        self.0.collection(Call::get("/v1/status/peers"))
+        self.0.collection_request(Call::get("/v1/status/peers"))
     }
 }

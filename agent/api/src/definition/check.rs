@@ -10,7 +10,7 @@ use agent_core::state::tables::Status;
 use serde_json::{Map, Value};
 
 use super::duration::milliseconds;
-use super::{DEREGISTER_MS_MIN, DecodeError, Defaults, Fields, INTERVAL_MS_MIN, Source, invalid};
+use super::{DEREGISTER_MS_MIN, DecodeError, Defaults, Fields, INTERVAL_MS_MIN, Source, validation_error};
 
 /// The fields common to all checks.
 pub(super) const FIELDS: &[&str] = &[
@@ -69,9 +69,9 @@ pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, Dec
         Source::File => !raw.name.is_empty() || !raw.id.is_empty(),
     };
     if !is_named_enough {
-        return Err(invalid("Missing check name"));
+        return Err(validation_error("Missing check name"));
     }
-    let status = raw.status().ok_or_else(|| invalid("Bad check status"))?;
+    let status = raw.status().ok_or_else(|| validation_error("Bad check status"))?;
     let mut spec = raw.into_spec(status)?;
     if spec.id.is_empty() {
         spec.id.clone_from(&spec.name);
@@ -222,7 +222,7 @@ impl RawCheck {
         } else {
             return Ok(());
         };
-        Err(invalid(format!("Invalid check: {reason}")))
+        Err(validation_error(format!("Invalid check: {reason}")))
     }
 
     /// Validates the check and applies defaults. The ID stays empty unless the definition sets an ID.

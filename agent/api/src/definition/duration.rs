@@ -9,11 +9,11 @@ use super::DecodeError;
 pub(super) const CHECK_DURATION_FIELDS: [&str; 4] = ["TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"];
 
 /// Converts a JSON value to nanoseconds. Values other than strings and numbers are zero, as in Consul.
-pub(super) fn nanoseconds(value: &Value) -> Result<i64, DecodeError> {
+pub(super) fn parse_nanoseconds(value: &Value) -> Result<i64, DecodeError> {
     match value {
         Value::String(text) => duration::parse(text).map_err(|error| DecodeError::Shape(error.to_string())),
         Value::Number(number) => {
-            let unit = unit_of(number);
+            let unit = inferred_unit_in_nanoseconds(number);
             let of_fraction = || number.as_f64().map_or(0, |number| (number * unit as f64) as i64);
             Ok(number.as_i64().map_or_else(of_fraction, |whole| whole.saturating_mul(unit)))
         }
@@ -24,10 +24,10 @@ pub(super) fn nanoseconds(value: &Value) -> Result<i64, DecodeError> {
 /// Whether a value is a number that is too small to be meant as nanoseconds, and is therefore interpreted in a larger
 /// unit.
 pub fn lacks_unit(value: &Value) -> bool {
-    value.as_number().is_some_and(|number| unit_of(number) != 1 && number.as_f64() != Some(0.0))
+    value.as_number().is_some_and(|number| inferred_unit_in_nanoseconds(number) != 1 && number.as_f64() != Some(0.0))
 }
 
-fn unit_of(number: &Number) -> i64 {
+fn inferred_unit_in_nanoseconds(number: &Number) -> i64 {
     duration::unit_of_number(number.as_f64().unwrap_or_default())
 }
 

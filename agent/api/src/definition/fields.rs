@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use agent_compat::go::{json_field_error, json_kind, json_type_error};
 use serde_json::{Map, Value};
 
-use super::duration::nanoseconds;
+use super::duration::parse_nanoseconds;
 use super::{DecodeError, Source};
 
 /// The fields of an object, by normalized name.
@@ -277,7 +277,7 @@ impl<'a> Fields<'a> {
     /// The field is a string that is not a valid duration.
     pub fn duration(&self, name: &str) -> Result<i64, DecodeError> {
         let Some(value) = self.get(name) else { return Ok(0) };
-        nanoseconds(value).map_err(|error| match self.source {
+        parse_nanoseconds(value).map_err(|error| match self.source {
             Source::Http => error,
             Source::File => DecodeError::Shape(format!("{}: invalid duration: {value}: {error}", self.written(name))),
         })

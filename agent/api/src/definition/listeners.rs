@@ -3,7 +3,7 @@
 use agent_core::state::catalog::{Listeners, NamedPort};
 use serde_json::Value;
 
-use super::{DecodeError, Fields, invalid};
+use super::{DecodeError, Fields, validation_error};
 
 /// The maximum number of ports of one service instance.
 const PORTS_MAX: usize = 64;
@@ -22,7 +22,7 @@ const PATH_BYTES_MAX: usize = 4096;
 pub fn decode_listeners(service: &Fields<'_>) -> Result<Listeners, DecodeError> {
     let socket_path = service.string("SocketPath")?;
     if socket_path.len() > PATH_BYTES_MAX {
-        return Err(invalid(format!("Invalid SocketPath: must be at most {PATH_BYTES_MAX} bytes")));
+        return Err(validation_error(format!("Invalid SocketPath: must be at most {PATH_BYTES_MAX} bytes")));
     }
     let written = service.list("Ports", "structs.ServicePorts")?;
     if written.len() > PORTS_MAX {
@@ -30,7 +30,7 @@ pub fn decode_listeners(service: &Fields<'_>) -> Result<Listeners, DecodeError> 
     }
     let mut ports: Vec<NamedPort> = Vec::new();
     for value in written {
-        let port = named_port(service, value)?;
+        let port = decode_named_port(service, value)?;
         if ports.iter().any(|other| other.name.eq_ignore_ascii_case(&port.name)) {
             return Err(invalid_ports(&format!("the name {:?} is used more than once", port.name)));
         }
@@ -53,7 +53,7 @@ pub fn decode_listeners(service: &Fields<'_>) -> Result<Listeners, DecodeError> 
     Ok(Listeners { ports, socket_path })
 }
 
-fn named_port(service: &Fields<'_>, value: &Value) -> Result<NamedPort, DecodeError> {
+fn decode_named_port(service: &Fields<'_>, value: &Value) -> Result<NamedPort, DecodeError> {
     let fields = Fields::open(value, &["Name", "Port", "Default"], service.source(), "structs.ServicePort")?;
     let fields = fields.of("ServicePort");
     let name = fields.string("Name")?;
@@ -71,5 +71,5 @@ pub(super) fn proxy_with_ports_error() -> DecodeError {
 }
 
 fn invalid_ports(reason: &str) -> DecodeError {
-    invalid(format!("Invalid Ports: {reason}"))
+    validation_error(format!("Invalid Ports: {reason}"))
 }

@@ -95,7 +95,7 @@ impl From<DecodeError> for ApiError {
 }
 
 /// Creates a validation error.
-fn invalid(reason: impl Into<String>) -> DecodeError {
+fn validation_error(reason: impl Into<String>) -> DecodeError {
     DecodeError::Invalid(reason.into())
 }
 

@@ -23,7 +23,7 @@ const UNPRIVILEGED_FIELDS: &str = "
 /// A test case: the name of an effect, a definition that requests the effect, a function that detects the effect, and
 /// the origins that are granted the effect. The origins are the initials of [`Origin::ALL`], with a dash for each
 /// origin that is denied.
-type Row = (&'static str, Value, fn(&LocalView) -> bool, &'static str);
+type EffectCase = (&'static str, Value, fn(&LocalView) -> bool, &'static str);
 
 fn permit(view: &LocalView) -> Option<Permit> {
     Some(view.runnable(view.checks.get("service:web")?).ok()?.permit.clone())
@@ -37,7 +37,7 @@ fn has_proxy(view: &LocalView) -> bool {
     view.services.contains_key("web-sidecar-proxy")
 }
 
-fn check_rows() -> Vec<Row> {
+fn check_effect_cases() -> Vec<EffectCase> {
     let of = |mut check: Value| {
         check["Interval"] = "1s".into();
         json!({"Check": check})
@@ -72,7 +72,7 @@ fn check_rows() -> Vec<Row> {
     ]
 }
 
-fn proxy_rows() -> Vec<Row> {
+fn proxy_effect_cases() -> Vec<EffectCase> {
     let of = |proxy: Value| json!({"Port": 80, "Connect": {"SidecarService": {"Proxy": proxy}}});
     let upstream = json!({"DestinationName": "db", "LocalBindAddress": "::", "LocalBindPort": 1, "Config": {}});
     let upstreams = json!([{"DestinationName": "db", "LocalBindPort": 5432}]);
@@ -144,7 +144,7 @@ fn state_after_definition(origin: Origin, mut definition: Value) -> Local {
 
 #[test]
 fn a_definition_has_only_the_effects_that_its_origin_permits() {
-    for (effect, definition, is_granted, expected) in check_rows().into_iter().chain(proxy_rows()) {
+    for (effect, definition, is_granted, expected) in check_effect_cases().into_iter().chain(proxy_effect_cases()) {
         let initial = |origin: Origin| match is_granted(state_after_definition(origin, definition.clone()).view()) {
             true => format!("{origin:?}")[..1].to_owned(),
             false => "-".to_owned(),
@@ -155,7 +155,8 @@ fn a_definition_has_only_the_effects_that_its_origin_permits() {
 
 #[test]
 fn every_definition_field_is_in_the_effects_table() {
-    let rows: String = check_rows().into_iter().chain(proxy_rows()).map(|row| row.1.to_string()).collect();
+    let rows: String =
+        check_effect_cases().into_iter().chain(proxy_effect_cases()).map(|row| row.1.to_string()).collect();
     for field in [service::FIELDS, check::FIELDS, proxy::FIELDS, proxy::UPSTREAM_FIELDS].concat() {
         let is_listed = UNPRIVILEGED_FIELDS.split_whitespace().any(|listed| listed == field);
         assert!(is_listed != rows.contains(&format!("{field:?}:")), "{field} must be in a row or in WITHOUT_EFFECT");

@@ -7,7 +7,7 @@ use agent_core::mesh::unsupported::check_extensions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{DecodeError, Fields, Source, invalid};
+use super::{DecodeError, Fields, Source, validation_error};
 
 /// The configuration of a mesh proxy: its destination service and upstreams.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -107,16 +107,19 @@ impl Proxy {
     /// [`DecodeError`]: the value is malformed, or a restriction is not supported.
     pub fn decode(value: &Value, source: Source) -> Result<Proxy, DecodeError> {
         let fields = Fields::open(value, FIELDS, source, "structs.ConnectProxyConfig")?;
-        fields.get("EnvoyExtensions").map_or(Ok(()), check_extensions).map_err(|error| invalid(error.to_string()))?;
+        fields
+            .get("EnvoyExtensions")
+            .map_or(Ok(()), check_extensions)
+            .map_err(|error| validation_error(error.to_string()))?;
         let upstreams = fields.list("Upstreams", "structs.Upstreams")?;
         Ok(Proxy {
             destination_service_name: fields.string("DestinationServiceName")?,
             destination_service_id: fields.string("DestinationServiceID")?,
             local_service_address: fields.string("LocalServiceAddress")?,
             local_service_port: fields.integer("LocalServicePort")?,
-            config: config(&fields)?,
+            config: decode_opaque_config(&fields)?,
             upstreams: upstreams.iter().map(|one| Upstream::decode(one, source)).collect::<Result<_, _>>()?,
-            mesh_gateway: mesh_gateway(&fields, source)?,
+            mesh_gateway: decode_mesh_gateway(&fields, source)?,
             expose: fields.map("Expose", "structs.ExposeConfig")?.map(|(k, v)| (k.clone(), v.clone())).collect(),
         })
     }
@@ -149,7 +152,8 @@ impl Proxy {
 impl Upstream {
     fn decode(value: &Value, source: Source) -> Result<Upstream, DecodeError> {
         let fields = Fields::open(value, UPSTREAM_FIELDS, source, "structs.Upstream")?;
-        let unsupported = |field, remedy| Err(invalid(format!("{} is not supported: {remedy}", fields.written(field))));
+        let unsupported =
+            |field, remedy| Err(validation_error(format!("{} is not supported: {remedy}", fields.written(field))));
         for field in ["DestinationNamespace", "DestinationPartition"] {
             if !matches!(fields.string(field)?.as_str(), "" | "default") {
                 return unsupported(field, "remove the field or use \"default\"");
@@ -170,13 +174,13 @@ impl Upstream {
             destination_peer: fields.string("DestinationPeer")?,
             local_bind_address: fields.string("LocalBindAddress")?,
             local_bind_port: fields.integer("LocalBindPort")?,
-            config: config(&fields)?,
-            mesh_gateway: mesh_gateway(&fields, source)?,
+            config: decode_opaque_config(&fields)?,
+            mesh_gateway: decode_mesh_gateway(&fields, source)?,
         })
     }
 }
 
-fn config(fields: &Fields<'_>) -> Result<Option<Map<String, Value>>, DecodeError> {
+fn decode_opaque_config(fields: &Fields<'_>) -> Result<Option<Map<String, Value>>, DecodeError> {
     if fields.get("Config").is_none() {
         return Ok(None);
     }
@@ -184,7 +188,7 @@ fn config(fields: &Fields<'_>) -> Result<Option<Map<String, Value>>, DecodeError
     Ok(Some(entries.map(|(key, value)| (key.clone(), value.clone())).collect()))
 }
 
-fn mesh_gateway(fields: &Fields<'_>, source: Source) -> Result<MeshGateway, DecodeError> {
+fn decode_mesh_gateway(fields: &Fields<'_>, source: Source) -> Result<MeshGateway, DecodeError> {
     let Some(value) = fields.get("MeshGateway") else {
         return Ok(MeshGateway::default());
     };

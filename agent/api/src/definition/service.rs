@@ -11,7 +11,7 @@ use agent_core::state::tables::{Service, ServiceAddress, Weights};
 use serde_json::Value;
 
 use super::check::{RawCheck, read_nested};
-use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_listeners, invalid};
+use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_listeners, validation_error};
 
 pub(super) const FIELDS: &[&str] = &[
     "Kind",
@@ -49,7 +49,7 @@ pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec,
     let token = fields.string("Token")?;
     raw.validate()?;
     let (service, checks) = raw.into_records()?;
-    Ok(ServiceSpec { checks: name_checks(checks, &service), service, token, origin: Origin::Token })
+    Ok(ServiceSpec { checks: assign_default_check_names(checks, &service), service, token, origin: Origin::Token })
 }
 
 /// A parsed service whose values are not yet validated.
@@ -73,7 +73,7 @@ impl RawService {
         let id = fields.string("ID")?;
         let proxy = fields.get("Proxy").map_or(Ok(Proxy::default()), |value| Proxy::decode(value, source))?;
         let proxy = proxy.with_defaults();
-        let connect_native = connect_native(fields, source)?;
+        let connect_native = decode_connect_native(fields, source)?;
         let service = Service {
             id: if id.is_empty() { name.clone() } else { id },
             name,
@@ -91,7 +91,7 @@ impl RawService {
             service,
             port: fields.integer("Port")?,
             listeners: decode_listeners(fields)?,
-            weights: weights(fields, source)?,
+            weights: decode_weights(fields, source)?,
             meta: fields.string_map("Meta")?,
             proxy,
             checks: nested.into_iter().map(|value| read_nested(value, source)).collect::<Result<_, _>>()?,
@@ -101,10 +101,10 @@ impl RawService {
     /// Validates everything except metadata and ports, which are validated during conversion.
     pub(super) fn validate(&self) -> Result<(), DecodeError> {
         if self.service.name.is_empty() {
-            return Err(invalid("Missing service name"));
+            return Err(validation_error("Missing service name"));
         }
         if matches!(self.service.address.as_str(), "0.0.0.0" | "::" | "[::]") {
-            return Err(invalid("Invalid service address"));
+            return Err(validation_error("Invalid service address"));
         }
         if let Some((passing, warning)) = self.weights {
             validate_weights(passing, warning)?;
@@ -114,10 +114,11 @@ impl RawService {
 
     pub(super) fn into_records(self) -> Result<(Service, Vec<CheckSpec>), DecodeError> {
         let mut service = self.service;
-        service.meta =
-            decode_meta(self.meta).map_err(|reason| invalid(format!("Invalid Service Meta: {reason}")))?.into();
+        service.meta = decode_meta(self.meta)
+            .map_err(|reason| validation_error(format!("Invalid Service Meta: {reason}")))?
+            .into();
         let in_range = "Invalid service port: must be between 0 and 65535";
-        service.port = u16::try_from(self.port).map_err(|_| invalid(in_range))?;
+        service.port = u16::try_from(self.port).map_err(|_| validation_error(in_range))?;
         service.add_listeners(&self.listeners);
         if let Some((passing, warning)) = self.weights {
             let narrow = |weight: i64| u32::try_from(weight).unwrap_or(0);
@@ -128,7 +129,7 @@ impl RawService {
         self.checks.iter().try_for_each(RawCheck::validate)?;
         let wrong = "Status for checks must 'passing', 'warning', 'critical'";
         let judge = |check: RawCheck| {
-            let status = check.status().ok_or_else(|| invalid(wrong))?;
+            let status = check.status().ok_or_else(|| validation_error(wrong))?;
             check.into_spec(status)
         };
         Ok((service, self.checks.into_iter().map(judge).collect::<Result<_, _>>()?))
@@ -143,22 +144,23 @@ pub fn tagged_addresses(fields: &Fields<'_>, source: Source) -> Result<BTreeMap<
     let mut found = BTreeMap::new();
     for (name, value) in fields.map("TaggedAddresses", "map[string]structs.ServiceAddress")? {
         let address = Fields::open(value, &["Address", "Port"], source, "structs.ServiceAddress")?;
-        let port = u16::try_from(address.integer("Port")?)
-            .map_err(|_| invalid(format!("Invalid port of tagged address {name:?}: must be between 0 and 65535")))?;
+        let port = u16::try_from(address.integer("Port")?).map_err(|_| {
+            validation_error(format!("Invalid port of tagged address {name:?}: must be between 0 and 65535"))
+        })?;
         found.insert(name.clone(), ServiceAddress { address: address.string("Address")?, port });
     }
     Ok(found)
 }
 
 /// Whether the application speaks the mesh protocol itself.
-fn connect_native(fields: &Fields<'_>, source: Source) -> Result<bool, DecodeError> {
+fn decode_connect_native(fields: &Fields<'_>, source: Source) -> Result<bool, DecodeError> {
     let Some(connect) = fields.get("Connect") else {
         return Ok(false);
     };
     Ok(Fields::open_any(connect, source, "structs.ServiceConnect")?.flag("Native")?.unwrap_or(false))
 }
 
-fn weights(fields: &Fields<'_>, source: Source) -> Result<Option<(i64, i64)>, DecodeError> {
+fn decode_weights(fields: &Fields<'_>, source: Source) -> Result<Option<(i64, i64)>, DecodeError> {
     let Some(value) = fields.get("Weights") else {
         return Ok(None);
     };
@@ -177,7 +179,7 @@ fn validate_weights(passing: i64, warning: i64) -> Result<(), DecodeError> {
     } else {
         return Ok(());
     };
-    Err(invalid(format!("Invalid Weights: {reason}")))
+    Err(validation_error(format!("Invalid Weights: {reason}")))
 }
 
 /// Validates a proxy's destination and port, with Consul's messages. Also used for catalog registrations.
@@ -204,7 +206,7 @@ pub fn validate_proxy(service: &Service, proxy: &Proxy) -> Result<(), DecodeErro
     if wrong.is_empty() {
         return Ok(());
     }
-    Err(invalid(error_list(&wrong)))
+    Err(validation_error(error_list(&wrong)))
 }
 
 /// Collects the `check` and `checks` of a definition. `check` comes last in a file and first in a request; the position
@@ -224,7 +226,7 @@ fn nested_checks<'a>(fields: &Fields<'a>, source: Source) -> Result<Vec<&'a Valu
 }
 
 /// Assigns default IDs and names to the checks of a service.
-pub(super) fn name_checks(mut checks: Vec<CheckSpec>, service: &Service) -> Vec<CheckSpec> {
+pub(super) fn assign_default_check_names(mut checks: Vec<CheckSpec>, service: &Service) -> Vec<CheckSpec> {
     let several = checks.len() > 1;
     for (place, check) in checks.iter_mut().enumerate() {
         if check.id.is_empty() {

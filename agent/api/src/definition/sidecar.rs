@@ -4,14 +4,14 @@ use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_core::local::sidecar::{PROXY, SUFFIX};
 use serde_json::Value;
 
-use super::service::{RawService, name_checks};
-use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_service, invalid};
+use super::service::{RawService, assign_default_check_names};
+use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_service, validation_error};
 
 /// The default address at which a sidecar reaches its service.
 const DEFAULT_LOCAL_SERVICE_ADDRESS: &str = "127.0.0.1";
 
 /// The interval of the sidecar's default TCP check, in milliseconds.
-const INTERVAL_MS: u64 = 10_000;
+const DEFAULT_CHECK_INTERVAL_MS: u64 = 10_000;
 
 /// Decodes a service and its sidecar proxy, if any. In a file, an invalid sidecar is dropped and the service is kept:
 /// see [`super::warnings_of`].
@@ -20,7 +20,7 @@ const INTERVAL_MS: u64 = 10_000;
 /// [`DecodeError`], with Consul's message.
 pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<ServiceSpec>, DecodeError> {
     let service = decode_service(value, defaults)?;
-    let sidecar = match sidecar(value, &service, defaults) {
+    let sidecar = match decode_sidecar(value, &service, defaults) {
         Err(_) if defaults.source == Source::File => None,
         sidecar => sidecar?,
     };
@@ -29,10 +29,14 @@ pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<Service
 
 /// Returns the error in a service's sidecar definition, if any.
 pub(super) fn sidecar_error(value: &Value, defaults: &Defaults) -> Option<DecodeError> {
-    sidecar(value, &decode_service(value, defaults).ok()?, defaults).err()
+    decode_sidecar(value, &decode_service(value, defaults).ok()?, defaults).err()
 }
 
-fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<Option<ServiceSpec>, DecodeError> {
+fn decode_sidecar(
+    value: &Value,
+    service: &ServiceSpec,
+    defaults: &Defaults,
+) -> Result<Option<ServiceSpec>, DecodeError> {
     let source = defaults.source;
     let connect = |value| {
         let fields = Fields::open_any(value, source, "")?;
@@ -40,7 +44,7 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
     };
     let Some(written) = connect(value)?.and_then(|connect| connect.get("SidecarService")) else { return Ok(None) };
     let raw = RawService::open(written, source)?;
-    let one_mistake = |why: &str| invalid(agent_compat::go::error_list(&[why]));
+    let one_mistake = |why: &str| validation_error(agent_compat::go::error_list(&[why]));
     if Fields::open_any(written, source, "")?.get("ID").is_some_and(|id| *id != "") {
         return Err(one_mistake("A SidecarService cannot specify an ID as this is managed by the agent"));
     }
@@ -95,7 +99,10 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
         let address = format!("{host}:{}", own.port);
         let listens = CheckKind::Tcp { address, use_tls: false, tls: agent_core::health::spec::TlsOptions::default() };
         let alias = CheckKind::Alias { node: String::new(), service: parent.id.clone() };
-        checks = vec![CheckSpec { interval_ms: INTERVAL_MS, ..CheckSpec::new("", listens) }, CheckSpec::new("", alias)];
+        checks = vec![
+            CheckSpec { interval_ms: DEFAULT_CHECK_INTERVAL_MS, ..CheckSpec::new("", listens) },
+            CheckSpec::new("", alias),
+        ];
         checks[0].name = "Connect Sidecar Listening".to_owned();
         checks[1].name = format!("Connect Sidecar Aliasing {}", parent.id);
     }
@@ -103,5 +110,10 @@ fn sidecar(value: &Value, service: &ServiceSpec, defaults: &Defaults) -> Result<
         empty if empty.is_empty() => service.token.clone(),
         own => own,
     };
-    Ok(Some(ServiceSpec { checks: name_checks(checks, &own), service: own, token, origin: service.origin }))
+    Ok(Some(ServiceSpec {
+        checks: assign_default_check_names(checks, &own),
+        service: own,
+        token,
+        origin: service.origin,
+    }))
 }

@@ -3,7 +3,7 @@
 use agent_core::mesh::{gateway, report};
 use serde_json::Value;
 
-use super::duration::{CHECK_DURATION_FIELDS, lacks_unit, nanoseconds};
+use super::duration::{CHECK_DURATION_FIELDS, lacks_unit, parse_nanoseconds};
 use super::{Fields, Source};
 
 /// Returns the warnings for these definitions. All invalid sidecars share one warning.
@@ -11,7 +11,9 @@ pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<
     let durations = services.iter().chain(checks).flat_map(|written| definition_check_warnings(written, source));
     let kinds = services.iter().filter_map(|service| unknown_kind_warning(service, source));
     let proxies = services.iter().flat_map(|service| {
-        report::of_registration(service).into_iter().map(move |warning| format!("{}: {warning}", name(service, source)))
+        report::of_registration(service)
+            .into_iter()
+            .map(move |warning| format!("{}: {warning}", quoted_id_or_name(service, source)))
     });
     invalid_sidecars_warning(services, source).into_iter().chain(kinds).chain(proxies).chain(durations).collect()
 }
@@ -23,7 +25,7 @@ fn unknown_kind_warning(service: &Value, source: Source) -> Option<String> {
     (!is_known).then(|| {
         format!(
             "{}: kind {kind:?} is unknown, so no proxy or gateway runs for this service. Use connect-proxy or one of {}.",
-            name(service, source),
+            quoted_id_or_name(service, source),
             gateway::KINDS.join(", ")
         )
     })
@@ -43,7 +45,7 @@ fn invalid_sidecars_warning(services: &[Value], source: Source) -> Option<String
     let defaults = super::Defaults { source };
     let wrong = services.iter().filter_map(|service| {
         let mistake = super::sidecar::sidecar_error(service, &defaults)?;
-        Some(format!("{}: {}", name(service, source), mistake.to_string().trim_end()))
+        Some(format!("{}: {}", quoted_id_or_name(service, source), mistake.to_string().trim_end()))
     });
     let wrong: Vec<String> = wrong.collect();
     (!wrong.is_empty()).then(|| {
@@ -60,7 +62,7 @@ fn definition_check_warnings(definition: &Value, source: Source) -> Vec<String> 
         Value::Array(items) => items.as_slice(),
         one => std::slice::from_ref(one),
     });
-    let owner = name(definition, source);
+    let owner = quoted_id_or_name(definition, source);
     std::iter::once(definition).chain(nested).flat_map(|check| single_check_warnings(&owner, check, source)).collect()
 }
 
@@ -68,7 +70,7 @@ fn single_check_warnings(owner: &str, check: &Value, source: Source) -> Vec<Stri
     let Ok(fields) = Fields::open_any(check, source, "") else { return Vec::new() };
     let lacking = CHECK_DURATION_FIELDS.iter().filter_map(|name| {
         let value = fields.get(name).filter(|value| lacks_unit(value))?;
-        let read = agent_compat::duration::format(nanoseconds(value).ok()?);
+        let read = agent_compat::duration::format(parse_nanoseconds(value).ok()?);
         let key = fields.written(name);
         Some(format!("{owner}: {key} = {value} has no time unit and is read as {read}. Write \"{read}\" instead."))
     });
@@ -84,7 +86,7 @@ fn single_check_warnings(owner: &str, check: &Value, source: Source) -> Vec<Stri
 }
 
 /// Returns a definition's ID or name, quoted because it may contain any character.
-fn name(definition: &Value, source: Source) -> String {
+fn quoted_id_or_name(definition: &Value, source: Source) -> String {
     let fields = Fields::open_any(definition, source, "").ok();
     let text = |name| fields.as_ref().and_then(|fields| fields.get(name)).and_then(Value::as_str);
     format!("{:?}", text("ID").filter(|id| !id.is_empty()).or_else(|| text("Name")).unwrap_or_default())

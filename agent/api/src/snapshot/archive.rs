@@ -147,7 +147,7 @@ fn write_padding(out: &mut impl Write, size: u64) -> io::Result<()> {
 pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T) -> Result<Archive<T>, String> {
     let (mut tar, mut read_state) = (tar::Archive::new(Decompressor::new(from)), Some(read_state));
     let (mut meta, mut state, mut sums) = (None, None, None);
-    for file in files(&mut tar)? {
+    for file in archive_entries(&mut tar)? {
         let (name, file) = file?;
         match name.as_str() {
             "meta.json" => meta = Some(read_all(file)?),
@@ -218,7 +218,7 @@ impl<R: Read> StateReader<R> {
     /// The archive cannot be read.
     pub fn open(from: R) -> Result<Self, String> {
         let mut tar = tar::Archive::new(Decompressor::new(from));
-        let state = files(&mut tar)?.find(|file| !matches!(file, Ok((name, _)) if name != STATE_FILE));
+        let state = archive_entries(&mut tar)?.find(|file| !matches!(file, Ok((name, _)) if name != STATE_FILE));
         let size = state.ok_or("not a snapshot: state.bin is missing from the archive")??.1.size();
         // `tar` does not read ahead, so the stream is at the start of the file.
         Ok(StateReader(tar.into_inner().take(size)))
@@ -249,7 +249,7 @@ impl<R: Read> StateReader<R> {
 }
 
 /// The files of an archive with their names, bounded in number and size.
-fn files<R: Read>(
+fn archive_entries<R: Read>(
     tar: &mut tar::Archive<R>,
 ) -> Result<impl Iterator<Item = Result<(String, Entry<'_, R>), String>>, String> {
     // Without `raw`, long names and PAX headers of any size would be read into memory.

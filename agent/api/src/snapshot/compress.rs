@@ -24,14 +24,14 @@ pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>)
     let cores = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     scope(|scope| {
         let core = |_| {
-            let ((pieces, taken), (done, members)) = (sync_channel::<Job>(1), sync_channel(1));
+            let ((pieces, taken), (done, members)) = (sync_channel::<ChunkJob>(1), sync_channel(1));
             // `scope.spawn` would panic if the process has reached its thread limit.
             Builder::new().spawn_scoped(scope, move || taken.into_iter().try_for_each(|job| done.send(job.run())))?;
             Ok(CompressionWorker { pieces, members })
         };
         let mut compressor = Compressor {
             cores: (0..cores).map(core).collect::<io::Result<_>>()?,
-            job: Job::default(),
+            job: ChunkJob::default(),
             begun: 0,
             ended: 0,
             out,
@@ -55,13 +55,13 @@ pub fn compress(piece: &[u8], buffer: Vec<u8>) -> io::Result<Vec<u8>> {
 /// The input and output buffers for one chunk. The buffers are reused, because memory that another thread frees stays
 /// resident for a while.
 #[derive(Default)]
-struct Job {
+struct ChunkJob {
     piece: Vec<u8>,
     member: Vec<u8>,
 }
 
-impl Job {
-    fn run(mut self) -> io::Result<Job> {
+impl ChunkJob {
+    fn run(mut self) -> io::Result<ChunkJob> {
         self.member.clear();
         self.member = compress(&self.piece, self.member)?;
         self.piece.clear();
@@ -71,8 +71,8 @@ impl Job {
 
 /// A worker thread that compresses chunks in order.
 struct CompressionWorker {
-    pieces: SyncSender<Job>,
-    members: Receiver<io::Result<Job>>,
+    pieces: SyncSender<ChunkJob>,
+    members: Receiver<io::Result<ChunkJob>>,
 }
 
 /// A writer that compresses its input in parallel.
@@ -80,7 +80,7 @@ pub struct Compressor<'a> {
     /// The workers, which receive chunks round-robin.
     cores: Vec<CompressionWorker>,
     /// The chunk being filled.
-    job: Job,
+    job: ChunkJob,
     /// The number of chunks sent to workers.
     begun: usize,
     /// The number of chunks written to the output.
@@ -92,8 +92,11 @@ impl Compressor<'_> {
     /// Sends the current chunk to a worker.
     fn submit_chunk(&mut self) -> io::Result<()> {
         // Each worker has one chunk in progress and one queued.
-        let next =
-            if self.begun == self.ended + 2 * self.cores.len() { self.write_oldest_chunk()? } else { Job::default() };
+        let next = if self.begun == self.ended + 2 * self.cores.len() {
+            self.write_oldest_chunk()?
+        } else {
+            ChunkJob::default()
+        };
         let job = std::mem::replace(&mut self.job, next);
         let core = &self.cores[self.begun % self.cores.len()];
         core.pieces.send(job).map_err(|_| compression_error())?;
@@ -102,7 +105,7 @@ impl Compressor<'_> {
     }
 
     /// Waits for the oldest chunk in flight and writes it to the output.
-    fn write_oldest_chunk(&mut self) -> io::Result<Job> {
+    fn write_oldest_chunk(&mut self) -> io::Result<ChunkJob> {
         let job = self.cores[self.ended % self.cores.len()].members.recv().map_err(|_| compression_error())??;
         self.out.write_all(&job.member)?;
         self.ended += 1;

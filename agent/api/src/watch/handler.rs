@@ -254,26 +254,26 @@ async fn capture_prefix(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>
 mod tests {
     use super::*;
 
-    fn script(line: &str) -> Script {
+    fn shell_script(line: &str) -> Script {
         Script { args: ["sh", "-c", line].map(str::to_owned).to_vec(), shell: false }
     }
 
     #[tokio::test]
     async fn a_script_receives_the_result_and_its_index() {
-        let ran = script("echo $CONSUL_INDEX; cat; echo oops >&2; exit 3").run(Some(7), b"news").await;
+        let ran = shell_script("echo $CONSUL_INDEX; cat; echo oops >&2; exit 3").run(Some(7), b"news").await;
         let ran = ran.expect("sh is there");
         assert_eq!((ran.output.as_str(), ran.result()), ("7\nnewsoops\n", Err("exit status 3".to_owned())));
     }
 
     #[tokio::test]
     async fn large_output_and_unread_input_do_not_block_a_script() {
-        let ran = script("yes | head -c 1000000").run(None, &[b'x'; 1_000_000]).await.expect("sh is there");
+        let ran = shell_script("yes | head -c 1000000").run(None, &[b'x'; 1_000_000]).await.expect("sh is there");
         assert_eq!((ran.output.len(), ran.code), (OUTPUT_BYTES_MAX, Some(0)));
     }
 
     /// Whether a process has exited. A zombie counts as exited: a killed orphan remains a zombie until its new parent
     /// reaps it, which may never happen.
-    fn is_gone(pid: &str) -> bool {
+    fn has_process_exited(pid: &str) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
         stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))
     }
@@ -283,7 +283,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("pid");
         let line = format!("sleep 1000 & echo $! >{0}.tmp; mv {0}.tmp {0}; wait", file.display());
-        let running = tokio::spawn(async move { script(&line).run(None, b"").await });
+        let running = tokio::spawn(async move { shell_script(&line).run(None, b"").await });
         while !file.exists() {
             tokio::task::yield_now().await;
         }
@@ -291,7 +291,7 @@ mod tests {
         assert!(running.await.unwrap_err().is_cancelled());
         let started = std::fs::read_to_string(&file).unwrap();
         let gone = async {
-            while !is_gone(started.trim()) {
+            while !has_process_exited(started.trim()) {
                 tokio::task::yield_now().await;
             }
         };

@@ -46,7 +46,7 @@ impl Fields {
     /// # Errors
     /// The value is not an object.
     pub fn of(written: &Value) -> Result<Fields, String> {
-        match only_item(written) {
+        match unwrap_single_item_list(written) {
             Value::Object(fields) => Ok(Fields(fields.clone())),
             _ => Err("a watch must be an object".to_owned()),
         }
@@ -58,7 +58,7 @@ impl Fields {
     }
 
     fn text(&mut self, name: &str) -> Result<String, String> {
-        match self.0.remove(name).as_ref().map(only_item) {
+        match self.0.remove(name).as_ref().map(unwrap_single_item_list) {
             None | Some(Value::Null) => Ok(String::new()),
             Some(Value::String(text)) => Ok(text.clone()),
             Some(_) => Err(format!("Expecting {name} to be a string")),
@@ -66,7 +66,7 @@ impl Fields {
     }
 
     fn bool(&mut self, name: &str) -> Result<bool, String> {
-        match self.0.remove(name).as_ref().map(only_item) {
+        match self.0.remove(name).as_ref().map(unwrap_single_item_list) {
             None | Some(Value::Null) => Ok(false),
             Some(Value::Bool(bool)) => Ok(*bool),
             Some(Value::String(text)) => {
@@ -91,7 +91,7 @@ impl Fields {
     }
 
     fn object(&mut self, name: &str) -> Option<Fields> {
-        match self.0.remove(name).as_ref().map(only_item) {
+        match self.0.remove(name).as_ref().map(unwrap_single_item_list) {
             Some(Value::Object(fields)) => Some(Fields(fields.clone())),
             _ => None,
         }
@@ -108,7 +108,7 @@ impl Fields {
 }
 
 /// Unwraps a single-item list, which is how HCL 1 represents an object.
-fn only_item(value: &Value) -> &Value {
+fn unwrap_single_item_list(value: &Value) -> &Value {
     match value {
         Value::Array(items) if items.len() == 1 => &items[0],
         other => other,

@@ -188,7 +188,7 @@ impl Plan {
     fn decode(&self, raw: &RawResponse) -> Result<Value, Error> {
         match self.kind {
             Kind::Key(_) | Kind::KeyPrefix(_) => raw.optional().map(Option::unwrap_or_default),
-            Kind::Sites { .. } => raw.json().map(without_ages),
+            Kind::Sites { .. } => raw.json().map(remove_report_ages),
             _ => raw.json(),
         }
     }
@@ -196,8 +196,10 @@ impl Plan {
     /// Converts a result to the input of handlers. `seen` is the index of the previous result, or 0.
     pub fn handler_input(&self, seen: u64, answer: Value) -> Value {
         match (&self.kind, answer) {
-            (Kind::Key(_), Value::Array(mut entries)) if entries.len() == 1 => with_session(entries.remove(0)),
-            (Kind::KeyPrefix(_), Value::Array(entries)) => entries.into_iter().map(with_session).collect(),
+            (Kind::Key(_), Value::Array(mut entries)) if entries.len() == 1 => {
+                add_empty_session_field(entries.remove(0))
+            }
+            (Kind::KeyPrefix(_), Value::Array(entries)) => entries.into_iter().map(add_empty_session_field).collect(),
             (Kind::Event(_), Value::Array(events)) => events_after_index(seen, events),
             (_, value) => value,
         }
@@ -223,14 +225,14 @@ fn take_required_field(fields: &mut Fields, name: &str, missing: &str) -> Result
 
 /// Removes `AgeSeconds` from each site's report. The age differs in every response, so it would run the handler
 /// although nothing has changed.
-fn without_ages(mut sites: Value) -> Value {
+fn remove_report_ages(mut sites: Value) -> Value {
     let reports = sites.as_array_mut().into_iter().flatten().filter_map(|site| site.get_mut("Report")?.as_object_mut());
     reports.for_each(|report| report.retain(|field, _| field != "AgeSeconds"));
     sites
 }
 
 /// Adds an empty `Session` to an unlocked key. Handlers receive the field, but the API omits it.
-fn with_session(mut entry: Value) -> Value {
+fn add_empty_session_field(mut entry: Value) -> Value {
     if let Some(entry) = entry.as_object_mut() {
         entry.entry("Session").or_insert_with(|| Value::from(""));
     }
@@ -254,7 +256,7 @@ mod tests {
     use super::super::Watch;
     use super::*;
 
-    fn plan(written: Value) -> Result<Plan, String> {
+    fn parse_plan(written: Value) -> Result<Plan, String> {
         let mut fields = Fields::of(&written)?;
         let plan = Plan::take(&mut fields)?;
         fields.reject_unknown().map(|()| plan)
@@ -286,7 +288,7 @@ mod tests {
             (json!({"type": "sites", "service": "web", "failing": true}), "/v1/sites?failing=true&index=7&service=web"),
         ];
         for (written, expected) in cases {
-            assert_eq!(plan(written).expect(expected).call().with("index", "7").target(), expected);
+            assert_eq!(parse_plan(written).expect(expected).call().with("index", "7").target(), expected);
         }
     }
 
@@ -304,7 +306,7 @@ mod tests {
             (json!({"type": "key", "key": 1}), "Expecting key to be a string"),
         ];
         for (written, expected) in cases {
-            assert_eq!(plan(written).expect_err(expected), expected);
+            assert_eq!(parse_plan(written).expect_err(expected), expected);
         }
     }
 
@@ -330,11 +332,11 @@ mod tests {
 
     #[test]
     fn missing_keys_are_null_and_events_are_delivered_once() {
-        let key = plan(json!({"type": "key", "key": "a"})).expect("a plan");
+        let key = parse_plan(json!({"type": "key", "key": "a"})).expect("a plan");
         assert_eq!(decode_handler_input(&key, 0, 404, b""), Ok(Value::Null));
         assert_eq!(decode_handler_input(&key, 0, 200, br#"[{"Key":"a"}]"#), Ok(json!({"Key": "a", "Session": ""})));
         assert_eq!(decode_handler_input(&key, 0, 500, b"no\n"), Err("Unexpected response code: 500 (no)".to_owned()));
-        let event = plan(json!({"type": "event"})).expect("a plan");
+        let event = parse_plan(json!({"type": "event"})).expect("a plan");
         let ids = ["20df50c3-4fcd-471d-5fe5-55ea84af4abb", "1150fba9-d503-86d3-2bf5-87ef60d5263a"];
         let body = json!([{"ID": ids[0]}, {"ID": ids[1]}]).to_string();
         assert_eq!(

@@ -1,23 +1,23 @@
 //! `acl binding-rule`: manages the rules that grant permissions at login.
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::acl::record::members;
+use agent_core::acl::record::api_field_names;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Verbosity};
-use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag, missing_flag_error};
+use super::show::{LabeledLines, RecordKind, Verbosity};
+use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag_value_or_empty, missing_flag_error};
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, Invocation, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::options::RequestScope;
 
-const RULE: Kind = Kind {
+const BINDING_RULE_KIND: RecordKind = RecordKind {
     name: "binding rule",
     short: "rule",
     one: "/v1/acl/binding-rule",
     all: "/v1/acl/binding-rules",
     id: "ID",
-    order: members(Collection::BindingRule),
+    order: api_field_names(Collection::BindingRule),
     lines: format_binding_rule,
     complete: |_, _| {},
     has_space: true,
@@ -35,7 +35,7 @@ const SELECTOR: FlagSpec = FlagSpec::value(
     "string",
     "Apply the rule only to logins that match this expression. The default is all logins.",
 );
-const RULE_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const RULE_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -91,7 +91,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
 ];
 
-const FLAGS: [(&str, &str); 5] = [
+const FLAG_TO_FIELD_NAMES: [(&str, &str); 5] = [
     ("method", "AuthMethod"),
     ("description", "Description"),
     ("bind-type", "BindType"),
@@ -100,13 +100,13 @@ const FLAGS: [(&str, &str); 5] = [
 ];
 
 fn format_binding_rule(rule: &Value, shown: Verbosity) -> String {
-    let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
+    let mut lines = LabeledLines::new(if shown.listed { "   " } else { "" }, 14);
     match shown.listed {
-        true => lines.text = format!("{}:\n", text(rule, "ID")),
-        false => lines.row("ID", &text(rule, "ID")),
+        true => lines.text = format!("{}:\n", json_field_text(rule, "ID")),
+        false => lines.row("ID", &json_field_text(rule, "ID")),
     }
     for member in ["AuthMethod", "Description", "BindType", "BindName", "Selector"] {
-        lines.row(member, &text(rule, member));
+        lines.row(member, &json_field_text(rule, member));
     }
     if shown.meta {
         lines.meta(rule);
@@ -115,53 +115,53 @@ fn format_binding_rule(rule: &Value, shown: Verbosity) -> String {
 }
 
 fn create(run: &mut Invocation) -> Result<(), Failure> {
-    if let Some(name) = ["method", "bind-name"].into_iter().find(|name| flag(run, name).is_empty()) {
+    if let Some(name) = ["method", "bind-name"].into_iter().find(|name| flag_value_or_empty(run, name).is_empty()) {
         return Err(missing_flag_error(run, name));
     }
     let client = run.client()?;
     let mut body = json!({"BindType": "service"});
-    copy_flags_to_body(run, &mut body, &FLAGS);
-    RULE.write(run, &client, "", &body)
+    copy_flags_to_body(run, &mut body, &FLAG_TO_FIELD_NAMES);
+    BINDING_RULE_KIND.write(run, &client, "", &body)
 }
 
 fn update(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "id").is_empty() {
+    if flag_value_or_empty(run, "id").is_empty() {
         return Err(Failure::new("Cannot update a binding rule without specifying the -id parameter"));
     }
     let client = run.client()?;
-    let id = RULE.selected_id(run, &client)?;
-    let known = RULE.read(&client, &id)?;
+    let id = BINDING_RULE_KIND.selected_id(run, &client)?;
+    let known = BINDING_RULE_KIND.read(&client, &id)?;
     let mut body = match run.flags.bool("no-merge") {
         true => json!({"AuthMethod": known["AuthMethod"]}),
         false => known,
     };
-    copy_flags_to_body(run, &mut body, &FLAGS);
-    RULE.write(run, &client, &id, &body)
+    copy_flags_to_body(run, &mut body, &FLAG_TO_FIELD_NAMES);
+    BINDING_RULE_KIND.write(run, &client, &id, &body)
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "id").is_empty() {
+    if flag_value_or_empty(run, "id").is_empty() {
         return Err(Failure::new("Must specify the -id parameter."));
     }
     let client = run.client()?;
-    let id = RULE.selected_id(run, &client)?;
-    let rule = RULE.read(&client, &id)?;
-    RULE.print(run, &rule)
+    let id = BINDING_RULE_KIND.selected_id(run, &client)?;
+    let rule = BINDING_RULE_KIND.read(&client, &id)?;
+    BINDING_RULE_KIND.print(run, &rule)
 }
 
 fn list_all(run: &mut Invocation) -> Result<(), Failure> {
-    let call = match flag(run, "method") {
-        "" => Call::new("GET", RULE.all),
-        method => Call::new("GET", RULE.all).with("authmethod", method),
+    let call = match flag_value_or_empty(run, "method") {
+        "" => Call::new("GET", BINDING_RULE_KIND.all),
+        method => Call::new("GET", BINDING_RULE_KIND.all).with("authmethod", method),
     };
-    RULE.list(run, call)
+    BINDING_RULE_KIND.list(run, call)
 }
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "id").is_empty() {
+    if flag_value_or_empty(run, "id").is_empty() {
         return Err(Failure::new("Must specify the -id parameter"));
     }
     let client = run.client()?;
-    let id = RULE.selected_id(run, &client)?;
-    RULE.delete(run, &client, &id)
+    let id = BINDING_RULE_KIND.selected_id(run, &client)?;
+    BINDING_RULE_KIND.delete(run, &client, &id)
 }

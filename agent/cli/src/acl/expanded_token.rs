@@ -3,23 +3,23 @@
 use agent_http::message::json;
 use serde_json::Value;
 
-use super::show::{Lines, Verbosity};
-use super::token::TOKEN;
+use super::show::{LabeledLines, Verbosity};
+use super::token::TOKEN_KIND;
 use crate::client::{Call, Client};
-use crate::command::{Failure, Invocation, list, text};
+use crate::command::{Failure, Invocation, json_array_items, json_field_text};
 use crate::ordered::OrderedJson;
 
 pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
-    let token = client.json(Call::get(format!("{}/{id}", TOKEN.one)).with("expanded", "true"));
+    let token = client.json(Call::get(format!("{}/{id}", TOKEN_KIND.one)).with("expanded", "true"));
     let token = token.map_err(|error| Failure::new(format!("Error reading token {id:?}: {error}")))?;
     if token.get("AgentACLDefaultPolicy").is_none() {
         return Err(Failure::new("The servers do not support -expanded: upgrade them, or omit the flag"));
     }
     match run.wants_json()? {
-        true => run.bytes(&json::encode(&OrderedJson(&token, TOKEN.order), true)),
+        true => run.bytes(&json::encode(&OrderedJson(&token, TOKEN_KIND.order), true)),
         false => {
             let verbosity = Verbosity { listed: false, meta: run.flags.bool("meta") };
-            run.bytes((TOKEN.lines)(&token, verbosity).as_bytes());
+            run.bytes((TOKEN_KIND.lines)(&token, verbosity).as_bytes());
             run.bytes(format_expanded_token(&token).as_bytes());
         }
     }
@@ -28,21 +28,22 @@ pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(
 
 fn format_expanded_token(token: &Value) -> String {
     let mut output = String::new();
-    for role in list(&token["ExpandedRoles"]) {
-        let mut lines = Lines::new("   ", 14);
-        lines.row("ID", &text(role, "ID"));
-        lines.row("Description", &text(role, "Description"));
+    for role in json_array_items(&token["ExpandedRoles"]) {
+        let mut lines = LabeledLines::new("   ", 14);
+        lines.row("ID", &json_field_text(role, "ID"));
+        lines.row("Description", &json_field_text(role, "Description"));
         lines.links(role);
-        output += &format!("\nRole Name: {}\n{}", text(role, "Name"), lines.text);
+        output += &format!("\nRole Name: {}\n{}", json_field_text(role, "Name"), lines.text);
     }
-    for policy in list(&token["ExpandedPolicies"]) {
-        let mut lines = Lines::new("   ", 14);
-        lines.row("ID", &text(policy, "ID"));
-        lines.row("Description", &text(policy, "Description"));
-        let rules: String = text(policy, "Rules").trim().lines().map(|line| format!("      {line}\n")).collect();
-        output += &format!("\nPolicy Name: {}\n{}   Rules:\n{rules}", text(policy, "Name"), lines.text);
+    for policy in json_array_items(&token["ExpandedPolicies"]) {
+        let mut lines = LabeledLines::new("   ", 14);
+        lines.row("ID", &json_field_text(policy, "ID"));
+        lines.row("Description", &json_field_text(policy, "Description"));
+        let rules: String =
+            json_field_text(policy, "Rules").trim().lines().map(|line| format!("      {line}\n")).collect();
+        output += &format!("\nPolicy Name: {}\n{}   Rules:\n{rules}", json_field_text(policy, "Name"), lines.text);
     }
     let [agent, default, down] =
-        ["ResolvedByAgent", "AgentACLDefaultPolicy", "AgentACLDownPolicy"].map(|field| text(token, field));
+        ["ResolvedByAgent", "AgentACLDefaultPolicy", "AgentACLDownPolicy"].map(|field| json_field_text(token, field));
     output + &format!("\nResolved By Agent: {agent:?}\nDefault Policy: {default}\nDown Policy: {down}\n")
 }

@@ -7,10 +7,10 @@ use agent_compat::goflag::FlagSpec;
 use agent_runtime::durable_file::replace_secret;
 use serde_json::{Map, Value, json};
 
-use super::flag;
+use super::flag_value_or_empty;
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, Invocation, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::options::RequestScope;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -19,7 +19,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Exchanges a bearer token for an ACL token through an auth method, and writes the ACL\n\
             token's secret to a file. Use the logout command to delete the token.",
         examples: &["login -method=ci -bearer-token-file=jwt -token-sink-file=consul.token"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[
             FlagSpec::value("bearer-token-file", "string", "File that contains the bearer token."),
@@ -29,25 +29,25 @@ pub(super) const COMMANDS: &[Command] = &[
             FlagSpec::value("type", "string", "Type of the auth method. Optional."),
         ],
         run: Some(login),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "logout",
         synopsis: "Delete a token created by login",
         about: "Deletes the ACL token that you run this command with. Works only for tokens created by login.",
         examples: &["logout -token-file=consul.token"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         run: Some(logout),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
 fn login(run: &mut Invocation) -> Result<(), Failure> {
     let needed = ["method", "token-sink-file", "bearer-token-file"];
-    if let Some(name) = needed.into_iter().find(|name| flag(run, name).is_empty()) {
+    if let Some(name) = needed.into_iter().find(|name| flag_value_or_empty(run, name).is_empty()) {
         return Err(Failure::new(format!("Missing required '-{name}' flag")));
     }
-    let file = flag(run, "bearer-token-file");
+    let file = flag_value_or_empty(run, "bearer-token-file");
     let proof = std::fs::read(file).map_err(|error| Failure::new(format!("open {file}: {}", io_error(&error))))?;
     let proof = agent_compat::text::decode(&proof).map_err(|error| Failure::new(format!("{file}: {error}")))?;
     if proof.trim().is_empty() {
@@ -55,11 +55,11 @@ fn login(run: &mut Invocation) -> Result<(), Failure> {
     }
     let pairs = run.flags.all("meta").iter().filter_map(|pair| pair.split_once('='));
     let meta: Map<String, Value> = pairs.map(|(key, value)| (key.to_owned(), value.into())).collect();
-    let body = json!({"AuthMethod": flag(run, "method"), "BearerToken": proof.trim(), "Meta": meta});
+    let body = json!({"AuthMethod": flag_value_or_empty(run, "method"), "BearerToken": proof.trim(), "Meta": meta});
     let token = run.client()?.json(Call::new("POST", "/v1/acl/login").body(body.to_string().into_bytes()));
     let token = token.map_err(|error| Failure::new(format!("Error logging in: {error}")))?;
-    let sink = flag(run, "token-sink-file");
-    let written = replace_secret(&Path::new(".").join(sink), text(&token, "SecretID").as_bytes());
+    let sink = flag_value_or_empty(run, "token-sink-file");
+    let written = replace_secret(&Path::new(".").join(sink), json_field_text(&token, "SecretID").as_bytes());
     written.map_err(|error| Failure::new(format!("Error writing token to file sink: {sink}: {}", io_error(&error))))
 }
 

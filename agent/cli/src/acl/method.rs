@@ -2,23 +2,25 @@
 
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_core::acl::record::members;
+use agent_core::acl::record::api_field_names;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Verbosity};
-use super::{DESCRIPTION, FORMAT, META, NO_MERGE, copy_flags_to_body, flag, load_flag_value, missing_flag_error};
+use super::show::{LabeledLines, RecordKind, Verbosity};
+use super::{
+    DESCRIPTION, FORMAT, META, NO_MERGE, copy_flags_to_body, flag_value_or_empty, load_flag_value, missing_flag_error,
+};
 use crate::client::{Call, Client};
-use crate::command::{BASE, Command, Failure, Invocation, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::options::RequestScope;
 
-const METHOD: Kind = Kind {
+const AUTH_METHOD_KIND: RecordKind = RecordKind {
     name: "auth method",
     short: "auth method",
     one: "/v1/acl/auth-method",
     all: "/v1/acl/auth-methods",
     id: "Name",
-    order: members(Collection::AuthMethod),
+    order: api_field_names(Collection::AuthMethod),
     lines: format_auth_method,
     complete: |_, _| {},
     has_space: false,
@@ -46,7 +48,7 @@ const KUBERNETES_JWT: FlagSpec = FlagSpec::value(
     "string",
     "Service account token with which the servers call the Kubernetes API. Pass the token itself or @FILE.",
 );
-const METHOD_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const METHOD_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -106,7 +108,7 @@ pub(super) const COMMANDS: &[Command] = &[
         synopsis: "List the auth methods",
         about: "Lists all auth methods, without their settings.",
         flags: &[FORMAT, META],
-        run: Some(|run| METHOD.list(run, Call::new("GET", METHOD.all))),
+        run: Some(|run| AUTH_METHOD_KIND.list(run, Call::new("GET", AUTH_METHOD_KIND.all))),
         ..METHOD_COMMAND
     },
     Command {
@@ -120,16 +122,16 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 fn format_auth_method(method: &Value, shown: Verbosity) -> String {
-    let mut lines = if shown.listed { Lines::new("   ", 14) } else { Lines::new("", 15) };
+    let mut lines = if shown.listed { LabeledLines::new("   ", 14) } else { LabeledLines::new("", 15) };
     match shown.listed {
-        true => lines.text = format!("{}:\n", text(method, "Name")),
-        false => lines.row("Name", &text(method, "Name")),
+        true => lines.text = format!("{}:\n", json_field_text(method, "Name")),
+        false => lines.row("Name", &json_field_text(method, "Name")),
     }
-    lines.row("Type", &text(method, "Type"));
-    lines.optional_row("DisplayName", &text(method, "DisplayName"));
-    lines.row("Description", &text(method, "Description"));
-    lines.optional_row("MaxTokenTTL", &text(method, "MaxTokenTTL"));
-    lines.optional_row("TokenLocality", &text(method, "TokenLocality"));
+    lines.row("Type", &json_field_text(method, "Type"));
+    lines.optional_row("DisplayName", &json_field_text(method, "DisplayName"));
+    lines.row("Description", &json_field_text(method, "Description"));
+    lines.optional_row("MaxTokenTTL", &json_field_text(method, "MaxTokenTTL"));
+    lines.optional_row("TokenLocality", &json_field_text(method, "TokenLocality"));
     if shown.meta {
         lines.meta(method);
     }
@@ -179,24 +181,24 @@ fn copy_kubernetes_flags_to_body(run: &Invocation, body: &mut Value) -> Result<(
 }
 
 fn create(run: &mut Invocation) -> Result<(), Failure> {
-    if let Some(name) = ["name", "type"].into_iter().find(|name| flag(run, name).is_empty()) {
+    if let Some(name) = ["name", "type"].into_iter().find(|name| flag_value_or_empty(run, name).is_empty()) {
         return Err(missing_flag_error(run, name));
     }
     let client = run.client()?;
     let mut body = json!({});
     copy_method_flags_to_body(run, &mut body)?;
-    METHOD.write(run, &client, "", &body)
+    AUTH_METHOD_KIND.write(run, &client, "", &body)
 }
 
 /// Reads the auth method that `-name` selects.
-fn find(run: &Invocation, client: &Client) -> Result<(String, Value), Failure> {
-    let name = flag(run, "name");
+fn read_selected_method(run: &Invocation, client: &Client) -> Result<(String, Value), Failure> {
+    let name = flag_value_or_empty(run, "name");
     if name.is_empty() {
         return Err(Failure::new("Must specify the -name parameter"));
     }
     let failed = |error| Failure::new(format!("Error reading auth method {name:?}: {error}"));
     let path = escape_path(name);
-    let answer = client.send(Call::new("GET", format!("{}/{path}", METHOD.one))).map_err(failed)?;
+    let answer = client.send(Call::new("GET", format!("{}/{path}", AUTH_METHOD_KIND.one))).map_err(failed)?;
     if answer.status == 404 {
         return Err(Failure::new(format!("Auth method not found with name {name:?}")));
     }
@@ -205,26 +207,26 @@ fn find(run: &Invocation, client: &Client) -> Result<(String, Value), Failure> {
 
 fn update(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
-    let (path, known) = find(run, &client)?;
+    let (path, known) = read_selected_method(run, &client)?;
     let mut body = match run.flags.bool("no-merge") {
         true => json!({"Type": known["Type"]}),
         false => known,
     };
     copy_method_flags_to_body(run, &mut body)?;
-    METHOD.write(run, &client, &path, &body)
+    AUTH_METHOD_KIND.write(run, &client, &path, &body)
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
-    let (_, method) = find(run, &client)?;
-    METHOD.print(run, &method)
+    let (_, method) = read_selected_method(run, &client)?;
+    AUTH_METHOD_KIND.print(run, &method)
 }
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
-    let name = flag(run, "name").to_owned();
+    let name = flag_value_or_empty(run, "name").to_owned();
     if name.is_empty() {
         return Err(Failure::new("Must specify the -name parameter"));
     }
     let client = run.client()?;
-    METHOD.delete(run, &client, &name)
+    AUTH_METHOD_KIND.delete(run, &client, &name)
 }

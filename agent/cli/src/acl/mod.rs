@@ -1,6 +1,6 @@
 //! `acl`, `login` and `logout`: manage tokens, policies, roles, auth methods and binding rules.
 //!
-//! A [`Kind`] describes how records of one type are named, looked up and printed. Each type has its own file. Flags,
+//! A [`RecordKind`] describes how records of one type are named, looked up and printed. Each type has its own file. Flags,
 //! output and exit codes match Consul's.
 
 mod binding_rule;
@@ -15,17 +15,17 @@ mod token;
 mod tools;
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::acl::record::{READ_ONLY_ID, built_in_policy_id};
+use agent_core::acl::record::{READ_ONLY_POLICY_ID, built_in_policy_id};
 use serde_json::{Map, Value, json};
 
 use super::client::{Call, Client};
-use super::command::{Command, Failure, GROUP, Invocation, list, text};
+use super::command::{Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text};
 use super::kv::load_argument_data;
-use show::Kind;
+use show::RecordKind;
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[&[Command]] = &[
-    GROUPS,
+    GROUP_COMMANDS,
     tools::COMMANDS,
     token::COMMANDS,
     policy::COMMANDS,
@@ -36,7 +36,7 @@ pub const COMMANDS: &[&[Command]] = &[
     login::COMMANDS,
 ];
 
-const GROUPS: &[Command] = &[
+const GROUP_COMMANDS: &[Command] = &[
     Command {
         name: "acl",
         synopsis: "Manage ACLs",
@@ -46,43 +46,43 @@ const GROUPS: &[Command] = &[
             "acl policy create -name=web -rules=@web.hcl",
             "acl token create -policy-name=web",
         ],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "acl token",
         synopsis: "Manage tokens",
         about: "Manages ACL tokens. A token grants the permissions of its policies, roles and identities.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "acl policy",
         synopsis: "Manage policies",
         about: "Manages ACL policies. A policy is a named set of rules.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "acl role",
         synopsis: "Manage roles",
         about: "Manages ACL roles. A role is a set of policies and identities that tokens can share.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "acl auth-method",
         synopsis: "Manage auth methods",
         about: "Manages auth methods, which exchange external credentials for ACL tokens.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "acl binding-rule",
         synopsis: "Manage binding rules",
         about: "Manages binding rules, which determine the permissions that a login receives.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "acl templated-policy",
         synopsis: "Show templated policies",
         about: "Shows templated policies: built-in rules for common use cases.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
 ];
 
@@ -112,7 +112,7 @@ const VAR: FlagSpec =
     FlagSpec::value("var", "value", "A variable for -templated-policy as NAME:VALUE, such as name:web.").repeated();
 
 /// Parses the `-var` flags.
-fn variables(run: &Invocation) -> Result<Value, Failure> {
+fn parse_var_flags(run: &Invocation) -> Result<Value, Failure> {
     let mut variables = Map::new();
     for given in run.flags.all("var") {
         let pair = given.split_once([':', '=']).filter(|(name, _)| name.eq_ignore_ascii_case("name"));
@@ -123,13 +123,13 @@ fn variables(run: &Invocation) -> Result<Value, Failure> {
 }
 
 /// The value of a flag; empty when it is not given.
-fn flag<'a>(run: &'a Invocation, name: &str) -> &'a str {
+fn flag_value_or_empty<'a>(run: &'a Invocation, name: &str) -> &'a str {
     run.flags.last(name).unwrap_or_default()
 }
 
 /// Returns a flag's value, reading it from a file for `@FILE` or from standard input for `-`.
 fn load_flag_value(run: &Invocation, name: &str) -> Result<String, Failure> {
-    load_argument_text(flag(run, name), &format!("-{name}"))
+    load_argument_text(flag_value_or_empty(run, name), &format!("-{name}"))
 }
 
 /// Returns an argument's value, resolving `@FILE` and `-`. `what` names the argument in errors.
@@ -147,12 +147,12 @@ fn missing_flag_error(run: &Invocation, name: &str) -> Failure {
 fn copy_flags_to_body(run: &Invocation, body: &mut Value, flags: &[(&str, &str)]) {
     for (name, member) in flags {
         if run.flags.is_set(name) {
-            body[*member] = flag(run, name).into();
+            body[*member] = flag_value_or_empty(run, name).into();
         }
     }
 }
 
-impl Kind {
+impl RecordKind {
     /// Resolves an ID prefix to the full ID.
     fn id(&self, client: &Client, prefix: &str) -> Result<String, String> {
         if prefix.len() == 36 {
@@ -163,8 +163,8 @@ impl Kind {
         }
         let all = client.json(Call::new("GET", self.all))?;
         // A prefix of zeros selects global-management, although it also matches the built-in read-only policy.
-        let is_candidate = |id: &String| id.starts_with(prefix) && (self.name != "policy" || id != READ_ONLY_ID);
-        let mut found = list(&all).iter().map(|one| text(one, self.id)).filter(is_candidate);
+        let is_candidate = |id: &String| id.starts_with(prefix) && (self.name != "policy" || id != READ_ONLY_POLICY_ID);
+        let mut found = json_array_items(&all).iter().map(|one| json_field_text(one, self.id)).filter(is_candidate);
         match (found.next(), found.next()) {
             (Some(id), None) => Ok(id),
             (Some(_), Some(_)) => Err(format!("Partial {} ID is not unique: use a longer prefix", self.name)),
@@ -174,12 +174,13 @@ impl Kind {
 
     /// Returns the ID of the record selected by `-id` or `-name`.
     fn selected_id(&self, run: &Invocation, client: &Client) -> Result<String, Failure> {
-        let found = match (flag(run, "id"), flag(run, "name")) {
+        let found = match (flag_value_or_empty(run, "id"), flag_value_or_empty(run, "name")) {
             ("", name) => {
                 let all = client.json(Call::new("GET", self.all));
                 all.and_then(|all| {
-                    let one = list(&all).iter().find(|one| text(one, "Name") == name);
-                    one.map(|one| text(one, "ID")).ok_or_else(|| format!("No such {} with name {name}", self.name))
+                    let one = json_array_items(&all).iter().find(|one| json_field_text(one, "Name") == name);
+                    one.map(|one| json_field_text(one, "ID"))
+                        .ok_or_else(|| format!("No such {} with name {name}", self.name))
                 })
             }
             (id, _) => self.id(client, id),
@@ -222,19 +223,23 @@ impl Kind {
 }
 
 /// Returns the policies, roles and identities named by flags, as request body fields. Omits empty fields.
-fn links(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failure> {
-    links_of_flags(run, client, "")
+fn link_fields_from_flags(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failure> {
+    link_fields_from_prefixed_flags(run, client, "")
 }
 
 /// Returns the policies, roles and identities named by the flags with the prefix `family`, such as `append-`. The
-/// result has the format of [`links`].
-fn links_of_flags(run: &Invocation, client: &Client, family: &str) -> Result<Map<String, Value>, Failure> {
+/// result has the format of [`link_fields_from_flags`].
+fn link_fields_from_prefixed_flags(
+    run: &Invocation,
+    client: &Client,
+    family: &str,
+) -> Result<Map<String, Value>, Failure> {
     let mut found = Map::new();
     let mut add = |member: &str, link: Value| match found.entry(member).or_insert_with(|| json!([])) {
         Value::Array(links) if !links.contains(&link) => links.push(link),
         _ => {}
     };
-    for (kind, member) in [(&policy::POLICY, "Policies"), (&role::ROLE, "Roles")] {
+    for (kind, member) in [(&policy::POLICY_KIND, "Policies"), (&role::ROLE_KIND, "Roles")] {
         for name in run.flags.all(&format!("{family}{}-name", kind.name)) {
             add(member, json!({"Name": name}));
         }
@@ -257,7 +262,7 @@ fn links_of_flags(run: &Invocation, client: &Client, family: &str) -> Result<Map
         );
     }
     if let Some(template) = run.flags.last(&format!("{family}templated-policy")) {
-        add("TemplatedPolicies", json!({"TemplateName": template, "TemplateVariables": variables(run)?}));
+        add("TemplatedPolicies", json!({"TemplateName": template, "TemplateVariables": parse_var_flags(run)?}));
     }
     for given in run.flags.all(&format!("{family}node-identity")) {
         let malformed = || Failure::new(format!("Malformed -node-identity argument: {given:?}"));
@@ -269,10 +274,11 @@ fn links_of_flags(run: &Invocation, client: &Client, family: &str) -> Result<Map
 
 /// Appends references to policies, roles or identities to the field `member` of a request body, skipping duplicates.
 fn add_links(body: &mut Value, member: &str, links: Option<&Value>) {
-    let mut all = list(&body[member]).to_vec();
-    for link in links.into_iter().flat_map(list) {
-        let is_known =
-            |known: &&Value| ["ID", "Name"].iter().any(|by| !text(link, by).is_empty() && known[by] == link[by]);
+    let mut all = json_array_items(&body[member]).to_vec();
+    for link in links.into_iter().flat_map(json_array_items) {
+        let is_known = |known: &&Value| {
+            ["ID", "Name"].iter().any(|by| !json_field_text(link, by).is_empty() && known[by] == link[by])
+        };
         if !all.iter().any(|known| known == link || is_known(&known)) {
             all.push(link.clone());
         }
@@ -281,4 +287,4 @@ fn add_links(body: &mut Value, member: &str, links: Option<&Value>) {
 }
 
 /// The fields of a token or role that refer to policies, roles and identities.
-const LINKS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];
+const LINK_FIELDS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];

@@ -1,23 +1,26 @@
 //! `acl policy`: manages named sets of ACL rules.
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::acl::record::members;
+use agent_core::acl::record::api_field_names;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Verbosity, join_with_commas};
-use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag, load_flag_value, missing_flag_error};
+use super::show::{LabeledLines, RecordKind, Verbosity, join_with_commas};
+use super::{
+    DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag_value_or_empty, load_flag_value,
+    missing_flag_error,
+};
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, Invocation, list, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
+use crate::options::RequestScope;
 
-pub(super) const POLICY: Kind = Kind {
+pub(super) const POLICY_KIND: RecordKind = RecordKind {
     name: "policy",
     short: "policy",
     one: "/v1/acl/policy",
     all: "/v1/acl/policies",
     id: "ID",
-    order: members(Collection::AclPolicy),
+    order: api_field_names(Collection::AclPolicy),
     lines: format_policy,
     complete: |policy, _| {
         if policy["Datacenters"].is_null() {
@@ -37,7 +40,7 @@ const DATACENTER: FlagSpec = FlagSpec::value(
 )
 .repeated();
 
-const POLICY_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const POLICY_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -85,7 +88,7 @@ pub(super) const COMMANDS: &[Command] = &[
         synopsis: "List the policies",
         about: "Lists all policies, without their rules.",
         flags: &[FORMAT, META],
-        run: Some(|run| POLICY.list(run, Call::new("GET", POLICY.all))),
+        run: Some(|run| POLICY_KIND.list(run, Call::new("GET", POLICY_KIND.all))),
         ..POLICY_COMMAND
     },
     Command {
@@ -99,21 +102,21 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 fn format_policy(policy: &Value, shown: Verbosity) -> String {
-    let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
+    let mut lines = LabeledLines::new(if shown.listed { "   " } else { "" }, 14);
     if shown.listed {
-        lines.text = format!("{}:\n", text(policy, "Name"));
+        lines.text = format!("{}:\n", json_field_text(policy, "Name"));
     }
-    lines.row("ID", &text(policy, "ID"));
+    lines.row("ID", &json_field_text(policy, "ID"));
     if !shown.listed {
-        lines.row("Name", &text(policy, "Name"));
+        lines.row("Name", &json_field_text(policy, "Name"));
     }
-    lines.row("Description", &text(policy, "Description"));
-    lines.row("Datacenters", &join_with_commas(list(&policy["Datacenters"])));
+    lines.row("Description", &json_field_text(policy, "Description"));
+    lines.row("Datacenters", &join_with_commas(json_array_items(&policy["Datacenters"])));
     if shown.meta {
         lines.meta(policy);
     }
     if !shown.listed {
-        lines.text.push_str(&format!("Rules:\n{}\n", text(policy, "Rules")));
+        lines.text.push_str(&format!("Rules:\n{}\n", json_field_text(policy, "Rules")));
     }
     lines.text
 }
@@ -131,7 +134,7 @@ fn copy_policy_flags_to_body(run: &Invocation, body: &mut Value) -> Result<(), F
 }
 
 fn create(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "name").is_empty() {
+    if flag_value_or_empty(run, "name").is_empty() {
         return Err(Failure::new(format!("Missing require '-name' flag\n{}", run.help)));
     }
     let client = run.client()?;
@@ -150,24 +153,24 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         let rules = rules.map_err(|error| Failure::new(format!("Error reading the rules of the token: {error}")))?;
         body["Rules"] = String::from_utf8_lossy(&rules.body).into();
     }
-    POLICY.write(run, &client, "", &body)
+    POLICY_KIND.write(run, &client, "", &body)
 }
 
 fn update(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let id = POLICY.selected_id(run, &client)?;
+    let id = POLICY_KIND.selected_id(run, &client)?;
     let mut body = match run.flags.bool("no-merge") {
-        true if flag(run, "name").is_empty() => return Err(missing_flag_error(run, "name")),
+        true if flag_value_or_empty(run, "name").is_empty() => return Err(missing_flag_error(run, "name")),
         true => json!({}),
-        false => POLICY.read(&client, &id)?,
+        false => POLICY_KIND.read(&client, &id)?,
     };
     copy_policy_flags_to_body(run, &mut body)?;
-    POLICY.write(run, &client, &id, &body)
+    POLICY_KIND.write(run, &client, &id, &body)
 }
 
 fn require_id_or_name(run: &Invocation) -> Result<(), Failure> {
-    match (flag(run, "id"), flag(run, "name")) {
+    match (flag_value_or_empty(run, "id"), flag_value_or_empty(run, "name")) {
         ("", "") => Err(Failure::new("Must specify either the -id or -name parameters")),
         _ => Ok(()),
     }
@@ -176,14 +179,14 @@ fn require_id_or_name(run: &Invocation) -> Result<(), Failure> {
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let id = POLICY.selected_id(run, &client)?;
-    let policy = POLICY.read(&client, &id)?;
-    POLICY.print(run, &policy)
+    let id = POLICY_KIND.selected_id(run, &client)?;
+    let policy = POLICY_KIND.read(&client, &id)?;
+    POLICY_KIND.print(run, &policy)
 }
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let id = POLICY.selected_id(run, &client)?;
-    POLICY.delete(run, &client, &id)
+    let id = POLICY_KIND.selected_id(run, &client)?;
+    POLICY_KIND.delete(run, &client, &id)
 }

@@ -1,33 +1,33 @@
 //! `acl role`: manages sets of policies and identities that tokens share.
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::acl::record::members;
+use agent_core::acl::record::api_field_names;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Verbosity};
+use super::show::{LabeledLines, RecordKind, Verbosity};
 use super::{
-    DESCRIPTION, FORMAT, ID, LINKS, META, NO_MERGE, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
-    TEMPLATED_POLICY, VAR, add_links, copy_flags_to_body, flag, links,
+    DESCRIPTION, FORMAT, ID, LINK_FIELDS, META, NO_MERGE, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
+    TEMPLATED_POLICY, VAR, add_links, copy_flags_to_body, flag_value_or_empty, link_fields_from_flags,
 };
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, Invocation, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::options::RequestScope;
 
-pub(super) const ROLE: Kind = Kind {
+pub(super) const ROLE_KIND: RecordKind = RecordKind {
     name: "role",
     short: "role",
     one: "/v1/acl/role",
     all: "/v1/acl/roles",
     id: "ID",
-    order: members(Collection::AclRole),
+    order: api_field_names(Collection::AclRole),
     lines: format_role,
     complete: |_, _| {},
     has_space: true,
 };
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the role.");
-const ROLE_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const ROLE_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -84,7 +84,7 @@ pub(super) const COMMANDS: &[Command] = &[
         synopsis: "List the roles",
         about: "Lists all roles.",
         flags: &[FORMAT, META],
-        run: Some(|run| ROLE.list(run, Call::new("GET", ROLE.all))),
+        run: Some(|run| ROLE_KIND.list(run, Call::new("GET", ROLE_KIND.all))),
         ..ROLE_COMMAND
     },
     Command {
@@ -98,15 +98,15 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 fn format_role(role: &Value, shown: Verbosity) -> String {
-    let mut lines = Lines::new(if shown.listed { "   " } else { "" }, 14);
+    let mut lines = LabeledLines::new(if shown.listed { "   " } else { "" }, 14);
     if shown.listed {
-        lines.text = format!("{}:\n", text(role, "Name"));
+        lines.text = format!("{}:\n", json_field_text(role, "Name"));
     }
-    lines.row("ID", &text(role, "ID"));
+    lines.row("ID", &json_field_text(role, "ID"));
     if !shown.listed {
-        lines.row("Name", &text(role, "Name"));
+        lines.row("Name", &json_field_text(role, "Name"));
     }
-    lines.row("Description", &text(role, "Description"));
+    lines.row("Description", &json_field_text(role, "Description"));
     if shown.meta {
         lines.meta(role);
     }
@@ -115,11 +115,11 @@ fn format_role(role: &Value, shown: Verbosity) -> String {
 }
 
 fn create(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "name").is_empty() {
+    if flag_value_or_empty(run, "name").is_empty() {
         return Err(Failure::new(format!("Missing require '-name' flag\n{}", run.help)));
     }
     let client = run.client()?;
-    let links = links(run, &client)?;
+    let links = link_fields_from_flags(run, &client)?;
     if links.is_empty() {
         return Err(Failure::new(
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",
@@ -127,30 +127,30 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
     }
     let mut body = Value::Object(links);
     copy_flags_to_body(run, &mut body, &[("name", "Name"), ("description", "Description")]);
-    ROLE.write(run, &client, "", &body)
+    ROLE_KIND.write(run, &client, "", &body)
 }
 
 fn update(run: &mut Invocation) -> Result<(), Failure> {
-    if flag(run, "id").is_empty() {
+    if flag_value_or_empty(run, "id").is_empty() {
         return Err(Failure::new("Cannot update a role without specifying the -id parameter"));
     }
     let client = run.client()?;
-    let id = ROLE.selected_id(run, &client)?;
-    let links = links(run, &client)?;
-    let known = ROLE.read(&client, &id)?;
+    let id = ROLE_KIND.selected_id(run, &client)?;
+    let links = link_fields_from_flags(run, &client)?;
+    let known = ROLE_KIND.read(&client, &id)?;
     let mut body = match run.flags.bool("no-merge") {
         true => json!({"Name": known["Name"]}),
         false => known,
     };
     copy_flags_to_body(run, &mut body, &[("name", "Name"), ("description", "Description")]);
-    for member in LINKS.into_iter().filter(|member| *member != "Roles") {
+    for member in LINK_FIELDS.into_iter().filter(|member| *member != "Roles") {
         add_links(&mut body, member, links.get(member));
     }
-    ROLE.write(run, &client, &id, &body)
+    ROLE_KIND.write(run, &client, &id, &body)
 }
 
 fn require_id_or_name(run: &Invocation) -> Result<(), Failure> {
-    match (flag(run, "id"), flag(run, "name")) {
+    match (flag_value_or_empty(run, "id"), flag_value_or_empty(run, "name")) {
         ("", "") => Err(Failure::new("Must specify the -id or -name parameters")),
         _ => Ok(()),
     }
@@ -159,14 +159,14 @@ fn require_id_or_name(run: &Invocation) -> Result<(), Failure> {
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let (path, by, given) = match flag(run, "id") {
+    let (path, by, given) = match flag_value_or_empty(run, "id") {
         "" => {
-            let name = flag(run, "name").to_owned();
-            (format!("{}/name/{}", ROLE.one, agent_compat::go::escape_path(&name)), "name", name)
+            let name = flag_value_or_empty(run, "name").to_owned();
+            (format!("{}/name/{}", ROLE_KIND.one, agent_compat::go::escape_path(&name)), "name", name)
         }
         _ => {
-            let id = ROLE.selected_id(run, &client)?;
-            (format!("{}/{id}", ROLE.one), "ID", id)
+            let id = ROLE_KIND.selected_id(run, &client)?;
+            (format!("{}/{id}", ROLE_KIND.one), "ID", id)
         }
     };
     let failed = |error| Failure::new(format!("Error reading role {given:?}: {error}"));
@@ -175,12 +175,12 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("Role not found with {by} {given:?}")));
     }
     let role = answer.json::<Value>().map_err(String::from).map_err(failed)?;
-    ROLE.print(run, &role)
+    ROLE_KIND.print(run, &role)
 }
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
     require_id_or_name(run)?;
     let client = run.client()?;
-    let id = ROLE.selected_id(run, &client)?;
-    ROLE.delete(run, &client, &id)
+    let id = ROLE_KIND.selected_id(run, &client)?;
+    ROLE_KIND.delete(run, &client, &id)
 }

@@ -5,12 +5,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::flag;
-use crate::command::{Failure, Invocation, list, text};
+use super::flag_value_or_empty;
+use crate::command::{Failure, Invocation, json_array_items, json_field_text};
 use crate::ordered::OrderedJson;
 
 /// A type of ACL record.
-pub(super) struct Kind {
+pub(super) struct RecordKind {
     /// The name used in messages.
     pub name: &'static str,
     /// The name used in the error for an unknown ID.
@@ -42,14 +42,14 @@ pub(super) struct Verbosity {
 
 /// Whether to print JSON.
 pub(super) fn is_json_format(run: &Invocation) -> Result<bool, Failure> {
-    match flag(run, "format") {
+    match flag_value_or_empty(run, "format") {
         "" | "pretty" => Ok(false),
         "json" => Ok(true),
         other => Err(Failure::new(format!("Unknown format: {other}"))),
     }
 }
 
-impl Kind {
+impl RecordKind {
     /// Prints a record.
     pub fn print(&self, run: &mut Invocation, record: &Value) -> Result<(), Failure> {
         if is_json_format(run)? {
@@ -68,7 +68,7 @@ impl Kind {
 
     /// Prints a list.
     pub fn print_all(&self, run: &mut Invocation, records: &Value) -> Result<(), Failure> {
-        let mut records = list(records).to_vec();
+        let mut records = json_array_items(records).to_vec();
         records.iter_mut().for_each(|record| (self.complete)(record, true));
         if is_json_format(run)? {
             run.bytes(&json::encode(&OrderedJson(&records.into(), self.order), true));
@@ -84,7 +84,7 @@ impl Kind {
 }
 
 /// A builder for labeled output lines.
-pub(super) struct Lines {
+pub(super) struct LabeledLines {
     /// The output so far.
     pub text: String,
     /// The prefix of each line.
@@ -93,9 +93,9 @@ pub(super) struct Lines {
     pub width: usize,
 }
 
-impl Lines {
-    pub fn new(indent: &'static str, width: usize) -> Lines {
-        Lines { text: String::new(), indent, width }
+impl LabeledLines {
+    pub fn new(indent: &'static str, width: usize) -> LabeledLines {
+        LabeledLines { text: String::new(), indent, width }
     }
 
     /// Appends a labeled line.
@@ -113,27 +113,32 @@ impl Lines {
 
     /// Appends the hash and indexes.
     pub fn meta(&mut self, record: &Value) {
-        let hash = STANDARD.decode(text(record, "Hash")).unwrap_or_default();
+        let hash = STANDARD.decode(json_field_text(record, "Hash")).unwrap_or_default();
         self.optional_row("Hash", &hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
-        self.row("Create Index", &text(record, "CreateIndex"));
-        self.row("Modify Index", &text(record, "ModifyIndex"));
+        self.row("Create Index", &json_field_text(record, "CreateIndex"));
+        self.row("Modify Index", &json_field_text(record, "ModifyIndex"));
     }
 
     /// Appends the policies, roles and identities.
     pub fn links(&mut self, record: &Value) {
-        let link = |link: &Value| format!("{} - {}", text(link, "ID"), text(link, "Name"));
+        let link = |link: &Value| format!("{} - {}", json_field_text(link, "ID"), json_field_text(link, "Name"));
         let service = |identity: &Value| {
             let datacenters = match &identity["Datacenters"] {
                 Value::Array(named) => join_with_commas(named),
                 _ => "all".to_owned(),
             };
-            format!("{} (Datacenters: {datacenters})", text(identity, "ServiceName"))
+            format!("{} (Datacenters: {datacenters})", json_field_text(identity, "ServiceName"))
         };
-        let node =
-            |identity: &Value| format!("{} (Datacenter: {})", text(identity, "NodeName"), text(identity, "Datacenter"));
+        let node = |identity: &Value| {
+            format!(
+                "{} (Datacenter: {})",
+                json_field_text(identity, "NodeName"),
+                json_field_text(identity, "Datacenter")
+            )
+        };
         let templated = |policy: &Value| match policy["TemplateVariables"]["Name"].as_str() {
-            Some(name) => format!("{} (Name: {name})", text(policy, "TemplateName")),
-            None => text(policy, "TemplateName"),
+            Some(name) => format!("{} (Name: {name})", json_field_text(policy, "TemplateName")),
+            None => json_field_text(policy, "TemplateName"),
         };
         let kinds: [(&str, &str, &dyn Fn(&Value) -> String); 5] = [
             ("Policies", "Policies", &link),
@@ -143,7 +148,7 @@ impl Lines {
             ("TemplatedPolicies", "Templated Policies", &templated),
         ];
         for (member, label, shown) in kinds {
-            let links = list(&record[member]);
+            let links = json_array_items(&record[member]);
             if !links.is_empty() {
                 self.text.push_str(&format!("{}{label}:\n", self.indent));
             }

@@ -6,13 +6,13 @@ use agent_http::message::json::encode;
 use serde_json::{Value, json};
 
 use super::show::is_json_format;
-use super::{FORMAT, VAR, flag, load_argument_text, missing_flag_error, variables};
+use super::{FORMAT, VAR, flag_value_or_empty, load_argument_text, missing_flag_error, parse_var_flags};
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, Invocation, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::options::RequestScope;
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the templated policy.");
-const TEMPLATED_POLICY_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const TEMPLATED_POLICY_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -66,26 +66,28 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn required_name(run: &Invocation) -> Result<String, Failure> {
-    Some(flag(run, "name").to_owned()).filter(|name| !name.is_empty()).ok_or_else(|| missing_flag_error(run, "name"))
+    Some(flag_value_or_empty(run, "name").to_owned())
+        .filter(|name| !name.is_empty())
+        .ok_or_else(|| missing_flag_error(run, "name"))
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let name = required_name(run)?;
-    show(run, &name, Call::get(format!("/v1/acl/templated-policy/name/{name}")), "Template")
+    print_templated_policy(run, &name, Call::get(format!("/v1/acl/templated-policy/name/{name}")), "Template")
 }
 
 fn preview(run: &mut Invocation) -> Result<(), Failure> {
-    let (name, variables) = match flag(run, "file") {
-        "" => (required_name(run)?, variables(run)?),
+    let (name, variables) = match flag_value_or_empty(run, "file") {
+        "" => (required_name(run)?, parse_var_flags(run)?),
         _ if run.flags.is_set("name") => return Err(Failure::new("Specify either -file or -name, not both")),
-        file => from_file(file)?,
+        file => read_templated_policy_file(file)?,
     };
     let call = Call::new("POST", format!("/v1/acl/templated-policy/preview/{name}")).json(&variables);
-    show(run, &name, call, "Rules")
+    print_templated_policy(run, &name, call, "Rules")
 }
 
 /// The name and the variables of the only `TemplatedPolicy` block in a file.
-fn from_file(file: &str) -> Result<(String, Value), Failure> {
+fn read_templated_policy_file(file: &str) -> Result<(String, Value), Failure> {
     let document = hcl::parse(&load_argument_text(&format!("@{file}"), "-file")?);
     let document = document.map_err(|error| Failure::new(format!("could not parse {file}: {error}")))?;
     let block = only_field(&document).filter(|(key, _)| key.eq_ignore_ascii_case("TemplatedPolicy"));
@@ -105,13 +107,13 @@ fn only_field(value: &Value) -> Option<(&String, &Value)> {
 }
 
 /// Prints the templated policy that `call` returns. `rules` names the response field that contains the policy's rules.
-fn show(run: &mut Invocation, name: &str, call: Call, rules: &str) -> Result<(), Failure> {
+fn print_templated_policy(run: &mut Invocation, name: &str, call: Call, rules: &str) -> Result<(), Failure> {
     let policy: Value = run.client()?.json(call).map_err(templated_policy_error)?;
     if is_json_format(run)? {
         run.bytes(&encode(&policy, true));
         return Ok(());
     }
-    run.line(&format!("Name:        {name}\nDescription: {}", text(&policy, "Description")));
-    run.line(&format!("Rules:\n{}", text(&policy, rules)));
+    run.line(&format!("Name:        {name}\nDescription: {}", json_field_text(&policy, "Description")));
+    run.line(&format!("Rules:\n{}", json_field_text(&policy, rules)));
     Ok(())
 }

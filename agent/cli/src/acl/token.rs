@@ -1,26 +1,27 @@
 //! `acl token`: manages ACL tokens.
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::acl::record::{ANONYMOUS_ID, members};
+use agent_core::acl::record::{ANONYMOUS_ID, api_field_names};
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{Kind, Lines, Verbosity};
+use super::show::{LabeledLines, RecordKind, Verbosity};
 use super::{
-    DESCRIPTION, FORMAT, ID, LINKS, META, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY, TEMPLATED_POLICY,
-    VAR, add_links, copy_flags_to_body, expanded_token, flag, links, links_of_flags,
+    DESCRIPTION, FORMAT, ID, LINK_FIELDS, META, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
+    TEMPLATED_POLICY, VAR, add_links, copy_flags_to_body, expanded_token, flag_value_or_empty, link_fields_from_flags,
+    link_fields_from_prefixed_flags,
 };
 use crate::client::{Call, Client};
-use crate::command::{BASE, Command, Failure, Invocation, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::options::RequestScope;
 
-pub(super) const TOKEN: Kind = Kind {
+pub(super) const TOKEN_KIND: RecordKind = RecordKind {
     name: "token",
     short: "token",
     one: "/v1/acl/token",
     all: "/v1/acl/tokens",
     id: "AccessorID",
-    order: members(Collection::AclToken),
+    order: api_field_names(Collection::AclToken),
     lines: format_token,
     complete: |token, listed| {
         if listed && token["Legacy"].is_null() {
@@ -34,7 +35,7 @@ const ROLE_ID: FlagSpec = FlagSpec::value("role-id", "value", "The ID of a role,
 const ROLE_NAME: FlagSpec = FlagSpec::value("role-name", "value", "The name of a role.").repeated();
 const ACCESSOR_ID: FlagSpec =
     FlagSpec::value("accessor-id", "string", "The accessor ID of the token, or a unique prefix of it. Same as -id.");
-const TOKEN_COMMAND: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const TOKEN_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -134,7 +135,7 @@ pub(super) const COMMANDS: &[Command] = &[
         synopsis: "List the tokens",
         about: "Lists all tokens, without their secrets.",
         flags: &[FORMAT, META],
-        run: Some(|run| TOKEN.list(run, Call::new("GET", TOKEN.all))),
+        run: Some(|run| TOKEN_KIND.list(run, Call::new("GET", TOKEN_KIND.all))),
         ..TOKEN_COMMAND
     },
     Command {
@@ -149,7 +150,7 @@ pub(super) const COMMANDS: &[Command] = &[
 
 /// Formats an API timestamp as Go prints it.
 fn format_timestamp_field(record: &Value, member: &str) -> String {
-    let written = text(record, member);
+    let written = json_field_text(record, member);
     match written.strip_suffix('Z') {
         Some(time) => format!("{} +0000 UTC", time.replace('T', " ")),
         None => written,
@@ -157,24 +158,24 @@ fn format_timestamp_field(record: &Value, member: &str) -> String {
 }
 
 fn format_token(token: &Value, shown: Verbosity) -> String {
-    let mut lines = Lines::new("", 18);
-    lines.row("AccessorID", &text(token, "AccessorID"));
+    let mut lines = LabeledLines::new("", 18);
+    lines.row("AccessorID", &json_field_text(token, "AccessorID"));
     if !shown.listed {
-        lines.row("SecretID", &text(token, "SecretID"));
+        lines.row("SecretID", &json_field_text(token, "SecretID"));
     }
-    lines.row("Description", &text(token, "Description"));
-    lines.row("Local", &text(token, "Local"));
-    lines.optional_row("Auth Method", &text(token, "AuthMethod"));
+    lines.row("Description", &json_field_text(token, "Description"));
+    lines.row("Local", &json_field_text(token, "Local"));
+    lines.optional_row("Auth Method", &json_field_text(token, "AuthMethod"));
     lines.row("Create Time", &format_timestamp_field(token, "CreateTime"));
     lines.optional_row("Expiration Time", &format_timestamp_field(token, "ExpirationTime"));
     if shown.listed {
-        lines.row("Legacy", &text(token, "Legacy"));
+        lines.row("Legacy", &json_field_text(token, "Legacy"));
     }
     if shown.meta {
         lines.meta(token);
     }
     lines.links(token);
-    let rules = text(token, "Rules");
+    let rules = json_field_text(token, "Rules");
     if !rules.is_empty() {
         lines.text.push_str(&format!("Rules:\n{rules}\n"));
     }
@@ -188,27 +189,27 @@ fn format_token(token: &Value, shown: Verbosity) -> String {
 pub(super) fn accessor_of(client: &Client, secret: &str) -> Result<String, Failure> {
     let found = client.json(Call::new("GET", "/v1/acl/token/self").with("token", secret));
     let found = found.map_err(|error| Failure::new(format!("Error looking up the token by its secret ID: {error}")))?;
-    Ok(text(&found, "AccessorID"))
+    Ok(json_field_text(&found, "AccessorID"))
 }
 
 /// The value of `-accessor-id` or `-id`; empty if neither is set.
-fn given_id<'a>(run: &'a Invocation) -> &'a str {
-    Some(flag(run, "accessor-id")).filter(|id| !id.is_empty()).unwrap_or(flag(run, "id"))
+fn accessor_id_flag<'a>(run: &'a Invocation) -> &'a str {
+    Some(flag_value_or_empty(run, "accessor-id")).filter(|id| !id.is_empty()).unwrap_or(flag_value_or_empty(run, "id"))
 }
 
 /// The full accessor ID that the flags select. `anonymous` selects the anonymous token.
 fn selected_accessor_id(run: &Invocation, client: &Client) -> Result<String, Failure> {
-    match given_id(run) {
+    match accessor_id_flag(run) {
         "anonymous" => Ok(ANONYMOUS_ID.to_owned()),
         prefix => {
-            TOKEN.id(client, prefix).map_err(|error| Failure::new(format!("Error determining token ID: {error}")))
+            TOKEN_KIND.id(client, prefix).map_err(|error| Failure::new(format!("Error determining token ID: {error}")))
         }
     }
 }
 
 fn create(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
-    let links = links(run, &client)?;
+    let links = link_fields_from_flags(run, &client)?;
     if links.is_empty() {
         return Err(Failure::new(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, or -node-identity at least once",
@@ -223,18 +224,18 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         ("expires-ttl", "ExpirationTTL"),
     ];
     copy_flags_to_body(run, &mut body, &flags);
-    TOKEN.write(run, &client, "", &body)
+    TOKEN_KIND.write(run, &client, "", &body)
 }
 
 fn update(run: &mut Invocation) -> Result<(), Failure> {
-    if given_id(run).is_empty() {
+    if accessor_id_flag(run).is_empty() {
         return Err(Failure::new("Cannot update a token without specifying the -id parameter"));
     }
     let client = run.client()?;
     let id = selected_accessor_id(run, &client)?;
-    let links = links(run, &client)?;
-    let known = TOKEN.read(&client, &id)?;
-    if !text(&known, "Rules").is_empty() && !run.flags.bool("upgrade-legacy") {
+    let links = link_fields_from_flags(run, &client)?;
+    let known = TOKEN_KIND.read(&client, &id)?;
+    if !json_field_text(&known, "Rules").is_empty() && !run.flags.bool("upgrade-legacy") {
         return Err(Failure::new("This token has legacy ACL rules: use -upgrade-legacy to replace them with policies"));
     }
     let mut body = json!({});
@@ -251,11 +252,11 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         "merge-node-identities",
         "merge-templated-policies",
     ];
-    let appended = links_of_flags(run, &client, "append-")?;
+    let appended = link_fields_from_prefixed_flags(run, &client, "append-")?;
     // Consul versions that have `-accessor-id` and the `-append-*` flags keep the token's policies, roles and
     // identities that no flag mentions. Earlier versions remove them from the token.
     let keeps_unspecified = run.flags.is_set("accessor-id") || !appended.is_empty();
-    for (member, merge) in LINKS.into_iter().zip(merges) {
+    for (member, merge) in LINK_FIELDS.into_iter().zip(merges) {
         if links.contains_key(member) && appended.contains_key(member) {
             return Err(Failure::new(format!(
                 "Cannot both replace and append to the token's {member}: use one kind of flag"
@@ -266,41 +267,41 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         }
         add_links(&mut body, member, links.get(member).or(appended.get(member)));
     }
-    TOKEN.write(run, &client, &id, &body)
+    TOKEN_KIND.write(run, &client, &id, &body)
 }
 
 fn clone(run: &mut Invocation) -> Result<(), Failure> {
-    if given_id(run).is_empty() {
+    if accessor_id_flag(run).is_empty() {
         return Err(Failure::new("Cannot update a token without specifying the -id parameter"));
     }
     let client = run.client()?;
     let id = selected_accessor_id(run, &client)?;
     let mut body = json!({});
     copy_flags_to_body(run, &mut body, &[("description", "Description")]);
-    let call = Call::new("PUT", format!("{}/{id}/clone", TOKEN.one)).body(body.to_string().into_bytes());
+    let call = Call::new("PUT", format!("{}/{id}/clone", TOKEN_KIND.one)).body(body.to_string().into_bytes());
     let cloned = client.json(call).map_err(|error| Failure::new(format!("Error cloning token: {error}")))?;
-    TOKEN.print(run, &cloned)
+    TOKEN_KIND.print(run, &cloned)
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let is_own = run.flags.bool("self");
-    if !is_own && given_id(run).is_empty() {
+    if !is_own && accessor_id_flag(run).is_empty() {
         return Err(Failure::new("Must specify the -id parameter"));
     }
     let client = run.client()?;
     let id = if is_own { "self".to_owned() } else { selected_accessor_id(run, &client)? };
-    let token = TOKEN.read(&client, &id)?;
+    let token = TOKEN_KIND.read(&client, &id)?;
     if run.flags.bool("expanded") {
-        return expanded_token::print(run, &client, &text(&token, "AccessorID"));
+        return expanded_token::print(run, &client, &json_field_text(&token, "AccessorID"));
     }
-    TOKEN.print(run, &token)
+    TOKEN_KIND.print(run, &token)
 }
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
-    if given_id(run).is_empty() {
+    if accessor_id_flag(run).is_empty() {
         return Err(Failure::new("Must specify the -id parameter"));
     }
     let client = run.client()?;
     let id = selected_accessor_id(run, &client)?;
-    TOKEN.delete(run, &client, &id)
+    TOKEN_KIND.delete(run, &client, &id)
 }

@@ -3,11 +3,11 @@
 use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
-use super::token::{TOKEN, accessor_of};
+use super::token::{TOKEN_KIND, accessor_of};
 use super::{FORMAT, load_argument_text};
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, Invocation, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::options::RequestScope;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -19,10 +19,10 @@ pub(super) const COMMANDS: &[Command] = &[
             acl-bootstrap-reset in the leader's data directory, then run the command again.\n\n\
             To choose the secret, a UUID, pass a FILE that contains it, or - for standard input.",
         arguments: "[options] [FILE]",
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[FORMAT],
         run: Some(bootstrap),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "acl set-agent-token",
@@ -39,7 +39,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arguments: "[options] TYPE TOKEN",
         examples: &["acl set-agent-token default c4d0f8df-3aba-4ab6-a7a0-35b760dc29a1"],
         run: Some(set_agent_token),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "acl translate-rules",
@@ -48,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
             inline, as @FILE, or as - for standard input.",
         arguments: "[options] TRANSLATE",
         examples: &["acl translate-rules @rules.hcl"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[
             FlagSpec::bool(
                 "token-accessor",
@@ -60,7 +60,7 @@ pub(super) const COMMANDS: &[Command] = &[
             ),
         ],
         run: Some(translate_rules),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
@@ -75,11 +75,11 @@ fn bootstrap(run: &mut Invocation) -> Result<(), Failure> {
             }
             call = call.json(&json!({"BootstrapSecret": secret.trim()}));
         }
-        more => return Err(crate::command::too_many(1, more.len())),
+        more => return Err(crate::command::too_many_arguments_error(1, more.len())),
     }
     let made = run.client()?.json(call);
     let made = made.map_err(|error| Failure::new(format!("Failed ACL bootstrapping: {error}")))?;
-    TOKEN.print(run, &made)
+    TOKEN_KIND.print(run, &made)
 }
 
 fn set_agent_token(run: &mut Invocation) -> Result<(), Failure> {
@@ -115,10 +115,10 @@ fn translate_rules(run: &mut Invocation) -> Result<(), Failure> {
         let given = said.trim().to_owned();
         let id = match run.flags.bool("token-secret") {
             true => accessor_of(&client, &given)?,
-            false => TOKEN.id(&client, &given).map_err(Failure::new)?,
+            false => TOKEN_KIND.id(&client, &given).map_err(Failure::new)?,
         };
-        let token = TOKEN.read(&client, &id)?;
-        if text(&token, "Rules").is_empty() {
+        let token = TOKEN_KIND.read(&client, &id)?;
+        if json_field_text(&token, "Rules").is_empty() {
             return Err(Failure::new("Token is not a legacy token with rules"));
         }
         Call::new("GET", format!("/v1/acl/rules/translate/{id}"))

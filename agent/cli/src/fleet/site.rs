@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::acl::load_argument_text;
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, GROUP, Invocation};
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
 
 pub(crate) const FORMAT: FlagSpec =
     FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
@@ -23,7 +23,7 @@ const FINGERPRINT: FlagSpec = FlagSpec::value(
     the fingerprints.",
 );
 
-pub(crate) const COMMAND_WITH_NAME_ARGUMENT: Command = Command { arguments: "[options] name", ..BASE };
+pub(crate) const COMMAND_WITH_NAME_ARGUMENT: Command = Command { arguments: "[options] name", ..COMMAND_DEFAULTS };
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -33,7 +33,7 @@ pub const COMMANDS: &[Command] = &[
         about: "A site is a remote datacenter that connects to a central datacenter, the hub. By default,\n\
             a site has no permissions in the hub.\n\
             Add sites with `lictor invite -site`.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "site approve",
@@ -74,7 +74,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Sets a site's labels. Site policies select sites by label. An empty value deletes the label.",
         examples: &["site label shop-17 ring=2 trial="],
         run: Some(label),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "site convert",
@@ -90,7 +90,7 @@ pub const COMMANDS: &[Command] = &[
         name: "site policy",
         synopsis: "Manage what sites may access",
         about: "Site policies grant sites access to the hub or to other sites. They apply with or without ACLs.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "site policy write",
@@ -122,7 +122,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site policy list"],
         flags: &[FORMAT],
         run: Some(list_policies),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "site policy delete",
@@ -136,7 +136,7 @@ pub const COMMANDS: &[Command] = &[
 
 /// Sends a request and decodes its response. `action`, such as "approving the device", follows "Error" in the error
 /// message.
-pub(crate) fn request<T: DeserializeOwned>(run: &Invocation, action: &str, call: Call) -> Result<T, Failure> {
+pub(crate) fn request_json<T: DeserializeOwned>(run: &Invocation, action: &str, call: Call) -> Result<T, Failure> {
     let decoded =
         run.client()?.json(call).and_then(|body| serde_json::from_value(body).map_err(|error| error.to_string()));
     decoded.map_err(|error| Failure::new(format!("Error {action}: {error}")))
@@ -158,7 +158,7 @@ pub(crate) fn print<T: Serialize>(
 }
 
 /// Returns the command's only positional argument.
-pub(crate) fn argument(run: &Invocation, what: &str) -> Result<String, Failure> {
+pub(crate) fn only_positional_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [only] if !only.is_empty() => Ok(only.clone()),
         _ => Err(Failure::new(format!("Exactly one {what} must be specified.\n\n{}", run.help))),
@@ -166,7 +166,7 @@ pub(crate) fn argument(run: &Invocation, what: &str) -> Result<String, Failure> 
 }
 
 /// The `key=value` pairs of a repeated flag.
-pub(crate) fn labels_of(run: &Invocation, flag: &str) -> Result<Labels, Failure> {
+pub(crate) fn parse_label_flag(run: &Invocation, flag: &str) -> Result<Labels, Failure> {
     let mut labels = Labels::new();
     for (key, value) in run.flags.pairs(flag) {
         if labels.insert(key.to_owned(), value.to_owned()).is_some() {
@@ -176,11 +176,11 @@ pub(crate) fn labels_of(run: &Invocation, flag: &str) -> Result<Labels, Failure>
     Ok(labels)
 }
 
-pub(crate) fn show_labels(labels: &Labels) -> String {
+pub(crate) fn format_labels(labels: &Labels) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
-pub(crate) fn call(method: &'static str, prefix: &str, name: &str) -> Call {
+pub(crate) fn call_with_escaped_name(method: &'static str, prefix: &str, name: &str) -> Call {
     Call::new(method, format!("{prefix}/{}", escape_path(name)))
 }
 
@@ -189,24 +189,29 @@ pub(crate) fn with_flag(run: &Invocation, call: Call, flag: &'static str) -> Cal
 }
 
 fn admit(run: &mut Invocation, action: &str) -> Result<(), Failure> {
-    let name = argument(run, "site name")?;
-    let call = with_flag(run, call("PUT", &format!("/v1/sites/{action}"), &name), "fingerprint");
-    let site: SiteView = request(run, "approving the device", call)?;
+    let name = only_positional_argument(run, "site name")?;
+    let call = with_flag(run, call_with_escaped_name("PUT", &format!("/v1/sites/{action}"), &name), "fingerprint");
+    let site: SiteView = request_json(run, "approving the device", call)?;
     let fingerprint = site.device.map(|device| device.fingerprint).unwrap_or_default();
     run.line(&format!("Approved device {fingerprint} for site {name}"));
     Ok(())
 }
 
 fn remove(run: &mut Invocation) -> Result<(), Failure> {
-    let name = argument(run, "site name")?;
-    let site = request::<SiteView>(run, "reading the site", call("GET", "/v1/site", &name)).ok();
-    request::<bool>(run, "removing the site", with_flag(run, call("DELETE", "/v1/site", &name), "fingerprint"))?;
+    let name = only_positional_argument(run, "site name")?;
+    let site = request_json::<SiteView>(run, "reading the site", call_with_escaped_name("GET", "/v1/site", &name)).ok();
+    request_json::<bool>(
+        run,
+        "removing the site",
+        with_flag(run, call_with_escaped_name("DELETE", "/v1/site", &name), "fingerprint"),
+    )?;
     if run.flags.is_set("fingerprint") {
         run.line(&format!("Rejected the pending device for site {name}"));
         return Ok(());
     }
     run.line(&format!("Removed {name}"));
-    let invitations = request::<Vec<InvitationView>>(run, "listing invitations", Call::get("/v1/operator/invitations"));
+    let invitations =
+        request_json::<Vec<InvitationView>>(run, "listing invitations", Call::get("/v1/operator/invitations"));
     if let Some(id) = site.and_then(|site| site.device?.invitation)
         && invitations
             .is_ok_and(|all| all.iter().any(|invitation| invitation.id == id && invitation.used < invitation.uses))
@@ -224,15 +229,22 @@ fn label(run: &mut Invocation) -> Result<(), Failure> {
     let (name, changes) = run.args().split_first().filter(|(_, changes)| !changes.is_empty()).ok_or_else(usage)?;
     let changes: BTreeMap<_, _> =
         changes.iter().map(|pair| pair.split_once('=')).collect::<Option<_>>().ok_or_else(usage)?;
-    let site: SiteView =
-        request(run, "changing the labels", call("PUT", "/v1/sites/labels", name).json(&json!(changes)))?;
-    run.line(&format!("Labels of {}: {}", site.name, show_labels(&site.labels)));
+    let site: SiteView = request_json(
+        run,
+        "changing the labels",
+        call_with_escaped_name("PUT", "/v1/sites/labels", name).json(&json!(changes)),
+    )?;
+    run.line(&format!("Labels of {}: {}", site.name, format_labels(&site.labels)));
     Ok(())
 }
 
 fn convert(run: &mut Invocation) -> Result<(), Failure> {
-    let name = argument(run, "datacenter name")?;
-    request::<SiteView>(run, "converting the datacenter", call("PUT", "/v1/sites/convert", &name))?;
+    let name = only_positional_argument(run, "datacenter name")?;
+    request_json::<SiteView>(
+        run,
+        "converting the datacenter",
+        call_with_escaped_name("PUT", "/v1/sites/convert", &name),
+    )?;
     run.line(&format!("Converted {name} to a site"));
     run.eprint_line(&format!(
         "If ACLs are enabled, {name} may still have the secrets of some ACL tokens. Replace every token that was \
@@ -242,14 +254,18 @@ fn convert(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn write_policy(run: &mut Invocation) -> Result<(), Failure> {
-    let name = argument(run, "policy name")?;
+    let name = only_positional_argument(run, "policy name")?;
     let policy = SitePolicy {
-        from: labels_of(run, "from")?,
-        to: labels_of(run, "to")?,
+        from: parse_label_flag(run, "from")?,
+        to: parse_label_flag(run, "to")?,
         services: run.flags.all("service").to_vec(),
         rules: load_argument_text(run.flags.last("rules").unwrap_or_default(), "-rules")?,
     };
-    request::<bool>(run, "writing the site policy", call("PUT", "/v1/sites/policy", &name).json(&json!(policy)))?;
+    request_json::<bool>(
+        run,
+        "writing the site policy",
+        call_with_escaped_name("PUT", "/v1/sites/policy", &name).json(&json!(policy)),
+    )?;
     run.line(&format!("Wrote site policy {name}"));
     Ok(())
 }
@@ -257,9 +273,9 @@ fn write_policy(run: &mut Invocation) -> Result<(), Failure> {
 fn list_policies(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let policies: BTreeMap<String, SitePolicy> =
-        request(run, "listing site policies", Call::get("/v1/sites/policies"))?;
+        request_json(run, "listing site policies", Call::get("/v1/sites/policies"))?;
     let selector =
-        |labels: &Labels, empty: &str| if labels.is_empty() { empty.to_owned() } else { show_labels(labels) };
+        |labels: &Labels, empty: &str| if labels.is_empty() { empty.to_owned() } else { format_labels(labels) };
     let show = |(name, policy): (&String, &SitePolicy)| {
         let (from, to) = (selector(&policy.from, "all sites"), selector(&policy.to, "the hub"));
         let services = policy.services.iter().map(|service| format!("  service: {service}\n"));
@@ -274,8 +290,8 @@ fn list_policies(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn delete_policy(run: &mut Invocation) -> Result<(), Failure> {
-    let name = argument(run, "policy name")?;
-    request::<bool>(run, "deleting the site policy", call("DELETE", "/v1/sites/policy", &name))?;
+    let name = only_positional_argument(run, "policy name")?;
+    request_json::<bool>(run, "deleting the site policy", call_with_escaped_name("DELETE", "/v1/sites/policy", &name))?;
     run.line(&format!("Deleted site policy {name}"));
     Ok(())
 }

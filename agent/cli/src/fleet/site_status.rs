@@ -5,12 +5,13 @@ use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, Invocation};
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use crate::fleet::site::{
-    COMMAND_WITH_NAME_ARGUMENT, FORMAT, argument, call, labels_of, print, request, show_labels, with_flag,
+    COMMAND_WITH_NAME_ARGUMENT, FORMAT, call_with_escaped_name, format_labels, only_positional_argument,
+    parse_label_flag, print, request_json, with_flag,
 };
 use crate::monitor;
-use crate::table::{columns, pairs};
+use crate::table::{format_columns, format_pairs};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -36,7 +37,7 @@ pub const COMMANDS: &[Command] = &[
             FORMAT,
         ],
         run: Some(list),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "site read",
@@ -56,14 +57,14 @@ pub const COMMANDS: &[Command] = &[
         examples: &["site summary"],
         flags: &[FORMAT],
         run: Some(summary),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "site metrics",
         synopsis: "Print the metrics of a site's leader",
         about: "Prints the metrics of a site's leader in the Prometheus text format. The site must be online.",
         examples: &["site metrics shop-17"],
-        run: Some(|run| pass_through(run, "metrics", ("format", "prometheus"))),
+        run: Some(|run| print_site_response(run, "metrics", ("format", "prometheus"))),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -80,7 +81,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Print the plugin status of a site's leader",
         about: "Prints the status of the plugins on a site's leader as JSON. The site must be online.",
         examples: &["site plugins shop-17"],
-        run: Some(|run| pass_through(run, "plugins", ("pretty", ""))),
+        run: Some(|run| print_site_response(run, "plugins", ("pretty", ""))),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -88,7 +89,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Print the template status of a site's leader",
         about: "Prints the status of the templates on a site's leader as JSON. The site must be online.",
         examples: &["site templates shop-17"],
-        run: Some(|run| pass_through(run, "templates", ("pretty", ""))),
+        run: Some(|run| print_site_response(run, "templates", ("pretty", ""))),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
 ];
@@ -102,24 +103,26 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
     for flag in ["failing", "behind"].into_iter().filter(|flag| run.flags.bool(flag)) {
         call = call.with(flag, "true");
     }
-    for (key, value) in labels_of(run, "label")? {
+    for (key, value) in parse_label_flag(run, "label")? {
         call = call.with("label", format!("{key}={value}"));
     }
-    let sites: Vec<SiteView> = request(run, "listing sites", call)?;
+    let sites: Vec<SiteView> = request_json(run, "listing sites", call)?;
     let header = ["Site", "Status", "Since", "Health", "Revision", "Reported", "Address", "Version", "Labels", "Notes"];
     let header = header.map(String::from).to_vec();
-    print(run, &sites, |sites| columns(&[header].into_iter().chain(sites.iter().map(row)).collect::<Vec<_>>()))
+    print(run, &sites, |sites| {
+        format_columns(&[header].into_iter().chain(sites.iter().map(site_table_row)).collect::<Vec<_>>())
+    })
 }
 
 /// The age of a report in its largest unit, such as `5m ago`.
-fn age(report: &ReportView) -> String {
+fn format_report_age(report: &ReportView) -> String {
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
     let (size, unit) = units.into_iter().find(|(size, _)| report.age_seconds >= *size).unwrap_or((1, 's'));
     format!("{}{unit} ago", report.age_seconds / size)
 }
 
 /// Formats the applied revision, and also the desired revision if the two differ.
-fn revision(site: &SiteView) -> String {
+fn format_site_revision(site: &SiteView) -> String {
     let applied = site.report.as_ref().map(|report| report.applied_revision).filter(|applied| *applied > 0);
     let applied = applied.map_or_else(|| "none".to_owned(), |applied| applied.to_string());
     match site.desired_revision {
@@ -136,7 +139,7 @@ fn describe_problem(Problem { kind, node, service, name, .. }: &Problem) -> Stri
     }
 }
 
-fn row(site: &SiteView) -> Vec<String> {
+fn site_table_row(site: &SiteView) -> Vec<String> {
     let device = site.device.as_ref().or(site.pending.first());
     let others = site.pending.iter().filter(|pending| Some(*pending) != device);
     let mut notes: Vec<String> =
@@ -153,24 +156,28 @@ fn row(site: &SiteView) -> Vec<String> {
         site.status.name().to_owned(),
         site.since.clone().or(device.map(|device| device.since.clone())).unwrap_or_default(),
         site.health.name().to_owned(),
-        revision(site),
-        site.report.as_ref().map_or_else(|| "never".to_owned(), age),
+        format_site_revision(site),
+        site.report.as_ref().map_or_else(|| "never".to_owned(), format_report_age),
         device.map(|device| device.address.to_string()).unwrap_or_default(),
         device.map(|device| device.version.clone()).unwrap_or_default(),
-        show_labels(&site.labels),
+        format_labels(&site.labels),
         notes.join(", "),
     ]
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
-    let site: SiteView = request(run, "reading the site", call("GET", "/v1/site", &argument(run, "site name")?))?;
+    let site: SiteView = request_json(
+        run,
+        "reading the site",
+        call_with_escaped_name("GET", "/v1/site", &only_positional_argument(run, "site name")?),
+    )?;
     print(run, &site, |site| {
-        let sections = [details(site)].into_iter().chain(site.report.iter().flat_map(report_sections));
+        let sections = [format_site_details(site)].into_iter().chain(site.report.iter().flat_map(report_sections));
         sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
     })
 }
 
-fn details(site: &SiteView) -> String {
+fn format_site_details(site: &SiteView) -> String {
     let describe = |DeviceView { fingerprint, node, version, address, since, .. }: &DeviceView| {
         format!("{fingerprint} (node {node}, version {version}, at {address}, since {since})")
     };
@@ -180,16 +187,16 @@ fn details(site: &SiteView) -> String {
         ("Name", Some(site.name.clone())),
         ("Status", Some(site.status.name().to_owned())),
         ("Since", site.since.clone()),
-        ("Labels", Some(show_labels(&site.labels))),
+        ("Labels", Some(format_labels(&site.labels))),
         ("Device", site.device.as_ref().map(describe)),
         ("Invitation", site.device.as_ref().and_then(|device| device.invitation.clone())),
         ("Hub server", site.hub_server.clone()),
         ("Transport", site.transport.clone()),
         ("Clock skew", site.clock_skew_ms.map(|ms| format!("{:+.1}s", ms as f64 / 1000.0))),
         ("Duplicate at", site.duplicate.map(|address| address.to_string())),
-        ("Reported", report.map(|report| format!("{} ({})", report.received, age(report)))),
+        ("Reported", report.map(|report| format!("{} ({})", report.received, format_report_age(report)))),
         ("Health", site.device.as_ref().map(|_| site.health.name().to_owned())),
-        ("Revision", site.desired_revision.map(|_| format!("{}{starting}", revision(site)))),
+        ("Revision", site.desired_revision.map(|_| format!("{}{starting}", format_site_revision(site)))),
         (
             "Rejected",
             report
@@ -198,15 +205,15 @@ fn details(site: &SiteView) -> String {
         ),
     ];
     let rows = rows.into_iter().chain(site.pending.iter().map(|device| ("Pending device", Some(describe(device)))));
-    pairs(&rows.filter_map(|(key, value)| Some((format!("{key}:"), value?))).collect::<Vec<_>>())
+    format_pairs(&rows.filter_map(|(key, value)| Some((format!("{key}:"), value?))).collect::<Vec<_>>())
 }
 
 /// Formats a table, followed by the number of entries that are not listed. Returns `None` if there are no entries.
-fn table(header: &[&str], rows: Vec<Vec<String>>, total: usize) -> Option<String> {
+fn format_truncated_table(header: &[&str], rows: Vec<Vec<String>>, total: usize) -> Option<String> {
     let unlisted = total.saturating_sub(rows.len());
     let rows: Vec<_> = [header.iter().map(|cell| (*cell).to_owned()).collect()].into_iter().chain(rows).collect();
     let more = if unlisted > 0 { format!("\n({unlisted} more are not listed)") } else { String::new() };
-    (total > 0).then(|| format!("{}{more}", columns(&rows).trim_end()))
+    (total > 0).then(|| format!("{}{more}", format_columns(&rows).trim_end()))
 }
 
 fn report_sections(report: &ReportView) -> impl Iterator<Item = String> {
@@ -215,14 +222,14 @@ fn report_sections(report: &ReportView) -> impl Iterator<Item = String> {
         let counts = [service.passing, service.warning, service.critical].map(|count| count.to_string());
         [service.name.clone()].into_iter().chain(counts).collect()
     });
-    let problems = table(&["Problem", "Detail"], problems.collect(), report.problem_count as usize);
+    let problems = format_truncated_table(&["Problem", "Detail"], problems.collect(), report.problem_count as usize);
     let header = ["Service", "Passing", "Warning", "Critical"];
-    problems.into_iter().chain(table(&header, services.collect(), report.service_count as usize))
+    problems.into_iter().chain(format_truncated_table(&header, services.collect(), report.service_count as usize))
 }
 
 fn summary(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
-    let summary: FleetSummary = request(run, "summarizing the sites", Call::get("/v1/sites/summary"))?;
+    let summary: FleetSummary = request_json(run, "summarizing the sites", Call::get("/v1/sites/summary"))?;
     print(run, &summary, |summary| {
         let FleetSummary { online, offline, pending, failing, warning, behind, .. } = summary;
         let revisions = summary.revisions.iter().map(|(revision, count)| format!("{revision} ({count})"));
@@ -237,18 +244,18 @@ fn summary(run: &mut Invocation) -> Result<(), Failure> {
         ];
         let causes =
             summary.causes.iter().map(|cause| vec![cause.id.clone(), cause.text.clone(), cause.detail.clone()]);
-        let causes = table(&["Cause", "Summary", "Example"], causes.collect(), summary.cause_count);
-        let counts = pairs(&counts.map(|(key, value)| (key.to_owned(), value)));
+        let causes = format_truncated_table(&["Cause", "Summary", "Example"], causes.collect(), summary.cause_count);
+        let counts = format_pairs(&counts.map(|(key, value)| (key.to_owned(), value)));
         format!("{}\n\n{}", counts.trim_end(), causes.unwrap_or_default())
     })
 }
 
 fn agent_path(run: &Invocation, endpoint: &str) -> Result<String, Failure> {
-    Ok(format!("/v1/site/{}/agent/{endpoint}", escape_path(&argument(run, "site name")?)))
+    Ok(format!("/v1/site/{}/agent/{endpoint}", escape_path(&only_positional_argument(run, "site name")?)))
 }
 
 /// Prints a site's response. The hub has removed its control characters.
-fn pass_through(run: &mut Invocation, endpoint: &str, (name, value): (&str, &str)) -> Result<(), Failure> {
+fn print_site_response(run: &mut Invocation, endpoint: &str, (name, value): (&str, &str)) -> Result<(), Failure> {
     let response = run.client()?.execute(Call::get(agent_path(run, endpoint)?).with(name, value));
     let response = response.map_err(|error| Failure::new(format!("Error reading the site's {endpoint}: {error}")))?;
     run.line(String::from_utf8_lossy(&response.body).trim_end());

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent_api::{RawResponse, Rejection};
 use agent_compat::go::escape_path;
-use agent_core::acl::record::{MANAGEMENT_ID, READ_ONLY_ID};
+use agent_core::acl::record::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
 use agent_core::consul_snapshot::{ConsulState, Key, MeshCa};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::client::{Call, Client};
-use crate::command::{list, text};
+use crate::command::{json_array_items, json_field_text};
 use crate::progress::Progress;
 
 /// The maximum number of keys in one transaction.
@@ -24,7 +24,7 @@ const BATCH_KEYS_MAX: usize = 64;
 const BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// A type of record that the API lists, creates and updates.
-struct Kind {
+struct RecordKind {
     list_path: &'static str,
     path: &'static str,
     create_method: &'static str,
@@ -34,23 +34,29 @@ struct Kind {
     unique: &'static [&'static str],
 }
 
-const POLICY: Kind =
-    Kind { list_path: "/v1/acl/policies", path: "/v1/acl/policy", create_method: "PUT", id: "ID", unique: &["Name"] };
-const ROLE: Kind = Kind { list_path: "/v1/acl/roles", path: "/v1/acl/role", ..POLICY };
-const TOKEN: Kind =
-    Kind { list_path: "/v1/acl/tokens", path: "/v1/acl/token", id: "AccessorID", unique: &[], ..POLICY };
-const METHOD: Kind = Kind { list_path: "/v1/acl/auth-methods", path: "/v1/acl/auth-method", id: "Name", ..POLICY };
-const RULE: Kind = Kind {
+const POLICY: RecordKind = RecordKind {
+    list_path: "/v1/acl/policies",
+    path: "/v1/acl/policy",
+    create_method: "PUT",
+    id: "ID",
+    unique: &["Name"],
+};
+const ROLE: RecordKind = RecordKind { list_path: "/v1/acl/roles", path: "/v1/acl/role", ..POLICY };
+const TOKEN: RecordKind =
+    RecordKind { list_path: "/v1/acl/tokens", path: "/v1/acl/token", id: "AccessorID", unique: &[], ..POLICY };
+const METHOD: RecordKind =
+    RecordKind { list_path: "/v1/acl/auth-methods", path: "/v1/acl/auth-method", id: "Name", ..POLICY };
+const RULE: RecordKind = RecordKind {
     list_path: "/v1/acl/binding-rules",
     path: "/v1/acl/binding-rule",
     unique: &["AuthMethod", "Selector", "BindType", "BindName", "BindVars"],
     ..POLICY
 };
-const QUERY: Kind = Kind { list_path: "/v1/query", path: "/v1/query", create_method: "POST", ..POLICY };
+const QUERY: RecordKind = RecordKind { list_path: "/v1/query", path: "/v1/query", create_method: "POST", ..POLICY };
 
-impl Kind {
+impl RecordKind {
     fn unique_key(&self, record: &Value) -> Option<Vec<String>> {
-        let key: Vec<String> = self.unique.iter().map(|field| text(record, field)).collect();
+        let key: Vec<String> = self.unique.iter().map(|field| json_field_text(record, field)).collect();
         key.iter().any(|part| !part.is_empty()).then_some(key)
     }
 
@@ -74,14 +80,19 @@ pub struct Report {
 /// # Errors
 /// The servers are unavailable, or the token lacks a permission.
 pub fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Result<Report, String> {
-    let ids = [MANAGEMENT_ID, READ_ONLY_ID].map(|id| ((POLICY.path, id.to_owned()), Some(id.to_owned()))).into();
+    let ids = [MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID]
+        .map(|id| ((POLICY.path, id.to_owned()), Some(id.to_owned())))
+        .into();
     let mut writer = Writer { client, progress, ids, report: Report::default() };
     writer.import_acls(saved)?;
     progress.start("Importing the catalog", saved.registrations.len() as u64);
     for registration in &saved.registrations {
         let names = [&registration["Node"], &registration["Service"]["ID"], &registration["Check"]["CheckID"]];
         let names: Vec<&str> = names.into_iter().filter_map(Value::as_str).collect();
-        writer.write(put("/v1/catalog/register", registration), &format!("registration {:?}", names.join("/")))?;
+        writer.write(
+            put_json_call("/v1/catalog/register", registration),
+            &format!("registration {:?}", names.join("/")),
+        )?;
     }
     writer.import_mesh(saved)?;
     writer.import_keys(&saved.keys)?;
@@ -119,15 +130,15 @@ impl Writer<'_> {
         kinds.iter().try_for_each(|(kind, records)| self.import_records(kind, records))
     }
 
-    fn import_records(&mut self, kind: &Kind, records: &[Value]) -> Result<(), String> {
+    fn import_records(&mut self, kind: &RecordKind, records: &[Value]) -> Result<(), String> {
         if records.is_empty() {
             return Ok(());
         }
-        let id = |record: &Value| text(record, kind.id);
+        let id = |record: &Value| json_field_text(record, kind.id);
         let existing = self.client.json(Call::new("GET", kind.list_path))?;
         let [existing_ids, imported_ids]: [BTreeSet<String>; 2] =
-            [list(&existing), records].map(|records| records.iter().map(id).collect());
-        let others = list(&existing).iter().filter(|record| !imported_ids.contains(&id(record)));
+            [json_array_items(&existing), records].map(|records| records.iter().map(id).collect());
+        let others = json_array_items(&existing).iter().filter(|record| !imported_ids.contains(&id(record)));
         let others: BTreeMap<_, _> = others.filter_map(|record| Some((kind.unique_key(record)?, id(record)))).collect();
         // Updates come first, because a renamed record frees its old name for a new record.
         let mut records: Vec<&Value> = records.iter().collect();
@@ -151,7 +162,7 @@ impl Writer<'_> {
     /// the record was rejected.
     fn import_record(
         &mut self,
-        kind: &Kind,
+        kind: &RecordKind,
         mut record: Value,
         target: Option<&String>,
     ) -> Result<Option<String>, String> {
@@ -170,7 +181,7 @@ impl Writer<'_> {
         match (self.write(call.body(record.to_string().into_bytes()), &label)?, target) {
             (None, _) => Ok(None),
             (Some(_), Some(target)) => Ok(Some(target.clone())),
-            (Some(created), None) => Ok(Some(text(&created.json()?, kind.id))),
+            (Some(created), None) => Ok(Some(json_field_text(&created.json()?, kind.id))),
         }
     }
 
@@ -181,7 +192,7 @@ impl Writer<'_> {
             let Some(links) = record.get_mut(field).and_then(Value::as_array_mut) else { continue };
             for link in std::mem::take(links) {
                 let linked = kind.label(&link);
-                match self.ids.get(&(kind.path, text(&link, "ID"))) {
+                match self.ids.get(&(kind.path, json_field_text(&link, "ID"))) {
                     Some(Some(id)) => links.push(json!({"ID": id})),
                     Some(None) => return Err(linked),
                     None => self.report.remarks.push(format!(
@@ -199,12 +210,14 @@ impl Writer<'_> {
         self.progress.start("Importing intentions", saved.intentions.len() as u64);
         for intention in &saved.intentions {
             let parameters = [("source", "SourceName"), ("destination", "DestinationName"), ("import-id", "ID")];
-            let call = put("/v1/connect/intentions/exact", intention);
-            let call = parameters.into_iter().fold(call, |call, (name, field)| call.with(name, text(intention, field)));
+            let call = put_json_call("/v1/connect/intentions/exact", intention);
+            let call = parameters
+                .into_iter()
+                .fold(call, |call, (name, field)| call.with(name, json_field_text(intention, field)));
             self.write(call, &format!("intention {} => {}", intention["SourceName"], intention["DestinationName"]))?;
         }
         if let Some(MeshCa { cluster_id, config }) = &saved.mesh_ca {
-            let call = put("/v1/connect/ca/configuration", &json!({"Provider": "consul", "Config": config}));
+            let call = put_json_call("/v1/connect/ca/configuration", &json!({"Provider": "consul", "Config": config}));
             self.write(call.with("import-id", cluster_id), "mesh CA")?;
         }
         Ok(())
@@ -221,7 +234,10 @@ impl Writer<'_> {
             self.progress.start("Importing config entries", attempted as u64);
             for entry in std::mem::take(&mut pending) {
                 let rejected = self.report.rejected.len();
-                self.write(put("/v1/config", entry), &format!("{} entry {}", text(entry, "Kind"), entry["Name"]))?;
+                self.write(
+                    put_json_call("/v1/config", entry),
+                    &format!("{} entry {}", json_field_text(entry, "Kind"), entry["Name"]),
+                )?;
                 if self.report.rejected.len() > rejected {
                     pending.push(entry);
                 }
@@ -244,7 +260,8 @@ impl Writer<'_> {
             let batch;
             (batch, keys) = keys.split_at(keys.iter().take(BATCH_KEYS_MAX).take_while(fits).count().max(1));
             if batch.len() > 1
-                && self.client.send(put("/v1/txn", &batch.iter().map(kv_set_operation).collect()))?.status == 200
+                && self.client.send(put_json_call("/v1/txn", &batch.iter().map(kv_set_operation).collect()))?.status
+                    == 200
             {
                 self.progress.advance(batch.len());
                 continue;
@@ -284,7 +301,7 @@ impl Writer<'_> {
     }
 }
 
-fn put(path: &str, body: &Value) -> Call {
+fn put_json_call(path: &str, body: &Value) -> Call {
     Call::new("PUT", path).body(body.to_string().into_bytes())
 }
 

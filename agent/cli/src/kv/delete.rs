@@ -1,14 +1,14 @@
 //! `kv delete`: removes a key, or everything under a prefix.
 
 use super::write;
-use crate::command::{Failure, Invocation, too_many};
+use crate::command::{Failure, Invocation, too_many_arguments_error};
 
 /// Runs `kv delete`.
 pub fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let key = match run.args() {
         [] => String::new(),
         [key] => key.clone(),
-        more => return Err(too_many(1, more.len())),
+        more => return Err(too_many_arguments_error(1, more.len())),
     };
     let (cas, recurse, index) = (run.flags.bool("cas"), run.flags.bool("recurse"), run.flags.uint("modify-index"));
     let refusal = match (cas, recurse) {

@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::read;
-use crate::command::{Failure, Invocation, too_many};
+use crate::command::{Failure, Invocation, too_many_arguments_error};
 use crate::{table, terminal};
 
 /// Runs `kv get`.
@@ -13,7 +13,7 @@ pub fn get(run: &mut Invocation) -> Result<(), Failure> {
     let key = match run.args() {
         [] => "",
         [key] => key,
-        more => return Err(too_many(1, more.len())),
+        more => return Err(too_many_arguments_error(1, more.len())),
     }
     .to_owned();
     let (keys, recurse) = (run.flags.bool("keys"), run.flags.bool("recurse"));
@@ -42,7 +42,7 @@ fn print_entries(run: &mut Invocation, entries: &[KvEntry], recurse: bool) -> Re
             if at > 0 {
                 run.line("");
             }
-            let shown = detailed_entry(entry, &String::from_utf8_lossy(&value));
+            let shown = format_entry_details(entry, &String::from_utf8_lossy(&value));
             run.data(format!("{shown}\n").as_bytes());
             continue;
         }
@@ -55,7 +55,7 @@ fn print_entries(run: &mut Invocation, entries: &[KvEntry], recurse: bool) -> Re
     Ok(())
 }
 
-fn detailed_entry(entry: &KvEntry, value: &str) -> String {
+fn format_entry_details(entry: &KvEntry, value: &str) -> String {
     let rows = [
         ("CreateIndex", entry.create_index.to_string()),
         ("Flags", entry.flags.to_string()),
@@ -65,5 +65,5 @@ fn detailed_entry(entry: &KvEntry, value: &str) -> String {
         ("Session", terminal::escape_list_item(entry.session.as_deref().unwrap_or("-"))),
         ("Value", value.to_owned()),
     ];
-    table::pairs(&rows.map(|(name, value)| (name.to_owned(), value)))
+    table::format_pairs(&rows.map(|(name, value)| (name.to_owned(), value)))
 }

@@ -12,8 +12,8 @@ use agent_api::kv::Kv;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 
-use super::command::{BASE, Command, Failure, GROUP, Invocation};
-use super::options::Http;
+use super::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use super::options::RequestScope;
 use delete::delete;
 use get::get;
 use put::put;
@@ -32,7 +32,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Read and write keys",
         about: "Reads and writes keys.",
         examples: &["kv put app/color blue", "kv get app/color", "kv get -keys app/"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "kv delete",
@@ -41,7 +41,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Deletes a key, or with -recurse every key with the given prefix. Deleting a key that does\n\
             not exist succeeds.",
         examples: &["kv delete app/color", "kv delete -recurse app/"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[
             CAS,
@@ -57,10 +57,10 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[KEY_OR_PREFIX]",
         about: "Prints every key with the given prefix as JSON, in the format that `kv import` reads.",
         examples: &["kv export app/ > app.json"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         run: Some(export),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "kv get",
@@ -69,7 +69,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Prints the value of a key. With -recurse or -keys, prints all keys with the given prefix,\n\
             and succeeds even if there are none.",
         examples: &["kv get app/color", "kv get -recurse -detailed app/"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[
             FlagSpec::bool("base64", "Show values in base64. The default is false."),
@@ -96,11 +96,11 @@ pub const COMMANDS: &[Command] = &[
         about: "Imports keys from the JSON output of `kv export`. DATA is the JSON itself, @file, or - for\n\
             standard input.",
         examples: &["kv import @app.json"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[FlagSpec::value("prefix", "string", "Import the keys below this prefix.")],
         run: Some(import),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "kv put",
@@ -114,7 +114,7 @@ pub const COMMANDS: &[Command] = &[
             "kv put app/config @config.json",
             "kv put -cas -modify-index=42 app/color green",
         ],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[
             FlagSpec::bool("acquire", "Lock the key with the session given in -session. The default is false."),

@@ -8,14 +8,14 @@ use agent_compat::go::{base64, json_error, json_field_error, json_type_error};
 use serde_json::Value;
 
 use super::{load_argument_data, read, write};
-use crate::command::{Failure, Invocation, too_many};
+use crate::command::{Failure, Invocation, too_many_arguments_error};
 
 /// Runs `kv export`.
 pub fn export(run: &mut Invocation) -> Result<(), Failure> {
     let prefix = match run.args() {
         [] => String::new(),
         [prefix] => prefix.clone(),
-        more => return Err(too_many(1, more.len())),
+        more => return Err(too_many_arguments_error(1, more.len())),
     };
     let prefix = prefix.strip_prefix('/').unwrap_or(&prefix).to_owned();
     let entries = read(run, |kv| kv.list(&prefix))?;
@@ -49,7 +49,7 @@ pub fn import(run: &mut Invocation) -> Result<(), Failure> {
         more => return Err(Failure::new(format!("Error! Too many arguments (expected 1, got {})", more.len()))),
     };
     let prefix = run.flags.last("prefix").unwrap_or_default().trim_matches('/').to_owned();
-    for Entry { key, flags, value } in entries(&data)? {
+    for Entry { key, flags, value } in parse_entries(&data)? {
         let key = if prefix.is_empty() { key } else { format!("{prefix}/{}", key.trim_start_matches('/')) };
         let value = base64::decode(value.as_bytes())
             .map_err(|error| Failure::new(format!("Error base 64 decoding value for key {key}: {error}")))?;
@@ -69,18 +69,18 @@ struct Entry {
 }
 
 /// Parses all entries of an exported tree before any is written, so a parse error changes nothing.
-fn entries(data: &[u8]) -> Result<Vec<Entry>, Failure> {
+fn parse_entries(data: &[u8]) -> Result<Vec<Entry>, Failure> {
     let unreadable = |reason: String| Failure::new(format!("Cannot unmarshal data: {reason}"));
     let text = agent_compat::text::decode(data).map_err(|error| unreadable(error.to_string()))?;
     let tree: Value = serde_json::from_str(&text).map_err(|error| unreadable(json_error(&text, &error)))?;
     match &tree {
         Value::Null => Ok(Vec::new()),
-        Value::Array(entries) => entries.iter().map(|value| entry(value).map_err(unreadable)).collect(),
+        Value::Array(entries) => entries.iter().map(|value| parse_entry(value).map_err(unreadable)).collect(),
         other => Err(unreadable(json_type_error(other, "[]*impexp.Entry"))),
     }
 }
 
-fn entry(value: &Value) -> Result<Entry, String> {
+fn parse_entry(value: &Value) -> Result<Entry, String> {
     let members = value.as_object().ok_or_else(|| json_type_error(value, "impexp.Entry"))?;
     let mut entry = Entry::default();
     for (name, value) in members {
@@ -106,12 +106,12 @@ mod tests {
         let text = "\u{feff}[{\"key\": \"küche\", \"flags\": 7, \"value\": \"aGk=\"}]\r\n";
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), &utf16] {
-            let read = entries(bytes).map_err(|failure| failure.message).expect("a tree");
+            let read = parse_entries(bytes).map_err(|failure| failure.message).expect("a tree");
             let read: Vec<_> =
                 read.iter().map(|entry| (entry.key.as_str(), entry.flags, entry.value.as_str())).collect();
             assert_eq!(read, [("küche", 7, "aGk=")]);
         }
-        let refusal = entries(b"[{\"key\": \"k\xfcche\"}]").map(|_| ()).map_err(|failure| failure.message);
+        let refusal = parse_entries(b"[{\"key\": \"k\xfcche\"}]").map(|_| ()).map_err(|failure| failure.message);
         let place = "line 1, column 12: byte 0xFC is not UTF-8; save the text as UTF-8";
         assert_eq!(refusal, Err(format!("Cannot unmarshal data: {place}")));
     }

@@ -4,13 +4,13 @@ use agent_compat::goflag::FlagSpec;
 use agent_http::message::json;
 use serde_json::Value;
 
-use super::text_of_file;
+use super::read_text_file;
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, GROUP, Invocation};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use crate::options::RequestScope;
 use crate::ordered::OrderedJson;
 
-const PATH: &str = "/v1/connect/ca/configuration";
+const CA_CONFIGURATION_PATH: &str = "/v1/connect/ca/configuration";
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -19,22 +19,22 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Manage the service mesh",
         about: "Manages the service mesh, in which services authenticate each other with mTLS.",
         examples: &["connect ca get-config"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "connect ca",
         synopsis: "Manage the mesh certificate authority (CA)",
         about: "Manages the CA that signs the leaf certificates of services.",
         examples: &["connect ca get-config", "connect ca set-config -config-file=ca.json"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "connect ca get-config",
         synopsis: "Show the CA configuration",
         about: "Shows the configuration of the mesh CA as JSON.",
-        http: Http::Servers,
-        run: Some(get),
-        ..BASE
+        http: RequestScope::Servers,
+        run: Some(get_ca_config),
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "connect ca set-config",
@@ -43,7 +43,7 @@ pub const COMMANDS: &[Command] = &[
             and, optionally, a RootCert. The previous root stays trusted until all leaf\n\
             certificates that it signed have expired.",
         examples: &["connect ca set-config -config-file=ca.json"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[
             FlagSpec::value("config-file", "value", "JSON file with the CA configuration."),
             FlagSpec::bool(
@@ -51,13 +51,13 @@ pub const COMMANDS: &[Command] = &[
                 "Ignored: lictor always cross-signs the new root CA with the old one.",
             ),
         ],
-        run: Some(set),
-        ..BASE
+        run: Some(set_ca_config),
+        ..COMMAND_DEFAULTS
     },
 ];
 
-fn get(run: &mut Invocation) -> Result<(), Failure> {
-    let found = run.client()?.json(Call::new("GET", PATH));
+fn get_ca_config(run: &mut Invocation) -> Result<(), Failure> {
+    let found = run.client()?.json(Call::new("GET", CA_CONFIGURATION_PATH));
     let mut found = found.map_err(|error| Failure::new(format!("Error querying CA configuration: {error}")))?;
     if let Value::Object(members) = &mut found {
         members.retain(|_, value| *value != false);
@@ -71,16 +71,16 @@ fn get(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn set(run: &mut Invocation) -> Result<(), Failure> {
+fn set_ca_config(run: &mut Invocation) -> Result<(), Failure> {
     let file = run.flags.last("config-file").unwrap_or_default().to_owned();
     if file.is_empty() {
         return Err(Failure::new("The -config-file flag is required"));
     }
     let text =
-        text_of_file(&file).map_err(|error| Failure::new(format!("Error reading config file: {}", error.message)))?;
+        read_text_file(&file).map_err(|error| Failure::new(format!("Error reading config file: {}", error.message)))?;
     let settings: Value =
         serde_json::from_str(&text).map_err(|error| Failure::new(format!("Error parsing config file: {error}")))?;
-    let done = run.client()?.execute(Call::new("PUT", PATH).body(settings.to_string().into_bytes()));
+    let done = run.client()?.execute(Call::new("PUT", CA_CONFIGURATION_PATH).body(settings.to_string().into_bytes()));
     done.map_err(|error| Failure::new(format!("Error setting CA configuration: {error}")))?;
     run.line("Configuration updated!");
     Ok(())

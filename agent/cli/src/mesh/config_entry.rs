@@ -10,23 +10,25 @@ use agent_http::message::json;
 use agent_http::message::response::names::WARNING;
 use serde_json::Value;
 
-use super::text_of_file;
+use super::read_text_file;
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
+use crate::command::{
+    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+};
 use crate::kv::load_argument_data;
-use crate::options::Http;
+use crate::options::RequestScope;
 use crate::ordered::OrderedJson;
 
 const KIND: FlagSpec = FlagSpec::value("kind", "string", "The kind of entry, such as service-defaults.");
 const NAME: FlagSpec =
     FlagSpec::value("name", "string", "The name of the entry, such as a service name or \"global\".");
 const CAS: FlagSpec = FlagSpec::bool("cas", "Apply the change only if the entry's index still equals -modify-index.");
-const INDEX: FlagSpec = FlagSpec::uint(
+const MODIFY_INDEX: FlagSpec = FlagSpec::uint(
     "modify-index",
     "The ModifyIndex that -cas expects the entry to have. 0 means that the entry must not exist.",
 );
 
-const ENTRY: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const CONFIG_ENTRY_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -35,7 +37,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Manage config entries",
         about: "Manages config entries, which control how mesh services are discovered and reached.",
         examples: &["config write web.hcl", "config read -kind=service-defaults -name=web"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "config write",
@@ -43,9 +45,9 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] FILE",
         about: "Creates or updates a config entry from an HCL or JSON file. Use - to read standard input. \
                 Prints a warning for each field that is stored but has no effect.",
-        flags: &[CAS, INDEX],
+        flags: &[CAS, MODIFY_INDEX],
         run: Some(write),
-        ..ENTRY
+        ..CONFIG_ENTRY_COMMAND
     },
     Command {
         name: "config read",
@@ -53,7 +55,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Shows an entry as JSON, and prints its warnings to standard error.",
         flags: &[KIND, NAME],
         run: Some(read),
-        ..ENTRY
+        ..CONFIG_ENTRY_COMMAND
     },
     Command {
         name: "config list",
@@ -61,7 +63,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Lists the names of all entries of a kind.",
         flags: &[KIND, FlagSpec::value("filter", "string", "List only the entries that match this filter expression.")],
         run: Some(list_entry_names),
-        ..ENTRY
+        ..CONFIG_ENTRY_COMMAND
     },
     Command {
         name: "config delete",
@@ -72,10 +74,10 @@ pub const COMMANDS: &[Command] = &[
             NAME,
             FlagSpec::value("filename", "string", "File that defines the entry, instead of -kind and -name."),
             CAS,
-            INDEX,
+            MODIFY_INDEX,
         ],
         run: Some(delete),
-        ..ENTRY
+        ..CONFIG_ENTRY_COMMAND
     },
 ];
 
@@ -88,7 +90,7 @@ fn required_flag(run: &Invocation, name: &str) -> Result<String, Failure> {
     }
 }
 
-fn path(kind: &str, name: &str) -> String {
+fn config_entry_path(kind: &str, name: &str) -> String {
     format!("/v1/config/{}/{}", escape_path(kind), escape_path(name))
 }
 
@@ -101,7 +103,7 @@ fn with_cas_index(run: &Invocation, call: Call) -> Call {
 }
 
 /// The config entry in a file, as written and as decoded. `-` is standard input.
-fn load(file: &str) -> Result<(Value, Entry), Failure> {
+fn read_entry_file(file: &str) -> Result<(Value, Entry), Failure> {
     let unread = |error: Failure| Failure::new(format!("Failed to load data: Failed to read file: {}", error.message));
     let written = match file {
         "-" => {
@@ -110,7 +112,7 @@ fn load(file: &str) -> Result<(Value, Entry), Failure> {
                 .map_err(|error| Failure::new(format!("standard input: {error}")))?
                 .into_owned()
         }
-        file => text_of_file(file).map_err(unread)?,
+        file => read_text_file(file).map_err(unread)?,
     };
     let failed = |error: String| Failure::new(format!("Failed to decode config entry input: {error}"));
     let written = hcl::parse(&written).map_err(|error| failed(error.to_string()))?;
@@ -133,7 +135,7 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
     let [file] = run.args() else {
         return Err(Failure::new("Must provide exactly one positional argument to specify the config entry to write"));
     };
-    let (written, entry) = load(file)?;
+    let (written, entry) = read_entry_file(file)?;
     let call = with_cas_index(run, Call::new("PUT", "/v1/config").body(written.to_string().into_bytes()));
     let id = format!("{}/{}", entry.kind, entry.name);
     let failed = |error: String| Failure::new(format!("Error writing config entry {id}: {error}"));
@@ -155,7 +157,7 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
 fn read(run: &mut Invocation) -> Result<(), Failure> {
     let (kind, name) = (required_flag(run, "kind")?, required_flag(run, "name")?);
     let failed = |error: String| Failure::new(format!("Error reading config entry {kind}/{name}: {error}"));
-    let response = run.client()?.execute(Call::new("GET", path(&kind, &name))).map_err(failed)?;
+    let response = run.client()?.execute(Call::new("GET", config_entry_path(&kind, &name))).map_err(failed)?;
     let found: Value = response.json().map_err(|error| failed(error.to_string()))?;
     run.bytes(&json::encode(&OrderedJson(&found, &field_order(kind.parse().ok())), true));
     warn(run, &warnings_in(&response));
@@ -170,8 +172,8 @@ fn list_entry_names(run: &mut Invocation) -> Result<(), Failure> {
     }
     let found = run.client()?.json(call);
     let failed = |error| Failure::new(format!("Error listing config entries for kind \"{kind}\": {error}"));
-    for entry in list(&found.map_err(failed)?) {
-        run.line(&text(entry, "Name"));
+    for entry in json_array_items(&found.map_err(failed)?) {
+        run.line(&json_field_text(entry, "Name"));
     }
     Ok(())
 }
@@ -182,9 +184,9 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
         Some(_) if run.flags.is_set("kind") || run.flags.is_set("name") => {
             return Err(Failure::new("Specify either -filename, or -kind and -name"));
         }
-        Some(file) => load(file).map(|(_, entry)| (entry.kind.to_string(), entry.name))?,
+        Some(file) => read_entry_file(file).map(|(_, entry)| (entry.kind.to_string(), entry.name))?,
     };
-    let call = with_cas_index(run, Call::new("DELETE", path(&kind, &name)));
+    let call = with_cas_index(run, Call::new("DELETE", config_entry_path(&kind, &name)));
     let failed = |error| Failure::new(format!("Error deleting config entry {kind}/{name}: {error}"));
     let response = run.client()?.execute(call).map_err(failed)?;
     match response.json::<Value>().map_err(|error| failed(error.to_string()))? {

@@ -5,8 +5,8 @@ use agent_http::message::json::encode;
 use serde_json::{Value, json};
 
 use crate::client::{Call, Client};
-use crate::command::{BASE, Command, Failure, Invocation, list, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
+use crate::options::RequestScope;
 use crate::table;
 
 /// This module's entries in the command table.
@@ -17,27 +17,27 @@ pub const COMMANDS: &[Command] = &[
         about: "Adds a service and its consumers to the exported-services config entry. Existing exports\n\
             are kept.",
         examples: &["services export -name=web -consumer-peers=east,west"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[
             FlagSpec::value("consumer-peers", "string", "Comma-separated names of the peers that may use the service."),
             FlagSpec::value("name", "string", "Name of the service."),
         ],
         run: Some(export),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "services exported-services",
         synopsis: "List the exported services",
         about: "Lists the services that are exported to cluster peers, with their consumers.",
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[
             FlagSpec::value("filter", "string", "List only the services that match this filter expression."),
             FlagSpec::value("format", "string", "Output format: pretty or json."),
         ],
         run: Some(list_exported_services),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
@@ -59,7 +59,7 @@ fn update_entry(client: &Client, service: &str, peers: &[&str]) -> Result<(), St
     let stored = client.send(Call::get("/v1/config/exported-services/default"))?.optional::<Value>()?;
     let stored = stored.filter(Value::is_object);
     let mut entry = stored.clone().unwrap_or_else(|| json!({"Kind": "exported-services", "Name": "default"}));
-    entry["Services"] = with_export(list(&entry["Services"]).to_vec(), service, peers).into();
+    entry["Services"] = with_export(json_array_items(&entry["Services"]).to_vec(), service, peers).into();
     if stored.as_ref() == Some(&entry) {
         return Ok(());
     }
@@ -71,13 +71,13 @@ fn update_entry(client: &Client, service: &str, peers: &[&str]) -> Result<(), St
 }
 
 fn with_export(mut services: Vec<Value>, name: &str, peers: &[&str]) -> Vec<Value> {
-    let position = services.iter().position(|service| text(service, "Name") == name).unwrap_or_else(|| {
+    let position = services.iter().position(|service| json_field_text(service, "Name") == name).unwrap_or_else(|| {
         services.push(json!({"Name": name}));
         services.len() - 1
     });
-    let mut consumers = list(&services[position]["Consumers"]).to_vec();
+    let mut consumers = json_array_items(&services[position]["Consumers"]).to_vec();
     for peer in peers {
-        if !consumers.iter().any(|consumer| text(consumer, "Peer") == *peer) {
+        if !consumers.iter().any(|consumer| json_field_text(consumer, "Peer") == *peer) {
             consumers.push(json!({"Peer": peer}));
         }
     }
@@ -99,10 +99,11 @@ fn list_exported_services(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     let mut rows = vec![vec!["Service".to_owned(), "Consumer Peers".to_owned()]];
-    for service in list(&services) {
-        let peers: Vec<&str> = list(&service["Consumers"]["Peers"]).iter().filter_map(Value::as_str).collect();
-        rows.push(vec![text(service, "Service"), peers.join(", ")]);
+    for service in json_array_items(&services) {
+        let peers: Vec<&str> =
+            json_array_items(&service["Consumers"]["Peers"]).iter().filter_map(Value::as_str).collect();
+        rows.push(vec![json_field_text(service, "Service"), peers.join(", ")]);
     }
-    run.line(&table::columns(&rows));
+    run.line(&table::format_columns(&rows));
     Ok(())
 }

@@ -4,15 +4,17 @@ use agent_compat::go::{escape_path, format_time, parse_time};
 use agent_compat::goflag::FlagSpec;
 use serde_json::{Map, Value, json};
 
-use super::text_of_file;
+use super::read_text_file;
 use crate::client::{Call, Client};
-use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
-use crate::options::Http;
-use crate::table::columns;
+use crate::command::{
+    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+};
+use crate::options::RequestScope;
+use crate::table::format_columns;
 
 const INTENTIONS_PATH: &str = "/v1/connect/intentions";
 
-const INTENTION: Command = Command { http: Http::Servers, namespaced: true, ..BASE };
+const INTENTION_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -22,7 +24,7 @@ pub const COMMANDS: &[Command] = &[
         about: "An intention allows or denies connections from one service to another; * matches all\n\
             services. The most specific intention applies.",
         examples: &["intention create web db", "intention create -deny '*' db", "intention check web db"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "intention create",
@@ -37,7 +39,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("replace", "Replace an existing intention that has the same source and destination."),
         ],
         run: Some(create),
-        ..INTENTION
+        ..INTENTION_COMMAND
     },
     Command {
         name: "intention check",
@@ -45,7 +47,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] SOURCE DESTINATION",
         about: "Checks whether SOURCE may connect to DESTINATION. Exits with 0 if allowed and 1 if denied.",
         run: Some(check),
-        ..INTENTION
+        ..INTENTION_COMMAND
     },
     Command {
         name: "intention match",
@@ -57,7 +59,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("source", "Show the intentions for connections from SERVICE."),
         ],
         run: Some(match_intentions),
-        ..INTENTION
+        ..INTENTION_COMMAND
     },
     Command {
         name: "intention get",
@@ -65,14 +67,14 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] SOURCE DESTINATION | ID",
         about: "Shows an intention.",
         run: Some(get),
-        ..INTENTION
+        ..INTENTION_COMMAND
     },
     Command {
         name: "intention list",
         synopsis: "List all intentions",
         about: "Lists all intentions, the most specific first.",
         run: Some(list_intentions),
-        ..INTENTION
+        ..INTENTION_COMMAND
     },
     Command {
         name: "intention delete",
@@ -80,12 +82,17 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] SOURCE DESTINATION | ID",
         about: "Deletes an intention.",
         run: Some(delete),
-        ..INTENTION
+        ..INTENTION_COMMAND
     },
 ];
 
 fn describe_intention(one: &Value) -> String {
-    format!("{} => {} ({})", text(one, "SourceName"), text(one, "DestinationName"), text(one, "Action"))
+    format!(
+        "{} => {} ({})",
+        json_field_text(one, "SourceName"),
+        json_field_text(one, "DestinationName"),
+        json_field_text(one, "Action")
+    )
 }
 
 /// Builds the intentions to create from the arguments.
@@ -93,7 +100,7 @@ fn intentions_from_args(run: &Invocation) -> Result<Vec<Value>, Failure> {
     if run.flags.bool("file") {
         let read = |path: &String| {
             let failed = |why: String| Failure::new(format!("Error: {why}"));
-            let text = text_of_file(path).map_err(|error| failed(error.message))?;
+            let text = read_text_file(path).map_err(|error| failed(error.message))?;
             serde_json::from_str(&text).map_err(|error| failed(format!("{path}: {error}")))
         };
         return run.args().iter().map(read).collect();
@@ -114,14 +121,14 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
     for one in intentions_from_args(run)? {
         let failed =
             |error| Failure::new(format!("Error creating intention \"{}\": {error}", describe_intention(&one)));
-        let (source, destination) = (text(&one, "SourceName"), text(&one, "DestinationName"));
+        let (source, destination) = (json_field_text(&one, "SourceName"), json_field_text(&one, "DestinationName"));
         let before = match run.flags.bool("replace") {
-            true => find(&client, &source, &destination)?,
+            true => find_intention(&client, &source, &destination)?,
             false => None,
         };
         let body = one.to_string().into_bytes();
         if let Some(before) = before {
-            let call = Call::new("PUT", format!("{INTENTIONS_PATH}/{}", text(&before, "ID"))).body(body);
+            let call = Call::new("PUT", format!("{INTENTIONS_PATH}/{}", json_field_text(&before, "ID"))).body(body);
             client.execute(call).map_err(failed)?;
             continue;
         }
@@ -157,7 +164,7 @@ fn match_intentions(run: &mut Invocation) -> Result<(), Failure> {
     let call = Call::new("GET", format!("{INTENTIONS_PATH}/match")).with("by", by).with("name", service.as_str());
     let found =
         run.client()?.json(call).map_err(|error| Failure::new(format!("Error matching the connection: {error}")))?;
-    for one in list(&found[&service]) {
+    for one in json_array_items(&found[&service]) {
         run.line(&describe_intention(one));
     }
     Ok(())
@@ -167,9 +174,11 @@ fn fetch_all_intentions(client: &Client) -> Result<Value, Failure> {
     client.json(Call::new("GET", INTENTIONS_PATH)).map_err(|error| Failure::new(format!("Error: {error}")))
 }
 
-fn find(client: &Client, source: &str, destination: &str) -> Result<Option<Value>, Failure> {
-    let is_it = |one: &&Value| text(one, "SourceName") == source && text(one, "DestinationName") == destination;
-    Ok(list(&fetch_all_intentions(client)?).iter().find(is_it).cloned())
+fn find_intention(client: &Client, source: &str, destination: &str) -> Result<Option<Value>, Failure> {
+    let is_it = |one: &&Value| {
+        json_field_text(one, "SourceName") == source && json_field_text(one, "DestinationName") == destination
+    };
+    Ok(json_array_items(&fetch_all_intentions(client)?).iter().find(is_it).cloned())
 }
 
 /// Looks up the intention that the arguments select, by source and destination or by ID.
@@ -186,7 +195,7 @@ fn selected_intention(run: &Invocation, client: &Client) -> Result<Value, Failur
                 }
             }
         }
-        [source, destination] => find(client, source, destination)?.ok_or_else(|| {
+        [source, destination] => find_intention(client, source, destination)?.ok_or_else(|| {
             Failure::new(format!("Error: Intention with source {source:?} and destination {destination:?} not found."))
         }),
         _ => Err(Failure::new("Error: command requires exactly 1 or 2 arguments")),
@@ -199,33 +208,33 @@ fn get(run: &mut Invocation) -> Result<(), Failure> {
     for (name, member) in
         [("Source:", "SourceName"), ("Destination:", "DestinationName"), ("Action:", "Action"), ("ID:", "ID")]
     {
-        row(name, &text(&one, member));
+        row(name, &json_field_text(&one, member));
     }
-    if !text(&one, "Description").is_empty() {
-        row("Description:", &text(&one, "Description"));
+    if !json_field_text(&one, "Description").is_empty() {
+        row("Description:", &json_field_text(&one, "Description"));
     }
     for (key, _) in one["Meta"].as_object().into_iter().flatten() {
-        row(&format!("Meta[{key}]:"), &text(&one["Meta"], key));
+        row(&format!("Meta[{key}]:"), &json_field_text(&one["Meta"], key));
     }
-    row("Created At:", &format_time(parse_time(&text(&one, "CreatedAt")), "Monday, 02-Jan-06 15:04:05 MST"));
+    row("Created At:", &format_time(parse_time(&json_field_text(&one, "CreatedAt")), "Monday, 02-Jan-06 15:04:05 MST"));
     Ok(())
 }
 
 fn list_intentions(run: &mut Invocation) -> Result<(), Failure> {
     run.no_args()?;
     let found = fetch_all_intentions(&run.client()?)?;
-    if list(&found).is_empty() {
+    if json_array_items(&found).is_empty() {
         run.line("There are no intentions.");
         return Ok(());
     }
     let members = ["ID", "SourceName", "Action", "DestinationName", "Precedence"];
     let heads = ["ID", "Source", "Action", "Destination", "Precedence"].map(str::to_owned).to_vec();
     let cell = |one: &Value, member: &str| {
-        let (shown, peer) = (text(one, member), text(one, "SourcePeer"));
+        let (shown, peer) = (json_field_text(one, member), json_field_text(one, "SourcePeer"));
         if member == "SourceName" && !peer.is_empty() { format!("{shown} (peer {peer})") } else { shown }
     };
-    let rows = list(&found).iter().map(|one| members.map(|member| cell(one, member)).to_vec());
-    run.line(&columns(&[heads].into_iter().chain(rows).collect::<Vec<_>>()));
+    let rows = json_array_items(&found).iter().map(|one| members.map(|member| cell(one, member)).to_vec());
+    run.line(&format_columns(&[heads].into_iter().chain(rows).collect::<Vec<_>>()));
     Ok(())
 }
 
@@ -233,7 +242,7 @@ fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
     let id = match run.args() {
         [id] => id.clone(),
-        _ => text(&selected_intention(run, &client)?, "ID"),
+        _ => json_field_text(&selected_intention(run, &client)?, "ID"),
     };
     let gone = client.execute(Call::new("DELETE", format!("{INTENTIONS_PATH}/{}", escape_path(&id))));
     gone.map_err(|error| Failure::new(format!("Error reading the intention: {error}")))?;

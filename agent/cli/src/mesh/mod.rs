@@ -12,7 +12,7 @@ use agent_compat::go;
 use super::command::Failure;
 
 /// Reads a text file, which may be encoded as UTF-8 or UTF-16.
-fn text_of_file(path: &str) -> Result<String, Failure> {
+fn read_text_file(path: &str) -> Result<String, Failure> {
     let read = std::fs::read(path).map_err(|error| Failure::new(format!("open {path}: {}", go::io_error(&error))))?;
     let text = agent_compat::text::decode(&read);
     text.map(std::borrow::Cow::into_owned).map_err(|error| Failure::new(format!("{path}: {error}")))

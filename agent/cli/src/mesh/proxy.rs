@@ -12,8 +12,8 @@ use agent_runtime::telemetry::{Level, LogOptions, LogStream};
 use serde_json::{Value, json};
 
 use crate::client::{Call, Client};
-use crate::command::{BASE, Command, Failure, Invocation, text};
-use crate::options::Http;
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use crate::options::RequestScope;
 use crate::signals::Signals;
 
 /// This module's entries in the command table.
@@ -27,7 +27,7 @@ pub const COMMANDS: &[Command] = &[Command {
         "connect proxy -service=web -service-addr=127.0.0.1:8080 -listen=:8443",
         "connect proxy -service=web -upstream=db:8181",
     ],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     flags: &[
         FlagSpec::value(
             "listen",
@@ -63,7 +63,7 @@ pub const COMMANDS: &[Command] = &[Command {
         .repeated(),
     ],
     run: Some(proxy),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 fn config_error(why: impl std::fmt::Display) -> Failure {
@@ -76,7 +76,7 @@ fn with_default_host(address: &str, host: &str) -> String {
 }
 
 /// Parses `NAME:PORT` or `NAME:IP:PORT`.
-fn upstream(written: &str) -> Result<Upstream, Failure> {
+fn parse_upstream_flag(written: &str) -> Result<Upstream, Failure> {
     let refused =
         || Failure::new(format!("invalid value {written:?} for flag -upstream: expected NAME:PORT or NAME:IP:PORT"));
     let (service, address) = written.split_once(':').ok_or_else(refused)?;
@@ -98,7 +98,7 @@ fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec,
         let known =
             client.json(Call::new("GET", format!("/v1/agent/service/{}", escape_path(&id)))).map_err(config_error)?;
         let port = known["Port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
-        return Ok(ProxySpec::new(&text(&known, "Address"), port, &known["Proxy"].to_string()));
+        return Ok(ProxySpec::new(&json_field_text(&known, "Address"), port, &known["Proxy"].to_string()));
     }
     if flag("service").is_empty() {
         return Err(config_error("-service or -proxy-id must be specified so that proxy can configure itself."));
@@ -116,7 +116,8 @@ fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec,
             ..Inbound::default()
         }),
     };
-    let upstreams = run.flags.all("upstream").iter().map(|written| upstream(written)).collect::<Result<_, _>>()?;
+    let upstreams =
+        run.flags.all("upstream").iter().map(|written| parse_upstream_flag(written)).collect::<Result<_, _>>()?;
     Ok(ProxySpec { service: flag("service").to_owned(), inbound, upstreams })
 }
 
@@ -137,7 +138,7 @@ fn find_sidecar_id(client: &Client, service: &str) -> Result<String, Failure> {
 }
 
 /// Builds the proxy's service registration if `-register` is set.
-fn registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value>, Failure> {
+fn build_registration(run: &Invocation, what: &ProxySpec) -> Result<Option<Value>, Failure> {
     if !run.flags.bool("register") {
         return Ok(None);
     }
@@ -166,7 +167,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
     if let Some(inbound) = &mut what.inbound {
         inbound.policy = Arc::new(Policy { shared_ports, ..Policy::default() });
     }
-    let registration = registration(run, &what)?;
+    let registration = build_registration(run, &what)?;
     let level = run.flags.last("log-level").filter(|level| !level.is_empty()).unwrap_or("info");
     let level = Level::parse(level).ok_or_else(|| config_error(format!("{level:?} is not a valid log level")))?;
     let options = LogOptions { json: run.flags.bool("log-json"), ..LogOptions::console(level, "proxy") };
@@ -186,7 +187,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
         let host = Host { env: Env::real(), source, dialer: None, metrics: Arc::default() };
         let ended = agent_proxy::run(&host, &what, stop).await;
         if let Some(service) = &registration {
-            let path = format!("/v1/agent/service/deregister/{}", escape_path(&text(service, "ID")));
+            let path = format!("/v1/agent/service/deregister/{}", escape_path(&json_field_text(service, "ID")));
             if let Err(error) = api.send(Call::new("PUT", path)).await.and_then(RawResponse::ok) {
                 tracing::warn!(%error, "could not deregister the proxy");
             }
@@ -204,7 +205,7 @@ mod tests {
 
     #[test]
     fn an_upstream_flag_is_a_name_and_a_listen_address() {
-        let listen = |written: &str| upstream(written).map(|found| (found.service, found.listen));
+        let listen = |written: &str| parse_upstream_flag(written).map(|found| (found.service, found.listen));
         assert_eq!(listen("db:8181"), Ok(("db".to_owned(), "127.0.0.1:8181".to_owned())));
         assert_eq!(listen("db:0.0.0.0:8181"), Ok(("db".to_owned(), "0.0.0.0:8181".to_owned())));
         for wrong in ["zz", ":8181", "db:x", "db:"] {

@@ -9,8 +9,10 @@ use agent_http::message::json;
 use serde_json::Value;
 
 use crate::client::{Call, Client};
-use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
-use crate::options::Http;
+use crate::command::{
+    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+};
+use crate::options::RequestScope;
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -21,15 +23,15 @@ pub const COMMANDS: &[Command] = &[
             update its settings, which are replicated to all servers.",
         examples: &["operator autopilot get-config", "operator autopilot set-config -min-quorum=3"],
         arguments: "<subcommand> [options]",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "operator autopilot get-config",
         synopsis: "Show the autopilot settings",
         about: "Shows the autopilot settings.",
-        http: Http::Servers,
+        http: RequestScope::Servers,
         run: Some(get_config),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "operator autopilot set-config",
@@ -40,7 +42,7 @@ pub const COMMANDS: &[Command] = &[
             "operator autopilot set-config -cleanup-dead-servers=false",
             "operator autopilot set-config -server-stabilization-time=30s -min-quorum=3",
         ],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[
             FlagSpec::bool(
                 "cleanup-dead-servers",
@@ -67,20 +69,20 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("upgrade-version-tag", "value", "Ignored: accepted for compatibility."),
         ],
         run: Some(set_config),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "operator autopilot state",
         synopsis: "Show the health of the servers",
         about: "Shows the leader, the voters, the failure tolerance and the health of each server.",
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[FlagSpec::value("format", "string", "Output format: pretty or json.")],
         run: Some(state),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
-const PATH: &str = "/v1/operator/autopilot/configuration";
+const AUTOPILOT_CONFIG_PATH: &str = "/v1/operator/autopilot/configuration";
 
 /// The fields in output order.
 const FIELDS: [&str; 8] = [
@@ -107,11 +109,11 @@ const FLAGS: [(&str, &str, FlagArgument); 8] = [
 ];
 
 fn get_config(run: &mut Invocation) -> Result<(), Failure> {
-    let config = read(&run.client()?)?;
+    let config = fetch_config(&run.client()?)?;
     for field in FIELDS {
         let shown = match field {
-            "RedundancyZoneTag" | "UpgradeVersionTag" => quote(&text(&config, field)),
-            _ => text(&config, field),
+            "RedundancyZoneTag" | "UpgradeVersionTag" => quote(&json_field_text(&config, field)),
+            _ => json_field_text(&config, field),
         };
         run.line(&format!("{field} = {shown}"));
     }
@@ -121,7 +123,7 @@ fn get_config(run: &mut Invocation) -> Result<(), Failure> {
 fn set_config(run: &mut Invocation) -> Result<(), Failure> {
     check_durations(run)?;
     let client = run.client()?;
-    let mut config = read(&client)?;
+    let mut config = fetch_config(&client)?;
     for (flag, field, takes) in FLAGS {
         if !run.flags.is_set(flag) {
             continue;
@@ -132,7 +134,9 @@ fn set_config(run: &mut Invocation) -> Result<(), Failure> {
             FlagArgument::Value | FlagArgument::Int | FlagArgument::Pair => run.flags.last(flag).into(),
         };
     }
-    let call = Call::new("PUT", PATH).with("cas", text(&config, "ModifyIndex")).body(config.to_string().into_bytes());
+    let call = Call::new("PUT", AUTOPILOT_CONFIG_PATH)
+        .with("cas", json_field_text(&config, "ModifyIndex"))
+        .body(config.to_string().into_bytes());
     let answer = client.json(call);
     match answer.map_err(|error| Failure::new(format!("Error setting Autopilot configuration: {error}")))? {
         Value::Bool(true) => run.line("Configuration updated!"),
@@ -162,14 +166,16 @@ fn state(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     for label in ["Healthy:", "Failure Tolerance:", "Optimistic Failure Tolerance:", "Leader:"] {
-        run.line(&format!("{label:30}{}", text(&state, &label.replace([' ', ':'], ""))));
+        run.line(&format!("{label:30}{}", json_field_text(&state, &label.replace([' ', ':'], ""))));
     }
     run.line("Voters:");
-    list(&state["Voters"]).iter().filter_map(Value::as_str).for_each(|id| run.line(&format!("   {id}")));
+    json_array_items(&state["Voters"]).iter().filter_map(Value::as_str).for_each(|id| run.line(&format!("   {id}")));
     run.line("Servers:");
     for (id, server) in state["Servers"].as_object().into_iter().flatten() {
         run.line(&format!("   {id}"));
-        SERVER_FIELDS.iter().for_each(|(label, field)| run.line(&format!("      {label:17}{}", text(server, field))));
+        SERVER_FIELDS
+            .iter()
+            .for_each(|(label, field)| run.line(&format!("      {label:17}{}", json_field_text(server, field))));
     }
     Ok(())
 }
@@ -185,8 +191,8 @@ fn check_durations(run: &Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read(client: &Client) -> Result<Value, Failure> {
-    let config = client.json(Call::new("GET", PATH));
+fn fetch_config(client: &Client) -> Result<Value, Failure> {
+    let config = client.json(Call::new("GET", AUTOPILOT_CONFIG_PATH));
     let failed = |error: String| Failure::new(format!("Error querying Autopilot configuration: {error}"));
     let config = config.map_err(failed)?;
     if config.is_object() { Ok(config) } else { Err(failed("the agent's response is not a JSON object".to_owned())) }

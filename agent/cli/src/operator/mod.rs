@@ -4,7 +4,7 @@ pub mod autopilot;
 pub mod raft;
 pub mod usage;
 
-use super::command::{Command, GROUP};
+use super::command::{Command, GROUP_DEFAULTS};
 
 /// The command table entry for `operator`, which only groups subcommands.
 pub const COMMANDS: &[Command] = &[Command {
@@ -12,5 +12,5 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Inspect and manage the server cluster",
     about: "Inspects and manages the cluster of servers.",
     arguments: "<subcommand> [options]",
-    ..GROUP
+    ..GROUP_DEFAULTS
 }];

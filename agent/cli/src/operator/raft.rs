@@ -5,8 +5,10 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::Value;
 
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
-use crate::options::Http;
+use crate::command::{
+    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+};
+use crate::options::RequestScope;
 use crate::table;
 
 /// This module's entries in the command table.
@@ -17,15 +19,15 @@ pub const COMMANDS: &[Command] = &[
         about: "Lists and removes Raft peers, transfers leadership, and recovers from a loss of quorum.",
         examples: &["operator raft list-peers"],
         arguments: "<subcommand> [options]",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "operator raft list-peers",
         synopsis: "List the Raft peers",
         about: "Lists the servers of the Raft cluster, and shows which is the leader and which are voters.",
-        http: Http::Servers,
+        http: RequestScope::Servers,
         run: Some(list_peers),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "operator raft remove-peer",
@@ -35,23 +37,23 @@ pub const COMMANDS: &[Command] = &[
             remove it. This command requires a leader. If the cluster has no leader, see\n\
             `operator raft recover`.",
         examples: &["operator raft remove-peer -address=10.0.0.7:8300"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[
             FlagSpec::value("address", "string", "Address of the server: IP:port."),
             FlagSpec::value("id", "string", "Node ID of the server."),
         ],
         run: Some(remove_peer),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "operator raft transfer-leader",
         synopsis: "Transfer leadership to another server",
         about: "Transfers leadership to the server given by -id, or to the most up-to-date voter.",
         examples: &["operator raft transfer-leader"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[FlagSpec::value("id", "string", "Node ID of the new leader.")],
         run: Some(transfer_leader),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
@@ -61,19 +63,19 @@ fn list_peers(run: &mut Invocation) -> Result<(), Failure> {
         Failure::new(format!("Error getting peers: Failed to retrieve raft configuration: {error}"))
     })?;
     let mut rows = vec![["Node", "ID", "Address", "State", "Voter", "RaftProtocol"].map(str::to_owned).to_vec()];
-    for server in answer.get("Servers").map_or(&[][..], list) {
-        let protocol = Some(text(server, "ProtocolVersion")).filter(|text| !text.is_empty());
+    for server in answer.get("Servers").map_or(&[][..], json_array_items) {
+        let protocol = Some(json_field_text(server, "ProtocolVersion")).filter(|text| !text.is_empty());
         let leads = server.get("Leader").and_then(Value::as_bool) == Some(true);
         rows.push(vec![
-            text(server, "Node"),
-            text(server, "ID"),
-            text(server, "Address"),
+            json_field_text(server, "Node"),
+            json_field_text(server, "ID"),
+            json_field_text(server, "Address"),
             if leads { "leader" } else { "follower" }.to_owned(),
-            text(server, "Voter"),
+            json_field_text(server, "Voter"),
             protocol.unwrap_or_else(|| "<=1".to_owned()),
         ]);
     }
-    run.line(&table::columns(&rows));
+    run.line(&table::format_columns(&rows));
     Ok(())
 }
 

@@ -4,8 +4,10 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::{Map, Value};
 
 use crate::client::{Call, Client};
-use crate::command::{BASE, Command, Failure, GROUP, Invocation, list, text};
-use crate::options::Http;
+use crate::command::{
+    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+};
+use crate::options::RequestScope;
 use crate::table;
 
 /// This module's entries in the command table.
@@ -16,21 +18,21 @@ pub const COMMANDS: &[Command] = &[
         about: "Counts nodes, services and instances.",
         examples: &["operator usage instances"],
         arguments: "<subcommand> [options]",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "operator usage instances",
         synopsis: "Count nodes, services and instances",
         about: "Counts the nodes, services and instances in a datacenter, including mesh instances.",
         examples: &["operator usage instances"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[
             FlagSpec::bool("all-datacenters", "Count in every federated datacenter."),
             FlagSpec::bool("billable", "Show only the regular services, without proxies, gateways and servers."),
             FlagSpec::bool("connect", "Show only the mesh instances, by kind."),
         ],
         run: Some(instances),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
@@ -40,27 +42,27 @@ fn instances(run: &mut Invocation) -> Result<(), Failure> {
     let (titles, rows): (&[&str], fn(&Value) -> Vec<Vec<String>>) =
         match (run.flags.bool("billable"), run.flags.bool("connect")) {
             (true, true) => return Err(Failure::new("Specify either -billable or -connect, not both")),
-            (true, false) => {
-                (&["Datacenter", "Billable instances"], |usage| vec![vec![text(usage, "BillableServiceInstances")]])
-            }
+            (true, false) => (&["Datacenter", "Billable instances"], |usage| {
+                vec![vec![json_field_text(usage, "BillableServiceInstances")]]
+            }),
             (false, true) => (&["Datacenter", "Type", "Instances"], mesh_rows),
             (false, false) => (&["Datacenter", "Nodes", "Services", "Instances", "Mesh instances"], summary_rows),
         };
-    let usage = fetch(&run.client()?, run.flags.bool("all-datacenters"));
+    let usage = fetch_usage(&run.client()?, run.flags.bool("all-datacenters"));
     let mut lines = vec![titles.iter().map(|&title| title.to_owned()).collect::<Vec<_>>()];
     for (datacenter, usage) in usage.map_err(|error| Failure::new(format!("Error getting usage: {error}")))? {
         lines.extend(rows(&usage).into_iter().map(|cells| [vec![datacenter.clone()], cells].concat()));
     }
-    run.line(&table::columns(&lines));
+    run.line(&table::format_columns(&lines));
     Ok(())
 }
 
 /// The usage by datacenter.
-fn fetch(client: &Client, all_datacenters: bool) -> Result<Map<String, Value>, String> {
+fn fetch_usage(client: &Client, all_datacenters: bool) -> Result<Map<String, Value>, String> {
     let call = Call::get("/v1/operator/usage");
     let calls = if all_datacenters {
         let names = client.json(Call::get("/v1/catalog/datacenters"))?;
-        list(&names).iter().filter_map(Value::as_str).map(|name| call.clone().with("dc", name)).collect()
+        json_array_items(&names).iter().filter_map(Value::as_str).map(|name| call.clone().with("dc", name)).collect()
     } else {
         vec![call]
     };
@@ -82,5 +84,10 @@ fn mesh_rows(usage: &Value) -> Vec<Vec<String>> {
 
 fn summary_rows(usage: &Value) -> Vec<Vec<String>> {
     let mesh: u64 = mesh_counts(usage).map(|(_, count)| count).sum();
-    vec![vec![text(usage, "Nodes"), text(usage, "Services"), text(usage, "ServiceInstances"), mesh.to_string()]]
+    vec![vec![
+        json_field_text(usage, "Nodes"),
+        json_field_text(usage, "Services"),
+        json_field_text(usage, "ServiceInstances"),
+        mesh.to_string(),
+    ]]
 }

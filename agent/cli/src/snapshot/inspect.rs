@@ -7,8 +7,8 @@ use agent_core::state::inspect::{SnapshotRecord, for_each_record};
 use agent_http::message::json::encode;
 use serde_json::{Value, json};
 
-use super::{file, open};
-use crate::command::{Failure, Invocation, text};
+use super::{file_argument, open};
+use crate::command::{Failure, Invocation, json_field_text};
 use crate::progress::Progress;
 use crate::table;
 
@@ -45,7 +45,7 @@ impl Totals {
         let largest = self.largest_first().into_iter();
         rows.extend(largest.map(|(name, (count, sum))| row(name, count.to_string(), format!("{sum}B"))));
         rows.push(row("Total", String::new(), format!("{}B", self.bytes())));
-        table::columns(&rows)
+        table::format_columns(&rows)
     }
 }
 
@@ -72,7 +72,7 @@ fn consul_snapshot_error() -> Failure {
 }
 
 pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
-    let (path, is_json, has_details) = (file(run)?, run.wants_json()?, run.flags.bool("kvdetails"));
+    let (path, is_json, has_details) = (file_argument(run)?, run.wants_json()?, run.flags.bool("kvdetails"));
     if !has_details && (run.flags.is_set("kvdepth") || run.flags.is_set("kvfilter")) {
         return Err(Failure::new("-kvdepth and -kvfilter require -kvdetails"));
     }
@@ -80,7 +80,8 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
     if has_details && !is_ours {
         return Err(consul_snapshot_error());
     }
-    let (types, keys) = if is_ours && (is_json || has_details) { totals(run, &path)? } else { Default::default() };
+    let (types, keys) =
+        if is_ours && (is_json || has_details) { compute_totals(run, &path)? } else { Default::default() };
     if is_json {
         let meta: BTreeMap<_, _> = META_FIELDS.iter().map(|field| (field, &meta[field])).collect();
         let report = json!({
@@ -90,7 +91,7 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
         run.bytes(&encode(&report, true));
         return Ok(());
     }
-    run.line(&table::pairs(&META_FIELDS.map(|field| (field.to_owned(), text(&meta, field)))));
+    run.line(&table::format_pairs(&META_FIELDS.map(|field| (field.to_owned(), json_field_text(&meta, field)))));
     run.line("");
     if has_details {
         run.line(&format!("{}\n\n{}", types.table("Type"), keys.table("Key Name")));
@@ -99,7 +100,7 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// The totals by record type, and with `-kvdetails` by key prefix.
-fn totals(run: &Invocation, path: &str) -> Result<(Totals, Totals), Failure> {
+fn compute_totals(run: &Invocation, path: &str) -> Result<(Totals, Totals), Failure> {
     let depth = if run.flags.is_set("kvdepth") { run.flags.uint("kvdepth").max(1) } else { 2 };
     let depth = usize::try_from(depth).unwrap_or(usize::MAX);
     let (has_details, prefix) = (run.flags.bool("kvdetails"), run.flags.last("kvfilter").unwrap_or_default());
@@ -114,7 +115,7 @@ fn totals(run: &Invocation, path: &str) -> Result<(Totals, Totals), Failure> {
 }
 
 pub(super) fn decode(run: &mut Invocation) -> Result<(), Failure> {
-    let path = file(run)?;
+    let path = file_argument(run)?;
     let (meta, is_ours) = verify(&path)?;
     if !is_ours {
         return Err(consul_snapshot_error());

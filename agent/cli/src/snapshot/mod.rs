@@ -12,8 +12,11 @@ use agent_compat::goflag::FlagSpec;
 use agent_runtime::draft_file::Draft;
 
 use super::client::{Call, Client};
-use super::command::{BASE, Command, Failure, GROUP, Invocation, list, text, too_many};
-use super::options::Http;
+use super::command::{
+    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+    too_many_arguments_error,
+};
+use super::options::RequestScope;
 use super::progress::Progress;
 
 /// This module's entries in the command table.
@@ -23,7 +26,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Save, restore and inspect snapshots",
         about: "A snapshot is a backup of all server state, including keys, services, sessions and tokens.",
         examples: &["snapshot save backup.snap", "snapshot restore backup.snap", "snapshot inspect backup.snap"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "snapshot save",
@@ -32,14 +35,14 @@ pub const COMMANDS: &[Command] = &[
         about: "Saves all server state to a file. The file contains secrets, so it is readable only by\n\
             its owner. With -stale, any server can provide the snapshot, even without a leader.",
         examples: &["snapshot save backup.snap", "snapshot save -stale backup.snap"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         flags: &[FlagSpec::value(
             "append-filename",
             "value",
             "Comma-separated parts to add to the file name before its extension: version, dc, node or status.",
         )],
         run: Some(save),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "snapshot restore",
@@ -49,9 +52,9 @@ pub const COMMANDS: &[Command] = &[
             A restore is atomic: if it is interrupted, you can safely run it again.\n\
             A restore on new servers also restores the built-in CA, so existing agents can reconnect.",
         examples: &["snapshot restore backup.snap"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         run: Some(restore),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "snapshot inspect",
@@ -59,7 +62,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] FILE",
         about: "Verifies the checksums of a snapshot file and shows its metadata. No agent is required.",
         examples: &["snapshot inspect backup.snap"],
-        http: Http::No,
+        http: RequestScope::No,
         flags: &[
             FlagSpec::value("format", "string", "Output format: pretty or json. JSON includes the size of each type."),
             FlagSpec::uint("kvdepth", "Number of path segments by which -kvdetails groups keys. The default is 2."),
@@ -67,7 +70,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("kvfilter", "string", "Limit -kvdetails to the keys with this prefix."),
         ],
         run: Some(inspect::inspect),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "snapshot decode",
@@ -76,18 +79,18 @@ pub const COMMANDS: &[Command] = &[
         about: "Verifies a snapshot file and prints one JSON object per record. The output contains ACL\n\
             tokens, private keys and KV values. No agent is required.",
         examples: &["snapshot decode backup.snap"],
-        http: Http::No,
+        http: RequestScope::No,
         run: Some(inspect::decode),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
 /// The FILE argument.
-pub fn file(run: &Invocation) -> Result<String, Failure> {
+pub fn file_argument(run: &Invocation) -> Result<String, Failure> {
     match run.args() {
         [] => Err(Failure::new("Missing FILE argument")),
         [file] => Ok(file.clone()),
-        more => Err(too_many(1, more.len())),
+        more => Err(too_many_arguments_error(1, more.len())),
     }
 }
 
@@ -101,7 +104,7 @@ pub fn open(file: &str) -> Result<File, Failure> {
 }
 
 fn save(run: &mut Invocation) -> Result<(), Failure> {
-    let (mut file, client) = (file(run)?, run.client()?);
+    let (mut file, client) = (file_argument(run)?, run.client()?);
     if let Some(parts) = run.flags.last("append-filename").filter(|parts| !parts.is_empty()) {
         let suffix = name_suffix(&client, parts).map_err(|error| Failure::new(format!("-append-filename: {error}")))?;
         let extension = Path::new(&file).extension().map_or(0, |extension| extension.len() + 1);
@@ -124,21 +127,23 @@ fn save(run: &mut Invocation) -> Result<(), Failure> {
 
 /// The text that `-append-filename` adds, such as `-dc1-leader`. It describes the agent that the command calls.
 fn name_suffix(client: &Client, parts: &str) -> Result<String, String> {
-    const PARTS: [&str; 4] = ["version", "dc", "node", "status"];
+    const NAME_SUFFIX_PARTS: [&str; 4] = ["version", "dc", "node", "status"];
     let parts: Vec<&str> = parts.split(',').map(str::trim).collect();
-    if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
+    if let Some(unknown) = parts.iter().find(|part| !NAME_SUFFIX_PARTS.contains(part)) {
         return Err(format!("unknown part {unknown:?}: use version, dc, node or status"));
     }
     let config = &client.json(Call::get("/v1/agent/self"))?["Config"];
     let mut suffix = String::new();
-    for part in PARTS.into_iter().filter(|part| parts.contains(part)) {
+    for part in NAME_SUFFIX_PARTS.into_iter().filter(|part| parts.contains(part)) {
         let value = match part {
-            "version" => text(config, if config["LictorVersion"].is_string() { "LictorVersion" } else { "Version" }),
-            "dc" => text(config, "Datacenter"),
-            "node" => text(config, "NodeName"),
+            "version" => {
+                json_field_text(config, if config["LictorVersion"].is_string() { "LictorVersion" } else { "Version" })
+            }
+            "dc" => json_field_text(config, "Datacenter"),
+            "node" => json_field_text(config, "NodeName"),
             _ => {
                 let raft = client.json(Call::get("/v1/operator/raft/configuration").with("stale", ""))?;
-                let own = list(&raft["Servers"]).iter().find(|server| server["Node"] == config["NodeName"]);
+                let own = json_array_items(&raft["Servers"]).iter().find(|server| server["Node"] == config["NodeName"]);
                 if own.is_some_and(|server| server["Leader"] == true) { "leader" } else { "follower" }.to_owned()
             }
         };
@@ -148,7 +153,7 @@ fn name_suffix(client: &Client, parts: &str) -> Result<String, String> {
 }
 
 fn restore(run: &mut Invocation) -> Result<(), Failure> {
-    let archive = open(&file(run)?)?;
+    let archive = open(&file_argument(run)?)?;
     let (progress, line) = Progress::show();
     let answer = run.client()?.upload(Call::new("PUT", "/v1/snapshot"), archive, progress);
     answer.map_err(|error| Failure::new(format!("Error restoring snapshot: {error}")))?;

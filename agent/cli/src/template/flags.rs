@@ -164,7 +164,7 @@ pub const FLAGS: &[FlagSpec] = &[
 ];
 
 /// The configuration key that each flag sets. Other flags have no effect or are handled elsewhere.
-const KEYS: &[(&str, &[&str])] = &[
+const CONFIG_KEYS_BY_FLAG: &[(&str, &[&str])] = &[
     ("consul-addr", &["consul", "address"]),
     ("consul-retry", &["consul", "retry", "enabled"]),
     ("consul-retry-attempts", &["consul", "retry", "attempts"]),
@@ -229,10 +229,10 @@ const KEYS: &[(&str, &[&str])] = &[
 ];
 
 /// Converts the flags to configuration keys.
-pub fn keys(flags: &ParsedFlags) -> Result<Map<String, Value>, String> {
+pub fn config_from_flags(flags: &ParsedFlags) -> Result<Map<String, Value>, String> {
     // The empty block makes the VAULT_* variables apply.
     let mut keys = Map::from_iter([("vault".to_owned(), json!({}))]);
-    for (flag, path) in KEYS {
+    for (flag, path) in CONFIG_KEYS_BY_FLAG {
         let values = flags.all(flag);
         let Some(last) = values.last() else { continue };
         let spec = FLAGS.iter().find(|spec| spec.name == *flag);
@@ -241,11 +241,11 @@ pub fn keys(flags: &ParsedFlags) -> Result<Map<String, Value>, String> {
             Some((_, true)) => json!(values),
             _ => json!(last),
         };
-        set(&mut keys, path, value);
+        set_nested_key(&mut keys, path, value);
     }
     if let Some(auth) = flags.last("consul-auth") {
         let (user, password) = auth.split_once(':').unwrap_or((auth, ""));
-        set(&mut keys, &["consul", "auth"], json!({"username": user, "password": password}));
+        set_nested_key(&mut keys, &["consul", "auth"], json!({"username": user, "password": password}));
     }
     let templates: Vec<Value> =
         flags.all("template").iter().map(|written| parse_template_flag(written)).collect::<Result<_, _>>()?;
@@ -255,14 +255,14 @@ pub fn keys(flags: &ParsedFlags) -> Result<Map<String, Value>, String> {
     Ok(keys)
 }
 
-fn set(keys: &mut Map<String, Value>, path: &[&str], value: Value) {
+fn set_nested_key(keys: &mut Map<String, Value>, path: &[&str], value: Value) {
     match path {
         [] => {}
         [last] => _ = keys.insert((*last).to_owned(), value),
         [first, rest @ ..] => {
             let inner = keys.entry(*first).or_insert_with(|| json!({}));
             if let Value::Object(inner) = inner {
-                set(inner, rest, value);
+                set_nested_key(inner, rest, value);
             }
         }
     }

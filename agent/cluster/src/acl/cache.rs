@@ -7,7 +7,7 @@ use agent_core::acl::ResolvedToken;
 use agent_core::state::tables::Index;
 
 /// The approximate size of an entry without its secret and permissions, in bytes.
-const ENTRY_BYTES: usize = 160;
+const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 /// A cache of resolved tokens by secret. The cache is cleared when it is full.
 pub(super) struct ResolvedTokens {
@@ -21,7 +21,7 @@ pub(super) struct ResolvedTokens {
 
 type Entry = (Box<str>, Arc<ResolvedToken>);
 
-fn first_bytes(secret: &str) -> u64 {
+fn secret_prefix_key(secret: &str) -> u64 {
     secret.as_bytes().first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
 }
 
@@ -47,32 +47,32 @@ impl ResolvedTokens {
 
     pub(super) fn insert(&mut self, secret: &str, version: Index, resolved: Arc<ResolvedToken>) {
         self.evict(secret);
-        let bytes = size(secret, &resolved);
+        let bytes = entry_size_bytes(secret, &resolved);
         if self.version != version || self.bytes + bytes > self.bytes_max {
             *self = ResolvedTokens { version, ..ResolvedTokens::new(self.bytes_max) };
         }
         if bytes <= self.bytes_max {
             self.bytes += bytes;
-            self.found.entry(first_bytes(secret)).or_default().push((secret.into(), resolved));
+            self.found.entry(secret_prefix_key(secret)).or_default().push((secret.into(), resolved));
         }
     }
 
     fn evict(&mut self, secret: &str) {
-        if let Some(entries) = self.found.get_mut(&first_bytes(secret))
+        if let Some(entries) = self.found.get_mut(&secret_prefix_key(secret))
             && let Some(place) = entries.iter().position(|(known, ..)| **known == *secret)
         {
             let (_, resolved) = entries.swap_remove(place);
-            self.bytes -= size(secret, &resolved);
+            self.bytes -= entry_size_bytes(secret, &resolved);
         }
     }
 
     fn entry(&self, secret: &str) -> Option<&Entry> {
-        self.found.get(&first_bytes(secret))?.iter().find(|(known, ..)| secrets_are_equal(known, secret))
+        self.found.get(&secret_prefix_key(secret))?.iter().find(|(known, ..)| secrets_are_equal(known, secret))
     }
 }
 
-fn size(secret: &str, resolved: &ResolvedToken) -> usize {
-    ENTRY_BYTES + secret.len() + resolved.rights.size()
+fn entry_size_bytes(secret: &str, resolved: &ResolvedToken) -> usize {
+    ENTRY_OVERHEAD_BYTES + secret.len() + resolved.rights.size()
 }
 
 #[cfg(test)]
@@ -91,7 +91,8 @@ mod tests {
             kept.insert(&secret, 1, Arc::new(ResolvedToken::new(rules, Default::Deny, "a")));
             assert!(kept.bytes <= 1 << 20 && kept.find(&secret, 1).is_some());
         }
-        let really = kept.found.values().flatten().map(|(secret, resolved)| size(secret, resolved)).sum::<usize>();
+        let really =
+            kept.found.values().flatten().map(|(secret, resolved)| entry_size_bytes(secret, resolved)).sum::<usize>();
         assert_eq!(kept.bytes, really);
         assert!(kept.find(&format!("{:036}", 9_999), 2).is_none(), "something has changed");
     }

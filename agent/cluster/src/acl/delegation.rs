@@ -19,14 +19,14 @@ use super::{AccessControl, TokenPermissions, UnknownToken};
 
 /// The prefix of a temporary token's secret. A token with this prefix is never unrestricted, not even after it has been
 /// forwarded to another server.
-const PREFIX: &str = "lictor-delegated:";
+const DELEGATED_SECRET_PREFIX: &str = "lictor-delegated:";
 
 /// The prefix of a temporary token's secret if the request started at a site.
 const SITE_PREFIX: &str = "lictor-delegated:site:";
 
 /// Whether a token is a temporary token that represents a remote caller on a site connection.
 pub fn is_delegated(secret: &str) -> bool {
-    secret.starts_with(PREFIX)
+    secret.starts_with(DELEGATED_SECRET_PREFIX)
 }
 
 /// Whether a token is a temporary token that represents a caller at a site.
@@ -60,7 +60,8 @@ impl AccessControl {
 
     /// Creates a temporary token for a remote caller whose permissions last changed at the local `index`.
     pub(crate) fn delegate(&self, caller: Caller, index: Index) -> Delegation<'_> {
-        let secret = format!("{}{}", if caller.site.is_some() { SITE_PREFIX } else { PREFIX }, self.env.uuid());
+        let secret =
+            format!("{}{}", if caller.site.is_some() { SITE_PREFIX } else { DELEGATED_SECRET_PREFIX }, self.env.uuid());
         let token = Arc::new(caller.resolve(index));
         self.delegations().insert(secret.clone(), token);
         Delegation { access: self, secret }

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::acl::enforcement::{is_bootstrapped, is_left_open};
-use agent_core::acl::resolve::{TokenScope, resolve, version};
+use agent_core::acl::resolve::{TokenScope, acl_state_index, resolve};
 use agent_core::acl::rules::{Grant, Kind, Rule};
 use agent_core::acl::token_cache::TokenCache;
 use agent_core::acl::{Default as ByDefault, ResolvedToken};
@@ -103,7 +103,7 @@ impl AccessSettings {
 
     /// Whether ACLs may stay unenforced in a datacenter in which an earlier version did not enforce them. Returns false
     /// if the datacenter has a management token, configured or replicated, because any caller could read that token.
-    pub fn may_stay_open(&self) -> bool {
+    pub fn may_leave_acls_unenforced(&self) -> bool {
         self.enabled && self.first_secret.0.is_empty() && self.replicated_from().is_none()
     }
 
@@ -251,7 +251,7 @@ impl AccessControl {
         self.settings.enabled
             && (self.holds.load(Ordering::Relaxed) || {
                 self.holds.store(store.read(is_bootstrapped), Ordering::Relaxed);
-                !(self.settings.may_stay_open() && store.read(is_left_open))
+                !(self.settings.may_leave_acls_unenforced() && store.read(is_left_open))
             })
     }
 
@@ -306,7 +306,7 @@ impl AccessControl {
         if !self.enforces_acls(store) {
             return Ok(None);
         }
-        let version = store.read(version);
+        let version = store.read(acl_state_index);
         if let Some(resolved) = self.resolved_tokens().find(secret, version)
             && (resolved.expires_ms == 0 || self.env.clock.wall_ms() < resolved.expires_ms)
         {
@@ -319,12 +319,12 @@ impl AccessControl {
     }
 
     /// The permissions for a DNS query, on a server. An unknown token is treated as the anonymous token.
-    pub fn for_dns(&self, store: &Store, token: &str) -> TokenPermissions {
+    pub fn dns_permissions(&self, store: &Store, token: &str) -> TokenPermissions {
         let found = self.resolve_cached(store, token).or_else(|UnknownToken| self.resolve_cached(store, ""));
         found.unwrap_or_else(|UnknownToken| Some(Arc::new(ResolvedToken::by_down_policy(ByDefault::Deny))))
     }
 
-    /// Whether [`AccessControl::prepare_dns`] must run before [`AccessControl::for_dns`].
+    /// Whether [`AccessControl::prepare_dns`] must run before [`AccessControl::dns_permissions`].
     pub fn dns_must_wait(&self, store: &Store, token: &str) -> bool {
         let is_stale = |secret: &str| {
             self.is_resolved_by_primary(store, secret) && self.last_lookup(secret).is_none_or(|(_, is_fresh)| !is_fresh)
@@ -335,10 +335,10 @@ impl AccessControl {
             && (self.is_enforcement_undecided(store) || is_stale(token) || falls_back() && is_stale(""))
     }
 
-    /// Resolves the tokens that [`AccessControl::for_dns`] uses.
+    /// Resolves the tokens that [`AccessControl::dns_permissions`] uses.
     pub async fn prepare_dns(&self, store: &Store, token: &str) {
         if self.dns_must_wait(store, token) && self.resolve(store, token).await.is_err() {
-            // The result is ignored here, because `for_dns` reads it from the cache.
+            // The result is ignored here, because `dns_permissions` reads it from the cache.
             let _ = self.resolve(store, "").await;
         }
     }

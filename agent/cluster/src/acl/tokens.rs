@@ -59,7 +59,7 @@ impl AgentTokens {
 
     /// Loads the tokens from a data directory. Performs blocking I/O.
     pub fn load_from(folder: &Path) -> AgentTokens {
-        let (file, mut tokens) = (file(folder), AgentTokens::default());
+        let (file, mut tokens) = (token_file_path(folder), AgentTokens::default());
         let parse = |bytes: &[u8]| -> io::Result<Map<String, Value>> {
             Ok(serde_json::from_str(&agent_compat::text::decode(bytes).map_err(io::Error::other)?)?)
         };
@@ -86,12 +86,12 @@ impl AgentTokens {
     pub fn save_to(&self, folder: &Path) -> io::Result<()> {
         let token = |(wanted, words): &(TokenUse, &[&str])| Some((words[0].to_owned(), self.get(*wanted)?.into()));
         let kept: Map<String, Value> = TOKEN_NAMES.iter().filter_map(token).collect();
-        mirrored::write(&file(folder), Value::Object(kept).to_string().as_bytes())
+        mirrored::write(&token_file_path(folder), Value::Object(kept).to_string().as_bytes())
     }
 }
 
 /// Returns the path of the token file. The path is the same as in Consul, so that lictor and Consul can read each
 /// other's data directory.
-fn file(folder: &Path) -> PathBuf {
+fn token_file_path(folder: &Path) -> PathBuf {
     folder.join("acl-tokens.json")
 }

@@ -9,7 +9,7 @@ use agent_runtime::mirrored;
 use agent_tls::{CaCoverage, IssuedCertificate};
 
 /// The PEM header of a certificate.
-const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const PEM_CERTIFICATE_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 
 /// Why a certificate cannot be loaded or stored.
 #[derive(Debug, thiserror::Error)]
@@ -39,18 +39,18 @@ impl CertificateFile {
     }
 
     /// The certificate that a server issued for itself.
-    pub fn for_server(data_dir: &Path) -> CertificateFile {
+    pub(crate) fn for_server(data_dir: &Path) -> CertificateFile {
         CertificateFile { path: data_dir.join("tls").join("server.pem") }
     }
 
     /// The HTTPS certificate of an `auto_encrypt` client.
-    pub fn for_https(data_dir: &Path) -> CertificateFile {
+    pub(crate) fn for_https(data_dir: &Path) -> CertificateFile {
         CertificateFile { path: data_dir.join("tls").join("https.pem") }
     }
 
     /// Runs [`CertificateFile::load`] on a blocking thread. A failure is only logged, so use this method for a
     /// certificate that can be issued again.
-    pub async fn load_or_warn(&self) -> Option<IssuedCertificate> {
+    pub(crate) async fn load_or_warn(&self) -> Option<IssuedCertificate> {
         let file = self.clone();
         let loaded = tokio::task::spawn_blocking(move || file.load()).await.ok()?;
         loaded
@@ -82,7 +82,8 @@ impl CertificateFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(CertificateFileError::Read { path: self.path.clone(), error }),
         };
-        let (Some(chain), Some(authority)) = (text.find(BEGIN), text.rfind(BEGIN)) else {
+        let (Some(chain), Some(authority)) = (text.find(PEM_CERTIFICATE_HEADER), text.rfind(PEM_CERTIFICATE_HEADER))
+        else {
             return Err(CertificateFileError::NoCertificate(self.path.clone()));
         };
         let part = |part: &str| part.to_owned();

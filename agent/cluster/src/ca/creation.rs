@@ -30,7 +30,7 @@ pub enum CreationError {
 ///
 /// # Errors
 /// See [`CreationError`].
-pub async fn agent_ca(server: Server<'_>) -> Result<AgentCa, CreationError> {
+pub async fn get_or_create_agent_ca(server: Server<'_>) -> Result<AgentCa, CreationError> {
     if let Some(ca) = server.read(State::authority) {
         return Ok(ca);
     }
@@ -55,7 +55,8 @@ mod tests {
     #[tokio::test]
     async fn concurrent_requests_create_one_backdated_ca() {
         let test = TestServer::start().await;
-        let (first, second) = tokio::try_join!(agent_ca(test.server()), agent_ca(test.server())).unwrap();
+        let (first, second) =
+            tokio::try_join!(get_or_create_agent_ca(test.server()), get_or_create_agent_ca(test.server())).unwrap();
         assert_eq!(first.certificate, second.certificate);
         let now_ms = test.server().env.clock.wall_ms();
         assert_eq!(agent_tls::validity_of(&first.certificate), Some((now_ms - BACKDATE_MS, now_ms + LIFETIME_MS)));

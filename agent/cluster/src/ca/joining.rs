@@ -24,7 +24,7 @@ use crate::rpc::{CallError, enroll};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay between attempts while the local clock is behind.
-const CLOCK_RETRY: Duration = Duration::from_secs(3);
+const CLOCK_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// What to do if a server's certificate is not valid yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,8 +115,15 @@ pub async fn redeem_invitation(
     let servers: Vec<SocketAddr> = servers.collect();
     let mut has_warned = false;
     loop {
-        match request_from_any(env, applicant, servers.clone(), Trust::PinnedCa(invitation.authority), &key, &request)
-            .await
+        match request_from_any(
+            env,
+            applicant,
+            servers.clone(),
+            ServerVerification::PinnedCa(invitation.authority),
+            &key,
+            &request,
+        )
+        .await
         {
             Err(error @ EnrollError::Unreachable { is_clock_behind: true, .. })
                 if on_early_clock == OnEarlyClock::Wait =>
@@ -127,7 +134,7 @@ pub async fn redeem_invitation(
                         "cannot use the invitation yet because this host's clock is behind; waiting for the system clock to be set"
                     );
                 }
-                sleep(CLOCK_RETRY).await;
+                sleep(CLOCK_RETRY_DELAY).await;
             }
             result => return result,
         }
@@ -138,7 +145,7 @@ pub async fn redeem_invitation(
 ///
 /// # Errors
 /// A server rejected the request, or all servers failed.
-pub async fn request_auto_encrypt(
+pub(crate) async fn request_auto_encrypt(
     env: &Env,
     applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
@@ -156,12 +163,12 @@ pub async fn request_auto_encrypt(
         token,
         https,
     };
-    request_from_any(env, applicant, servers, Trust::Configured(tls), &key, &request).await
+    request_from_any(env, applicant, servers, ServerVerification::Configured(tls), &key, &request).await
 }
 
 /// How a server is verified.
 #[derive(Clone, Copy)]
-enum Trust<'a> {
+enum ServerVerification<'a> {
     /// Verifies the server against the CA that has this digest.
     PinnedCa(Digest),
     /// Verifies the server with the agent's TLS settings.
@@ -190,8 +197,8 @@ pub async fn renew(
         }),
         ..EnrollRequest::default()
     };
-    let authority = digest(&held.authority)?;
-    request_from_any(env, applicant, servers, Trust::PinnedCa(authority), &key, &request).await
+    let authority = certificate_digest(&held.authority)?;
+    request_from_any(env, applicant, servers, ServerVerification::PinnedCa(authority), &key, &request).await
 }
 
 /// Why a connection to one server failed.
@@ -211,7 +218,7 @@ async fn request_from_any(
     env: &Env,
     applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
-    trust: Trust<'_>,
+    trust: ServerVerification<'_>,
     key: &NewKey,
     request: &EnrollRequest,
 ) -> Result<Credentials, EnrollError> {
@@ -220,8 +227,10 @@ async fn request_from_any(
     for server in servers {
         let connecting = async {
             let authority = match trust {
-                Trust::Configured(tls) => return Ok(tls.connect_anonymously(&*env.network, server).await?),
-                Trust::PinnedCa(authority) => authority,
+                ServerVerification::Configured(tls) => {
+                    return Ok(tls.connect_anonymously(&*env.network, server).await?);
+                }
+                ServerVerification::PinnedCa(authority) => authority,
             };
             let stream = env.network.connect(server).await?;
             Ok(connect_with_pinned_ca(stream, authority, &applicant.server_name, env.clock.clone()).await?)
@@ -247,10 +256,10 @@ async fn request_from_any(
     }
 }
 
-fn decode_credentials(answer: &[u8], trust: Trust<'_>, key: &NewKey) -> Result<Credentials, EnrollError> {
+fn decode_credentials(answer: &[u8], trust: ServerVerification<'_>, key: &NewKey) -> Result<Credentials, EnrollError> {
     let answer: EnrollResponse = serde_json::from_slice(answer).map_err(EnrollError::Decode)?;
-    if let Trust::PinnedCa(authority) = trust
-        && digest(&answer.authority)? != authority
+    if let ServerVerification::PinnedCa(authority) = trust
+        && certificate_digest(&answer.authority)? != authority
     {
         return Err(EnrollError::WrongCa);
     }
@@ -274,7 +283,7 @@ pub fn datacenter_of(issued: &IssuedCertificate) -> Option<String> {
 ///
 /// # Errors
 /// The text contains no certificate.
-pub fn digest(authority: &str) -> Result<Digest, EnrollError> {
+pub fn certificate_digest(authority: &str) -> Result<Digest, EnrollError> {
     let read = CertificateDer::from_pem_slice(authority.as_bytes());
     read.map(|authority| Digest::of(&authority)).map_err(EnrollError::InvalidCa)
 }

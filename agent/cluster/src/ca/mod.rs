@@ -100,7 +100,7 @@ pub struct EnrollResponse {
 }
 
 /// Returns the names in an agent's certificate.
-pub fn names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> Names {
+pub fn agent_certificate_names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> Names {
     let (role, who) = match is_server {
         true => ("server", Principal::Server { datacenter: datacenter.to_owned(), node: Some(node.to_owned()) }),
         false => ("client", Principal::Client { datacenter: datacenter.to_owned(), node: Some(node.to_owned()) }),
@@ -115,7 +115,7 @@ pub fn names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> Nam
 }
 
 /// Returns the validity period of a certificate issued now.
-pub fn validity(now_ms: UnixMs, lifetime: Duration) -> Validity {
+pub fn validity_from_now(now_ms: UnixMs, lifetime: Duration) -> Validity {
     let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
     Validity { from_ms: now_ms.saturating_sub(BACKDATING_MS), until_ms: now_ms.saturating_add(lifetime_ms) }
 }

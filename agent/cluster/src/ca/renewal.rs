@@ -25,7 +25,7 @@ use crate::gossip::{GossipHandle, roster};
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The retry delay after a server issued a certificate for RPC but none for HTTPS.
-const HTTPS_RETRY: Duration = Duration::from_secs(600);
+const HTTPS_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// The dependencies of the renewal loop.
 pub struct Deps {
@@ -54,7 +54,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     let env = &deps.env;
     let mut timer = RenewalTimer::start(env);
     let mut wait =
-        held.as_ref().map(period).unwrap_or_default().delay_at_startup(env.clock.wall_ms(), env.random.u64());
+        held.as_ref().map(validity_period).unwrap_or_default().delay_at_startup(env.clock.wall_ms(), env.random.u64());
     if let Some(https) = &deps.https {
         // Use the stored certificate until a server responds. The configured names may have changed since it was
         // issued.
@@ -69,10 +69,10 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
     loop {
         timer.wait(wait).await;
         timer = RenewalTimer::start(env);
-        match request(&deps, held.as_ref()).await.and_then(|issued| check_dates(issued, env)) {
+        match request_certificate(&deps, held.as_ref()).await.and_then(|issued| check_dates(issued, env)) {
             Ok(issued) => {
                 install(&deps, &issued).await;
-                let periods = issued.https.iter().chain([&issued.agent]).map(period);
+                let periods = issued.https.iter().chain([&issued.agent]).map(validity_period);
                 let due = periods.map(|period| period.delay_after_renewal(env.clock.wall_ms(), env.random.u64()));
                 backoff.reset();
                 wait = due.min().unwrap_or_default().max(backoff.delay());
@@ -80,7 +80,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
                     tracing::warn!(
                         "the server issued no HTTPS certificate for this agent: check the server's log and version"
                     );
-                    wait = wait.min(HTTPS_RETRY);
+                    wait = wait.min(HTTPS_RETRY_DELAY);
                 }
                 held = Some(issued.agent);
             }
@@ -105,7 +105,7 @@ enum RenewalError {
 
 /// Requests a certificate with each credential that this agent has, in turn. Returns the first error if no credential
 /// is accepted.
-async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, RenewalError> {
+async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Credentials, RenewalError> {
     let Deps { env, applicant, tls, .. } = deps;
     let servers = alive_servers(deps).await;
     let (settings, mut errors) = (tls.settings(), Vec::new());
@@ -136,7 +136,7 @@ async fn request(deps: &Deps, held: Option<&IssuedCertificate>) -> Result<Creden
 async fn alive_servers(deps: &Deps) -> Vec<SocketAddr> {
     loop {
         let known = deps.gossip.roster();
-        let servers = roster::servers(&known, &deps.datacenter).into_iter().map(|found| found.server);
+        let servers = roster::servers_in_datacenter(&known, &deps.datacenter).into_iter().map(|found| found.server);
         let alive: Vec<_> =
             servers.filter(|server| server.presence == Presence::Alive).map(|server| server.address).collect();
         if !alive.is_empty() {
@@ -147,7 +147,7 @@ async fn alive_servers(deps: &Deps) -> Vec<SocketAddr> {
 }
 
 /// Returns the validity period of a certificate. The period is empty if the certificate cannot be parsed.
-fn period(certificate: &IssuedCertificate) -> ValidityPeriod {
+fn validity_period(certificate: &IssuedCertificate) -> ValidityPeriod {
     let (from_ms, until_ms) = validity_of(&certificate.chain).unwrap_or_default();
     ValidityPeriod { from_ms, until_ms }
 }
@@ -155,7 +155,7 @@ fn period(certificate: &IssuedCertificate) -> ValidityPeriod {
 /// Rejects a new certificate that is not valid now, so that a server with a wrong clock cannot replace a working
 /// certificate.
 fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, RenewalError> {
-    match period(&issued.agent).contains(env.clock.wall_ms()) {
+    match validity_period(&issued.agent).contains(env.clock.wall_ms()) {
         true => Ok(issued),
         false => Err(RenewalError::InvalidDates),
     }

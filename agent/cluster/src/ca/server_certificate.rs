@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::certificate_file::CertificateFile;
-use super::creation::{CreationError, agent_ca};
-use super::{RenewalTimer, names, validity};
+use super::creation::{CreationError, get_or_create_agent_ca};
+use super::{RenewalTimer, agent_certificate_names, validity_from_now};
 use agent_core::ca::enrollment::{AUTHORITY_ID, AgentCa};
 use agent_core::ca::renewal::jittered_half;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_raft::disk::Disk;
-use agent_raft::recover::Survivor;
+use agent_raft::recover::SurvivingServer;
 use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, issue};
 use tokio::time::{Instant, sleep};
 
@@ -69,7 +69,7 @@ pub enum OwnCertificateError {
 
 /// Returns the CA in this server's Raft log, even if the server does not know whether the CA's entry is committed.
 pub async fn logged_ca(disk: Arc<dyn Disk>, node_id: &str) -> Option<AgentCa> {
-    let examined = Survivor::examine(disk, node_id).await;
+    let examined = SurvivingServer::examine(disk, node_id).await;
     examined
         .inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log"))
         .ok()?
@@ -118,7 +118,7 @@ pub async fn run(issuer: &Issuer<'_>, logged: Option<AgentCa>) {
 /// # Errors
 /// There is no leader, or the certificate cannot be issued.
 pub async fn prepare(issuer: &Issuer<'_>) -> Result<(), OwnCertificateError> {
-    let authority = agent_ca(issuer.server).await.map_err(OwnCertificateError::CreateCa)?;
+    let authority = get_or_create_agent_ca(issuer.server).await.map_err(OwnCertificateError::CreateCa)?;
     issue_own_certificate(issuer, &authority).await
 }
 
@@ -132,7 +132,7 @@ async fn create_when_needed(issuer: &Issuer<'_>) {
             continue;
         }
         if issuer.server.consensus.has_leader() {
-            match agent_ca(issuer.server).await {
+            match get_or_create_agent_ca(issuer.server).await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "could not create the built-in CA; retrying"),
             }
@@ -153,8 +153,8 @@ async fn create_when_needed(issuer: &Issuer<'_>) {
 
 async fn issue_own_certificate(issuer: &Issuer<'_>, authority: &AgentCa) -> Result<(), OwnCertificateError> {
     let signer = issue::SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
-    let names = names(issuer.node_name, true, issuer.server.datacenter, issuer.domain);
-    let validity = validity(issuer.server.env.clock.wall_ms(), issuer.lifetime);
+    let names = agent_certificate_names(issuer.node_name, true, issuer.server.datacenter, issuer.domain);
+    let validity = validity_from_now(issuer.server.env.clock.wall_ms(), issuer.lifetime);
     let made = signer.issue(&names, validity)?;
     let current_ca = &authority.certificate;
     let (mut chain, mut authority) = (made.certificate + authority.certificate.as_str(), authority.certificate.clone());

@@ -4,7 +4,7 @@ use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_tls::AgentTls;
 
-use super::creation::agent_ca;
+use super::creation::get_or_create_agent_ca;
 use crate::Server;
 use crate::gossip::{GossipHandle, roster};
 use crate::wan::Wan;
@@ -20,7 +20,7 @@ pub async fn open_when_needed(server: Server<'_>, wan: &Wan, gossip: &GossipHand
         () = until_invited(server) => wan.request_open(),
         () = until_any_server_is_federated(gossip, server.datacenter) => wan.request_open(),
     }
-    while !tls.has_files() && agent_ca(server).await.is_err() {
+    while !tls.has_files() && get_or_create_agent_ca(server).await.is_err() {
         tokio::time::sleep(super::server_certificate::CA_WRITE_RETRY_DELAY).await;
     }
 }

@@ -53,7 +53,7 @@ impl<T: Clone> SharedStaleCache<T> {
 
 impl CachedResponse {
     /// Whether the response says that the requested data does not exist.
-    pub fn is_negative(&self) -> bool {
+    pub(crate) fn is_negative(&self) -> bool {
         self.status == StatusCode::NOT_FOUND || self.body.trim_ascii() == b"[]"
     }
 }

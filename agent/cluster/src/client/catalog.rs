@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::local::SyncResult;
-use agent_core::local::anti_entropy::Remote;
+use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::Index;
 use agent_core::state::{Command, Refusal, Reply};
 use agent_raft::consensus::{ReadError, WriteError};
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::{ForwardError, RetryPolicy, Servers};
 use crate::acl::{DENIED, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
-use crate::rpc::{CatalogHead, Head, Lane, Pool};
+use crate::rpc::{CatalogHead, Lane, Pool, RequestHead};
 
 /// The per-server timeout for a write or a non-blocking read. A server holds either kind of request while there is no
 /// leader.
@@ -46,13 +46,13 @@ impl ServersCatalog {
     }
 }
 
-fn head_with_token(token: &str, head: CatalogHead) -> Head<'_> {
-    if token.is_empty() { Head::Catalog(head) } else { Head::CatalogAs(token, head) }
+fn head_with_token(token: &str, head: CatalogHead) -> RequestHead<'_> {
+    if token.is_empty() { RequestHead::Catalog(head) } else { RequestHead::CatalogAs(token, head) }
 }
 
 impl ServersCatalog {
     /// Sends a blocking query to one server, and waits for as long as that server is alive.
-    async fn send_blocking_query<T: DeserializeOwned>(&self, head: &Head<'_>) -> Option<T> {
+    async fn send_blocking_query<T: DeserializeOwned>(&self, head: &RequestHead<'_>) -> Option<T> {
         let servers = &self.0;
         let address = servers.list().order().next()?;
         let call = servers.pool.call_unary(address, Lane::Requests, head, Bytes::new());
@@ -66,11 +66,13 @@ impl Catalog for ServersCatalog {
         Box::pin(async move {
             let token = self.0.token(|_| token.to_owned());
             let payload = postcard::to_allocvec(&command).expect("commands are serializable");
-            classify(match self.ask(&token, CatalogHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT)).await {
-                Ok(answer) => answer,
-                Err(ForwardError::NoServers | ForwardError::Unreachable(_)) => Err(WriteError::NoLeader),
-                Err(ForwardError::Unknown(_)) => Err(WriteError::Unknown),
-            })
+            sync_result_from_reply(
+                match self.ask(&token, CatalogHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT)).await {
+                    Ok(answer) => answer,
+                    Err(ForwardError::NoServers | ForwardError::Unreachable(_)) => Err(WriteError::NoLeader),
+                    Err(ForwardError::Unknown(_)) => Err(WriteError::Unknown),
+                },
+            )
         })
     }
 
@@ -78,7 +80,7 @@ impl Catalog for ServersCatalog {
         self.0.access.tokens_for(command, given)
     }
 
-    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
+    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
             let token = self.0.token(|access| access.token(TokenUse::Agent));
             let head = |past| CatalogHead::Read { node: name.to_owned(), past };
@@ -127,14 +129,14 @@ impl RemoteCatalog<'_> {
         let payload = postcard::to_allocvec(command).expect("commands are serializable");
         let reply =
             tokio::time::timeout(CATALOG_CALL_TIMEOUT, self.ask(token, CatalogHead::Write, payload.into())).await;
-        classify(reply.ok().flatten().unwrap_or(Err(WriteError::Unknown)))
+        sync_result_from_reply(reply.ok().flatten().unwrap_or(Err(WriteError::Unknown)))
     }
 
     /// Reads the records of `node` from the remote server. See [`Catalog::read`].
     ///
     /// # Errors
     /// The server did not respond, or has no leader.
-    pub async fn read(&self, node: &str, past: Index, token: &str) -> Result<(Index, Remote), ReadError> {
+    pub async fn read(&self, node: &str, past: Index, token: &str) -> Result<(Index, CatalogNodeRecords), ReadError> {
         let head = CatalogHead::Read { node: node.to_owned(), past };
         self.ask(token, head, Bytes::new()).await.unwrap_or(Err(ReadError::NoLeader))
     }
@@ -142,7 +144,7 @@ impl RemoteCatalog<'_> {
 
 /// Converts a server's reply to a sync result. An ACL denial is recognized by its message, because older agents could
 /// not decode a new variant in the wire format.
-fn classify(reply: Result<Reply, WriteError>) -> SyncResult {
+fn sync_result_from_reply(reply: Result<Reply, WriteError>) -> SyncResult {
     match reply {
         Ok(Reply::Refused(Refusal::Other(message)))
             if message.starts_with(DENIED) || message == UnknownToken.to_string() =>

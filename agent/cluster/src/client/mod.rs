@@ -340,7 +340,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
     loop {
         let roster = pool.roster();
         servers.members.store(roster.members.len(), Ordering::Relaxed);
-        let candidates = roster::servers(&roster, &datacenter);
+        let candidates = roster::servers_in_datacenter(&roster, &datacenter);
         let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).collect());
         let heard = || candidates.iter().filter(|found| found.server.presence == Presence::Alive);
         let all_have = |level| heard().next().is_some() && heard().all(|found| found.level >= level);
@@ -375,7 +375,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
                 Event::Stop => return,
                 Event::Pool => break,
                 Event::Failed => {}
-                Event::Forgotten => drop(tokio::spawn(introduce(pool.clone(), datacenter.clone()))),
+                Event::Forgotten => drop(tokio::spawn(announce_to_servers(pool.clone(), datacenter.clone()))),
                 Event::Due => servers.step(Input::Tick),
             }
         }
@@ -384,14 +384,14 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
 
 /// Joins the servers that are alive in gossip. Servers that lost their state still appear alive at their old addresses,
 /// but know no clients until the next gossip state exchange.
-async fn introduce(pool: GossipHandle, datacenter: String) {
+async fn announce_to_servers(pool: GossipHandle, datacenter: String) {
     // An agent that is leaving is removed on purpose, and joining would add it back.
     let stays = pool.inspect(|machine| machine.me().status == Status::Alive).await;
     if stays != Ok(true) {
         return;
     }
     let roster = pool.roster();
-    let heard = roster::servers(&roster, &datacenter).into_iter().map(|candidate| candidate.server);
+    let heard = roster::servers_in_datacenter(&roster, &datacenter).into_iter().map(|candidate| candidate.server);
     let heard: BTreeSet<String> =
         heard.filter(|server| server.presence == Presence::Alive).map(|server| server.name).collect();
     let members = roster.members.iter().filter(|member| heard.contains(&*member.profile.name));

@@ -7,7 +7,7 @@ use agent_http::message::{Request, Response};
 use agent_runtime::telemetry::Counter;
 
 use super::{ForwardError, Servers};
-use crate::rpc::{Head, HttpHead};
+use crate::rpc::{HttpHead, RequestHead};
 
 impl Servers {
     /// Sends a poll to one server, so that the view learns of a failure before other servers are tried.
@@ -15,7 +15,7 @@ impl Servers {
         self.admit()?;
         let address = self.list().order().next().ok_or(ForwardError::NoServers)?;
         self.metrics.count(Counter::Rpc);
-        let head = Head::Http(HttpHead::of(request, ""));
+        let head = RequestHead::Http(HttpHead::of(request, ""));
         let call = self.pool.forward_http(address, &head, request.body.clone());
         let failure = match self.call_server(address, Some(limit), call).await {
             Ok(response) if request.has("dc") || !is_unavailable(&response) => return Ok(response),

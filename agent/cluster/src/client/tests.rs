@@ -28,19 +28,19 @@ fn no_servers() -> Arc<Servers> {
     )
 }
 
-fn address(place: u8) -> SocketAddr {
+fn server_address(place: u8) -> SocketAddr {
     ([10, 0, 0, place], 8300).into()
 }
 
-fn candidate(place: u8, presence: Presence) -> Candidate {
+fn server_candidate(place: u8, presence: Presence) -> Candidate {
     let server =
-        GossipServer { id: format!("id-{place}"), name: format!("s{place}"), address: address(place), presence };
+        GossipServer { id: format!("id-{place}"), name: format!("s{place}"), address: server_address(place), presence };
     Candidate { server, expect: 3, bootstrap: false, cluster: Some(7), level: 1 }
 }
 
 fn three_servers() -> Arc<Servers> {
     let servers = no_servers();
-    servers.step(Input::Servers((1..=3).map(|place| candidate(place, Presence::Alive)).collect()));
+    servers.step(Input::Servers((1..=3).map(|place| server_candidate(place, Presence::Alive)).collect()));
     servers
 }
 
@@ -86,10 +86,10 @@ async fn a_request_is_held_until_a_server_appears() {
     let (servers, started) = (no_servers(), Instant::now());
     let appears = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        servers.step(Input::Servers(vec![candidate(1, Presence::Alive)]));
+        servers.step(Input::Servers(vec![server_candidate(1, Presence::Alive)]));
     };
     let (answered, ()) = tokio::join!(servers.call_with_retries(retry_policy(false), async |to| Ok(to)), appears);
-    assert_eq!((answered, started.elapsed().as_secs()), (Ok(address(1)), 3));
+    assert_eq!((answered, started.elapsed().as_secs()), (Ok(server_address(1)), 3));
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,8 +112,8 @@ async fn a_request_fails_over_when_gossip_marks_its_server_failed() {
     let first = servers.list().order().next().expect("there are three");
     let falls_silent = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let presence = |place| if address(place) == first { Presence::Failed } else { Presence::Alive };
-        servers.step(Input::Servers((1..=3).map(|place| candidate(place, presence(place))).collect()));
+        let presence = |place| if server_address(place) == first { Presence::Failed } else { Presence::Alive };
+        servers.step(Input::Servers((1..=3).map(|place| server_candidate(place, presence(place))).collect()));
     };
     let ask = async |to| match to == first {
         true => std::future::pending().await,

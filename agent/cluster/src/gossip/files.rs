@@ -73,16 +73,16 @@ pub(super) struct Peers {
 
 /// The paths of the gossip files.
 #[derive(Clone, Debug)]
-pub(super) struct Files {
+pub(super) struct GossipFiles {
     keys: PathBuf,
     peers: PathBuf,
 }
 
-impl Files {
+impl GossipFiles {
     /// Returns the paths in this data directory.
-    pub(super) fn in_data_dir(data_dir: &Path) -> Files {
+    pub(super) fn in_data_dir(data_dir: &Path) -> GossipFiles {
         let folder = data_dir.join("serf");
-        Files { keys: folder.join("local.keyring"), peers: folder.join("local.snapshot") }
+        GossipFiles { keys: folder.join("local.keyring"), peers: folder.join("local.snapshot") }
     }
 
     /// Loads the stored keyring. If there is none, stores and returns the configured key.
@@ -148,7 +148,11 @@ impl Files {
 
 /// Saves the peers on every change, until the channel closes. Losing all peers does not clear the file. A graceful
 /// leave clears the file, unless `rejoin_after_leave` is set.
-pub(super) async fn persist_peers(files: Files, mut changed: watch::Receiver<Arc<Peers>>, rejoin_after_leave: bool) {
+pub(super) async fn persist_peers(
+    files: GossipFiles,
+    mut changed: watch::Receiver<Arc<Peers>>,
+    rejoin_after_leave: bool,
+) {
     let mut written = None;
     loop {
         let is_last = changed.changed().await.is_err();
@@ -188,7 +192,7 @@ pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), KeyringError
         return Ok(());
     }
     let keys = keys.iter().map(|key| decode_key(key)).collect::<Result<Vec<Key>, _>>()?;
-    Files::in_data_dir(data_dir).store_keys(&KeyRing::new(keys))
+    GossipFiles::in_data_dir(data_dir).store_keys(&KeyRing::new(keys))
 }
 
 /// Encodes a key in Consul's format.
@@ -224,25 +228,25 @@ mod tests {
 
     use super::*;
 
-    fn key(byte: u8) -> Key {
+    fn test_key(byte: u8) -> Key {
         Key::new(&[byte; 32]).expect("32 bytes")
     }
 
     #[test]
     fn the_configured_key_is_saved_and_the_keyring_file_wins_on_later_loads() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = Files::in_data_dir(folder.path());
+        let files = GossipFiles::in_data_dir(folder.path());
         assert!(files.load_keys(None).expect("no file is no error").is_empty());
         assert!(!files.keys.exists(), "a plain pool writes nothing");
-        files.load_keys(Some(key(1))).expect("a key");
+        files.load_keys(Some(test_key(1))).expect("a key");
         assert_eq!(fs::metadata(&files.keys).expect("a file").permissions().mode() & 0o777, 0o600);
-        assert_eq!(files.load_keys(Some(key(2))).expect("keys").primary(), Some(&key(1)));
+        assert_eq!(files.load_keys(Some(test_key(2))).expect("keys").primary(), Some(&test_key(1)));
     }
 
     #[test]
     fn a_keyring_may_be_utf8_or_utf16_with_a_bom() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = Files::in_data_dir(folder.path());
+        let files = GossipFiles::in_data_dir(folder.path());
         let written = "\u{feff}[\"MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u\"]\r\n";
         let utf16: Vec<u8> = written.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [written.as_bytes(), &utf16] {
@@ -255,7 +259,7 @@ mod tests {
     #[test]
     fn an_invalid_keyring_error_includes_the_path() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = Files::in_data_dir(folder.path());
+        let files = GossipFiles::in_data_dir(folder.path());
         for text in ["", "[]", "[\"x\"]", "[\"Zm9v\"]", "{}"] {
             agent_runtime::durable_file::replace_secret(&files.keys, text.as_bytes()).expect("written");
             let refused = files.load_keys(None).expect_err(text).to_string();
@@ -269,7 +273,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn peers_are_stored_until_the_agent_leaves() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = Files::in_data_dir(folder.path());
+        let files = GossipFiles::in_data_dir(folder.path());
         let (peers, changed) = watch::channel(Arc::default());
         let keeper = tokio::spawn(persist_peers(files.clone(), changed, false));
         let address: SocketAddr = "10.0.0.2:8301".parse().expect("an address");

@@ -5,7 +5,7 @@
 use agent_gossip::{Event, Member, Note};
 
 /// Logs an event.
-pub(super) fn event(event: &Event) {
+pub(super) fn log_event(event: &Event) {
     match event {
         Event::MemberUp(member) => tracing::info!("serf: EventMemberJoin: {}", name_and_ip(member)),
         Event::MemberFailed(member) => tracing::info!("serf: EventMemberFailed: {}", name_and_ip(member)),
@@ -26,7 +26,7 @@ fn name_and_ip(member: &Member) -> String {
 }
 
 /// Logs a diagnostic note.
-pub(super) fn note(note: &Note) {
+pub(super) fn log_note(note: &Note) {
     match note {
         Note::OtherPool { from, label } => {
             tracing::warn!(

@@ -48,7 +48,7 @@ pub use user_events::{ReceivedEvents, UserEventFilter};
 const REQUEST_QUEUE_CAPACITY: usize = 64;
 
 /// The number of attempts to find an ephemeral port that is free for both TCP and UDP.
-const PORT_TRIES: usize = 16;
+const EPHEMERAL_PORT_ATTEMPTS: usize = 16;
 
 /// The bound sockets of a gossip pool. The sockets are bound first, so that a port conflict is reported before any task
 /// starts.
@@ -63,7 +63,7 @@ pub struct GossipSockets {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// An address cannot be bound.
-    #[error("could not listen for gossip on {address}: {}", bind_failure(error))]
+    #[error("could not listen for gossip on {address}: {}", describe_bind_error(error))]
     Bind {
         /// The address.
         address: SocketAddr,
@@ -78,7 +78,7 @@ pub enum StartError {
     Task(#[from] tokio::task::JoinError),
 }
 
-fn bind_failure(error: &io::Error) -> String {
+fn describe_bind_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => "bind: address already in use; set ports.serf_lan to a free port".to_owned(),
         _ => error.to_string(),
@@ -100,7 +100,10 @@ pub async fn bind(env: &Env, address: SocketAddr) -> Result<GossipSockets, Start
         tries += 1;
         match env.network.datagrams(found).await {
             Ok(socket) => return Ok(GossipSockets { listener, socket, address: found }),
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && address.port() == 0 && tries < PORT_TRIES => {}
+            Err(error)
+                if error.kind() == io::ErrorKind::AddrInUse
+                    && address.port() == 0
+                    && tries < EPHEMERAL_PORT_ATTEMPTS => {}
             Err(error) => return Err(refused(error)),
         }
     }
@@ -134,7 +137,7 @@ pub async fn start(
     let peers_before = load_peers(files.clone()).await;
     let config = settings.gossip_config(bound.address, keys, env.clock.wall_ms());
     let interest = UserEventFilter::new(&settings.identity.name, local);
-    let machine = Gossip::new(env.now(), config, rng(&env));
+    let machine = Gossip::new(env.now(), config, seeded_rng(&env));
 
     let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let (roster, heard) = (LatestValue::new(Roster::of(&machine, 1)), LatestValue::new(ReceivedEvents::default()));
@@ -142,7 +145,7 @@ pub async fn start(
     let (peers, changed) = watch::channel(Arc::default());
     let port = bound.address.port();
     let limits = Arc::new(streams::Limits::default());
-    let (arriving, arrivals) = streams::channel();
+    let (arriving, arrivals) = streams::inbound_frame_channel();
     let network = Arc::clone(&env.network);
     tasks.spawn(streams::accept(bound.listener, arriving, Arc::clone(&limits), stop.clone()));
     if let Some(files) = files.clone() {
@@ -165,7 +168,7 @@ pub async fn start(
 }
 
 /// Loads the peers of the previous run, for rejoining.
-async fn load_peers(files: Option<files::Files>) -> Vec<SocketAddr> {
+async fn load_peers(files: Option<files::GossipFiles>) -> Vec<SocketAddr> {
     match files {
         Some(files) => tokio::task::spawn_blocking(move || files.load_peers()).await.unwrap_or_default(),
         None => Vec::new(),
@@ -173,7 +176,7 @@ async fn load_peers(files: Option<files::Files>) -> Vec<SocketAddr> {
 }
 
 /// Loads the stored keyring. If there is none, uses the configured key and stores it for the next start.
-async fn load_keys(settings: &PoolSettings, files: Option<files::Files>) -> Result<KeyRing, StartError> {
+async fn load_keys(settings: &PoolSettings, files: Option<files::GossipFiles>) -> Result<KeyRing, StartError> {
     let configured = settings.key.clone();
     let Some(files) = files.filter(|_| settings.keyring_file) else {
         return Ok(KeyRing::new(configured));
@@ -182,7 +185,7 @@ async fn load_keys(settings: &PoolSettings, files: Option<files::Files>) -> Resu
 }
 
 /// Creates the state machine's random number generator, with a full-size seed.
-fn rng(env: &Env) -> StdRng {
+fn seeded_rng(env: &Env) -> StdRng {
     let mut seed = [0; 32];
     for chunk in seed.chunks_exact_mut(8) {
         chunk.copy_from_slice(&env.random.u64().to_le_bytes());

@@ -20,10 +20,10 @@ use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
 const JOIN_BACKOFF_MIN: Duration = Duration::from_secs(1);
 
 /// Queries an auto-join provider for addresses.
-pub type Discover = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, String>>;
+pub type DiscoverFn = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, String>>;
 
-/// The [`Discover`] function that always fails, for an agent that must not use the host's network, as in the simulator.
-pub const NO_PROVIDERS: Discover = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
+/// The [`DiscoverFn`] function that always fails, for an agent that must not use the host's network, as in the simulator.
+pub const NO_PROVIDERS: DiscoverFn = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
 
 /// The limit on join attempts was reached. The message matches Consul's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,7 +39,7 @@ pub struct RetriesExhausted;
 pub async fn maintain_membership(
     pool: GossipHandle,
     wanted: RetryJoin,
-    discover: Discover,
+    discover: DiscoverFn,
 ) -> Result<(), RetriesExhausted> {
     if wanted.addresses.is_empty() {
         return Ok(());
@@ -58,7 +58,7 @@ pub async fn maintain_membership(
 }
 
 /// Retries the initial join until a member responds.
-async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> Result<(), RetriesExhausted> {
+async fn join_first(pool: &GossipHandle, wanted: &RetryJoin, discover: DiscoverFn) -> Result<(), RetriesExhausted> {
     let RetryJoin { addresses, interval, attempts_max } = wanted;
     let mut attempts = 0;
     let mut backoff = Backoff::new(if *attempts_max > 0 { *interval } else { JOIN_BACKOFF_MIN }, *interval);
@@ -85,7 +85,7 @@ enum RejoinOutcome {
 
 /// Retries joining until the pool again has the members that this agent needs. It does not matter whether this agent or
 /// another member restored the connection.
-async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Discover) -> RejoinOutcome {
+async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: DiscoverFn) -> RejoinOutcome {
     let mut backoff = Backoff::new(JOIN_BACKOFF_MIN, wanted.interval);
     loop {
         tokio::time::sleep(backoff.next_delay()).await;
@@ -102,7 +102,7 @@ async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Disco
 
 /// Returns the join entries, with each provider replaced by the addresses that it returns. A failed provider does not
 /// affect the other entries.
-async fn expand_providers(entries: &[String], discover: Discover) -> Vec<String> {
+async fn expand_providers(entries: &[String], discover: DiscoverFn) -> Vec<String> {
     let mut addresses = Vec::new();
     for entry in entries {
         let found = match Provider::parse(entry) {
@@ -125,7 +125,7 @@ async fn expand_providers(entries: &[String], discover: Discover) -> Vec<String>
     addresses
 }
 
-async fn join(pool: &GossipHandle, entries: &[String], discover: Discover) -> bool {
+async fn join(pool: &GossipHandle, entries: &[String], discover: DiscoverFn) -> bool {
     let addresses = expand_providers(entries, discover).await;
     if addresses.is_empty() {
         return false;
@@ -146,7 +146,7 @@ async fn join(pool: &GossipHandle, entries: &[String], discover: Discover) -> bo
 /// one of the other servers that it knew. A server that knew no other server needs any member.
 fn has_lost_cluster(me: &Member, roster: &Roster) -> bool {
     let datacenter = me.profile.tags.get("dc").unwrap_or_default();
-    let mut servers = roster::servers(roster, datacenter);
+    let mut servers = roster::servers_in_datacenter(roster, datacenter);
     let id = me.profile.id.to_string();
     let is_server = servers.iter().any(|candidate| candidate.server.id == id);
     servers.retain(|candidate| candidate.server.id != id);
@@ -182,7 +182,7 @@ mod tests {
     use crate::gossip::{Deps, MemberIdentity, PoolSettings, bind, start};
     use agent_runtime::env::{Datagrams, Env, ListenAddress, Listener, Network, Stream};
 
-    fn member(number: u8, is_server: bool, status: Status) -> Member {
+    fn test_member(number: u8, is_server: bool, status: Status) -> Member {
         let role = if is_server { "consul" } else { "node" };
         let tags = [("dc", "dc1"), ("role", role), ("port", "8300")].map(|(k, v)| (k.to_owned(), v.to_owned()));
         let profile = Profile {
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn an_agent_has_lost_its_cluster_when_no_required_server_is_alive() {
-        let (client, server) = (|status| member(1, false, status), |status| member(2, true, status));
+        let (client, server) = (|status| test_member(1, false, status), |status| test_member(2, true, status));
         let (alive, failed, left) = (Status::Alive, Status::Failed, Status::Left);
         for (who, is_server, others, expected) in [
             ("a client alone", false, vec![], true),
@@ -210,7 +210,7 @@ mod tests {
             ("a server whose peer failed", true, vec![client(alive), server(failed)], true),
             ("a server with a peer", true, vec![server(alive)], false),
         ] {
-            let me = member(0, is_server, alive);
+            let me = test_member(0, is_server, alive);
             let roster = Roster { version: 1, members: [vec![me.clone()], others].concat() };
             assert_eq!(has_lost_cluster(&me, &roster), expected, "{who}");
         }
@@ -226,7 +226,7 @@ mod tests {
             (vec!["servers.internal"], false),
         ] {
             let named: Vec<String> = addresses.iter().map(|address| (*address).to_owned()).collect();
-            assert_eq!(are_all_own_addresses(&member(7, true, Status::Alive), &named), expected, "{addresses:?}");
+            assert_eq!(are_all_own_addresses(&test_member(7, true, Status::Alive), &named), expected, "{addresses:?}");
         }
     }
 
@@ -256,7 +256,7 @@ mod tests {
     }
 
     /// Starts a member on its own port. It runs until `tasks` is dropped.
-    async fn run(
+    async fn start_test_member(
         name: &str,
         server_port: Option<u16>,
         env: Env,
@@ -277,11 +277,11 @@ mod tests {
     #[tokio::test]
     async fn a_client_re_resolves_the_join_name_after_its_server_leaves() {
         let (real, mut tasks) = (Env::real(), JoinSet::new());
-        let (first, address) = run("s1", Some(8300), real.clone(), &mut tasks).await;
+        let (first, address) = start_test_member("s1", Some(8300), real.clone(), &mut tasks).await;
         let leads_to = Arc::new(Mutex::new(address));
         let network = FixedResolver { network: real.network.clone(), leads_to: leads_to.clone() };
         let env = Env::new(real.clock.clone(), real.random.clone(), Arc::new(network));
-        let (client, _) = run("c1", None, env, &mut tasks).await;
+        let (client, _) = start_test_member("c1", None, env, &mut tasks).await;
         let (addresses, interval) = (vec!["servers.internal".to_owned()], Duration::from_millis(20));
         tasks.spawn({
             let pool = client.clone();
@@ -299,7 +299,7 @@ mod tests {
         };
         sees("s1").await;
 
-        let (_second, address) = run("s2", Some(8300), real, &mut tasks).await;
+        let (_second, address) = start_test_member("s2", Some(8300), real, &mut tasks).await;
         *leads_to.lock().unwrap() = address;
         first.leave().await.expect("it is running");
 

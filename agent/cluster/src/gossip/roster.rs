@@ -27,7 +27,7 @@ const SERVER_META: [(&str, &str); 6] = [
 ];
 
 /// The agents of `datacenter`, for catalog reconciliation.
-pub fn agents(roster: &Roster, datacenter: &str) -> Vec<reconcile::Member> {
+pub(crate) fn agents_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<reconcile::Member> {
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     of_ours
         .map(|member| reconcile::Member {
@@ -44,7 +44,7 @@ pub fn agents(roster: &Roster, datacenter: &str) -> Vec<reconcile::Member> {
 }
 
 /// The servers of `datacenter`, without duplicates: gossip also lists a renamed server under its old name.
-pub fn servers(roster: &Roster, datacenter: &str) -> Vec<Candidate> {
+pub fn servers_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<Candidate> {
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let candidate = |member: &Member| {
         let tag = |name| member.profile.tags.get(name);
@@ -70,7 +70,7 @@ pub fn servers(roster: &Roster, datacenter: &str) -> Vec<Candidate> {
 }
 
 /// The feature levels of the agents of `datacenter`.
-pub fn levels(roster: &Roster, datacenter: &str) -> Vec<level::Agent> {
+pub(crate) fn agent_feature_levels(roster: &Roster, datacenter: &str) -> Vec<level::Agent> {
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let agent = |member: &Member| level::Agent {
         id: member.profile.id.to_string(),
@@ -83,7 +83,7 @@ pub fn levels(roster: &Roster, datacenter: &str) -> Vec<level::Agent> {
 }
 
 /// Whether any member is waiting for a feature level.
-pub fn wants_level(roster: &Roster) -> bool {
+pub(crate) fn any_member_wants_level(roster: &Roster) -> bool {
     roster.members.iter().any(|member| level_tag(member, WANTS_TAG) > 0)
 }
 
@@ -104,7 +104,7 @@ pub fn server_addresses(roster: &Roster, datacenter: &str) -> Vec<ServerEndpoint
 }
 
 /// The names and WAN addresses of the live servers of `datacenter` that accept WAN connections.
-pub fn federated_servers(roster: &Roster, datacenter: &str) -> Vec<(String, SocketAddr)> {
+pub(crate) fn federated_servers(roster: &Roster, datacenter: &str) -> Vec<(String, SocketAddr)> {
     let heard = roster.members.iter().filter(|member| member.status == Status::Alive);
     let of_ours = heard.filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let server = |member: &Member| {
@@ -130,7 +130,7 @@ mod tests {
 
     use super::*;
 
-    fn member(name: &str, tags: &[(&str, &str)], status: Status) -> Member {
+    fn test_member(name: &str, tags: &[(&str, &str)], status: Status) -> Member {
         let tags: BTreeMap<_, _> = tags.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let profile = Profile {
             name: name.into(),
@@ -146,19 +146,19 @@ mod tests {
     fn servers_and_clients_of_the_local_datacenter_are_distinguished() {
         let server = [("dc", "dc1"), ("role", "consul"), ("port", "8300"), ("expect", "3")];
         let members = vec![
-            member("s", &server, Status::Alive),
-            member("c", &[("dc", "dc1"), ("role", "node")], Status::Failed),
-            member("elsewhere", &[("dc", "dc2"), ("role", "consul"), ("port", "8300")], Status::Alive),
-            member("odd", &[("dc", "dc1"), ("role", "consul"), ("port", "none")], Status::Left),
+            test_member("s", &server, Status::Alive),
+            test_member("c", &[("dc", "dc1"), ("role", "node")], Status::Failed),
+            test_member("elsewhere", &[("dc", "dc2"), ("role", "consul"), ("port", "8300")], Status::Alive),
+            test_member("odd", &[("dc", "dc1"), ("role", "consul"), ("port", "none")], Status::Left),
         ];
         let roster = Roster { version: 1, members };
 
-        let agents = agents(&roster, "dc1");
+        let agents = agents_in_datacenter(&roster, "dc1");
         let seen: Vec<_> = agents.iter().map(|agent| (&*agent.name, agent.presence, agent.server.is_some())).collect();
         let expected = [("s", Presence::Alive, true), ("c", Presence::Failed, false), ("odd", Presence::Gone, false)];
         assert_eq!(seen, expected);
 
-        let servers = servers(&roster, "dc1");
+        let servers = servers_in_datacenter(&roster, "dc1");
         assert_eq!(servers.len(), 1);
         assert_eq!((servers[0].server.address, servers[0].expect), (([10, 0, 0, 1], 8300).into(), 3));
     }
@@ -166,9 +166,9 @@ mod tests {
     #[test]
     fn a_renamed_server_is_listed_once() {
         let server = [("dc", "dc1"), ("role", "consul"), ("port", "8300")];
-        let members = vec![member("new", &server, Status::Alive), member("old", &server, Status::Left)];
+        let members = vec![test_member("new", &server, Status::Alive), test_member("old", &server, Status::Left)];
         for members in [members.clone(), members.into_iter().rev().collect()] {
-            let servers = servers(&Roster { version: 1, members }, "dc1");
+            let servers = servers_in_datacenter(&Roster { version: 1, members }, "dc1");
             assert_eq!(servers.iter().map(|found| &*found.server.name).collect::<Vec<_>>(), ["new"]);
         }
     }

@@ -12,7 +12,7 @@ use agent_core::level::{LEVEL_TAG, Level, WANTS_TAG};
 use agent_gossip::config::RECONNECT_TIMEOUT;
 use agent_gossip::{self as gossip, Key, KeyRing, NodeId, Tags, Timing};
 
-use super::files::Files;
+use super::files::GossipFiles;
 
 /// Join addresses that are retried until one responds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,8 +147,8 @@ impl PoolSettings {
     }
 
     /// The paths of the gossip files.
-    pub(super) fn files(&self) -> Option<Files> {
-        self.data_dir.as_deref().map(Files::in_data_dir)
+    pub(super) fn files(&self) -> Option<GossipFiles> {
+        self.data_dir.as_deref().map(GossipFiles::in_data_dir)
     }
 
     /// Builds the configuration of the gossip state machine.

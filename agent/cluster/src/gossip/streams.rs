@@ -11,26 +11,26 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use agent_compat::go;
-use agent_gossip::{ANSWER_BYTES_MAX, FRAME_HEADER_BYTES, frame_length};
+use agent_gossip::{FRAME_HEADER_BYTES, RESPONSE_FRAME_BYTES_MAX, frame_length};
 use agent_runtime::env::{Env, Listener, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 /// The maximum number of open inbound streams.
-const INCOMING_MAX: usize = 64;
+const INBOUND_STREAMS_MAX: usize = 64;
 
 /// The maximum number of open inbound streams from one IP address.
-const INCOMING_PER_IP_MAX: usize = 16;
+const INBOUND_STREAMS_PER_IP_MAX: usize = 16;
 
 /// The timeout of an inbound stream.
 const INCOMING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size in bytes above which a frame counts against the limit on concurrent large frames.
-const LARGE_BYTES: usize = 64 * 1024;
+const LARGE_FRAME_BYTES: usize = 64 * 1024;
 
 /// The maximum number of large frames read concurrently.
-const LARGE_MAX: usize = 4;
+const LARGE_FRAMES_MAX: usize = 4;
 
 /// The backoff after an accept error, which persists while a system resource is exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -67,14 +67,14 @@ impl Default for Limits {
         Limits {
             request_bytes_max: AtomicUsize::new(1 << 20),
             refused: AtomicU64::new(0),
-            large: Semaphore::new(LARGE_MAX),
+            large: Semaphore::new(LARGE_FRAMES_MAX),
         }
     }
 }
 
 /// Creates the channel for inbound frames. Streams wait when the channel is full.
-pub(super) fn channel() -> (mpsc::Sender<StreamOutcome>, mpsc::Receiver<StreamOutcome>) {
-    mpsc::channel(INCOMING_MAX)
+pub(super) fn inbound_frame_channel() -> (mpsc::Sender<StreamOutcome>, mpsc::Receiver<StreamOutcome>) {
+    mpsc::channel(INBOUND_STREAMS_MAX)
 }
 
 /// Accepts streams until the agent stops.
@@ -110,7 +110,7 @@ pub(super) async fn accept(
             Event::Accepted(Ok((stream, Some(from)))) => {
                 let address = from.ip();
                 let of_one = open.get(&address).copied().unwrap_or(0);
-                if streams.len() >= INCOMING_MAX || of_one >= INCOMING_PER_IP_MAX {
+                if streams.len() >= INBOUND_STREAMS_MAX || of_one >= INBOUND_STREAMS_PER_IP_MAX {
                     limits.refused.fetch_add(1, Ordering::Relaxed);
                     continue;
                 }
@@ -137,7 +137,7 @@ async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Se
     match tokio::time::timeout_at(end, next_frame(&mut stream, bytes_max, &limits.large)).await {
         Ok(Ok(Some(bytes))) => {
             // If the stream breaks from here on, the peer must reconnect.
-            let _ = tokio::time::timeout_at(end, answer(stream, from, bytes, arrivals)).await;
+            let _ = tokio::time::timeout_at(end, respond_to_frame(stream, from, bytes, arrivals)).await;
         }
         // The peer only checked that the port is open.
         Ok(Ok(None)) => {}
@@ -146,7 +146,7 @@ async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Se
     }
 }
 
-async fn answer(
+async fn respond_to_frame(
     mut stream: Box<dyn Stream>,
     from: SocketAddr,
     bytes: Vec<u8>,
@@ -178,7 +178,7 @@ pub(super) async fn exchange(
         let mut stream = env.network.connect(to).await.map_err(|error| dial_failed(&error))?;
         let answered = async {
             stream.write_all(&frame).await?;
-            let frame = next_frame(&mut stream, ANSWER_BYTES_MAX, &limits.large).await?;
+            let frame = next_frame(&mut stream, RESPONSE_FRAME_BYTES_MAX, &limits.large).await?;
             frame.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
         };
         answered.await.map_err(|error: io::Error| match error.kind() {
@@ -202,9 +202,9 @@ async fn next_frame(stream: &mut Box<dyn Stream>, bytes_max: usize, large: &Sema
     stream.read_exact(&mut header[begun..]).await?;
     let length =
         frame_length(header, bytes_max).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
-    let _turn = if length > LARGE_BYTES { large.acquire().await.ok() } else { None };
+    let _turn = if length > LARGE_FRAME_BYTES { large.acquire().await.ok() } else { None };
     // The buffer grows with the bytes received, not with the announced length.
-    let mut body = Vec::with_capacity(length.min(LARGE_BYTES));
+    let mut body = Vec::with_capacity(length.min(LARGE_FRAME_BYTES));
     stream.take(length as u64).read_to_end(&mut body).await?;
     if body.len() == length { Ok(Some(body)) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }

@@ -12,7 +12,7 @@ use agent_runtime::env::{Datagrams, Env};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::files::{Files, Peers};
+use super::files::{GossipFiles, Peers};
 use super::handle::{JoinOutcome, Request, Roster};
 use super::log;
 use super::published::LatestValue;
@@ -32,7 +32,7 @@ pub(super) struct GossipTaskInputs {
     pub requests: mpsc::Receiver<Request>,
     pub limits: Arc<Limits>,
     /// The files for storing the keyring; `None` disables persistence.
-    pub keys: Option<Files>,
+    pub keys: Option<GossipFiles>,
 }
 
 /// The task's published outputs, and the filter for user events.
@@ -44,7 +44,7 @@ pub(super) struct Publishers {
 }
 
 /// An event that wakes the loop.
-enum Wake {
+enum WakeEvent {
     Stop,
     Due,
     Asked(Request),
@@ -66,7 +66,7 @@ struct PendingReplies {
 }
 
 impl PendingReplies {
-    fn ticket(&mut self) -> Ticket {
+    fn next_ticket(&mut self) -> Ticket {
         self.next_ticket += 1;
         Ticket(self.next_ticket)
     }
@@ -77,7 +77,7 @@ struct Task {
     machine: Gossip,
     socket: Box<dyn Datagrams>,
     limits: Arc<Limits>,
-    keys: Option<Files>,
+    keys: Option<GossipFiles>,
     published: Publishers,
     dials: JoinSet<(StreamId, Result<Vec<u8>, String>)>,
     waiting: PendingReplies,
@@ -100,41 +100,41 @@ pub(super) async fn run(parts: GossipTaskInputs, published: Publishers, mut stop
         let wake = tokio::select! {
             biased;
             // An error means that the agent has stopped.
-            _ = stop.wait_for(|stop| *stop) => Wake::Stop,
-            () = due => Wake::Due,
-            Some(request) = requests.recv() => Wake::Asked(request),
+            _ = stop.wait_for(|stop| *stop) => WakeEvent::Stop,
+            () = due => WakeEvent::Due,
+            Some(request) = requests.recv() => WakeEvent::Asked(request),
             Some(ended) = task.dials.join_next() => match ended {
-                Ok((stream, answer)) => Wake::Answered(stream, answer),
+                Ok((stream, answer)) => WakeEvent::Answered(stream, answer),
                 Err(error) => {
                     tracing::error!(%error, "a gossip connection failed because of an internal error (panic)");
-                    Wake::Nothing
+                    WakeEvent::Nothing
                 }
             },
-            Some(arrival) = arrivals.recv() => Wake::Arrived(arrival),
+            Some(arrival) = arrivals.recv() => WakeEvent::Arrived(arrival),
             received = task.socket.receive(&mut buffer) => match received {
-                Ok((size, from)) => Wake::Datagram(from, buffer[..size].to_vec()),
+                Ok((size, from)) => WakeEvent::Datagram(from, buffer[..size].to_vec()),
                 Err(error) => {
                     // The cause may be an ICMP error for an earlier datagram.
                     tracing::trace!(%error, "could not receive a gossip packet");
-                    Wake::Nothing
+                    WakeEvent::Nothing
                 }
             },
         };
         match wake {
-            Wake::Stop => return,
-            Wake::Nothing => tokio::task::yield_now().await,
-            Wake::Due => task.step(Input::Tick).await,
-            Wake::Asked(request) => task.handle_request(request).await,
-            Wake::Answered(stream, Ok(bytes)) => task.step(Input::StreamReply { stream, bytes }).await,
-            Wake::Answered(stream, Err(reason)) => task.step(Input::StreamFailed { stream, reason }).await,
-            Wake::Arrived(StreamOutcome::Broken { from }) => task.step(Input::StreamBroken { from }).await,
-            Wake::Arrived(StreamOutcome::Frame { from, bytes, answer }) => {
+            WakeEvent::Stop => return,
+            WakeEvent::Nothing => tokio::task::yield_now().await,
+            WakeEvent::Due => task.step(Input::Tick).await,
+            WakeEvent::Asked(request) => task.handle_request(request).await,
+            WakeEvent::Answered(stream, Ok(bytes)) => task.step(Input::StreamReply { stream, bytes }).await,
+            WakeEvent::Answered(stream, Err(reason)) => task.step(Input::StreamFailed { stream, reason }).await,
+            WakeEvent::Arrived(StreamOutcome::Broken { from }) => task.step(Input::StreamBroken { from }).await,
+            WakeEvent::Arrived(StreamOutcome::Frame { from, bytes, answer }) => {
                 task.waiting.next_request += 1;
                 let request = RequestId(task.waiting.next_request);
                 task.waiting.streams.insert(request, answer);
                 task.step(Input::StreamRequest { request, from, bytes }).await;
             }
-            Wake::Datagram(from, bytes) => task.step(Input::Datagram { from, bytes }).await,
+            WakeEvent::Datagram(from, bytes) => task.step(Input::Datagram { from, bytes }).await,
         }
     }
 }
@@ -144,7 +144,7 @@ impl Task {
         match request {
             Request::Inspect(look) => look(&self.machine),
             Request::Join { addresses, reply } => {
-                let ticket = self.waiting.ticket();
+                let ticket = self.waiting.next_ticket();
                 self.waiting.joins.insert(ticket, reply);
                 self.step(Input::Join { ticket, addresses }).await;
             }
@@ -164,7 +164,7 @@ impl Task {
                 let _ = reply.send(());
             }
             Request::Keys { operation, reply } => {
-                let ticket = self.waiting.ticket();
+                let ticket = self.waiting.next_ticket();
                 self.waiting.keys.insert(ticket, reply);
                 self.step(Input::Keys { ticket, operation }).await;
             }
@@ -191,11 +191,11 @@ impl Task {
                     self.waiting.streams.remove(&request);
                 }
                 Output::Event(event) => {
-                    log::event(&event);
+                    log::log_event(&event);
                     roster_changed |= is_about_members(&event);
                     self.handle_event(event).await;
                 }
-                Output::Note(note) => log::note(&note),
+                Output::Note(note) => log::log_note(&note),
             }
         }
         if roster_changed {

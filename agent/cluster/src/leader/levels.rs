@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use agent_core::level::{DOCUMENT_ID, Level, View, release};
+use agent_core::level::{DOCUMENT_ID, Level, View, first_release_with_level};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::store::Store;
@@ -30,7 +30,7 @@ pub struct FeatureLevels {
 #[error(
     "this operation requires lictor {} or later on every agent; the following agents run an older version or have \
     not reported their version: {}",
-    release(*level),
+    first_release_with_level(*level),
     agents.join(", ")
 )]
 pub struct OutdatedAgents {
@@ -67,7 +67,7 @@ impl FeatureLevels {
     }
 
     /// Requests `level` and waits until it is reached, even if older agents delay that indefinitely.
-    pub async fn wait_for_level(&self, level: Level) {
+    pub(crate) async fn wait_for_level(&self, level: Level) {
         self.request_level(level);
         loop {
             let written = self.store.watch(&[Topic::document(Collection::Setting, DOCUMENT_ID)]);
@@ -135,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    fn view(levels: &[(&str, Level)]) -> View {
+    fn view_of_agent_levels(levels: &[(&str, Level)]) -> View {
         let agent = |(name, level): &(&str, Level)| Agent {
             id: (*name).to_owned(),
             name: (*name).to_owned(),
@@ -164,7 +164,7 @@ mod tests {
         });
         levels.level_requested().await;
         assert_eq!((levels.pending_level(), levels.has_reached(1)), (1, false));
-        levels.set_view(view(&[("n1", 1), ("n2", 1)]));
+        levels.set_view(view_of_agent_levels(&[("n1", 1), ("n2", 1)]));
         raise_to(&store, 1);
         assert_eq!(waits.await.unwrap(), Ok(()));
         assert_eq!((levels.pending_level(), levels.has_reached(1)), (0, true));
@@ -174,7 +174,7 @@ mod tests {
     async fn a_blocked_feature_level_error_names_the_outdated_agents() {
         let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
         levels.request_level(1);
-        levels.set_view(view(&[("n1", 1), ("n2", 0), ("n3", 0)]));
+        levels.set_view(view_of_agent_levels(&[("n1", 1), ("n2", 0), ("n3", 0)]));
         let older = levels.try_reach_level(1).await.unwrap_err();
         assert_eq!(
             older.to_string(),

@@ -78,7 +78,7 @@ enum Event {
 
 /// Runs until `stop` resolves.
 pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
-    let mut duties = Duties::default();
+    let mut duties = LeaderDuties::default();
     let mut seen = deps.consensus.leadership();
     let mut sessions_changed = deps.store.watch(&[Topic::SESSIONS]);
     let mut nodes_changed = deps.store.watch(&[Topic::Nodes]);
@@ -148,7 +148,7 @@ fn log_new_leader(leadership: &Leadership) {
 
 /// The state machines that a leader runs.
 #[derive(Default)]
-struct Duties {
+struct LeaderDuties {
     sessions: SessionTimer,
     tombstones: TombstoneTimer,
     documents: DocumentTimer,
@@ -161,7 +161,7 @@ struct Duties {
     leads_since: Instant,
 }
 
-impl Duties {
+impl LeaderDuties {
     async fn on_leadership_acquired(&mut self, deps: &Deps) {
         tracing::info!("cluster leadership acquired");
         deps.metrics.count(Counter::RaftLeader);
@@ -213,7 +213,7 @@ impl Duties {
         }
         let roster = deps.gossip.roster();
         self.members = roster.version;
-        let members = roster::agents(&roster, &deps.datacenter);
+        let members = roster::agents_in_datacenter(&roster, &deps.datacenter);
         let forget_unknown = deps.env.now().saturating_since(self.leads_since) >= UNKNOWN_NODE_GRACE_PERIOD;
         for command in reconcile::plan(&members, &deps.own_name, forget_unknown, &state) {
             propose(deps, command, "update the catalog from gossip").await;

@@ -11,7 +11,7 @@ use agent_core::state::{ApplyResult, Command, Refusal, Reply};
 use agent_core::store::Store;
 use agent_raft::Consensus;
 use agent_raft::consensus::WriteError;
-use agent_raft::start::Stamp;
+use agent_raft::start::ProposalStampFn;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics, RequestId, Timer};
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ use crate::leader::levels::FeatureLevels;
 
 /// How long a command waits for the leader to raise the datacenter's feature level. The request for the level reaches
 /// the leader by gossip.
-const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Proposes a command with [`Consensus::write`], and records metrics. A command that some agent is too old to read is
 /// rejected.
@@ -35,7 +35,7 @@ pub async fn propose(
 ) -> Result<ApplyResult, WriteError> {
     let level = command.level();
     if level > 0 && !levels.has_reached(level) {
-        let reached = tokio::time::timeout(RAISE_TIMEOUT, levels.try_reach_level(level)).await;
+        let reached = tokio::time::timeout(LEVEL_RAISE_TIMEOUT, levels.try_reach_level(level)).await;
         if let Err(older) = reached.map_err(|_| WriteError::NoLeader)? {
             let reply = Reply::Refused(Refusal::Other(older.to_string()));
             return Ok(ApplyResult { index: levels.index(), reply, changes: Vec::new(), turns: Vec::new() });
@@ -58,7 +58,7 @@ pub async fn raise_feature_level(
 }
 
 async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Result<ApplyResult, WriteError> {
-    let family = timer(&command);
+    let family = timer_metric_for(&command);
     let started = tokio::time::Instant::now();
     metrics.count(Counter::Rpc);
     metrics.count(Counter::RaftApply);
@@ -73,7 +73,7 @@ async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Re
     applied
 }
 
-fn timer(command: &Command) -> Option<Timer> {
+fn timer_metric_for(command: &Command) -> Option<Timer> {
     match command {
         Command::Register(_) => Some(Timer::CatalogRegister),
         Command::Deregister { .. } => Some(Timer::CatalogDeregister),
@@ -94,7 +94,7 @@ fn timer(command: &Command) -> Option<Timer> {
 
 /// Returns the function that generates the ID and wall time of each proposal. While a lock delay is active, the time
 /// ignores clock steps.
-pub fn proposal_stamper(env: Env, store: Arc<Store>) -> Stamp {
+pub fn proposal_stamper(env: Env, store: Arc<Store>) -> ProposalStampFn {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {
         // Every server logs the upper 64 bits of the proposal ID as the request ID.

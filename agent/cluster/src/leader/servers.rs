@@ -77,7 +77,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         publish_gossip_tags(&deps, &mut told).await;
         let (leadership, known) = (deps.consensus.leadership(), deps.gossip.roster());
         level::update_feature_level(&deps, &known, leadership.is_self).await;
-        let candidates = roster::servers(&known, &deps.identity.datacenter);
+        let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
         if leadership.is_self {
             let ours = autopilot::managed_servers(deps.consensus.cluster(), deps.levels.current_level(), &candidates);
             level::warn_about_outdated_servers(&deps, &candidates, &mut warned_of_old);
@@ -151,7 +151,7 @@ async fn maybe_bootstrap(
     match autopilot::bootstrap_servers(deps.expect, candidates) {
         Ok(None) => {}
         Ok(Some(founders)) => {
-            let servers: Vec<Server> = founders.iter().map(|known| server(known, true)).collect();
+            let servers: Vec<Server> = founders.iter().map(|known| raft_server_from_gossip(known, true)).collect();
             match deps.consensus.bootstrap(&servers).await {
                 Ok(true) => {
                     tracing::info!(servers = servers.len(), "Found expected number of peers, attempting bootstrap");
@@ -184,7 +184,7 @@ async fn init_autopilot_config(deps: &Deps) {
 async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[GossipServer]) {
     let mut last = None;
     loop {
-        let peers = health::peers(&deps.consensus);
+        let peers = health::raft_peers(&deps.consensus);
         let settings = deps.server_health.settings(&deps.store.snapshot());
         let view = View { own_id: &deps.identity.id, known, peers: &peers };
         let Some(step) = autopilot.evaluate(deps.env.now(), &settings, view) else { return };
@@ -192,7 +192,7 @@ async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[
             return;
         }
         let (what, change) = match &step {
-            Step::Add(known) => ("Adding server", Change::Add(server(known, false))),
+            Step::Add(known) => ("Adding server", Change::Add(raft_server_from_gossip(known, false))),
             Step::Promote(id) => ("Promoting server", Change::Promote(id.clone())),
             Step::Remove(id) => ("Removing server", Change::Remove(id.clone())),
         };
@@ -205,6 +205,6 @@ async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[
     }
 }
 
-fn server(known: &GossipServer, voter: bool) -> Server {
+fn raft_server_from_gossip(known: &GossipServer, voter: bool) -> Server {
     Server { id: known.id.clone(), node: known.name.clone(), address: known.address, voter }
 }

@@ -30,7 +30,7 @@ enum Failure {
     Unavailable(String),
 }
 
-pub(super) struct Reviewer {
+pub(super) struct TokenReviewer {
     url: Url,
     token: String,
     client: Client,
@@ -38,9 +38,9 @@ pub(super) struct Reviewer {
     next_warning: Mutex<Instant>,
 }
 
-impl Reviewer {
-    pub(super) fn new(server: ApiServer) -> Result<Reviewer, MethodError> {
-        Ok(Reviewer {
+impl TokenReviewer {
+    pub(super) fn new(server: ApiServer) -> Result<TokenReviewer, MethodError> {
+        Ok(TokenReviewer {
             // Both requests carry credentials.
             url: parse_url(&server.url, true)
                 .map_err(|error| MethodError::InvalidUrl { setting: "Config.Host", error })?,

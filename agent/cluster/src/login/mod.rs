@@ -22,14 +22,14 @@ use serde_json::{Map, Value};
 
 pub use error::{LoginError, MethodError};
 use issuer::Issuer;
-use kubernetes::Reviewer;
+use kubernetes::TokenReviewer;
 
 /// How the logins of one auth method are verified.
 #[derive(Clone)]
 enum Verifier {
     StaticKeys,
     Issuer(Arc<Issuer>),
-    Kubernetes(Arc<Reviewer>),
+    Kubernetes(Arc<TokenReviewer>),
 }
 
 impl Verifier {
@@ -39,7 +39,7 @@ impl Verifier {
                 KeySource::Static(_) => Ok(Verifier::StaticKeys),
                 KeySource::Remote(remote) => Ok(Verifier::Issuer(Arc::new(Issuer::new(remote)?))),
             },
-            KUBERNETES => Ok(Verifier::Kubernetes(Arc::new(Reviewer::new(ApiServer::from_settings(settings)?)?))),
+            KUBERNETES => Ok(Verifier::Kubernetes(Arc::new(TokenReviewer::new(ApiServer::from_settings(settings)?)?))),
             _ => Err(MethodError::UnsupportedType(kind.to_owned())),
         }
     }

@@ -70,7 +70,7 @@ async fn require_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerEr
 }
 
 /// Returns a warning for each part of a config entry that does not behave as written.
-pub fn warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
+pub fn entry_warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
     let mut warnings = server.read(|state| report::warnings_in_state(entry, state));
     let validity = (entry.kind == Kind::InlineCertificate).then(|| agent_tls::validity_of(entry.text("Certificate")));
     if validity.flatten().is_some_and(|(from_ms, until_ms)| !(from_ms..until_ms).contains(&server.env.clock.wall_ms()))
@@ -124,7 +124,7 @@ async fn create(server: Server<'_>, entry: &Entry) -> Result<(), EntryError> {
 }
 
 /// Logs stored entries with unsupported fields, once the state is current.
-pub async fn report_stored(server: Server<'_>) {
+pub async fn log_stored_entry_warnings(server: Server<'_>) {
     while server.barrier().await.is_err() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -132,7 +132,7 @@ pub async fn report_stored(server: Server<'_>) {
 }
 
 fn log_warnings(server: Server<'_>, entry: &Entry) {
-    for problem in warnings(server, entry) {
+    for problem in entry_warnings(server, entry) {
         tracing::warn!(kind = entry.kind.name(), name = entry.name, "config entry: {problem}");
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_core::Instant;
-use agent_core::mesh::ca_config::number;
+use agent_core::mesh::ca_config::numeric_setting;
 use agent_core::token_bucket::{Rate, TokenBucket};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
@@ -24,7 +24,7 @@ impl SigningLimits {
     /// # Errors
     /// A limit is reached.
     pub(super) fn admit(&self, config: &Map<String, Value>, now: Instant) -> Result<Arc<()>, CaError> {
-        let limit = |name| number(config, name).ok().flatten();
+        let limit = |name| numeric_setting(config, name).ok().flatten();
         let mut bucket = self.bucket.lock();
         if limit("CSRMaxConcurrent").is_some_and(|max| Arc::strong_count(&self.in_flight) as f64 > max) {
             return Err(CaError::RateLimited("CSRMaxConcurrent"));

@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 use super::*;
 use crate::server::tests::TestServer;
 
-struct Mesh {
+struct TestMesh {
     test: TestServer,
     leaves: LeafCertificates,
 }
 
-impl Mesh {
-    async fn start() -> Mesh {
-        Mesh { test: TestServer::start().await, leaves: LeafCertificates::default() }
+impl TestMesh {
+    async fn start() -> TestMesh {
+        TestMesh { test: TestServer::start().await, leaves: LeafCertificates::default() }
     }
 
     fn ca(&self) -> MeshCa<'_> {
@@ -41,7 +41,7 @@ impl Mesh {
     }
 }
 
-impl LeafIssuer for Mesh {
+impl LeafIssuer for TestMesh {
     /// Advances the wall clock instead of waiting.
     async fn roots_index(&self, _: u64, wait: Duration) -> Result<u64, ApiError> {
         self.test.advance_minutes(wait.as_secs() / 60);
@@ -55,7 +55,7 @@ impl LeafIssuer for Mesh {
 
 #[tokio::test]
 async fn a_blocking_query_renews_a_one_hour_leaf_after_thirty_minutes() {
-    let mesh = Mesh::start().await;
+    let mesh = TestMesh::start().await;
     let first = mesh.leaf(0).await;
     assert_eq!(mesh.leaf(0).await, first);
     assert_eq!(mesh.leaf(first.signed_ms).await.signed_ms, first.signed_ms + 30 * 60_000);
@@ -63,7 +63,7 @@ async fn a_blocking_query_renews_a_one_hour_leaf_after_thirty_minutes() {
 
 #[tokio::test]
 async fn concurrent_requests_create_one_ca_unless_the_mesh_is_disabled() {
-    let mesh = Mesh::start().await;
+    let mesh = TestMesh::start().await;
     let unconfigured = MeshCa { initial_config: None, ..mesh.ca() };
     assert_eq!(unconfigured.get_or_create().await.err(), Some(CaError::Disabled));
     let (first, second) = tokio::join!(mesh.stored_ca(), mesh.stored_ca());
@@ -73,7 +73,7 @@ async fn concurrent_requests_create_one_ca_unless_the_mesh_is_disabled() {
 
 #[tokio::test]
 async fn a_new_key_rotates_the_root_once_and_replaces_cached_leaves() {
-    let mesh = Mesh::start().await;
+    let mesh = TestMesh::start().await;
     assert_eq!(mesh.leaf(0).await.chain.matches("BEGIN").count(), 1);
     let key = NewKey::generate().unwrap().pem();
     for key in [json!(key), json!(key), json!(""), Value::Null] {
@@ -86,7 +86,7 @@ async fn a_new_key_rotates_the_root_once_and_replaces_cached_leaves() {
 
 #[tokio::test]
 async fn signing_renews_a_generated_root_with_the_same_key() {
-    let mesh = Mesh::start().await;
+    let mesh = TestMesh::start().await;
     let before = mesh.stored_ca().await.roots.remove(0);
     mesh.test.advance_minutes(11 * 60);
     assert!(mesh.leaf(0).await.until_ms > before.until_ms);
@@ -96,7 +96,7 @@ async fn signing_renews_a_generated_root_with_the_same_key() {
 
 #[tokio::test]
 async fn a_user_supplied_root_ca_needs_its_private_key_and_stops_signing_when_expired() {
-    let mesh = Mesh::start().await;
+    let mesh = TestMesh::start().await;
     let until_ms = mesh.test.server().env.clock.wall_ms() + 60_000;
     let root =
         issue::mesh::create_mesh_root("Example", "a.consul", 1, None, Validity { from_ms: 0, until_ms }).unwrap();

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_core::alert::settings::{NotifierDeclarations, NotifierSettings};
-use agent_core::alert::status::{NotifierStatus, Progress, statuses};
+use agent_core::alert::status::{NotifierStatus, Progress, notifier_statuses};
 use agent_core::plugin::notification::Notification;
 use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
@@ -52,7 +52,7 @@ pub enum SendError {
 
 /// The delivery attempts of one notifier since this server started.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Attempts {
+pub struct DeliveryAttempts {
     /// The number of attempts in which the receiver accepted the message.
     pub delivered: u64,
     /// The number of attempts that failed.
@@ -60,10 +60,10 @@ pub struct Attempts {
 }
 
 #[derive(Default)]
-struct Activity {
+struct NotifierActivity {
     /// The progress of each notifier, by name. Empty on a follower.
     progress: BTreeMap<String, Progress>,
-    attempts: BTreeMap<String, Attempts>,
+    attempts: BTreeMap<String, DeliveryAttempts>,
     /// Why no notifier can run yet.
     blocked: Option<String>,
 }
@@ -73,7 +73,7 @@ struct Activity {
 pub struct Notifiers {
     declared: watch::Sender<Arc<NotifierDeclarations>>,
     sender: Option<Arc<dyn NotificationSender>>,
-    activity: Mutex<Activity>,
+    activity: Mutex<NotifierActivity>,
 }
 
 impl Notifiers {
@@ -110,7 +110,7 @@ impl Notifiers {
     /// The status of every notifier, without the lists of open alerts. Only the leader knows the delivery errors.
     pub fn statuses(&self, state: &State) -> Vec<NotifierStatus> {
         let declared = self.declarations();
-        statuses(state, &declared, |name| {
+        notifier_statuses(state, &declared, |name| {
             let problem =
                 self.sender.as_ref().zip(declared.get(name)).and_then(|(sender, settings)| sender.problem(settings));
             let activity = self.activity();
@@ -121,11 +121,11 @@ impl Notifiers {
     }
 
     /// The numbers of successful and failed delivery attempts of the notifier `name`.
-    pub fn attempts(&self, name: &str) -> Attempts {
+    pub fn attempts(&self, name: &str) -> DeliveryAttempts {
         self.activity().attempts.get(name).copied().unwrap_or_default()
     }
 
-    fn activity(&self) -> MutexGuard<'_, Activity> {
+    fn activity(&self) -> MutexGuard<'_, NotifierActivity> {
         self.activity.lock()
     }
 }

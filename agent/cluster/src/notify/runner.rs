@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::supervisor::{Deps, RETRY_AFTER};
 
 /// The minimum time between two passes over all sites.
-const SITES_INTERVAL: Duration = Duration::from_secs(2);
+const SITE_SCAN_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Resolves at or after `earliest`, once a site's record, connection or report has changed. The future is safe to
 /// cancel.
@@ -47,7 +47,7 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
         let next_sites = *sites_read_at.get_or_insert_with(|| {
             machine.set_sites(if has_sites { deps.fleet.site_states() } else { Vec::new() });
             Instant::now()
-        }) + SITES_INTERVAL;
+        }) + SITE_SCAN_INTERVAL_MIN;
         let (now, state) = (deps.env.now(), deps.store.snapshot());
         let ops = machine.plan(now, deps.env.clock.wall_ms(), &state);
         if let Some(message) = machine.start_delivery(now, &state) {

@@ -60,7 +60,7 @@ impl Deps {
 
 /// The state of one leadership term. Dropping the value stops the term's notifier tasks.
 #[derive(Default)]
-struct Term {
+struct LeadershipTerm {
     leadership: Leadership,
     runners: BTreeMap<String, JoinSet<()>>,
     cleanup: Cleanup,
@@ -71,12 +71,12 @@ pub async fn run(deps: Deps) {
     let deps = Arc::new(deps);
     let mut reloaded = deps.notifiers.declared.subscribe();
     let mut recorded = deps.store.watch(&[Topic::document(Collection::Alert, declarations::DOCUMENT_ID)]);
-    let mut term = Term::default();
+    let mut term = LeadershipTerm::default();
     loop {
         let declared = Arc::clone(&reloaded.borrow_and_update());
         let leadership = deps.consensus.leadership();
         if term.leadership != leadership {
-            term = Term { leadership: leadership.clone(), ..Term::default() };
+            term = LeadershipTerm { leadership: leadership.clone(), ..LeadershipTerm::default() };
         }
         term.runners.retain(|name, _| declared.contains_key(name));
         deps.notifiers.activity().progress.retain(|name, _| term.runners.contains_key(name));
@@ -103,7 +103,7 @@ pub async fn run(deps: Deps) {
     }
 }
 
-impl Term {
+impl LeadershipTerm {
     /// Records this server's `notify` blocks. On the leader, also starts their tasks and deletes unused state. The
     /// future is safe to cancel, because every write is a check-and-set.
     async fn reconcile(&mut self, deps: &Arc<Deps>, declared: &NotifierDeclarations) -> Result<(), ServerError> {

@@ -16,7 +16,7 @@ use agent_core::state::{Command, Refusal, Reply};
 use hyper::StatusCode;
 use serde::Deserialize;
 
-use super::{DECODE_ERROR, Deps, get};
+use super::{DECODE_ERROR, Deps, get_from_source};
 use crate::leader::propose::propose;
 
 /// The ID prefix of the documents that mark a plugin as replicated. Only those plugins are ever removed.
@@ -50,7 +50,7 @@ enum CopyError {
 }
 
 /// Makes the plugin store match `listing`, the source's response to `/v1/plugins`.
-pub(super) async fn copy(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
+pub(super) async fn replicate_plugins(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
     let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| DECODE_ERROR)?;
     plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.covers_plugin(&plugin.name));
     // The reverse order copies a precompiled release before its component, because an agent without a compiler needs
@@ -94,7 +94,7 @@ async fn copy_version(deps: &Deps, rule: &Rule, name: &str, remote: &RemoteVersi
     let have = deps.store.read(|state| state.plugin_files.get(&digest).map_or(0, |file| file.uploaded_bytes()));
     for offset in (have..size.min(FILE_BYTES_MAX)).step_by(CHUNK_BYTES as usize) {
         let call = Call::get(format!("/v1/plugin/chunk/{digest}")).with("offset", offset.to_string());
-        let response = get(deps, &rule.datacenter, &call).await.map_err(CopyError::Failed)?;
+        let response = get_from_source(deps, &rule.datacenter, &call).await.map_err(CopyError::Failed)?;
         if response.status != StatusCode::OK {
             return Err(CopyError::Failed(format!("the source responded with status {}", response.status)));
         }
@@ -118,7 +118,7 @@ async fn remove_unlisted(deps: &Deps, rule: &Rule, listed: BTreeSet<&str>) -> Re
     let marked = state.documents_below(Collection::Applied, MARKER_PREFIX).map(|(name, _)| name.to_owned());
     let unlisted: Vec<_> = marked.filter(|name| rule.covers_plugin(name) && !listed.contains(name.as_str())).collect();
     for name in unlisted {
-        let response = get(deps, &rule.datacenter, &Call::get(format!("/v1/plugin/name/{name}"))).await?;
+        let response = get_from_source(deps, &rule.datacenter, &Call::get(format!("/v1/plugin/name/{name}"))).await?;
         if response.status == StatusCode::NOT_FOUND {
             let marker =
                 DocumentOp::Delete { collection: Collection::Applied, id: format!("{MARKER_PREFIX}{name}"), cas: None };

@@ -34,7 +34,7 @@ struct CachedAddresses {
 
 impl CachedAddresses {
     fn of(roster: &Roster, datacenter: &str) -> CachedAddresses {
-        let servers = roster::servers(roster, datacenter).into_iter().map(|candidate| candidate.server);
+        let servers = roster::servers_in_datacenter(roster, datacenter).into_iter().map(|candidate| candidate.server);
         // A server that is not alive in gossip may have changed its address.
         let heard = servers.filter(|server| server.presence == Presence::Alive);
         CachedAddresses {

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::frame::{self, FrameError, HEAD_BYTES_MAX, Head, PAYLOAD_BYTES_MAX, ReplyHead};
+use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 use super::link::{CancelOutcome, Link, Side, State};
 use super::pool::CallError;
 use super::serving::{CHUNKS_IN_FLIGHT_MAX, REQUESTS_MAX};
-use super::wire::{BODY_BYTES_MAX, Frame, Kind, PartialMessage};
+use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
 
 /// The size of the send queue above which new requests are rejected, in bytes.
 const QUEUE_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
@@ -40,7 +40,8 @@ impl RpcResponse {
     /// # Errors
     /// The message cannot be decoded. The peer may have processed the request.
     pub fn head_and_payload(&self) -> Result<(ReplyHead<'_>, Bytes), CallError> {
-        let (head, payload) = frame::open(&self.message).map_err(|error| CallError::Lost(error.to_string()))?;
+        let (head, payload) =
+            frame::split_head_and_payload(&self.message).map_err(|error| CallError::Lost(error.to_string()))?;
         Ok((head, self.message.slice_ref(payload)))
     }
 
@@ -70,7 +71,7 @@ enum PendingCall {
 }
 
 /// The state shared by callers and the connection's task.
-struct Calls {
+struct PendingCalls {
     last_id: u64,
     waiting: BTreeMap<u64, PendingCall>,
     /// Whether new requests are rejected, because the connection is closing or was dropped.
@@ -78,8 +79,8 @@ struct Calls {
 }
 
 struct Shared {
-    link: Link<Calls>,
-    /// A copy of [`Calls::is_closing`] that needs no lock.
+    link: Link<PendingCalls>,
+    /// A copy of [`PendingCalls::is_closing`] that needs no lock.
     is_closed: AtomicBool,
 }
 
@@ -93,7 +94,7 @@ pub(super) struct ClientConnection {
 impl ClientConnection {
     /// Starts a connection over `stream`, driven by its own task.
     pub fn start(stream: Box<dyn Stream>) -> Arc<ClientConnection> {
-        let calls = Calls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
+        let calls = PendingCalls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
         let shared = Arc::new(Shared { link: Link::new(calls), is_closed: AtomicBool::new(false) });
         tokio::spawn(drive_connection(shared.clone(), stream));
         Arc::new(ClientConnection { shared, places: Semaphore::new(REQUESTS_MAX) })
@@ -108,7 +109,7 @@ impl ClientConnection {
     ///
     /// # Errors
     /// [`CallError::NotSent`] and [`CallError::Lost`].
-    pub async fn call(self: &Arc<Self>, head: &Head<'_>, payload: Bytes) -> Result<RpcResponse, CallError> {
+    pub async fn call(self: &Arc<Self>, head: &RequestHead<'_>, payload: Bytes) -> Result<RpcResponse, CallError> {
         self.places.acquire().await.expect("the semaphore is never closed").forget();
         let mut asked = InFlightRequest { calling: self.clone(), id: 0, is_over: true };
         let (sender, answer) = oneshot::channel();
@@ -126,15 +127,15 @@ impl ClientConnection {
 
 impl Drop for ClientConnection {
     fn drop(&mut self) {
-        self.shared.link.with_state(State::<Calls>::close);
+        self.shared.link.with_state(State::<PendingCalls>::close);
     }
 }
 
-impl State<Calls> {
+impl State<PendingCalls> {
     /// Queues a request and registers `sender` for its response.
     fn enqueue_request(
         &mut self,
-        head: &Head<'_>,
+        head: &RequestHead<'_>,
         payload: Bytes,
         sender: oneshot::Sender<Result<RpcResponse, CallError>>,
     ) -> Result<u64, CallError> {
@@ -149,7 +150,7 @@ impl State<Calls> {
         self.side.last_id += 1;
         let id = self.side.last_id;
         self.side.waiting.insert(id, PendingCall::Answer(sender, self.out.batch_count()));
-        self.out.queue_message(Kind::Whole, id, head, payload);
+        self.out.queue_message(FrameKind::Whole, id, head, payload);
         Ok(id)
     }
 
@@ -164,7 +165,7 @@ impl State<Calls> {
     /// Cancels a call.
     fn cancel_call(&mut self, id: u64) {
         if self.remove_pending(id).is_some() && self.out.withdraw(id) != CancelOutcome::Unsent {
-            self.out.queue_frame(Kind::Cancel, id, &[]);
+            self.out.queue_frame(FrameKind::Cancel, id, &[]);
         }
     }
 
@@ -231,7 +232,7 @@ impl ChunkStream {
     pub async fn next(&mut self) -> Option<Bytes> {
         let piece = self.receiver.recv().await?;
         if let Some(asked) = &self.asked {
-            asked.calling.shared.link.with_state(|state| state.out.queue_frame(Kind::Credit, asked.id, &[]));
+            asked.calling.shared.link.with_state(|state| state.out.queue_frame(FrameKind::Credit, asked.id, &[]));
         }
         Some(piece)
     }
@@ -254,7 +255,7 @@ struct ClientSide {
 }
 
 impl Side for ClientSide {
-    type Shared = Calls;
+    type Shared = PendingCalls;
 
     fn body_max(&self) -> usize {
         BODY_BYTES_MAX
@@ -267,22 +268,22 @@ impl Side for ClientSide {
     async fn receive(&mut self, frame: Frame<'_>) -> Result<(), FrameError> {
         let Frame { kind, id, body } = frame;
         match kind {
-            Kind::Whole => {
+            FrameKind::Whole => {
                 self.complete_call(id, Ok(RpcResponse { message: Bytes::copy_from_slice(body), pieces: None }))
             }
-            Kind::Begin => self.on_begin_frame(id, body)?,
-            Kind::More => self.on_more_frame(id, body)?,
-            Kind::Stream => self.on_stream_frame(id, body),
-            Kind::Chunk => self.on_chunk_frame(id, body)?,
-            Kind::End => drop(self.shared.link.with_state(|state| state.remove_pending(id))),
-            Kind::Closing => {
+            FrameKind::Begin => self.on_begin_frame(id, body)?,
+            FrameKind::More => self.on_more_frame(id, body)?,
+            FrameKind::Stream => self.on_stream_frame(id, body),
+            FrameKind::Chunk => self.on_chunk_frame(id, body)?,
+            FrameKind::End => drop(self.shared.link.with_state(|state| state.remove_pending(id))),
+            FrameKind::Closing => {
                 self.shared.is_closed.store(true, Ordering::Release);
-                self.shared.link.with_state(State::<Calls>::close);
+                self.shared.link.with_state(State::<PendingCalls>::close);
             }
-            Kind::Unprocessed => {
+            FrameKind::Unprocessed => {
                 self.complete_call(id, Err(CallError::NotSent("the server is shutting down".to_owned())))
             }
-            Kind::Credit | Kind::Cancel | Kind::Ping | Kind::Pong => {
+            FrameKind::Credit | FrameKind::Cancel | FrameKind::Ping | FrameKind::Pong => {
                 return Err(FrameError::Damaged(format!(
                     "the server sent an unexpected type of RPC message ({kind:?})"
                 )));
@@ -371,7 +372,7 @@ mod tests {
         let calling = ClientConnection::start(Box::new(here));
         let ask = |bytes: usize| {
             let calling = calling.clone();
-            tokio::spawn(async move { calling.call(&Head::Raft(Rpc::Append), vec![7; bytes].into()).await })
+            tokio::spawn(async move { calling.call(&RequestHead::Raft(Rpc::Append), vec![7; bytes].into()).await })
         };
         let leaves = ask(1_000);
         // Once the first bytes arrive, the first request is being written.

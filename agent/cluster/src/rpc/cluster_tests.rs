@@ -65,7 +65,7 @@ struct TestServer {
     _stop: oneshot::Sender<()>,
 }
 
-fn server(id: usize, address: SocketAddr) -> Server {
+fn raft_server(id: usize, address: SocketAddr) -> Server {
     Server { id: format!("server-{id}"), node: format!("n{id}"), address, voter: true }
 }
 
@@ -86,7 +86,7 @@ async fn start(id: usize, listener: Box<dyn agent_runtime::env::Listener>) -> (S
     tokio::spawn(serve(listener, identity.clone(), handler, Arc::default(), stopped));
     let (store, env) = (Arc::new(Store::new(State::default())), Env::real());
     let pool = Pool::new(env.clone(), identity);
-    let server = server(id, address);
+    let server = raft_server(id, address);
     let config = Config {
         server: server.clone(),
         bootstrap: false,
@@ -102,7 +102,7 @@ async fn start(id: usize, listener: Box<dyn agent_runtime::env::Listener>) -> (S
     (server, TestServer { consensus, store, _stop: stop })
 }
 
-fn put(key: &str) -> Command {
+fn kv_put_command(key: &str) -> Command {
     Command::Kv(KvOp::Set(KvWrite { key: key.into(), value: vec![7; 300].into(), flags: 0 }))
 }
 
@@ -116,7 +116,7 @@ async fn leader_seen_by(consensus: &Consensus) -> String {
 }
 
 /// Starts and bootstraps three servers, keyed by node name.
-async fn three_servers() -> (Vec<Server>, BTreeMap<String, TestServer>) {
+async fn start_three_servers() -> (Vec<Server>, BTreeMap<String, TestServer>) {
     let (mut servers, mut running) = (Vec::new(), BTreeMap::new());
     for id in 0..3 {
         let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
@@ -132,10 +132,10 @@ async fn three_servers() -> (Vec<Server>, BTreeMap<String, TestServer>) {
 
 #[tokio::test]
 async fn three_servers_elect_a_leader_forward_writes_and_survive_its_failure() {
-    let (_, mut running) = three_servers().await;
+    let (_, mut running) = start_three_servers().await;
 
     for (node, started) in &running {
-        started.consensus.write(put(node)).await.unwrap();
+        started.consensus.write(kv_put_command(node)).await.unwrap();
     }
     for started in running.values() {
         started.consensus.barrier(ReadMode::Quorum).await.unwrap();
@@ -147,13 +147,13 @@ async fn three_servers_elect_a_leader_forward_writes_and_survive_its_failure() {
     dead.consensus.shutdown().await;
     drop(dead);
     let (_, survivor) = running.first_key_value().unwrap();
-    survivor.consensus.write(put("after")).await.unwrap();
+    survivor.consensus.write(kv_put_command("after")).await.unwrap();
     assert_ne!(leader_seen_by(&survivor.consensus).await, leader);
 }
 
 #[tokio::test]
 async fn a_fourth_server_is_added_promoted_and_made_leader() {
-    let (_, running) = three_servers().await;
+    let (_, running) = start_three_servers().await;
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let (fourth, started) = start(3, Env::real().network.listen(&any).await.unwrap()).await;
     let asked = &running["n1"].consensus;
@@ -162,7 +162,7 @@ async fn a_fourth_server_is_added_promoted_and_made_leader() {
     asked.change(&Change::Promote(fourth.id.clone())).await.unwrap();
     asked.change(&Change::Transfer(Some(fourth.id.clone()))).await.unwrap();
 
-    started.consensus.write(put("k")).await.unwrap();
+    started.consensus.write(kv_put_command("k")).await.unwrap();
     assert!(started.consensus.leadership().is_self);
     assert_eq!(started.consensus.cluster(), asked.cluster());
 }

@@ -16,7 +16,7 @@ use hyper::{Method, StatusCode, Uri};
 use tokio::sync::mpsc;
 
 use super::calls::ChunkStream;
-use super::frame::{DnsAnswer, DnsQuestion, Head, HttpHead, ReplyHead};
+use super::frame::{DnsAnswer, DnsQuestion, HttpHead, ReplyHead, RequestHead};
 use super::pool::{CallError, Lane, Pool};
 
 /// The maximum number of response chunks buffered for the client.
@@ -68,7 +68,7 @@ impl<'a> HttpHead<'a> {
 }
 
 /// Builds a header map, skipping invalid headers. The values share the buffer of `message`.
-pub fn header_map(headers: &[(&str, &[u8])], message: &Bytes) -> HeaderMap {
+pub(crate) fn header_map(headers: &[(&str, &[u8])], message: &Bytes) -> HeaderMap {
     let mut map = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers {
         let value = HeaderValue::from_maybe_shared(message.slice_ref(value));
@@ -91,7 +91,12 @@ impl Pool {
     ///
     /// # Errors
     /// [`CallError`]. After `NotSent` or `Refused`, the request may be retried on another server, whatever its method.
-    pub async fn forward_http(&self, to: SocketAddr, head: &Head<'_>, body: Bytes) -> Result<Response, CallError> {
+    pub async fn forward_http(
+        &self,
+        to: SocketAddr,
+        head: &RequestHead<'_>,
+        body: Bytes,
+    ) -> Result<Response, CallError> {
         tracing::debug!(server = %to, "forwarding to a server");
         let mut answer = self.call(to, Lane::Requests, head, body).await?;
         let pieces = answer.pieces.take();
@@ -125,7 +130,7 @@ impl Pool {
         token: &str,
     ) -> Result<DnsAnswer, CallError> {
         let DnsQuestion { head, packet } = question;
-        let head = if token.is_empty() { Head::Dns(head) } else { Head::DnsAs(token, head) };
+        let head = if token.is_empty() { RequestHead::Dns(head) } else { RequestHead::DnsAs(token, head) };
         tracing::debug!(server = %to, "forwarding to a server");
         let answer = self.call(to, Lane::Requests, &head, packet).await?;
         match answer.head_and_payload()? {

@@ -22,7 +22,7 @@ pub const PAYLOAD_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 
 /// The type and parameters of a request. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Head<'a> {
+pub enum RequestHead<'a> {
     /// The first request of every connection.
     Hello(Hello),
     /// A message for Raft; the payload is the message.
@@ -222,7 +222,7 @@ pub enum FrameError {
 ///
 /// # Errors
 /// The head is malformed or too large.
-pub fn open<'a, T: Deserialize<'a>>(message: &'a [u8]) -> Result<(T, &'a [u8]), FrameError> {
+pub fn split_head_and_payload<'a, T: Deserialize<'a>>(message: &'a [u8]) -> Result<(T, &'a [u8]), FrameError> {
     let (head, payload) = postcard::take_from_bytes(message).map_err(|why| FrameError::Damaged(why.to_string()))?;
     if message.len() - payload.len() > HEAD_BYTES_MAX {
         return Err(FrameError::TooLarge(HEAD_BYTES_MAX));
@@ -238,8 +238,11 @@ mod tests {
     fn a_message_splits_into_head_and_payload_and_an_oversized_head_is_rejected() {
         let refused = |size: usize| postcard::to_allocvec(&ReplyHead::Refused("a".repeat(size).into())).unwrap();
         let message = [refused(2), b"payload".to_vec()].concat();
-        assert_eq!(open(&message), Ok((ReplyHead::Refused("aa".into()), b"payload".as_slice())));
-        assert_eq!(open::<ReplyHead<'_>>(&refused(HEAD_BYTES_MAX)), Err(FrameError::TooLarge(HEAD_BYTES_MAX)));
-        assert!(matches!(open::<ReplyHead<'_>>(&[9]), Err(FrameError::Damaged(_))));
+        assert_eq!(split_head_and_payload(&message), Ok((ReplyHead::Refused("aa".into()), b"payload".as_slice())));
+        assert_eq!(
+            split_head_and_payload::<ReplyHead<'_>>(&refused(HEAD_BYTES_MAX)),
+            Err(FrameError::TooLarge(HEAD_BYTES_MAX))
+        );
+        assert!(matches!(split_head_and_payload::<ReplyHead<'_>>(&[9]), Err(FrameError::Damaged(_))));
     }
 }

@@ -18,10 +18,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::frame::FrameError;
-use super::wire::{self, BODY_BYTES_MAX, Frame, HEADER_BYTES, Kind, PREAMBLE, SIZE_BYTES};
+use super::wire::{self, BODY_BYTES_MAX, Frame, FrameKind, HEADER_BYTES, PREAMBLE, SIZE_BYTES};
 
 /// The idle time after which a keep-alive ping is sent.
-pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(10);
+pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The timeout for the response to a ping.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The size of the send queue above which reading the peer's requests pauses, in bytes.
-const PAUSE_BYTES: usize = 1 << 20;
+const READ_PAUSE_QUEUE_BYTES: usize = 1 << 20;
 
 /// The maximum size of a payload that is copied into the send buffer. Larger payloads are written from their own
 /// buffers.
@@ -43,7 +43,7 @@ const LARGE_FRAMES_PER_BATCH: usize = 4;
 const RETAINED_BUFFER_BYTES: usize = 64 << 10;
 
 /// The initial size of the read buffer.
-const READ_BYTES: usize = 8 << 10;
+const READ_BUFFER_INITIAL_BYTES: usize = 8 << 10;
 
 /// The maximum size by which the read buffer grows: enough for a frame and the data after it.
 const READ_BYTES_MAX: usize = 128 << 10;
@@ -70,7 +70,7 @@ pub(super) struct SendQueue {
 
 /// A message that is written from its own buffers, in several frames if necessary.
 struct LargeMessage {
-    kind: Kind,
+    kind: FrameKind,
     id: u64,
     is_begun: bool,
     head: Bytes,
@@ -114,7 +114,7 @@ impl SendQueue {
     }
 
     /// Queues a message: as one frame if it fits, or else as frames interleaved with other messages.
-    pub fn queue_message<T: Serialize>(&mut self, kind: Kind, id: u64, head: &T, payload: Bytes) {
+    pub fn queue_message<T: Serialize>(&mut self, kind: FrameKind, id: u64, head: &T, payload: Bytes) {
         let begin = self.small.len();
         self.small.extend_from_slice(&[0; HEADER_BYTES]);
         let encoded = postcard::to_extend(head, std::mem::take(&mut self.small));
@@ -122,7 +122,11 @@ impl SendQueue {
         let size = self.small.len() - begin - HEADER_BYTES;
         if payload.len() <= COPIED_BYTES_MAX && size + payload.len() <= BODY_BYTES_MAX {
             self.small.extend_from_slice(&payload);
-            self.small[begin..begin + HEADER_BYTES].copy_from_slice(&wire::header(kind, id, size + payload.len()));
+            self.small[begin..begin + HEADER_BYTES].copy_from_slice(&wire::encode_header(
+                kind,
+                id,
+                size + payload.len(),
+            ));
             return;
         }
         let head = Bytes::copy_from_slice(&self.small[begin + HEADER_BYTES..]);
@@ -132,8 +136,8 @@ impl SendQueue {
     }
 
     /// Queues a raw frame.
-    pub fn queue_frame(&mut self, kind: Kind, id: u64, body: &[u8]) {
-        self.small.extend_from_slice(&wire::header(kind, id, body.len()));
+    pub fn queue_frame(&mut self, kind: FrameKind, id: u64, body: &[u8]) {
+        self.small.extend_from_slice(&wire::encode_header(kind, id, body.len()));
         self.small.extend_from_slice(body);
     }
 
@@ -172,7 +176,7 @@ impl SendQueue {
     /// Moves the next data to send into `batch`, reusing its buffers.
     fn take(&mut self, batch: &mut Batch) {
         if std::mem::take(&mut self.is_pong_due) {
-            self.queue_frame(Kind::Pong, 0, &[]);
+            self.queue_frame(FrameKind::Pong, 0, &[]);
         }
         batch.small.clear();
         batch.small.shrink_to(RETAINED_BUFFER_BYTES);
@@ -192,14 +196,14 @@ impl SendQueue {
         let size = large.head.len() + large.payload.len();
         let (kind, extra) = match large.is_begun {
             false if size <= BODY_BYTES_MAX => (large.kind, 0),
-            false => (Kind::Begin, SIZE_BYTES),
-            true => (Kind::More, 0),
+            false => (FrameKind::Begin, SIZE_BYTES),
+            true => (FrameKind::More, 0),
         };
         let room = BODY_BYTES_MAX - extra;
         let head = large.head.split_to(large.head.len().min(room));
         let piece = large.payload.split_to(large.payload.len().min(room - head.len()));
         let mut header = [0; HEADER_BYTES + SIZE_BYTES];
-        header[..HEADER_BYTES].copy_from_slice(&wire::header(kind, large.id, extra + head.len() + piece.len()));
+        header[..HEADER_BYTES].copy_from_slice(&wire::encode_header(kind, large.id, extra + head.len() + piece.len()));
         header[HEADER_BYTES..]
             .copy_from_slice(&u32::try_from(size).expect("the message size limit fits the length field").to_be_bytes());
         self.large_bytes -= head.len() + piece.len();
@@ -247,7 +251,7 @@ impl<T: Send> Link<T> {
     }
 
     /// Updates the state, and wakes the writer if the writer has work.
-    pub fn with_state<R>(&self, change: impl FnOnce(&mut State<T>) -> R) -> R {
+    pub(crate) fn with_state<R>(&self, change: impl FnOnce(&mut State<T>) -> R) -> R {
         let (result, writer) = {
             let mut state = self.lock();
             let result = change(&mut state);
@@ -318,19 +322,19 @@ impl<T: Send> Link<T> {
         let mut state = self.lock();
         let out = &mut state.out;
         out.leaving_bytes = 0;
-        if out.bytes() <= PAUSE_BYTES { out.reader.take() } else { None }
+        if out.bytes() <= READ_PAUSE_QUEUE_BYTES { out.reader.take() } else { None }
     }
 
     /// Waits while the send queue is full.
     async fn wait_for_capacity(&self) -> Result<(), FrameError> {
-        if self.lock().out.bytes() <= PAUSE_BYTES {
+        if self.lock().out.bytes() <= READ_PAUSE_QUEUE_BYTES {
             return Ok(());
         }
         self.lock().out.is_paused = true;
         let mut taken = self.lock().out.taken;
         let mut room = pin!(poll_fn(|context| {
             let mut state = self.lock();
-            if state.out.bytes() <= PAUSE_BYTES {
+            if state.out.bytes() <= READ_PAUSE_QUEUE_BYTES {
                 return Poll::Ready(());
             }
             state.out.reader = Some(context.waker().clone());
@@ -362,7 +366,7 @@ impl<T: Send> Link<T> {
                 buffer = BytesMut::new();
             }
             let is_full = buffer.len() == buffer.capacity();
-            let room = if is_full { (2 * buffer.len()).clamp(READ_BYTES, READ_BYTES_MAX) } else { 1 };
+            let room = if is_full { (2 * buffer.len()).clamp(READ_BUFFER_INITIAL_BYTES, READ_BYTES_MAX) } else { 1 };
             buffer.reserve(room);
             match stream.read_buf(&mut buffer).await {
                 Ok(0) => return Ok(()),
@@ -378,8 +382,8 @@ impl<T: Send> Link<T> {
             while let Some((frame, size)) = wire::parse(&buffer[read..], side.body_max())? {
                 read += size;
                 match frame.kind {
-                    Kind::Ping => self.with_state(|state| state.out.queue_pong()),
-                    Kind::Pong => {}
+                    FrameKind::Ping => self.with_state(|state| state.out.queue_pong()),
+                    FrameKind::Pong => {}
                     _ => side.receive(frame).await?,
                 }
             }
@@ -394,13 +398,13 @@ impl<T: Send> Link<T> {
     async fn keep_alive(&self) -> FrameError {
         loop {
             let heard_at = self.lock().out.heard_at;
-            sleep_until(heard_at + KEEP_ALIVE).await;
+            sleep_until(heard_at + KEEP_ALIVE_INTERVAL).await;
             let is_silent = || {
                 let state = self.lock();
                 state.out.heard_at == heard_at && !state.out.is_paused
             };
             if is_silent() {
-                self.with_state(|state| state.out.queue_frame(Kind::Ping, 0, &[]));
+                self.with_state(|state| state.out.queue_frame(FrameKind::Ping, 0, &[]));
             }
             // If the peer has sent data in the meantime, restart the idle timer.
             if self.lock().out.heard_at == heard_at {

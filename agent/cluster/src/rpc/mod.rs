@@ -31,9 +31,9 @@ use std::fmt;
 use std::sync::Arc;
 
 pub use address_book::AddressBook;
-pub use frame::{CatalogHead, DnsHead, DnsReply, Head, HttpHead};
+pub use frame::{CatalogHead, DnsHead, DnsReply, HttpHead, RequestHead};
 pub use pool::{CallError, Lane, Pool, enroll};
-pub use server::{Counts, RpcHandlers, serve};
+pub use server::{RpcCounters, RpcHandlers, serve};
 pub use transport::RpcTransport;
 
 use agent_tls::AgentTls;

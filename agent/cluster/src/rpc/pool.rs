@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use super::PeerIdentity;
 use super::calls::{ClientConnection, RpcResponse};
-use super::frame::{Head, Hello, PAYLOAD_BYTES_MAX, ReplyHead};
+use super::frame::{Hello, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 
 /// The timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -78,7 +78,7 @@ pub enum CallError {
 /// [`CallError`].
 pub async fn enroll(stream: Box<dyn Stream>, request: Bytes) -> Result<Bytes, CallError> {
     let calling = ClientConnection::start(stream);
-    match timeout(ENROLL_TIMEOUT, calling.call(&Head::Enroll, request)).await {
+    match timeout(ENROLL_TIMEOUT, calling.call(&RequestHead::Enroll, request)).await {
         Ok(answer) => answer?.success_payload(),
         Err(_) => Err(CallError::Lost("timed out".to_owned())),
     }
@@ -186,7 +186,7 @@ impl Pool {
         &self,
         to: SocketAddr,
         lane: Lane,
-        head: &Head<'_>,
+        head: &RequestHead<'_>,
         payload: Bytes,
     ) -> Result<RpcResponse, CallError> {
         if payload.len() > PAYLOAD_BYTES_MAX {
@@ -220,7 +220,7 @@ impl Pool {
         &self,
         to: SocketAddr,
         lane: Lane,
-        head: &Head<'_>,
+        head: &RequestHead<'_>,
         payload: Bytes,
     ) -> Result<Bytes, CallError> {
         self.call(to, lane, head, payload).await?.success_payload()
@@ -307,7 +307,8 @@ impl Pool {
     async fn open(&self, to: SocketAddr) -> Result<OpenConnection, String> {
         let changes = self.identity.tls.changes();
         let calling = ClientConnection::start(self.dial(to).await?);
-        let answer = calling.call(&Head::Hello(self.hello()), Bytes::new()).await.map_err(|error| error.to_string())?;
+        let answer =
+            calling.call(&RequestHead::Hello(self.hello()), Bytes::new()).await.map_err(|error| error.to_string())?;
         match answer.head_and_payload().map_err(|error| error.to_string())? {
             (ReplyHead::Done, _) => Ok(OpenConnection { calling, changes }),
             (ReplyHead::Refused(why), _) => Err(why.into_owned()),

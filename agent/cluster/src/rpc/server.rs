@@ -26,7 +26,9 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::PeerIdentity;
-use super::frame::{CatalogHead, DnsAnswer, DnsHead, FrameError, Head, Hello, HttpHead, ProxyAddress, ReplyHead};
+use super::frame::{
+    CatalogHead, DnsAnswer, DnsHead, FrameError, Hello, HttpHead, ProxyAddress, ReplyHead, RequestHead,
+};
 use super::link::Link;
 use super::serving::{READ_TIMEOUT, ServerConnection, SharedTasks};
 
@@ -34,25 +36,25 @@ use super::serving::{READ_TIMEOUT, ServerConnection, SharedTasks};
 const CONNECTIONS_MAX: usize = 8_192;
 
 /// The memory budget for all requests that are being received or processed, in KiB.
-const BUDGET_KIB: usize = 256 << 10;
+const REQUEST_MEMORY_BUDGET_KIB: usize = 256 << 10;
 
 /// How long requests may continue after shutdown begins. Blocking queries are then retried on another server.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long writes may continue after shutdown begins. Writes get more time than other requests, because the caller
 /// cannot know the outcome of an interrupted write.
-const DRAIN_MAX: Duration = Duration::from_secs(5);
+const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The error for a request sent before the handshake.
 pub(super) const NO_HANDSHAKE_ERROR: &str =
     "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
 /// The maximum number of distinct rejections that are logged. Further rejections are only counted.
-const LOGGED_MAX: usize = 1024;
+const LOGGED_REJECTIONS_MAX: usize = 1024;
 
 /// The maximum length of a logged and stored rejection reason, in bytes. A reason may contain arbitrarily long names
 /// from the peer.
-const LOGGED_BYTES_MAX: usize = 256;
+const LOGGED_REASON_BYTES_MAX: usize = 256;
 
 /// The handlers of a server's RPCs.
 pub trait RpcHandlers: Send + Sync + 'static {
@@ -153,7 +155,7 @@ pub trait RpcHandlers: Send + Sync + 'static {
 
 /// RPC counters for metrics.
 #[derive(Debug, Default)]
-pub struct Counts {
+pub struct RpcCounters {
     /// The number of dispatched requests.
     pub served: AtomicU64,
     /// The number of rejected requests and connections.
@@ -164,7 +166,7 @@ pub struct Counts {
 pub(super) struct RequestHandler {
     pub(super) identity: PeerIdentity,
     pub(super) serve: Arc<dyn RpcHandlers>,
-    counts: Arc<Counts>,
+    counts: Arc<RpcCounters>,
     pub(super) budget: Arc<Semaphore>,
     /// The rejections that were already logged, by address and reason.
     logged: Mutex<BTreeSet<(Option<IpAddr>, String)>>,
@@ -273,10 +275,10 @@ pub async fn serve(
     listener: Box<dyn Listener>,
     identity: PeerIdentity,
     serve: Arc<dyn RpcHandlers>,
-    counts: Arc<Counts>,
+    counts: Arc<RpcCounters>,
     stop: impl Future<Output = ()>,
 ) {
-    let budget = Arc::new(Semaphore::new(BUDGET_KIB));
+    let budget = Arc::new(Semaphore::new(REQUEST_MEMORY_BUDGET_KIB));
     let handler = Arc::new(RequestHandler { identity, serve, counts, budget, logged: Mutex::default() });
     let (closing, told) = watch::channel(false);
     let by_address = AddressCounts::default();
@@ -286,7 +288,7 @@ pub async fn serve(
         }
         let address = peer.map_or(IpAddr::from([0; 4]), |peer| peer.ip());
         match by_address.admit(address, handler.identity.tls.limits().connections_per_client_max) {
-            Some(slot) => _ = open.spawn(connection(handler.clone(), (stream, slot), peer, told.clone())),
+            Some(slot) => _ = open.spawn(serve_connection(handler.clone(), (stream, slot), peer, told.clone())),
             None => {
                 handler.refuse(peer, "too many RPC connections from one address: see limits.rpc_max_conns_per_client")
             }
@@ -297,10 +299,10 @@ pub async fn serve(
         // From now on, callers are notified that new requests were not processed, and try another server.
         closing.send_replace(true);
     };
-    accept::accept_connections(listener, "an rpc connection", admit, stop, DRAIN_MAX).await;
+    accept::accept_connections(listener, "an rpc connection", admit, stop, WRITE_DRAIN_TIMEOUT).await;
 }
 
-async fn connection(
+async fn serve_connection(
     handler: Arc<RequestHandler>,
     (stream, slot): (Box<dyn Stream>, Slot),
     peer: Option<SocketAddr>,
@@ -386,9 +388,10 @@ impl RequestHandler {
     pub(super) fn refuse(&self, peer: Option<SocketAddr>, why: &str) {
         self.counts.refused.fetch_add(1, Ordering::Relaxed);
         self.serve.counted(Counter::RpcRefused);
-        let why = &why[..why.floor_char_boundary(LOGGED_BYTES_MAX)];
+        let why = &why[..why.floor_char_boundary(LOGGED_REASON_BYTES_MAX)];
         let mut logged = self.logged.lock();
-        let is_news = logged.len() < LOGGED_MAX && logged.insert((peer.map(|peer| peer.ip()), why.to_owned()));
+        let is_news =
+            logged.len() < LOGGED_REJECTIONS_MAX && logged.insert((peer.map(|peer| peer.ip()), why.to_owned()));
         drop(logged);
         if is_news {
             let peer = peer.map(|peer| peer.to_string()).unwrap_or_default();
@@ -397,19 +400,19 @@ impl RequestHandler {
     }
 
     /// Starts processing a request.
-    pub(super) fn dispatch_request(&self, caller: &Caller, head: Head<'_>, payload: Bytes) -> PendingResponse {
+    pub(super) fn dispatch_request(&self, caller: &Caller, head: RequestHead<'_>, payload: Bytes) -> PendingResponse {
         let refused = |why| PendingResponse::Ready(Some(Reply::Refused(why)));
         match (&head, caller.is_known()) {
-            (Head::Hello(_), true) => {
+            (RequestHead::Hello(_), true) => {
                 return refused("the calling agent sent a second handshake on the same RPC connection".to_owned());
             }
-            (Head::Enroll, is_known) if is_known || caller.is_enrolling.swap(true, Ordering::Relaxed) => {
+            (RequestHead::Enroll, is_known) if is_known || caller.is_enrolling.swap(true, Ordering::Relaxed) => {
                 return refused(
                     "RPC protocol violation: a certificate request must be the first request on its connection"
                         .to_owned(),
                 );
             }
-            (Head::Hello(_) | Head::Enroll, false) => {}
+            (RequestHead::Hello(_) | RequestHead::Enroll, false) => {}
             (_, false) => return refused(NO_HANDSHAKE_ERROR.to_owned()),
             (_, true) => {
                 self.counts.served.fetch_add(1, Ordering::Relaxed);
@@ -417,12 +420,14 @@ impl RequestHandler {
             }
         }
         let asks = match &head {
-            Head::Hello(_) | Head::Enroll => None,
-            Head::Raft(_) => Some(RpcOperation::Raft),
+            RequestHead::Hello(_) | RequestHead::Enroll => None,
+            RequestHead::Raft(_) => Some(RpcOperation::Raft),
             // The catalog handler checks later which node's records a command writes.
-            Head::Http(_) | Head::Dns(_) | Head::DnsAs(..) | Head::Catalog(_) | Head::CatalogAs(..) => {
-                Some(RpcOperation::Query)
-            }
+            RequestHead::Http(_)
+            | RequestHead::Dns(_)
+            | RequestHead::DnsAs(..)
+            | RequestHead::Catalog(_)
+            | RequestHead::CatalogAs(..) => Some(RpcOperation::Query),
         };
         if let (Some(who), Some(asks)) = (caller.who.get(), asks)
             && !is_rpc_authorized(who, asks, &self.identity.datacenter)
@@ -430,7 +435,7 @@ impl RequestHandler {
             return refused(unauthorized_caller_error(who));
         }
         match head {
-            Head::Hello(hello) => match self.check_handshake(&hello, &caller.proof) {
+            RequestHead::Hello(hello) => match self.check_handshake(&hello, &caller.proof) {
                 Ok(who) => {
                     if let Some(who) = who {
                         // A connection has only one handshake.
@@ -441,16 +446,16 @@ impl RequestHandler {
                 }
                 Err(why) => refused(why),
             },
-            Head::Raft(rpc) => PendingResponse::Raft(self.serve.raft(rpc, payload)),
-            Head::Http(head) => {
+            RequestHead::Raft(rpc) => PendingResponse::Raft(self.serve.raft(rpc, payload)),
+            RequestHead::Http(head) => {
                 let writes = !matches!(head.method, "GET" | "HEAD");
                 PendingResponse::Http { writes, response: self.serve.http(head, payload) }
             }
-            Head::Catalog(head) => self.catalog(caller, "", head, payload),
-            Head::CatalogAs(token, head) => self.catalog(caller, token, head, payload),
-            Head::Enroll => PendingResponse::Enroll(self.serve.enroll(payload)),
-            Head::Dns(head) => self.dns("", &head, &payload),
-            Head::DnsAs(token, head) => self.dns(token, &head, &payload),
+            RequestHead::Catalog(head) => self.catalog(caller, "", head, payload),
+            RequestHead::CatalogAs(token, head) => self.catalog(caller, token, head, payload),
+            RequestHead::Enroll => PendingResponse::Enroll(self.serve.enroll(payload)),
+            RequestHead::Dns(head) => self.dns("", &head, &payload),
+            RequestHead::DnsAs(token, head) => self.dns(token, &head, &payload),
         }
     }
 

@@ -18,10 +18,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
-use super::frame::{self, FrameError, HEAD_BYTES_MAX, Head, PAYLOAD_BYTES_MAX, ReplyHead};
+use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 use super::link::{Link, SendQueue, Side, State};
 use super::server::{Caller, NO_HANDSHAKE_ERROR, PendingResponse, Reply, RequestHandler};
-use super::wire::{BODY_BYTES_MAX, Frame, Kind, PartialMessage};
+use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
 
 /// The maximum number of concurrent requests on one connection. Most of them are blocking queries.
 pub(super) const REQUESTS_MAX: usize = 16_384;
@@ -91,7 +91,7 @@ impl State<SharedTasks> {
     /// notice and has no pending calls. Closing the connection here would silently lose requests in transit.
     pub fn close(&mut self) {
         if !std::mem::replace(&mut self.side.is_closing, true) {
-            self.out.queue_frame(Kind::Closing, 0, &[]);
+            self.out.queue_frame(FrameKind::Closing, 0, &[]);
         }
     }
 
@@ -105,13 +105,13 @@ impl State<SharedTasks> {
 /// Queues a complete response.
 fn queue_response(out: &mut SendQueue, id: u64, reply: Result<(ReplyHead<'_>, Bytes), String>) {
     match reply {
-        Ok((head, payload)) => out.queue_message(Kind::Whole, id, &head, payload),
-        Err(why) => out.queue_message(Kind::Whole, id, &ReplyHead::Refused(why.into()), Bytes::new()),
+        Ok((head, payload)) => out.queue_message(FrameKind::Whole, id, &head, payload),
+        Err(why) => out.queue_message(FrameKind::Whole, id, &ReplyHead::Refused(why.into()), Bytes::new()),
     }
 }
 
 /// The response headers in wire format.
-fn headers(response: &Response) -> Vec<(&str, &[u8])> {
+fn wire_headers(response: &Response) -> Vec<(&str, &[u8])> {
     let mut headers = Vec::with_capacity(response.headers.len());
     headers.extend(response.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())));
     headers
@@ -152,12 +152,14 @@ impl Side for ServerConnection {
             self.reject_slow_requests();
         }
         match kind {
-            Kind::Whole => {
+            FrameKind::Whole => {
                 let permit = self.reserve_memory(body.len()).await?;
                 self.request(id, body, None, permit).await?;
             }
-            Kind::Begin | Kind::More if !self.caller.is_known() => self.refuse(id, NO_HANDSHAKE_ERROR.to_owned()),
-            Kind::Begin => {
+            FrameKind::Begin | FrameKind::More if !self.caller.is_known() => {
+                self.refuse(id, NO_HANDSHAKE_ERROR.to_owned())
+            }
+            FrameKind::Begin => {
                 if self.partial.contains_key(&id) {
                     return Err(duplicate_id_error(id));
                 }
@@ -166,7 +168,7 @@ impl Side for ServerConnection {
                 let partial = PartialMessage::begin(body, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX)?;
                 self.partial.insert(id, (partial, Instant::now(), permit));
             }
-            Kind::More => {
+            FrameKind::More => {
                 // Frames of a canceled or timed-out request may still arrive.
                 let Some((partial, ..)) = self.partial.get_mut(&id) else { return Ok(()) };
                 partial.add(body)?;
@@ -177,9 +179,15 @@ impl Side for ServerConnection {
                     self.request(id, &message, Some(&message), permit).await?;
                 }
             }
-            Kind::Cancel => self.cancel(id),
-            Kind::Credit => self.grant_chunk_credit(id)?,
-            Kind::Stream | Kind::Chunk | Kind::End | Kind::Closing | Kind::Unprocessed | Kind::Ping | Kind::Pong => {
+            FrameKind::Cancel => self.cancel(id),
+            FrameKind::Credit => self.grant_chunk_credit(id)?,
+            FrameKind::Stream
+            | FrameKind::Chunk
+            | FrameKind::End
+            | FrameKind::Closing
+            | FrameKind::Unprocessed
+            | FrameKind::Ping
+            | FrameKind::Pong => {
                 return Err(FrameError::Damaged(format!(
                     "the client sent an unexpected type of RPC message ({kind:?})"
                 )));
@@ -240,7 +248,7 @@ impl ServerConnection {
     ) -> Result<(), FrameError> {
         let is_full = self.link.with_state(|State { out, side }| match side {
             SharedTasks { is_closing: true, .. } => {
-                out.queue_frame(Kind::Unprocessed, id, &[]);
+                out.queue_frame(FrameKind::Unprocessed, id, &[]);
                 Ok(None)
             }
             SharedTasks { running, .. } if running.contains_key(&id) => Err(duplicate_id_error(id)),
@@ -255,7 +263,7 @@ impl ServerConnection {
     }
 
     async fn begin(&self, id: u64, message: &[u8], whole: Option<&Bytes>, permit: OwnedSemaphorePermit) {
-        let (head, payload) = match frame::open::<Head<'_>>(message) {
+        let (head, payload) = match frame::split_head_and_payload::<RequestHead<'_>>(message) {
             Ok(opened) => opened,
             Err(error) if self.caller.is_known() => return self.refuse(id, error.to_string()),
             Err(_) => return self.refuse(id, NO_HANDSHAKE_ERROR.to_owned()),
@@ -295,7 +303,7 @@ impl ServerConnection {
         self.link.with_state(|state| {
             // Spawn while holding the lock; otherwise the task could finish before it is registered.
             let task = tokio::spawn(async move {
-                finish(id, work, &handler, &caller, &link, pieces_credit).await;
+                send_response_when_ready(id, work, &handler, &caller, &link, pieces_credit).await;
                 drop(permit);
             });
             let abort = may_end.then(|| task.abort_handle());
@@ -343,12 +351,12 @@ fn duplicate_id_error(id: u64) -> FrameError {
 
 fn queue_http_response(out: &mut SendQueue, id: u64, response: &Response) {
     let Content::Whole(body) = &response.body else { return };
-    let head = ReplyHead::Http { status: response.status.as_u16(), headers: headers(response) };
+    let head = ReplyHead::Http { status: response.status.as_u16(), headers: wire_headers(response) };
     queue_response(out, id, Ok((head, body.clone())));
 }
 
 /// Waits for a response and sends it.
-async fn finish(
+async fn send_response_when_ready(
     id: u64,
     work: PendingResponse,
     handler: &RequestHandler,
@@ -372,7 +380,7 @@ async fn finish(
         Reply::Http(mut response) => match (&mut response.body, credit) {
             (Content::Stream(pieces), Some(credit)) => {
                 let pieces = std::mem::take(pieces);
-                stream(id, link, &response, pieces, &credit).await;
+                stream_response_body(id, link, &response, pieces, &credit).await;
             }
             _ => link.with_state(|state| {
                 if let Some(out) = state.finish_request(id) {
@@ -384,14 +392,20 @@ async fn finish(
 }
 
 /// Streams a response body, subject to the caller's flow control.
-async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut pieces: Chunks, credit: &Semaphore) {
-    let headers = headers(response);
+async fn stream_response_body(
+    id: u64,
+    link: &Link<SharedTasks>,
+    response: &Response,
+    mut pieces: Chunks,
+    credit: &Semaphore,
+) {
+    let headers = wire_headers(response);
     let is_long = headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum::<usize>() > CHUNK_BYTES_MAX;
     let head =
         ReplyHead::Http { status: response.status.as_u16(), headers: if is_long { Vec::new() } else { headers } };
     link.with_state(|state| {
         if state.side.running.contains_key(&id) {
-            state.out.queue_message(Kind::Stream, id, &head, Bytes::new());
+            state.out.queue_message(FrameKind::Stream, id, &head, Bytes::new());
         }
     });
     drop(head);
@@ -401,14 +415,14 @@ async fn stream(id: u64, link: &Link<SharedTasks>, response: &Response, mut piec
             credit.acquire().await.expect("the semaphore is never closed").forget();
             link.with_state(|state| {
                 if state.side.running.contains_key(&id) {
-                    state.out.queue_frame(Kind::Chunk, id, &part);
+                    state.out.queue_frame(FrameKind::Chunk, id, &part);
                 }
             });
         }
     }
     link.with_state(|state| {
         if let Some(out) = state.finish_request(id) {
-            out.queue_frame(Kind::End, id, &[]);
+            out.queue_frame(FrameKind::End, id, &[]);
         }
     });
 }

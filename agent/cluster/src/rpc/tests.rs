@@ -15,11 +15,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::frame::{
-    DnsAnswer, DnsQuestion, HEAD_BYTES_MAX, Head, Hello, PAYLOAD_BYTES_MAX, RecursorResponses, ReplyHead,
+    DnsAnswer, DnsQuestion, HEAD_BYTES_MAX, Hello, PAYLOAD_BYTES_MAX, RecursorResponses, ReplyHead, RequestHead,
 };
 use super::pool::Lane;
 use super::serving::CHUNKS_IN_FLIGHT_MAX;
-use super::wire::{Kind, PREAMBLE, header, parse};
+use super::wire::{FrameKind, PREAMBLE, encode_header, parse};
 use super::*;
 
 mod certificates;
@@ -27,7 +27,7 @@ mod peers;
 
 /// A handler that gives recognizable responses to all requests.
 #[derive(Default)]
-struct Echo {
+struct EchoHandlers {
     /// Notified when the future of a blocking query is dropped.
     dropped: Mutex<Option<oneshot::Sender<()>>>,
     /// The source of a streamed response's chunks.
@@ -45,7 +45,7 @@ impl Drop for NotifyOnDrop {
     }
 }
 
-impl RpcHandlers for Echo {
+impl RpcHandlers for EchoHandlers {
     fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>> {
         Box::pin(async move {
             match rpc {
@@ -102,7 +102,7 @@ impl RpcHandlers for Echo {
     }
 }
 
-fn identity(datacenter: &str, cluster: Option<u128>) -> PeerIdentity {
+fn peer_identity(datacenter: &str, cluster: Option<u128>) -> PeerIdentity {
     PeerIdentity {
         datacenter: datacenter.into(),
         node: "n".into(),
@@ -112,46 +112,52 @@ fn identity(datacenter: &str, cluster: Option<u128>) -> PeerIdentity {
 }
 
 /// Starts a server in datacenter `dc1` and cluster 7.
-async fn start(echo: Echo) -> (std::net::SocketAddr, Arc<Counts>) {
+async fn start(echo: EchoHandlers) -> (std::net::SocketAddr, Arc<RpcCounters>) {
     start_until(echo, std::future::pending()).await
 }
 
 /// Starts a server with this identity. Returns its address and counters.
-async fn start_with_identity(identity: PeerIdentity) -> (std::net::SocketAddr, Arc<Counts>) {
+async fn start_with_identity(identity: PeerIdentity) -> (std::net::SocketAddr, Arc<RpcCounters>) {
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let listener = Env::real().network.listen(&any).await.unwrap();
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
-    let counts = Arc::<Counts>::default();
-    tokio::spawn(serve(listener, identity, Arc::new(Echo::default()), Arc::clone(&counts), std::future::pending()));
+    let counts = Arc::<RpcCounters>::default();
+    tokio::spawn(serve(
+        listener,
+        identity,
+        Arc::new(EchoHandlers::default()),
+        Arc::clone(&counts),
+        std::future::pending(),
+    ));
     (address, counts)
 }
 
 /// Starts a server that stops when `stop` resolves.
 async fn start_until(
-    echo: Echo,
+    echo: EchoHandlers,
     stop: impl Future<Output = ()> + Send + 'static,
-) -> (std::net::SocketAddr, Arc<Counts>) {
+) -> (std::net::SocketAddr, Arc<RpcCounters>) {
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let listener = Env::real().network.listen(&any).await.unwrap();
     let ListenAddress::Tcp(address) = listener.local_address() else { panic!("it listens on TCP") };
-    let counts = Arc::<Counts>::default();
-    let served = serve(listener, identity("dc1", Some(7)), Arc::new(echo), counts.clone(), stop);
+    let counts = Arc::<RpcCounters>::default();
+    let served = serve(listener, peer_identity("dc1", Some(7)), Arc::new(echo), counts.clone(), stop);
     tokio::spawn(served);
     (address, counts)
 }
 
-fn pool() -> Pool {
-    Pool::new(Env::real(), identity("dc1", None))
+fn client_pool() -> Pool {
+    Pool::new(Env::real(), peer_identity("dc1", None))
 }
 
-fn get(uri: &str) -> Head<'_> {
-    Head::Http(HttpHead { method: "GET", uri: uri.into(), ..HttpHead::default() })
+fn http_get_head(uri: &str) -> RequestHead<'_> {
+    RequestHead::Http(HttpHead { method: "GET", uri: uri.into(), ..HttpHead::default() })
 }
 
 #[tokio::test]
 async fn raft_messages_round_trip() {
-    let (address, counts) = start(Echo::default()).await;
-    let transport = RpcTransport::new(pool(), Arc::default());
+    let (address, counts) = start(EchoHandlers::default()).await;
+    let transport = RpcTransport::new(client_pool(), Arc::default());
     let target = Server { id: "a".into(), node: "a".into(), address, voter: true };
     let large = vec![7; 5 << 20];
 
@@ -167,20 +173,20 @@ async fn raft_messages_round_trip() {
 
 #[tokio::test]
 async fn messages_of_every_size_round_trip() {
-    let (address, _) = start(Echo::default()).await;
-    let (pool, frame) = (pool(), wire::BODY_BYTES_MAX);
+    let (address, _) = start(EchoHandlers::default()).await;
+    let (pool, frame) = (client_pool(), wire::BODY_BYTES_MAX);
     let around = |size: usize| [size - 3, size - 2, size - 1, size, size + 1];
     for size in [0, 1].into_iter().chain(around(16 << 10)).chain(around(frame)).chain(around(3 * frame)) {
         let bytes: Bytes = (0..size).map(|place| (place % 251) as u8).collect();
-        let answer = pool.call_unary(address, Lane::Bulk, &Head::Raft(Rpc::Append), bytes.clone()).await;
+        let answer = pool.call_unary(address, Lane::Bulk, &RequestHead::Raft(Rpc::Append), bytes.clone()).await;
         assert!(answer == Ok(bytes), "{size}");
     }
 }
 
 #[tokio::test]
 async fn forwarded_http_requests_are_handled_like_local_ones() {
-    let (address, _) = start(Echo::default()).await;
-    let head = Head::Http(HttpHead {
+    let (address, _) = start(EchoHandlers::default()).await;
+    let head = RequestHead::Http(HttpHead {
         method: "PUT",
         uri: "/v1/kv/a%2Fb?cas=3".into(),
         token: "secret",
@@ -188,7 +194,7 @@ async fn forwarded_http_requests_are_handled_like_local_ones() {
         peer: Some("10.0.0.9:5000".parse().unwrap()),
     });
 
-    let response = pool().forward_http(address, &head, Bytes::from_static(b"value")).await.unwrap();
+    let response = client_pool().forward_http(address, &head, Bytes::from_static(b"value")).await.unwrap();
 
     assert_eq!((response.status, response.whole()), (StatusCode::NOT_FOUND, b"value".as_slice()));
     let saw = response.headers["x-saw"].to_str().unwrap();
@@ -201,9 +207,9 @@ async fn forwarded_http_requests_are_handled_like_local_ones() {
 #[tokio::test]
 async fn a_streamed_response_arrives_in_chunks() {
     let (sender, pieces) = mpsc::channel(1);
-    let (address, _) = start(Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() }).await;
+    let (address, _) = start(EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() }).await;
 
-    let response = pool().forward_http(address, &get("/"), Bytes::new()).await.unwrap();
+    let response = client_pool().forward_http(address, &http_get_head("/"), Bytes::new()).await.unwrap();
     let Content::Stream(mut stream) = response.body else { panic!("it is streamed") };
 
     for piece in ["one", "two"] {
@@ -217,9 +223,9 @@ async fn a_streamed_response_arrives_in_chunks() {
 #[tokio::test]
 async fn a_canceled_query_is_dropped_at_the_server() {
     let (sender, dropped) = oneshot::channel();
-    let (address, counts) = start(Echo { dropped: Mutex::new(Some(sender)), ..Echo::default() }).await;
-    let pool = pool();
-    let query = tokio::spawn(async move { pool.forward_http(address, &get("/blocks"), Bytes::new()).await });
+    let (address, counts) = start(EchoHandlers { dropped: Mutex::new(Some(sender)), ..EchoHandlers::default() }).await;
+    let pool = client_pool();
+    let query = tokio::spawn(async move { pool.forward_http(address, &http_get_head("/blocks"), Bytes::new()).await });
     while counts.served.load(Ordering::Relaxed) == 0 {
         tokio::task::yield_now().await;
     }
@@ -231,12 +237,13 @@ async fn a_canceled_query_is_dropped_at_the_server() {
 
 #[tokio::test]
 async fn a_thousand_blocking_queries_share_a_connection_with_other_requests() {
-    let (address, counts) = start(Echo::default()).await;
-    let pool = pool();
+    let (address, counts) = start(EchoHandlers::default()).await;
+    let pool = client_pool();
     let mut blocked = tokio::task::JoinSet::new();
     for _ in 0..1000 {
         let pool = pool.clone();
-        blocked.spawn(async move { pool.forward_http(address, &get("/blocks"), Bytes::new()).await.map(drop) });
+        blocked
+            .spawn(async move { pool.forward_http(address, &http_get_head("/blocks"), Bytes::new()).await.map(drop) });
     }
     while counts.served.load(Ordering::Relaxed) < 1000 {
         tokio::task::yield_now().await;
@@ -250,10 +257,10 @@ async fn a_thousand_blocking_queries_share_a_connection_with_other_requests() {
 
 #[tokio::test]
 async fn an_invalid_dns_question_is_rejected() {
-    let (address, counts) = start(Echo::default()).await;
+    let (address, counts) = start(EchoHandlers::default()).await;
     let head = DnsHead { tcp: false, policy: [].into(), resolved: None };
 
-    let refused = pool().forward_dns(address, DnsQuestion { head, packet: Bytes::new() }, "").await;
+    let refused = client_pool().forward_dns(address, DnsQuestion { head, packet: Bytes::new() }, "").await;
 
     assert_eq!(refused, Err(CallError::Refused("there is no question".to_owned())));
     assert_eq!(counts.refused.load(Ordering::Relaxed), 1);
@@ -266,7 +273,7 @@ fn encode(head: &impl serde::Serialize) -> Vec<u8> {
 #[test]
 fn the_wire_format_of_dns_heads_is_stable() {
     let resolved = RecursorResponses { seed: 5, replies: vec![("a".to_owned(), vec![7, 8])] };
-    let question = Head::Dns(DnsHead { tcp: true, policy: [9].into(), resolved: Some(resolved) });
+    let question = RequestHead::Dns(DnsHead { tcp: true, policy: [9].into(), resolved: Some(resolved) });
     let cases = [
         (encode(&question), b"\x03\x01\x01\x09\x01\x05\x01\x01a\x02\x07\x08".as_slice()),
         (encode(&ReplyHead::Dns(DnsReply::Whole)), b"\x03\0"),
@@ -299,19 +306,19 @@ impl RawConnection {
     /// Opens a connection and completes the handshake.
     async fn open_with_handshake(address: std::net::SocketAddr) -> RawConnection {
         let mut raw = RawConnection::open(address).await;
-        raw.send(Kind::Whole, 1, &hello("x")).await;
+        raw.send(FrameKind::Whole, 1, &encode_hello("x")).await;
         assert_eq!(raw.answer().await, Ok(1));
         raw
     }
 
-    async fn send(&mut self, kind: Kind, id: u64, body: &[u8]) {
-        let frame = [header(kind, id, body.len()).as_slice(), body].concat();
+    async fn send(&mut self, kind: FrameKind, id: u64, body: &[u8]) {
+        let frame = [encode_header(kind, id, body.len()).as_slice(), body].concat();
         // The peer may have closed the connection, which the next read detects.
         let _ = self.stream.write_all(&frame).await;
     }
 
     /// The next frame; `None` when the connection has ended.
-    async fn next(&mut self) -> Option<(Kind, u64, Vec<u8>)> {
+    async fn next(&mut self) -> Option<(FrameKind, u64, Vec<u8>)> {
         loop {
             if let Some((frame, size)) = parse(&self.buffer, usize::MAX).unwrap() {
                 let frame = (frame.kind, frame.id, frame.body.to_vec());
@@ -327,16 +334,16 @@ impl RawConnection {
     /// Reads the next response. Returns its request ID, or the reason for the rejection.
     async fn answer(&mut self) -> Result<u64, String> {
         let (kind, id, body) = self.next().await.ok_or("it hung up")?;
-        assert_eq!(kind, Kind::Whole);
-        match frame::open(&body).unwrap() {
+        assert_eq!(kind, FrameKind::Whole);
+        match frame::split_head_and_payload(&body).unwrap() {
             (ReplyHead::Refused(why), _) => Err(why.into_owned()),
             _ => Ok(id),
         }
     }
 }
 
-fn hello(node: &str) -> Vec<u8> {
-    encode(&Head::Hello(Hello { datacenter: "dc1".to_owned(), node: node.to_owned(), cluster: None }))
+fn encode_hello(node: &str) -> Vec<u8> {
+    encode(&RequestHead::Hello(Hello { datacenter: "dc1".to_owned(), node: node.to_owned(), cluster: None }))
 }
 
 const MISSING_HANDSHAKE_MESSAGE: &str =
@@ -344,14 +351,14 @@ const MISSING_HANDSHAKE_MESSAGE: &str =
 
 #[tokio::test]
 async fn frames_of_a_request_canceled_in_transit_are_ignored() {
-    let (address, counts) = start(Echo::default()).await;
+    let (address, counts) = start(EchoHandlers::default()).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
-    raw.send(Kind::Begin, 2, &[0, 1, 0, 1, 1]).await;
-    raw.send(Kind::Cancel, 2, &[]).await;
-    raw.send(Kind::More, 2, &[0; 100]).await;
-    raw.send(Kind::Cancel, 7, &[]).await;
+    raw.send(FrameKind::Begin, 2, &[0, 1, 0, 1, 1]).await;
+    raw.send(FrameKind::Cancel, 2, &[]).await;
+    raw.send(FrameKind::More, 2, &[0; 100]).await;
+    raw.send(FrameKind::Cancel, 7, &[]).await;
 
-    raw.send(Kind::Whole, 3, &encode(&Head::Raft(Rpc::Append))).await;
+    raw.send(FrameKind::Whole, 3, &encode(&RequestHead::Raft(Rpc::Append))).await;
 
     assert_eq!(raw.answer().await, Ok(3));
     assert_eq!(counts.refused.load(Ordering::Relaxed), 0);
@@ -361,28 +368,29 @@ async fn frames_of_a_request_canceled_in_transit_are_ignored() {
 async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
     let (sender, pieces) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel::<()>();
-    let echo = Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() };
+    let echo = EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() };
     let (address, _) = start_until(echo, async { drop(stopped.await) }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
-    raw.send(Kind::Whole, 2, &encode(&get("/"))).await;
-    assert_eq!(raw.next().await.map(|(kind, id, _)| (kind, id)), Some((Kind::Stream, 2)));
+    raw.send(FrameKind::Whole, 2, &encode(&http_get_head("/"))).await;
+    assert_eq!(raw.next().await.map(|(kind, id, _)| (kind, id)), Some((FrameKind::Stream, 2)));
 
     stop.send(()).unwrap();
-    assert_eq!(raw.next().await, Some((Kind::Closing, 0, Vec::new())));
-    raw.send(Kind::Whole, 3, &encode(&get("/"))).await;
+    assert_eq!(raw.next().await, Some((FrameKind::Closing, 0, Vec::new())));
+    raw.send(FrameKind::Whole, 3, &encode(&http_get_head("/"))).await;
 
-    assert_eq!(raw.next().await, Some((Kind::Unprocessed, 3, Vec::new())));
+    assert_eq!(raw.next().await, Some((FrameKind::Unprocessed, 3, Vec::new())));
     drop(sender);
-    assert_eq!(raw.next().await, Some((Kind::End, 2, Vec::new())));
+    assert_eq!(raw.next().await, Some((FrameKind::End, 2, Vec::new())));
 }
 
 #[tokio::test]
 async fn a_blocking_query_does_not_delay_server_shutdown() {
     let (stop, stopped) = oneshot::channel::<()>();
-    let (address, counts) = start_until(Echo::default(), async { drop(stopped.await) }).await;
+    let (address, counts) = start_until(EchoHandlers::default(), async { drop(stopped.await) }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
     let before = counts.served.load(Ordering::Relaxed);
-    raw.send(Kind::Whole, 2, &encode(&Head::Catalog(CatalogHead::Read { node: "n".to_owned(), past: 1 }))).await;
+    raw.send(FrameKind::Whole, 2, &encode(&RequestHead::Catalog(CatalogHead::Read { node: "n".to_owned(), past: 1 })))
+        .await;
     while counts.served.load(Ordering::Relaxed) == before {
         tokio::task::yield_now().await;
     }
@@ -395,37 +403,37 @@ async fn a_blocking_query_does_not_delay_server_shutdown() {
 #[tokio::test]
 async fn an_unread_stream_does_not_block_other_requests() {
     let (sender, pieces) = mpsc::channel(1);
-    let (address, _) = start(Echo { pieces: Mutex::new(Some(pieces)), ..Echo::default() }).await;
+    let (address, _) = start(EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
-    raw.send(Kind::Whole, 2, &encode(&get("/"))).await;
+    raw.send(FrameKind::Whole, 2, &encode(&http_get_head("/"))).await;
     let sent = tokio::spawn(async move {
         for _ in 0..2 * CHUNKS_IN_FLIGHT_MAX {
             sender.send(Bytes::from_static(b"a")).await.unwrap();
         }
     });
-    assert_eq!(raw.next().await.map(|(kind, ..)| kind), Some(Kind::Stream));
+    assert_eq!(raw.next().await.map(|(kind, ..)| kind), Some(FrameKind::Stream));
     for _ in 0..CHUNKS_IN_FLIGHT_MAX {
-        assert_eq!(raw.next().await, Some((Kind::Chunk, 2, b"a".to_vec())));
+        assert_eq!(raw.next().await, Some((FrameKind::Chunk, 2, b"a".to_vec())));
     }
 
-    raw.send(Kind::Whole, 3, &encode(&Head::Raft(Rpc::Append))).await;
+    raw.send(FrameKind::Whole, 3, &encode(&RequestHead::Raft(Rpc::Append))).await;
     assert_eq!(raw.answer().await, Ok(3));
 
     for _ in 0..CHUNKS_IN_FLIGHT_MAX {
-        raw.send(Kind::Credit, 2, &[]).await;
-        assert_eq!(raw.next().await, Some((Kind::Chunk, 2, b"a".to_vec())));
+        raw.send(FrameKind::Credit, 2, &[]).await;
+        assert_eq!(raw.next().await, Some((FrameKind::Chunk, 2, b"a".to_vec())));
     }
-    assert_eq!(raw.next().await, Some((Kind::End, 2, Vec::new())));
+    assert_eq!(raw.next().await, Some((FrameKind::End, 2, Vec::new())));
     sent.await.unwrap();
 }
 
 #[tokio::test]
 async fn canceling_many_queries_does_not_affect_the_remaining_queries() {
-    let (address, counts) = start(Echo::default()).await;
-    let pool = pool();
+    let (address, counts) = start(EchoHandlers::default()).await;
+    let pool = client_pool();
     let ask = |uri: &'static str| {
         let pool = pool.clone();
-        tokio::spawn(async move { pool.forward_http(address, &get(uri), Bytes::new()).await })
+        tokio::spawn(async move { pool.forward_http(address, &http_get_head(uri), Bytes::new()).await })
     };
     let stays = ask("/blocks");
     let given_up: Vec<_> = (0..1_000).map(|_| ask("/blocks")).collect();
@@ -450,7 +458,7 @@ fn start_stalling_server() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let echo = Echo { stall: Mutex::new(Some((stalled, stall))), ..Echo::default() };
+            let echo = EchoHandlers { stall: Mutex::new(Some((stalled, stall))), ..EchoHandlers::default() };
             tell.send(start(echo).await.0).unwrap();
             std::future::pending::<()>().await;
         });
@@ -461,10 +469,10 @@ fn start_stalling_server() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>
 #[tokio::test]
 async fn canceling_queries_during_a_server_stall_does_not_affect_the_remaining_queries() {
     let (address, go_on, stalls) = start_stalling_server();
-    let pool = pool();
+    let pool = client_pool();
     let ask = |uri: &'static str| {
         let pool = pool.clone();
-        tokio::spawn(async move { pool.forward_http(address, &get(uri), Bytes::new()).await })
+        tokio::spawn(async move { pool.forward_http(address, &http_get_head(uri), Bytes::new()).await })
     };
     let stays = ask("/blocks");
     let stalling = ask("/stalls");

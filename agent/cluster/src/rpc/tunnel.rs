@@ -55,14 +55,14 @@ struct TunnelRequest<'a> {
 /// The tunnel response: success, or the reason for the failure.
 type TunnelResponse = Result<(), String>;
 
-async fn write(stream: &mut (dyn Stream + '_), message: &impl Serialize) -> io::Result<()> {
+async fn write_message(stream: &mut (dyn Stream + '_), message: &impl Serialize) -> io::Result<()> {
     let encoded = postcard::to_allocvec(message).map_err(io::Error::other)?;
     let length = u32::try_from(encoded.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes()[..], &encoded].concat()).await?;
     stream.flush().await
 }
 
-async fn read(stream: &mut (dyn Stream + '_)) -> io::Result<Vec<u8>> {
+async fn read_message(stream: &mut (dyn Stream + '_)) -> io::Result<Vec<u8>> {
     let length = stream.read_u32().await?;
     if length > MESSAGE_BYTES_MAX {
         return Err(io::Error::other("the mesh tunnel's handshake message is too large"));
@@ -88,8 +88,8 @@ impl Pool {
             let mut stream = self.dial(to).await.map_err(CallError::NotSent)?;
             let question = TunnelRequest { hello: self.hello(), place: place.clone(), proxy: proxy.clone() };
             stream.write_all(&TUNNEL_PREAMBLE).await.map_err(lost)?;
-            write(&mut *stream, &question).await.map_err(lost)?;
-            let answer = read(&mut *stream).await.map_err(lost)?;
+            write_message(&mut *stream, &question).await.map_err(lost)?;
+            let answer = read_message(&mut *stream).await.map_err(lost)?;
             match postcard::from_bytes::<TunnelResponse>(&answer) {
                 Ok(Ok(())) => Ok(stream),
                 Ok(Err(why)) => Err(CallError::Refused(why)),
@@ -145,14 +145,14 @@ async fn serve_tunnel(
     proof: &VerifiedNames,
     deadline: Instant,
 ) -> io::Result<()> {
-    let question = timeout_at(deadline, read(&mut *stream)).await??;
+    let question = timeout_at(deadline, read_message(&mut *stream)).await??;
     let TunnelRequest { hello, place, proxy } = postcard::from_bytes(&question).map_err(io::Error::other)?;
     let opened = match handler.check_handshake(&hello, proof) {
         Ok(_) => handler.serve.tunnel(place, proxy).await,
         Err(why) => Err(why),
     };
     let answer: TunnelResponse = opened.as_ref().map(drop).map_err(Clone::clone);
-    write(&mut *stream, &answer).await?;
+    write_message(&mut *stream, &answer).await?;
     if let Ok(mut far) = opened {
         // From here on this is service traffic, which rpc_max_conns_per_client does not limit.
         drop(slot);

@@ -7,7 +7,7 @@
 use super::frame::FrameError;
 
 /// The version of the protocol after the preamble. Version 1 used HTTP/2 streams.
-pub const PROTOCOL_VERSION: u8 = 2;
+pub(crate) const PROTOCOL_VERSION: u8 = 2;
 
 /// The first bytes of a connection, in both directions. The last byte is the version.
 pub const PREAMBLE: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', PROTOCOL_VERSION];
@@ -19,11 +19,11 @@ pub const BODY_BYTES_MAX: usize = 64 << 10;
 pub const HEADER_BYTES: usize = 13;
 
 /// The size of the length prefix of a multi-frame message, in bytes.
-pub const SIZE_BYTES: usize = 4;
+pub(crate) const SIZE_BYTES: usize = 4;
 
 /// The type of a frame. Values are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FrameKind {
     /// A complete request or response.
     Whole = 1,
     /// The first frame of a multi-frame message: its 4-byte length, then its first bytes.
@@ -44,27 +44,27 @@ pub enum Kind {
     Closing = 9,
     /// The request arrived after `Closing` and was not processed.
     Unprocessed = 10,
-    /// A keep-alive request, which the peer answers with [`Kind::Pong`].
+    /// A keep-alive request, which the peer answers with [`FrameKind::Pong`].
     Ping = 11,
     /// The response to a ping.
     Pong = 12,
 }
 
-impl Kind {
-    fn of(byte: u8) -> Option<Kind> {
+impl FrameKind {
+    fn of(byte: u8) -> Option<FrameKind> {
         let kinds = [
-            Kind::Whole,
-            Kind::Begin,
-            Kind::More,
-            Kind::Stream,
-            Kind::Chunk,
-            Kind::End,
-            Kind::Credit,
-            Kind::Cancel,
-            Kind::Closing,
-            Kind::Unprocessed,
-            Kind::Ping,
-            Kind::Pong,
+            FrameKind::Whole,
+            FrameKind::Begin,
+            FrameKind::More,
+            FrameKind::Stream,
+            FrameKind::Chunk,
+            FrameKind::End,
+            FrameKind::Credit,
+            FrameKind::Cancel,
+            FrameKind::Closing,
+            FrameKind::Unprocessed,
+            FrameKind::Ping,
+            FrameKind::Pong,
         ];
         kinds.get(usize::from(byte).checked_sub(1)?).copied()
     }
@@ -74,7 +74,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     /// The frame type.
-    pub kind: Kind,
+    pub kind: FrameKind,
     /// The request ID; zero for connection-level frames.
     pub id: u64,
     /// The frame body.
@@ -82,7 +82,7 @@ pub struct Frame<'a> {
 }
 
 /// Encodes the header for a body of `size` bytes, which is at most [`BODY_BYTES_MAX`].
-pub fn header(kind: Kind, id: u64, size: usize) -> [u8; HEADER_BYTES] {
+pub fn encode_header(kind: FrameKind, id: u64, size: usize) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..4]
         .copy_from_slice(&u32::try_from(size).expect("the frame size limit fits the length field").to_be_bytes());
@@ -121,8 +121,8 @@ pub fn parse(bytes: &[u8], body_max: usize) -> Result<Option<(Frame<'_>, usize)>
     if size > body_max {
         return Err(FrameError::TooLarge(body_max));
     }
-    let kind =
-        Kind::of(kind).ok_or_else(|| FrameError::Damaged(format!("received an RPC message of unknown type {kind}")))?;
+    let kind = FrameKind::of(kind)
+        .ok_or_else(|| FrameError::Damaged(format!("received an RPC message of unknown type {kind}")))?;
     let Some(body) = rest.get(..size) else { return Ok(None) };
     Ok(Some((Frame { kind, id: u64::from_be_bytes(id), body }, HEADER_BYTES + size)))
 }
@@ -135,7 +135,7 @@ pub struct PartialMessage {
 }
 
 impl PartialMessage {
-    /// Reads the total message length from the body of a [`Kind::Begin`] frame.
+    /// Reads the total message length from the body of a [`FrameKind::Begin`] frame.
     ///
     /// # Errors
     /// The length is missing, exceeds `max` bytes, or would fit in one frame.
@@ -153,7 +153,7 @@ impl PartialMessage {
         }
     }
 
-    /// Starts a message from the body of a [`Kind::Begin`] frame.
+    /// Starts a message from the body of a [`FrameKind::Begin`] frame.
     ///
     /// # Errors
     /// As [`PartialMessage::size`] and [`PartialMessage::add`].
@@ -163,7 +163,7 @@ impl PartialMessage {
         Ok(partial)
     }
 
-    /// Adds the body of a [`Kind::More`].
+    /// Adds the body of a [`FrameKind::More`].
     ///
     /// # Errors
     /// The data exceeds the declared length.
@@ -199,14 +199,14 @@ mod tests {
 
     #[test]
     fn the_frame_encoding_is_stable() {
-        let bytes = [header(Kind::Cancel, 0x0102, 2).as_slice(), b"ab"].concat();
+        let bytes = [encode_header(FrameKind::Cancel, 0x0102, 2).as_slice(), b"ab"].concat();
         assert_eq!(bytes, b"\0\0\0\x02\x08\0\0\0\0\0\0\x01\x02ab");
-        assert_eq!(parse(&bytes, 2), Ok(Some((Frame { kind: Kind::Cancel, id: 0x0102, body: b"ab" }, 15))));
+        assert_eq!(parse(&bytes, 2), Ok(Some((Frame { kind: FrameKind::Cancel, id: 0x0102, body: b"ab" }, 15))));
     }
 
     #[test]
     fn parse_waits_for_the_body_but_rejects_an_oversized_or_unknown_frame() {
-        let bytes = [header(Kind::Whole, 1, 3).as_slice(), b"abc"].concat();
+        let bytes = [encode_header(FrameKind::Whole, 1, 3).as_slice(), b"abc"].concat();
         assert!((0..bytes.len()).all(|size| parse(&bytes[..size], 3) == Ok(None)));
         assert_eq!(parse(&bytes[..HEADER_BYTES], 2), Err(FrameError::TooLarge(2)));
         for kind in [0, 13, 255] {

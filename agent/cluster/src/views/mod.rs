@@ -46,7 +46,7 @@ const REMOTE_SUBSCRIPTIONS_MAX: usize = 32;
 
 /// The data that a view copies.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Source {
+pub enum ViewSource {
     /// The instances of a service, which are updated by deltas.
     Instances(Subject),
     /// The response to a blocking query with this path and query string, which is replaced whole.
@@ -59,7 +59,7 @@ pub struct ViewKey {
     /// The remote datacenter that a server subscribes at; empty on a client agent.
     pub datacenter: String,
     /// The data.
-    pub source: Source,
+    pub source: ViewSource,
     /// The secret of the ACL token.
     pub token: String,
     /// The token's permissions on the subscribing server, and the index of those permissions. The permissions are part
@@ -68,27 +68,27 @@ pub struct ViewKey {
 }
 
 /// The data of a view.
-pub enum Data {
-    /// For [`Source::Instances`].
+pub enum ViewData {
+    /// For [`ViewSource::Instances`].
     Instances(Box<View>),
-    /// For [`Source::Response`].
+    /// For [`ViewSource::Response`].
     Response(CachedResponse),
 }
 
 /// One version of a view.
-pub struct Contents {
+pub struct ViewContents {
     /// The data.
-    pub data: Data,
+    pub data: ViewData,
     /// The `X-Consul-Index` of the data.
     pub index: Index,
     /// When the token expires.
     pub expires_ms: Option<UnixMs>,
 }
 
-impl Contents {
+impl ViewContents {
     /// The instances, if this is a view of instances.
     pub fn instances(&self) -> Option<&View> {
-        if let Data::Instances(view) = &self.data { Some(view) } else { None }
+        if let ViewData::Instances(view) = &self.data { Some(view) } else { None }
     }
 
     fn permissions(&self) -> Option<Digest> {
@@ -97,15 +97,15 @@ impl Contents {
 
     fn is_negative(&self) -> bool {
         match &self.data {
-            Data::Instances(view) => view.is_empty(),
-            Data::Response(response) => response.is_negative(),
+            ViewData::Instances(view) => view.is_empty(),
+            ViewData::Response(response) => response.is_negative(),
         }
     }
 
     fn bytes(&self) -> usize {
         match &self.data {
-            Data::Instances(view) => view.bytes(),
-            Data::Response(response) => response.bytes(),
+            ViewData::Instances(view) => view.bytes(),
+            ViewData::Response(response) => response.bytes(),
         }
     }
 }
@@ -113,21 +113,21 @@ impl Contents {
 /// The contents of a view at one moment.
 pub struct ViewSnapshot {
     /// The contents.
-    pub contents: Arc<Contents>,
+    pub contents: Arc<ViewContents>,
     /// For how long the contents may have missed changes; `None` if the contents are current.
     pub outdated: Option<Duration>,
 }
 
-struct Slot {
+struct ViewSlot {
     status: Status,
-    contents: Option<Arc<Contents>>,
+    contents: Option<Arc<ViewContents>>,
     used: Instant,
     /// The notifier that wakes the view's [`Subscription`]s, each of which holds one reference to it.
     changed: Arc<Notify>,
     task: AbortHandle,
 }
 
-impl Slot {
+impl ViewSlot {
     fn has_users(&self) -> bool {
         Arc::strong_count(&self.changed) > 1
     }
@@ -145,7 +145,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for ViewSlot {
     fn drop(&mut self) {
         self.task.abort();
         self.changed.notify_waiters();
@@ -153,33 +153,33 @@ impl Drop for Slot {
 }
 
 #[derive(Default)]
-struct Table {
-    slots: BTreeMap<Arc<ViewKey>, Slot>,
+struct ViewTable {
+    slots: BTreeMap<Arc<ViewKey>, ViewSlot>,
     bytes: usize,
     is_closed: bool,
 }
 
-impl Table {
+impl ViewTable {
     fn remove(&mut self, key: &ViewKey) {
         self.bytes -= self.slots.remove(key).map_or(0, |slot| slot.bytes());
     }
 
-    fn retain(&mut self, keeps: impl Fn(&ViewKey, &Slot) -> bool) {
+    fn retain(&mut self, keeps: impl Fn(&ViewKey, &ViewSlot) -> bool) {
         self.slots.retain(|key, slot| keeps(key, slot));
-        self.bytes = self.slots.values().map(Slot::bytes).sum();
+        self.bytes = self.slots.values().map(ViewSlot::bytes).sum();
     }
 
     /// Evicts the least recently used view among the selected views that no request is waiting on. Returns whether a
     /// view was evicted. Empty views are evicted first, so that lookups of nonexistent names do not evict the views
     /// that are needed during an outage.
-    fn evict_one(&mut self, selects: impl Fn(&ViewKey, &Slot) -> bool) -> bool {
+    fn evict_one(&mut self, selects: impl Fn(&ViewKey, &ViewSlot) -> bool) -> bool {
         let unused = self.slots.iter().filter(|(key, slot)| !slot.has_users() && selects(key, slot));
         let oldest = unused.min_by_key(|(_, slot)| (slot.has_data(), slot.used)).map(|(key, _)| Arc::clone(key));
         oldest.map(|key| self.remove(&key)).is_some()
     }
 
     fn has_subscription_capacity(&mut self, datacenter: &str) -> bool {
-        let competes = |key: &ViewKey, slot: &Slot| key.datacenter == datacenter && slot.is_polling();
+        let competes = |key: &ViewKey, slot: &ViewSlot| key.datacenter == datacenter && slot.is_polling();
         datacenter.is_empty()
             || self.slots.iter().filter(|(key, slot)| competes(key, slot)).count() < REMOTE_SUBSCRIPTIONS_MAX
             || self.evict_one(competes)
@@ -207,7 +207,7 @@ pub struct Views {
     metrics: Arc<Metrics>,
     node: String,
     bytes_max: usize,
-    table: Mutex<Table>,
+    table: Mutex<ViewTable>,
     received_bytes: AtomicU64,
 }
 
@@ -218,7 +218,7 @@ impl Views {
         Arc::new(Views { env, metrics, node: node.to_owned(), bytes_max, table, received_bytes })
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, ViewTable> {
         self.table.lock()
     }
 
@@ -244,7 +244,7 @@ impl Views {
                 return None;
             }
             let changed = Arc::new(Notify::new());
-            let slot = Slot { status: Status::new(now), contents: None, used: now, task: start(&changed), changed };
+            let slot = ViewSlot { status: Status::new(now), contents: None, used: now, task: start(&changed), changed };
             table.slots.insert(Arc::clone(&key), slot);
         }
         let slot = table.slots.get_mut(&*key)?;
@@ -261,8 +261,9 @@ impl Views {
         self.read(self.table().slots.get(key)?)
     }
 
-    fn read(&self, slot: &Slot) -> Option<ViewSnapshot> {
-        let is_valid = |contents: &Arc<Contents>| contents.expires_ms.is_none_or(|ms| self.env.clock.wall_ms() < ms);
+    fn read(&self, slot: &ViewSlot) -> Option<ViewSnapshot> {
+        let is_valid =
+            |contents: &Arc<ViewContents>| contents.expires_ms.is_none_or(|ms| self.env.clock.wall_ms() < ms);
         let outdated = (slot.status.link != SubscriptionState::Live).then(|| slot.status.age(self.env.now()));
         Some(ViewSnapshot { contents: slot.contents.clone().filter(is_valid)?, outdated })
     }
@@ -309,12 +310,12 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    fn slot<T>(&self, act: impl FnOnce(&mut Slot) -> T) -> Option<T> {
+    fn slot<T>(&self, act: impl FnOnce(&mut ViewSlot) -> T) -> Option<T> {
         self.views.table().slots.get_mut(&*self.key).filter(|slot| Arc::ptr_eq(&slot.changed, &self.changed)).map(act)
     }
 
     /// The contents, if they are current.
-    pub fn current_contents(&self) -> Option<Arc<Contents>> {
+    pub fn current_contents(&self) -> Option<Arc<ViewContents>> {
         let reading = self.slot(|slot| self.views.read(slot))??;
         reading.outdated.is_none().then_some(reading.contents)
     }

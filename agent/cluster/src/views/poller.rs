@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use agent_core::backoff::{Backoff, jittered};
+use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::subscription::cache_control::CACHE_TTL;
 use agent_core::subscription::status::SubscriptionState;
 use agent_core::subscription::view::{UpdateError, View};
@@ -21,11 +21,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::upstream::PollError;
-use super::{Contents, Data, Slot, Source, Table, Upstream, ViewKey, Views, wire};
+use super::{Upstream, ViewContents, ViewData, ViewKey, ViewSlot, ViewSource, ViewTable, Views, wire};
 use crate::client::CachedResponse;
 
 /// How long a poll blocks. The server adds jitter of up to 6.25%.
-const WAIT: Duration = Duration::from_secs(5 * 60);
+const POLL_WAIT: Duration = Duration::from_secs(5 * 60);
 
 /// The shortest time between two polls that bring no change.
 const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,11 +34,11 @@ const UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
 const BACKOFF: Duration = Duration::from_millis(100);
 
 /// The size limit for all views divided by this number is the size limit for one view.
-const VIEW_SHARE: usize = 2;
+const VIEW_SIZE_DIVISOR: usize = 2;
 
 /// The size limit for all views divided by this number is the size limit for one encoded update. Decoded records are
 /// several times larger.
-const UPDATE_SHARE: usize = 8;
+const UPDATE_SIZE_DIVISOR: usize = 8;
 
 pub(super) struct Poller {
     views: Arc<Views>,
@@ -54,11 +54,11 @@ impl Poller {
         tokio::spawn(Poller { views, key, slot: Arc::downgrade(slot), upstream }.run()).abort_handle()
     }
 
-    fn slot<'a>(&self, table: &'a mut Table) -> Option<&'a mut Slot> {
+    fn slot<'a>(&self, table: &'a mut ViewTable) -> Option<&'a mut ViewSlot> {
         table.slots.get_mut(&*self.key).filter(|slot| Arc::as_ptr(&slot.changed) == self.slot.as_ptr())
     }
 
-    fn update_slot<T>(&self, act: impl FnOnce(&mut Slot, agent_core::Instant) -> T) -> Option<T> {
+    fn update_slot<T>(&self, act: impl FnOnce(&mut ViewSlot, agent_core::Instant) -> T) -> Option<T> {
         self.slot(&mut self.views.table()).map(|slot| act(slot, self.views.env.now()))
     }
 
@@ -77,7 +77,7 @@ impl Poller {
 
     async fn suspend_when_unused(&self) {
         let linger = self.upstream.timing().linger;
-        let remaining = |slot: &mut Slot, now: agent_core::Instant| {
+        let remaining = |slot: &mut ViewSlot, now: agent_core::Instant| {
             let remaining = if slot.has_users() { linger } else { (slot.used + linger).saturating_since(now) };
             if remaining.is_zero() {
                 slot.status.suspend(now);
@@ -114,7 +114,7 @@ impl Poller {
                     // The first retry is immediate. The jitter spreads out the subscribers' retries when a server
                     // becomes available again.
                     let delay = failures.checked_sub(1).map_or(Duration::ZERO, |retries| backoff.doubled(retries));
-                    sleep(jittered(delay, self.views.env.random.u64())).await;
+                    sleep(with_jitter(delay, self.views.env.random.u64())).await;
                     failures = failures.saturating_add(1);
                 }
                 Err(PollError::Rejected(error, retry_after)) => {
@@ -128,7 +128,7 @@ impl Poller {
     }
 
     /// Replaces the contents, and returns their index.
-    fn publish(&self, contents: Contents) -> Result<u64, PollError> {
+    fn publish(&self, contents: ViewContents) -> Result<u64, PollError> {
         let (index, bytes) = (contents.index, contents.bytes());
         let mut table = self.views.table();
         let Some(old_bytes) = self.slot(&mut table).map(|slot| slot.bytes()) else { return Ok(index) };
@@ -156,35 +156,35 @@ impl Poller {
     }
 
     /// Fetches the next contents. If `blocks` is false, the server responds at once.
-    async fn poll(&self, old: Option<Arc<Contents>>, blocks: bool) -> Result<Contents, PollError> {
+    async fn poll(&self, old: Option<Arc<ViewContents>>, blocks: bool) -> Result<ViewContents, PollError> {
         let index = old.as_ref().filter(|_| blocks).map(|old| old.index);
         let (data, headers) = match &self.key.source {
-            Source::Instances(subject) => {
+            ViewSource::Instances(subject) => {
                 let (view, headers) = self.poll_instances(subject, old, index).await?;
-                (Data::Instances(Box::new(view)), headers)
+                (ViewData::Instances(Box::new(view)), headers)
             }
-            Source::Response(target) => {
+            ViewSource::Response(target) => {
                 let (status, headers, body) = self.fetch(target, Bytes::new(), index, old.is_some()).await?;
                 let response = Response { status, headers, body: Content::Whole(body) };
                 let cached = CachedResponse::of(&response).ok_or_else(|| PollError::temporary_rejection(status))?;
                 self.views.metrics.count(Counter::ViewSnapshot);
-                (Data::Response(cached), response.headers)
+                (ViewData::Response(cached), response.headers)
             }
         };
         let index = match &data {
-            Data::Instances(view) => Some(view.index),
-            Data::Response(response) => response.index(),
+            ViewData::Instances(view) => Some(view.index),
+            ViewData::Response(response) => response.index(),
         };
         let index =
             index.filter(|index| *index > 0).ok_or_else(|| PollError::lasting_rejection("the index is invalid"))?;
         let expires_ms = headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse().ok());
-        Ok(Contents { data, index, expires_ms })
+        Ok(ViewContents { data, index, expires_ms })
     }
 
     async fn poll_instances(
         &self,
         subject: &Subject,
-        mut old: Option<Arc<Contents>>,
+        mut old: Option<Arc<ViewContents>>,
         mut index: Option<u64>,
     ) -> Result<(View, HeaderMap), PollError> {
         let had_contents = old.is_some();
@@ -222,8 +222,8 @@ impl Poller {
         let separator = if target.contains('?') { '&' } else { '?' };
         let (target, wait) = match index {
             Some(index) => {
-                let query = format!("index={index}&wait={}s&{}", WAIT.as_secs(), wire::NEEDS_LEADER);
-                (format!("{target}{separator}{query}"), WAIT + WAIT / 16)
+                let query = format!("index={index}&wait={}s&{}", POLL_WAIT.as_secs(), wire::NEEDS_LEADER_PARAMETER);
+                (format!("{target}{separator}{query}"), POLL_WAIT + POLL_WAIT / 16)
             }
             None => (target.to_owned(), Duration::ZERO),
         };
@@ -235,7 +235,7 @@ impl Poller {
         let exchange = async {
             let Response { status, headers, body } = self.upstream.send(&self.key.datacenter, &request, limit).await?;
             let body = body
-                .collect_limited(self.views.bytes_max / UPDATE_SHARE)
+                .collect_limited(self.views.bytes_max / UPDATE_SIZE_DIVISOR)
                 .await
                 .map_err(PollError::lasting_rejection)?;
             Ok((status, headers, body))
@@ -244,7 +244,7 @@ impl Poller {
         let (status, headers, body) = result?;
         self.views.received_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
         match status {
-            _ if body.len() > self.views.bytes_max / UPDATE_SHARE => {
+            _ if body.len() > self.views.bytes_max / UPDATE_SIZE_DIVISOR => {
                 Err(PollError::lasting_rejection(UpdateError::TooLarge))
             }
             StatusCode::OK | StatusCode::NOT_FOUND if !headers.contains_key(AGE) => Ok((status, headers, body)),
@@ -255,10 +255,15 @@ impl Poller {
 }
 
 /// Decodes and applies an update. Returns `None` if the view needs a snapshot.
-fn apply(views: &Views, subject: &Subject, old: Option<&Contents>, message: &[u8]) -> Result<Option<View>, PollError> {
-    let update = wire::decode(message, views.bytes_max / UPDATE_SHARE).map_err(PollError::lasting_rejection)?;
+fn apply(
+    views: &Views,
+    subject: &Subject,
+    old: Option<&ViewContents>,
+    message: &[u8],
+) -> Result<Option<View>, PollError> {
+    let update = wire::decode(message, views.bytes_max / UPDATE_SIZE_DIVISOR).map_err(PollError::lasting_rejection)?;
     views.metrics.count(if update.base == Base::Empty { Counter::ViewSnapshot } else { Counter::ViewDelta });
-    match View::updated(old.and_then(Contents::instances), subject, update, views.bytes_max / VIEW_SHARE) {
+    match View::updated(old.and_then(ViewContents::instances), subject, update, views.bytes_max / VIEW_SIZE_DIVISOR) {
         Ok(view) => Ok(Some(view)),
         Err(UpdateError::Diverged) => Ok(None),
         Err(error) => Err(PollError::lasting_rejection(error)),

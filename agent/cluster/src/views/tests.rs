@@ -10,7 +10,7 @@ use crate::client::Servers;
 use crate::rpc::{PeerIdentity, Pool};
 
 /// Returns a set of views with capacity for `count_max` views, and a function that subscribes to a service.
-fn views(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option<Subscription>) {
+fn views_with_capacity(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option<Subscription>) {
     let env = Env::real();
     let identity =
         PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
@@ -19,7 +19,7 @@ fn views(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option<Subscription>
     let upstream = Upstream::Servers(Servers::new(env.clone(), pool, Arc::clone(&metrics), access, Duration::ZERO, 0));
     let views = Views::new(env, metrics, "c1", count_max * BYTES_PER_VIEW);
     (Arc::clone(&views), move |name: &str| {
-        let source = Source::Instances(Subject::Service(name.to_owned()));
+        let source = ViewSource::Instances(Subject::Service(name.to_owned()));
         views.subscribe(
             ViewKey { datacenter: String::new(), source, token: String::new(), local_permissions: None },
             &upstream,
@@ -29,7 +29,7 @@ fn views(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option<Subscription>
 
 #[tokio::test(start_paused = true)]
 async fn only_unused_views_are_evicted_for_new_ones() {
-    let (views, subscribe) = views(2);
+    let (views, subscribe) = views_with_capacity(2);
     let (first, second) = (subscribe("a").unwrap(), subscribe("b").unwrap());
     assert!(subscribe("c").is_none() && subscribe("a").is_some());
     drop(second);
@@ -43,7 +43,7 @@ async fn only_unused_views_are_evicted_for_new_ones() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unused_view_stops_polling_and_then_expires() {
-    let (views, subscribe) = views(2);
+    let (views, subscribe) = views_with_capacity(2);
     let polling_and_idle = || (views.stats().disconnected, views.stats().idle);
     let past_linger = Duration::from_secs(11 * 60);
     let subscription = subscribe("a");
@@ -61,11 +61,11 @@ async fn an_unused_view_stops_polling_and_then_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn nonexistent_names_do_not_evict_views_that_have_data() {
-    let (_views, subscribe) = views(4);
+    let (_views, subscribe) = views_with_capacity(4);
     let fill = |name: &str, body: &'static str| {
         let response = agent_http::message::Response::text(hyper::StatusCode::OK, body);
-        let data = Data::Response(CachedResponse::from_complete_response(&response).unwrap());
-        let contents = Arc::new(Contents { data, index: 1, expires_ms: None });
+        let data = ViewData::Response(CachedResponse::from_complete_response(&response).unwrap());
+        let contents = Arc::new(ViewContents { data, index: 1, expires_ms: None });
         let subscription = subscribe(name).unwrap();
         subscription.views.table().bytes += contents.bytes();
         subscription.slot(|slot| slot.contents = Some(contents));

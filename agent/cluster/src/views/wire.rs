@@ -11,11 +11,11 @@ use flate2::write::DeflateEncoder;
 pub const PATH: &str = "/v1/internal/view";
 
 /// The query parameter that makes a blocking query fail when its server has lost the leader.
-pub const NEEDS_LEADER: &str = "needs-leader";
+pub const NEEDS_LEADER_PARAMETER: &str = "needs-leader";
 
-/// The first byte of an uncompressed update. A compressed update starts with `DEFLATE`.
-const PLAIN: u8 = 0;
-const DEFLATE: u8 = 1;
+/// The first byte of an uncompressed update. A compressed update starts with `DEFLATE_MARKER`.
+const UNCOMPRESSED_MARKER: u8 = 0;
+const DEFLATE_MARKER: u8 = 1;
 
 /// The size in bytes up to which an update is not compressed on the LAN, where CPU time matters more than a few hundred
 /// bytes.
@@ -33,7 +33,7 @@ pub(super) enum DecodeError {
 
 /// Encodes an update for a subscriber in this or another datacenter.
 pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
-    let plain = postcard::to_extend(update, vec![PLAIN]).expect("updates can be serialized");
+    let plain = postcard::to_extend(update, vec![UNCOMPRESSED_MARKER]).expect("updates can be serialized");
     let (plain_bytes_max, level) = match is_remote {
         true => (WAN_PLAIN_BYTES_MAX, Compression::default()),
         false => (LAN_PLAIN_BYTES_MAX, Compression::fast()),
@@ -41,21 +41,21 @@ pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
     if plain.len() <= plain_bytes_max {
         return plain;
     }
-    let mut encoder = DeflateEncoder::new(vec![DEFLATE], level);
+    let mut encoder = DeflateEncoder::new(vec![DEFLATE_MARKER], level);
     encoder.write_all(&plain[1..]).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail")
 }
 
 /// Whether an update is small and uncompressed, and therefore quick to decode.
 pub(super) fn is_small(message: &[u8]) -> bool {
-    message.len() <= LAN_PLAIN_BYTES_MAX && message.first() == Some(&PLAIN)
+    message.len() <= LAN_PLAIN_BYTES_MAX && message.first() == Some(&UNCOMPRESSED_MARKER)
 }
 
 /// Decodes an update of at most `bytes_max` uncompressed bytes.
 pub(super) fn decode(message: &[u8], bytes_max: usize) -> Result<Update, DecodeError> {
     let mut inflated = Vec::new();
     let plain = match message.split_first() {
-        Some((&PLAIN, plain)) => plain,
-        Some((&DEFLATE, compressed)) => {
+        Some((&UNCOMPRESSED_MARKER, plain)) => plain,
+        Some((&DEFLATE_MARKER, compressed)) => {
             let mut decoder = DeflateDecoder::new(compressed).take(bytes_max as u64 + 1);
             decoder.read_to_end(&mut inflated).map_err(|_| DecodeError::Malformed)?;
             &inflated[..]
@@ -83,7 +83,7 @@ mod tests {
         assert!(message.len() < 1000, "{}", message.len());
         assert_eq!(decode(&message, 100_000), Ok(update));
         assert_eq!(decode(&message, 10_000), Err(DecodeError::TooLarge));
-        for malformed in [&message[..20], &[], &[PLAIN], &[7, 0]] {
+        for malformed in [&message[..20], &[], &[UNCOMPRESSED_MARKER], &[7, 0]] {
             assert_eq!(decode(malformed, 100_000), Err(DecodeError::Malformed));
         }
     }

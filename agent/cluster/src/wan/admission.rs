@@ -34,17 +34,17 @@ pub(super) async fn admit(
     let is_unused =
         stored.is_some_and(|stored| stored.used_by.is_none() && links.env.clock.wall_ms() <= stored.until_ms);
     if !is_member {
-        redeem(links, &verified.datacenter, &handshake.server.id, invitation, is_trusted).await?;
+        redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, is_trusted).await?;
     } else if is_unused {
         // A federated datacenter needs no invitation. The invitation is still marked as used, because an unused
         // invitation in that datacenter's configuration would let it rejoin after its removal.
-        let redeemed = redeem(links, &verified.datacenter, &handshake.server.id, invitation, true).await;
+        let redeemed = redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, true).await;
         redeemed.unwrap_or_else(|error| tracing::debug!(%error, "could not mark a WAN invitation as used"));
     }
     Ok(verified)
 }
 
-async fn redeem(
+async fn redeem_invitation(
     links: &Links,
     name: &str,
     node_id: &str,

@@ -43,7 +43,7 @@ const HANDSHAKES_MAX: usize = 512;
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 
 /// A `join -wan` request.
-pub(super) struct Join {
+pub(super) struct JoinRequest {
     pub address: String,
     pub reply: oneshot::Sender<Result<(), JoinError>>,
 }
@@ -106,7 +106,7 @@ pub(super) async fn run(
     wan: &Arc<Wan>,
     deps: Deps,
     fleet: Arc<dyn SiteConnections>,
-    mut joins: mpsc::Receiver<Join>,
+    mut joins: mpsc::Receiver<JoinRequest>,
 ) -> Result<(), StartError> {
     let mut certificates = deps.tls.changes();
     let mut connector = Connector::start(wan, deps, Arc::clone(&fleet)).await?;
@@ -205,7 +205,7 @@ impl Connector {
 
     /// Dials the targets that are due. Returns the time at which the next target is due.
     fn dial_due(&mut self) -> Option<Instant> {
-        self.schedule.set_members(&siblings(&self.links), &remote_servers(&self.links));
+        self.schedule.set_members(&local_servers_to_dial(&self.links), &remote_servers(&self.links));
         let is_excluded = |datacenter: &str| self.links.exclusion(datacenter).is_some();
         for target in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
             self.dials.spawn(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
@@ -311,7 +311,7 @@ impl Connector {
         }
     }
 
-    fn join(&mut self, Join { address, reply }: Join) {
+    fn join(&mut self, JoinRequest { address, reply }: JoinRequest) {
         match self.schedule.add(&address, Origin::Operator).map_err(|error| error.to_string()) {
             Ok(addresses) if addresses.iter().any(|address| self.schedule.is_connected(address)) => {
                 _ = reply.send(Ok(()))
@@ -388,7 +388,7 @@ async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: Targe
 
 /// Returns the addresses of the local datacenter's servers that this server dials. In each pair of servers, the server
 /// with the smaller name dials.
-fn siblings(links: &Links) -> BTreeSet<String> {
+fn local_servers_to_dial(links: &Links) -> BTreeSet<String> {
     let servers = roster::federated_servers(&links.deps.gossip.roster(), &links.identity.datacenter);
     let later = servers.into_iter().filter(|(name, _)| *name > links.identity.node);
     later.map(|(_, address)| address.to_string()).collect()

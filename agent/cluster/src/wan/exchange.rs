@@ -14,11 +14,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::rpc::frame::{FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, open};
+use crate::rpc::frame::{FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, split_head_and_payload};
 use crate::rpc::{DnsHead, HttpHead};
 
 /// The maximum number of servers in an envelope: one for each hop of a route.
-pub const ROUTE_HOPS_MAX: usize = agent_core::wan::directory::LINKS_MAX;
+pub(crate) const ROUTE_HOPS_MAX: usize = agent_core::wan::directory::LINKS_MAX;
 
 /// The first message of a stream.
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub enum WanRequest<'a> {
 
 impl WanRequest<'_> {
     /// Whether the request is made on behalf of a client rather than a server.
-    pub fn is_client_request(&self) -> bool {
+    pub(crate) fn is_client_request(&self) -> bool {
         matches!(self, WanRequest::Http(_) | WanRequest::Dns { .. } | WanRequest::Proxy(_))
     }
 }
@@ -129,16 +129,16 @@ pub async fn write<T: Serialize>(
     head: &T,
     payload: &[u8],
 ) -> io::Result<()> {
-    write_together(stream, encode_message_head(head, payload.len())?, payload).await
+    write_message_with_data(stream, encode_message_head(head, payload.len())?, payload).await
 }
 
 /// Writes a head without a payload, and then the first bytes of the stream's data.
-pub async fn write_stream_head<T: Serialize>(
+pub(crate) async fn write_stream_head<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     head: &T,
     follows: &[u8],
 ) -> io::Result<()> {
-    write_together(stream, encode_message_head(head, 0)?, follows).await
+    write_message_with_data(stream, encode_message_head(head, 0)?, follows).await
 }
 
 /// Encodes the length prefix and the head of a message. The caller must append a payload of `payload_bytes` bytes.
@@ -151,7 +151,7 @@ pub(super) fn encode_message_head<T: Serialize>(head: &T, payload_bytes: usize) 
 
 /// Writes a message and its data. Small data is combined with the message into one write, because each write takes its
 /// own packet, and each packet may be lost.
-async fn write_together(
+async fn write_message_with_data(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     mut message: Vec<u8>,
     more: &[u8],
@@ -191,11 +191,11 @@ pub(super) async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized),
 
 /// Splits a message into its head and payload.
 pub fn split_message<'a, T: Deserialize<'a>>(message: &'a Bytes) -> Result<(T, Bytes), FrameError> {
-    let (head, payload) = open(message)?;
+    let (head, payload) = split_head_and_payload(message)?;
     Ok((head, message.slice_ref(payload)))
 }
 
 /// Builds a rejection response.
-pub fn refusal(why: String) -> crate::rpc::frame::ReplyHead<'static> {
+pub(crate) fn refusal_head(why: String) -> crate::rpc::frame::ReplyHead<'static> {
     crate::rpc::frame::ReplyHead::Refused(Cow::Owned(why))
 }

@@ -22,7 +22,7 @@ use super::Wan;
 use crate::acl::is_delegated;
 
 /// The timeout for one datacenter, after which the next datacenter is tried.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const PER_DATACENTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of instances used from one remote response.
 const INSTANCES_MAX: usize = 4_096;
@@ -49,7 +49,10 @@ impl Wan {
         for datacenter in others {
             found.failovers += 1;
             let late = |_| Err(ApiError::internal("the remote datacenter did not respond in time"));
-            match timeout(TIMEOUT, self.execute_remotely(query, token, &datacenter)).await.unwrap_or_else(late) {
+            match timeout(PER_DATACENTER_TIMEOUT, self.execute_remotely(query, token, &datacenter))
+                .await
+                .unwrap_or_else(late)
+            {
                 Ok(instances) => (found.instances, found.datacenter) = (instances, Some(datacenter)),
                 Err(error) => {
                     tracing::warn!(query = %query.name, %datacenter, %error, "prepared query failover to a datacenter failed")
@@ -98,7 +101,7 @@ impl Wan {
             let answer = self.http(RemoteTarget::Peer(&wanted.failover.peer), &request, false).await;
             answer.map_err(|error| ApiError::internal(error.to_string()))
         };
-        let response = match timeout(TIMEOUT, asked).await {
+        let response = match timeout(PER_DATACENTER_TIMEOUT, asked).await {
             Ok(Ok(response)) => {
                 self.peer_cache.cache_response(&question, &response);
                 Some(response)
@@ -110,7 +113,7 @@ impl Wan {
         let Some(response) = response else { return Vec::new() };
         let worst = if wanted.only_passing { Status::Passing } else { Status::Warning };
         let mut found: Vec<HealthInstance> =
-            decode_instances(response).await.unwrap_or_default().iter().map(instance).collect();
+            decode_instances(response).await.unwrap_or_default().iter().map(decode_health_instance).collect();
         found.retain(|one| one.checks.iter().all(|check| check.status <= worst));
         for one in &mut found {
             if self.settings.wan_addresses {
@@ -140,10 +143,13 @@ async fn decode_instances(response: Response) -> Result<Vec<Value>, ApiError> {
 }
 
 /// Decodes the fields that DNS needs from a `/v1/health/service` entry.
-pub(super) fn instance(listed: &Value) -> HealthInstance {
+pub(super) fn decode_health_instance(listed: &Value) -> HealthInstance {
     let (node, service) = (&listed["Node"], &listed["Service"]);
     let tagged = |(tag, address): (&String, &Value)| {
-        (tag.clone(), ServiceAddress { address: text(&address["Address"]), port: number(&address["Port"]) })
+        (
+            tag.clone(),
+            ServiceAddress { address: string_or_empty(&address["Address"]), port: number_or_default(&address["Port"]) },
+        )
     };
     let weights = &service["Weights"];
     let check = |check: &Value| {
@@ -152,32 +158,35 @@ pub(super) fn instance(listed: &Value) -> HealthInstance {
     };
     HealthInstance {
         node: Arc::new(Node {
-            name: text(&node["Node"]),
-            address: text(&node["Address"]),
+            name: string_or_empty(&node["Node"]),
+            address: string_or_empty(&node["Address"]),
             tagged_addresses: string_map(&node["TaggedAddresses"]),
             meta: string_map(&node["Meta"]),
             ..Node::default()
         }),
         service: Arc::new(Service {
-            name: text(&service["Service"]),
-            address: text(&service["Address"]),
-            port: number(&service["Port"]),
+            name: string_or_empty(&service["Service"]),
+            address: string_or_empty(&service["Address"]),
+            port: number_or_default(&service["Port"]),
             tagged_addresses: service["TaggedAddresses"].as_object().into_iter().flatten().map(tagged).collect(),
-            weights: Weights { passing: number(&weights["Passing"]), warning: number(&weights["Warning"]) },
+            weights: Weights {
+                passing: number_or_default(&weights["Passing"]),
+                warning: number_or_default(&weights["Warning"]),
+            },
             ..Service::default()
         }),
         checks: listed["Checks"].as_array().into_iter().flatten().map(check).collect(),
     }
 }
 
-fn text(value: &Value) -> String {
+fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn number<T: TryFrom<u64> + Default>(value: &Value) -> T {
+fn number_or_default<T: TryFrom<u64> + Default>(value: &Value) -> T {
     value.as_u64().and_then(|number| T::try_from(number).ok()).unwrap_or_default()
 }
 
 fn string_map(value: &Value) -> BTreeMap<String, String> {
-    value.as_object().into_iter().flatten().map(|(name, value)| (name.clone(), text(value))).collect()
+    value.as_object().into_iter().flatten().map(|(name, value)| (name.clone(), string_or_empty(value))).collect()
 }

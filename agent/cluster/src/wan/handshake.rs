@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::PORT;
 use super::admission::admit;
 use super::exchange::{
-    Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal, split_message, write,
+    Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal_head, split_message, write,
 };
 use super::links::{InvalidPoolState, Links};
 use super::site_connections::ServeSite;
@@ -35,7 +35,7 @@ const HANDSHAKE_BYTES_MAX: usize = 4 << 20;
 
 /// The size limit of a handshake from a server whose certificate is not trusted yet: a server of a newly invited
 /// datacenter or of a cluster peer.
-const UNTRUSTED_BYTES_MAX: usize = 256 << 10;
+const UNTRUSTED_HANDSHAKE_BYTES_MAX: usize = 256 << 10;
 
 /// The time limit for the handshake, which may include a Raft write.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -167,7 +167,7 @@ pub(super) async fn initiate(
         write(&mut stream, &envelope, &links.view().encode(None)).await.map_err(|error| error.to_string())?;
         read(&mut stream).await.map_err(|error| error.to_string())
     };
-    let response = timeout(HANDSHAKE_TIMEOUT, request).await.map_err(|_| timed_out())??;
+    let response = timeout(HANDSHAKE_TIMEOUT, request).await.map_err(|_| handshake_timeout_error())??;
     let (server, view) = match split_message::<ReplyHead<'_>>(&response)? {
         (ReplyHead::Done, payload) => split_message::<Server>(&payload)?,
         (ReplyHead::Refused(reason), _) => return Err(ConnectError::from_wire(&reason)),
@@ -200,7 +200,7 @@ fn verify_inviter(
     Ok(verified)
 }
 
-fn timed_out() -> ConnectError {
+fn handshake_timeout_error() -> ConnectError {
     ConnectError::Failed("timed out waiting for the WAN handshake".to_owned())
 }
 
@@ -223,13 +223,13 @@ pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) ->
         return Ok(InboundPeer::Site(Arc::clone(&links.fleet).accept(links, uplink, tls).await?));
     }
     // Boxed, so that a site's handshake does not reserve memory for the future of `respond`.
-    timeout(HANDSHAKE_TIMEOUT, Box::pin(respond(links, uplink, tls))).await.map_err(|_| timed_out())?
+    timeout(HANDSHAKE_TIMEOUT, Box::pin(respond(links, uplink, tls))).await.map_err(|_| handshake_timeout_error())?
 }
 
 async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<InboundPeer, ConnectError> {
     let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
     let trusted = identify(&uplink.chain, tls, links);
-    let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_BYTES_MAX };
+    let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_HANDSHAKE_BYTES_MAX };
     let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
     let (Envelope { asks, .. }, view) = split_message(&message)?;
     let handshake = match asks {
@@ -246,7 +246,7 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
             let payload = postcard::to_allocvec(&(links.me(), links.view())).map_err(|error| error.to_string())?;
             write(&mut stream, &ReplyHead::Done, &payload).await
         }
-        Err(error) => write(&mut stream, &refusal(error.to_string()), &[]).await,
+        Err(error) => write(&mut stream, &refusal_head(error.to_string()), &[]).await,
     };
     written.map_err(|error| error.to_string())?;
     // Closing the connection would discard a response that has not been delivered.

@@ -28,14 +28,14 @@ use super::site_connections::SiteConnections;
 use super::{Deps, FailureView, Identity, LinkView, Wan};
 
 /// A server's name: `n1.dc1`.
-pub(super) type Name = Arc<str>;
+pub(super) type ServerName = Arc<str>;
 
 /// A path to a server: the connection to the first hop, and the rest of the route.
 #[derive(Clone)]
 pub(super) struct Path {
     pub uplink: Uplink,
     /// The servers after the first hop, with the destination last.
-    pub behind: Vec<Name>,
+    pub behind: Vec<ServerName>,
     pub rtt_us: u64,
 }
 
@@ -89,7 +89,7 @@ pub(super) struct Links {
     pool: Mutex<Pool>,
     /// When the pool's next tick is due.
     deadline: watch::Sender<Option<agent_core::Instant>>,
-    open: Mutex<BTreeMap<Name, Vec<Link>>>,
+    open: Mutex<BTreeMap<ServerName, Vec<Link>>>,
     /// The last dial error, by address.
     pub failures: ArcSwap<BTreeMap<String, String>>,
     /// Counts changes of the connections, the members and the exclusions.
@@ -122,7 +122,7 @@ impl Links {
         self.pool.lock()
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<Name, Vec<Link>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<ServerName, Vec<Link>>> {
         self.open.lock()
     }
 
@@ -147,10 +147,11 @@ impl Links {
     }
 
     /// The reachable servers of a datacenter, nearest first.
-    pub fn paths(&self, datacenter: &str) -> Vec<(Name, Path)> {
+    pub fn paths(&self, datacenter: &str) -> Vec<(ServerName, Path)> {
         let matches =
             |(server, status): &(&Server, Status)| *status == Status::Alive && *server.datacenter == *datacenter;
-        let names: Vec<Name> = self.pool().members().filter(matches).map(|(server, _)| server.name.clone()).collect();
+        let names: Vec<ServerName> =
+            self.pool().members().filter(matches).map(|(server, _)| server.name.clone()).collect();
         let mut paths: Vec<_> =
             names.into_iter().filter_map(|name| self.path(&name).map(|path| (name, path))).collect();
         paths.sort_by_key(|(_, path)| path.rtt_us);
@@ -165,17 +166,17 @@ impl Links {
     }
 
     /// Whether the pool has a member in `datacenter`, other than this server.
-    pub fn has_members_in(&self, datacenter: &str) -> bool {
+    pub(crate) fn has_members_in(&self, datacenter: &str) -> bool {
         self.pool().members().any(|(server, _)| *server.datacenter == *datacenter)
     }
 
     /// Whether `datacenter` belongs to the WAN pool, even if it has been unreachable since this server started.
-    pub fn is_pool_datacenter(&self, datacenter: &str) -> bool {
+    pub(crate) fn is_pool_datacenter(&self, datacenter: &str) -> bool {
         self.cache.relation(datacenter) == Some(Relation::Pool) || self.has_members_in(datacenter)
     }
 
     /// The members in other datacenters, each with its round-trip time if there is a route.
-    pub fn remote_members(&self) -> Vec<(Server, Option<Duration>)> {
+    pub(crate) fn remote_members(&self) -> Vec<(Server, Option<Duration>)> {
         let mut pool = self.pool();
         let servers = pool.members().map(|(server, _)| server);
         let remote: Vec<_> =
@@ -189,14 +190,14 @@ impl Links {
 
     /// The open connections.
     pub fn views(&self) -> Vec<LinkView> {
-        let view = |name: &Name, Link { uplink, datacenter, since, direction, .. }: &Link| {
+        let view = |name: &ServerName, Link { uplink, datacenter, since, direction, .. }: &Link| {
             LinkView::new(name.clone(), datacenter.clone(), uplink, *since, *direction == Direction::Outbound)
         };
         self.open().iter().flat_map(|(name, links)| links.iter().map(move |link| view(name, link))).collect()
     }
 
     /// The addresses whose last connection attempt failed.
-    pub fn failure_views(&self) -> Vec<FailureView> {
+    pub(crate) fn failure_views(&self) -> Vec<FailureView> {
         let view =
             |(address, error): (&String, &String)| FailureView { address: address.clone(), last_error: error.clone() };
         self.failures.load().iter().map(view).collect()
@@ -208,7 +209,7 @@ impl Links {
     }
 
     /// Whether a request may be relayed along these servers: none of them is in an excluded datacenter.
-    pub fn may_relay(&self, route: &[Name]) -> bool {
+    pub(crate) fn may_relay(&self, route: &[ServerName]) -> bool {
         route
             .iter()
             .filter_map(|name| name.rsplit_once('.'))
@@ -216,7 +217,7 @@ impl Links {
     }
 
     /// Whether a server of this datacenter is at the other end of a connection.
-    pub fn is_sibling(&self, uplink: &Uplink) -> bool {
+    pub(crate) fn is_sibling(&self, uplink: &Uplink) -> bool {
         let matches = |link: &Link| {
             *link.datacenter == self.identity.datacenter && Arc::ptr_eq(&link.uplink.chain, &uplink.chain)
         };
@@ -224,7 +225,7 @@ impl Links {
     }
 
     /// Whether another server of `server`'s datacenter is connected with a different cluster ID.
-    pub fn has_other_cluster(&self, server: &Server, cluster: u128) -> bool {
+    pub(crate) fn has_other_cluster(&self, server: &Server, cluster: u128) -> bool {
         let conflicts = |link: &Link| {
             link.datacenter == server.datacenter
                 && matches!(link.direction, Direction::Inbound(Some(id)) if id != cluster)
@@ -233,7 +234,7 @@ impl Links {
     }
 
     /// The connected servers.
-    pub fn neighbors(&self) -> BTreeSet<Name> {
+    pub fn neighbors(&self) -> BTreeSet<ServerName> {
         self.open().keys().cloned().collect()
     }
 
@@ -261,7 +262,7 @@ impl Links {
     }
 
     /// Closes the connections to excluded datacenters.
-    pub fn close_excluded(&self) {
+    pub(crate) fn close_excluded(&self) {
         for link in self.open().values().flatten() {
             if let Some(exclusion) = self.exclusion(&link.datacenter) {
                 link.uplink.close(&format!("datacenter {} {exclusion}", link.datacenter));
@@ -276,7 +277,7 @@ impl Links {
     }
 
     /// Removes the closed connections to a server.
-    pub fn remove_closed(self: &Arc<Self>, name: &str, cause: &str) {
+    pub(crate) fn remove_closed(self: &Arc<Self>, name: &str, cause: &str) {
         let mut open = self.open();
         if let Some(links) = open.get_mut(name) {
             links.retain(|link| !link.uplink.has_ended());

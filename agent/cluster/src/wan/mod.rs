@@ -70,11 +70,11 @@ use crate::rpc::RpcHandlers;
 
 pub use cache::RemoteDnsQuery;
 use cache::SharedRemoteCache;
-use connector::Join;
+use connector::JoinRequest;
 pub use connector::StartError;
 use links::Links;
 pub use names::RemoteQueryResult;
-pub use peers::{PEER_PARAMETERS, RedeemError};
+pub use peers::{FORWARDED_QUERY_PARAMETERS, RedeemError};
 pub use remote::RemoteError;
 use site_connections::SiteConnections;
 pub use views::{FailureView, LinkView};
@@ -86,7 +86,7 @@ const PEER_CACHE_BYTES_MAX: usize = 1 << 20;
 const JOINS_MAX: usize = 16;
 
 /// The error of a server without a WAN port.
-pub const PORT_DISABLED: &str = "ports.serf_wan is disabled on this server";
+pub const PORT_DISABLED_ERROR: &str = "ports.serf_wan is disabled on this server";
 
 /// The default WAN port.
 pub const PORT: u16 = 8302;
@@ -176,8 +176,8 @@ pub struct Wan {
     cache: Arc<SharedRemoteCache>,
     /// The replicated state, which is set right after `fleet`.
     store: OnceLock<Arc<Store>>,
-    joins: mpsc::Sender<Join>,
-    to_join: Mutex<Option<mpsc::Receiver<Join>>>,
+    joins: mpsc::Sender<JoinRequest>,
+    to_join: Mutex<Option<mpsc::Receiver<JoinRequest>>>,
 }
 
 impl fmt::Debug for Wan {
@@ -309,7 +309,7 @@ impl Wan {
     }
 
     /// Resolves when the port is needed.
-    pub async fn until_open_requested(&self) {
+    pub(crate) async fn until_open_requested(&self) {
         // An error means that the server is shutting down.
         if self.port() == 0 || self.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await.is_err() {
             std::future::pending::<()>().await;
@@ -323,14 +323,14 @@ impl Wan {
     pub async fn join(&self, address: &str) -> Result<(), JoinError> {
         let refused = |why: &str| JoinError { reasons: vec![why.to_owned()] };
         if self.port() == 0 {
-            return Err(refused(PORT_DISABLED));
+            return Err(refused(PORT_DISABLED_ERROR));
         }
         self.request_open();
         if let Some((fleet, invitation)) = self.fleet.get().zip(Invitation::for_site(address)) {
             return fleet.join(&invitation).await.map_err(|cause| refused(&cause));
         }
         let (reply, joined) = oneshot::channel();
-        let join = Join { address: address.to_owned(), reply };
+        let join = JoinRequest { address: address.to_owned(), reply };
         self.joins.try_send(join).map_err(|_| refused("too many WAN joins are pending: try again later"))?;
         joined.await.unwrap_or_else(|_| Err(refused("the agent is shutting down")))
     }

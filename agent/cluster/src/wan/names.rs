@@ -4,7 +4,7 @@ use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 
 use super::Wan;
-use super::failover::instance;
+use super::failover::decode_health_instance;
 
 /// The result of a prepared query in another datacenter.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ impl Wan {
                 .filter(|found| !found.instances.is_empty());
         }
         let found = self.execute_failover(query, token).await;
-        let instances: Vec<HealthInstance> = found.instances.iter().map(instance).collect();
+        let instances: Vec<HealthInstance> = found.instances.iter().map(decode_health_instance).collect();
         let datacenter = found.datacenter.filter(|_| !instances.is_empty())?;
         Some(RemoteQueryResult { datacenter, instances, wan_addresses: self.settings.wan_addresses })
     }

@@ -25,12 +25,12 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::exchange::{Envelope, WanRequest, read_up_to, refusal, split_message, write};
+use super::exchange::{Envelope, WanRequest, read_up_to, refusal_head, split_message, write};
 use super::handshake;
-use super::links::{Links, Name, Path};
+use super::links::{Links, Path, ServerName};
 use super::serving::serve;
 use super::trust::verify_peer_server;
-use super::{PORT_DISABLED, Wan};
+use super::{PORT_DISABLED_ERROR, Wan};
 use crate::rpc::frame::ReplyHead;
 
 /// The delay after a connection fails.
@@ -49,12 +49,12 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const LINKS_MAX: usize = 64;
 
 /// The query parameters that are forwarded to a peer.
-pub const PEER_PARAMETERS: [&str; 8] =
+pub const FORWARDED_QUERY_PARAMETERS: [&str; 8] =
     ["consistent", "filter", "index", "node-meta", "passing", "stale", "tag", "wait"];
 
 /// Returns the path and query string of a request that is forwarded to a peer.
 pub(super) fn peer_request_target(request: &Request) -> String {
-    let told = request.query.iter().filter(|(name, _)| PEER_PARAMETERS.contains(&name.as_str()));
+    let told = request.query.iter().filter(|(name, _)| FORWARDED_QUERY_PARAMETERS.contains(&name.as_str()));
     let query = encode_query(&told.cloned().collect::<Vec<_>>());
     format!("{}{}{query}", escape_path(&request.path), if query.is_empty() { "" } else { "?" })
 }
@@ -63,7 +63,7 @@ struct PeerConnection {
     /// The local ID of the peering. The name is not enough, because another peering token may reassign the name to
     /// another cluster.
     id: String,
-    server: Name,
+    server: ServerName,
     uplink: Uplink,
 }
 
@@ -94,12 +94,12 @@ impl Peers {
     }
 
     /// Sets the dialer and certificates for new connections.
-    pub fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
+    pub(crate) fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
         self.dialling.send_replace(Some((dialer, tls)));
     }
 
     /// The connected servers of a peer, nearest first.
-    pub fn paths(&self, name: &str) -> Vec<(Name, Path)> {
+    pub fn paths(&self, name: &str) -> Vec<(ServerName, Path)> {
         let open = self.open();
         let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| !open.uplink.has_ended());
         let path = |open: &PeerConnection| {
@@ -135,7 +135,7 @@ impl Peers {
 
 /// A peer server to dial.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Target {
+struct PeerDialTarget {
     name: String,
     id: String,
     peer_id: String,
@@ -144,11 +144,11 @@ struct Target {
     address: String,
 }
 
-impl Target {
-    fn of(peer: &StoredPeering) -> Vec<Target> {
+impl PeerDialTarget {
+    fn of(peer: &StoredPeering) -> Vec<PeerDialTarget> {
         let known = &peer.content.known;
         let authority = STANDARD.decode(&known.authority).unwrap_or_default();
-        let target = |address: &String| Target {
+        let target = |address: &String| PeerDialTarget {
             name: peer.name.clone(),
             id: known.id.clone(),
             peer_id: known.peer_id.clone(),
@@ -164,12 +164,12 @@ impl Target {
 /// long as the future is polled.
 pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
     let mut tasks = JoinSet::new();
-    let mut reached: BTreeMap<Target, AbortHandle> = BTreeMap::new();
+    let mut reached: BTreeMap<PeerDialTarget, AbortHandle> = BTreeMap::new();
     loop {
         let changed = links.deps.store.watch(&[Topic::documents(Collection::Authority)]);
         let peers = links.deps.store.read(State::peers);
         links.peers.retain_peers(&peers);
-        let wanted: BTreeSet<Target> = peers.iter().flat_map(Target::of).collect();
+        let wanted: BTreeSet<PeerDialTarget> = peers.iter().flat_map(PeerDialTarget::of).collect();
         reached.retain(|target, task| {
             let stays = wanted.contains(target);
             if !stays {
@@ -178,7 +178,7 @@ pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
             stays
         });
         for target in wanted {
-            let reach = |target: &Target| tasks.spawn(maintain_connection(Arc::clone(&links), target.clone()));
+            let reach = |target: &PeerDialTarget| tasks.spawn(maintain_connection(Arc::clone(&links), target.clone()));
             reached.entry(target).or_insert_with_key(reach);
         }
         while tasks.try_join_next().is_some() {}
@@ -187,7 +187,7 @@ pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
 }
 
 /// Maintains a connection to one server of a peer.
-async fn maintain_connection(links: Arc<Links>, target: Target) {
+async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
     let mut dialling = links.peers.dialling.subscribe();
     let mut backoff = BACKOFF;
     loop {
@@ -273,7 +273,7 @@ async fn connect_to_peer(
     links: &Arc<Links>,
     dialer: &Dialer,
     tls: &WanTls,
-    target: &Target,
+    target: &PeerDialTarget,
     secret: &str,
 ) -> Result<(PeerInfo, Uplink), String> {
     let introduced = async |uplink: Uplink| {
@@ -288,7 +288,7 @@ async fn send_peer_handshake(
     links: &Links,
     uplink: &Uplink,
     tls: &WanTls,
-    target: &Target,
+    target: &PeerDialTarget,
     secret: &str,
 ) -> Result<PeerInfo, String> {
     verify_peer_server(&target.authority, &uplink.chain, &target.server_name, &*links.env.clock)?;
@@ -331,7 +331,7 @@ pub(super) async fn accept_peer_handshake(
             let said = postcard::to_allocvec(&local_peer_info(links)).expect("it has no type that is refused");
             write(&mut stream, &ReplyHead::Done, &said).await
         }
-        Err(why) => write(&mut stream, &refusal(why.clone()), &[]).await,
+        Err(why) => write(&mut stream, &refusal_head(why.clone()), &[]).await,
     };
     written.map_err(|error| error.to_string())?;
     // The response must be delivered before the connection is closed.
@@ -345,7 +345,7 @@ pub(super) async fn accept_peer_handshake(
 #[expect(missing_docs, reason = "the message documents the fields")]
 pub enum RedeemError {
     /// The WAN port is disabled.
-    #[error("{PORT_DISABLED}")]
+    #[error("{PORT_DISABLED_ERROR}")]
     PortDisabled,
     /// This port did not open in time.
     #[error("this server is not listening on WAN port {0} yet: try again")]
@@ -372,7 +372,7 @@ impl Wan {
     ///
     /// # Errors
     /// No server of the peer responds or accepts the token.
-    pub async fn redeem_peering_token(
+    pub(crate) async fn redeem_peering_token(
         &self,
         token: &Token,
         authority: &[u8],
@@ -390,7 +390,7 @@ impl Wan {
         let (dialer, tls) = dialling.ok_or(RedeemError::NoCertificate)?;
         let mut failure = RedeemError::NoAddress;
         for address in &token.server_addresses {
-            let target = Target {
+            let target = PeerDialTarget {
                 name: String::new(),
                 id: from.to_owned(),
                 peer_id: token.peer_id.clone(),
@@ -417,7 +417,7 @@ impl Wan {
     }
 
     /// Waits up to `longest` for a connection to a peer.
-    pub async fn until_peer_connected(&self, name: &str, longest: Duration) {
+    pub(crate) async fn until_peer_connected(&self, name: &str, longest: Duration) {
         let Some(links) = self.open_links() else { return };
         let mut changed = links.peers.changed.subscribe();
         let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };

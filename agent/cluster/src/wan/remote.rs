@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Wan;
 use super::exchange::{WanRequest, read, split_message};
-use super::links::{Links, Name, Path};
+use super::links::{Links, Path, ServerName};
 use super::site_connections::{SiteConnections, SiteRoute};
 use crate::acl::is_delegated;
 use crate::client::ForwardError;
@@ -35,7 +35,7 @@ const SERVERS_MAX: usize = 4;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time limit for a read that does not block, if a cached response is available.
-const CACHED_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT_WITH_CACHE: Duration = Duration::from_secs(2);
 
 /// The time limit for a DNS query. Resolvers give up after a few seconds.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +50,7 @@ const ROUTE_GRACE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The size in bytes from which a response body is streamed.
-const WHOLE_BYTES_MAX: usize = 256 << 10;
+const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
 
 /// The answer to a DNS query whose token was rejected. An agent returns SERVFAIL for the empty packet. Unlike an error,
 /// this answer does not make a client agent fall back to its cache.
@@ -77,11 +77,11 @@ impl fmt::Display for RemoteError {
 
 impl std::error::Error for RemoteError {}
 
-fn no_route(to: RemoteTarget<'_>) -> ForwardError {
+fn no_route_error(to: RemoteTarget<'_>) -> ForwardError {
     ForwardError::Unreachable(format!("no route to {to}"))
 }
 
-fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(Name, Path)> {
+fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(ServerName, Path)> {
     match to {
         RemoteTarget::Datacenter(name) => links.paths(name),
         RemoteTarget::Peer(name) => links.peers.paths(name),
@@ -89,7 +89,7 @@ fn open_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(Name, Path)> {
 }
 
 /// Builds the head of a remote request. A cluster peer receives neither the caller's token nor the agent's name.
-fn head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
+fn remote_request_head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'r str) -> HttpHead<'r> {
     match to {
         RemoteTarget::Datacenter(_) => HttpHead::of(request, agent),
         RemoteTarget::Peer(_) => {
@@ -118,7 +118,7 @@ impl Wan {
         let waits = request.parameter("index").is_some_and(|index| !matches!(index, "" | "0"));
         // A write has no time limit, because a timeout would leave the write's outcome unknown.
         let limit = match has_cached {
-            true => CACHED_TIMEOUT,
+            true => READ_TIMEOUT_WITH_CACHE,
             false => READ_TIMEOUT,
         };
         let limit = (reads && !waits).then_some(limit);
@@ -126,7 +126,7 @@ impl Wan {
             return fleet.http(route, request, limit).await;
         }
         let links = self.links_to(to)?;
-        let head = head(to, request, &self.identity.node);
+        let head = remote_request_head(to, request, &self.identity.node);
         let ask = |path: Path| http_via_path(path, &head, &request.body, limit.is_some());
         try_servers(&links, to, reads, limit, ask).await
     }
@@ -140,15 +140,15 @@ impl Wan {
             let failed = |error| RemoteError::NoResponse(ForwardError::of(error, true));
             let request = self.dns_request(question, token).map_err(failed)?;
             let response = timeout(DNS_TIMEOUT, fleet.http(route, &request, None)).await;
-            let answer =
-                dns_answer(&response.map_err(|elapsed| failed(connection_lost_error(elapsed)))??).map_err(failed)?;
+            let answer = decode_dns_answer(&response.map_err(|elapsed| failed(connection_lost_error(elapsed)))??)
+                .map_err(failed)?;
             let is_hub = fleet.hubs().iter().any(|hub| hub == datacenter);
             return if is_hub { Ok(answer) } else { without_recursion(answer).map_err(failed) };
         }
         let to = RemoteTarget::Datacenter(datacenter);
         // For DNS, a configured datacenter that has never been reached is unreachable, not unknown.
         let links = self.links_to(to).map_err(|error| {
-            if self.datacenter_may_exist(datacenter) { RemoteError::NoResponse(no_route(to)) } else { error }
+            if self.datacenter_may_exist(datacenter) { RemoteError::NoResponse(no_route_error(to)) } else { error }
         })?;
         let ask = |path: Path| self.dns_via_path(path, question, token);
         try_servers(&links, to, true, Some(DNS_TIMEOUT), ask).await
@@ -188,7 +188,7 @@ impl Wan {
     ) -> Result<Option<DnsAnswer>, CallError> {
         let request = self.dns_request(question, token)?;
         let response = http_via_path(path, &HttpHead::of(&request, ""), &request.body, true).await?;
-        (response.status != StatusCode::NOT_FOUND).then(|| dns_answer(&response)).transpose()
+        (response.status != StatusCode::NOT_FOUND).then(|| decode_dns_answer(&response)).transpose()
     }
 
     fn dns_request(&self, question: &DnsQuestion, token: &str) -> Result<Request, CallError> {
@@ -226,7 +226,11 @@ impl Wan {
                 links.as_ref().is_some_and(|links| links.deps.store.read(|state| state.peer(name).is_some()))
             }
         };
-        if is_known { links.ok_or_else(|| RemoteError::NoResponse(no_route(to))) } else { Err(RemoteError::NoPath) }
+        if is_known {
+            links.ok_or_else(|| RemoteError::NoResponse(no_route_error(to)))
+        } else {
+            Err(RemoteError::NoPath)
+        }
     }
 
     /// Returns the site connections that lead to a target, or `None` if the target is not reached over a site
@@ -248,7 +252,7 @@ fn without_recursion(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
     }
 }
 
-fn dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
+fn decode_dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     if response.status == StatusCode::FORBIDDEN {
         return Ok(DNS_DENIED);
     }
@@ -277,9 +281,9 @@ async fn try_servers<T, F>(
 where
     F: Future<Output = Result<T, CallError>>,
 {
-    let mut failure = no_route(to);
+    let mut failure = no_route_error(to);
     let until = limit.map(|limit| Instant::now() + limit);
-    for (server, path) in paths(links, to).await.into_iter().take(SERVERS_MAX) {
+    for (server, path) in wait_for_paths(links, to).await.into_iter().take(SERVERS_MAX) {
         tracing::debug!(%server, "forwarding to {to}");
         let answered = match until {
             None => ask(path).await,
@@ -336,7 +340,7 @@ where
 }
 
 /// Returns the paths to a target. Waits briefly if there are none, because a closed connection may be about to reopen.
-async fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(Name, Path)> {
+async fn wait_for_paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, Path)> {
     let until = Instant::now() + ROUTE_GRACE;
     loop {
         let paths = open_paths(to, links);
@@ -378,8 +382,8 @@ async fn http_via_path(
 /// Reads the rest of a stream as a body, which is streamed if it is long.
 pub(super) async fn read_body(mut stream: Box<dyn Stream>) -> io::Result<Content> {
     let mut whole = Vec::new();
-    (&mut stream).take(WHOLE_BYTES_MAX as u64).read_to_end(&mut whole).await?;
-    if whole.len() < WHOLE_BYTES_MAX {
+    (&mut stream).take(UNSTREAMED_BODY_BYTES_MAX as u64).read_to_end(&mut whole).await?;
+    if whole.len() < UNSTREAMED_BODY_BYTES_MAX {
         return Ok(Content::Whole(whole.into()));
     }
     let (sender, receiver) = mpsc::channel(8);

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::exchange::{
-    Envelope, ROUTE_HOPS_MAX, WanRequest, read_up_to, refusal, split_message, write, write_stream_head,
+    Envelope, ROUTE_HOPS_MAX, WanRequest, read_up_to, refusal_head, split_message, write, write_stream_head,
 };
 use super::links::Links;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead};
@@ -62,7 +62,7 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
 }
 
 /// The remaining work after a request was read and dispatched.
-enum Dispatched {
+enum DispatchOutcome {
     /// The request was answered, or needs no response.
     Done,
     /// The request was relayed to another server on the second stream.
@@ -81,14 +81,14 @@ async fn serve_request(
     stream: Box<dyn Stream>,
 ) -> Result<(), String> {
     match Box::pin(read_and_dispatch(links, uplink, peer, stream)).await? {
-        Dispatched::Done => {}
-        Dispatched::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
-        Dispatched::Joined(mut asking, mut answering) => {
+        DispatchOutcome::Done => {}
+        DispatchOutcome::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
+        DispatchOutcome::Joined(mut asking, mut answering) => {
             let copying = copy_bidirectional_with_sizes(&mut asking, &mut answering, BUFFER_BYTES, BUFFER_BYTES);
             // When either side disconnects, both streams close.
             let _ = Box::pin(copying).await;
         }
-        Dispatched::Asked(stream, responding) => {
+        DispatchOutcome::Asked(stream, responding) => {
             let (mut from, mut to) = tokio::io::split(stream);
             tokio::select! {
                 biased;
@@ -124,7 +124,7 @@ async fn read_and_dispatch(
     uplink: &Uplink,
     peer: Option<Arc<str>>,
     mut stream: Box<dyn Stream>,
-) -> Result<Dispatched, String> {
+) -> Result<DispatchOutcome, String> {
     // Peers send only reads, which have no payload.
     let bytes_max = if peer.is_some() { HEAD_BYTES_MAX } else { HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX };
     let reading = timeout(READ_TIMEOUT, read_up_to(&mut stream, bytes_max));
@@ -135,7 +135,10 @@ async fn read_and_dispatch(
     }
     if peer.is_some() && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_))) {
         let why = "request denied: a peered cluster may only access the services that are exported to it".to_owned();
-        return write(&mut stream, &refusal(why), &[]).await.map(|()| Dispatched::Done).map_err(io_error_text);
+        return write(&mut stream, &refusal_head(why), &[])
+            .await
+            .map(|()| DispatchOutcome::Done)
+            .map_err(io_error_text);
     }
     if matches!(asks, WanRequest::Sibling(_)) && !(through.is_empty() && links.is_sibling(uplink)) {
         return Err(
@@ -155,12 +158,14 @@ async fn read_and_dispatch(
                     .await
                     .map_err(io_error_text)?;
                 Ok(if is_answered_once {
-                    Dispatched::Passed(stream, onward)
+                    DispatchOutcome::Passed(stream, onward)
                 } else {
-                    Dispatched::Joined(stream, onward)
+                    DispatchOutcome::Joined(stream, onward)
                 })
             }
-            Err(why) => write(&mut stream, &refusal(why), &[]).await.map(|()| Dispatched::Done).map_err(io_error_text),
+            Err(why) => {
+                write(&mut stream, &refusal_head(why), &[]).await.map(|()| DispatchOutcome::Done).map_err(io_error_text)
+            }
         };
     }
     match asks {
@@ -179,22 +184,22 @@ async fn read_and_dispatch(
         WanRequest::Dns { head, wan_addresses } => {
             let answer = match links.deps.serve.dns_from_remote(head, payload, wan_addresses).await {
                 Ok(answer) => write(&mut stream, &ReplyHead::Dns(answer.head), &answer.packet).await,
-                Err(why) => write(&mut stream, &refusal(why), &[]).await,
+                Err(why) => write(&mut stream, &refusal_head(why), &[]).await,
             };
             answer.map_err(io_error_text)?;
         }
         WanRequest::Proxy(to) => match links.deps.serve.proxy_from_remote(peer, to).await {
             Ok(proxy) => {
                 write(&mut stream, &ReplyHead::Done, &[]).await.map_err(io_error_text)?;
-                return Ok(Dispatched::Joined(stream, proxy));
+                return Ok(DispatchOutcome::Joined(stream, proxy));
             }
-            Err(why) => write(&mut stream, &refusal(why), &[]).await.map_err(io_error_text)?,
+            Err(why) => write(&mut stream, &refusal_head(why), &[]).await.map_err(io_error_text)?,
         },
         WanRequest::Http(head) => {
-            return Ok(Dispatched::Asked(stream, links.deps.serve.http_from_remote(peer, head, payload)));
+            return Ok(DispatchOutcome::Asked(stream, links.deps.serve.http_from_remote(peer, head, payload)));
         }
     }
-    Ok(Dispatched::Done)
+    Ok(DispatchOutcome::Done)
 }
 
 /// Resolves when the remote side has closed its half of the stream.

@@ -7,14 +7,14 @@ use agent_uplink::{TrafficCounters, Uplink};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::links::Name;
+use super::links::ServerName;
 
 /// An open connection.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LinkView {
     /// The remote server.
-    server: Name,
+    server: ServerName,
     datacenter: Arc<str>,
     address: SocketAddr,
     /// Whether the remote server opened the connection.
@@ -27,7 +27,7 @@ pub struct LinkView {
 
 impl LinkView {
     pub(super) fn new(
-        server: Name,
+        server: ServerName,
         datacenter: Arc<str>,
         uplink: &Uplink,
         since: Instant,

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
-const GO: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
+const GO_BASE64_ENGINE: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// Decodes `text`.
 ///
@@ -14,7 +14,7 @@ const GO: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_
 /// `illegal base64 data at input byte N`.
 pub fn decode(text: &[u8]) -> Result<Vec<u8>, String> {
     let symbols: Vec<u8> = text.iter().copied().filter(|byte| !is_line_break(*byte)).collect();
-    GO.decode(symbols).map_err(|_| format!("illegal base64 data at input byte {}", error_offset(text)))
+    GO_BASE64_ENGINE.decode(symbols).map_err(|_| format!("illegal base64 data at input byte {}", error_offset(text)))
 }
 
 fn is_line_break(byte: u8) -> bool {
@@ -84,7 +84,7 @@ mod tests {
     proptest! {
         #[test]
         fn encode_and_decode_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
-            prop_assert_eq!(decode(GO.encode(&bytes).as_bytes()), Ok(bytes));
+            prop_assert_eq!(decode(GO_BASE64_ENGINE.encode(&bytes).as_bytes()), Ok(bytes));
         }
     }
 }

@@ -25,11 +25,11 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
         return if number > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
     }
     match (notation, precision) {
-        (Notation::Exponent, None) => with_exponent(&format!("{number:e}")),
+        (Notation::Exponent, None) => normalize_exponent(&format!("{number:e}")),
         (Notation::Exponent, Some(precision)) => {
             let written = format!("{number:.*e}", precision.min(DIGITS_MAX));
             let (digits, exponent) = written.split_once('e').unwrap_or((&written, "0"));
-            with_exponent(&format!("{digits}{}e{exponent}", padding_zeros(precision)))
+            normalize_exponent(&format!("{digits}{}e{exponent}", padding_zeros(precision)))
         }
         (Notation::Plain, None) => format!("{number}"),
         (Notation::Plain, Some(precision)) => {
@@ -62,7 +62,7 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
             };
             let is_large = i32::try_from(limit).is_ok_and(|limit| exponent >= limit);
             match exponent < -4 || is_large {
-                true => with_exponent(&written),
+                true => normalize_exponent(&written),
                 false => to_plain_notation(digits, exponent),
             }
         }
@@ -76,7 +76,7 @@ fn padding_zeros(precision: usize) -> String {
 }
 
 /// Rewrites the exponent with a sign and at least 2 digits.
-fn with_exponent(written: &str) -> String {
+fn normalize_exponent(written: &str) -> String {
     let (digits, exponent) = written.split_once('e').unwrap_or((written, "0"));
     let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
     format!("{digits}e{sign}{exponent:0>2}")

@@ -8,48 +8,48 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::time_parse::{Field, Part};
+use super::time_parse::{Field, LayoutElement};
 
 /// The layout elements, each with its `strftime` format and its parser. If one element is a prefix of another, the
 /// longer element comes first.
-const LAYOUT_ELEMENTS: &[(&str, &str, Part)] = &[
-    ("January", "%B", Part::Month { is_short: false }),
-    ("Jan", "%b", Part::Month { is_short: true }),
-    ("Monday", "%A", Part::Weekday { is_short: false }),
-    ("Mon", "%a", Part::Weekday { is_short: true }),
-    ("MST", "UTC", Part::Zone),
-    ("2006", "%Y", Part::Number(Field::Year, 4, 4)),
-    ("__2", "%_j", Part::Number(Field::DayOfYear, 1, 3)),
-    ("_2", "%e", Part::Number(Field::Day, 1, 2)),
-    ("002", "%j", Part::Number(Field::DayOfYear, 3, 3)),
-    ("01", "%m", Part::Number(Field::Month, 2, 2)),
-    ("02", "%d", Part::Number(Field::Day, 2, 2)),
-    ("03", "%I", Part::Number(Field::Hour, 2, 2)),
-    ("04", "%M", Part::Number(Field::Minute, 2, 2)),
-    ("05", "%S", Part::Number(Field::Second, 2, 2)),
-    ("06", "%y", Part::ShortYear),
-    ("15", "%H", Part::Number(Field::Hour, 1, 2)),
-    ("PM", "%p", Part::HalfOfDay { is_upper: true }),
-    ("pm", "%P", Part::HalfOfDay { is_upper: false }),
-    ("-07:00:00", "+00:00:00", Part::Offset),
-    ("-07:00", "+00:00", Part::Offset),
-    ("-070000", "+000000", Part::Offset),
-    ("-0700", "+0000", Part::Offset),
-    ("-07", "+00", Part::Offset),
-    ("Z07:00:00", "Z", Part::Offset),
-    ("Z07:00", "Z", Part::Offset),
-    ("Z070000", "Z", Part::Offset),
-    ("Z0700", "Z", Part::Offset),
-    ("Z07", "Z", Part::Offset),
-    ("1", "%-m", Part::Number(Field::Month, 1, 2)),
-    ("2", "%-d", Part::Number(Field::Day, 1, 2)),
-    ("3", "%-I", Part::Number(Field::Hour, 1, 2)),
-    ("4", "%-M", Part::Number(Field::Minute, 1, 2)),
-    ("5", "%-S", Part::Number(Field::Second, 1, 2)),
+const LAYOUT_ELEMENTS: &[(&str, &str, LayoutElement)] = &[
+    ("January", "%B", LayoutElement::Month { is_short: false }),
+    ("Jan", "%b", LayoutElement::Month { is_short: true }),
+    ("Monday", "%A", LayoutElement::Weekday { is_short: false }),
+    ("Mon", "%a", LayoutElement::Weekday { is_short: true }),
+    ("MST", "UTC", LayoutElement::Zone),
+    ("2006", "%Y", LayoutElement::Number(Field::Year, 4, 4)),
+    ("__2", "%_j", LayoutElement::Number(Field::DayOfYear, 1, 3)),
+    ("_2", "%e", LayoutElement::Number(Field::Day, 1, 2)),
+    ("002", "%j", LayoutElement::Number(Field::DayOfYear, 3, 3)),
+    ("01", "%m", LayoutElement::Number(Field::Month, 2, 2)),
+    ("02", "%d", LayoutElement::Number(Field::Day, 2, 2)),
+    ("03", "%I", LayoutElement::Number(Field::Hour, 2, 2)),
+    ("04", "%M", LayoutElement::Number(Field::Minute, 2, 2)),
+    ("05", "%S", LayoutElement::Number(Field::Second, 2, 2)),
+    ("06", "%y", LayoutElement::ShortYear),
+    ("15", "%H", LayoutElement::Number(Field::Hour, 1, 2)),
+    ("PM", "%p", LayoutElement::HalfOfDay { is_upper: true }),
+    ("pm", "%P", LayoutElement::HalfOfDay { is_upper: false }),
+    ("-07:00:00", "+00:00:00", LayoutElement::Offset),
+    ("-07:00", "+00:00", LayoutElement::Offset),
+    ("-070000", "+000000", LayoutElement::Offset),
+    ("-0700", "+0000", LayoutElement::Offset),
+    ("-07", "+00", LayoutElement::Offset),
+    ("Z07:00:00", "Z", LayoutElement::Offset),
+    ("Z07:00", "Z", LayoutElement::Offset),
+    ("Z070000", "Z", LayoutElement::Offset),
+    ("Z0700", "Z", LayoutElement::Offset),
+    ("Z07", "Z", LayoutElement::Offset),
+    ("1", "%-m", LayoutElement::Number(Field::Month, 1, 2)),
+    ("2", "%-d", LayoutElement::Number(Field::Day, 1, 2)),
+    ("3", "%-I", LayoutElement::Number(Field::Hour, 1, 2)),
+    ("4", "%-M", LayoutElement::Number(Field::Minute, 1, 2)),
+    ("5", "%-S", LayoutElement::Number(Field::Second, 1, 2)),
 ];
 
 /// Returns the element at the start of a layout, other than fractional seconds.
-pub(super) fn leading_layout_element(example: &str) -> Option<&'static (&'static str, &'static str, Part)> {
+pub(super) fn leading_layout_element(example: &str) -> Option<&'static (&'static str, &'static str, LayoutElement)> {
     LAYOUT_ELEMENTS.iter().find(|(part, ..)| {
         // "Jan" within a longer word, such as "Janet", is not a month.
         example.strip_prefix(part).is_some_and(|behind| {
@@ -88,7 +88,7 @@ pub fn format_time(unix_ms: i64, example: &str) -> String {
     let mut rest = example;
     while let Some(first) = rest.chars().next() {
         if let Some(written) = leading_fraction_element(rest) {
-            out.push_str(&fraction(written, at));
+            out.push_str(&format_fraction(written, at));
             rest = &rest[written.len()..];
             continue;
         }
@@ -108,7 +108,7 @@ pub fn format_time(unix_ms: i64, example: &str) -> String {
 }
 
 /// Formats fractional seconds with the element that [`leading_fraction_element`] returned.
-fn fraction(written: &str, at: DateTime) -> String {
+fn format_fraction(written: &str, at: DateTime) -> String {
     let digits: String = format!("{:03}000000", at.millisecond()).chars().take(written.len() - 1).collect();
     let digits = if written.ends_with('9') { digits.trim_end_matches('0') } else { &digits };
     if digits.is_empty() { String::new() } else { format!("{}{digits}", &written[..1]) }

@@ -25,7 +25,7 @@ const DAYS: &[&str] = &["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", 
 
 /// The input that a layout element expects.
 #[derive(Clone, Copy)]
-pub(super) enum Part {
+pub(super) enum LayoutElement {
     /// A number, with its minimum and maximum digit counts.
     Number(Field, usize, usize),
     /// A 2-digit year, from 1969 onward.
@@ -62,7 +62,7 @@ pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> 
         let [text, example, rest, part] = [text, example, rest, part].map(quote);
         format!("parsing time {text} as {example}: cannot parse {rest} as {part}")
     };
-    let mut time = Time::default();
+    let mut time = ParsedTimeFields::default();
     let (mut wanted, mut rest) = (example, text);
     while !wanted.is_empty() {
         if let Some(written) = leading_fraction_element(wanted) {
@@ -72,8 +72,8 @@ pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> 
             rest = time.read(*part, written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
             // Seconds may have a fraction even if the layout has none.
-            if matches!(part, Part::Number(Field::Second, ..)) && leading_fraction_element(wanted).is_none() {
-                rest = time.fraction(rest, None).unwrap_or(rest);
+            if matches!(part, LayoutElement::Number(Field::Second, ..)) && leading_fraction_element(wanted).is_none() {
+                rest = time.parse_fraction(rest, None).unwrap_or(rest);
             }
         } else {
             let end = wanted.char_indices().find(|(place, _)| {
@@ -113,7 +113,7 @@ fn strip_literal<'t>(literal: &str, mut text: &'t str) -> Result<&'t str, &'t st
 
 /// The fields parsed so far.
 #[derive(Default)]
-struct Time {
+struct ParsedTimeFields {
     year: i16,
     month: Option<i16>,
     day: Option<i16>,
@@ -127,13 +127,13 @@ struct Time {
     offset: i64,
 }
 
-impl Time {
+impl ParsedTimeFields {
     /// Parses one element from the start of `text`, and returns the remaining input.
-    fn read<'t>(&mut self, part: Part, written: &str, text: &'t str) -> Option<&'t str> {
+    fn read<'t>(&mut self, part: LayoutElement, written: &str, text: &'t str) -> Option<&'t str> {
         match part {
-            Part::Number(field, least, most) => {
+            LayoutElement::Number(field, least, most) => {
                 let text = if written.starts_with('_') { text.trim_start_matches(' ') } else { text };
-                let (number, rest) = number(text, least, most)?;
+                let (number, rest) = parse_leading_number(text, least, most)?;
                 match field {
                     Field::Year => self.year = number,
                     Field::Month => self.month = Some(number),
@@ -145,23 +145,23 @@ impl Time {
                 }
                 Some(rest)
             }
-            Part::ShortYear => {
-                let (year, rest) = number(text, 2, 2)?;
+            LayoutElement::ShortYear => {
+                let (year, rest) = parse_leading_number(text, 2, 2)?;
                 self.year = if year >= 69 { 1900 + year } else { 2000 + year };
                 Some(rest)
             }
-            Part::Month { is_short } => {
-                let (place, rest) = name(text, MONTHS, is_short)?;
+            LayoutElement::Month { is_short } => {
+                let (place, rest) = parse_leading_name(text, MONTHS, is_short)?;
                 self.month = i16::try_from(place + 1).ok();
                 Some(rest)
             }
-            Part::Weekday { is_short } => name(text, DAYS, is_short).map(|(_, rest)| rest),
-            Part::HalfOfDay { is_upper } => {
+            LayoutElement::Weekday { is_short } => parse_leading_name(text, DAYS, is_short).map(|(_, rest)| rest),
+            LayoutElement::HalfOfDay { is_upper } => {
                 let (am, pm) = if is_upper { ("AM", "PM") } else { ("am", "pm") };
                 self.is_afternoon = Some(text.starts_with(pm));
                 text.strip_prefix(pm).or_else(|| text.strip_prefix(am))
             }
-            Part::Offset => {
+            LayoutElement::Offset => {
                 if let Some(rest) = text.strip_prefix('Z').filter(|_| written.starts_with('Z')) {
                     return Some(rest);
                 }
@@ -173,13 +173,13 @@ impl Time {
                     if unit < 3_600 && written.contains(':') {
                         rest = rest.strip_prefix(':')?;
                     }
-                    let (number, behind) = number(rest, 2, 2)?;
+                    let (number, behind) = parse_leading_number(rest, 2, 2)?;
                     self.offset += sign * unit * i64::from(number);
                     (rest, unit) = (behind, unit / 60);
                 }
                 Some(rest)
             }
-            Part::Zone => {
+            LayoutElement::Zone => {
                 let rest = text.trim_start_matches(|letter: char| letter.is_ascii_uppercase());
                 matches!(text.len() - rest.len(), 3..=5).then_some(rest)
             }
@@ -190,13 +190,13 @@ impl Time {
     /// layout has nines.
     fn parse_layout_fraction<'t>(&mut self, written: &str, text: &'t str) -> Option<&'t str> {
         match written.ends_with('0') {
-            true => self.fraction(text, Some(written.len() - 1)),
-            false => Some(self.fraction(text, None).unwrap_or(text)),
+            true => self.parse_fraction(text, Some(written.len() - 1)),
+            false => Some(self.parse_fraction(text, None).unwrap_or(text)),
         }
     }
 
     /// Parses a decimal point and `count` digits, or all digits for `None`.
-    fn fraction<'t>(&mut self, text: &'t str, count: Option<usize>) -> Option<&'t str> {
+    fn parse_fraction<'t>(&mut self, text: &'t str, count: Option<usize>) -> Option<&'t str> {
         let digits = text.strip_prefix(['.', ','])?;
         let all = digits.bytes().take_while(u8::is_ascii_digit).count();
         let (digits, rest) = digits.split_at_checked(count.unwrap_or(all)).filter(|_| all >= count.unwrap_or(1))?;
@@ -235,14 +235,14 @@ impl Time {
 }
 
 /// Parses a number of `least` to `most` digits. Returns the number and the remaining input.
-fn number(text: &str, least: usize, most: usize) -> Option<(i16, &str)> {
+fn parse_leading_number(text: &str, least: usize, most: usize) -> Option<(i16, &str)> {
     let count = text.bytes().take(most).take_while(u8::is_ascii_digit).count();
     let (digits, rest) = text.split_at(count);
     Some((digits.parse().ok().filter(|_| count >= least)?, rest))
 }
 
 /// Finds the name that `text` starts with, ignoring case. Returns its index and the remaining input.
-fn name<'t>(text: &'t str, names: &[&str], is_short: bool) -> Option<(usize, &'t str)> {
+fn parse_leading_name<'t>(text: &'t str, names: &[&str], is_short: bool) -> Option<(usize, &'t str)> {
     names.iter().enumerate().find_map(|(place, name)| {
         let (start, rest) = text.split_at_checked(if is_short { 3 } else { name.len() })?;
         start.eq_ignore_ascii_case(&name[..start.len()]).then_some((place, rest))

@@ -4,34 +4,34 @@ use proptest::prelude::*;
 
 use super::*;
 
-const TABLE: &[FlagSpec] = &[
+const TEST_FLAGS: &[FlagSpec] = &[
     FlagSpec::bool("b", "On or off."),
     FlagSpec::value("name", "string", "A name."),
     FlagSpec::value("tag", "value", "A tag. May be given several times.").repeated(),
     FlagSpec::uint("flags", "A number."),
 ];
 
-fn read(line: &str) -> Result<ParsedFlags, FlagError> {
-    parse(TABLE, &line.split(' ').filter(|word| !word.is_empty()).map(str::to_owned).collect::<Vec<_>>())
+fn parse_command_line(line: &str) -> Result<ParsedFlags, FlagError> {
+    parse(TEST_FLAGS, &line.split(' ').filter(|word| !word.is_empty()).map(str::to_owned).collect::<Vec<_>>())
 }
 
 #[test]
 fn accepts_every_notation_of_a_value() {
     for line in ["-name x", "--name x", "-name=x", "--name=x", "-name=y -name=x"] {
-        assert_eq!(read(line).unwrap().last("name"), Some("x"), "{line}");
+        assert_eq!(parse_command_line(line).unwrap().last("name"), Some("x"), "{line}");
     }
 }
 
 #[test]
 fn accepts_every_notation_of_a_boolean() {
     for (line, on) in [("-b", true), ("--b", true), ("-b=T", true), ("-b=false", false), ("-b=0", false), ("", false)] {
-        assert_eq!(read(line).unwrap().bool("b"), on, "{line}");
+        assert_eq!(parse_command_line(line).unwrap().bool("b"), on, "{line}");
     }
 }
 
 #[test]
 fn a_boolean_flag_does_not_consume_the_next_argument() {
-    assert_eq!(read("-b false").unwrap().positional, ["false"]);
+    assert_eq!(parse_command_line("-b false").unwrap().positional, ["false"]);
 }
 
 #[test]
@@ -42,21 +42,21 @@ fn stops_at_the_first_positional_argument_or_double_dash() {
         ("-", vec!["-"]),
         ("- -b", vec!["-", "-b"]),
     ] {
-        assert_eq!(read(line).unwrap().positional, positional, "{line}");
+        assert_eq!(parse_command_line(line).unwrap().positional, positional, "{line}");
     }
 }
 
 #[test]
 fn only_a_repeatable_flag_keeps_every_value() {
-    let parsed = read("-tag a -tag=b -name c -name d").unwrap();
+    let parsed = parse_command_line("-tag a -tag=b -name c -name d").unwrap();
     assert_eq!((parsed.all("tag"), parsed.all("name")), (&["a".into(), "b".into()][..], &["d".into()][..]));
 }
 
 #[test]
 fn a_value_may_look_like_a_flag_or_be_empty() {
-    assert_eq!(read("-name -b").unwrap().last("name"), Some("-b"));
-    assert_eq!(read("-name=").unwrap().last("name"), Some(""));
-    assert_eq!(read("-name=a=b").unwrap().last("name"), Some("a=b"));
+    assert_eq!(parse_command_line("-name -b").unwrap().last("name"), Some("-b"));
+    assert_eq!(parse_command_line("-name=").unwrap().last("name"), Some(""));
+    assert_eq!(parse_command_line("-name=a=b").unwrap().last("name"), Some("a=b"));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn error_messages_match_go() {
         ("-=b", "bad flag syntax: -=b"),
         ("-h", "flag: help requested"),
     ] {
-        assert_eq!(read(line).unwrap_err().to_string(), text, "{line}");
+        assert_eq!(parse_command_line(line).unwrap_err().to_string(), text, "{line}");
     }
 }
 
@@ -87,7 +87,7 @@ fn help_is_sorted_and_wrapped() {
 #[test]
 fn usage_after_an_error_uses_the_go_layout() {
     assert_eq!(
-        usage_after_error(TABLE),
+        usage_after_error(TEST_FLAGS),
         "Usage:\n  -b\tOn or off.\n  -flags uint\n    \tA number.\n  -name string\n    \tA name.\n  -tag value\n    \tA tag. May be given several times.\n"
     );
 }
@@ -96,15 +96,15 @@ proptest! {
     #[test]
     fn parsing_arbitrary_arguments_never_panics(args in prop::collection::vec("(--?|---)?[a-z=\\PC]{0,6}", 0..8)) {
         let words = args.len();
-        if let Ok(parsed) = parse(TABLE, &args) {
+        if let Ok(parsed) = parse(TEST_FLAGS, &args) {
             prop_assert!(parsed.positional.len() <= words);
         }
     }
 
     #[test]
     fn any_value_is_preserved_inline_or_as_a_separate_argument(value in "\\PC*") {
-        let inline = parse(TABLE, &[format!("-name={value}")]).unwrap();
-        let apart = parse(TABLE, &["-name".to_owned(), value.clone()]).unwrap();
+        let inline = parse(TEST_FLAGS, &[format!("-name={value}")]).unwrap();
+        let apart = parse(TEST_FLAGS, &["-name".to_owned(), value.clone()]).unwrap();
         prop_assert_eq!(inline.last("name"), Some(value.as_str()));
         prop_assert_eq!(apart.last("name"), Some(value.as_str()));
     }

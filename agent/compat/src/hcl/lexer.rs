@@ -73,15 +73,15 @@ impl<'a> Lexer<'a> {
         let Some(first) = self.peek() else { return Ok((Token::End, place)) };
         let token = match first {
             '"' => Token::Text(self.read_quoted_string(place)?),
-            '<' => Token::Text(self.heredoc(place)?),
+            '<' => Token::Text(self.read_heredoc(place)?),
             '=' => self.consume_one_char_token(Token::Assign),
             ',' => self.consume_one_char_token(Token::Comma),
             '{' => self.consume_one_char_token(Token::BraceOpen),
             '}' => self.consume_one_char_token(Token::BraceClose),
             '[' => self.consume_one_char_token(Token::BracketOpen),
             ']' => self.consume_one_char_token(Token::BracketClose),
-            '-' | '.' | '0'..='9' => Token::Number(self.number(place)?),
-            letter if letter == '_' || letter.is_alphabetic() => self.word(),
+            '-' | '.' | '0'..='9' => Token::Number(self.read_number(place)?),
+            letter if letter == '_' || letter.is_alphabetic() => self.read_word(),
             other => return Err(illegal_character_error(other, place)),
         };
         Ok((token, place))
@@ -134,7 +134,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    fn word(&mut self) -> Token {
+    fn read_word(&mut self) -> Token {
         match self.bump_while(|next| next == '_' || next == '-' || next == '.' || next.is_alphanumeric()) {
             "true" => Token::Bool(true),
             "false" => Token::Bool(false),
@@ -143,7 +143,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// Reads a decimal, hexadecimal (`0x`), octal (leading zero) or floating-point number.
-    fn number(&mut self, place: Position) -> Result<Number, ParseError> {
+    fn read_number(&mut self, place: Position) -> Result<Number, ParseError> {
         let text = self.bump_while(|next| matches!(next, '-' | '+' | '.') || next.is_ascii_alphanumeric());
         let malformed = || place.error(format!("malformed number {text:?}"));
         let (negative, digits) = match text.strip_prefix('-') {
@@ -180,7 +180,7 @@ impl<'a> Lexer<'a> {
                 None => return Err(place.error("literal not terminated")),
                 Some('"') if braces == 0 => return Ok(text),
                 Some('\n') if braces == 0 => return Err(place.error("literal not terminated")),
-                Some('\\') if braces == 0 => text.push(self.escape(place)?),
+                Some('\\') if braces == 0 => text.push(self.read_escape(place)?),
                 Some('$') if braces == 0 && self.rest.starts_with('{') => {
                     self.bump();
                     text.push_str("${");
@@ -202,7 +202,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// Reads the escape sequence after a backslash.
-    fn escape(&mut self, place: Position) -> Result<char, ParseError> {
+    fn read_escape(&mut self, place: Position) -> Result<char, ParseError> {
         let illegal = || place.error("illegal escape in a string");
         let kind = self.bump().ok_or_else(illegal)?;
         let (radix, length) = match kind {
@@ -229,7 +229,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// Reads a `<<EOF` or `<<-EOF` heredoc: the lines up to the marker, each with its newline.
-    fn heredoc(&mut self, start: Position) -> Result<String, ParseError> {
+    fn read_heredoc(&mut self, start: Position) -> Result<String, ParseError> {
         if !self.rest.starts_with("<<") {
             return Err(illegal_character_error('<', start));
         }

@@ -45,7 +45,7 @@ pub fn parse(text: &str) -> Result<Value, ParseError> {
         return parse_json(text);
     }
     check_size(text)?;
-    parser::document(text).map(Value::from)
+    parser::parse_document(text).map(Value::from)
 }
 
 /// Parses a document as [`parse`] does, except that a repeated JSON field does not replace the earlier value. Its
@@ -84,7 +84,7 @@ pub fn parse_json(text: &str) -> Result<Value, ParseError> {
         message: format!("invalid JSON: {error}"),
     })?;
     match value {
-        Value::Object(_) if depth(&value) <= DEPTH_MAX => Ok(value),
+        Value::Object(_) if nesting_depth(&value) <= DEPTH_MAX => Ok(value),
         Value::Object(_) => {
             Err(error_without_position(format!("the document is nested more than {DEPTH_MAX} levels deep")))
         }
@@ -108,10 +108,10 @@ fn error_without_position(message: String) -> ParseError {
 }
 
 /// Returns the nesting depth. The recursion is bounded because `serde_json` rejects more than 128 levels.
-fn depth(value: &Value) -> usize {
+fn nesting_depth(value: &Value) -> usize {
     match value {
-        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
-        Value::Object(members) => 1 + members.values().map(depth).max().unwrap_or(0),
+        Value::Array(items) => 1 + items.iter().map(nesting_depth).max().unwrap_or(0),
+        Value::Object(members) => 1 + members.values().map(nesting_depth).max().unwrap_or(0),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => 0,
     }
 }

@@ -51,7 +51,7 @@ pub fn parse(text: &str) -> Result<Node, ParseError> {
         return from_json(text);
     }
     check_size(text)?;
-    parser::document(text)
+    parser::parse_document(text)
 }
 
 /// Reads JSON.
@@ -120,10 +120,10 @@ impl Scanner<'_> {
 mod tests {
     use super::*;
 
-    fn lines(node: &Node) -> Vec<usize> {
+    fn line_numbers(node: &Node) -> Vec<usize> {
         let inner: Vec<usize> = match &node.content {
-            Content::Object(fields) => fields.iter().flat_map(|(_, node)| lines(node)).collect(),
-            Content::List(items) => items.iter().flat_map(lines).collect(),
+            Content::Object(fields) => fields.iter().flat_map(|(_, node)| line_numbers(node)).collect(),
+            Content::List(items) => items.iter().flat_map(line_numbers).collect(),
             Content::Scalar(_) => Vec::new(),
         };
         [vec![node.line], inner].concat()
@@ -133,7 +133,7 @@ mod tests {
     fn equivalent_hcl_and_json_parse_to_the_same_line_numbers_and_values() {
         let hcl = parse("\na \"b\" {\n c = [\n1,\n\"]\"] }\na \"d\" {}").unwrap();
         let json = parse("{\n\"a\": {\"b\": {\n \"c\": [\n1,\n\"\\u005d\"] }},\n\"a\": {\"d\": {}}}").unwrap();
-        assert_eq!(lines(&hcl), [1, 2, 2, 3, 4, 5, 6, 6]);
+        assert_eq!(line_numbers(&hcl), [1, 2, 2, 3, 4, 5, 6, 6]);
         assert_eq!(hcl, json);
         assert_eq!(Value::from(json), serde_json::json!({"a": [{"b": {"c": [1, "]"]}}, {"d": {}}]}));
     }

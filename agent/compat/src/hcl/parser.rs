@@ -9,7 +9,7 @@ use super::outline::{Content, Node};
 use super::{DEPTH_MAX, ParseError};
 
 /// Parses a whole document.
-pub(super) fn document(text: &str) -> Result<Node, ParseError> {
+pub(super) fn parse_document(text: &str) -> Result<Node, ParseError> {
     let mut lexer = Lexer::new(text);
     let (token, place) = lexer.next()?;
     let mut parser = Parser { lexer, token, place };

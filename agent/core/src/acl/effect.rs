@@ -56,7 +56,7 @@ impl<'a> Writer<'a> {
         match command {
             Command::Register(register) => self.register(state, register),
             Command::Deregister { node, service_id, check_id } => self.node(node).or_else(|missing| {
-                let records = Records::Catalog(state, node);
+                let records = NodeRecords::Catalog(state, node);
                 match (service_id, check_id) {
                     (Some(id), _) => self.require_owner_write(records, id),
                     (None, Some(id)) => {
@@ -102,7 +102,7 @@ impl<'a> Writer<'a> {
     /// # Errors
     /// The first permission that is missing.
     pub fn local_change(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
-        let records = Records::Agent(view, node);
+        let records = NodeRecords::Agent(view, node);
         match input {
             Input::AddService { spec, .. } => {
                 self.put_service(records, &spec.service)?;
@@ -155,7 +155,7 @@ impl<'a> Writer<'a> {
             // Nothing changes, but the command would still be written to the log.
             self.node(&node.name)?;
         }
-        let records = Records::Catalog(state, &node.name);
+        let records = NodeRecords::Catalog(state, &node.name);
         service.iter().try_for_each(|service| self.put_service(records, service))?;
         let included = service.as_ref().map(|service| id_or_name(&service.id, &service.name));
         checks.iter().try_for_each(|check| {
@@ -179,9 +179,9 @@ impl<'a> Writer<'a> {
             | TxnOp::Service { verb: CatalogVerb::Get, .. }
             | TxnOp::Check { verb: CatalogVerb::Get, .. } => Ok(()),
             TxnOp::Node { node, .. } => self.put_node(state, node),
-            TxnOp::Service { service, .. } => self.put_service(Records::Catalog(state, &service.node), service),
+            TxnOp::Service { service, .. } => self.put_service(NodeRecords::Catalog(state, &service.node), service),
             TxnOp::Check { check, .. } => {
-                let records = Records::Catalog(state, &check.node);
+                let records = NodeRecords::Catalog(state, &check.node);
                 self.require_owner_write(records, &check.service_id)?;
                 // The stored service name comes from the instance, but Consul authorizes the service name in the
                 // request.
@@ -204,7 +204,7 @@ impl<'a> Writer<'a> {
 
     /// Authorizes a service write. A proxy receives the traffic of its destination service, so registering a proxy also
     /// requires write access to the destination.
-    fn put_service(&self, records: Records<'_>, service: &Service) -> Decision {
+    fn put_service(&self, records: NodeRecords<'_>, service: &Service) -> Decision {
         self.service(records, &service.name)?;
         let id = id_or_name(&service.id, &service.name);
         self.existing_service(records, id)?;
@@ -216,7 +216,7 @@ impl<'a> Writer<'a> {
 
     /// Authorizes a check on an agent. An alias check copies the status and output of its target, so the target must be
     /// readable.
-    fn local_check(&self, records: Records<'_>, spec: &CheckSpec) -> Decision {
+    fn local_check(&self, records: NodeRecords<'_>, spec: &CheckSpec) -> Decision {
         self.check_id(records, &spec.id, None)?;
         let CheckKind::Alias { node, service } = &spec.kind else { return Ok(()) };
         match records.service(service) {
@@ -228,7 +228,7 @@ impl<'a> Writer<'a> {
 
     /// Authorizes the use of a check ID. The IDs of built-in checks have an owner even while they are unused.
     /// `included` is a service that is registered, and was authorized, together with the check.
-    fn check_id(&self, records: Records<'_>, id: &str, included: Option<&str>) -> Decision {
+    fn check_id(&self, records: NodeRecords<'_>, id: &str, included: Option<&str>) -> Decision {
         self.existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
             Some(service_id) if included != Some(service_id) => self.require_owner_write(records, service_id),
@@ -237,20 +237,20 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn existing_check(&self, records: Records<'_>, id: &str) -> Decision {
+    fn existing_check(&self, records: NodeRecords<'_>, id: &str) -> Decision {
         records.check(id).map_or(Ok(()), |check| self.require_owner_write(records, &check.service_id))
     }
 
-    fn existing_service(&self, records: Records<'_>, id: &str) -> Decision {
+    fn existing_service(&self, records: NodeRecords<'_>, id: &str) -> Decision {
         records.service(id).map_or(Ok(()), |service| self.service(records, &service.name))
     }
 
     /// Requires write access to the service of the instance `service_id`, or to the node if there is no such instance.
-    fn require_owner_write(&self, records: Records<'_>, service_id: &str) -> Decision {
+    fn require_owner_write(&self, records: NodeRecords<'_>, service_id: &str) -> Decision {
         self.service(records, records.service(service_id).map_or("", |service| &service.name))
     }
 
-    fn service(&self, records: Records<'_>, name: &str) -> Decision {
+    fn service(&self, records: NodeRecords<'_>, name: &str) -> Decision {
         match name {
             "" => self.node(records.node()),
             name => self.require(Access::Write, Resource::Service(name)),
@@ -290,28 +290,28 @@ impl<'a> Writer<'a> {
 
 /// The services and checks of one node before a write, with the node's name.
 #[derive(Clone, Copy)]
-enum Records<'a> {
+enum NodeRecords<'a> {
     Catalog(&'a State, &'a str),
     Agent(&'a LocalView, &'a str),
 }
 
-impl<'a> Records<'a> {
+impl<'a> NodeRecords<'a> {
     fn node(self) -> &'a str {
-        let (Records::Catalog(_, node) | Records::Agent(_, node)) = self;
+        let (NodeRecords::Catalog(_, node) | NodeRecords::Agent(_, node)) = self;
         node
     }
 
     fn service(self, id: &str) -> Option<&'a Service> {
         match self {
-            Records::Catalog(state, node) => state.services.get(&(fold(node), id.to_owned())).map(|found| &**found),
-            Records::Agent(view, _) => view.services.get(id).map(|local| &local.service),
+            NodeRecords::Catalog(state, node) => state.services.get(&(fold(node), id.to_owned())).map(|found| &**found),
+            NodeRecords::Agent(view, _) => view.services.get(id).map(|local| &local.service),
         }
     }
 
     fn check(self, id: &str) -> Option<&'a Check> {
         match self {
-            Records::Catalog(state, node) => state.checks.get(&(fold(node), id.to_owned())).map(|found| &**found),
-            Records::Agent(view, _) => view.checks.get(id).map(|local| &local.check),
+            NodeRecords::Catalog(state, node) => state.checks.get(&(fold(node), id.to_owned())).map(|found| &**found),
+            NodeRecords::Agent(view, _) => view.checks.get(id).map(|local| &local.check),
         }
     }
 }

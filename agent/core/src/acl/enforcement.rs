@@ -14,22 +14,22 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, State};
 
 /// The setting that records the creation of the bootstrap token.
-pub const BOOTSTRAP_ID: &str = "acl-bootstrap";
+pub const BOOTSTRAP_SETTING_ID: &str = "acl-bootstrap";
 
 /// The setting that records the state of a datacenter that was upgraded before it was bootstrapped.
-pub(crate) const UPGRADE_ID: &str = "acl-upgrade";
+pub(crate) const UPGRADE_SETTING_ID: &str = "acl-upgrade";
 
 /// Whether the bootstrap token was created.
 #[must_use]
 pub fn is_bootstrapped(state: &State) -> bool {
-    state.document(Collection::Setting, BOOTSTRAP_ID).value.is_some()
+    state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value.is_some()
 }
 
 /// Returns the index at which `acl bootstrap` became unavailable, or `None` while any caller can run that command. A
 /// site whose hub has created a token has an administrator, although the site was never bootstrapped.
 #[must_use]
 pub fn bootstrap_closed_at(state: &State) -> Option<Index> {
-    if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_ID).value {
+    if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value {
         return Some(marker.modify_index);
     }
     let tokens = state.document_list(Collection::AclToken).value;
@@ -40,7 +40,7 @@ pub fn bootstrap_closed_at(state: &State) -> Option<Index> {
 #[must_use]
 pub fn is_left_open(state: &State) -> bool {
     let was_open = |record: Record| record.members.get("Open").is_some_and(|open| *open == true);
-    !is_bootstrapped(state) && Record::by_id(state, Collection::Setting, UPGRADE_ID).is_some_and(was_open)
+    !is_bootstrapped(state) && Record::by_id(state, Collection::Setting, UPGRADE_SETTING_ID).is_some_and(was_open)
 }
 
 /// Returns the command that records whether the datacenter was open (did not enforce ACLs), or `None` if there is
@@ -48,13 +48,13 @@ pub fn is_left_open(state: &State) -> bool {
 /// the feature level, because a level below [`ACLS`] shows that the previous version ran without ACLs.
 #[must_use]
 pub fn record_upgrade(state: &State) -> Option<Command> {
-    if is_bootstrapped(state) || state.document(Collection::Setting, UPGRADE_ID).value.is_some() {
+    if is_bootstrapped(state) || state.document(Collection::Setting, UPGRADE_SETTING_ID).value.is_some() {
         return None;
     }
     let has_services = state.services.values().any(|service| service.name != SERVER_SERVICE);
     let has_data = has_services || !state.kv.is_empty() || !state.sessions.is_empty();
     let text = json!({"Open": has_data && state.level() >= ACLS}).to_string();
-    let document = Box::new(Document::new(Collection::Setting, UPGRADE_ID, text.into()));
+    let document = Box::new(Document::new(Collection::Setting, UPGRADE_SETTING_ID, text.into()));
     Some(Command::Documents(vec![DocumentOp::Put { document, cas: Some(0) }]))
 }
 
@@ -83,7 +83,9 @@ mod tests {
             write(&mut state, |state| record_upgrade(state).unwrap());
             assert_eq!(is_left_open(&state), expected);
             assert_eq!(record_upgrade(&state), None, "the first server decides");
-            write(&mut state, |_| Command::Documents(vec![Record::new(Collection::Setting, BOOTSTRAP_ID, "").put()]));
+            write(&mut state, |_| {
+                Command::Documents(vec![Record::new(Collection::Setting, BOOTSTRAP_SETTING_ID, "").put()])
+            });
             assert!(!is_left_open(&state));
         }
     }

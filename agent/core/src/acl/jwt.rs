@@ -25,7 +25,7 @@ const DEFAULT_LIFETIME_S: u64 = 150;
 const DEFAULT_CLOCK_SKEW_S: u64 = 60;
 
 /// The settings of an auth method of type `jwt`.
-pub const SETTINGS: [&str; 13] = [
+pub(crate) const JWT_SETTING_NAMES: [&str; 13] = [
     "BoundAudiences",
     "BoundIssuer",
     "ClaimMappings",
@@ -65,36 +65,42 @@ impl RemoteKeys {
     /// The names of the settings that hold the URL and the CAs.
     #[must_use]
     pub fn setting_names(&self) -> [&'static str; 2] {
-        if self.is_discovered { DISCOVERY } else { JWKS }
+        if self.is_discovered { DISCOVERY_SETTING_NAMES } else { JWKS_SETTING_NAMES }
     }
 }
 
-const JWKS: [&str; 2] = ["JWKSURL", "JWKSCACert"];
-const DISCOVERY: [&str; 2] = ["OIDCDiscoveryURL", "OIDCDiscoveryCACert"];
+const JWKS_SETTING_NAMES: [&str; 2] = ["JWKSURL", "JWKSCACert"];
+const DISCOVERY_SETTING_NAMES: [&str; 2] = ["OIDCDiscoveryURL", "OIDCDiscoveryCACert"];
 
 /// Validates the settings of an auth method, and returns the origin of its keys.
 ///
 /// # Errors
 /// A setting is invalid. The message matches Consul's.
 pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, SettingsError> {
-    reject_unknown(settings, &SETTINGS)?;
+    reject_unknown(settings, &JWT_SETTING_NAMES)?;
     check_types(settings)?;
     let is_set =
         |name: &str| settings.get(name).is_some_and(|value| !matches!(value.as_str(), Some("")) && !value.is_null());
     let string = |name: &str| settings.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let pems = setting_strings(settings.get("JWTValidationPubKeys"));
-    let remote: Vec<[&'static str; 2]> = [JWKS, DISCOVERY].into_iter().filter(|[url, _]| is_set(url)).collect();
+    let remote: Vec<[&'static str; 2]> =
+        [JWKS_SETTING_NAMES, DISCOVERY_SETTING_NAMES].into_iter().filter(|[url, _]| is_set(url)).collect();
     for name in ["ClockSkewLeeway", "ExpirationLeeway", "NotBeforeLeeway"] {
         leeway_s(settings, name, 0)?;
     }
     match remote[..] {
-        [] if is_set("JWTValidationPubKeys") => static_keys(&pems).map(KeySource::Static),
+        [] if is_set("JWTValidationPubKeys") => parse_static_keys(&pems).map(KeySource::Static),
         [names @ [url, ca]] if pems.iter().all(String::is_empty) => {
-            let [other_url, other_ca] = if names == JWKS { DISCOVERY } else { JWKS };
+            let [other_url, other_ca] =
+                if names == JWKS_SETTING_NAMES { DISCOVERY_SETTING_NAMES } else { JWKS_SETTING_NAMES };
             if is_set(other_ca) {
                 return Err(SettingsError::MisplacedCa { unused_ca: other_ca, unset_url: other_url, ca });
             }
-            Ok(KeySource::Remote(RemoteKeys { url: string(url), ca_pem: string(ca), is_discovered: names != JWKS }))
+            Ok(KeySource::Remote(RemoteKeys {
+                url: string(url),
+                ca_pem: string(ca),
+                is_discovered: names != JWKS_SETTING_NAMES,
+            }))
         }
         _ => Err(SettingsError::KeySourceCount),
     }
@@ -108,7 +114,7 @@ pub(super) fn reject_unknown(settings: &Map<String, Value>, known: &[&str]) -> R
     }
 }
 
-fn static_keys(pems: &[String]) -> Result<KeySet, SettingsError> {
+fn parse_static_keys(pems: &[String]) -> Result<KeySet, SettingsError> {
     let parse = |(position, pem): (usize, &String)| PublicKey::from_pem(pem).ok_or(SettingsError::InvalidKey(position));
     pems.iter().enumerate().map(parse).collect()
 }
@@ -120,7 +126,7 @@ fn check_types(settings: &Map<String, Value>) -> Result<(), SettingsError> {
             "BoundIssuer" | "JWKSURL" | "OIDCDiscoveryURL" => (value.is_string(), "a string"),
             "JWKSCACert" | "OIDCDiscoveryCACert" => (value.is_string(), "a string"),
             "BoundAudiences" | "JWTSupportedAlgs" | "JWTValidationPubKeys" => {
-                (items(Some(value)).iter().all(Value::is_string), "a list of strings")
+                (list_items(Some(value)).iter().all(Value::is_string), "a list of strings")
             }
             "ClaimMappings" | "ListClaimMappings" => {
                 (value.as_object().is_some_and(|names| names.values().all(Value::is_string)), "a map of strings")
@@ -135,7 +141,7 @@ fn check_types(settings: &Map<String, Value>) -> Result<(), SettingsError> {
 }
 
 /// Returns the items of a list. A single value is treated as a list with one item.
-fn items(value: Option<&Value>) -> &[Value] {
+fn list_items(value: Option<&Value>) -> &[Value] {
     match value {
         Some(Value::Array(items)) => items,
         None | Some(Value::Null) => &[],
@@ -145,10 +151,10 @@ fn items(value: Option<&Value>) -> &[Value] {
 
 /// Converts a single value or a list to strings.
 fn setting_strings(value: Option<&Value>) -> Vec<String> {
-    items(value).iter().filter_map(text).collect()
+    list_items(value).iter().filter_map(scalar_to_string).collect()
 }
 
-fn text(value: &Value) -> Option<String> {
+fn scalar_to_string(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
@@ -226,7 +232,7 @@ impl<'a> Jwt<'a> {
             return Err(ClaimError::WrongIssuer.into());
         }
         check_claims(&self.claims, settings, now_ms / 1000)?;
-        identity(&self.claims.clone().into(), settings)
+        identity_from_claims(&self.claims.clone().into(), settings)
     }
 }
 
@@ -246,7 +252,7 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
     for (name, value) in claims.iter().filter(|(_, value)| !value.is_null()) {
         let (is_valid, expected) = match name.as_str() {
             "iss" | "sub" | "jti" => (value.is_string(), "a string"),
-            "aud" => (items(Some(value)).iter().all(Value::is_string), "a string or a list of strings"),
+            "aud" => (list_items(Some(value)).iter().all(Value::is_string), "a string or a list of strings"),
             "exp" | "nbf" | "iat" => (value.as_f64().is_some_and(|seconds| seconds >= 0.0), "a non-negative number"),
             _ => continue,
         };
@@ -312,7 +318,7 @@ fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u
 
 /// Builds an identity from the mapped claims. A claim of the wrong type is an error, because dropping the claim could
 /// satisfy a negative selector.
-fn identity(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, JwtError> {
+fn identity_from_claims(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, JwtError> {
     let claim = |path: &str| if path.starts_with('/') { claims.pointer(path) } else { claims.get(path) };
     let mapped = |setting: &str| {
         let mappings = settings.get(setting).and_then(Value::as_object).into_iter().flatten();
@@ -323,10 +329,10 @@ fn identity(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, J
     let wrong_type = |path: &str, expected| JwtError::Mapping { path: path.to_owned(), expected };
     let (mut values, mut lists) = (BTreeMap::new(), BTreeMap::new());
     for (path, name, value) in mapped("ClaimMappings") {
-        values.insert(name, text(value).ok_or_else(|| wrong_type(path, "a string"))?);
+        values.insert(name, scalar_to_string(value).ok_or_else(|| wrong_type(path, "a string"))?);
     }
     for (path, name, value) in mapped("ListClaimMappings") {
-        let list: Option<Vec<String>> = items(Some(value)).iter().map(text).collect();
+        let list: Option<Vec<String>> = list_items(Some(value)).iter().map(scalar_to_string).collect();
         lists.insert(name, list.ok_or_else(|| wrong_type(path, "a list of strings"))?);
     }
     Ok(Identity { values, lists, service_account: None })
@@ -343,12 +349,12 @@ mod tests {
 
     const NOW_MS: u64 = 1_790_000_000_000;
 
-    fn encode(bytes: &[u8]) -> String {
+    fn encode_base64url(bytes: &[u8]) -> String {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
     /// Encodes a key and its algorithm identifiers as PEM.
-    fn pem(names: &[u8], key: &[u8]) -> String {
+    fn encode_pem(names: &[u8], key: &[u8]) -> String {
         let wrapped = |tag: u8, content: &[u8]| [&[tag, u8::try_from(content.len()).expect("short")], content].concat();
         let bits = wrapped(3, &[&[0], key].concat());
         let der = wrapped(0x30, &[wrapped(0x30, names), bits].concat());
@@ -357,11 +363,12 @@ mod tests {
 
     fn signed_jwt(algorithm: &str, claims: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
         let header = json!({"alg": algorithm, "typ": "JWT"}).to_string();
-        let message = format!("{}.{}", encode(header.as_bytes()), encode(claims.to_string().as_bytes()));
-        format!("{message}.{}", encode(&sign(message.as_bytes())))
+        let message =
+            format!("{}.{}", encode_base64url(header.as_bytes()), encode_base64url(claims.to_string().as_bytes()));
+        format!("{message}.{}", encode_base64url(&sign(message.as_bytes())))
     }
 
-    fn settings(key: &str) -> Map<String, Value> {
+    fn settings_with_key(key: &str) -> Map<String, Value> {
         let settings = json!({
             "JWTValidationPubKeys": [key], "BoundIssuer": "us", "BoundAudiences": ["lictor"],
             "ClaimMappings": {"sub": "name", "/more/age": "age"}, "ListClaimMappings": {"groups": "groups"},
@@ -376,7 +383,7 @@ mod tests {
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, document.as_ref(), &random).unwrap();
         let names =
             [&[6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1][..], &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7]].concat();
-        let settings = settings(&pem(&names, pair.public_key().as_ref()));
+        let settings = settings_with_key(&encode_pem(&names, pair.public_key().as_ref()));
         assert!(matches!(key_source(&settings), Ok(KeySource::Static(_))));
         let sign = |message: &[u8]| pair.sign(&random, message).unwrap().as_ref().to_vec();
         let now_s = NOW_MS / 1000;
@@ -422,9 +429,9 @@ mod tests {
                     .contains(name)
             );
         }
-        let header = encode(br#"{"alg": "ES256", "crit": ["x"], "x": 1}"#);
-        let message = format!("{header}.{}", encode(claims.to_string().as_bytes()));
-        let critical = format!("{message}.{}", encode(&sign(message.as_bytes())));
+        let header = encode_base64url(br#"{"alg": "ES256", "crit": ["x"], "x": 1}"#);
+        let message = format!("{header}.{}", encode_base64url(claims.to_string().as_bytes()));
+        let critical = format!("{message}.{}", encode_base64url(&sign(message.as_bytes())));
         assert!(
             verify(&critical, &settings, NOW_MS).expect_err("the extension is unknown").to_string().contains("crit")
         );

@@ -14,7 +14,7 @@ use crate::backoff::Backoff;
 pub const MAX_AGE: Duration = Duration::from_secs(5 * 60);
 
 /// How long after the last successful fetch the keys are used while the issuer is unreachable.
-pub const STALE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const STALE_KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The time between fetches that bring no new keys.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -23,7 +23,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
-struct Attempt {
+struct FetchAttempt {
     started: Instant,
     ended: Instant,
     has_failed: bool,
@@ -35,7 +35,7 @@ struct Attempt {
 pub struct KeyCache {
     max_age: Duration,
     keys: Option<(Arc<KeySet>, Instant)>,
-    last: Option<Attempt>,
+    last: Option<FetchAttempt>,
 }
 
 impl KeyCache {
@@ -54,7 +54,7 @@ impl KeyCache {
     /// Returns the keys to use after a fetch was attempted or skipped. If the result is `None`, tokens are rejected.
     #[must_use]
     pub fn usable_keys(&self, now: Instant) -> Option<Arc<KeySet>> {
-        self.keys_younger_than(STALE_MAX.max(self.max_age), now)
+        self.keys_younger_than(STALE_KEYS_AGE_MAX.max(self.max_age), now)
     }
 
     fn keys_younger_than(&self, age: Duration, now: Instant) -> Option<Arc<KeySet>> {
@@ -82,13 +82,13 @@ impl KeyCache {
     pub fn record(&mut self, started: Instant, ended: Instant, fetched: Option<KeySet>) {
         let is_new = fetched.as_ref().is_some_and(|new| self.keys.as_ref().is_none_or(|(old, _)| **old != *new));
         let backoff = match self.last {
-            Some(Attempt { ended, mut backoff, .. }) if !is_new && started < ended + BACKOFF.maximum() * 2 => {
+            Some(FetchAttempt { ended, mut backoff, .. }) if !is_new && started < ended + BACKOFF.maximum() * 2 => {
                 backoff.next_delay();
                 backoff
             }
             _ => BACKOFF,
         };
-        self.last = Some(Attempt { started, ended, has_failed: fetched.is_none(), backoff });
+        self.last = Some(FetchAttempt { started, ended, has_failed: fetched.is_none(), backoff });
         if let Some(keys) = fetched {
             self.keys = Some((Arc::new(keys), started));
         }
@@ -99,51 +99,64 @@ impl KeyCache {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Instant {
+    fn instant_at_seconds(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
-    fn keys(issuer: &str) -> Option<KeySet> {
+    fn key_set_of_issuer(issuer: &str) -> Option<KeySet> {
         Some(KeySet::default().issued_by(issuer.to_owned()))
     }
 
     #[test]
     fn cached_keys_outlast_an_outage_for_a_day() {
         let mut cache = KeyCache::new(MAX_AGE);
-        assert_eq!((cache.usable_keys(at(0)), cache.next_fetch(at(0), at(0))), (None, Some(at(0))));
-        cache.record(at(0), at(1), keys("a"));
-        assert!(cache.fresh_keys(at(299)).is_some() && cache.fresh_keys(at(300)).is_none());
-        cache.record(at(300), at(305), None);
-        assert!(
-            cache.is_failing() && cache.usable_keys(at(86_399)).is_some() && cache.usable_keys(at(86_400)).is_none()
+        assert_eq!(
+            (cache.usable_keys(instant_at_seconds(0)), cache.next_fetch(instant_at_seconds(0), instant_at_seconds(0))),
+            (None, Some(instant_at_seconds(0)))
         );
-        cache.record(at(90_000), at(90_000), keys("b"));
-        assert_eq!(cache.fresh_keys(at(90_001)).unwrap().issuer(), Some("b"));
+        cache.record(instant_at_seconds(0), instant_at_seconds(1), key_set_of_issuer("a"));
+        assert!(
+            cache.fresh_keys(instant_at_seconds(299)).is_some() && cache.fresh_keys(instant_at_seconds(300)).is_none()
+        );
+        cache.record(instant_at_seconds(300), instant_at_seconds(305), None);
+        assert!(
+            cache.is_failing()
+                && cache.usable_keys(instant_at_seconds(86_399)).is_some()
+                && cache.usable_keys(instant_at_seconds(86_400)).is_none()
+        );
+        cache.record(instant_at_seconds(90_000), instant_at_seconds(90_000), key_set_of_issuer("b"));
+        assert_eq!(cache.fresh_keys(instant_at_seconds(90_001)).unwrap().issuer(), Some("b"));
     }
 
     #[test]
     fn constant_tokens_with_unknown_keys_cause_two_key_fetches_per_minute() {
-        for result in [keys("a"), None] {
+        for result in [key_set_of_issuer("a"), None] {
             let (mut cache, mut fetches) = (KeyCache::new(MAX_AGE), 0);
             for second in 0..3600 {
-                if cache.next_fetch(at(second), at(second)) == Some(at(second)) {
-                    cache.record(at(second), at(second), result.clone());
+                if cache.next_fetch(instant_at_seconds(second), instant_at_seconds(second))
+                    == Some(instant_at_seconds(second))
+                {
+                    cache.record(instant_at_seconds(second), instant_at_seconds(second), result.clone());
                     fetches += 1;
                 }
             }
             assert_eq!(fetches, 124);
-            cache.record(at(4000), at(4000), result);
-            assert_eq!(cache.next_fetch(at(4000), at(4000)), Some(at(4001)), "a quiet minute resets the backoff");
+            cache.record(instant_at_seconds(4000), instant_at_seconds(4000), result);
+            assert_eq!(
+                cache.next_fetch(instant_at_seconds(4000), instant_at_seconds(4000)),
+                Some(instant_at_seconds(4001)),
+                "a quiet minute resets the backoff"
+            );
         }
     }
 
     #[test]
     fn concurrent_logins_share_a_key_fetch_unless_it_may_predate_their_signing_key() {
         let mut cache = KeyCache::new(MAX_AGE);
-        cache.record(at(10), at(12), keys("a"));
-        assert_eq!(cache.next_fetch(at(9), at(12)), None);
-        assert_eq!(cache.next_fetch(at(11), at(12)), Some(at(13)));
-        cache.record(at(13), at(18), None);
-        assert_eq!(cache.next_fetch(at(17), at(18)), None);
+        cache.record(instant_at_seconds(10), instant_at_seconds(12), key_set_of_issuer("a"));
+        assert_eq!(cache.next_fetch(instant_at_seconds(9), instant_at_seconds(12)), None);
+        assert_eq!(cache.next_fetch(instant_at_seconds(11), instant_at_seconds(12)), Some(instant_at_seconds(13)));
+        cache.record(instant_at_seconds(13), instant_at_seconds(18), None);
+        assert_eq!(cache.next_fetch(instant_at_seconds(17), instant_at_seconds(18)), None);
     }
 }

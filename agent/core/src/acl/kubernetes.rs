@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::jwt::{Jwt, JwtError, SettingsError, reject_unknown};
 
 /// The settings of an auth method of type `kubernetes`.
-pub const SETTINGS: [&str; 3] = ["Host", "CACert", "ServiceAccountJWT"];
+pub(crate) const KUBERNETES_SETTING_NAMES: [&str; 3] = ["Host", "CACert", "ServiceAccountJWT"];
 
 /// The path at which the API server validates tokens.
 pub const REVIEW_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
@@ -47,7 +47,7 @@ impl ApiServer {
     /// # Errors
     /// A setting is unknown, missing or malformed.
     pub fn from_settings(settings: &Map<String, Value>) -> Result<ApiServer, ApiServerError> {
-        reject_unknown(settings, &SETTINGS).map_err(ApiServerError::UnknownSetting)?;
+        reject_unknown(settings, &KUBERNETES_SETTING_NAMES).map_err(ApiServerError::UnknownSetting)?;
         let string = |name: &'static str| match settings.get(name) {
             None | Some(Value::Null) => Ok(""),
             Some(value) => value.as_str().map(str::trim).ok_or(ApiServerError::NotAString(name)),

@@ -26,7 +26,7 @@ pub struct Identity {
 impl Identity {
     /// The selectors that binding rules may use for this identity.
     #[must_use]
-    pub fn family(&self) -> Family {
+    pub fn selector_family(&self) -> Family {
         if self.service_account.is_some() { Family::KubernetesLogin } else { Family::Login }
     }
 
@@ -58,8 +58,8 @@ impl Selectable for Identity {
 ///
 /// # Errors
 /// The identity lacks a referenced value. The message matches Consul's.
-pub fn fill(template: &str, identity: &Identity) -> Result<String, InterpolationError> {
-    interpolation::fill(template, |variable| identity.variable(variable))
+pub fn interpolate_bind_name(template: &str, identity: &Identity) -> Result<String, InterpolationError> {
+    interpolation::interpolate_variables(template, |variable| identity.variable(variable))
 }
 
 /// Whether `name` is a valid service, node or role name.
@@ -82,11 +82,13 @@ pub fn templated_policy_link(template: &str, name: &str) -> Value {
 
 /// Returns the token fields that an auth method's binding rules grant to an identity; empty if no rule matches.
 #[must_use]
-pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str) -> Map<String, Value> {
+pub fn granted_token_fields(state: &State, method: &str, identity: &Identity, datacenter: &str) -> Map<String, Value> {
     let mut granted: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for rule in Record::all(state, Collection::BindingRule) {
-        let selects =
-            || Filter::compile(identity.family(), rule.text("Selector")).is_ok_and(|filter| filter.matches(identity));
+        let selects = || {
+            Filter::compile(identity.selector_family(), rule.text("Selector"))
+                .is_ok_and(|filter| filter.matches(identity))
+        };
         if rule.text("AuthMethod") != method || !selects() {
             continue;
         }
@@ -98,7 +100,9 @@ pub fn grants(state: &State, method: &str, identity: &Identity, datacenter: &str
             }
             _ => rule.text("BindName"),
         };
-        let Some(name) = fill(name, identity).ok().filter(|name| is_valid_bind_name(name)) else { continue };
+        let Some(name) = interpolate_bind_name(name, identity).ok().filter(|name| is_valid_bind_name(name)) else {
+            continue;
+        };
         let (member, grant) = match kind {
             TEMPLATED_POLICY_BIND_TYPE => ("TemplatedPolicies", templated_policy_link(rule.text("BindName"), &name)),
             "service" => ("ServiceIdentities", json!({"ServiceName": name})),
@@ -155,7 +159,8 @@ mod tests {
             lists: [("groups".to_owned(), groups.iter().map(|group| (*group).to_owned()).collect())].into(),
             service_account: None,
         };
-        let given = |identity: &Identity, method: &str| Value::Object(grants(&state, method, identity, "dc1"));
+        let given =
+            |identity: &Identity, method: &str| Value::Object(granted_token_fields(&state, method, identity, "dc1"));
         let alice = json!({"ServiceIdentities": [{"ServiceName": "web-alice"}], "Roles": ["id of r1"]});
         assert_eq!(given(&identity("alice", &["ops"]), "m"), alice);
         assert_eq!(
@@ -164,7 +169,7 @@ mod tests {
         );
         assert_eq!(given(&identity("alice", &["ops"]), "other"), json!({}));
         assert_eq!(
-            fill("a${value.x}", &identity("a", &[])),
+            interpolate_bind_name("a${value.x}", &identity("a", &[])),
             Err(InterpolationError::Unknown { at: 4, variable: "value.x".to_owned() })
         );
     }

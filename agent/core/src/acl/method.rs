@@ -30,8 +30,10 @@ pub struct DuplicateSetting {
 pub fn canonical_settings(settings: Map<String, Value>) -> Result<Map<String, Value>, DuplicateSetting> {
     let mut canonical = Map::new();
     for (name, value) in settings {
-        let known =
-            jwt::SETTINGS.into_iter().chain(kubernetes::SETTINGS).find(|known| known.eq_ignore_ascii_case(&name));
+        let known = jwt::JWT_SETTING_NAMES
+            .into_iter()
+            .chain(kubernetes::KUBERNETES_SETTING_NAMES)
+            .find(|known| known.eq_ignore_ascii_case(&name));
         let name = known.map_or(name, str::to_owned);
         if canonical.insert(name.clone(), value).is_some() {
             return Err(DuplicateSetting { name });

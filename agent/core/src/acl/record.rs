@@ -10,10 +10,10 @@ use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
 /// The built-in policy that allows everything. It cannot be deleted, and its rules cannot be changed.
-pub const MANAGEMENT_ID: &str = "00000000-0000-0000-0000-000000000001";
+pub const MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";
 
 /// The built-in policy that allows every read. It cannot be deleted, and its rules cannot be changed.
-pub const READ_ONLY_ID: &str = "00000000-0000-0000-0000-000000000002";
+pub const READ_ONLY_POLICY_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 /// The anonymous token, used for requests without a token. It cannot be deleted.
 pub const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
@@ -71,16 +71,16 @@ struct BuiltIn {
     fields: &'static [(&'static str, &'static str)],
 }
 
-const BUILT_IN: &[BuiltIn] = &[
+const BUILT_IN_RECORDS: &[BuiltIn] = &[
     BuiltIn {
         collection: Collection::AclPolicy,
-        id: MANAGEMENT_ID,
+        id: MANAGEMENT_POLICY_ID,
         name: "global-management",
         fields: &[("Description", "Builtin Policy that grants unlimited access"), ("Rules", MANAGEMENT_RULES)],
     },
     BuiltIn {
         collection: Collection::AclPolicy,
-        id: READ_ONLY_ID,
+        id: READ_ONLY_POLICY_ID,
         name: "builtin/global-read-only",
         fields: &[("Description", "Builtin Policy that grants read access to everything"), ("Rules", READ_ONLY_RULES)],
     },
@@ -94,7 +94,7 @@ const BUILT_IN: &[BuiltIn] = &[
 
 impl BuiltIn {
     fn of(collection: Collection) -> impl Iterator<Item = &'static BuiltIn> {
-        BUILT_IN.iter().filter(move |built_in| built_in.collection == collection)
+        BUILT_IN_RECORDS.iter().filter(move |built_in| built_in.collection == collection)
     }
 
     fn record(&self) -> Record {
@@ -105,7 +105,7 @@ impl BuiltIn {
 
 /// The original name of the built-in policy with this ID.
 #[must_use]
-pub fn built_in_policy(id: &str) -> Option<&'static str> {
+pub fn built_in_policy_name(id: &str) -> Option<&'static str> {
     BuiltIn::of(Collection::AclPolicy).find(|policy| policy.id == id).map(|policy| policy.name)
 }
 
@@ -117,7 +117,7 @@ pub fn built_in_policy_id(name: &str) -> Option<&'static str> {
 
 /// Returns the fields of a record in Consul's API, in Consul's order.
 #[must_use]
-pub const fn members(collection: Collection) -> &'static [&'static str] {
+pub const fn api_field_names(collection: Collection) -> &'static [&'static str] {
     match collection {
         Collection::AclPolicy => {
             &["ID", "Name", "Description", "Rules", "Datacenters", "Hash", "CreateIndex", "ModifyIndex"]

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
+use super::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
 use super::rights::{Default, Permissions};
 use super::rules::{Grant, Kind, Notation, Rule, parse};
-use super::templated::{NODE, SERVICE, rules_of};
+use super::templated::{NODE_TEMPLATE_NAME, SERVICE_TEMPLATE_NAME, rules_of};
 use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, Index, UnixMs};
@@ -76,14 +76,14 @@ impl ResolvedToken {
 
 /// Returns the index of the last change to anything that permissions depend on.
 #[must_use]
-pub fn version(state: &State) -> Index {
+pub fn acl_state_index(state: &State) -> Index {
     state.permissions_index()
 }
 
 /// Returns the topics that signal a change to a token's permissions. Without an accessor ID, the topics cover all
 /// tokens.
 #[must_use]
-pub fn topics(accessor: Option<&str>) -> [Topic; 3] {
+pub fn permission_change_topics(accessor: Option<&str>) -> [Topic; 3] {
     let token = accessor.map_or(Topic::documents(Collection::AclToken), |id| Topic::document(Collection::AclToken, id));
     [token, Topic::documents(Collection::AclRole), Topic::documents(Collection::AclPolicy)]
 }
@@ -123,7 +123,7 @@ fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &m
     let mut rules = Vec::new();
     let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.texts("Policies")).collect();
     for id in policies {
-        if id == MANAGEMENT_ID {
+        if id == MANAGEMENT_POLICY_ID {
             rules.extend(management_rules());
         } else if let Some(policy) = linked(Collection::AclPolicy, id)
             && applies_in_datacenter(policy.list("Datacenters"), datacenter)
@@ -136,10 +136,10 @@ fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &m
     };
     for holder in &holders {
         let here = |member: &str| holder.list(member).iter().filter(|one| link_applies_in_datacenter(one, datacenter));
-        here("ServiceIdentities").for_each(|identity| add(&SERVICE.into(), &identity["ServiceName"]));
+        here("ServiceIdentities").for_each(|identity| add(&SERVICE_TEMPLATE_NAME.into(), &identity["ServiceName"]));
         here("TemplatedPolicies").for_each(|one| add(&one["TemplateName"], &one["TemplateVariables"]["Name"]));
         let nodes = holder.list("NodeIdentities").iter().filter(|identity| identity["Datacenter"] == datacenter);
-        nodes.for_each(|identity| add(&NODE.into(), &identity["NodeName"]));
+        nodes.for_each(|identity| add(&NODE_TEMPLATE_NAME.into(), &identity["NodeName"]));
     }
     Some(rules)
 }
@@ -229,7 +229,7 @@ mod tests {
         assert_eq!((resolved.accessor.as_str(), resolved.expires_ms), ("t1", 100));
         assert_eq!(resolve(&state, "secret", 100, &token_scope(Default::Deny)), None, "it has expired");
         assert_eq!(resolve(&state, "t1", 99, &token_scope(Default::Deny)), None, "an accessor is no secret");
-        assert_eq!(version(&state), state.index);
+        assert_eq!(acl_state_index(&state), state.index);
     }
 
     #[test]
@@ -248,7 +248,7 @@ mod tests {
             let mut state = State::default();
             let token = json!({
                 "ServiceIdentities": [{"ServiceName": "web", field: value}],
-                "TemplatedPolicies": [{"TemplateName": SERVICE, "TemplateVariables": {"Name": "db"}, field: value}],
+                "TemplatedPolicies": [{"TemplateName": SERVICE_TEMPLATE_NAME, "TemplateVariables": {"Name": "db"}, field: value}],
             });
             put(&mut state, Collection::AclToken, "t", "secret", token);
             let rights = resolve(&state, "secret", 1, &token_scope(Default::Deny)).unwrap().rights;
@@ -276,7 +276,7 @@ mod tests {
     fn management_tokens_allow_everything_and_legacy_rules_match_prefixes() {
         let rights = Permissions::new(management_rules(), Default::Deny);
         let mut state = State::default();
-        let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_ID).expect("it is built in");
+        let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_POLICY_ID).expect("it is built in");
         let mut read = parse(built_in.text("Rules"), Notation::Current).expect("they are right");
         // The `operator` rule implies these rules, unless another policy of the token has a narrower rule.
         read.extend([Kind::Mesh, Kind::Peering].map(|kind| Rule::exact(kind, "", Grant::Write)));

@@ -129,14 +129,14 @@ mod tests {
     use crate::acl::rule_table::grant_allows;
     use crate::acl::rules::{Notation, parse};
 
-    fn rights(text: &str, default: Default) -> Permissions {
+    fn parse_permissions(text: &str, default: Default) -> Permissions {
         Permissions::new(parse(text, Notation::Current).expect("they are right"), default)
     }
 
     #[test]
     fn the_most_specific_rule_applies() {
         // The expected results were recorded from Consul 1.8.7.
-        let rights = rights(
+        let rights = parse_permissions(
             r#"key_prefix "a/" { policy = "write" }
             key "a/b" { policy = "deny" }
             key_prefix "a/l/" { policy = "read" }
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn intention_permissions_come_from_the_service_rule() {
-        let rights = rights(
+        let rights = parse_permissions(
             r#"service "web" { policy = "write" }
             service_prefix "db" { policy = "read" intentions = "write" }
             service "db-secret" { policy = "deny" }
@@ -180,7 +180,8 @@ mod tests {
             let may = [Access::Read, Access::Write].map(|access| rights.allows(access, Resource::Intention(service)));
             assert_eq!(may, expected, "{service}");
         }
-        let all = self::rights(r#"service_prefix "" { policy = "write" intentions = "write" }"#, Default::Deny);
+        let all =
+            self::parse_permissions(r#"service_prefix "" { policy = "write" intentions = "write" }"#, Default::Deny);
         assert!(all.allows(Access::Write, Resource::Intention("*")));
         assert!(all.for_older_agents().rules().all(|rule| rule.kind == Kind::Service));
     }
@@ -188,7 +189,7 @@ mod tests {
     #[test]
     fn the_default_policy_applies_without_a_rule_but_never_grants_acl_access() {
         for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
-            let rights = rights("node \"x\" { policy = \"deny\" }", default);
+            let rights = parse_permissions("node \"x\" { policy = \"deny\" }", default);
             assert_eq!(rights.allows(Access::Write, Resource::Operator), expected);
             assert_eq!(rights.allows(Access::Write, Resource::KeyPrefix("")), expected);
             assert_eq!(rights.denies_everything(), default == Default::Deny);
@@ -207,7 +208,7 @@ mod tests {
             node "n1" { policy = "write" }
             key_prefix "" { policy = "write" }
             key "a" { policy = "deny" }"#;
-        let sent = postcard::to_allocvec(&rights(text, Default::Deny)).unwrap();
+        let sent = postcard::to_allocvec(&parse_permissions(text, Default::Deny)).unwrap();
         let rights: Permissions = postcard::from_bytes(&sent).unwrap();
         for (resource, expected) in [
             (Resource::Service("DB"), [false, false]),
@@ -234,7 +235,7 @@ mod tests {
             (r#"service_prefix "*" { policy = "deny" }"#, Default::Allow, [true, false]),
             (r#"service_prefix "" { policy = "deny" }"#, Default::Allow, [false, false]),
         ] {
-            let rights = rights(text, default);
+            let rights = parse_permissions(text, default);
             let allowed = [Access::Read, Access::Write].map(|access| rights.allows(access, Resource::Intention("*")));
             assert_eq!(allowed, expected, "{text}");
         }
@@ -248,7 +249,7 @@ mod tests {
             (r#"operator = "write" peering = "read""#, [true, false]),
             (r#"operator = "deny" mesh = "write""#, [true, false]),
         ] {
-            let rights = rights(text, Default::Deny);
+            let rights = parse_permissions(text, Default::Deny);
             assert_eq!(
                 [Resource::Mesh, Resource::Peering].map(|one| rights.allows(Access::Write, one)),
                 expected,
@@ -260,7 +261,7 @@ mod tests {
     #[test]
     fn an_intention_without_a_service_rule_follows_the_default_policy() {
         for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
-            let rights = rights(r#"service "db" { policy = "read" }"#, default);
+            let rights = parse_permissions(r#"service "db" { policy = "read" }"#, default);
             assert_eq!(rights.allows(Access::Write, Resource::Intention("web")), expected);
         }
     }
@@ -275,7 +276,7 @@ mod tests {
             (r#"key "b" { policy = "deny" }"#, true),
             (r#"service "a/b" { policy = "deny" }"#, true),
         ] {
-            let rights = rights(narrower, Default::Allow);
+            let rights = parse_permissions(narrower, Default::Allow);
             assert_eq!(rights.allows(Access::Write, Resource::KeyPrefix("a/")), expected, "{narrower}");
         }
     }
@@ -298,7 +299,7 @@ mod tests {
             ("write", Default::Deny, [false, false]),
             ("deny", Default::Allow, [false, false]),
         ] {
-            let rights = rights(&format!(r#"key_prefix "a" {{ policy = "{policy}" }}"#), default);
+            let rights = parse_permissions(&format!(r#"key_prefix "a" {{ policy = "{policy}" }}"#), default);
             assert_eq!([rights.denies_everything(), rights.are_read_only()], expected, "{policy} {default:?}");
         }
     }

@@ -96,7 +96,7 @@ impl RuleTable {
     }
 
     fn exact(&self, kind: Kind, name: &str) -> Option<Grant> {
-        find(&self.exact, kind, name)
+        find_grant(&self.exact, kind, name)
     }
 
     /// Returns the grant of the longest prefix rule that matches `name`.
@@ -138,7 +138,7 @@ impl RuleTable {
     }
 }
 
-fn find(table: &[Entry], kind: Kind, name: &str) -> Option<Grant> {
+fn find_grant(table: &[Entry], kind: Kind, name: &str) -> Option<Grant> {
     let position = table.binary_search_by(|(of, known, _)| (*of, &**known).cmp(&(kind, name)));
     position.ok().map(|position| table[position].2)
 }
@@ -146,7 +146,8 @@ fn find(table: &[Entry], kind: Kind, name: &str) -> Option<Grant> {
 /// Returns the grant in the `intentions` field of a service rule. Without that field, the intentions are readable if
 /// the service is readable.
 fn intention_grant(table: &[Entry], name: &str) -> Option<Grant> {
-    find(table, Kind::Intention, name).or_else(|| Some(find(table, Kind::Service, name)?.stricter(Grant::Read)))
+    find_grant(table, Kind::Intention, name)
+        .or_else(|| Some(find_grant(table, Kind::Service, name)?.stricter(Grant::Read)))
 }
 
 pub(super) fn grant_allows(grant: Grant, access: Access) -> bool {

@@ -82,18 +82,18 @@ impl Kind {
     /// Parses a resource keyword.
     #[must_use]
     pub fn parse(word: &str) -> Option<Kind> {
-        KINDS.iter().find(|(known, _)| *known == word).map(|(_, kind)| *kind)
+        KINDS_BY_KEYWORD.iter().find(|(known, _)| *known == word).map(|(_, kind)| *kind)
     }
 
     /// Returns the resource keyword.
     #[must_use]
     pub fn word(self) -> &'static str {
-        KINDS.iter().find(|(_, known)| *known == self).map_or("", |(word, _)| word)
+        KINDS_BY_KEYWORD.iter().find(|(_, known)| *known == self).map_or("", |(word, _)| word)
     }
 }
 
 /// The keyword of each kind.
-const KINDS: [(&str, Kind); 13] = [
+const KINDS_BY_KEYWORD: [(&str, Kind); 13] = [
     ("acl", Kind::Acl),
     ("keyring", Kind::Keyring),
     ("operator", Kind::Operator),
@@ -181,7 +181,7 @@ pub enum Notation {
 /// # Errors
 /// The rules are invalid. The message names the resource.
 pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, RulesError> {
-    rules_of(&document(text)?, notation)
+    rules_of(&parse_document(text)?, notation)
 }
 
 /// Checks rules before they are stored.
@@ -189,12 +189,12 @@ pub fn parse(text: &str, notation: Notation) -> Result<Vec<Rule>, RulesError> {
 /// # Errors
 /// As [`parse`], or the rules contain a restriction that would not be enforced.
 pub fn validate(text: &str, notation: Notation) -> Result<(), RulesError> {
-    let document = document(text)?;
+    let document = parse_document(text)?;
     rules_of(&document, notation)?;
     let unenforced = |word: &str| Err(RulesError::Unenforced { word: word.to_owned() });
     for (word, value) in &document {
-        match resource(word, notation) {
-            None if denies(value) => return unenforced(word),
+        match parse_resource_keyword(word, notation) {
+            None if contains_deny(value) => return unenforced(word),
             Some((kind, _)) if kind.has_names() => {
                 let mut settings = named_blocks(word, value)?.into_iter().flat_map(|(_, settings)| settings);
                 if let Some((name, _)) = settings.find(|(name, value)| is_unenforced(kind, name, value)) {
@@ -213,26 +213,26 @@ fn is_unenforced(kind: Kind, field: &str, value: &Value) -> bool {
         "policy" => false,
         "intentions" if kind == Kind::Service => false,
         "sentinel" => true,
-        _ => denies(value),
+        _ => contains_deny(value),
     }
 }
 
 /// Whether `deny` occurs at any depth in `value`. The parser has limited the depth, so the recursion is bounded.
-fn denies(value: &Value) -> bool {
+fn contains_deny(value: &Value) -> bool {
     match value {
         Value::String(text) => text.eq_ignore_ascii_case("deny"),
-        Value::Array(items) => items.iter().any(denies),
-        Value::Object(fields) => fields.values().any(denies),
+        Value::Array(items) => items.iter().any(contains_deny),
+        Value::Object(fields) => fields.values().any(contains_deny),
         Value::Null | Value::Bool(_) | Value::Number(_) => false,
     }
 }
 
-fn document(text: &str) -> Result<Map<String, Value>, RulesError> {
+fn parse_document(text: &str) -> Result<Map<String, Value>, RulesError> {
     hcl::parse_with_repeats(text).map_err(RulesError::Syntax)
 }
 
 /// The kind that a top-level keyword names, and whether its rules apply to prefixes.
-fn resource(word: &str, notation: Notation) -> Option<(Kind, bool)> {
+fn parse_resource_keyword(word: &str, notation: Notation) -> Option<(Kind, bool)> {
     let word = word.to_ascii_lowercase();
     let found = match word.strip_suffix("_prefix") {
         Some(singular) => (Kind::parse(singular).filter(|kind| kind.has_names())?, true),
@@ -244,7 +244,7 @@ fn resource(word: &str, notation: Notation) -> Option<(Kind, bool)> {
 fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rule>, RulesError> {
     let mut rules = Vec::new();
     for (word, value) in document {
-        let Some((kind, is_prefix)) = resource(word, notation) else { continue };
+        let Some((kind, is_prefix)) = parse_resource_keyword(word, notation) else { continue };
         if !kind.has_names() {
             let grant = grant_of(document, word, kind);
             let grant = grant.map_err(|value| RulesError::InvalidPolicy {
@@ -281,7 +281,7 @@ fn rules_of(document: &Map<String, Value>, notation: Notation) -> Result<Vec<Rul
 }
 
 /// Returns the values of a field, matching its name case-insensitively.
-fn fields<'a>(block: &'a Map<String, Value>, name: &str) -> impl Iterator<Item = &'a Value> {
+fn field_values<'a>(block: &'a Map<String, Value>, name: &str) -> impl Iterator<Item = &'a Value> {
     block.iter().filter(move |(written, _)| written.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
@@ -289,8 +289,8 @@ fn fields<'a>(block: &'a Map<String, Value>, name: &str) -> impl Iterator<Item =
 /// value is returned as the error.
 fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result<Option<Grant>, &'a Value> {
     let mut strictest: Option<Grant> = None;
-    for value in fields(block, name).filter(|value| **value != "") {
-        let found = value.as_str().and_then(|text| grant(text, kind)).ok_or(value)?;
+    for value in field_values(block, name).filter(|value| **value != "") {
+        let found = value.as_str().and_then(|text| parse_grant(text, kind)).ok_or(value)?;
         strictest = Some(strictest.map_or(found, |other| other.stricter(found)));
     }
     Ok(strictest)
@@ -301,14 +301,14 @@ fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result
 fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, RulesError> {
     let wrong = || RulesError::MissingBlock { resource: word.to_owned() };
     let mut found = Vec::new();
-    for block in items(value) {
+    for block in list_items(value) {
         let block = block.as_object().ok_or_else(wrong)?;
-        if fields(block, "policy").any(Value::is_string) {
+        if field_values(block, "policy").any(Value::is_string) {
             found.push(("", block));
             continue;
         }
         for (name, settings) in block {
-            for settings in items(settings) {
+            for settings in list_items(settings) {
                 found.push((name.as_str(), settings.as_object().ok_or_else(wrong)?));
             }
         }
@@ -317,11 +317,11 @@ fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Ma
 }
 
 /// Returns the items of a list, or a single value as a list with one item. Repeated blocks are parsed as a list.
-fn items(value: &Value) -> &[Value] {
+fn list_items(value: &Value) -> &[Value] {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
-fn grant(said: &str, kind: Kind) -> Option<Grant> {
+fn parse_grant(said: &str, kind: Kind) -> Option<Grant> {
     match said.to_ascii_lowercase().as_str() {
         "read" => Some(Grant::Read),
         "write" => Some(Grant::Write),
@@ -333,7 +333,7 @@ fn grant(said: &str, kind: Kind) -> Option<Grant> {
 
 /// Formats rules as HCL.
 #[must_use]
-pub fn write(rules: &[Rule]) -> String {
+pub(crate) fn format_rules(rules: &[Rule]) -> String {
     let (mut rules, mut written) = (rules.iter().peekable(), Vec::new());
     while let Some(Rule { kind, name, is_prefix, grant }) = rules.next() {
         let (word, grant) = (kind.word(), grant.word());
@@ -354,14 +354,14 @@ pub fn write(rules: &[Rule]) -> String {
 /// # Errors
 /// As [`parse`].
 pub fn translate(text: &str) -> Result<String, RulesError> {
-    parse(text, Notation::Legacy).map(|rules| write(&rules))
+    parse(text, Notation::Legacy).map(|rules| format_rules(&rules))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Vec<Rule>, RulesError> {
+    fn parse_current_rules(text: &str) -> Result<Vec<Rule>, RulesError> {
         parse(text, Notation::Current)
     }
 
@@ -377,10 +377,13 @@ mod tests {
         let hcl = "key_prefix \"a/\" { policy = \"list\" }\noperator = \"read\"\nservice \"web\" { policy = \"write\" intentions = \"read\" }\nservice \"db\" { policy = \"deny\" }";
         let json = r#"{"key_prefix": {"a/": {"policy": "list"}}, "operator": "read",
             "service": [{"web": {"policy": "write", "intentions": "read"}}, {"db": [{"policy": "deny"}]}], "partition": {"x": {}}}"#;
-        assert_eq!(read(hcl).as_ref(), Ok(&expected));
-        assert_eq!(read(json).as_ref(), Ok(&expected));
-        assert_eq!(read("node_prefix { policy = \"read\" }"), Ok(vec![Rule::all(Kind::Node, Grant::Read)]));
-        assert_eq!(read(""), Ok(Vec::new()));
+        assert_eq!(parse_current_rules(hcl).as_ref(), Ok(&expected));
+        assert_eq!(parse_current_rules(json).as_ref(), Ok(&expected));
+        assert_eq!(
+            parse_current_rules("node_prefix { policy = \"read\" }"),
+            Ok(vec![Rule::all(Kind::Node, Grant::Read)])
+        );
+        assert_eq!(parse_current_rules(""), Ok(Vec::new()));
     }
 
     #[test]
@@ -395,7 +398,7 @@ mod tests {
             ("acl = \"list\"", "Invalid acl policy: \"list\""),
             ("agent = \"read\"", "agent needs a block, such as agent \"name\" { policy = \"read\" }"),
         ] {
-            let reason = read(text).expect_err(text);
+            let reason = parse_current_rules(text).expect_err(text);
             assert!(reason.to_string().contains(part), "{text}: {reason}");
         }
     }
@@ -409,7 +412,7 @@ mod tests {
             (r#"key "a" { policy = "write" Policy = "read" }"#, r#"key "a" { policy = "read" }"#),
             (r#"Operator = "write" operator = "read""#, r#"operator = "read""#),
         ] {
-            assert_eq!(read(text).expect(text), read(same).expect(same), "{text}");
+            assert_eq!(parse_current_rules(text).expect(text), parse_current_rules(same).expect(same), "{text}");
         }
     }
 
@@ -417,7 +420,10 @@ mod tests {
     fn a_repeated_json_field_drops_no_rule() {
         let text = r#"{"key": {"a": {"policy": "deny"}, "a": {"policy": "read"}}, "key": {"b": {"policy": "read"}}}"#;
         let expected = [("a", Grant::Deny), ("a", Grant::Read), ("b", Grant::Read)];
-        assert_eq!(read(text), Ok(expected.map(|(name, grant)| Rule::exact(Kind::Key, name, grant)).to_vec()));
+        assert_eq!(
+            parse_current_rules(text),
+            Ok(expected.map(|(name, grant)| Rule::exact(Kind::Key, name, grant)).to_vec())
+        );
     }
 
     #[test]
@@ -440,7 +446,7 @@ mod tests {
         let text = "key \"a\" { policy = \"read\" }\noperator = \"write\"";
         let translated = translate(text).expect("they are right");
         assert_eq!(translated, "key_prefix \"a\" {\n  policy = \"read\"\n}\noperator = \"write\"");
-        assert_eq!(read(&translated), parse(text, Notation::Legacy));
+        assert_eq!(parse_current_rules(&translated), parse(text, Notation::Legacy));
     }
 
     #[test]
@@ -448,13 +454,13 @@ mod tests {
         for name in ["${a}", "${\u{1}}", r"${a\b}", r#"${"}"#, "${"] {
             let text = serde_json::json!({"key": {name: {"policy": "deny"}}}).to_string();
             let expected = Rule { is_prefix: true, ..Rule::exact(Kind::Key, name, Grant::Deny) };
-            assert_eq!(read(&translate(&text).expect("valid rules")), Ok(vec![expected]));
+            assert_eq!(parse_current_rules(&translate(&text).expect("valid rules")), Ok(vec![expected]));
         }
     }
 
     #[test]
     fn a_translation_keeps_the_rules_for_intentions() {
         let text = r#"service "a" { policy = "write" intentions = "deny" } service "b" { policy = "read" }"#;
-        assert_eq!(read(&translate(text).expect("valid rules")), parse(text, Notation::Legacy));
+        assert_eq!(parse_current_rules(&translate(text).expect("valid rules")), parse(text, Notation::Legacy));
     }
 }

@@ -1,13 +1,13 @@
 //! Templated policies: built-in rules for common cases. Most take a name as a variable.
 
-use super::rules::{Grant, Kind, Rule, write};
+use super::rules::{Grant, Kind, Rule, format_rules};
 use Grant::{Read, Write};
 
 /// The name placeholder, as in Consul's templates.
 const NAME_PLACEHOLDER: &str = "{{.Name}}";
 
 /// The empty prefix, which matches every resource name.
-const ALL: &str = "";
+const MATCH_ALL_PREFIX: &str = "";
 
 /// A built-in template.
 #[derive(Debug)]
@@ -20,56 +20,64 @@ pub struct Template {
 }
 
 /// The template of service identities.
-pub const SERVICE: &str = "builtin/service";
+pub(crate) const SERVICE_TEMPLATE_NAME: &str = "builtin/service";
 
 /// The template of node identities.
-pub const NODE: &str = "builtin/node";
+pub(crate) const NODE_TEMPLATE_NAME: &str = "builtin/node";
 
 /// All templates, sorted by name.
 pub const TEMPLATES: [Template; 6] = [
     Template {
         name: "builtin/api-gateway",
         about: "Allows an API gateway to register itself and discover its backends",
-        rules: &[(Kind::Node, ALL, Read), (Kind::Service, ALL, Read), (Kind::Service, NAME_PLACEHOLDER, Write)],
+        rules: &[
+            (Kind::Node, MATCH_ALL_PREFIX, Read),
+            (Kind::Service, MATCH_ALL_PREFIX, Read),
+            (Kind::Service, NAME_PLACEHOLDER, Write),
+        ],
     },
     Template {
         name: "builtin/dns",
         about: "Allows DNS lookups, including prepared queries",
-        rules: &[(Kind::Node, ALL, Read), (Kind::Service, ALL, Read), (Kind::Query, ALL, Read)],
+        rules: &[
+            (Kind::Node, MATCH_ALL_PREFIX, Read),
+            (Kind::Service, MATCH_ALL_PREFIX, Read),
+            (Kind::Query, MATCH_ALL_PREFIX, Read),
+        ],
     },
     Template {
-        name: NODE,
+        name: NODE_TEMPLATE_NAME,
         about: "Allows an agent to register its node and discover services",
-        rules: &[(Kind::Node, NAME_PLACEHOLDER, Write), (Kind::Service, ALL, Read)],
+        rules: &[(Kind::Node, NAME_PLACEHOLDER, Write), (Kind::Service, MATCH_ALL_PREFIX, Read)],
     },
     Template {
         name: "builtin/nomad-client",
         about: "Allows a Nomad client to register the services of its jobs",
         rules: &[
-            (Kind::Agent, ALL, Read),
-            (Kind::Node, ALL, Read),
-            (Kind::Service, ALL, Write),
-            (Kind::Key, ALL, Read),
+            (Kind::Agent, MATCH_ALL_PREFIX, Read),
+            (Kind::Node, MATCH_ALL_PREFIX, Read),
+            (Kind::Service, MATCH_ALL_PREFIX, Write),
+            (Kind::Key, MATCH_ALL_PREFIX, Read),
         ],
     },
     Template {
         name: "builtin/nomad-server",
         about: "Allows a Nomad server to create tokens for its jobs",
         rules: &[
-            (Kind::Acl, ALL, Write),
-            (Kind::Agent, ALL, Read),
-            (Kind::Node, ALL, Read),
-            (Kind::Service, ALL, Write),
+            (Kind::Acl, MATCH_ALL_PREFIX, Write),
+            (Kind::Agent, MATCH_ALL_PREFIX, Read),
+            (Kind::Node, MATCH_ALL_PREFIX, Read),
+            (Kind::Service, MATCH_ALL_PREFIX, Write),
         ],
     },
     Template {
-        name: SERVICE,
+        name: SERVICE_TEMPLATE_NAME,
         about: "Allows a service to register itself and its proxy, and to discover other services",
         rules: &[
             (Kind::Service, NAME_PLACEHOLDER, Write),
             (Kind::Service, "{{.Name}}-sidecar-proxy", Write),
-            (Kind::Service, ALL, Read),
-            (Kind::Node, ALL, Read),
+            (Kind::Service, MATCH_ALL_PREFIX, Read),
+            (Kind::Node, MATCH_ALL_PREFIX, Read),
         ],
     },
 ];
@@ -89,7 +97,7 @@ impl Template {
 
     fn rules(&self, name: &str) -> Vec<Rule> {
         let rule = |(kind, about, grant): &(Kind, &str, Grant)| match *about {
-            ALL if kind.has_names() => Rule::all(*kind, *grant),
+            MATCH_ALL_PREFIX if kind.has_names() => Rule::all(*kind, *grant),
             about => Rule::exact(*kind, &about.replace(NAME_PLACEHOLDER, name), *grant),
         };
         self.rules.iter().map(rule).collect()
@@ -98,7 +106,7 @@ impl Template {
     /// Renders the rules for `name` as HCL.
     #[must_use]
     pub fn fill(&self, name: &str) -> String {
-        write(&self.rules(name))
+        format_rules(&self.rules(name))
     }
 
     /// Renders the rules as HCL, keeping the name placeholder.
@@ -110,7 +118,7 @@ impl Template {
 
 /// Returns a template's rules for `name`. An unknown template, such as one from a later version, grants nothing.
 #[must_use]
-pub fn rules_of(template: &str, name: &str) -> Vec<Rule> {
+pub(crate) fn rules_of(template: &str, name: &str) -> Vec<Rule> {
     Template::named(template).map(|template| template.rules(name)).unwrap_or_default()
 }
 
@@ -134,7 +142,7 @@ mod tests {
     #[test]
     fn the_node_template_grants_node_write_and_service_read() {
         let expected = vec![Rule::exact(Kind::Node, "n1", Write), Rule::all(Kind::Service, Read)];
-        assert_eq!(rules_of(NODE, "n1"), expected);
+        assert_eq!(rules_of(NODE_TEMPLATE_NAME, "n1"), expected);
         assert_eq!(rules_of("builtin/later", "n1"), Vec::new());
     }
 }

@@ -69,10 +69,10 @@ pub enum TokenError {
     #[error("ExpirationTime cannot be before CreateTime")]
     AlreadyExpired,
     /// The lifetime, in milliseconds, is below the minimum.
-    #[error("ExpirationTime cannot be less than {} in the future (was {})", lifetime(TTL_MIN_MS), lifetime(*.0))]
+    #[error("ExpirationTime cannot be less than {} in the future (was {})", format_lifetime(TTL_MIN_MS), format_lifetime(*.0))]
     LifetimeTooShort(u64),
     /// The lifetime, in milliseconds, is above the maximum.
-    #[error("ExpirationTime cannot be more than {} in the future (was {})", lifetime(TTL_MAX_MS), lifetime(*.0))]
+    #[error("ExpirationTime cannot be more than {} in the future (was {})", format_lifetime(TTL_MAX_MS), format_lifetime(*.0))]
     LifetimeTooLong(u64),
     /// The token does not exist or has expired.
     #[error("Cannot find token {0:?}")]
@@ -121,11 +121,11 @@ pub fn create(
     let accessor = validate_requested_id(state, &request.accessor, "AccessorID")?.unwrap_or_else(&mut uuid);
     let secret = validate_requested_id(state, &request.secret, "SecretID")?.unwrap_or_else(uuid);
     let mut token = Record::new(Collection::AclToken, &accessor, &secret);
-    if let Some(expires_ms) = expiration(request, now_ms)? {
+    if let Some(expires_ms) = requested_expiration_ms(request, now_ms)? {
         token.expires_ms = expires_ms;
-        token.set("ExpirationTime", timestamp(expires_ms));
+        token.set("ExpirationTime", timestamp_value(expires_ms));
     }
-    token.set("CreateTime", timestamp(now_ms));
+    token.set("CreateTime", timestamp_value(now_ms));
     token.set("Local", request.local.into());
     with_mutable_fields(token, request)
 }
@@ -170,7 +170,7 @@ pub fn clone(
         return Err(TokenError::LegacyClone);
     }
     let mut token = Record { id: uuid(), name: uuid(), create_index: 0, modify_index: 0, ..original };
-    token.set("CreateTime", timestamp(now_ms));
+    token.set("CreateTime", timestamp_value(now_ms));
     if !description.is_empty() {
         token.set("Description", description.into());
     }
@@ -205,7 +205,7 @@ fn validate_requested_id(state: &State, id: &str, field: &'static str) -> Result
     }
 }
 
-fn expiration(request: &TokenRequest, now_ms: UnixMs) -> Result<Option<UnixMs>, TokenError> {
+fn requested_expiration_ms(request: &TokenRequest, now_ms: UnixMs) -> Result<Option<UnixMs>, TokenError> {
     let lifetime_ms = match (request.ttl_ns, request.expires_ms) {
         (0, None) => return Ok(None),
         (0, Some(at_ms)) => {
@@ -229,11 +229,11 @@ fn with_mutable_fields(mut token: Record, request: &TokenRequest) -> Result<Reco
     Ok(token)
 }
 
-fn timestamp(unix_ms: UnixMs) -> Value {
+fn timestamp_value(unix_ms: UnixMs) -> Value {
     format_time(i64::try_from(unix_ms).unwrap_or(i64::MAX), "2006-01-02T15:04:05.999Z07:00").into()
 }
 
-fn lifetime(ms: u64) -> String {
+fn format_lifetime(ms: u64) -> String {
     duration::format(i64::try_from(ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX))
 }
 

@@ -13,7 +13,7 @@ use crate::client::last_seen::StaleCache;
 use crate::state::tables::UnixMs;
 
 /// How long the down policy applies after a failed lookup before the next attempt.
-const RETRY: Duration = Duration::from_secs(1);
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The permissions of a token while it cannot be resolved (`acl.down_policy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl TokenCache {
     /// The last lookup of a token, and whether it is still fresh.
     pub fn last(&mut self, now: Instant, secret: &str) -> Option<(Lookup, bool)> {
         let (lookup, at) = self.found.find(secret.as_bytes()).or_else(|| self.failed.find(secret.as_bytes()))?;
-        let ttl = if lookup == Lookup::Unreachable { RETRY.min(self.ttl) } else { self.ttl };
+        let ttl = if lookup == Lookup::Unreachable { LOOKUP_RETRY_DELAY.min(self.ttl) } else { self.ttl };
         Some((lookup, now.saturating_since(at) < ttl))
     }
 
@@ -98,7 +98,7 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(30);
 
-    fn reader() -> Lookup {
+    fn found_read_token() -> Lookup {
         let token = ResolvedToken::new(vec![Rule::all(Kind::Key, Grant::Read)], DefaultPolicy::Deny, "accessor");
         Lookup::Found(Arc::new(ResolvedToken { expires_ms: 100, ..token }))
     }
@@ -108,8 +108,8 @@ mod tests {
         let policies = [DownPolicy::ExtendCache, DownPolicy::Deny, DownPolicy::Allow];
         for (policy, expected) in policies.into_iter().zip([[true, false], [false, false], [true, true]]) {
             let (mut cache, start) = (TokenCache::new(TTL, policy, 1 << 20), Instant::default());
-            cache.record(start, "cached", reader());
-            assert_eq!(cache.last(start + TTL, "cached"), Some((reader(), false)));
+            cache.record(start, "cached", found_read_token());
+            assert_eq!(cache.last(start + TTL, "cached"), Some((found_read_token(), false)));
             let allowed = ["cached", "other"].map(|secret| {
                 let lookup = cache.record(start + TTL, secret, Lookup::Unreachable);
                 assert_eq!(cache.last(start + TTL, secret), Some((lookup.clone(), true)), "not every request waits");
@@ -124,17 +124,17 @@ mod tests {
     #[test]
     fn an_outage_extends_neither_a_deleted_nor_an_expired_token() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
-        cache.record(now, "deleted", reader());
+        cache.record(now, "deleted", found_read_token());
         cache.record(now, "deleted", Lookup::Unknown);
         assert_eq!(cache.record(now, "deleted", Lookup::Unreachable), Lookup::Unreachable);
-        assert_eq!(cache.permissions(reader(), 100), None);
+        assert_eq!(cache.permissions(found_read_token(), 100), None);
     }
 
     #[test]
     fn invalid_secrets_evict_no_valid_token() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
-        cache.record(now, "valid", reader());
+        cache.record(now, "valid", found_read_token());
         (0..5_000).for_each(|number| drop(cache.record(now, &number.to_string(), Lookup::Unreachable)));
-        assert_eq!(cache.last(now, "valid"), Some((reader(), true)));
+        assert_eq!(cache.last(now, "valid"), Some((found_read_token(), true)));
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::settings::CheckFilter;
 use super::tracker::{Condition, Observation};
-use super::truncated;
+use super::truncate_with_marker;
 use crate::digest::Digest;
 use crate::plugin::notification::{AffectedCheck, Severity};
 use crate::state::State;
@@ -23,7 +23,7 @@ const OUTPUT_BYTES_MAX: usize = 2048;
 /// The maximum number of services listed in the alert for an unreachable node.
 const SERVICES_MAX: usize = 20;
 
-type Key = (NodeName, CheckId);
+type CheckKey = (NodeName, CheckId);
 
 /// Reports the checks whose condition may have changed.
 pub struct CheckSource {
@@ -57,8 +57,9 @@ impl CheckSource {
         let before = std::mem::replace(&mut self.known, state.checks.clone());
         let key_of = |check: &Check| (fold(&check.node), check.id.clone());
         let changed = before.diff(&state.checks).filter_map(|(old, new)| new.or(old));
-        let mut affected: BTreeSet<Key> = changed.map(|check| key_of(check)).collect();
-        let affects_node = |(node, id): &&Key| id == SERF_HEALTH || is_maintenance(id) || is_unreachable(state, node);
+        let mut affected: BTreeSet<CheckKey> = changed.map(|check| key_of(check)).collect();
+        let affects_node =
+            |(node, id): &&CheckKey| id == SERF_HEALTH || is_maintenance(id) || is_unreachable(state, node);
         let whole_nodes: BTreeSet<NodeName> =
             affected.iter().filter(affects_node).map(|(node, _)| node.clone()).collect();
         affected
@@ -90,8 +91,8 @@ impl CheckSource {
         } else {
             Condition::Silenced
         };
-        let [node, id, name, service] =
-            [&check.node, &check.id, &check.name, &check.service_name].map(|name| truncated(name, NAME_BYTES_MAX));
+        let [node, id, name, service] = [&check.node, &check.id, &check.name, &check.service_name]
+            .map(|name| truncate_with_marker(name, NAME_BYTES_MAX));
         let shown = if name.is_empty() { &id } else { &name };
         let subject = match service.as_str() {
             _ if check.id == SERF_HEALTH => format!("node {node} is unreachable"),
@@ -102,7 +103,7 @@ impl CheckSource {
         let labels = labels.into_iter().filter(|(_, value)| !value.is_empty());
         let labels: BTreeMap<_, _> = labels.map(|(label, value)| (label.to_owned(), value.clone())).collect();
         let is_deselected = condition == Condition::Clear && check.status != Status::Passing;
-        let (status, output) = (check.status.as_str().to_owned(), truncated(&output, OUTPUT_BYTES_MAX));
+        let (status, output) = (check.status.as_str().to_owned(), truncate_with_marker(&output, OUTPUT_BYTES_MAX));
         Observation {
             condition,
             subject: subject.replace(char::is_control, " "),

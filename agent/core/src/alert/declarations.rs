@@ -20,39 +20,41 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 pub const DOCUMENT_ID: &str = "servers";
 
 /// How long the entry of a server outlives its Raft membership. The server may rejoin, or be replaced.
-pub const DEPARTED_GRACE: Duration = Duration::from_secs(3600);
+pub(crate) const DEPARTED_SERVER_RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Servers {
+struct ServerDeclarations {
     /// The entry of each server, by node ID.
-    servers: BTreeMap<String, Content<Server>>,
+    servers: BTreeMap<String, Content<ServerDeclaration>>,
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Server {
+struct ServerDeclaration {
     node: String,
     notifiers: BTreeSet<String>,
 }
 
-fn read(state: &State) -> (Content<Servers>, Index) {
+fn read_declarations(state: &State) -> (Content<ServerDeclarations>, Index) {
     let document = state.document(Collection::Alert, DOCUMENT_ID).value;
     let content = document.as_deref().and_then(queue::parse).unwrap_or_default();
     (content, document.map_or(0, |document| document.modify_index))
 }
 
-fn write(content: &Content<Servers>, index: Index) -> DocumentOp {
+fn declarations_write_op(content: &Content<ServerDeclarations>, index: Index) -> DocumentOp {
     match content.known.servers.is_empty() {
         true => DocumentOp::Delete { collection: Collection::Alert, id: DOCUMENT_ID.to_owned(), cas: Some(index) },
-        false => DocumentOp::Put { document: Box::new(queue::document(DOCUMENT_ID, content)), cas: Some(index) },
+        false => DocumentOp::Put { document: Box::new(queue::encode_document(DOCUMENT_ID, content)), cas: Some(index) },
     }
 }
 
 /// The names of the servers that declare each notifier.
-pub fn servers_by_notifier(state: &State) -> BTreeMap<String, Vec<String>> {
+pub(crate) fn servers_by_notifier(state: &State) -> BTreeMap<String, Vec<String>> {
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for Content { known: Server { node, notifiers }, .. } in read(state).0.known.servers.into_values() {
+    for Content { known: ServerDeclaration { node, notifiers }, .. } in
+        read_declarations(state).0.known.servers.into_values()
+    {
         notifiers.into_iter().for_each(|name| found.entry(name).or_default().push(node.clone()));
     }
     found.values_mut().for_each(|servers| servers.sort());
@@ -61,18 +63,20 @@ pub fn servers_by_notifier(state: &State) -> BTreeMap<String, Vec<String>> {
 
 /// The write that records a server's notifiers; `None` if they are recorded already.
 pub fn declare(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>) -> Option<DocumentOp> {
-    let (mut content, index) = read(state);
+    let (mut content, index) = read_declarations(state);
     if notifiers.is_empty() {
         content.known.servers.remove(id)?;
     } else {
-        let (stored, wanted) =
-            (content.known.servers.entry(id.to_owned()).or_default(), Server { node: node.to_owned(), notifiers });
+        let (stored, wanted) = (
+            content.known.servers.entry(id.to_owned()).or_default(),
+            ServerDeclaration { node: node.to_owned(), notifiers },
+        );
         if stored.known == wanted {
             return None;
         }
         stored.known = wanted;
     }
-    Some(write(&content, index))
+    Some(declarations_write_op(&content, index))
 }
 
 /// The alert documents after a restore of `saved` over `live`.
@@ -100,14 +104,14 @@ pub struct Cleanup {
 impl Cleanup {
     /// Returns the next write, which may be empty. `members` are the node IDs of the Raft members.
     pub fn plan(&mut self, now: Instant, state: &State, members: &BTreeSet<String>) -> Vec<DocumentOp> {
-        let (mut content, index) = read(state);
+        let (mut content, index) = read_declarations(state);
         let servers = &mut content.known.servers;
         let departed = servers.keys().filter(|id| !members.contains(*id));
         self.departed = departed.map(|id| (id.clone(), self.departed.get(id).copied().unwrap_or(now))).collect();
         let recorded = servers.len();
-        servers.retain(|id, _| self.departed.get(id).is_none_or(|since| now < *since + DEPARTED_GRACE));
+        servers.retain(|id, _| self.departed.get(id).is_none_or(|since| now < *since + DEPARTED_SERVER_RETENTION));
         if servers.len() < recorded {
-            return vec![write(&content, index)];
+            return vec![declarations_write_op(&content, index)];
         }
         let is_declared = |name: &str| servers.values().any(|server| server.known.notifiers.contains(name));
         let Some(name) = Queue::names(state).into_iter().find(|name| !is_declared(name)) else { return Vec::new() };

@@ -113,7 +113,7 @@ impl Notifier {
 }
 
 /// Shortens `text` to about `bytes_max` bytes, and marks it as truncated.
-fn truncated(text: &str, bytes_max: usize) -> String {
+fn truncate_with_marker(text: &str, bytes_max: usize) -> String {
     match text.len() <= bytes_max {
         true => text.to_owned(),
         false => format!("{}...", &text[..text.floor_char_boundary(bytes_max)]),

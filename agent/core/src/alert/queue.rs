@@ -51,7 +51,7 @@ pub struct QueuedMessage {
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Header {
+struct QueueHeader {
     next_sequence: u64,
     dropped: u64,
 }
@@ -143,7 +143,7 @@ impl<'a> Queue<'a> {
         self.state.document(Collection::Alert, &self.header_id()).value
     }
 
-    fn header(&self) -> Content<Header> {
+    fn header(&self) -> Content<QueueHeader> {
         self.header_document().and_then(|document| parse(&document)).unwrap_or_default()
     }
 }
@@ -151,7 +151,7 @@ impl<'a> Queue<'a> {
 /// One atomic write that opens, updates or closes alerts, and queues their messages.
 pub(super) struct Batch<'a> {
     queue: Queue<'a>,
-    header: Content<Header>,
+    header: Content<QueueHeader>,
     length: u64,
     text_bytes: usize,
     ops: Vec<DocumentOp>,
@@ -191,14 +191,14 @@ impl<'a> Batch<'a> {
         if !self.ops.is_empty() || saves_count {
             self.header.known.dropped = dropped;
             let cas = self.queue.header_document().map_or(0, |document| document.modify_index);
-            let document = Box::new(document(&self.queue.header_id(), &self.header));
+            let document = Box::new(encode_document(&self.queue.header_id(), &self.header));
             self.ops.push(DocumentOp::Put { document, cas: Some(cas) });
         }
         self.ops
     }
 
     fn put(&mut self, id: &str, content: &impl Serialize) {
-        let document = Box::new(document(id, content));
+        let document = Box::new(encode_document(id, content));
         self.text_bytes += document.text.len();
         self.ops.push(DocumentOp::Put { document, cas: None });
     }
@@ -208,7 +208,7 @@ pub(super) fn parse<T: DeserializeOwned>(document: &Document) -> Option<Content<
     Content::parse(&document.text).ok()
 }
 
-pub(super) fn document(id: &str, content: &impl Serialize) -> Document {
+pub(super) fn encode_document(id: &str, content: &impl Serialize) -> Document {
     let text = serde_json::to_string(content).expect("strings and numbers can be serialized");
     Document::new(Collection::Alert, id, text.into())
 }

@@ -168,7 +168,7 @@ impl SecretConfig {
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         let error = secrets.iter().fold(error.to_owned(), |error, secret| error.replace(secret, HIDDEN));
         let words: Vec<String> = error.split_whitespace().map(without_url_secrets).collect();
-        super::truncated(&words.join(" ").replace(char::is_control, " "), 1024)
+        super::truncate_with_marker(&words.join(" ").replace(char::is_control, " "), 1024)
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::queue::Queue;
 use super::settings::Sources;
 use super::tracker::{Condition, Observation};
-use super::truncated;
+use super::truncate_with_marker;
 use crate::Instant;
 use crate::fleet::report::{Health, SiteState, SiteStatus};
 use crate::plugin::notification::{AffectedCheck, Severity};
@@ -25,7 +25,7 @@ const INDIVIDUAL_ALERT_RATE: Rate = Rate { per_second: 1.0 / 30.0, burst: 20.0 }
 const PROMOTION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The maximum number of digits in the size of a group of failing sites.
-const DIGITS_MAX: usize = 6;
+const GROUP_SIZE_DIGITS_MAX: usize = 6;
 
 /// The maximum number of sites or problems that one message lists.
 const SITES_LISTED_MAX: usize = 20;
@@ -34,14 +34,14 @@ const PROBLEMS_LISTED_MAX: usize = 5;
 const FAILING: Condition = Condition::Failing(Severity::Critical);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum SiteAlertKind {
     Offline,
     Unhealthy,
 }
 
-impl Kind {
+impl SiteAlertKind {
     fn word(self) -> &'static str {
-        if self == Kind::Offline { "offline" } else { "unhealthy" }
+        if self == SiteAlertKind::Offline { "offline" } else { "unhealthy" }
     }
 
     fn key(self, site: &str) -> String {
@@ -58,7 +58,7 @@ enum ReportedAs {
 
 /// The alerts of one kind.
 struct SiteAlerts {
-    kind: Kind,
+    kind: SiteAlertKind,
     datacenter: String,
     standings: BTreeMap<String, ReportedAs>,
     allowance: TokenBucket,
@@ -74,7 +74,7 @@ fn observation(condition: Condition, subject: String, labels: &[(&str, &str)]) -
     Observation { condition, subject, remark: None, labels, checks: Vec::new() }
 }
 
-fn problems(site: &SiteState) -> Vec<AffectedCheck> {
+fn problems_as_checks(site: &SiteState) -> Vec<AffectedCheck> {
     let Some(report) = site.last_report() else { return Vec::new() };
     let rejected = report.rejected.iter();
     let rejected = rejected.map(|it| critical_check(&format!("revision {}", it.revision), "", it.error.clone()));
@@ -86,7 +86,7 @@ fn problems(site: &SiteState) -> Vec<AffectedCheck> {
 }
 
 impl SiteAlerts {
-    fn new(kind: Kind, datacenter: &str) -> SiteAlerts {
+    fn new(kind: SiteAlertKind, datacenter: &str) -> SiteAlerts {
         let datacenter = datacenter.to_owned();
         SiteAlerts { kind, datacenter, standings: BTreeMap::new(), allowance: TokenBucket::default() }
     }
@@ -94,7 +94,11 @@ impl SiteAlerts {
     fn site_observation(&self, site: &SiteState, condition: Condition) -> Observation {
         let (word, source) = (self.kind.word(), format!("{}-sites", self.kind.word()));
         let labels = [("datacenter", &*self.datacenter), ("source", &source), ("site", &site.name)];
-        let checks = if self.kind == Kind::Unhealthy && condition == FAILING { problems(site) } else { Vec::new() };
+        let checks = if self.kind == SiteAlertKind::Unhealthy && condition == FAILING {
+            problems_as_checks(site)
+        } else {
+            Vec::new()
+        };
         Observation { checks, ..observation(condition, format!("site {} is {word}", site.name), &labels) }
     }
 
@@ -139,7 +143,7 @@ impl SiteAlerts {
         for (site, condition, known) in own {
             // Report an unhealthy site again, so that its message lists the problems at the time when the message is
             // queued.
-            if known != Some(ReportedAs::Own(condition)) || condition == FAILING && kind == Kind::Unhealthy {
+            if known != Some(ReportedAs::Own(condition)) || condition == FAILING && kind == SiteAlertKind::Unhealthy {
                 report(kind.key(&site.name), self.site_observation(site, condition));
             }
             self.standings.insert(site.name.clone(), ReportedAs::Own(condition));
@@ -156,14 +160,14 @@ impl SiteAlerts {
     /// alert stays open.
     fn observe_group(&self, sites: &[&str], is_starting: bool, report: &mut impl FnMut(String, Observation)) {
         let (word, count) = (self.kind.word(), sites.len());
-        let current = count.checked_ilog10().map_or(0, |log| (log as usize + 1).min(DIGITS_MAX));
+        let current = count.checked_ilog10().map_or(0, |log| (log as usize + 1).min(GROUP_SIZE_DIGITS_MAX));
         let subject = if count == 1 { format!("1 site is {word}") } else { format!("{count} sites are {word}") };
         let mut listed = sites[..count.min(SITES_LISTED_MAX)].join(", ");
         if count > SITES_LISTED_MAX {
             listed.push_str(&format!(" and {} more", count - SITES_LISTED_MAX));
         }
         let source = format!("{word}-sites");
-        for digits in 1..=DIGITS_MAX {
+        for digits in 1..=GROUP_SIZE_DIGITS_MAX {
             let condition = match digits.cmp(&current) {
                 std::cmp::Ordering::Equal => FAILING,
                 std::cmp::Ordering::Greater if !is_starting => Condition::Clear,
@@ -203,7 +207,7 @@ impl FleetSource {
             offline_after,
             sites: Vec::new(),
             offline_since: BTreeMap::new(),
-            alerts: [Kind::Offline, Kind::Unhealthy].map(|kind| SiteAlerts::new(kind, datacenter)),
+            alerts: [SiteAlertKind::Offline, SiteAlertKind::Unhealthy].map(|kind| SiteAlerts::new(kind, datacenter)),
             rollout: None,
             started: None,
             due: None,
@@ -253,9 +257,9 @@ impl FleetSource {
         for (alerts, is_selected) in self.alerts.iter_mut().zip(is_selected) {
             let condition =
                 |site: &SiteState| match (alerts.kind, self.offline_since.get(&site.name), site.live_health()) {
-                    (Kind::Offline, Some(since), _) if now >= *since + self.offline_after => FAILING,
-                    (_, Some(_), _) | (Kind::Unhealthy, None, Health::Unknown) => Condition::Silenced,
-                    (Kind::Unhealthy, None, Health::Failing) => FAILING,
+                    (SiteAlertKind::Offline, Some(since), _) if now >= *since + self.offline_after => FAILING,
+                    (_, Some(_), _) | (SiteAlertKind::Unhealthy, None, Health::Unknown) => Condition::Silenced,
+                    (SiteAlertKind::Unhealthy, None, Health::Failing) => FAILING,
                     (_, None, _) => Condition::Clear,
                 };
             let sites = self.sites.iter().filter(|site| is_selected && site.record.device.is_some());
@@ -287,8 +291,11 @@ impl FleetSource {
         let labels =
             [("datacenter", &*self.datacenter), ("source", "rollouts"), ("rollout", &id), ("revision", &revision)];
         let condition = if rollout.failure.is_some() { FAILING } else { Condition::Clear };
-        let checks =
-            rollout.failure.iter().map(|failure| critical_check("rollout", "", truncated(failure, 2048))).collect();
+        let checks = rollout
+            .failure
+            .iter()
+            .map(|failure| critical_check("rollout", "", truncate_with_marker(failure, 2048)))
+            .collect();
         let subject = format!("the rollout of revision {revision} has stopped");
         report(key, Observation { checks, ..observation(condition, subject, &labels) });
     }

@@ -45,7 +45,7 @@ pub struct NotifierStatus {
     pub last_error: String,
     /// The number of open alerts.
     pub open_alerts: usize,
-    /// The open alerts that the caller may read. [`statuses`] leaves this list empty.
+    /// The open alerts that the caller may read. [`notifier_statuses`] leaves this list empty.
     pub alerts: Vec<OpenAlert>,
 }
 
@@ -62,7 +62,7 @@ pub struct TestResult {
 }
 
 /// Returns the status of every notifier that is in `declared`, is declared on another server, or has replicated state.
-pub fn statuses(
+pub fn notifier_statuses(
     state: &State,
     declared: &NotifierDeclarations,
     progress: impl Fn(&str) -> Progress,

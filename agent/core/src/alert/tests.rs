@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::declarations::{Cleanup, DEPARTED_GRACE, alert_documents_after_restore, declare};
+use super::declarations::{Cleanup, DEPARTED_SERVER_RETENTION, alert_documents_after_restore, declare};
 use super::settings::{CheckFilter, Policy, SecretConfig, Sources};
 use super::tracker::Condition;
 use super::*;
@@ -20,12 +20,12 @@ use crate::state::tables::{Check, Collection, Document};
 use crate::state::trial::{StateHarness, check, node, registration, service};
 use crate::state::{Command, Reply};
 
-const NAME: &str = "ops";
+const NOTIFIER_NAME: &str = "ops";
 const DELAY_S: u64 = 30;
-const WINDOW_S: u64 = 120;
-const WEB: &str = "check \"web\" of service web on node n1";
+const FLAP_WINDOW_S: u64 = 120;
+const WEB_CHECK_SUBJECT: &str = "check \"web\" of service web on node n1";
 
-struct World {
+struct NotifierHarness {
     trial: StateHarness,
     settings: NotifierSettings,
     notifier: Notifier,
@@ -37,11 +37,11 @@ struct World {
     writes: usize,
 }
 
-impl World {
-    fn new(filter: &str, delay_s: u64, queue_size: u64) -> World {
+impl NotifierHarness {
+    fn new(filter: &str, delay_s: u64, queue_size: u64) -> NotifierHarness {
         let policy = Policy {
             delay: Duration::from_secs(delay_s),
-            flap_window: Duration::from_secs(WINDOW_S),
+            flap_window: Duration::from_secs(FLAP_WINDOW_S),
             queue_size,
             ..Policy::default()
         };
@@ -53,9 +53,9 @@ impl World {
             filter,
             policy,
         };
-        World {
+        NotifierHarness {
             trial: StateHarness::new(),
-            notifier: Notifier::new(NAME, "dc1", &settings, 0),
+            notifier: Notifier::new(NOTIFIER_NAME, "dc1", &settings, 0),
             settings,
             now: Instant::START,
             wall_ms: 1_800_000_000_000,
@@ -66,8 +66,8 @@ impl World {
         }
     }
 
-    fn with_default_settings() -> World {
-        World::new("", DELAY_S, 1000)
+    fn with_default_settings() -> NotifierHarness {
+        NotifierHarness::new("", DELAY_S, 1000)
     }
 
     /// Registers the service `name` on `n1`, with a check of the same name that has `status`.
@@ -87,7 +87,7 @@ impl World {
     }
 
     fn elect(&mut self) {
-        self.notifier = Notifier::new(NAME, "dc1", &self.settings, self.trial.index << 32);
+        self.notifier = Notifier::new(NOTIFIER_NAME, "dc1", &self.settings, self.trial.index << 32);
         self.settle();
     }
 
@@ -125,17 +125,17 @@ impl World {
     }
 
     fn queue(&self) -> Queue<'_> {
-        Queue::new(&self.trial.state, NAME)
+        Queue::new(&self.trial.state, NOTIFIER_NAME)
     }
 
     fn titles(&self) -> Vec<String> {
-        self.received.iter().map(|message| message.title.replace(WEB, "web")).collect()
+        self.received.iter().map(|message| message.title.replace(WEB_CHECK_SUBJECT, "web")).collect()
     }
 }
 
 #[test]
 fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window() {
-    let mut world = World::with_default_settings();
+    let mut world = NotifierHarness::with_default_settings();
     let started_ms = world.wall_ms;
     world.set("web", Critical);
     world.wait(DELAY_S - 1);
@@ -143,7 +143,7 @@ fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window(
     world.wait(1);
     assert_eq!(world.titles(), ["CRITICAL: web"]);
     world.set("web", Passing);
-    world.wait(WINDOW_S - 1);
+    world.wait(FLAP_WINDOW_S - 1);
     assert_eq!(world.received.len(), 1);
     world.wait(1);
     assert_eq!(world.titles(), ["CRITICAL: web", "RESOLVED: web"]);
@@ -156,7 +156,7 @@ fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window(
 
 #[test]
 fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
-    let mut world = World::with_default_settings();
+    let mut world = NotifierHarness::with_default_settings();
     for status in [Critical, Passing, Warning, Passing] {
         world.set("web", status);
         world.wait(DELAY_S - 1);
@@ -174,10 +174,10 @@ fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
 
 #[test]
 fn a_change_of_severity_updates_the_alert() {
-    let mut world = World::with_default_settings();
+    let mut world = NotifierHarness::with_default_settings();
     for status in [Warning, Critical, Warning] {
         world.set("web", status);
-        world.wait(WINDOW_S);
+        world.wait(FLAP_WINDOW_S);
     }
     assert_eq!(world.titles(), ["WARNING: web", "CRITICAL: web", "WARNING: web"]);
     for pair in world.received.windows(2) {
@@ -188,7 +188,7 @@ fn a_change_of_severity_updates_the_alert() {
 #[test]
 fn an_unreachable_node_raises_one_alert_if_the_filter_selects_any_of_its_checks() {
     for (filter, count) in [("", 2), (r#"ServiceName == web and Status == critical"#, 2), ("ServiceName == other", 0)] {
-        let mut world = World::new(filter, DELAY_S, 1000);
+        let mut world = NotifierHarness::new(filter, DELAY_S, 1000);
         world.set("web", Passing);
         world.set("db", Critical);
         world.set_check(SERF_HEALTH, "", Critical);
@@ -205,7 +205,7 @@ fn an_unreachable_node_raises_one_alert_if_the_filter_selects_any_of_its_checks(
 #[test]
 fn maintenance_mode_postpones_failure_and_recovery_messages() {
     for (id, service) in [(NODE_MAINTENANCE_ID.to_owned(), ""), (format!("{SERVICE_MAINTENANCE_PREFIX}web"), "web")] {
-        let mut world = World::with_default_settings();
+        let mut world = NotifierHarness::with_default_settings();
         world.set("web", Passing);
         for (status, count) in [(Critical, 0), (Passing, 1)] {
             world.set_check(&id, service, Critical);
@@ -215,7 +215,7 @@ fn maintenance_mode_postpones_failure_and_recovery_messages() {
             world.wait(3600);
             assert_eq!(world.received.len(), count, "{id}");
             world.remove(&id);
-            world.wait(WINDOW_S);
+            world.wait(FLAP_WINDOW_S);
         }
         assert_eq!(world.titles(), ["CRITICAL: web", "RESOLVED: web"], "{id}");
     }
@@ -223,7 +223,7 @@ fn maintenance_mode_postpones_failure_and_recovery_messages() {
 
 #[test]
 fn service_maintenance_does_not_silence_other_services() {
-    let mut world = World::with_default_settings();
+    let mut world = NotifierHarness::with_default_settings();
     world.set("db", Critical);
     world.set_check(&format!("{SERVICE_MAINTENANCE_PREFIX}db"), "db", Critical);
     world.set("web", Critical);
@@ -233,23 +233,23 @@ fn service_maintenance_does_not_silence_other_services() {
 
 #[test]
 fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
-    let mut world = World::new("", 0, 1000);
+    let mut world = NotifierHarness::new("", 0, 1000);
     world.set("web", Critical);
     world.remove("web");
     world.elect();
-    world.wait(WINDOW_S);
+    world.wait(FLAP_WINDOW_S);
     world.set("web", Critical);
     world.settings.filter = CheckFilter::compile("ServiceName == db").unwrap();
     world.notifier.configure(&world.settings);
     world.settle();
-    world.wait(WINDOW_S);
+    world.wait(FLAP_WINDOW_S);
     let recoveries: Vec<_> = world.titles().into_iter().skip(1).step_by(2).collect();
     assert_eq!(recoveries, ["RESOLVED: web (deregistered)", "RESOLVED: web (no longer matches the filter)"]);
 }
 
 #[test]
 fn delivery_backs_off_in_an_outage_and_a_new_leader_sends_the_messages_in_order() {
-    let mut world = World::new("", 0, 1000);
+    let mut world = NotifierHarness::new("", 0, 1000);
     world.is_online = false;
     world.set("web", Critical);
     let queued = world.queue().oldest().unwrap().notification;
@@ -265,7 +265,7 @@ fn delivery_backs_off_in_an_outage_and_a_new_leader_sends_the_messages_in_order(
 
 #[test]
 fn a_repeated_write_does_not_queue_a_message_twice() {
-    let mut world = World::new("", 0, 1000);
+    let mut world = NotifierHarness::new("", 0, 1000);
     world.trial.add(registration(node("n1"), None, vec![check("disk", "", Critical)]));
     let late = world.notifier.plan(world.now, world.wall_ms, &world.trial.state);
     world.elect();
@@ -276,7 +276,7 @@ fn a_repeated_write_does_not_queue_a_message_twice() {
 
 #[test]
 fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
-    let mut world = World::new("", 0, 1);
+    let mut world = NotifierHarness::new("", 0, 1);
     world.set("web", Critical);
     world.is_online = false;
     world.set("queued", Critical);
@@ -288,7 +288,7 @@ fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
         world.set("dropped", Passing);
     }
     world.set("web", Passing);
-    world.wait(WINDOW_S);
+    world.wait(FLAP_WINDOW_S);
     assert_eq!((world.queue().length(), world.queue().dropped(), world.writes - writes), (2, 50, 2));
     assert_eq!(world.notifier.progress().unsaved_drops, 0);
     world.is_online = true;
@@ -300,7 +300,7 @@ fn a_full_queue_accepts_recoveries_and_counts_unreported_failures_as_dropped() {
 
 #[test]
 fn a_clock_step_affects_no_timer_and_dates_no_recovery_before_its_failure() {
-    let mut world = World::with_default_settings();
+    let mut world = NotifierHarness::with_default_settings();
     world.set("web", Critical);
     world.wall_ms += 86_400_000;
     world.settle();
@@ -308,13 +308,13 @@ fn a_clock_step_affects_no_timer_and_dates_no_recovery_before_its_failure() {
     world.wait(DELAY_S);
     world.set("web", Passing);
     world.wall_ms = 0;
-    world.wait(WINDOW_S);
+    world.wait(FLAP_WINDOW_S);
     assert_eq!(world.received[1].occurred_at_ms, world.received[0].started_at_ms);
 }
 
 #[test]
 fn many_failures_with_huge_fields_are_split_into_several_writes() {
-    let mut world = World::new("", 0, 1000);
+    let mut world = NotifierHarness::new("", 0, 1000);
     let huge = "\u{1}".repeat(5000);
     let large = |number| Check { output: huge.clone(), ..check(&format!("{number}{huge}"), "", Critical) };
     let small = |number: u32| check(&number.to_string(), "", Critical);
@@ -363,12 +363,12 @@ fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
 }
 
 /// Returns a world with one open alert and one queued message. The servers `s1` and `s2` declare the notifier.
-fn world_with_declared_notifier() -> World {
-    let mut world = World::new("", 0, 1000);
+fn world_with_declared_notifier() -> NotifierHarness {
+    let mut world = NotifierHarness::new("", 0, 1000);
     for id in ["s1", "s2"] {
-        let op = declare(&world.trial.state, id, id, [NAME.to_owned()].into()).unwrap();
+        let op = declare(&world.trial.state, id, id, [NOTIFIER_NAME.to_owned()].into()).unwrap();
         world.write(vec![op]);
-        assert_eq!(declare(&world.trial.state, id, id, [NAME.to_owned()].into()), None);
+        assert_eq!(declare(&world.trial.state, id, id, [NOTIFIER_NAME.to_owned()].into()), None);
     }
     world.is_online = false;
     world.set("web", Critical);
@@ -378,7 +378,7 @@ fn world_with_declared_notifier() -> World {
 #[test]
 fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
     let (mut world, mut cleanup) = (world_with_declared_notifier(), Cleanup::default());
-    let mut clean = |world: &mut World, after: Duration, members: &[&str]| {
+    let mut clean = |world: &mut NotifierHarness, after: Duration, members: &[&str]| {
         let members: BTreeSet<String> = members.iter().map(|id| (*id).to_owned()).collect();
         while let ops @ [_, ..] = &cleanup.plan(Instant::from_start(after), &world.trial.state, &members)[..] {
             world.write(ops.to_vec());
@@ -388,9 +388,9 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
     let op = declare(&world.trial.state, "s1", "s1", BTreeSet::new()).unwrap();
     world.write(vec![op]);
     assert_eq!(clean(&mut world, Duration::ZERO, &["s1", "s2"]), 1);
-    assert_eq!(clean(&mut world, DEPARTED_GRACE * 5, &["s1", "s2"]), 1);
-    assert_eq!(clean(&mut world, DEPARTED_GRACE * 6, &["s1"]), 1);
-    assert_eq!(clean(&mut world, DEPARTED_GRACE * 7, &["s1"]), 0);
+    assert_eq!(clean(&mut world, DEPARTED_SERVER_RETENTION * 5, &["s1", "s2"]), 1);
+    assert_eq!(clean(&mut world, DEPARTED_SERVER_RETENTION * 6, &["s1"]), 1);
+    assert_eq!(clean(&mut world, DEPARTED_SERVER_RETENTION * 7, &["s1"]), 0);
     assert_eq!(world.trial.state.document_list(Collection::Alert).value, []);
 }
 
@@ -409,7 +409,7 @@ fn a_restore_keeps_a_live_alert_queue_and_gives_a_new_cluster_the_saved_queue() 
     assert_eq!(ids(alert_documents_after_restore(&saved, &State::default())), all(&saved));
 }
 
-fn status() -> impl Strategy<Value = Status> {
+fn any_status() -> impl Strategy<Value = Status> {
     prop_oneof![Just(Passing), Just(Warning), Just(Critical)]
 }
 
@@ -431,10 +431,10 @@ proptest! {
 
     #[test]
     fn flapping_at_any_rate_sends_at_most_3_messages_ending_with_the_final_status(
-        delay_s in prop_oneof![Just(0), 0..2 * WINDOW_S],
-        changes in prop::collection::vec((1..3_usize, 0..WINDOW_S, 0..40_u8), 400),
+        delay_s in prop_oneof![Just(0), 0..2 * FLAP_WINDOW_S],
+        changes in prop::collection::vec((1..3_usize, 0..FLAP_WINDOW_S, 0..40_u8), 400),
     ) {
-        let mut world = World::new("", delay_s, 1000);
+        let mut world = NotifierHarness::new("", delay_s, 1000);
         let (statuses, mut position) = ([Passing, Warning, Critical], 0);
         for (step, seconds, election) in changes {
             position = (position + step) % statuses.len();
@@ -444,7 +444,7 @@ proptest! {
                 world.elect();
             }
         }
-        world.wait(2 * WINDOW_S);
+        world.wait(2 * FLAP_WINDOW_S);
         prop_assert!(world.received.len() <= 3 && world.writes <= 6, "{:?}", world.titles());
         let reported = inferred_statuses(&world.received).get("web").copied().unwrap_or("passing");
         prop_assert_eq!(reported, statuses[position].as_str());
@@ -452,9 +452,9 @@ proptest! {
 
     #[test]
     fn the_receiver_learns_the_final_status_despite_outages_full_queues_and_elections(
-        steps in prop::collection::vec((0..5_u8, status(), 0..200_u64, 0..10_u8), 1..80),
+        steps in prop::collection::vec((0..5_u8, any_status(), 0..200_u64, 0..10_u8), 1..80),
     ) {
-        let mut world = World::new("", 10, 2);
+        let mut world = NotifierHarness::new("", 10, 2);
         for (name, status, seconds, fault) in steps {
             world.set(&name.to_string(), status);
             match fault {

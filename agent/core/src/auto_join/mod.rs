@@ -103,8 +103,8 @@ impl Provider {
     pub fn parse(entry: &str) -> Option<Result<Provider, ProviderError>> {
         let name = provider_name(entry)?;
         let parse = match name {
-            "mdns" => mdns,
-            "k8s" => kubernetes,
+            "mdns" => parse_mdns_provider,
+            "k8s" => parse_kubernetes_provider,
             _ => return Some(Err(ProviderError::Unsupported { provider: name.to_owned() })),
         };
         let provider = Arguments::parse(entry).and_then(|mut arguments| {
@@ -119,7 +119,7 @@ impl Provider {
     }
 }
 
-fn mdns(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
+fn parse_mdns_provider(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
     let (service, domain) = (arguments.take("service"), arguments.take_or("domain", "local"));
     if service.is_empty() {
         return Err(ArgumentError::Invalid { rule: "service is required, such as service=_lictor._tcp" });
@@ -144,7 +144,7 @@ fn mdns(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
     Ok(Provider::Mdns(MdnsQuery { name: name + ".", timeout, v4, v6 }))
 }
 
-fn kubernetes(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
+fn parse_kubernetes_provider(arguments: &mut Arguments) -> Result<Provider, ArgumentError> {
     let namespace = arguments.take_or("namespace", "default");
     if !is_label(&namespace, "-") {
         return Err(ArgumentError::Invalid { rule: "namespace must have at most 63 letters, digits and dashes" });

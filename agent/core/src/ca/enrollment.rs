@@ -28,7 +28,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 pub const AUTHORITY_ID: &str = "current";
 
 /// The ID prefix of other datacenters' CAs.
-const SITE_PREFIX: &str = "site/";
+const DATACENTER_CA_ID_PREFIX: &str = "site/";
 
 /// How long an expired invitation is retained, so that an agent that presents it late learns the reason for the
 /// rejection.
@@ -203,7 +203,7 @@ impl State {
     /// Returns the CAs of other datacenters as base64 DER, keyed by datacenter name.
     pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
         let of_wan_server = |document: &Arc<Document>| {
-            let datacenter = document.id.strip_prefix(SITE_PREFIX)?.to_owned();
+            let datacenter = document.id.strip_prefix(DATACENTER_CA_ID_PREFIX)?.to_owned();
             let site: Content<DatacenterCa> = Content::parse(&document.text).ok()?;
             Some((datacenter, site.known.authority))
         };
@@ -216,8 +216,9 @@ impl State {
             Content::<StoredInvitation>::parse(&document.text)
                 .is_ok_and(|found| found.known.site && found.known.until_ms > now_ms)
         };
-        let is_others =
-            |document: &Arc<Document>| [SITE_PREFIX, PEER_PREFIX].iter().any(|prefix| document.id.starts_with(prefix));
+        let is_others = |document: &Arc<Document>| {
+            [DATACENTER_CA_ID_PREFIX, PEER_PREFIX].iter().any(|prefix| document.id.starts_with(prefix))
+        };
         self.is_hub()
             || self.hubs().next().is_some()
             || self.document_list(Collection::Authority).value.iter().any(is_others)
@@ -234,25 +235,29 @@ fn invitation_id(id: u64) -> String {
     format!("{id:016x}")
 }
 
-fn text<T: Serialize>(content: &Content<T>) -> Arc<str> {
+fn encode_content<T: Serialize>(content: &Content<T>) -> Arc<str> {
     content.text().expect("a struct is an object")
 }
 
 /// Returns the operation that stores the CA, unless a CA already exists.
 pub fn store_initial_ca(authority: AgentCa) -> DocumentOp {
-    let document = Document::new(Collection::Authority, AUTHORITY_ID, text(&Content::new(authority)));
+    let document = Document::new(Collection::Authority, AUTHORITY_ID, encode_content(&Content::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
 }
 
 /// Deletes the CA of another datacenter.
-pub fn distrust_datacenter(datacenter: &str) -> DocumentOp {
-    DocumentOp::Delete { collection: Collection::Authority, id: format!("{SITE_PREFIX}{datacenter}"), cas: None }
+pub(crate) fn distrust_datacenter(datacenter: &str) -> DocumentOp {
+    DocumentOp::Delete {
+        collection: Collection::Authority,
+        id: format!("{DATACENTER_CA_ID_PREFIX}{datacenter}"),
+        cas: None,
+    }
 }
 
 /// Returns the operation that stores an invitation. For an update, `index` is the index at which the invitation was
 /// read.
-pub fn invite(id: u64, invited: &Content<StoredInvitation>, index: Index) -> DocumentOp {
-    let mut document = Document::new(Collection::Invitation, &invitation_id(id), text(invited));
+pub fn store_invitation_op(id: u64, invited: &Content<StoredInvitation>, index: Index) -> DocumentOp {
+    let mut document = Document::new(Collection::Invitation, &invitation_id(id), encode_content(invited));
     document.expires_ms = invited.known.until_ms.saturating_add(INVITATION_RETENTION_MS);
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }

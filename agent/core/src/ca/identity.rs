@@ -84,8 +84,8 @@ impl Principal {
         let mut found = Principal::Anonymous;
         for name in names {
             let other = match name {
-                Name::Dns(name) => of_dns_name(name, domain),
-                Name::Uri(uri) => of_uri(uri, domain),
+                Name::Dns(name) => principal_from_dns_name(name, domain),
+                Name::Uri(uri) => principal_from_uri(uri, domain),
             };
             let Some(other) = other else { continue };
             if other.rank(our_datacenter) > found.rank(our_datacenter) {
@@ -176,20 +176,20 @@ fn eq_ignoring_case(one: &str, other: &str) -> bool {
     one.eq_ignore_ascii_case(other)
 }
 
-fn of_dns_name(name: &str, domain: &str) -> Option<Principal> {
+fn principal_from_dns_name(name: &str, domain: &str) -> Option<Principal> {
     let below = strip_domain(name, domain)?;
     let (rest, datacenter) = below.rsplit_once('.')?;
     let (node, role) = rest.rsplit_once('.').map_or((None, rest), |(node, role)| (Some(node), role));
     match (node, role) {
         // `*.dc1.consul` is valid for `server.dc1.consul`, but `*.service.consul` names no datacenter.
         (None, "*") if !LOOKUP_LABELS.iter().any(|label| eq_ignoring_case(label, datacenter)) => {
-            principal("server", datacenter, None)
+            principal_for_role("server", datacenter, None)
         }
-        _ => principal(role, datacenter, node.filter(|node| *node != "*")),
+        _ => principal_for_role(role, datacenter, node.filter(|node| *node != "*")),
     }
 }
 
-fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
+fn principal_from_uri(uri: &str, domain: &str) -> Option<Principal> {
     let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
     // Consul's built-in CA prefixes the domain with its cluster ID.
     if !eq_ignoring_case(trust_domain, domain.trim_end_matches('.')) && strip_domain(trust_domain, domain).is_none() {
@@ -197,7 +197,7 @@ fn of_uri(uri: &str, domain: &str) -> Option<Principal> {
     }
     let (role, path) = path.strip_prefix("agent/")?.split_once("/dc/")?;
     let (datacenter, node) = path.split_once("/id/")?;
-    principal(role, &unescape_path(datacenter)?, Some(&unescape_path(node)?))
+    principal_for_role(role, &unescape_path(datacenter)?, Some(&unescape_path(node)?))
 }
 
 /// Returns the part of `name` before `.domain`.
@@ -207,7 +207,7 @@ fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     below.strip_suffix('.').filter(|below| !below.is_empty() && eq_ignoring_case(end, domain))
 }
 
-fn principal(role: &str, datacenter: &str, node: Option<&str>) -> Option<Principal> {
+fn principal_for_role(role: &str, datacenter: &str, node: Option<&str>) -> Option<Principal> {
     if datacenter.is_empty() || node.is_some_and(str::is_empty) {
         return None;
     }

@@ -114,7 +114,7 @@ pub fn check_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> R
     if hub.eq_ignore_ascii_case(primary_datacenter) {
         return Err(SiteError::HubIsPrimary { hub: hub.to_owned() });
     }
-    match crate::fleet::is_name(&datacenter.to_ascii_lowercase()) {
+    match crate::fleet::is_valid_name(&datacenter.to_ascii_lowercase()) {
         true => Ok(()),
         false => Err(SiteError::InvalidName),
     }
@@ -223,7 +223,7 @@ mod tests {
 
     use super::*;
 
-    fn invitation() -> Invitation {
+    fn sample_invitation() -> Invitation {
         let servers = vec![
             ServerEndpoint { address: IpAddr::from([192, 168, 1, 7]), server_port: 8300, gossip_port: 8301 },
             ServerEndpoint { address: "fd00::7".parse().unwrap(), server_port: 8300, gossip_port: 8301 },
@@ -241,32 +241,32 @@ mod tests {
 
     #[test]
     fn an_invitation_is_a_single_shell_safe_word() {
-        let line = invitation().to_string();
+        let line = sample_invitation().to_string();
         assert!(line.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_:".contains(&byte)), "{line}");
         assert!(line.len() < 180, "{line}");
-        assert_eq!(Invitation::parse(&line), Ok(invitation()));
-        assert!(!format!("{:?}", invitation()).contains("9, 9"));
+        assert_eq!(Invitation::parse(&line), Ok(sample_invitation()));
+        assert!(!format!("{:?}", sample_invitation()).contains("9, 9"));
     }
 
     #[test]
     fn line_breaks_are_ignored_and_truncation_is_detected() {
-        let line = invitation().to_string();
+        let line = sample_invitation().to_string();
         let (first, second) = line.split_at(80);
-        assert_eq!(Invitation::parse(&format!("{first}\r\n   {second}\n")), Ok(invitation()));
+        assert_eq!(Invitation::parse(&format!("{first}\r\n   {second}\n")), Ok(sample_invitation()));
         for length in PREFIX.len()..line.len() {
             let refused = Invitation::parse(&line[..length]).unwrap_err();
             assert!(refused.to_string().contains("truncated"), "{length}: {refused}");
         }
-        assert_eq!(Invitation::parse(&format!("\"{line}\"")), Ok(invitation()));
+        assert_eq!(Invitation::parse(&format!("\"{line}\"")), Ok(sample_invitation()));
         assert!(looks_like_invitation(&format!("KEY='{}", &line[3..])) && !looks_like_invitation("my-invitation:8301"));
         assert!(Invitation::parse("10.0.0.1").unwrap_err().to_string().contains("must start with"));
     }
 
     #[test]
     fn format_2_is_used_only_for_site_invitations_and_explicit_addresses() {
-        let site = Invitation { is_site: true, ..invitation() };
-        let named = Invitation { addresses: vec!["hub.example.com:443".into()], ..invitation() };
-        for (invitation, version) in [(invitation(), 1), (site, 2), (named, 2)] {
+        let site = Invitation { is_site: true, ..sample_invitation() };
+        let named = Invitation { addresses: vec!["hub.example.com:443".into()], ..sample_invitation() };
+        for (invitation, version) in [(sample_invitation(), 1), (site, 2), (named, 2)] {
             let line = invitation.to_string();
             assert_eq!(URL_SAFE_NO_PAD.decode(&line[PREFIX.len()..]).unwrap()[0], version);
             assert_eq!(Invitation::parse(&line), Ok(invitation));
@@ -282,7 +282,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_changed_character_is_detected(at in 0..100_usize, letter in "[a-zA-Z0-9_-]") {
-            let line = invitation().to_string();
+            let line = sample_invitation().to_string();
             let at = PREFIX.len() + at;
             let changed = format!("{}{letter}{}", &line[..at], &line[at + 1..]);
             prop_assert!(changed == line || Invitation::parse(&changed).is_err());

@@ -74,20 +74,20 @@ mod tests {
     /// The validity of a certificate that was issued at hour 1000, for 100 hours.
     const PERIOD: ValidityPeriod = ValidityPeriod { from_ms: 999 * HOUR_MS, until_ms: 1100 * HOUR_MS };
 
-    fn hours(delay: Duration) -> f64 {
+    fn as_hours(delay: Duration) -> f64 {
         (delay.as_secs_f64() / 3600.0).round()
     }
 
     #[test]
     fn a_stored_certificate_is_renewed_at_half_its_lifetime_or_at_once_if_invalid() {
-        let delays = [0, 999, 1000, 1040, 1060, 2000].map(|hour| hours(PERIOD.delay_at_startup(hour * HOUR_MS, 0)));
+        let delays = [0, 999, 1000, 1040, 1060, 2000].map(|hour| as_hours(PERIOD.delay_at_startup(hour * HOUR_MS, 0)));
         assert_eq!(delays, [0.0, 45.0, 45.0, 5.0, 0.0, 0.0]);
     }
 
     #[test]
     fn a_wrong_clock_causes_no_renewal_loop() {
-        assert_eq!(hours(PERIOD.delay_after_renewal(1000 * HOUR_MS, u64::MAX)), 55.0);
-        assert_eq!(hours(PERIOD.delay_after_renewal(1080 * HOUR_MS, 0)), 9.0);
+        assert_eq!(as_hours(PERIOD.delay_after_renewal(1000 * HOUR_MS, u64::MAX)), 55.0);
+        assert_eq!(as_hours(PERIOD.delay_after_renewal(1080 * HOUR_MS, 0)), 9.0);
         let in_1970 = ValidityPeriod { from_ms: 0, until_ms: 70_000 };
         assert!(in_1970.delay_after_renewal(10_000, 0) > Duration::from_secs(26));
     }

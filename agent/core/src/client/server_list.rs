@@ -13,7 +13,7 @@ use crate::split_mix::mix_bits;
 
 /// How long an unresponsive server stays at the end of the list. This is also how often clients rebalance onto
 /// recovered servers. Consul rebalances every two minutes or more.
-pub const REBALANCE_EVERY: Duration = Duration::from_secs(120);
+pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(120);
 
 /// An event that affects the server list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,7 +140,7 @@ impl ServerList {
     fn fail(&mut self, now: Instant, address: SocketAddr) {
         if let Some(entry) = self.order.iter_mut().find(|entry| entry.address == address) {
             entry.has_failed = true;
-            self.rebalance_at.get_or_insert(now + REBALANCE_EVERY);
+            self.rebalance_at.get_or_insert(now + REBALANCE_INTERVAL);
         }
         // If every server has failed, the failures carry no information. Only the latest failure is kept, so that the
         // server that failed most recently stays last.
@@ -172,18 +172,18 @@ mod tests {
     use super::*;
     use crate::leader::autopilot::GossipServer;
 
-    fn address(place: u8) -> SocketAddr {
+    fn server_address(place: u8) -> SocketAddr {
         ([10, 0, 0, place], 8300).into()
     }
 
-    fn server(place: u8, presence: Presence, cluster: Option<u128>) -> Candidate {
+    fn server_candidate(place: u8, presence: Presence, cluster: Option<u128>) -> Candidate {
         let (id, name) = (format!("id-{place}"), format!("s{place}"));
-        let server = GossipServer { id, name, address: address(place), presence };
+        let server = GossipServer { id, name, address: server_address(place), presence };
         Candidate { server, expect: 3, bootstrap: false, cluster, level: 1 }
     }
 
     fn three_servers() -> Vec<Candidate> {
-        (1..=3).map(|place| server(place, Presence::Alive, Some(7))).collect()
+        (1..=3).map(|place| server_candidate(place, Presence::Alive, Some(7))).collect()
     }
 
     fn order(list: &ServerList) -> Vec<SocketAddr> {
@@ -252,11 +252,11 @@ mod tests {
     fn members_of_the_larger_cluster_come_first() {
         let mut list = ServerList::new(1);
         let mut servers = three_servers();
-        servers.push(server(4, Presence::Alive, Some(9)));
-        servers.push(server(5, Presence::Alive, None));
+        servers.push(server_candidate(4, Presence::Alive, Some(9)));
+        servers.push(server_candidate(5, Presence::Alive, None));
         let appeared = list.step(Instant::START, Input::Servers(servers));
         assert_eq!(appeared.len(), 3, "{appeared:?}");
         let last: std::collections::BTreeSet<_> = order(&list).into_iter().skip(3).collect();
-        assert_eq!(last, [address(4), address(5)].into());
+        assert_eq!(last, [server_address(4), server_address(5)].into());
     }
 }

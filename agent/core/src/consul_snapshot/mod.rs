@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use agent_compat::go::uuid_error;
 use serde_json::{Map, Value, json};
 
-use crate::acl::record::built_in_policy;
+use crate::acl::record::built_in_policy_name;
 use msgpack::{Item, Reader};
 
 /// The service name of Consul's servers in the catalog.
-const CONSUL: &str = "consul";
+const CONSUL_SERVICE_NAME: &str = "consul";
 
 /// The check that reports an agent's liveness in Consul's gossip pool.
-const MEMBER_CHECK: &str = "serfHealth";
+const SERF_HEALTH_CHECK_ID: &str = "serfHealth";
 
 /// The ID prefix of built-in records.
 const BUILT_IN_ID_PREFIX: &str = "00000000-0000-0000-0000-";
@@ -138,14 +138,14 @@ impl ConsulState {
             return self.skip(reason, record.text(name_field));
         }
         match kind {
-            kind::REGISTRATION => self.registrations.extend(registration(record)),
-            kind::KEY => self.keys.push(key(record)),
+            kind::REGISTRATION => self.registrations.extend(convert_registration(record)),
+            kind::KEY => self.keys.push(decode_kv_entry(record)),
             kind::QUERY => self.queries.push(json_without_fields(record, &[])),
             kind::TOKEN if record.text("AccessorID").starts_with(BUILT_IN_ID_PREFIX) && has_no_links(record) => {}
             kind::TOKEN => {
                 self.tokens.push(json_without_fields(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"]))
             }
-            kind::POLICY if built_in_policy(&record.text("ID")).is_some() => {}
+            kind::POLICY if built_in_policy_name(&record.text("ID")).is_some() => {}
             kind::POLICY => self.policies.push(json_without_fields(record, &["Hash", "Syntax"])),
             kind::ROLE => self.roles.push(json_without_fields(record, &["Hash"])),
             kind::BINDING_RULE => self.binding_rules.push(json_without_fields(record, &[])),
@@ -153,7 +153,7 @@ impl ConsulState {
             kind::INTENTION => {
                 self.intentions.push(json_without_fields(record, &["Hash", "Precedence", "CreatedAt", "UpdatedAt"]))
             }
-            kind::CONFIG_ENTRY => match entry(record) {
+            kind::CONFIG_ENTRY => match decode_config_entry(record) {
                 Some(entry) => self.entries.push(entry),
                 None => self.skip("unreadable config entries", entry_kind(record).unwrap_or_default()),
             },
@@ -228,7 +228,7 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
     })
 }
 
-fn key(record: &Item) -> Key {
+fn decode_kv_entry(record: &Item) -> Key {
     let number = |name| match record.get(name) {
         Some(Item::Int(number)) => number.cast_unsigned(),
         Some(Item::Large(number)) => *number,
@@ -242,7 +242,7 @@ fn key(record: &Item) -> Key {
 }
 
 /// Decodes a config entry, whose kind and write request are nested in a second layer of MessagePack.
-fn entry(record: &Item) -> Option<Value> {
+fn decode_config_entry(record: &Item) -> Option<Value> {
     let Item::Bytes(packed) = record else { return None };
     let mut reader = Reader::new(packed);
     let kind = match reader.item()? {
@@ -291,19 +291,19 @@ fn has_no_links(token: &Item) -> bool {
 /// Converts a node, or one of its services or checks. The `consul` service and the `serfHealth` checks are dropped,
 /// because they describe the old cluster's members. Node IDs are omitted, because the next agent with the same node
 /// name supplies its own ID.
-fn registration(record: &Item) -> Option<Value> {
+fn convert_registration(record: &Item) -> Option<Value> {
     let mut wanted = json!({"Node": record.text("Node"), "Address": record.text("Address")});
     for name in ["TaggedAddresses", "NodeMeta"] {
         wanted[name] = record.get(name).map(Item::json).unwrap_or_default();
     }
     if let Some(service @ Item::Map(_)) = record.get("Service") {
-        if service.text("Service") == CONSUL {
+        if service.text("Service") == CONSUL_SERVICE_NAME {
             return None;
         }
         wanted["Service"] = non_default_fields(service, &["Proxy", "Connect", "Expose", "MeshGateway"]);
     }
     if let Some(check @ Item::Map(_)) = record.get("Check") {
-        if check.text("CheckID") == MEMBER_CHECK {
+        if check.text("CheckID") == SERF_HEALTH_CHECK_ID {
             return None;
         }
         wanted["Check"] = non_default_fields(check, &["Definition"]);

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::health::spec::{CheckKind, CheckSpec};
-use crate::interpolation::{InterpolationError, fill};
+use crate::interpolation::{InterpolationError, interpolate_variables};
 use crate::local::{LocalCheck, Source};
 use crate::origin::Origin;
 use crate::secret::reference::{self, Part};
@@ -118,7 +118,7 @@ fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, C
         Part::Text(text) => substitute_variables(text, address, port),
         Part::Reference(name) => Ok(reference::format_reference(name)),
     };
-    reference::parts(template).into_iter().map(substitute).collect()
+    reference::split_at_references(template).into_iter().map(substitute).collect()
 }
 
 fn substitute_variables(template: &str, address: &str, port: u16) -> Result<String, CheckTemplateError> {
@@ -133,7 +133,7 @@ fn substitute_variables(template: &str, address: &str, port: u16) -> Result<Stri
         "port" => Some(port.as_str()),
         _ => None,
     };
-    fill(&template, value).map_err(|fault| match fault {
+    interpolate_variables(&template, value).map_err(|fault| match fault {
         InterpolationError::Open { .. } => CheckTemplateError::UnclosedVariable,
         InterpolationError::Unknown { variable, .. } => CheckTemplateError::UnknownVariable(variable),
     })

@@ -21,14 +21,14 @@ fn id_prefix(discoverer: &str) -> String {
 
 /// Returns the name of the discoverer that registered a service. A service that only copies a discoverer's metadata,
 /// under another ID or in a configuration file, has no owner.
-fn owner(local: &LocalService) -> Option<&str> {
+fn owning_discoverer(local: &LocalService) -> Option<&str> {
     let name = ExternalSource::DISCOVERERS.owner(&local.service)?;
     (local.source == Source::Api && local.service.id.starts_with(&id_prefix(name))).then_some(name)
 }
 
 /// The services that a discoverer has registered, sorted by ID.
-pub fn services<'a>(view: &'a LocalView, discoverer: &'a str) -> impl Iterator<Item = &'a LocalService> {
-    view.services.values().map(|local| &**local).filter(move |local| owner(local) == Some(discoverer))
+pub fn services_of_discoverer<'a>(view: &'a LocalView, discoverer: &'a str) -> impl Iterator<Item = &'a LocalService> {
+    view.services.values().map(|local| &**local).filter(move |local| owning_discoverer(local) == Some(discoverer))
 }
 
 /// Rejects a change that would replace or remove a record that the discoverer does not own.
@@ -37,7 +37,7 @@ pub(crate) fn verify_ownership(view: &LocalView, discoverer: &str, input: &Input
     let service = |id: &str| {
         let mut existing = view.services.iter().filter(|(known, _)| known.eq_ignore_ascii_case(id));
         existing
-            .all(|(_, local)| owner(local) == Some(discoverer))
+            .all(|(_, local)| owning_discoverer(local) == Some(discoverer))
             .then_some(())
             .ok_or(Refusal::NotOwned(id.to_owned()))
     };
@@ -45,7 +45,7 @@ pub(crate) fn verify_ownership(view: &LocalView, discoverer: &str, input: &Input
         let mut existing = view.checks.iter().filter(|(known, _)| known.eq_ignore_ascii_case(id));
         let is_owned = existing.all(|(_, local)| {
             let service = view.services.get(&local.check.service_id);
-            check::is_attached(local) && service.is_some_and(|service| owner(service) == Some(discoverer))
+            check::is_attached(local) && service.is_some_and(|service| owning_discoverer(service) == Some(discoverer))
         });
         is_owned.then_some(()).ok_or(Refusal::NotOwned(id.to_owned()))
     };

@@ -128,7 +128,7 @@ impl Policy {
             address,
             port: found.port,
             tags: self.tags(&found.tags).into(),
-            meta: meta(&found.meta).into(),
+            meta: filter_valid_metadata(&found.meta).into(),
             ..Service::default()
         };
         self.verify(&service)?;
@@ -185,7 +185,7 @@ impl Policy {
 
 /// Returns the valid metadata pairs that are within the limits. Leaves capacity for the two pairs that identify the
 /// owning discoverer.
-fn meta(found: &[(String, String)]) -> BTreeMap<String, String> {
+fn filter_valid_metadata(found: &[(String, String)]) -> BTreeMap<String, String> {
     let (mut meta, mut bytes) = (BTreeMap::new(), 0);
     for (key, value) in found {
         let size = key.len() + value.len();

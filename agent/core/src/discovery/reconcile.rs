@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::policy::truncate;
-use super::{Policy, Rejection, check, owner, services};
+use super::{Policy, Rejection, check, owning_discoverer, services_of_discoverer};
 use crate::Instant;
 use crate::health::spec::ServiceSpec;
 use crate::local::{Input, LocalView, Source};
@@ -35,11 +35,11 @@ impl Reconciler {
 
     /// Applies a new policy and token to the registered services, without waiting for a successful run.
     pub fn configure(&mut self, policy: &Policy, token: &str, view: &LocalView) -> Plan {
-        let allowed = services(view, &policy.name).filter(|local| policy.verify(&local.service).is_ok());
+        let allowed = services_of_discoverer(view, &policy.name).filter(|local| policy.verify(&local.service).is_ok());
         let wanted = allowed.take(policy.services_max).map(|local| (local.service.id.clone(), local.service.clone()));
         let wanted: BTreeMap<_, _> = wanted.collect();
         self.missing_since.retain(|id, _| wanted.contains_key(id));
-        Plan { changes: changes(policy, token, view, wanted), rejected: Vec::new() }
+        Plan { changes: required_changes(policy, token, view, wanted), rejected: Vec::new() }
     }
 
     /// Processes the results of a successful run. There is no method for a failed run, because a failed run changes
@@ -52,10 +52,10 @@ impl Reconciler {
         view: &LocalView,
         results: &[DiscoveredService],
     ) -> Plan {
-        let (mut admitted, mut rejected) = admit(policy, view, results);
+        let (mut admitted, mut rejected) = admit_results(policy, view, results);
         // Registered services come first, so that a flood of new IDs cannot displace them.
         let (mut wanted, mut missing_since) = (BTreeMap::new(), BTreeMap::new());
-        for known in services(view, &policy.name).map(|local| &local.service) {
+        for known in services_of_discoverer(view, &policy.name).map(|local| &local.service) {
             let since = self.missing_since.get(&known.id).copied().unwrap_or(now);
             if let Some((_, service)) = admitted.remove(&known.id) {
                 wanted.insert(known.id.clone(), service);
@@ -72,20 +72,20 @@ impl Reconciler {
                 rejected.push((reported_id, Rejection::TooMany(policy.services_max)));
             }
         }
-        Plan { changes: changes(policy, token, view, wanted), rejected }
+        Plan { changes: required_changes(policy, token, view, wanted), rejected }
     }
 }
 
 /// The valid results by service ID, each with the ID that the plugin returned.
 type AdmittedServices = BTreeMap<ServiceId, (String, Service)>;
 
-fn admit(
+fn admit_results(
     policy: &Policy,
     view: &LocalView,
     results: &[DiscoveredService],
 ) -> (AdmittedServices, Vec<(String, Rejection)>) {
     // A discovered instance with the same name as an operator's service would receive part of that service's traffic.
-    let undiscovered = view.services.values().filter(|local| owner(local).is_none());
+    let undiscovered = view.services.values().filter(|local| owning_discoverer(local).is_none());
     let mut in_use: BTreeSet<String> = undiscovered.map(|local| fold(&local.service.name)).collect();
     in_use.retain(|name| !policy.services.iter().flatten().any(|listed| listed == name));
     let (mut admitted, mut rejected) = (AdmittedServices::new(), Vec::new());
@@ -102,14 +102,16 @@ fn admit(
 }
 
 /// Returns the inputs after which exactly the `wanted` services are registered. An unchanged service needs no input.
-fn changes(
+fn required_changes(
     policy: &Policy,
     token: &str,
     view: &LocalView,
     wanted: BTreeMap<ServiceId, Service>,
 ) -> Vec<(ServiceId, Input)> {
     let change = |id: &ServiceId, input| (id.clone(), discoverer_input(&policy.name, input));
-    let removed = services(view, &policy.name).map(|local| &local.service.id).filter(|id| !wanted.contains_key(*id));
+    let removed = services_of_discoverer(view, &policy.name)
+        .map(|local| &local.service.id)
+        .filter(|id| !wanted.contains_key(*id));
     let mut changes: Vec<_> = removed.map(|id| change(id, Input::RemoveService { id: id.clone() })).collect();
     let mut attached: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
     for (id, local) in view.checks.iter().filter(|(_, local)| check::is_attached(local)) {
@@ -137,7 +139,7 @@ fn changes(
 /// The inputs that remove the services of discoverers whose block no longer exists.
 pub fn remove_undeclared(view: &LocalView, is_declared: impl Fn(&str) -> bool) -> Vec<Input> {
     let removals = view.services.iter().filter_map(|(id, local)| {
-        let discoverer = owner(local).filter(|name| !is_declared(name))?;
+        let discoverer = owning_discoverer(local).filter(|name| !is_declared(name))?;
         Some(discoverer_input(discoverer, Input::RemoveService { id: id.clone() }))
     });
     removals.collect()

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use super::config::DnsConfig;
 use super::name::{Question, parse, strip_domain};
-use super::record::{Answer, Code, Data, Kind, Owner, Record};
+use super::record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
 use super::service;
 use super::trim::SizeLimit;
 use crate::acl::{Access, Permissions, Resource};
@@ -50,7 +50,7 @@ impl View<'_> {
 
 /// The parameters and limits of one lookup.
 #[derive(Clone, Copy)]
-pub(super) struct Scope {
+pub(super) struct LookupScope {
     /// The requested record type.
     pub kind: Kind,
     /// The number of names that were followed to reach this lookup.
@@ -86,13 +86,13 @@ pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
 /// [`super::trim::trim`] would certainly drop.
 pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) -> Decision {
     // Build one record more than can fit, so that `trim` detects that the answer is incomplete.
-    let scope = Scope { kind, depth: 0, answers_max: limit.records_max() + 1 };
+    let scope = LookupScope { kind, depth: 0, answers_max: limit.records_max() + 1 };
     let question = parse(name, kind, view.config);
     if question == Question::Foreign {
         return Decision::Recurse;
     }
     if let Question::Reverse(ip) = question {
-        return reverse(view, ip, kind).map_or(Decision::RecurseReverse, Decision::Answer);
+        return reverse_lookup_answer(view, ip, kind).map_or(Decision::RecurseReverse, Decision::Answer);
     }
     if let Question::Node { datacenter: Some(named), .. }
     | Question::Service { datacenter: Some(named), .. }
@@ -107,9 +107,9 @@ pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: Si
         return Decision::Remote { datacenter: named.to_owned(), otherwise };
     }
     let mut answer = match kind {
-        Kind::Axfr => Answer::empty(Code::NotImp),
+        Kind::Axfr => Answer::empty(ResponseCode::NotImp),
         Kind::Soa => soa_answer(view),
-        Kind::Ns => name_servers(view),
+        Kind::Ns => name_server_answer(view),
         Kind::A | Kind::Aaaa | Kind::Any | Kind::Srv | Kind::Txt | Kind::Other => lookup(view, question, scope),
     };
     rewrite_to_alt_domain(view.config, name, &mut answer);
@@ -130,10 +130,12 @@ pub(super) fn rewrite_to_alt_domain(config: &DnsConfig, name: &str, answer: &mut
     }
 }
 
-fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
-    let Scope { kind, depth, .. } = scope;
+fn lookup(view: &View<'_>, question: Question<'_>, scope: LookupScope) -> Answer {
+    let LookupScope { kind, depth, .. } = scope;
     match question {
-        Question::Node { name, datacenter } if is_local_datacenter(view, datacenter) => node(view, name, kind, depth),
+        Question::Node { name, datacenter } if is_local_datacenter(view, datacenter) => {
+            node_answer(view, name, kind, depth)
+        }
         Question::Service { name, tag, port: Some(port), datacenter } if is_local_datacenter(view, datacenter) => {
             service::named_port_answer(view, name, tag, port, scope)
         }
@@ -141,10 +143,10 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
             service::answer(view, name, tag, scope)
         }
         Question::Connect { name, datacenter } if is_local_datacenter(view, datacenter) => {
-            service::connect(view, name, scope)
+            service::connect_answer(view, name, scope)
         }
         Question::Ingress { name, datacenter } if is_local_datacenter(view, datacenter) => {
-            service::ingress(view, name, scope)
+            service::ingress_answer(view, name, scope)
         }
         Question::Query { name, datacenter } if is_local_datacenter(view, datacenter) => {
             service::prepared_query_answer(view, name, scope)
@@ -153,11 +155,11 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: Scope) -> Answer {
             service::peer_service_answer(view, peer, (name, tag), connect)
         }
         Question::Address(ip) => {
-            let mut answer = Answer::empty(Code::NoError);
-            answer.answers.push(question_record(view.config.node_ttl_s, Data::address(ip)));
+            let mut answer = Answer::empty(ResponseCode::NoError);
+            answer.answers.push(question_record(view.config.node_ttl_s, RecordData::address(ip)));
             answer
         }
-        Question::NoAddress => Answer::empty(Code::NoError),
+        Question::NoAddress => Answer::empty(ResponseCode::NoError),
         Question::Node { .. }
         | Question::Service { .. }
         | Question::Connect { .. }
@@ -176,21 +178,21 @@ pub(super) fn is_local_datacenter(view: &View<'_>, datacenter: Option<&str>) -> 
 }
 
 /// Returns a record owned by the queried name.
-pub(super) fn question_record(ttl_s: u32, data: Data) -> Record {
+pub(super) fn question_record(ttl_s: u32, data: RecordData) -> Record {
     Record { owner: Owner::Question, ttl_s, data }
 }
 
 /// Returns an NXDOMAIN answer.
 pub(super) fn nxdomain(view: &View<'_>) -> Answer {
-    let mut answer = Answer::empty(Code::NxDomain);
-    answer.authorities.push(soa(view));
+    let mut answer = Answer::empty(ResponseCode::NxDomain);
+    answer.authorities.push(soa_record(view));
     answer
 }
 
-pub(super) fn soa(view: &View<'_>) -> Record {
+pub(super) fn soa_record(view: &View<'_>) -> Record {
     let domain = &view.config.domain;
     let timers = view.config.soa;
-    let data = Data::Soa {
+    let data = RecordData::Soa {
         primary: format!("ns.{domain}"),
         mailbox: format!("hostmaster.{domain}"),
         serial: view.unix_s,
@@ -200,40 +202,40 @@ pub(super) fn soa(view: &View<'_>) -> Record {
 }
 
 fn soa_answer(view: &View<'_>) -> Answer {
-    let mut answer = Answer::empty(Code::NoError);
-    let servers = name_servers(view);
-    answer.answers.push(soa(view));
+    let mut answer = Answer::empty(ResponseCode::NoError);
+    let servers = name_server_answer(view);
+    answer.answers.push(soa_record(view));
     answer.authorities = servers.answers;
     answer.additionals = servers.additionals;
     answer
 }
 
-fn name_servers(view: &View<'_>) -> Answer {
-    let mut answer = Answer::empty(Code::NoError);
+fn name_server_answer(view: &View<'_>) -> Answer {
+    let mut answer = Answer::empty(ResponseCode::NoError);
     let ttl_s = view.config.node_ttl_s;
     for instance in service::healthy_instances(view, "consul", None).take(NAME_SERVERS_MAX) {
-        let name = node_name(view, &instance.node);
+        let name = node_dns_name(view, &instance.node);
         let owner = Owner::Name(view.config.domain.clone());
-        answer.answers.push(Record { owner, ttl_s, data: Data::Ns(name.clone()) });
+        answer.answers.push(Record { owner, ttl_s, data: RecordData::Ns(name.clone()) });
         if let Ok(ip) = instance.node.address.parse::<IpAddr>() {
-            answer.additionals.push(Record { owner: Owner::Name(name), ttl_s, data: Data::address(ip) });
+            answer.additionals.push(Record { owner: Owner::Name(name), ttl_s, data: RecordData::address(ip) });
         }
     }
     answer
 }
 
 /// The full name of a node, always in the main domain.
-pub(super) fn node_name(view: &View<'_>, node: &Node) -> String {
+pub(super) fn node_dns_name(view: &View<'_>, node: &Node) -> String {
     format!("{}.node.{}.{}", node.name, view.datacenter, view.config.domain)
 }
 
-fn node(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
+fn node_answer(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
     let node = view.state.node(name).value.filter(|node| view.can_read(Resource::Node(&node.name)));
     let Some(mut node) = node else { return nxdomain(view) };
     if view.config.wan_addresses {
         node = node.at_wan_address();
     }
-    let mut answer = Answer::empty(Code::NoError);
+    let mut answer = Answer::empty(ResponseCode::NoError);
     if !matches!(kind, Kind::A | Kind::Aaaa | Kind::Any | Kind::Txt) {
         return answer;
     }
@@ -242,20 +244,20 @@ fn node(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
         Ok(ip) => {
             let wanted = if ip.is_ipv4() { Kind::A } else { Kind::Aaaa };
             if kind == wanted || kind == Kind::Any {
-                answer.answers.push(question_record(ttl_s, Data::address(ip)));
+                answer.answers.push(question_record(ttl_s, RecordData::address(ip)));
             }
         }
         Err(_) if kind != Kind::Txt => {
-            answer.answers.push(question_record(ttl_s, Data::Cname(without_dot(&node.address).to_owned())));
+            answer.answers.push(question_record(ttl_s, RecordData::Cname(without_dot(&node.address).to_owned())));
             let records = resolve_target(view, &node.address, depth, &mut answer.unresolved);
             answer.answers.extend(records);
         }
         Err(_) => {}
     }
     match kind {
-        Kind::Txt | Kind::Any => answer.answers.extend(metadata(&node, &Owner::Question, ttl_s)),
+        Kind::Txt | Kind::Any => answer.answers.extend(metadata_txt_records(&node, &Owner::Question, ttl_s)),
         _ if view.config.node_meta_txt => {
-            answer.additionals.extend(metadata(&node, &Owner::Question, ttl_s));
+            answer.additionals.extend(metadata_txt_records(&node, &Owner::Question, ttl_s));
         }
         _ => {}
     }
@@ -263,14 +265,14 @@ fn node(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
 }
 
 /// Returns a node's metadata as TXT records. RFC 1464 reserves the first `=` as the separator.
-pub(super) fn metadata(node: &Node, owner: &Owner, ttl_s: u32) -> impl Iterator<Item = Record> {
+pub(super) fn metadata_txt_records(node: &Node, owner: &Owner, ttl_s: u32) -> impl Iterator<Item = Record> {
     node.meta.iter().map(move |(key, value)| {
         let text = if key.to_ascii_lowercase().starts_with("rfc1035-") {
             value.clone()
         } else {
             format!("{}={value}", key.replace('`', "``").replace('=', "`="))
         };
-        Record { owner: owner.clone(), ttl_s, data: Data::Txt(text) }
+        Record { owner: owner.clone(), ttl_s, data: RecordData::Txt(text) }
     })
 }
 
@@ -290,12 +292,12 @@ pub(super) fn resolve_target(view: &View<'_>, target: &str, depth: usize, unreso
         if depth >= CHASE_DEPTH_MAX {
             return Vec::new();
         }
-        let scope = Scope { kind: Kind::Any, depth: depth + 1, answers_max: usize::MAX };
+        let scope = LookupScope { kind: Kind::Any, depth: depth + 1, answers_max: usize::MAX };
         let found = lookup(view, parse(&folded, Kind::Any, view.config), scope);
         for name in found.unresolved {
             add_unresolved(unresolved, name);
         }
-        let points = found.answers.into_iter().filter(|record| !matches!(record.data, Data::Txt(_)));
+        let points = found.answers.into_iter().filter(|record| !matches!(record.data, RecordData::Txt(_)));
         return points.map(|record| with_explicit_owner(record, target)).collect();
     }
     match view.resolved.get(&folded) {
@@ -323,12 +325,12 @@ fn with_explicit_owner(record: Record, asked: &str) -> Record {
 
 /// Answers a reverse lookup with the first node, in name order, that has this address, or else with the first service
 /// that has this address.
-fn reverse(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
+fn reverse_lookup_answer(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
     let ip = ip?;
     let same = |address: &str| address.parse::<IpAddr>() == Ok(ip);
     let mut nodes = view.state.nodes.values();
     let node = nodes.find(|node| same(&node.address) && view.can_read(Resource::Node(&node.name)));
-    let name = node.map(|node| node_name(view, node)).or_else(|| {
+    let name = node.map(|node| node_dns_name(view, node)).or_else(|| {
         let mut services = view.state.services.values();
         let service = services.find(|service| {
             same(&service.address)
@@ -337,10 +339,10 @@ fn reverse(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
         })?;
         Some(format!("{}.service.{}.{}", service.name, view.datacenter, view.config.domain))
     })?;
-    let mut answer = Answer::empty(Code::NoError);
-    answer.answers.push(question_record(0, Data::Ptr(name)));
+    let mut answer = Answer::empty(ResponseCode::NoError);
+    answer.answers.push(question_record(0, RecordData::Ptr(name)));
     if kind == Kind::Soa {
-        answer.authorities.push(soa(view));
+        answer.authorities.push(soa_record(view));
     }
     Some(answer)
 }

@@ -22,7 +22,7 @@ pub mod trim;
 
 pub use answer::{Decision, View, answer, answer_with_size_limit};
 pub use config::DnsConfig;
-pub use record::{Answer, Code, Data, Kind, Owner, Record};
+pub use record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
 pub use recursor::Recursor;
 pub use service::remote_query_answer;
 pub use share::{Share, Shares, UncacheableAnswer, shares};

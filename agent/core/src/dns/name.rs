@@ -83,10 +83,10 @@ pub enum Question<'n> {
 /// Parses `name`, which must be lowercase and have no trailing dot.
 pub fn parse<'n>(name: &'n str, kind: Kind, config: &DnsConfig) -> Question<'n> {
     if let Some(reversed) = strip_domain(name, "in-addr.arpa") {
-        return Question::Reverse(reversed_v4(reversed));
+        return Question::Reverse(parse_reversed_ipv4(reversed));
     }
     if let Some(reversed) = strip_domain(name, "ip6.arpa") {
-        return Question::Reverse(reversed_v6(reversed));
+        return Question::Reverse(parse_reversed_ipv6(reversed));
     }
     let inside = strip_domain(name, &config.domain);
     match inside.or_else(|| strip_domain(name, &config.alt_domain)) {
@@ -113,12 +113,12 @@ fn parse_name_in_domain(inside: &str, kind: Kind) -> Question<'_> {
         let front = inside[..start].strip_suffix('.').unwrap_or_default();
         let back = inside[end..].strip_prefix('.').unwrap_or_default();
         match label {
-            "node" => return parse_location_suffix(back, |datacenter| node(front, datacenter)),
+            "node" => return parse_location_suffix(back, |datacenter| node_question(front, datacenter)),
             "service" => return parse_service_with_port(front, back),
-            "addr" => return parse_location_suffix(back, |_| address(front)),
-            "query" => return parse_location_suffix(back, |datacenter| query(front, datacenter)),
-            "connect" => return parse_location_suffix(back, |datacenter| connect(front, datacenter)),
-            "ingress" => return parse_location_suffix(back, |datacenter| ingress(front, datacenter)),
+            "addr" => return parse_location_suffix(back, |_| parse_address_question(front)),
+            "query" => return parse_location_suffix(back, |datacenter| prepared_query_question(front, datacenter)),
+            "connect" => return parse_location_suffix(back, |datacenter| connect_question(front, datacenter)),
+            "ingress" => return parse_location_suffix(back, |datacenter| ingress_question(front, datacenter)),
             // The word `service` may be left out of an RFC 2782 name.
             _ if kind == Kind::Srv && label.starts_with('_') => {
                 return parse_service_with_port(&inside[..end], back);
@@ -136,7 +136,7 @@ fn parse_service_with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
         (Some(name), Some("port")) => (Some(name), labels.next().unwrap_or_default()),
         _ => (None, back),
     };
-    parse_location_suffix(back, |datacenter| service(front, port, datacenter))
+    parse_location_suffix(back, |datacenter| service_question(front, port, datacenter))
 }
 
 /// Parses the location suffix: `dc`, `dc.dc` as in later Consul versions, or a peer name followed by `peer`.
@@ -156,26 +156,26 @@ fn parse_location_suffix<'n>(back: &'n str, form: impl FnOnce(Option<&'n str>) -
     if datacenter.contains('.') { Question::Unknown } else { form(Some(datacenter)) }
 }
 
-fn node<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
+fn node_question<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     if name.is_empty() { Question::Unknown } else { Question::Node { name, datacenter } }
 }
 
 /// Parses a `connect` lookup. Tags are ignored.
-fn connect<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
+fn connect_question<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     let name = front.rsplit('.').next().unwrap_or_default();
     if name.is_empty() { Question::Unknown } else { Question::Connect { name, datacenter } }
 }
 
-fn ingress<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
+fn ingress_question<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     let name = front.rsplit('.').next().unwrap_or_default();
     if name.is_empty() { Question::Unknown } else { Question::Ingress { name, datacenter } }
 }
 
-fn query<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
+fn prepared_query_question<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     if name.is_empty() { Question::Unknown } else { Question::Query { name, datacenter } }
 }
 
-fn service<'n>(front: &'n str, port: Option<&'n str>, datacenter: Option<&'n str>) -> Question<'n> {
+fn service_question<'n>(front: &'n str, port: Option<&'n str>, datacenter: Option<&'n str>) -> Question<'n> {
     let (before, last) = match front.rsplit_once('.') {
         Some((before, last)) => (Some(before), last),
         None => (None, front),
@@ -192,7 +192,7 @@ fn service<'n>(front: &'n str, port: Option<&'n str>, datacenter: Option<&'n str
     Question::Service { name: last, tag: before, port, datacenter }
 }
 
-fn address(front: &str) -> Question<'_> {
+fn parse_address_question(front: &str) -> Question<'_> {
     if front.is_empty() || front.contains('.') {
         return Question::Unknown;
     }
@@ -205,7 +205,7 @@ fn address(front: &str) -> Question<'_> {
     ip.filter(|_| hexadecimal).map_or(Question::Unknown, Question::Address)
 }
 
-fn reversed_v4(reversed: &str) -> Option<IpAddr> {
+fn parse_reversed_ipv4(reversed: &str) -> Option<IpAddr> {
     let mut octets = [0_u8; 4];
     let mut labels = reversed.split('.');
     for octet in octets.iter_mut().rev() {
@@ -214,7 +214,7 @@ fn reversed_v4(reversed: &str) -> Option<IpAddr> {
     labels.next().is_none().then_some(IpAddr::V4(octets.into()))
 }
 
-fn reversed_v6(reversed: &str) -> Option<IpAddr> {
+fn parse_reversed_ipv6(reversed: &str) -> Option<IpAddr> {
     let mut bits = 0_u128;
     let mut labels = reversed.split('.');
     for nibble in 0..32 {

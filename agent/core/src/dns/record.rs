@@ -31,7 +31,7 @@ pub enum Kind {
 
 /// The response code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Code {
+pub enum ResponseCode {
     /// The name exists, with or without a record of the type.
     NoError,
     /// The name does not exist.
@@ -61,12 +61,12 @@ pub struct Record {
     /// The TTL in seconds.
     pub ttl_s: u32,
     /// The record data.
-    pub data: Data,
+    pub data: RecordData,
 }
 
 /// The data of a resource record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Data {
+pub enum RecordData {
     /// An IPv4 address.
     A(Ipv4Addr),
     /// An IPv6 address.
@@ -101,12 +101,12 @@ pub enum Data {
     Ptr(String),
 }
 
-impl Data {
+impl RecordData {
     /// Returns A or AAAA data for an address.
-    pub fn address(ip: IpAddr) -> Data {
+    pub fn address(ip: IpAddr) -> RecordData {
         match ip {
-            IpAddr::V4(ip) => Data::A(ip),
-            IpAddr::V6(ip) => Data::Aaaa(ip),
+            IpAddr::V4(ip) => RecordData::A(ip),
+            IpAddr::V6(ip) => RecordData::Aaaa(ip),
         }
     }
 }
@@ -115,7 +115,7 @@ impl Data {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// The response code.
-    pub code: Code,
+    pub code: ResponseCode,
     /// Whether the answer comes from the catalog.
     pub authoritative: bool,
     /// Whether answers were omitted.
@@ -136,7 +136,7 @@ pub struct Answer {
 
 impl Answer {
     /// An authoritative answer without records.
-    pub fn empty(code: Code) -> Answer {
+    pub fn empty(code: ResponseCode) -> Answer {
         Answer {
             code,
             authoritative: true,

@@ -5,8 +5,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::answer::{Scope, View, metadata, node_name, nxdomain, question_record, resolve_target, soa, without_dot};
-use super::record::{Answer, Code, Data, Kind, Owner, Record};
+use super::answer::{
+    LookupScope, View, metadata_txt_records, node_dns_name, nxdomain, question_record, resolve_target, soa_record,
+    without_dot,
+};
+use super::record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
 use super::sample::in_random_order;
 use crate::acl::resolve::{TokenScope, resolve};
 use crate::acl::{Permissions, Resource};
@@ -16,7 +19,7 @@ use crate::state::catalog::{HealthInstance, has_all_tags};
 use crate::state::tables::{Status, fold};
 
 /// Builds the answer for a service, with at most `answers_max` records.
-pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: Scope) -> Answer {
+pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: LookupScope) -> Answer {
     instances_answer(view, healthy_instances(view, name, tag), view.config.service_ttl_s(name), scope)
 }
 
@@ -26,7 +29,7 @@ pub(super) fn named_port_answer(
     name: &str,
     tag: Option<&str>,
     port_name: &str,
-    scope: Scope,
+    scope: LookupScope,
 ) -> Answer {
     let instances = healthy_instances(view, name, tag).filter_map(|instance| {
         let number = instance.service.named_port(port_name)?;
@@ -38,17 +41,17 @@ pub(super) fn named_port_answer(
 }
 
 /// Answers with a service's mesh-capable instances.
-pub(super) fn connect(view: &View<'_>, name: &str, scope: Scope) -> Answer {
+pub(super) fn connect_answer(view: &View<'_>, name: &str, scope: LookupScope) -> Answer {
     proxy_answer(view, name, view.state.mesh_instances(name), scope)
 }
 
 /// Answers with a service's ingress gateways.
-pub(super) fn ingress(view: &View<'_>, name: &str, scope: Scope) -> Answer {
+pub(super) fn ingress_answer(view: &View<'_>, name: &str, scope: LookupScope) -> Answer {
     proxy_answer(view, name, view.state.ingress_instances(name), scope)
 }
 
 /// Answers with the given proxies or gateways of a service.
-fn proxy_answer(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>, scope: Scope) -> Answer {
+fn proxy_answer(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>, scope: LookupScope) -> Answer {
     if !view.can_read(Resource::Service(name)) {
         return nxdomain(view);
     }
@@ -57,12 +60,12 @@ fn proxy_answer(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>,
 }
 
 /// Answers a prepared query.
-pub(super) fn prepared_query_answer(view: &View<'_>, name: &str, scope: Scope) -> Answer {
+pub(super) fn prepared_query_answer(view: &View<'_>, name: &str, scope: LookupScope) -> Answer {
     let Ok(Some(query)) = Query::find(view.state, name) else { return nxdomain(view) };
     let Some(rights) = query_token_permissions(view, &query.token) else { return nxdomain(view) };
     let view = &View { rights: rights.as_ref().or(view.rights), ..*view };
     let instances = visible_instances(view, query.instances(view.state));
-    let mut answer = instances_answer(view, &instances, ttl_s(view, &query), scope);
+    let mut answer = instances_answer(view, &instances, query_ttl_s(view, &query), scope);
     if instances.is_empty() && query.has_failover_targets() {
         answer.failover = Some(Box::new(query));
     }
@@ -98,12 +101,12 @@ pub fn remote_query_answer(view: &View<'_>, query: &Query, kind: Kind, instances
     instances_answer(
         view,
         visible_instances(view, instances),
-        ttl_s(view, query),
-        Scope { kind, depth: 0, answers_max: usize::MAX },
+        query_ttl_s(view, query),
+        LookupScope { kind, depth: 0, answers_max: usize::MAX },
     )
 }
 
-fn ttl_s(view: &View<'_>, query: &Query) -> u32 {
+fn query_ttl_s(view: &View<'_>, query: &Query) -> u32 {
     query.ttl_s().unwrap_or_else(|| view.config.service_ttl_s(&query.service.service))
 }
 
@@ -122,22 +125,22 @@ fn instances_answer(
     view: &View<'_>,
     instances: impl IntoIterator<Item: Borrow<HealthInstance>>,
     ttl_s: u32,
-    scope: Scope,
+    scope: LookupScope,
 ) -> Answer {
     let mut instances = instances.into_iter().peekable();
     if instances.peek().is_none() {
         return nxdomain(view);
     }
-    let mut answer = Answer::empty(Code::NoError);
+    let mut answer = Answer::empty(ResponseCode::NoError);
     answer.trims = true;
     match scope.kind {
         Kind::Srv => add_srv_records(view, instances, ttl_s, scope, &mut answer),
         Kind::A | Kind::Aaaa | Kind::Any | Kind::Txt | Kind::Ns | Kind::Soa | Kind::Axfr | Kind::Other => {
-            addresses(view, instances, ttl_s, scope, &mut answer);
+            add_address_records(view, instances, ttl_s, scope, &mut answer);
         }
     }
     if answer.answers.is_empty() {
-        answer.authorities.push(soa(view));
+        answer.authorities.push(soa_record(view));
     }
     answer
 }
@@ -192,11 +195,11 @@ fn worst_status(instance: &HealthInstance) -> Status {
     instance.checks.iter().map(|check| check.status).max().unwrap_or(Status::Passing)
 }
 
-fn addresses(
+fn add_address_records(
     view: &View<'_>,
     instances: impl Iterator<Item: Borrow<HealthInstance>>,
     ttl_s: u32,
-    Scope { kind, depth, answers_max }: Scope,
+    LookupScope { kind, depth, answers_max }: LookupScope,
     answer: &mut Answer,
 ) {
     let mut seen = BTreeSet::new();
@@ -205,7 +208,7 @@ fn addresses(
         let address = instance.borrow().address();
         match address.parse::<IpAddr>() {
             Ok(ip) if matches_address_type(kind, ip) && seen.insert(address.to_owned()) => {
-                answer.answers.push(question_record(ttl_s, Data::address(ip)));
+                answer.answers.push(question_record(ttl_s, RecordData::address(ip)));
             }
             Ok(_) => continue,
             // A CNAME must be the only record of its name, so it is returned only if there are no addresses.
@@ -219,11 +222,11 @@ fn addresses(
         }
     }
     if let (Some(host), true) = (alias.as_deref(), answer.answers.is_empty()) {
-        answer.answers.push(question_record(ttl_s, Data::Cname(without_dot(host).to_owned())));
+        answer.answers.push(question_record(ttl_s, RecordData::Cname(without_dot(host).to_owned())));
         let behind = resolve_target(view, host, depth, &mut answer.unresolved);
         answer.answers.extend(behind.into_iter().map(|record| Record { ttl_s, ..record }));
         // Clients need the CNAME chain first, whatever order the recursor used.
-        answer.answers.sort_by_key(|record| !matches!(record.data, Data::Cname(_)));
+        answer.answers.sort_by_key(|record| !matches!(record.data, RecordData::Cname(_)));
     }
 }
 
@@ -241,7 +244,7 @@ fn add_srv_records(
     view: &View<'_>,
     instances: impl Iterator<Item: Borrow<HealthInstance>>,
     ttl_s: u32,
-    Scope { depth, answers_max, .. }: Scope,
+    LookupScope { depth, answers_max, .. }: LookupScope,
     answer: &mut Answer,
 ) {
     let mut seen = BTreeSet::new();
@@ -274,17 +277,17 @@ pub(super) fn srv_records(
     let (target, mut behind) = match address.parse::<IpAddr>() {
         Ok(ip) => {
             let own = !service.address.is_empty();
-            let target = if own { address_name(view, ip) } else { node_name(view, node) };
+            let target = if own { address_name(view, ip) } else { node_dns_name(view, node) };
             let owner = Owner::Name(target.clone());
-            (target, vec![Record { owner, ttl_s, data: Data::address(ip) }])
+            (target, vec![Record { owner, ttl_s, data: RecordData::address(ip) }])
         }
         Err(_) => (without_dot(address).to_owned(), resolve_target(view, address, depth, unresolved)),
     };
     behind.iter_mut().for_each(|record| record.ttl_s = ttl_s);
     if view.config.node_meta_txt && !node.meta.is_empty() {
-        behind.extend(metadata(node, &Owner::Name(node_name(view, node)), ttl_s));
+        behind.extend(metadata_txt_records(node, &Owner::Name(node_dns_name(view, node)), ttl_s));
     }
-    (question_record(ttl_s, Data::Srv { weight, port: service.port, target }), behind)
+    (question_record(ttl_s, RecordData::Srv { weight, port: service.port, target }), behind)
 }
 
 /// Returns the `addr` name that encodes an IP address in hexadecimal.

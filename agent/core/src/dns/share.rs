@@ -9,9 +9,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::answer::{View, is_local_datacenter, question_record, rewrite_to_alt_domain, soa};
+use super::answer::{View, is_local_datacenter, question_record, rewrite_to_alt_domain, soa_record};
 use super::name::{Question, parse};
-use super::record::{Answer, Code, Data, Kind, Record};
+use super::record::{Answer, Kind, Record, RecordData, ResponseCode};
 use super::service::{is_eligible, matches_address_type, srv_records, with_view_addresses};
 use crate::state::catalog::HealthInstance;
 use crate::state::tables::{Index, ServiceName, fold};
@@ -68,19 +68,19 @@ pub fn shares(view: &View<'_>, asked_name: &str, kind: Kind) -> Option<Result<Sh
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
     let instances = view.state.instances(&service)?.iter().filter(|instance| is_eligible(view, instance, &tags));
     let instances = instances.map(|instance| with_view_addresses(view, instance));
-    let Some(list) = list(view, instances, kind, view.config.service_ttl_s(name)) else {
+    let Some(list) = build_shares(view, instances, kind, view.config.service_ttl_s(name)) else {
         return Some(Err(UncacheableAnswer { service, index }));
     };
     let answers_max = if kind == Kind::Srv { 0 } else { view.config.a_record_limit };
-    let mut without = Answer::empty(Code::NoError);
+    let mut without = Answer::empty(ResponseCode::NoError);
     if list.is_empty() {
-        without.authorities.push(soa(view));
+        without.authorities.push(soa_record(view));
         rewrite_to_alt_domain(view.config, asked_name, &mut without);
     }
     Some(Ok(Shares { service, index, list, without, answers_max }))
 }
 
-fn list<'a>(
+fn build_shares<'a>(
     view: &View<'_>,
     instances: impl Iterator<Item = Cow<'a, HealthInstance>>,
     kind: Kind,
@@ -107,7 +107,7 @@ fn list<'a>(
             let (answer, behind) = srv_records(view, instance, ttl_s, 0, &mut Vec::new());
             Share { answer, behind, same: number(instance.node.name.as_str(), instance.service.port) }
         } else {
-            Share { answer: question_record(ttl_s, Data::address(*ip)), behind: Vec::new(), same: number("", 0) }
+            Share { answer: question_record(ttl_s, RecordData::address(*ip)), behind: Vec::new(), same: number("", 0) }
         });
     }
     Some(list)

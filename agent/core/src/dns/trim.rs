@@ -8,16 +8,16 @@
 use std::collections::BTreeMap;
 
 use super::config::DnsConfig;
-use super::record::{Answer, Data, Owner, Record};
+use super::record::{Answer, Owner, Record, RecordData};
 
 /// The cap on `udp_answer_limit`, the number of answers sent over UDP without EDNS.
 pub const UDP_ANSWERS_MAX: usize = 8;
 
 /// The largest UDP packet without EDNS, in bytes (RFC 1035).
-pub const UDP_BYTES: usize = 512;
+pub const PLAIN_UDP_BYTES_MAX: usize = 512;
 
 /// The minimum record size: a name pointer, type, class, TTL and length.
-pub const RECORD_BYTES_MIN: usize = 12;
+pub(crate) const RECORD_BYTES_MIN: usize = 12;
 
 /// The client's response size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +31,10 @@ pub struct SizeLimit {
 impl SizeLimit {
     /// Returns the limit for a UDP query. `edns_bytes` is the payload size in its OPT record.
     pub fn udp(config: &DnsConfig, edns_bytes: Option<u16>) -> SizeLimit {
-        let bytes_max = edns_bytes.map_or(UDP_BYTES, |bytes| usize::from(bytes).max(UDP_BYTES));
+        let bytes_max = edns_bytes.map_or(PLAIN_UDP_BYTES_MAX, |bytes| usize::from(bytes).max(PLAIN_UDP_BYTES_MAX));
         // A datagram holds less than 64 KiB.
         let bytes_max = bytes_max.min(usize::from(u16::MAX) - 68);
-        let limited = bytes_max == UDP_BYTES;
+        let limited = bytes_max == PLAIN_UDP_BYTES_MAX;
         let answers_max = if limited { config.udp_answer_limit.min(UDP_ANSWERS_MAX) } else { usize::MAX };
         SizeLimit { bytes_max, answers_max }
     }
@@ -57,32 +57,32 @@ pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measur
         return;
     }
     let had = answer.answers.len();
-    let aliases = answer.answers.iter().take_while(|record| matches!(record.data, Data::Cname(_))).count();
+    let aliases = answer.answers.iter().take_while(|record| matches!(record.data, RecordData::Cname(_))).count();
     let allowed = had.min(room.answers_max.saturating_add(aliases));
     // Every record has a minimum size, so records that cannot possibly fit are never encoded.
     let mut count = allowed.min(room.bytes_max / RECORD_BYTES_MIN);
     if count < had {
-        *answer = cut(answer, count);
+        *answer = keep_first_answers(answer, count);
     }
     if count > 1 && measure(answer) > room.bytes_max {
         // At least one answer is kept, regardless of its size.
         let (mut fits, mut too_many) = (1, count);
         while fits + 1 < too_many {
             let middle = fits.midpoint(too_many);
-            if measure(&cut(answer, middle)) <= room.bytes_max {
+            if measure(&keep_first_answers(answer, middle)) <= room.bytes_max {
                 fits = middle;
             } else {
                 too_many = middle;
             }
         }
         count = fits;
-        *answer = cut(answer, count);
+        *answer = keep_first_answers(answer, count);
     }
     answer.truncated = config.enable_truncate && count < had || aliases > 0 && count < allowed;
 }
 
 /// Returns the first `count` answers and the additional records that they refer to.
-fn cut(answer: &Answer, count: usize) -> Answer {
+fn keep_first_answers(answer: &Answer, count: usize) -> Answer {
     // A recursor may return a name in a different case than the CNAME that points to it.
     let mut behind: BTreeMap<String, &Record> = BTreeMap::new();
     for record in &answer.additionals {
@@ -94,7 +94,7 @@ fn cut(answer: &Answer, count: usize) -> Answer {
     let mut additionals = Vec::new();
     for mut record in &answer.answers[..count] {
         // Each target is removed from the map, so even a cyclic chain terminates.
-        while let Some(next) = target(record).and_then(|name| behind.remove(&name.to_ascii_lowercase())) {
+        while let Some(next) = target_name(record).and_then(|name| behind.remove(&name.to_ascii_lowercase())) {
             additionals.push(next.clone());
             record = next;
         }
@@ -112,69 +112,74 @@ fn cut(answer: &Answer, count: usize) -> Answer {
     }
 }
 
-fn target(record: &Record) -> Option<&str> {
+fn target_name(record: &Record) -> Option<&str> {
     match &record.data {
-        Data::Srv { target, .. } => Some(target),
-        Data::Cname(target) => Some(target),
-        Data::A(_) | Data::Aaaa(_) | Data::Txt(_) | Data::Ns(_) | Data::Soa { .. } | Data::Ptr(_) => None,
+        RecordData::Srv { target, .. } => Some(target),
+        RecordData::Cname(target) => Some(target),
+        RecordData::A(_)
+        | RecordData::Aaaa(_)
+        | RecordData::Txt(_)
+        | RecordData::Ns(_)
+        | RecordData::Soa { .. }
+        | RecordData::Ptr(_) => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dns::Code;
+    use crate::dns::ResponseCode;
 
-    const SIZE_BYTES: usize = 40;
+    const TEST_RECORD_BYTES: usize = 40;
 
-    fn alias(owner: &str, to: &str) -> Record {
-        Record { owner: Owner::Name(owner.to_owned()), ttl_s: 0, data: Data::Cname(to.to_owned()) }
+    fn cname_record(owner: &str, to: &str) -> Record {
+        Record { owner: Owner::Name(owner.to_owned()), ttl_s: 0, data: RecordData::Cname(to.to_owned()) }
     }
 
-    fn address(owner: &str, last: u8) -> Record {
-        Record { owner: Owner::Name(owner.to_owned()), ttl_s: 0, data: Data::A([10, 0, 0, last].into()) }
+    fn a_record(owner: &str, last: u8) -> Record {
+        Record { owner: Owner::Name(owner.to_owned()), ttl_s: 0, data: RecordData::A([10, 0, 0, last].into()) }
     }
 
     /// A service with an external name: a chain of 3 CNAMEs followed by 4 addresses.
-    fn chain() -> Answer {
-        let aliases = [alias("web", "a"), alias("a", "b"), alias("b", "c")];
-        let answers = aliases.into_iter().chain((1..=4).map(|last| address("c", last))).collect();
-        Answer { trims: true, answers, ..Answer::empty(Code::NoError) }
+    fn cname_chain_answer() -> Answer {
+        let aliases = [cname_record("web", "a"), cname_record("a", "b"), cname_record("b", "c")];
+        let answers = aliases.into_iter().chain((1..=4).map(|last| a_record("c", last))).collect();
+        Answer { trims: true, answers, ..Answer::empty(ResponseCode::NoError) }
     }
 
-    /// Returns the number of answers kept and the truncated flag, if every record takes [`SIZE_BYTES`].
+    /// Returns the number of answers kept and the truncated flag, if every record takes [`TEST_RECORD_BYTES`].
     fn trim_result(mut answer: Answer, room: SizeLimit, enable_truncate: bool) -> (usize, bool) {
         let config = DnsConfig { enable_truncate, ..DnsConfig::default() };
-        trim(&mut answer, room, &config, |answer| SIZE_BYTES * answer.answers.len());
+        trim(&mut answer, room, &config, |answer| TEST_RECORD_BYTES * answer.answers.len());
         (answer.answers.len(), answer.truncated)
     }
 
     #[test]
     fn the_answer_limit_does_not_count_leading_cnames() {
-        let room = |answers_max| SizeLimit { bytes_max: UDP_BYTES, answers_max };
+        let room = |answers_max| SizeLimit { bytes_max: PLAIN_UDP_BYTES_MAX, answers_max };
         for (answers_max, told, expected) in
             [(1, false, (4, false)), (3, false, (6, false)), (3, true, (6, true)), (4, true, (7, false))]
         {
-            assert_eq!(trim_result(chain(), room(answers_max), told), expected, "{answers_max}");
+            assert_eq!(trim_result(cname_chain_answer(), room(answers_max), told), expected, "{answers_max}");
         }
     }
 
     #[test]
     fn a_cname_chain_trimmed_by_size_sets_the_truncated_flag() {
         for (fitting, expected) in [(7, (7, false)), (5, (5, true)), (2, (2, true))] {
-            let room = SizeLimit { bytes_max: SIZE_BYTES * fitting, answers_max: usize::MAX };
-            assert_eq!(trim_result(chain(), room, false), expected, "{fitting}");
+            let room = SizeLimit { bytes_max: TEST_RECORD_BYTES * fitting, answers_max: usize::MAX };
+            assert_eq!(trim_result(cname_chain_answer(), room, false), expected, "{fitting}");
         }
     }
 
     #[test]
     fn additional_records_are_matched_case_insensitively() {
-        let srv = Data::Srv { weight: 1, port: 80, target: "www.News.test".to_owned() };
+        let srv = RecordData::Srv { weight: 1, port: 80, target: "www.News.test".to_owned() };
         let answers = vec![Record { owner: Owner::Question, ttl_s: 0, data: srv }; 2];
-        let additionals = vec![alias("www.news.test", "edge.CDN.test"), address("Edge.cdn.test", 1)];
-        let mut answer = Answer { trims: true, answers, additionals, ..Answer::empty(Code::NoError) };
+        let additionals = vec![cname_record("www.news.test", "edge.CDN.test"), a_record("Edge.cdn.test", 1)];
+        let mut answer = Answer { trims: true, answers, additionals, ..Answer::empty(ResponseCode::NoError) };
 
-        trim(&mut answer, SizeLimit { bytes_max: UDP_BYTES, answers_max: 1 }, &DnsConfig::default(), |_| 0);
+        trim(&mut answer, SizeLimit { bytes_max: PLAIN_UDP_BYTES_MAX, answers_max: 1 }, &DnsConfig::default(), |_| 0);
 
         assert_eq!((answer.answers.len(), answer.additionals.len()), (1, 2));
     }

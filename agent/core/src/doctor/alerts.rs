@@ -1,19 +1,19 @@
 //! Checks of a server's notifiers: stuck queues, and `notify` blocks that only other servers have.
 
 use super::Severity::{Critical, Warning};
-use super::{Facts, Findings, approximate_duration, list};
+use super::{Facts, Findings, approximate_duration, join_first_names};
 use crate::alert::status::NotifierStatus;
 
 /// The age of the oldest message above which a queue counts as stuck.
 const STUCK_AFTER_MS: u64 = 10 * 60_000;
 
-pub(super) fn notifiers(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
     for status in &facts.notifiers {
         let NotifierStatus { name, queued, last_error, servers, .. } = status;
         if status.plugin.is_none() && !servers.is_empty() {
             findings.add(
                 Warning,
-                format!("Notifier {name} is configured on {}, but not on this server.", list(servers)),
+                format!("Notifier {name} is configured on {}, but not on this server.", join_first_names(servers)),
                 "Give all servers the same notify blocks, and run `lictor reload`. A leader without the block sends \
                  no messages for it.",
             );

@@ -1,7 +1,7 @@
 //! Checks that involve other agents: quorum, connectivity, federation and clock skew.
 
 use super::Severity::{Critical, Warning};
-use super::{Facts, Failure, Findings, ServerProbe, ServerStatus, approximate_duration, list};
+use super::{Facts, Failure, Findings, ServerProbe, ServerStatus, approximate_duration, join_first_names};
 
 /// The clock skew above which NTP is assumed not to work.
 const SKEW_WARNING_MS: u64 = 5000;
@@ -10,7 +10,7 @@ const SKEW_WARNING_MS: u64 = 5000;
 const SKEW_CRITICAL_MS: u64 = 5 * 60_000;
 
 /// The earliest plausible time, 2026-01-01. An earlier time predates this software, so the clock was never set.
-const EARLIEST_MS: u64 = 1_767_225_600_000;
+const EARLIEST_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
 
 const NO_OPERATOR_READ: &str = "The ACL token lacks the operator:read permission.";
 
@@ -19,7 +19,7 @@ fn healthy_status(server: &ServerProbe) -> Option<&ServerStatus> {
     server.status.as_ref().ok().filter(|status| status.has_leader)
 }
 
-pub(super) fn quorum(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
     let reachable: Vec<_> = facts.servers.iter().filter_map(|server| server.status.as_ref().ok()).collect();
     let (message, remedy) = if facts.servers.is_empty() {
         (
@@ -51,7 +51,7 @@ pub(super) fn quorum(facts: &Facts, findings: &mut Findings<'_>) {
     findings.add(Critical, message, remedy);
 }
 
-pub(super) fn failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
     // Without a leader, the quorum check has reported the larger problem.
     let Some(ServerStatus { voters, .. }) = facts.servers.iter().find_map(healthy_status) else { return };
     let healthy_voters =
@@ -71,7 +71,7 @@ pub(super) fn failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
     findings.add(Warning, format!("The cluster has no failure tolerance ({counts})."), remedy);
 }
 
-pub(super) fn rpc(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
     for ServerProbe { address, status, .. } in &facts.servers {
         if let Err(cause) = status {
             let remedy = format!(
@@ -84,12 +84,12 @@ pub(super) fn rpc(facts: &Facts, findings: &mut Findings<'_>) {
     }
 }
 
-pub(super) fn gossip(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
     let gossip = &facts.gossip;
     if !gossip.failed.is_empty() {
         findings.add(
             Warning,
-            format!("These members stopped responding and are marked as failed: {}.", list(&gossip.failed)),
+            format!("These members stopped responding and are marked as failed: {}.", join_first_names(&gossip.failed)),
             "Start the failed members, or open their gossip port for TCP and UDP. Remove a retired node with \
              `lictor force-leave`.",
         );
@@ -98,14 +98,14 @@ pub(super) fn gossip(facts: &Facts, findings: &mut Findings<'_>) {
         if !members.is_empty() {
             findings.add(
                 Warning,
-                format!("Gossip over {protocol} is blocked between this agent and {}.", list(members)),
+                format!("Gossip over {protocol} is blocked between this agent and {}.", join_first_names(members)),
                 format!("Allow {protocol} on the gossip port (8301 by default) in both directions."),
             );
         }
     }
 }
 
-pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
     let remedy = match federation.is_site {
         true => {
@@ -123,7 +123,7 @@ pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
     if !federation.offline_sites.is_empty() {
         findings.add(
             Warning,
-            format!("These sites are offline: {}.", list(&federation.offline_sites)),
+            format!("These sites are offline: {}.", join_first_names(&federation.offline_sites)),
             "Run `lictor doctor` at each offline site. Remove a retired site with `lictor site remove`.",
         );
     }
@@ -137,7 +137,7 @@ pub(super) fn wan(facts: &Facts, findings: &mut Findings<'_>) {
     }
 }
 
-pub(super) fn replication(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_replication(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(federation) = &facts.federation else { return findings.skip(NO_OPERATOR_READ) };
     for Failure { subject, cause } in &federation.replication {
         findings.add(
@@ -149,8 +149,8 @@ pub(super) fn replication(facts: &Facts, findings: &mut Findings<'_>) {
     }
 }
 
-pub(super) fn clock(facts: &Facts, findings: &mut Findings<'_>) {
-    if facts.now_ms < EARLIEST_MS {
+pub(super) fn check_clock(facts: &Facts, findings: &mut Findings<'_>) {
+    if facts.now_ms < EARLIEST_PLAUSIBLE_TIME_MS {
         return findings.add(Critical, "This host's clock is not set.", "Set the clock, and enable NTP.");
     }
     for ServerProbe { address, status, .. } in &facts.servers {

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use super::Severity::{Critical, Warning};
 use super::{
-    Backup, DataFault, Discoverer, Disk, Facts, Failure, Findings, Plugin, WaitingTemplate, approximate_duration, list,
+    Backup, DataFault, Discoverer, Disk, Facts, Failure, Findings, Plugin, WaitingTemplate, approximate_duration,
+    join_first_names,
 };
 use crate::shortage::{Resource, Shortage};
 
 /// The extra time allowed for a backup to complete, so that a short backup interval causes no false alarm.
 const BACKUP_GRACE: Duration = Duration::from_secs(60);
 
-pub(super) fn settings(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_settings(facts: &Facts, findings: &mut Findings<'_>) {
     for key in &facts.config.ignored {
         findings.add(
             Warning,
@@ -21,13 +22,15 @@ pub(super) fn settings(facts: &Facts, findings: &mut Findings<'_>) {
     }
     let pending = &facts.config.restart_required;
     if !pending.is_empty() {
-        let message =
-            format!("The changes to {} require a restart, so the last reload did not apply them.", list(pending));
+        let message = format!(
+            "The changes to {} require a restart, so the last reload did not apply them.",
+            join_first_names(pending)
+        );
         findings.add(Warning, message, "Restart the agent.");
     }
 }
 
-pub(super) fn disk(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_disks(facts: &Facts, findings: &mut Findings<'_>) {
     for disk in &facts.disks {
         match disk {
             Err(Failure { subject, cause }) => findings.skip(format!("Could not examine {subject}: {cause}")),
@@ -49,14 +52,14 @@ pub(super) fn disk(facts: &Facts, findings: &mut Findings<'_>) {
     }
 }
 
-pub(super) fn shortages(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_shortages(facts: &Facts, findings: &mut Findings<'_>) {
     for Shortage { resource, detail } in &facts.shortages {
         let severity = if *resource == Resource::PluginMemory { Warning } else { Critical };
         findings.add(severity, format!("Resource shortage ({}): {detail}.", resource.name()), resource.remedy());
     }
 }
 
-pub(super) fn backups(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_backups(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(Backup { age, failures }) = facts.backup else { return };
     let remedy = "Look for the cause in the agent's log. Backups need a writable backup.directory, a cluster leader, and a \
      working backup.command if one is set.";
@@ -68,7 +71,7 @@ pub(super) fn backups(facts: &Facts, findings: &mut Findings<'_>) {
     }
 }
 
-pub(super) fn discovery(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_discovery(facts: &Facts, findings: &mut Findings<'_>) {
     for Discoverer { name, error, blocked, rejected, first_rejection } in &facts.discoverers {
         if *blocked > 0 {
             findings.add(
@@ -96,7 +99,7 @@ pub(super) fn discovery(facts: &Facts, findings: &mut Findings<'_>) {
 const VAULT_REMEDY: &str = "Check that Vault is reachable and unsealed, that the secret exists, and that the Vault token \
                             is valid and has a policy for that path.";
 
-pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
     for Failure { subject, cause } in &facts.failed_templates {
         findings.add(
             Critical,
@@ -124,7 +127,7 @@ pub(super) fn templates(facts: &Facts, findings: &mut Findings<'_>) {
     }
 }
 
-pub(super) fn plugins(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_plugins(facts: &Facts, findings: &mut Findings<'_>) {
     for Plugin { name, is_running, error } in &facts.plugins {
         let remedy = &format!(
             "Fix the cause, or install or publish a working version. `lictor plugin retry {name}` tests a rejected version \

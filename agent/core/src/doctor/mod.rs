@@ -21,28 +21,28 @@ pub use facts::{
 /// The maximum number of names that one message lists.
 const NAMES_MAX: usize = 10;
 
-type Rule = fn(&Facts, &mut Findings<'_>);
+type CheckFn = fn(&Facts, &mut Findings<'_>);
 
 /// Every check, by the name that reports and `-skip` use.
-const CHECKS: [(&str, Rule); 18] = [
-    ("quorum", cluster::quorum),
-    ("failure-tolerance", cluster::failure_tolerance),
-    ("rpc", cluster::rpc),
-    ("gossip", cluster::gossip),
-    ("wan", cluster::wan),
-    ("replication", cluster::replication),
-    ("clock", cluster::clock),
-    ("certificates", security::certificates),
-    ("acl", security::acl),
-    ("encryption", security::encryption),
-    ("settings", host::settings),
-    ("disk", host::disk),
-    ("shortages", host::shortages),
-    ("backups", host::backups),
-    ("discovery", host::discovery),
-    ("templates", host::templates),
-    ("plugins", host::plugins),
-    ("notifiers", alerts::notifiers),
+const CHECKS: [(&str, CheckFn); 18] = [
+    ("quorum", cluster::check_quorum),
+    ("failure-tolerance", cluster::check_failure_tolerance),
+    ("rpc", cluster::check_rpc),
+    ("gossip", cluster::check_gossip),
+    ("wan", cluster::check_wan),
+    ("replication", cluster::check_replication),
+    ("clock", cluster::check_clock),
+    ("certificates", security::check_certificates),
+    ("acl", security::check_acls),
+    ("encryption", security::check_encryption),
+    ("settings", host::check_settings),
+    ("disk", host::check_disks),
+    ("shortages", host::check_shortages),
+    ("backups", host::check_backups),
+    ("discovery", host::check_discovery),
+    ("templates", host::check_templates),
+    ("plugins", host::check_plugins),
+    ("notifiers", alerts::check_notifiers),
 ];
 
 /// The result of all checks on one agent.
@@ -124,7 +124,7 @@ impl Findings<'_> {
 }
 
 /// Joins the first few names, and counts the others.
-fn list(names: &[String]) -> String {
+fn join_first_names(names: &[String]) -> String {
     match names.len().saturating_sub(NAMES_MAX) {
         0 => names.join(", "),
         more => format!("{} and {more} more", names[..NAMES_MAX].join(", ")),

@@ -1,15 +1,15 @@
 //! Checks of certificates, ACLs and encryption.
 
 use super::Severity::{Critical, Warning};
-use super::{AclState, Certificate, CertificateSource, Facts, Findings, approximate_duration, list};
+use super::{AclState, Certificate, CertificateSource, Facts, Findings, approximate_duration, join_first_names};
 
 /// How long before a manually replaced certificate expires the operator is warned.
-const NOTICE_MS: u64 = 30 * 24 * 3_600_000;
+const EXPIRY_WARNING_MS: u64 = 30 * 24 * 3_600_000;
 
 /// How far the built-in CA backdates a certificate.
 const BACKDATE_MS: u64 = 3_600_000;
 
-pub(super) fn certificates(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
     if facts.lacks_https_certificate {
         findings.add(
             Critical,
@@ -19,9 +19,9 @@ pub(super) fn certificates(facts: &Facts, findings: &mut Findings<'_>) {
     }
     for Certificate { name, until_ms, source } in &facts.certificates {
         let (notice_ms, remedy) = match source {
-            CertificateSource::File => (NOTICE_MS, "Install a new certificate, and run `lictor reload`."),
+            CertificateSource::File => (EXPIRY_WARNING_MS, "Install a new certificate, and run `lictor reload`."),
             CertificateSource::MeshCa => {
-                (NOTICE_MS, "Rotate the mesh root certificate with `lictor connect ca set-config`.")
+                (EXPIRY_WARNING_MS, "Rotate the mesh root certificate with `lictor connect ca set-config`.")
             }
             CertificateSource::BuiltInCa { validity_ms } => (
                 validity_ms.saturating_sub(BACKDATE_MS) / 4,
@@ -38,7 +38,7 @@ pub(super) fn certificates(facts: &Facts, findings: &mut Findings<'_>) {
     }
 }
 
-pub(super) fn acl(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_acls(facts: &Facts, findings: &mut Findings<'_>) {
     let gap = match facts.acl {
         AclState::DefaultDeny => return,
         AclState::NotBootstrapped => {
@@ -56,13 +56,13 @@ pub(super) fn acl(facts: &Facts, findings: &mut Findings<'_>) {
         };
         findings.add(
             Critical,
-            format!("The HTTP API is exposed on {} {gap}.{scripts}", list(&config.exposed_api)),
+            format!("The HTTP API is exposed on {} {gap}.{scripts}", join_first_names(&config.exposed_api)),
             "Set acl.enabled = true and acl.default_policy = \"deny\", or bind the API to 127.0.0.1 with client_addr.",
         );
     }
 }
 
-pub(super) fn encryption(facts: &Facts, findings: &mut Findings<'_>) {
+pub(super) fn check_encryption(facts: &Facts, findings: &mut Findings<'_>) {
     if !facts.config.is_networked {
         return;
     }

@@ -10,7 +10,7 @@ use crate::alert::status::NotifierStatus;
 const NOW_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
-fn servers(count: u8) -> Vec<ServerProbe> {
+fn healthy_server_probes(count: u8) -> Vec<ServerProbe> {
     let voters: Vec<_> = (1..=count).map(|host| SocketAddr::from(([10, 0, 0, host], 8300))).collect();
     let status = ServerStatus { has_leader: true, voters: voters.clone(), clock_offset_ms: Some(0..=0) };
     voters
@@ -19,7 +19,7 @@ fn servers(count: u8) -> Vec<ServerProbe> {
         .collect()
 }
 
-fn status(facts: &mut Facts, index: usize) -> &mut ServerStatus {
+fn server_status_mut(facts: &mut Facts, index: usize) -> &mut ServerStatus {
     facts.servers[index].status.as_mut().unwrap()
 }
 
@@ -33,7 +33,7 @@ fn expect_problems(expected: &[(&str, Severity)], change: impl FnOnce(&mut Facts
             backup_interval: Duration::from_secs(3600),
             ..ConfigSummary::default()
         },
-        servers: servers(3),
+        servers: healthy_server_probes(3),
         gossip: Gossip { is_encrypted: true, ..Gossip::default() },
         federation: Some(Federation::default()),
         acl: AclState::DefaultDeny,
@@ -51,25 +51,31 @@ fn expect_problems(expected: &[(&str, Severity)], change: impl FnOnce(&mut Facts
 fn quorum_and_failure_tolerance_count_only_healthy_voters() {
     assert_eq!(expect_problems(&[], |_| ()), Report::default());
     let fragile = ("failure-tolerance", Warning);
-    expect_problems(&[fragile], |facts| facts.servers = servers(1));
-    expect_problems(&[fragile], |facts| status(facts, 0).voters.truncate(2));
+    expect_problems(&[fragile], |facts| facts.servers = healthy_server_probes(1));
+    expect_problems(&[fragile], |facts| server_status_mut(facts, 0).voters.truncate(2));
     expect_problems(&[fragile, ("rpc", Warning)], |facts| facts.servers[2].status = Err("timed out".to_owned()));
     expect_problems(&[("rpc", Warning)], |facts| {
-        facts.servers = servers(5);
+        facts.servers = healthy_server_probes(5);
         facts.servers[4].status = Err("timed out".to_owned());
     });
-    expect_problems(&[("quorum", Critical), fragile], |facts| status(facts, 0).has_leader = false);
-    expect_problems(&[("quorum", Critical)], |facts| (0..3).for_each(|index| status(facts, index).has_leader = false));
+    expect_problems(&[("quorum", Critical), fragile], |facts| server_status_mut(facts, 0).has_leader = false);
+    expect_problems(&[("quorum", Critical)], |facts| {
+        (0..3).for_each(|index| server_status_mut(facts, index).has_leader = false)
+    });
     expect_problems(&[("quorum", Critical)], |facts| facts.servers.clear());
 }
 
 #[test]
 fn a_slow_response_is_not_clock_skew() {
-    expect_problems(&[], |facts| status(facts, 1).clock_offset_ms = Some(-20..=60_000));
-    expect_problems(&[], |facts| status(facts, 1).clock_offset_ms = Some(-60_000..=-5000));
-    let report = expect_problems(&[("clock", Warning)], |facts| status(facts, 1).clock_offset_ms = Some(9990..=10_010));
+    expect_problems(&[], |facts| server_status_mut(facts, 1).clock_offset_ms = Some(-20..=60_000));
+    expect_problems(&[], |facts| server_status_mut(facts, 1).clock_offset_ms = Some(-60_000..=-5000));
+    let report = expect_problems(&[("clock", Warning)], |facts| {
+        server_status_mut(facts, 1).clock_offset_ms = Some(9990..=10_010)
+    });
     assert_eq!(report.problems[0].message, "Clock skew: this host is 10 seconds behind server 10.0.0.2:8300.");
-    expect_problems(&[("clock", Critical)], |facts| status(facts, 1).clock_offset_ms = Some(i64::MIN..=i64::MIN));
+    expect_problems(&[("clock", Critical)], |facts| {
+        server_status_mut(facts, 1).clock_offset_ms = Some(i64::MIN..=i64::MIN)
+    });
     expect_problems(&[("clock", Critical)], |facts| facts.now_ms = 0);
 }
 
@@ -77,7 +83,7 @@ fn a_slow_response_is_not_clock_skew() {
 fn checks_without_data_are_listed_as_skipped() {
     let report = expect_problems(&[], |facts| {
         facts.federation = None;
-        status(facts, 1).clock_offset_ms = None;
+        server_status_mut(facts, 1).clock_offset_ms = None;
     });
     assert_eq!(
         report.skipped.iter().map(|skipped| &skipped.check).collect::<Vec<_>>(),
@@ -110,7 +116,9 @@ fn missing_security_settings_are_reported_unless_the_agent_is_on_loopback() {
     }
     expect_problems(&[("encryption", Warning)], |facts| facts.config.allows_plain_gossip = true);
     expect_problems(&[("encryption", Warning)], |facts| facts.verifies_rpc = false);
-    expect_problems(&[], |facts| *facts = Facts { now_ms: NOW_MS, servers: servers(3), ..Facts::default() });
+    expect_problems(&[], |facts| {
+        *facts = Facts { now_ms: NOW_MS, servers: healthy_server_probes(3), ..Facts::default() }
+    });
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub const TEXT_BYTES_MAX: usize = 16 * 1024;
 pub const DEPTH_MAX: usize = 64;
 
 /// The largest compiled regular expression, in bytes.
-pub const REGEX_BYTES_MAX: usize = 1 << 20;
+pub(crate) const REGEX_BYTES_MAX: usize = 1 << 20;
 
 /// The reason a filter was rejected. `Display` gives Consul's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,14 +88,14 @@ impl<'a> From<&'a str> for Value<'a> {
 /// A filter validated against a record family. The default matches everything.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    root: Option<Test>,
+    root: Option<CompiledExpression>,
 }
 
 #[derive(Clone, Debug)]
-enum Test {
-    Not(Box<Test>),
-    All(Vec<Test>),
-    Any(Vec<Test>),
+enum CompiledExpression {
+    Not(Box<CompiledExpression>),
+    All(Vec<CompiledExpression>),
+    Any(Vec<CompiledExpression>),
     Field { path: Vec<String>, operator: Operator, operand: Operand },
 }
 
@@ -125,7 +125,7 @@ impl Filter {
         }
         let expression = parser::parse(text).map_err(FilterError::Malformed)?;
         let mut regexes = RegexCompiler::new(REGEX_BYTES_MAX).with_depth_max(DEPTH_MAX as u32);
-        check(expression, family.shape(), &mut regexes)
+        compile_expression(expression, family.shape(), &mut regexes)
             .map(|root| Filter { root: Some(root) })
             .map_err(FilterError::SchemaMismatch)
     }
@@ -137,7 +137,7 @@ impl Filter {
 
     /// The top-level fields that the expression selects.
     pub fn fields(&self) -> Vec<&str> {
-        self.root.iter().flat_map(Test::fields).collect()
+        self.root.iter().flat_map(CompiledExpression::fields).collect()
     }
 
     /// Whether `record` passes the filter. The record must belong to the family that the filter was compiled for.
@@ -146,18 +146,23 @@ impl Filter {
     }
 }
 
-fn check(expression: Expression, shape: &Shape, regexes: &mut RegexCompiler) -> Result<Test, String> {
-    let mut all =
-        |list: Vec<Expression>| list.into_iter().map(|one| check(one, shape, regexes)).collect::<Result<Vec<_>, _>>();
+fn compile_expression(
+    expression: Expression,
+    shape: &Shape,
+    regexes: &mut RegexCompiler,
+) -> Result<CompiledExpression, String> {
+    let mut all = |list: Vec<Expression>| {
+        list.into_iter().map(|one| compile_expression(one, shape, regexes)).collect::<Result<Vec<_>, _>>()
+    };
     Ok(match expression {
-        Expression::Not(inner) => Test::Not(Box::new(check(*inner, shape, regexes)?)),
-        Expression::All(list) => Test::All(all(list)?),
-        Expression::Any(list) => Test::Any(all(list)?),
-        Expression::Match(found) => check_match(found, shape, regexes)?,
+        Expression::Not(inner) => CompiledExpression::Not(Box::new(compile_expression(*inner, shape, regexes)?)),
+        Expression::All(list) => CompiledExpression::All(all(list)?),
+        Expression::Any(list) => CompiledExpression::Any(all(list)?),
+        Expression::Match(found) => compile_match(found, shape, regexes)?,
     })
 }
 
-fn check_match(found: Match, shape: &Shape, regexes: &mut RegexCompiler) -> Result<Test, String> {
+fn compile_match(found: Match, shape: &Shape, regexes: &mut RegexCompiler) -> Result<CompiledExpression, String> {
     let Match { path, operator, value } = found;
     let selector = path.join(".");
     let leaf =
@@ -168,12 +173,14 @@ fn check_match(found: Match, shape: &Shape, regexes: &mut RegexCompiler) -> Resu
     let operand = match operator {
         Operator::IsEmpty | Operator::IsNotEmpty => Operand::None,
         Operator::Matches | Operator::NotMatches => Operand::Pattern(compile_regex(&value, regexes)?),
-        Operator::Equal | Operator::NotEqual | Operator::In | Operator::NotIn => coerce(leaf, value, &selector)?,
+        Operator::Equal | Operator::NotEqual | Operator::In | Operator::NotIn => {
+            coerce_operand(leaf, value, &selector)?
+        }
     };
-    Ok(Test::Field { path, operator, operand })
+    Ok(CompiledExpression::Field { path, operator, operand })
 }
 
-fn coerce(leaf: &Shape, value: String, selector: &str) -> Result<Operand, String> {
+fn coerce_operand(leaf: &Shape, value: String, selector: &str) -> Result<Operand, String> {
     let refuse = |function: &str, fault: StrconvError| {
         let why = strconv_error(function, &value, fault);
         format!("Failed to coerce value {} for selector {}: {why}", quote(&value), quote(selector))
@@ -192,21 +199,25 @@ fn compile_regex(pattern: &str, regexes: &mut RegexCompiler) -> Result<Regex, St
     })
 }
 
-impl Test {
+impl CompiledExpression {
     fn fields(&self) -> Vec<&str> {
         match self {
-            Test::Not(inner) => inner.fields(),
-            Test::All(list) | Test::Any(list) => list.iter().flat_map(Test::fields).collect(),
-            Test::Field { path, .. } => path.iter().take(1).map(String::as_str).collect(),
+            CompiledExpression::Not(inner) => inner.fields(),
+            CompiledExpression::All(list) | CompiledExpression::Any(list) => {
+                list.iter().flat_map(CompiledExpression::fields).collect()
+            }
+            CompiledExpression::Field { path, .. } => path.iter().take(1).map(String::as_str).collect(),
         }
     }
 
     fn passes(&self, record: &dyn Selectable) -> bool {
         match self {
-            Test::Not(inner) => !inner.passes(record),
-            Test::All(list) => list.iter().all(|test| test.passes(record)),
-            Test::Any(list) => list.iter().any(|test| test.passes(record)),
-            Test::Field { path, operator, operand } => value_passes(&record.select(path), *operator, operand),
+            CompiledExpression::Not(inner) => !inner.passes(record),
+            CompiledExpression::All(list) => list.iter().all(|test| test.passes(record)),
+            CompiledExpression::Any(list) => list.iter().any(|test| test.passes(record)),
+            CompiledExpression::Field { path, operator, operand } => {
+                value_passes(&record.select(path), *operator, operand)
+            }
         }
     }
 }

@@ -87,7 +87,7 @@ pub(super) fn parse(text: &str) -> Result<Expression, String> {
     });
     match found {
         Some(expression) if parser.errors.is_empty() => Ok(expression),
-        Some(_) | None => Err(parser.failure()),
+        Some(_) | None => Err(parser.into_error_message()),
     }
 }
 
@@ -397,7 +397,7 @@ impl Parser<'_> {
         }
     }
 
-    fn failure(mut self) -> String {
+    fn into_error_message(mut self) -> String {
         if !self.errors.is_empty() {
             return self.errors.join("\n");
         }

@@ -81,20 +81,20 @@ impl Selectable for InstanceRow<'_> {
         let Some((head, rest)) = path.split_first() else { return Value::Unset };
         let service = self.service;
         match head.as_str() {
-            "NodeMeta" => text_map(&self.node.meta, rest),
+            "NodeMeta" => select_in_text_map(&self.node.meta, rest),
             "ServiceKind" => service.kind.as_str().into(),
             "ServiceID" => service.id.as_str().into(),
             "ServiceName" => service.name.as_str().into(),
             "ServiceTags" => Value::Strings(&service.tags),
             "ServiceAddress" => service.address.as_str().into(),
-            "ServiceTaggedAddresses" => address_map(&service.tagged_addresses, rest),
-            "ServiceWeights" => weights(service.weights, rest),
-            "ServiceMeta" => text_map(&service.meta, rest),
+            "ServiceTaggedAddresses" => select_in_address_map(&service.tagged_addresses, rest),
+            "ServiceWeights" => select_in_weights(service.weights, rest),
+            "ServiceMeta" => select_in_text_map(&service.meta, rest),
             "ServicePort" => Value::Int(i64::from(service.port)),
-            "ServicePorts" => ports(service, rest),
+            "ServicePorts" => select_in_ports(service, rest),
             "ServiceSocketPath" => Value::Text(service.listeners().socket_path.into()),
             "ServiceEnableTagOverride" => Value::Bool(service.enable_tag_override),
-            "ServiceProxy" => proxy(service, rest),
+            "ServiceProxy" => select_in_proxy(service, rest),
             "ServiceConnect" => Value::Bool(service.connect_native),
             _ => select_node(self.node, self.datacenter, path),
         }
@@ -121,8 +121,8 @@ fn select_node<'a>(node: &'a Node, datacenter: &'a str, path: &[String]) -> Valu
         "Node" => node.name.as_str().into(),
         "Address" => node.address.as_str().into(),
         "Datacenter" => datacenter.into(),
-        "TaggedAddresses" => text_map(&node.tagged_addresses, rest),
-        "Meta" => text_map(&node.meta, rest),
+        "TaggedAddresses" => select_in_text_map(&node.tagged_addresses, rest),
+        "Meta" => select_in_text_map(&node.meta, rest),
         _ => Value::Unset,
     }
 }
@@ -135,27 +135,27 @@ fn select_service<'a>(service: &'a Service, path: &[String]) -> Value<'a> {
         "Service" => service.name.as_str().into(),
         "Tags" => Value::Strings(&service.tags),
         "Address" => service.address.as_str().into(),
-        "TaggedAddresses" => address_map(&service.tagged_addresses, rest),
-        "Meta" => text_map(&service.meta, rest),
+        "TaggedAddresses" => select_in_address_map(&service.tagged_addresses, rest),
+        "Meta" => select_in_text_map(&service.meta, rest),
         "Port" => Value::Int(i64::from(service.port)),
-        "Ports" => ports(service, rest),
+        "Ports" => select_in_ports(service, rest),
         "SocketPath" => Value::Text(service.listeners().socket_path.into()),
-        "Weights" => weights(service.weights, rest),
+        "Weights" => select_in_weights(service.weights, rest),
         "EnableTagOverride" => Value::Bool(service.enable_tag_override),
-        "Proxy" => proxy(service, rest),
+        "Proxy" => select_in_proxy(service, rest),
         "Connect" => Value::Bool(service.connect_native),
         _ => Value::Unset,
     }
 }
 
-fn text_map<'a>(map: &'a BTreeMap<String, String>, rest: &[String]) -> Value<'a> {
+fn select_in_text_map<'a>(map: &'a BTreeMap<String, String>, rest: &[String]) -> Value<'a> {
     match rest.first() {
         None => Value::TextMap(map),
         Some(key) => map.get(key).map_or(Value::Missing, |value| value.as_str().into()),
     }
 }
 
-fn address_map<'a>(map: &'a BTreeMap<String, ServiceAddress>, rest: &[String]) -> Value<'a> {
+fn select_in_address_map<'a>(map: &'a BTreeMap<String, ServiceAddress>, rest: &[String]) -> Value<'a> {
     let Some((key, field)) = rest.split_first() else { return Value::AddressMap(map) };
     let Some(found) = map.get(key) else { return Value::Missing };
     match field.first().map(String::as_str) {
@@ -165,7 +165,7 @@ fn address_map<'a>(map: &'a BTreeMap<String, ServiceAddress>, rest: &[String]) -
     }
 }
 
-fn weights<'a>(weights: Weights, rest: &[String]) -> Value<'a> {
+fn select_in_weights<'a>(weights: Weights, rest: &[String]) -> Value<'a> {
     match rest.first().map(String::as_str) {
         Some("Passing") => Value::Int(i64::from(weights.passing)),
         Some("Warning") => Value::Int(i64::from(weights.warning)),
@@ -173,12 +173,12 @@ fn weights<'a>(weights: Weights, rest: &[String]) -> Value<'a> {
     }
 }
 
-fn ports<'a>(service: &Service, rest: &[String]) -> Value<'a> {
+fn select_in_ports<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     select_json(&serde_json::json!(service.listeners().ports), rest)
 }
 
 /// Reads a selector below `Proxy`. That field is stored as the client sent it, so it is parsed on demand.
-fn proxy<'a>(service: &Service, rest: &[String]) -> Value<'a> {
+fn select_in_proxy<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     if service.proxy_json.is_empty() {
         return unset_value(rest);
     }

@@ -9,7 +9,7 @@ use crate::state::tables::{Check, Node, Service, Status, Weights};
 
 #[test]
 fn results_match_those_recorded_from_consul() {
-    let world = World::new();
+    let world = RecordedCatalog::new();
     let mut family = Family::Instances;
     let mut lines = include_str!("recorded.txt").lines().filter(|line| !line.starts_with('#'));
     let mut wrong = Vec::new();
@@ -97,7 +97,7 @@ fn proxy_selectors_read_the_raw_json_that_the_client_sent() {
 
 #[test]
 fn node_service_and_check_fields_are_selectable() {
-    let world = World::new();
+    let world = RecordedCatalog::new();
     let node = NodeRow { node: &world.nodes[0], datacenter: "dc1" };
     for text in [
         "Node == n1 and Address == `10.1.0.1` and Datacenter == dc1 and ID == ``",
@@ -123,7 +123,7 @@ fn node_service_and_check_fields_are_selectable() {
 proptest! {
     #[test]
     fn arbitrary_input_never_panics(text in "\\PC{0,60}") {
-        let _ = World::new().answer(Family::Health, &text);
+        let _ = RecordedCatalog::new().answer(Family::Health, &text);
     }
 
     #[test]
@@ -132,18 +132,18 @@ proptest! {
             " ", "(", ")", "not", "and", "or", "in", "is", "empty", "contains", "matches", "==", "!=", ".", "[", "]", "\"", "`",
             "\\", "\n", "0", "5", "-", "x", "é", "Node", "Service", "Checks", "Status", "Tags", "Meta", "Port", "ServiceTags",
         ]), 0..24)) {
-        let _ = World::new().answer(Family::Health, &words.concat());
+        let _ = RecordedCatalog::new().answer(Family::Health, &words.concat());
     }
 }
 
-struct World {
+struct RecordedCatalog {
     nodes: Vec<Arc<Node>>,
     services: Vec<Arc<Service>>,
     checks: Vec<Vec<Arc<Check>>>,
 }
 
-impl World {
-    fn new() -> World {
+impl RecordedCatalog {
+    fn new() -> RecordedCatalog {
         let map = |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         let text = |text: &str| text.to_owned();
         let first = Node {
@@ -184,7 +184,7 @@ impl World {
         };
         let node_check =
             Check { node: text("n1"), id: text("n"), name: text("node"), status: Status::Warning, ..Check::default() };
-        World {
+        RecordedCatalog {
             nodes: vec![Arc::new(first), Arc::new(second)],
             services: vec![Arc::new(web1), Arc::new(web2)],
             checks: vec![vec![Arc::new(service_check), Arc::new(node_check)], Vec::new()],

@@ -98,22 +98,22 @@ fn chunk_id(digest: &Digest, number: u32) -> String {
     format!("{}/{number}", digest.hex())
 }
 
-fn put(id: &str, value: &impl Serialize) -> DocumentOp {
+fn put_document_op(id: &str, value: &impl Serialize) -> DocumentOp {
     let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
     DocumentOp::Put { document: Box::new(Document::new(Collection::Blob, id, text.into())), cas: None }
 }
 
 /// Stores a chunk, unless the blob is sealed: the content of a sealed blob never changes.
-pub fn put_chunk(digest: &Digest, number: u32, data: &[u8]) -> [DocumentOp; 2] {
+pub(crate) fn put_chunk(digest: &Digest, number: u32, data: &[u8]) -> [DocumentOp; 2] {
     let unsealed = DocumentOp::Expect { collection: Collection::Blob, id: digest.hex(), index: 0 };
-    [unsealed, put(&chunk_id(digest, number), &Chunk { data: STANDARD.encode(data) })]
+    [unsealed, put_document_op(&chunk_id(digest, number), &Chunk { data: STANDARD.encode(data) })]
 }
 
 /// Stores and seals a blob of at most [`CHUNK_BYTES`].
-pub fn put_single_chunk_blob(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
+pub(crate) fn put_single_chunk_blob(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
     let BlobRef { digest, size } = BlobRef::of(content);
-    let chunk = (size > 0).then(|| put(&chunk_id(&digest, 0), &Chunk { data: STANDARD.encode(content) }));
-    chunk.into_iter().chain([put(&digest.hex(), &Seal { size, sealed_ms: now_ms })]).collect()
+    let chunk = (size > 0).then(|| put_document_op(&chunk_id(&digest, 0), &Chunk { data: STANDARD.encode(content) }));
+    chunk.into_iter().chain([put_document_op(&digest.hex(), &Seal { size, sealed_ms: now_ms })]).collect()
 }
 
 /// Verifies the stored chunks and seals the blob. This function hashes the whole blob, so do not call it on an async
@@ -126,7 +126,7 @@ pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<DocumentOp,
     if BlobRef::of(&content) != *blob {
         return Err(SealError::Mismatch);
     }
-    Ok(put(&blob.digest.hex(), &Seal { size: blob.size, sealed_ms: now_ms }))
+    Ok(put_document_op(&blob.digest.hex(), &Seal { size: blob.size, sealed_ms: now_ms }))
 }
 
 /// Returns the operations that delete a blob, starting with its seal. Write the operations in order, in as many

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::Instant;
-use crate::backoff::{Backoff, jittered};
+use crate::backoff::{Backoff, with_jitter};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -105,12 +105,12 @@ impl HubSchedule {
         let up_to = |maximum: Duration| Backoff::new(Duration::from_secs(1), maximum);
         let delay = up_to(limit).doubled(self.failures).max(up_to(REJECTED_DELAY_MAX).doubled(self.rejections));
         self.failures = self.failures.saturating_add(1);
-        jittered(delay, random)
+        with_jitter(delay, random)
     }
 }
 
 /// An address in the list that has the same host as `address`, but another port.
-pub fn other_port<'a>(address: &str, addresses: &'a [String]) -> Option<&'a String> {
+pub fn find_same_host_other_port<'a>(address: &str, addresses: &'a [String]) -> Option<&'a String> {
     let host = address.rsplit_once(':')?.0;
     let has_host = |other: &str| other.strip_prefix(host).is_some_and(|port| port.is_empty() || port.starts_with(':'));
     addresses.iter().find(|other| *other != address && has_host(other))
@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    fn attempts_within(hours: u64, outcome: Outcome) -> usize {
+    fn count_attempts_within(hours: u64, outcome: Outcome) -> usize {
         let (mut schedule, mut now) = (HubSchedule::new(0), Instant::START);
         let times = std::iter::repeat_with(|| {
             now = now + schedule.record_outcome(now, outcome, 250);
@@ -135,7 +135,7 @@ mod tests {
     fn an_alternative_hub_port_is_chosen_only_on_the_same_host() {
         let addresses = ["hub2:8302", "hub:443", "hub"].map(String::from);
         assert_eq!(
-            ["hub:443", "hub2:8302"].map(|address| other_port(address, &addresses)),
+            ["hub:443", "hub2:8302"].map(|address| find_same_host_other_port(address, &addresses)),
             [Some(&addresses[2]), None]
         );
     }
@@ -143,10 +143,10 @@ mod tests {
     #[test]
     fn dial_attempts_back_off_whether_the_hub_is_unreachable_or_disconnects_at_once() {
         for outcome in [Outcome::Unreachable, Outcome::Closed(Duration::ZERO)] {
-            assert!((290..310).contains(&attempts_within(1, outcome)));
-            assert_eq!(attempts_within(72, outcome) - attempts_within(48, outcome), 384);
+            assert!((290..310).contains(&count_attempts_within(1, outcome)));
+            assert_eq!(count_attempts_within(72, outcome) - count_attempts_within(48, outcome), 384);
         }
-        assert!(attempts_within(24, Outcome::Rejected) < 140);
+        assert!(count_attempts_within(24, Outcome::Rejected) < 140);
     }
 
     #[test]

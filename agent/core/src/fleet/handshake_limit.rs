@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use crate::Instant;
 
-const PER_SECOND: u32 = 200;
+const HANDSHAKES_PER_SECOND_MAX: u32 = 200;
 
 /// The handshake limit per second for one IP address. One address cannot use up the total rate, but thousands of sites
 /// behind one NAT still connect within minutes.
-const PER_SECOND_AND_ADDRESS: u32 = 50;
+const HANDSHAKES_PER_SECOND_PER_ADDRESS_MAX: u32 = 50;
 
 /// Counts the handshakes of the current second.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl HandshakeLimit {
             *self = HandshakeLimit { until: now + Duration::from_secs(1), ..HandshakeLimit::default() };
         }
         let count = self.by_address.get(&address).copied().unwrap_or(0);
-        let is_admitted = self.total < PER_SECOND && count < PER_SECOND_AND_ADDRESS;
+        let is_admitted = self.total < HANDSHAKES_PER_SECOND_MAX && count < HANDSHAKES_PER_SECOND_PER_ADDRESS_MAX;
         if is_admitted {
             self.total += 1;
             self.by_address.insert(address, count + 1);

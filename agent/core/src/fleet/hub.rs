@@ -16,7 +16,7 @@ use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 const PREFIX: &str = "hub/";
 
 /// How far `passed_ms` must advance before it is stored again, so that reconnecting normally writes nothing.
-const TIME_STEP_MS: u64 = 24 * 3600 * 1000;
+const PASSED_TIME_UPDATE_STEP_MS: u64 = 24 * 3600 * 1000;
 
 const SEEN_INVITATIONS_MAX: usize = 32;
 
@@ -92,7 +92,7 @@ impl Hub {
         self.announced_addresses.truncate(ADDRESSES_MAX);
         // One clock that is far ahead must not make every later certificate look expired.
         let passed_ms = welcome.wall_ms.min(now_ms.max(self.passed_ms));
-        if passed_ms.abs_diff(self.passed_ms) > TIME_STEP_MS {
+        if passed_ms.abs_diff(self.passed_ms) > PASSED_TIME_UPDATE_STEP_MS {
             self.passed_ms = passed_ms;
         }
     }

@@ -13,7 +13,7 @@ use crate::state::tables::{Collection, DocumentOp, UnixMs};
 use crate::watch::Topic;
 
 const PREFIX: &str = "invitation/";
-const KEY_ID: &str = "ticket-key";
+const TICKET_KEY_DOCUMENT_ID: &str = "ticket-key";
 const USES_MAX: u32 = 100_000;
 
 /// An invitation for one or more sites.
@@ -101,18 +101,18 @@ struct TicketKey {
 
 /// Makes this datacenter a hub by creating its ticket key. Returns `None` if the datacenter is already a hub.
 pub fn become_hub(state: &State, random: [u64; 4]) -> Option<DocumentOp> {
-    (!state.is_hub()).then(|| store(KEY_ID, &new_record(TicketKey { key: random })))
+    (!state.is_hub()).then(|| store(TICKET_KEY_DOCUMENT_ID, &new_record(TicketKey { key: random })))
 }
 
 /// Returns the topic that signals a change of [`State::is_hub`].
 pub fn hub_topic() -> Topic {
-    Topic::document(Collection::Site, KEY_ID)
+    Topic::document(Collection::Site, TICKET_KEY_DOCUMENT_ID)
 }
 
 impl State {
     /// Whether this datacenter has ever invited or converted a site.
     pub fn is_hub(&self) -> bool {
-        self.document(Collection::Site, KEY_ID).value.is_some()
+        self.document(Collection::Site, TICKET_KEY_DOCUMENT_ID).value.is_some()
     }
 
     /// A site invitation.
@@ -128,7 +128,7 @@ impl State {
 
     /// The proof that `site` was admitted with this CA. `None` unless this datacenter is a hub.
     pub fn site_ticket(&self, site: &str, ca: &PinnedCa) -> Option<String> {
-        let key = load::<TicketKey>(self, KEY_ID)?.content.known.key.map(u64::to_be_bytes).concat();
+        let key = load::<TicketKey>(self, TICKET_KEY_DOCUMENT_ID)?.content.known.key.map(u64::to_be_bytes).concat();
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), format!("{site} {}", ca.0).as_bytes());
         Some(STANDARD.encode(tag))
     }

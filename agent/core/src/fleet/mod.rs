@@ -46,7 +46,7 @@ const LABEL_VALUE_BYTES_MAX: usize = 128;
 const NAME_LABEL: &str = "name";
 
 /// Whether `name` can name a site, a label or a policy.
-pub fn is_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     (1..=63).contains(&name.len()) && name.bytes().all(is_name_byte)
 }
 
@@ -76,7 +76,7 @@ pub enum LabelError {
 ///
 /// # Errors
 /// There are too many labels, or a key or value is invalid.
-pub fn check_labels(labels: &Labels) -> Result<(), LabelError> {
+pub(crate) fn check_labels(labels: &Labels) -> Result<(), LabelError> {
     if labels.contains_key(NAME_LABEL) {
         return Err(LabelError::ReservedKey);
     }
@@ -88,7 +88,7 @@ fn check_selector(labels: &Labels) -> Result<(), LabelError> {
         return Err(LabelError::TooMany);
     }
     for (key, value) in labels {
-        if !is_name(key) {
+        if !is_valid_name(key) {
             return Err(LabelError::InvalidKey { key: key.clone() });
         }
         if !(1..=LABEL_VALUE_BYTES_MAX).contains(&value.len()) || value.contains(|c: char| c.is_control() || c == ',') {

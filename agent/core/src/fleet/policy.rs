@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::registry::Site;
 use super::wire::{Caller, RuleSet};
-use super::{LabelError, Labels, check_selector, is_name, is_name_byte, load, new_record, selects, store};
+use super::{LabelError, Labels, check_selector, is_name_byte, is_valid_name, load, new_record, selects, store};
 use crate::acl::rules::{Grant, Kind, Notation, Rule, RulesError, parse, validate};
 use crate::acl::{Permissions, ResolvedToken};
 use crate::ca::enrollment::Record;
@@ -21,7 +21,7 @@ use crate::watch::Topic;
 const DOCUMENT_ID: &str = "policies";
 
 /// The placeholder for the name of the requesting site.
-const PLACEHOLDER: &str = "${site}";
+const SITE_NAME_PLACEHOLDER: &str = "${site}";
 
 const RULES_BYTES_MAX: usize = 32 << 10;
 
@@ -52,7 +52,7 @@ pub enum PolicyError {
     /// The policy exceeds the size limit.
     #[error(
         "Rules and Services exceed {RULES_BYTES_MAX} bytes in total: combine similar rules by using a prefix or \
-         the {PLACEHOLDER} variable"
+         the {SITE_NAME_PLACEHOLDER} variable"
     )]
     TooLarge,
     /// An entry of `Services` is not an exact name.
@@ -71,12 +71,12 @@ pub enum PolicyError {
     )]
     UnsupportedRule { kind: Kind, grant: Grant },
     /// The name in a rule has an unknown variable.
-    #[error("{name:?} in Rules has an unknown variable: only {PLACEHOLDER} is supported")]
+    #[error("{name:?} in Rules has an unknown variable: only {SITE_NAME_PLACEHOLDER} is supported")]
     UnknownVariable { name: String },
     /// A prefix would also match other sites' names.
     #[error(
         "the prefix {prefix:?} in Rules would also match sites with longer names (shop-1 would match shop-10): \
-         add a slash or a dot after {PLACEHOLDER}"
+         add a slash or a dot after {SITE_NAME_PLACEHOLDER}"
     )]
     AmbiguousPrefix { prefix: String },
 }
@@ -121,10 +121,10 @@ fn check_rule(rule: &Rule) -> Result<(), PolicyError> {
     if !is_supported {
         return Err(PolicyError::UnsupportedRule { kind: rule.kind, grant: rule.grant });
     }
-    if ["${", "$site"].iter().any(|start| rule.name.replace(PLACEHOLDER, "").contains(start)) {
+    if ["${", "$site"].iter().any(|start| rule.name.replace(SITE_NAME_PLACEHOLDER, "").contains(start)) {
         return Err(PolicyError::UnknownVariable { name: rule.name.clone() });
     }
-    match rule.name.rsplit_once(PLACEHOLDER) {
+    match rule.name.rsplit_once(SITE_NAME_PLACEHOLDER) {
         Some((_, rest)) if rule.is_prefix && rest.bytes().all(is_name_byte) => {
             Err(PolicyError::AmbiguousPrefix { prefix: rule.name.clone() })
         }
@@ -152,7 +152,7 @@ pub fn list(state: &State) -> BTreeMap<String, SitePolicy> {
 /// # Errors
 /// A field is invalid. The message names the field.
 pub fn write(state: &State, name: &str, policy: SitePolicy) -> Result<DocumentOp, PolicyError> {
-    if !is_name(name) {
+    if !is_valid_name(name) {
         return Err(PolicyError::InvalidName);
     }
     policy.check()?;
@@ -207,7 +207,7 @@ impl Policies {
         let applying =
             self.0.iter().filter(|(policy, _)| applies_to(&policy.to) && selects(&policy.from, name, labels));
         let rules = applying.flat_map(|(_, rules)| rules);
-        rules.map(|rule| Rule { name: rule.name.replace(PLACEHOLDER, name), ..*rule }).collect()
+        rules.map(|rule| Rule { name: rule.name.replace(SITE_NAME_PLACEHOLDER, name), ..*rule }).collect()
     }
 }
 
@@ -221,7 +221,7 @@ pub fn forbids_connection(state: &State, datacenter: &str, service: &str) -> boo
 }
 
 /// Returns every site for which [`forbids_connection`] is true.
-pub fn forbidden_sites(state: &State, service: &str) -> BTreeSet<String> {
+pub(crate) fn forbidden_sites(state: &State, service: &str) -> BTreeSet<String> {
     let policies = Policies::compile(state);
     let forbids = |name: &&str| {
         state.site(name).is_some_and(|record| is_forbidden(&policies, name, &record.content.known, service))

@@ -12,24 +12,24 @@ use crate::state::{Command, Proposal, Reply, apply};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-fn write(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
+fn apply_document_ops(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
     let (index, command) = (state.index + 1, Command::Documents(ops(state)));
     assert_eq!(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply, Reply::Bool(true));
 }
 
-fn labels(pairs: &str) -> Labels {
+fn parse_label_pairs(pairs: &str) -> Labels {
     pairs.split(' ').filter_map(|pair| pair.split_once('=')).map(|(key, value)| (key.into(), value.into())).collect()
 }
 
 fn invitation(uses: u32) -> SiteInvitation {
-    let (secret, labels) = (Digest::of(&[7; 16]), labels("ring=2"));
+    let (secret, labels) = (Digest::of(&[7; 16]), parse_label_pairs("ring=2"));
     SiteInvitation { secret, until_ms: 1_000, uses, used: 0, names: "shop*".into(), labels, approve: false }
 }
 
 /// Returns the state of a hub with one invitation, which has the ID 1 and allows `uses` uses.
-fn hub(uses: u32) -> State {
+fn hub_state_with_invitation(uses: u32) -> State {
     let mut state = State::default();
-    write(&mut state, |state| vec![become_hub(state, [1, 2, 3, 4]).unwrap(), invitation(uses).create(1)]);
+    apply_document_ops(&mut state, |state| vec![become_hub(state, [1, 2, 3, 4]).unwrap(), invitation(uses).create(1)]);
     state
 }
 
@@ -46,7 +46,7 @@ fn hello(site: &str, key: u8, invitation: Option<u64>) -> Hello {
     }
 }
 
-fn ca(key: u8) -> PinnedCa {
+fn pinned_ca_for_key(key: u8) -> PinnedCa {
     PinnedCa::new(Digest::of(&[key]).as_bytes())
 }
 
@@ -54,7 +54,7 @@ fn present_hello(state: &mut State, hello: &Hello) -> Result<Decision, Rejection
     let ca = &PinnedCa::new(hello.ca.as_bytes());
     let applicant = Applicant { hello, ca, address: ([192, 0, 2, 1], 1).into(), is_name_reserved: false };
     if let Decision::Write(ops) = decide(state, applicant, 500)? {
-        write(state, |_| ops);
+        apply_document_ops(state, |_| ops);
     }
     decide(state, applicant, 500)
 }
@@ -65,10 +65,12 @@ fn connect(state: &mut State, site: &str, key: u8, invitation: Option<u64>) -> R
 
 #[test]
 fn admission_enforces_the_invitations_secret_expiry_name_pattern_and_use_limit() {
-    let state = &mut hub(2);
+    let state = &mut hub_state_with_invitation(2);
     let expired = SiteInvitation { until_ms: 499, ..invitation(1) };
     let other_secret = SiteInvitation { secret: Digest::of(b"other"), ..invitation(1) };
-    write(state, |_| vec![expired.create(2), other_secret.create(3), trust_datacenter("shop-dc", String::new())]);
+    apply_document_ops(state, |_| {
+        vec![expired.create(2), other_secret.create(3), trust_datacenter("shop-dc", String::new())]
+    });
     assert_eq!(connect(state, "shop1", 1, None), Err(Rejection::NotInvited));
     assert_eq!(connect(state, "shop1", 1, Some(2)), Err(Rejection::Expired));
     assert_eq!(connect(state, "shop1", 1, Some(3)), Err(Rejection::UnknownInvitation));
@@ -78,7 +80,7 @@ fn admission_enforces_the_invitations_secret_expiry_name_pattern_and_use_limit()
     assert_eq!(connect(state, "shop2", 1, Some(1)), Err(Rejection::KeyInUse));
     assert_eq!(connect(state, "shop2", 2, Some(1)), Ok(Decision::Accept));
     assert_eq!(connect(state, "shop3", 3, Some(1)), Err(Rejection::Exhausted));
-    write(state, |state| vec![cancel(state, 1).unwrap()]);
+    apply_document_ops(state, |state| vec![cancel(state, 1).unwrap()]);
     assert_eq!(connect(state, "shop1", 1, None), Ok(Decision::Accept));
     assert_eq!(connect(state, "shop1", 4, Some(1)), Err(Rejection::UnknownInvitation));
     assert_eq!(state.pool_exclusion("SHOP1"), Some(Exclusion::Site));
@@ -86,46 +88,48 @@ fn admission_enforces_the_invitations_secret_expiry_name_pattern_and_use_limit()
 
 #[test]
 fn a_replacement_device_waits_for_approval_and_keeps_the_site_labels() {
-    let state = &mut hub(1);
+    let state = &mut hub_state_with_invitation(1);
     connect(state, "shop1", 1, Some(1)).unwrap();
-    write(state, |state| vec![relabel(state, "shop1", &labels("ring= city=oslo")).unwrap()]);
+    apply_document_ops(state, |state| vec![relabel(state, "shop1", &parse_label_pairs("ring= city=oslo")).unwrap()]);
     for key in (2..).take(PENDING_MAX) {
         assert_eq!(connect(state, "shop1", key, Some(1)), Ok(Decision::Wait));
     }
     assert_eq!(connect(state, "shop1", 9, Some(1)), Err(Rejection::TooManyPending));
-    let second = ca(2).fingerprint();
+    let second = pinned_ca_for_key(2).fingerprint();
     assert_eq!(approve(state, "shop1", "", true, 0), Err(ChangeError::Ambiguous("shop1".into())));
     assert_eq!(approve(state, "shop1", &second, false, 0), Err(ChangeError::Occupied("shop1".into())));
 
-    write(state, |state| vec![approve(state, "shop1", &second, true, 0).unwrap()]);
-    write(state, |state| vec![reject(state, "shop1", &ca(3).fingerprint()).unwrap()]);
+    apply_document_ops(state, |state| vec![approve(state, "shop1", &second, true, 0).unwrap()]);
+    apply_document_ops(state, |state| vec![reject(state, "shop1", &pinned_ca_for_key(3).fingerprint()).unwrap()]);
 
     let results = [1, 2, 3, 4].map(|key| connect(state, "shop1", key, Some(1)));
     assert_eq!(results, [Err(Rejection::Revoked), Ok(Decision::Accept), Err(Rejection::Revoked), Ok(Decision::Wait)]);
-    assert_eq!(state.site("shop1").unwrap().content.known.labels, labels("city=oslo"));
+    assert_eq!(state.site("shop1").unwrap().content.known.labels, parse_label_pairs("city=oslo"));
 }
 
 #[test]
 fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
-    let state = &mut hub(100);
+    let state = &mut hub_state_with_invitation(100);
     connect(state, "shop1", 1, Some(1)).unwrap();
-    let ticket = state.site_ticket("shop1", &ca(1)).unwrap();
-    write(state, |state| remove(state, "shop1", false).unwrap());
+    let ticket = state.site_ticket("shop1", &pinned_ca_for_key(1)).unwrap();
+    apply_document_ops(state, |state| remove(state, "shop1", false).unwrap());
     assert_eq!(connect(state, "shop1", 1, Some(1)), Err(Rejection::Revoked));
     assert_eq!(present_hello(state, &Hello { ticket, ..hello("shop1", 1, None) }), Err(Rejection::Revoked));
     assert_eq!(connect(state, "shop1", 2, Some(1)), Ok(Decision::Wait));
     assert_eq!(state.pool_exclusion("shop1"), Some(Exclusion::Removed));
 
-    write(state, |_| vec![invitation(1).create(2)]);
+    apply_document_ops(state, |_| vec![invitation(1).create(2)]);
     assert_eq!(connect(state, "shop1", 1, Some(2)), Ok(Decision::Wait));
-    write(state, |state| vec![approve(state, "shop1", &ca(1).fingerprint(), false, 0).unwrap()]);
+    apply_document_ops(state, |state| {
+        vec![approve(state, "shop1", &pinned_ca_for_key(1).fingerprint(), false, 0).unwrap()]
+    });
     assert_eq!(connect(state, "shop1", 1, None), Ok(Decision::Accept));
 }
 
 #[test]
 fn a_ticket_lets_only_its_own_device_request_approval_from_a_restored_hub() {
-    let restored = &mut hub(1);
-    let ticket = restored.site_ticket("shop1", &ca(1)).unwrap();
+    let restored = &mut hub_state_with_invitation(1);
+    let ticket = restored.site_ticket("shop1", &pinned_ca_for_key(1)).unwrap();
     let results = [("shop2", 1), ("shop1", 2), ("shop1", 1)]
         .map(|(site, key)| present_hello(restored, &Hello { ticket: ticket.clone(), ..hello(site, key, None) }));
     assert_eq!(results, [Err(Rejection::NotInvited), Err(Rejection::NotInvited), Ok(Decision::Wait)]);
@@ -133,25 +137,26 @@ fn a_ticket_lets_only_its_own_device_request_approval_from_a_restored_hub() {
 
 #[test]
 fn a_checkpoint_is_written_only_when_the_site_status_changes() {
-    let state = &mut hub(1);
+    let state = &mut hub_state_with_invitation(1);
     connect(state, "shop1", 1, Some(1)).unwrap();
     let online = || Observation::Online(ServerInfo::default(), ([192, 0, 2, 9], 9).into());
     let written = [online(), Observation::Offline(5), Observation::Offline(5), online(), online()].map(|observed| {
         let op = checkpoint(state, "shop1", &state.site("shop1").unwrap().content.known, observed);
-        op.map(|op| write(state, |_| vec![op])).is_some()
+        op.map(|op| apply_document_ops(state, |_| vec![op])).is_some()
     });
     assert_eq!(written, [false, true, false, true, false]);
 }
 
 #[test]
 fn site_policies_apply_by_label_and_are_narrowed_by_the_callers_permissions() {
-    let state = &mut hub(1);
+    let state = &mut hub_state_with_invitation(1);
     let rules = r#"key_prefix "sites/${site}/" { policy = "write" }"#.to_owned();
-    let own_keys = SitePolicy { from: labels("ring=2"), rules, ..SitePolicy::default() };
-    let stock = SitePolicy { to: labels("name=depot-*"), services: vec!["stock".into()], ..SitePolicy::default() };
-    write(state, |state| vec![policy::write(state, "keys", own_keys).unwrap()]);
-    write(state, |state| vec![policy::write(state, "stock", stock).unwrap()]);
-    let (policies, ring, none) = (Policies::compile(state), &labels("ring=2"), &Labels::new());
+    let own_keys = SitePolicy { from: parse_label_pairs("ring=2"), rules, ..SitePolicy::default() };
+    let stock =
+        SitePolicy { to: parse_label_pairs("name=depot-*"), services: vec!["stock".into()], ..SitePolicy::default() };
+    apply_document_ops(state, |state| vec![policy::write(state, "keys", own_keys).unwrap()]);
+    apply_document_ops(state, |state| vec![policy::write(state, "stock", stock).unwrap()]);
+    let (policies, ring, none) = (Policies::compile(state), &parse_label_pairs("ring=2"), &Labels::new());
     let allows = |limits: &[&RuleSet], resource| {
         let caller = Caller { limits: limits.iter().copied().cloned().collect(), ..Caller::default() };
         caller.resolve(0).rights.allows(Access::Read, resource)
@@ -178,7 +183,11 @@ fn site_policies_with_unsafe_rules_are_rejected() {
         (r#"key "${name}" { policy = "deny" }"#, "unknown variable"),
         ("", "has no rules"),
     ] {
-        let result = policy::write(&hub(1), "p", SitePolicy { rules: rules.into(), ..SitePolicy::default() });
+        let result = policy::write(
+            &hub_state_with_invitation(1),
+            "p",
+            SitePolicy { rules: rules.into(), ..SitePolicy::default() },
+        );
         assert!(result.as_ref().is_err_and(|found| found.to_string().contains(error)), "{rules}: {result:?}");
     }
 }
@@ -197,7 +206,7 @@ fn a_site_rejects_only_certificates_that_are_known_to_have_expired() {
             next_ca: None,
             ticket,
         };
-        hub.welcomed(&welcome, ca(0), ([192, 0, 2, 1], 1).into(), site_day * DAY_MS);
+        hub.welcomed(&welcome, pinned_ca_for_key(0), ([192, 0, 2, 1], 1).into(), site_day * DAY_MS);
         hub
     };
     let (current, expired) = (100 * DAY_MS..103 * DAY_MS, 90 * DAY_MS..93 * DAY_MS);

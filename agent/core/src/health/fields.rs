@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crate::state::tables::{Service, ServiceAddress};
 
 /// The maximum number of metadata pairs.
-pub const META_PAIRS_MAX: usize = 64;
+pub(crate) const META_PAIRS_MAX: usize = 64;
 /// The maximum length of a metadata key, in bytes.
 const META_KEY_BYTES_MAX: usize = 128;
 /// The maximum length of a metadata value, in bytes.

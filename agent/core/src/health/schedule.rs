@@ -112,28 +112,28 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn at(seconds: u64) -> Instant {
+    fn instant_at(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
     #[test]
     fn the_interval_is_measured_from_the_end_of_the_previous_run() {
         let mut schedule = Schedule::default();
-        schedule.start(at(0), "web", 10 * SECOND, 3 * SECOND);
-        assert_eq!(schedule.next_due(at(2)), None);
-        let (id, run) = schedule.next_due(at(3)).unwrap();
+        schedule.start(instant_at(0), "web", 10 * SECOND, 3 * SECOND);
+        assert_eq!(schedule.next_due(instant_at(2)), None);
+        let (id, run) = schedule.next_due(instant_at(3)).unwrap();
         assert_eq!(schedule.deadline(), None, "one run at a time");
-        assert!(schedule.finish_run(at(9), &id, run));
-        assert_eq!(schedule.deadline(), Some(at(19)));
+        assert!(schedule.finish_run(instant_at(9), &id, run));
+        assert_eq!(schedule.deadline(), Some(instant_at(19)));
     }
 
     #[test]
     fn checks_due_at_nearly_the_same_time_share_a_tick() {
         let ms = |ms| Instant::from_start(Duration::from_millis(ms));
         let mut schedule = Schedule::default();
-        schedule.start(at(0), "a", SECOND, Duration::from_millis(260));
-        schedule.start(at(0), "b", SECOND, Duration::from_millis(340));
-        schedule.start(at(0), "often", SECOND / 2, Duration::from_millis(333));
+        schedule.start(instant_at(0), "a", SECOND, Duration::from_millis(260));
+        schedule.start(instant_at(0), "b", SECOND, Duration::from_millis(340));
+        schedule.start(instant_at(0), "often", SECOND / 2, Duration::from_millis(333));
         assert_eq!(schedule.deadline(), Some(ms(300)));
         let (a, b) = (schedule.next_due(ms(300)).unwrap(), schedule.next_due(ms(300)).unwrap());
         assert_eq!(schedule.next_due(ms(333)).unwrap().0, "often");
@@ -145,12 +145,12 @@ mod tests {
     #[test]
     fn the_result_of_a_canceled_run_is_discarded() {
         let mut schedule = Schedule::default();
-        schedule.start(at(0), "web", 10 * SECOND, Duration::ZERO);
-        let (_, run) = schedule.next_due(at(0)).unwrap();
-        assert_eq!(schedule.start(at(1), "web", 10 * SECOND, SECOND), Some(run));
-        assert!(!schedule.finish_run(at(1), "web", run));
-        assert_eq!(schedule.deadline(), Some(at(2)));
+        schedule.start(instant_at(0), "web", 10 * SECOND, Duration::ZERO);
+        let (_, run) = schedule.next_due(instant_at(0)).unwrap();
+        assert_eq!(schedule.start(instant_at(1), "web", 10 * SECOND, SECOND), Some(run));
+        assert!(!schedule.finish_run(instant_at(1), "web", run));
+        assert_eq!(schedule.deadline(), Some(instant_at(2)));
         assert_eq!(schedule.stop("web"), None);
-        assert_eq!(schedule.next_due(at(60)), None);
+        assert_eq!(schedule.next_due(instant_at(60)), None);
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The approximate size of the code of running programs, which the kernel counts as available memory.
-const CODE_KIB: u64 = 24 << 10;
+const PROGRAM_CODE_KIB: u64 = 24 << 10;
 
 /// How fast a process can fill memory: 2 GB a second.
 const FILL_KIB_PER_MS: u64 = 2_000;
@@ -19,7 +19,7 @@ pub struct Memory {
 
 impl Memory {
     fn headroom_kib(self) -> Option<u64> {
-        self.available_kib.checked_sub(CODE_KIB.max(self.total_kib / 10))
+        self.available_kib.checked_sub(PROGRAM_CODE_KIB.max(self.total_kib / 10))
     }
 
     /// Whether the kernel is about to evict the code of running programs.

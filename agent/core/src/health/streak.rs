@@ -52,7 +52,7 @@ mod tests {
     use crate::health::spec::CheckKind;
     use Status::{Critical, Passing, Warning};
 
-    fn spec(success: u32, warning: u32, critical: u32) -> CheckSpec {
+    fn spec_with_thresholds(success: u32, warning: u32, critical: u32) -> CheckSpec {
         CheckSpec {
             success_before_passing: success,
             failures_before_warning: warning,
@@ -64,14 +64,29 @@ mod tests {
     #[test]
     fn a_check_status_changes_only_after_enough_consecutive_results() {
         let cases: [(&str, CheckSpec, &[Status], &[Option<Status>]); 6] = [
-            ("no thresholds", spec(0, 0, 0), &[Critical, Passing], &[Some(Critical), Some(Passing)]),
-            ("three to pass", spec(3, 0, 0), &[Passing, Passing, Passing], &[None, None, Some(Passing)]),
-            ("a failure starts over", spec(2, 0, 0), &[Passing, Critical, Passing], &[None, Some(Critical), None]),
-            ("warning counts as success", spec(2, 0, 0), &[Passing, Warning], &[None, Some(Warning)]),
-            ("three to fail", spec(0, 0, 3), &[Critical, Critical, Critical], &[None, None, Some(Critical)]),
+            ("no thresholds", spec_with_thresholds(0, 0, 0), &[Critical, Passing], &[Some(Critical), Some(Passing)]),
+            (
+                "three to pass",
+                spec_with_thresholds(3, 0, 0),
+                &[Passing, Passing, Passing],
+                &[None, None, Some(Passing)],
+            ),
+            (
+                "a failure starts over",
+                spec_with_thresholds(2, 0, 0),
+                &[Passing, Critical, Passing],
+                &[None, Some(Critical), None],
+            ),
+            ("warning counts as success", spec_with_thresholds(2, 0, 0), &[Passing, Warning], &[None, Some(Warning)]),
+            (
+                "three to fail",
+                spec_with_thresholds(0, 0, 3),
+                &[Critical, Critical, Critical],
+                &[None, None, Some(Critical)],
+            ),
             (
                 "warns on the way",
-                spec(0, 2, 3),
+                spec_with_thresholds(0, 2, 3),
                 &[Critical, Critical, Critical],
                 &[None, Some(Warning), Some(Critical)],
             ),

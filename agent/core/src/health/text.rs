@@ -8,7 +8,7 @@ use agent_compat::duration;
 pub const OUTPUT_BYTES_MAX: usize = 4096;
 
 /// Returns the output of an expired TTL check. `last_output` is the note of the check's latest update.
-pub fn ttl_expired_output(last_output: &str) -> String {
+pub(crate) fn ttl_expired_output(last_output: &str) -> String {
     if last_output.is_empty() {
         "TTL expired".to_owned()
     } else {
@@ -17,7 +17,7 @@ pub fn ttl_expired_output(last_output: &str) -> String {
 }
 
 /// Truncates check output that exceeds `bytes_max` at a character boundary, and appends a truncation notice.
-pub fn truncate_output(mut note: String, bytes_max: usize) -> String {
+pub(crate) fn truncate_output(mut note: String, bytes_max: usize) -> String {
     let total = note.len();
     if total > bytes_max {
         note.truncate(note.floor_char_boundary(bytes_max));

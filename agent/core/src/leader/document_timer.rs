@@ -12,7 +12,7 @@ use crate::state::tables::{DocumentOp, UnixMs};
 use crate::state::{Command, State};
 
 /// The delay before the leader looks for expired documents again, because the write that deletes them may fail.
-pub const RETRY: Duration = Duration::from_secs(1);
+pub(crate) const DELETE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum time between two expiration checks, because an expiration time may exceed the range of an [`Instant`].
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -55,7 +55,7 @@ impl DocumentTimer {
         });
         let removals: Vec<DocumentOp> = removal.collect();
         if !removals.is_empty() {
-            self.next = Some(now + RETRY);
+            self.next = Some(now + DELETE_RETRY_DELAY);
             return Some(Output::Expire(Command::Documents(removals)));
         }
         let soonest = state.documents.expiring_documents().next();
@@ -80,7 +80,7 @@ mod tests {
     }
 
     /// Returns a state with documents that expire at the given times.
-    fn state(expiries: &[(&str, UnixMs)]) -> State {
+    fn state_with_expiring_documents(expiries: &[(&str, UnixMs)]) -> State {
         let put = |(id, expires_ms): &(&str, UnixMs)| {
             let document =
                 Document { expires_ms: *expires_ms, ..Document::new(Collection::Invitation, id, "{}".into()) };
@@ -100,7 +100,10 @@ mod tests {
 
     #[test]
     fn the_timer_sleeps_until_the_earliest_expiration() {
-        let (mut timer, state) = (DocumentTimer::default(), state(&[("late", 9_000), ("soon", 3_000), ("never", 0)]));
+        let (mut timer, state) = (
+            DocumentTimer::default(),
+            state_with_expiring_documents(&[("late", 9_000), ("soon", 3_000), ("never", 0)]),
+        );
         assert_eq!(timer.step(instant_at(10), Input::BecameLeader(&state, 1_000)), None);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(12)));
         assert_eq!(timer.step(instant_at(12), Input::BecameLeader(&state, 3_000)), expire(&["soon"]));
@@ -109,21 +112,24 @@ mod tests {
     #[test]
     fn there_is_no_deadline_if_no_document_expires() {
         let mut timer = DocumentTimer::default();
-        assert_eq!(timer.step(instant_at(1), Input::BecameLeader(&state(&[("never", 0)]), 5_000)), None);
+        assert_eq!(
+            timer.step(instant_at(1), Input::BecameLeader(&state_with_expiring_documents(&[("never", 0)]), 5_000)),
+            None
+        );
         assert_eq!(timer.deadline(), None);
     }
 
     #[test]
     fn deletion_is_retried_while_expired_documents_remain() {
-        let (mut timer, state) = (DocumentTimer::default(), state(&[("b", 2), ("a", 1)]));
+        let (mut timer, state) = (DocumentTimer::default(), state_with_expiring_documents(&[("b", 2), ("a", 1)]));
         assert_eq!(timer.step(instant_at(1), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
-        assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + RETRY));
+        assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + DELETE_RETRY_DELAY));
         assert_eq!(timer.step(instant_at(2), Input::BecameLeader(&state, 5)), expire(&["a", "b"]));
     }
 
     #[test]
     fn a_follower_deletes_no_expired_documents() {
-        let (mut timer, state) = (DocumentTimer::default(), state(&[("a", UnixMs::MAX)]));
+        let (mut timer, state) = (DocumentTimer::default(), state_with_expiring_documents(&[("a", UnixMs::MAX)]));
         timer.step(instant_at(1), Input::BecameLeader(&state, 5));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + SLEEP_MAX));
         assert_eq!((timer.step(instant_at(2), Input::LostLeadership), timer.deadline()), (None, None));

@@ -11,10 +11,10 @@ use crate::state::tables::{Check, Node, Service, State, Status, fold};
 use agent_gossip as gossip;
 
 /// The output of [`SERF_HEALTH`] while the agent is alive. Clients depend on this exact text.
-pub const SERF_ALIVE_OUTPUT: &str = "Agent alive and reachable";
+pub(crate) const SERF_ALIVE_OUTPUT: &str = "Agent alive and reachable";
 
 /// The output of [`SERF_HEALTH`] for an agent that stopped responding. Clients depend on this exact text.
-pub const SERF_FAILED_OUTPUT: &str = "Agent not live or unreachable";
+pub(crate) const SERF_FAILED_OUTPUT: &str = "Agent not live or unreachable";
 
 /// An agent's liveness in gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,13 +116,13 @@ fn reconcile_member(member: &Member, presence: Presence, own: &str, state: &Stat
     let folded = fold(&member.name);
     let node = state.nodes.get(&folded);
     match presence {
-        Presence::Alive if !is_registered(member, state) => Some(register(member, Status::Passing)),
+        Presence::Alive if !is_registered(member, state) => Some(register_member_command(member, Status::Passing)),
         // Do not report a failure for a node that is not in the catalog, or whose name now belongs to another agent.
         Presence::Failed
             if node.is_some_and(|node| belongs_to_member(node, member))
                 && !has_health(member, Status::Critical, state) =>
         {
-            Some(register(member, Status::Critical))
+            Some(register_member_command(member, Status::Critical))
         }
         Presence::Gone if folded != own && node.is_some_and(|node| belongs_to_member(node, member)) => {
             Some(deregister(&member.name))
@@ -151,7 +151,7 @@ fn is_registered(member: &Member, state: &State) -> bool {
     is_known && is_served && has_health(member, Status::Passing, state)
 }
 
-fn register(member: &Member, status: Status) -> Command {
+fn register_member_command(member: &Member, status: Status) -> Command {
     let service = member.server.as_ref().map(|tags| Service {
         node: member.name.clone(),
         id: SERVER_SERVICE.to_owned(),
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
     use crate::state::{Proposal, apply};
 
-    fn server() -> Member {
+    fn server_member() -> Member {
         let meta = BTreeMap::from([("version".to_owned(), "1".to_owned())]);
         Member {
             id: "0b6b2f4c-0000-4000-8000-000000000001".to_owned(),
@@ -190,9 +190,9 @@ mod tests {
         }
     }
 
-    fn client(presence: Presence) -> Member {
+    fn client_member(presence: Presence) -> Member {
         let id = "0b6b2f4c-0000-4000-8000-000000000002".to_owned();
-        Member { id, name: "beta".to_owned(), presence, server: None, ..server() }
+        Member { id, name: "beta".to_owned(), presence, server: None, ..server_member() }
     }
 
     fn apply_commands(commands: Vec<Command>, state: &mut State) {
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn members_are_registered_once_in_an_empty_catalog() {
-        let members = [server(), client(Presence::Alive)];
+        let members = [server_member(), client_member(Presence::Alive)];
         let state = state_with_members(&members);
         assert_eq!(state.nodes.len(), 2);
         assert_eq!(leader_plan(&members, &state), Vec::new());
@@ -223,7 +223,7 @@ mod tests {
 
     /// Registers records on the node `beta`, as that node's agent would.
     fn register_web(state: &mut State) {
-        let Member { id, name, address, .. } = client(Presence::Alive);
+        let Member { id, name, address, .. } = client_member(Presence::Alive);
         let tagged_addresses = [("lan", &*address), ("wan", "1.2.3.4")].map(|(k, v)| (k.to_owned(), v.to_owned()));
         let meta = BTreeMap::from([("rack".to_owned(), "1".to_owned())]);
         let node = Node { id, name, address, tagged_addresses: tagged_addresses.into(), meta, ..Node::default() };
@@ -233,9 +233,9 @@ mod tests {
 
     #[test]
     fn an_agent_with_a_new_address_keeps_its_catalog_records() {
-        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         register_web(&mut state);
-        let moved = [server(), Member { address: "127.0.0.2".to_owned(), ..client(Presence::Alive) }];
+        let moved = [server_member(), Member { address: "127.0.0.2".to_owned(), ..client_member(Presence::Alive) }];
         apply_commands(leader_plan(&moved, &state), &mut state);
         let node = &state.nodes["beta"];
         let tagged: Vec<&str> = node.tagged_addresses.values().map(String::as_str).collect();
@@ -246,11 +246,11 @@ mod tests {
 
     #[test]
     fn a_replaced_host_is_deregistered_with_its_services() {
-        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         register_web(&mut state);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
-        let new = Member { id, address: "127.0.0.9".to_owned(), ..client(Presence::Alive) };
-        let members = [server(), new.clone()];
+        let new = Member { id, address: "127.0.0.9".to_owned(), ..client_member(Presence::Alive) };
+        let members = [server_member(), new.clone()];
         apply_commands(leader_plan(&members, &state), &mut state);
         let health = state.checks.find("beta", SERF_HEALTH).unwrap();
         assert_eq!((&state.nodes["beta"].id, health.status), (&new.id, Status::Passing));
@@ -261,21 +261,21 @@ mod tests {
 
     #[test]
     fn node_ids_are_compared_without_dashes() {
-        let Member { id, name, address, .. } = server();
+        let Member { id, name, address, .. } = server_member();
         let node = Node { id: id.replace('-', ""), name, address, ..Node::default() };
         let mut state = State::default();
         apply_commands(vec![Command::Register(Box::new(Register { node, ..Register::default() }))], &mut state);
-        apply_commands(leader_plan(&[server()], &state), &mut state);
-        assert_eq!((state.nodes["alpha"].id.len(), leader_plan(&[server()], &state)), (32, Vec::new()));
+        apply_commands(leader_plan(&[server_member()], &state), &mut state);
+        assert_eq!((state.nodes["alpha"].id.len(), leader_plan(&[server_member()], &state)), (32, Vec::new()));
     }
 
     #[test]
     fn the_failure_of_a_replaced_host_does_not_affect_its_replacement() {
-        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
-        let old = Member { id, ..client(Presence::Failed) };
+        let old = Member { id, ..client_member(Presence::Failed) };
         let before = state.checks.clone();
-        apply_commands(leader_plan(&[server(), old], &state), &mut state);
+        apply_commands(leader_plan(&[server_member(), old], &state), &mut state);
         assert_eq!(state.checks, before);
     }
 
@@ -287,9 +287,9 @@ mod tests {
             ("alef", Presence::Failed),
             ("gamma", Presence::Failed),
         ] {
-            let mut state = state_with_members(&[server(), client(Presence::Alive)]);
-            let renamed = Member { name: name.to_owned(), ..client(Presence::Alive) };
-            let mut members = [server(), client(presence), renamed];
+            let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
+            let renamed = Member { name: name.to_owned(), ..client_member(Presence::Alive) };
+            let mut members = [server_member(), client_member(presence), renamed];
             members.sort_by(|a, b| a.name.cmp(&b.name));
             apply_commands(leader_plan(&members, &state), &mut state);
             assert!(state.nodes.len() == 2 && state.nodes.contains_key(name), "{name}: {:?}", state.nodes);
@@ -299,44 +299,45 @@ mod tests {
 
     #[test]
     fn a_failed_agent_is_marked_critical_once_and_passing_on_recovery() {
-        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         let health = |state: &State| {
             let check = state.checks.find("beta", SERF_HEALTH).unwrap();
             (check.status, check.output.clone())
         };
-        apply_commands(leader_plan(&[client(Presence::Failed)], &state), &mut state);
+        apply_commands(leader_plan(&[client_member(Presence::Failed)], &state), &mut state);
         assert_eq!(health(&state), (Status::Critical, SERF_FAILED_OUTPUT.to_owned()));
-        assert_eq!(leader_plan(&[client(Presence::Failed)], &state), Vec::new());
+        assert_eq!(leader_plan(&[client_member(Presence::Failed)], &state), Vec::new());
 
-        apply_commands(leader_plan(&[client(Presence::Alive)], &state), &mut state);
+        apply_commands(leader_plan(&[client_member(Presence::Alive)], &state), &mut state);
         assert_eq!(health(&state), (Status::Passing, SERF_ALIVE_OUTPUT.to_owned()));
     }
 
     #[test]
     fn a_failed_agent_that_is_not_in_the_catalog_is_not_registered() {
-        assert_eq!(leader_plan(&[client(Presence::Failed)], &State::default()), Vec::new());
+        assert_eq!(leader_plan(&[client_member(Presence::Failed)], &State::default()), Vec::new());
     }
 
     #[test]
     fn a_member_that_left_is_deregistered_unless_it_is_the_leader_or_its_id_differs() {
-        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
-        let leader = Member { presence: Presence::Gone, ..server() };
-        let namesake = Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client(Presence::Gone) };
+        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
+        let leader = Member { presence: Presence::Gone, ..server_member() };
+        let namesake =
+            Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client_member(Presence::Gone) };
         assert_eq!(leader_plan(&[leader, namesake], &state), Vec::new());
 
-        apply_commands(leader_plan(&[client(Presence::Gone)], &state), &mut state);
+        apply_commands(leader_plan(&[client_member(Presence::Gone)], &state), &mut state);
         assert_eq!(state.nodes.keys().collect::<Vec<_>>(), ["alpha"]);
     }
 
     #[test]
     fn nodes_of_unknown_agents_are_removed_only_with_forget_unknown() {
-        let mut state = state_with_members(&[server(), client(Presence::Alive)]);
+        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         let external =
             Register { node: Node { name: "external".to_owned(), ..Node::default() }, ..Register::default() };
         apply_commands(vec![Command::Register(Box::new(external))], &mut state);
-        assert_eq!(leader_plan(&[server()], &state), Vec::new());
+        assert_eq!(leader_plan(&[server_member()], &state), Vec::new());
 
-        let steps = plan(&[server()], "alpha", true, &state);
+        let steps = plan(&[server_member()], "alpha", true, &state);
         assert_eq!(steps, [deregister("beta")]);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Deadlines exist only in the leader's memory. As in Consul, a session expires after twice its TTL without a renewal.
 //! A new leader does not know the last renewal, so it restarts every timer. Destroying an expired session can fail and
-//! is retried every [`RETRY`].
+//! is retried every [`DESTROY_RETRY_DELAY`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::Instant;
 use crate::state::tables::{Session, SessionId};
 
 /// Time between two attempts to destroy an expired session.
-pub const RETRY: Duration = Duration::from_secs(1);
+pub const DESTROY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How many TTLs a session lives without renewal.
 const GRACE_TTLS: u32 = 2;
@@ -126,7 +126,7 @@ impl SessionTimer {
         while let Some((at, id)) = self.due.first().cloned().filter(|(at, _)| *at <= now) {
             self.due.remove(&(at, id.clone()));
             if let Some(timer) = self.sessions.get(&id).copied() {
-                self.arm(id.clone(), Timer { at: now + RETRY, ..timer });
+                self.arm(id.clone(), Timer { at: now + DESTROY_RETRY_DELAY, ..timer });
             }
             outputs.push(Output::Expire(id));
         }
@@ -159,7 +159,7 @@ mod tests {
         Lease { id: id.to_string(), ttl_ms: ttl_seconds * 1000 }
     }
 
-    fn leader(leases: &[Lease]) -> SessionTimer {
+    fn leader_timer_with_leases(leases: &[Lease]) -> SessionTimer {
         let mut timer = SessionTimer::default();
         assert_eq!(timer.step(instant_at(0), Input::BecameLeader(leases.to_vec())), []);
         timer
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_session_expires_after_twice_its_ttl() {
-        let mut timer = leader(&[lease("a", 10)]);
+        let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));
         assert_eq!(timer.step(instant_at(19), Input::Tick), []);
         assert_eq!(timer.step(instant_at(20), Input::Tick), expire("a"));
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn renewal_restarts_the_timer() {
-        let mut timer = leader(&[lease("a", 10)]);
+        let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(15), Input::Renewed("a".to_string()));
         assert_eq!(timer.step(instant_at(34), Input::Tick), []);
         assert_eq!(timer.step(instant_at(35), Input::Tick), expire("a"));
@@ -187,14 +187,14 @@ mod tests {
 
     #[test]
     fn session_seen_does_not_extend_the_deadline_of_a_known_session() {
-        let mut timer = leader(&[lease("a", 10)]);
+        let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(15), Input::SessionSeen(lease("a", 10)));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));
     }
 
     #[test]
     fn expiration_is_retried_until_the_session_is_destroyed() {
-        let mut timer = leader(&[lease("a", 10)]);
+        let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(20), Input::Tick);
         assert_eq!(timer.step(instant_at(21), Input::Tick), expire("a"));
         timer.step(instant_at(21), Input::Gone("a".to_string()));
@@ -203,19 +203,19 @@ mod tests {
 
     #[test]
     fn a_full_session_list_adds_new_sessions_and_drops_missing_ones() {
-        let mut timer = leader(&[lease("a", 10), lease("b", 20)]);
+        let mut timer = leader_timer_with_leases(&[lease("a", 10), lease("b", 20)]);
         timer.step(instant_at(5), Input::Sessions(vec![lease("b", 20), lease("c", 10)]));
         assert_eq!(timer.step(instant_at(40), Input::Tick), [expire("c"), expire("b")].concat());
     }
 
     #[test]
     fn sessions_without_ttl_never_expire() {
-        assert_eq!(leader(&[lease("a", 0)]).deadline(), None);
+        assert_eq!(leader_timer_with_leases(&[lease("a", 0)]).deadline(), None);
     }
 
     #[test]
     fn a_follower_expires_no_sessions() {
-        let mut timer = leader(&[lease("a", 10)]);
+        let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(1), Input::LostLeadership);
         timer.step(instant_at(2), Input::SessionSeen(lease("b", 10)));
         assert_eq!((timer.deadline(), timer.step(instant_at(99), Input::Tick)), (None, vec![]));
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_restarts_the_ttl_of_every_session() {
-        let mut timer = leader(&[lease("a", 10)]);
+        let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(5), Input::LostLeadership);
         timer.step(instant_at(18), Input::BecameLeader(vec![lease("a", 10)]));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(38)));

@@ -17,7 +17,7 @@ use crate::state::tables::{Check, CheckId, Node, Service, ServiceId, State};
 
 /// The catalog's records for a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remote {
+pub struct CatalogNodeRecords {
     /// The node record, if the node is in the catalog.
     pub node: Option<Arc<Node>>,
     /// The node's services.
@@ -26,12 +26,12 @@ pub struct Remote {
     pub checks: BTreeMap<CheckId, Arc<Check>>,
 }
 
-impl Remote {
+impl CatalogNodeRecords {
     /// Returns the records of the node `name` in a state snapshot.
-    pub fn of(state: &State, name: &str) -> Remote {
-        let Some((node, services)) = state.node_services(name).value else { return Remote::default() };
+    pub fn of(state: &State, name: &str) -> CatalogNodeRecords {
+        let Some((node, services)) = state.node_services(name).value else { return CatalogNodeRecords::default() };
         let checks = state.node_checks(&node.name).value;
-        Remote {
+        CatalogNodeRecords {
             node: Some(node),
             services: services.into_iter().map(|s| (s.id.clone(), s)).collect(),
             checks: checks.into_iter().map(|c| (c.id.clone(), c)).collect(),
@@ -41,7 +41,7 @@ impl Remote {
 
 /// The records that are out of sync with the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pending {
+pub struct UnsyncedRecords {
     /// Whether the node record differs.
     pub node: bool,
     /// Services that differ.
@@ -54,10 +54,10 @@ pub struct Pending {
     pub gone_checks: BTreeMap<CheckId, ServiceId>,
 }
 
-impl Pending {
+impl UnsyncedRecords {
     /// Whether the catalog is in sync.
     pub fn is_empty(&self) -> bool {
-        let Pending { node, services, checks, gone_services, gone_checks } = self;
+        let UnsyncedRecords { node, services, checks, gone_services, gone_checks } = self;
         !node && services.is_empty() && checks.is_empty() && gone_services.is_empty() && gone_checks.is_empty()
     }
 }
@@ -81,7 +81,7 @@ pub enum SyncedRecords {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Drift {
     /// The records to write.
-    pub pending: Pending,
+    pub pending: UnsyncedRecords,
     /// The catalog's tags for services with `enable_tag_override` whose local tags differ.
     pub tags: BTreeMap<ServiceId, Vec<String>>,
 }
@@ -95,7 +95,12 @@ impl Drift {
 
 /// Finds the differences between the local state (`node` and `view`) and the catalog. `is_deferred` identifies the
 /// checks whose output sync is deferred, so that different output is ignored.
-pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool, remote: &Remote) -> Drift {
+pub fn compare(
+    node: &Node,
+    view: &LocalView,
+    is_deferred: impl Fn(&str) -> bool,
+    remote: &CatalogNodeRecords,
+) -> Drift {
     let mut drift = Drift::default();
     let pending = &mut drift.pending;
     pending.node = remote.node.as_ref().is_none_or(|known| !same_node(node, known));
@@ -130,7 +135,7 @@ pub fn compare(node: &Node, view: &LocalView, is_deferred: impl Fn(&str) -> bool
 
 /// Returns the commands that sync `pending`, each with the records that it covers. The node's command comes first; the
 /// other commands may be applied in any order.
-pub fn plan(node: &Node, view: &LocalView, pending: &Pending) -> Vec<(Command, Vec<SyncedRecords>)> {
+pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Command, Vec<SyncedRecords>)> {
     let mut commands = Vec::new();
     if pending.node {
         let register = Register { node: node.clone(), ..Register::default() };
@@ -149,7 +154,7 @@ pub fn plan(node: &Node, view: &LocalView, pending: &Pending) -> Vec<(Command, V
     commands
 }
 
-fn deregister_gone(node: &Node, pending: &Pending) -> Vec<(Command, Vec<SyncedRecords>)> {
+fn deregister_gone(node: &Node, pending: &UnsyncedRecords) -> Vec<(Command, Vec<SyncedRecords>)> {
     let mut of_gone_services: BTreeMap<&str, Vec<SyncedRecords>> = BTreeMap::new();
     let mut commands = Vec::new();
     for (id, service_id) in &pending.gone_checks {

@@ -14,21 +14,21 @@ use crate::Instant;
 use crate::backoff::Backoff;
 
 /// The base delay before a failed sync is retried. It is also the unit of the retry's jitter.
-const RETRY: Duration = Duration::from_secs(15);
+const SYNC_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// The maximum delay of a full sync after the servers change, per doubling of the cluster beyond [`SMALL_CLUSTER`]
+/// The maximum delay of a full sync after the servers change, per doubling of the cluster beyond [`SMALL_CLUSTER_MEMBERS_MAX`]
 /// members. Smaller clusters sync immediately.
 const SERVERS_CHANGED_JITTER: Duration = Duration::from_secs(3);
 
 /// The minimum delay before a full sync after an external catalog change.
 const RECHECK_DELAY_MIN: Duration = Duration::from_secs(1);
 
-/// The jitter added to `RECHECK_DELAY_MIN` in a cluster of up to [`SMALL_CLUSTER`] members.
+/// The jitter added to `RECHECK_DELAY_MIN` in a cluster of up to [`SMALL_CLUSTER_MEMBERS_MAX`] members.
 const RECHECK_JITTER: Duration = Duration::from_secs(2);
 
 /// The largest cluster size at which the sync jitter is one sync interval. Each doubling of the cluster beyond this
 /// size adds another interval.
-const SMALL_CLUSTER: usize = 128;
+const SMALL_CLUSTER_MEMBERS_MAX: usize = 128;
 
 #[derive(Debug)]
 enum Phase {
@@ -144,7 +144,7 @@ impl SyncSchedule {
     pub(super) fn record_sync_failure(&mut self, now: Instant, random: u64) {
         self.phase = Phase::Idle;
         self.may_write = false;
-        let retry = RETRY + random_fraction(RETRY * jitter_multiplier(self.cluster_size), random);
+        let retry = SYNC_RETRY_DELAY + random_fraction(SYNC_RETRY_DELAY * jitter_multiplier(self.cluster_size), random);
         let wait = if std::mem::take(&mut self.is_hopeful) {
             self.servers_changed_jitter(random)
         } else if self.is_different {
@@ -201,9 +201,9 @@ pub(super) fn random_fraction(span: Duration, random: u64) -> Duration {
     Duration::from_nanos(u64::try_from(share).expect("a fraction of a u64 fits in a u64"))
 }
 
-/// Returns the jitter multiplier: 1 for a small cluster, plus 1 for each doubling beyond `SMALL_CLUSTER` members.
+/// Returns the jitter multiplier: 1 for a small cluster, plus 1 for each doubling beyond `SMALL_CLUSTER_MEMBERS_MAX` members.
 fn jitter_multiplier(members: usize) -> u32 {
-    members.max(1).div_ceil(SMALL_CLUSTER).next_power_of_two().trailing_zeros() + 1
+    members.max(1).div_ceil(SMALL_CLUSTER_MEMBERS_MAX).next_power_of_two().trailing_zeros() + 1
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub struct HubStatus {
 impl Local {
     /// Registers and deregisters services and checks to match the definitions that the hub assigned. Unchanged checks
     /// are not touched.
-    pub(super) fn define_hub(&mut self, now: Instant) {
+    pub(super) fn apply_hub_definitions(&mut self, now: Instant) {
         let assigned = Arc::clone(&self.settings.hub);
         let (mut services, mut checks, mut refused) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let mut nested = Vec::new();
@@ -65,9 +65,9 @@ impl Local {
 
     /// Applies the hub's definitions again, because a local definition with the same ID may have appeared or
     /// disappeared.
-    pub(super) fn redefine_hub(&mut self, now: Instant) {
+    pub(super) fn reapply_hub_definitions(&mut self, now: Instant) {
         if *self.settings.hub != Definitions::default() {
-            self.define_hub(now);
+            self.apply_hub_definitions(now);
         }
     }
 
@@ -130,14 +130,14 @@ impl Local {
         if self.view.hub.blocked_checks.contains(id) != is_blocked {
             let blocked = &mut Arc::make_mut(&mut self.view.hub).blocked_checks;
             _ = if is_blocked { blocked.insert(id.clone()) } else { blocked.remove(id) };
-            self.changed();
+            self.mark_view_changed();
         }
     }
 
     fn set_hub_status(&mut self, status: HubStatus) {
         if *self.view.hub != status {
             self.view.hub = Arc::new(status);
-            self.changed();
+            self.mark_view_changed();
         }
     }
 }

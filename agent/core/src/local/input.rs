@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::anti_entropy::Remote;
+use super::anti_entropy::CatalogNodeRecords;
 use super::view::Source;
 use crate::acl::ResolvedToken;
 use crate::acl::effect::MissingPermission;
@@ -157,7 +157,7 @@ pub enum Input {
         /// The node, as the alias check names it.
         node: NodeName,
         /// The node's records.
-        remote: Box<Remote>,
+        remote: Box<CatalogNodeRecords>,
     },
     /// Updates the settings that can change at runtime. Checks keep their current output. *Replies.*
     Adjust {
@@ -179,9 +179,9 @@ pub enum Input {
     /// A leader became known or servers changed: compare with the catalog soon.
     ServersChanged,
     /// The response to [`Output::ReadRemote`]: the catalog's records of this node, or the read error.
-    RemoteView(Result<Box<Remote>, String>),
+    RemoteView(Result<Box<CatalogNodeRecords>, String>),
     /// The catalog's records of this node, sent after every change by any writer.
-    RemoteChanged(Box<Remote>),
+    RemoteChanged(Box<CatalogNodeRecords>),
     /// A batch of [`Output::Sync`] ended: one result for each of its commands, in order.
     SyncDone {
         /// The batch.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::anti_entropy::{Pending, Remote};
+use super::anti_entropy::{CatalogNodeRecords, UnsyncedRecords};
 use super::cadence::{SyncSchedule, random_fraction};
 use super::input::{Definitions, Input, LogLine, Output, Plugins, Refusal, TtlState};
 use super::timers::Timers;
@@ -88,7 +88,7 @@ pub struct Local {
     pub(super) timers: Timers,
     pub(super) cadence: SyncSchedule,
     /// The changes not yet synced to the catalog.
-    pub(super) pending: Pending,
+    pub(super) pending: UnsyncedRecords,
     /// The tokens of locally deregistered services, retained until the catalog has removed the services too.
     pub(super) parting_services: BTreeMap<ServiceId, String>,
     /// The tokens of locally deregistered checks, retained until the catalog has removed the checks too.
@@ -102,7 +102,7 @@ pub struct Local {
     /// The IDs of the alias checks.
     pub(super) aliases: BTreeSet<CheckId>,
     /// The catalog's records of nodes that alias checks mirror.
-    pub(super) mirrored: BTreeMap<NodeName, Remote>,
+    pub(super) mirrored: BTreeMap<NodeName, CatalogNodeRecords>,
     /// The nodes that alias checks mirror, as last sent in `Output::WatchNodes`.
     pub(super) watched: BTreeSet<NodeName>,
     /// The changed alias targets, as node and service ID (empty for the node itself).
@@ -128,7 +128,7 @@ impl Local {
             schedule: Schedule::default(),
             timers: Timers::default(),
             cadence: SyncSchedule::new(settings.sync_interval),
-            pending: Pending::default(),
+            pending: UnsyncedRecords::default(),
             parting_services: BTreeMap::new(),
             parting_checks: BTreeMap::new(),
             was_there: false,
@@ -220,7 +220,7 @@ impl Local {
             }
             Input::Hub(definitions) => {
                 self.settings.hub = definitions;
-                self.define_hub(now);
+                self.apply_hub_definitions(now);
             }
             Input::Recheck(plugins) => self.recheck(now, &plugins),
             Input::ProbeDone { id, run, outcome } => self.probe_done(now, &id, run, outcome),
@@ -231,7 +231,7 @@ impl Local {
             }
             Input::Policy(policy) => {
                 self.view.policy = policy;
-                self.changed();
+                self.mark_view_changed();
                 self.reply(Ok(()));
             }
             Input::Promote(token) => {
@@ -251,7 +251,7 @@ impl Local {
             Input::Tick => {}
         }
         if changes_definitions {
-            self.redefine_hub(now);
+            self.reapply_hub_definitions(now);
         }
         self.finish_step(now);
         std::mem::take(&mut self.out)
@@ -276,7 +276,7 @@ impl Local {
     }
 
     /// Marks the view as changed since it was last published.
-    pub(super) fn changed(&mut self) {
+    pub(super) fn mark_view_changed(&mut self) {
         self.view.version += 1;
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::anti_entropy::Remote;
+use super::anti_entropy::CatalogNodeRecords;
 use super::input::Output;
 use super::machine::Local;
 use crate::Instant;
@@ -19,7 +19,7 @@ impl Local {
         self.touched.insert((NodeName::new(), service_id.to_owned()));
     }
 
-    pub(super) fn set_mirrored_node(&mut self, node: NodeName, remote: Remote) {
+    pub(super) fn set_mirrored_node(&mut self, node: NodeName, remote: CatalogNodeRecords) {
         self.touched.insert((node.clone(), String::new()));
         self.mirrored.insert(node, remote);
     }

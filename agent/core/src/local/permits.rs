@@ -118,7 +118,7 @@ impl LocalView {
             | CheckKind::Ttl { ttl_ms: _ }
             | CheckKind::Fixed => {}
         }
-        let names = reference::names(&spec.kind);
+        let names = reference::referenced_secret_names(&spec.kind);
         if names.len() > reference::REFERENCES_MAX {
             return Err(Denial::TooManyReferences);
         }
@@ -149,13 +149,13 @@ impl LocalView {
     /// URL to this check.
     pub(super) fn authorize_new_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<(), Denial> {
         let closed = self.authorize_check(spec, service)?.closed_ports;
-        self.checked_port(spec)
+        self.local_http_check_port(spec)
             .filter(|port| closed.contains(port))
             .map_or(Ok(()), |port| Err(Denial::ProxiedPort(port)))
     }
 
     /// Returns the port of an HTTP check whose URL points to this host.
-    fn checked_port(&self, spec: &CheckSpec) -> Option<u16> {
+    fn local_http_check_port(&self, spec: &CheckSpec) -> Option<u16> {
         let CheckKind::Http { url, .. } = &spec.kind else { return None };
         let origin = url_origin(url).to_ascii_lowercase();
         let (scheme, authority) = origin.split_once("://")?;
@@ -205,7 +205,7 @@ impl LocalView {
         };
         self.checks
             .values()
-            .find_map(|check| self.checked_port(&check.spec).filter(|port| is_taken(&check.spec, *port)))
+            .find_map(|check| self.local_http_check_port(&check.spec).filter(|port| is_taken(&check.spec, *port)))
     }
 
     fn is_port_closed_to_check(&self, spec: &CheckSpec, port: u16) -> bool {

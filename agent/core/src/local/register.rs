@@ -45,7 +45,7 @@ impl Local {
                 );
             }
         }
-        self.redefine_hub(now);
+        self.reapply_hub_definitions(now);
         for mut spec in persisted.checks {
             let id = spec.id.clone();
             // A service that was healthy before the restart may no longer be healthy, so ignore the check's initial
@@ -62,7 +62,7 @@ impl Local {
                 );
             }
         }
-        self.redefine_hub(now);
+        self.reapply_hub_definitions(now);
         self.restored.clear();
         self.kept_ports.clear();
         self.begin_startup(now);
@@ -249,7 +249,7 @@ impl Local {
         self.pending.gone_services.remove(&id);
         self.mark_alias_target_changed(&id);
         self.pending.services.insert(id);
-        self.changed();
+        self.mark_view_changed();
     }
 
     /// Copies a service's name and tags to its checks.
@@ -287,7 +287,7 @@ impl Local {
         self.pending.gone_checks.remove(&id);
         let spec = Arc::new(spec);
         self.view.checks.insert(id, Arc::new(LocalCheck { spec: spec.clone(), check, source }));
-        self.changed();
+        self.mark_view_changed();
         self.arm(now, &spec, starts_over);
     }
 
@@ -396,7 +396,7 @@ impl Local {
             self.parting_services.insert(id.to_owned(), service.token.clone());
         }
         self.mark_alias_target_changed(id);
-        self.changed();
+        self.mark_view_changed();
         self.log(LogLine::new(LogSeverity::Debug, "removed service").service(id));
     }
 
@@ -417,12 +417,12 @@ impl Local {
             self.parting_checks.insert(id.to_owned(), token);
         }
         self.pending.gone_checks.insert(id.to_owned(), check.check.service_id.clone());
-        self.changed();
+        self.mark_view_changed();
         self.log(LogLine::new(LogSeverity::Debug, "removed check").check(id));
     }
 
     pub(super) fn node_maintenance(&mut self, now: Instant, enable: bool, reason: String) -> Result<(), Refusal> {
-        let notes = default_reason(reason, "node");
+        let notes = maintenance_reason_or_default(reason, "node");
         let spec = CheckSpec {
             name: "Node Maintenance Mode".to_owned(),
             notes,
@@ -443,7 +443,7 @@ impl Local {
         }
         let spec = CheckSpec {
             name: "Service Maintenance Mode".to_owned(),
-            notes: default_reason(reason, "service"),
+            notes: maintenance_reason_or_default(reason, "service"),
             service_id: id.to_owned(),
             ..CheckSpec::new(&format!("{SERVICE_MAINTENANCE_PREFIX}{id}"), CheckKind::Fixed)
         };
@@ -472,7 +472,7 @@ impl Local {
     }
 }
 
-fn default_reason(reason: String, what: &str) -> String {
+fn maintenance_reason_or_default(reason: String, what: &str) -> String {
     if reason.is_empty() {
         format!("Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message.")
     } else {

@@ -74,7 +74,7 @@ impl Local {
         if self.settings.discard_check_output {
             output.clear();
         }
-        self.note_critical(now, id, status);
+        self.track_critical_since(now, id, status);
         let Some(local) = self.view.checks.get_mut(id) else { return };
         if !local.spec.kind.is_probed() {
             self.awaited.remove(id);
@@ -88,7 +88,7 @@ impl Local {
         check.output = output;
         let service_id = check.service_id.clone();
         self.mark_alias_target_changed(&service_id);
-        self.changed();
+        self.mark_view_changed();
         if is_new_status || self.settings.check_update_interval.is_zero() {
             self.pending.checks.insert(id.to_owned());
         } else {
@@ -109,7 +109,7 @@ impl Local {
         });
     }
 
-    fn note_critical(&mut self, now: Instant, id: &str, status: Status) {
+    fn track_critical_since(&mut self, now: Instant, id: &str, status: Status) {
         let (Some(track), Some(local)) = (self.tracks.get_mut(id), self.view.checks.get(id)) else { return };
         if status != Status::Critical {
             track.critical_since = None;

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::anti_entropy::{Drift, Remote};
+use super::anti_entropy::{CatalogNodeRecords, Drift};
 use super::machine::Local;
 use super::timers::Alarm;
 use super::view::LocalCheck;
@@ -44,12 +44,12 @@ impl Local {
         }
         self.timers.set(Alarm::Startup, now + STARTUP_MAX);
         self.view.is_starting = true;
-        self.changed();
+        self.mark_view_changed();
     }
 
     /// Applies the statuses in the catalog to the checks that have no result yet. Call this only for the first
     /// comparison with the catalog.
-    pub(super) fn restore_catalog_statuses(&mut self, now: Instant, remote: &Remote, drift: &Drift) {
+    pub(super) fn restore_catalog_statuses(&mut self, now: Instant, remote: &CatalogNodeRecords, drift: &Drift) {
         let resumed = self.view.checks.iter().filter_map(|(id, local)| {
             let (known, check) = (remote.checks.get(id)?, &local.check);
             let is_same = known.kind == check.kind
@@ -72,7 +72,7 @@ impl Local {
         if self.view.is_starting && (is_synced || !self.timers.is_set(&Alarm::Startup)) {
             self.timers.cancel(&Alarm::Startup);
             self.view.is_starting = false;
-            self.changed();
+            self.mark_view_changed();
         }
     }
 

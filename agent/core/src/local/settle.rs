@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::anti_entropy::{self, Drift, Remote, SyncedRecords};
+use super::anti_entropy::{self, CatalogNodeRecords, Drift, SyncedRecords};
 use super::cadence::SyncAction;
 use super::input::{LogLine, LogSeverity, Output, SyncId, SyncResult};
 use super::machine::Local;
@@ -85,7 +85,7 @@ impl Local {
         self.cadence.servers_changed(now, random);
     }
 
-    pub(super) fn handle_remote_view(&mut self, now: Instant, remote: Result<Box<Remote>, String>) {
+    pub(super) fn handle_remote_view(&mut self, now: Instant, remote: Result<Box<CatalogNodeRecords>, String>) {
         let random = self.random.next_u64();
         match remote {
             Ok(remote) => {
@@ -105,7 +105,7 @@ impl Local {
     }
 
     /// Handles a change to this node's catalog records, usually caused by this agent's own write.
-    pub(super) fn remote_changed(&mut self, now: Instant, remote: &Remote) {
+    pub(super) fn remote_changed(&mut self, now: Instant, remote: &CatalogNodeRecords) {
         self.track_node_presence(remote);
         if !self.drift(remote).is_empty() {
             let random = self.random.next_u64();
@@ -113,14 +113,14 @@ impl Local {
         }
     }
 
-    fn track_node_presence(&mut self, remote: &Remote) {
+    fn track_node_presence(&mut self, remote: &CatalogNodeRecords) {
         let is_there = remote.node.is_some();
         if std::mem::replace(&mut self.was_there, is_there) && !is_there {
             self.emit(Output::Introduce);
         }
     }
 
-    fn drift(&self, remote: &Remote) -> Drift {
+    fn drift(&self, remote: &CatalogNodeRecords) -> Drift {
         let is_deferred = |id: &str| self.timers.is_set(&Alarm::Flush(id.to_owned()));
         anti_entropy::compare(&self.settings.node, &self.view, is_deferred, remote)
     }
@@ -136,12 +136,12 @@ impl Local {
         let resolved = self.view.blocked.iter().filter(|id| !self.pending.services.contains(*id));
         for id in resolved.cloned().collect::<Vec<_>>() {
             self.view.blocked.remove(&id);
-            self.changed();
+            self.mark_view_changed();
         }
         for (id, tags) in tags {
             if let Some(local) = self.view.services.get_mut(&id) {
                 Arc::make_mut(local).service.tags = tags.into();
-                self.changed();
+                self.mark_view_changed();
             }
         }
     }
@@ -185,7 +185,7 @@ impl Local {
                 false => self.view.blocked.remove(id).is_some(),
             };
             if has_changed {
-                self.changed();
+                self.mark_view_changed();
             }
         }
     }

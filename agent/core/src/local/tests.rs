@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::anti_entropy::Remote;
+use super::anti_entropy::CatalogNodeRecords;
 use super::*;
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, Outcome, ServiceSpec};
@@ -77,7 +77,7 @@ impl World {
                         let results = commands.into_iter().map(|command| self.write(command)).collect();
                         inputs.push(Input::SyncDone { id, results });
                     }
-                    Output::Persist(record) => self.persisted.push(name_of(&record)),
+                    Output::Persist(record) => self.persisted.push(describe_persisted_record(&record)),
                     Output::ForgetService(id) => self.persisted.push(format!("-service {id}")),
                     Output::ForgetCheck(id) => self.persisted.push(format!("-check {id}")),
                     Output::WatchNodes(nodes) => self.watched = nodes,
@@ -91,8 +91,8 @@ impl World {
         reply
     }
 
-    fn read(&self) -> Result<Box<Remote>, String> {
-        let remote = || Box::new(Remote::of(&self.catalog, "n1"));
+    fn read(&self) -> Result<Box<CatalogNodeRecords>, String> {
+        let remote = || Box::new(CatalogNodeRecords::of(&self.catalog, "n1"));
         self.is_reachable.then(remote).ok_or_else(|| "No cluster leader".to_owned())
     }
 
@@ -163,7 +163,7 @@ fn format_log_line(line: &LogLine) -> String {
     format!("{weight:?} {message}{}{fields}", if fields.is_empty() { "" } else { ":" })
 }
 
-fn name_of(record: &Record) -> String {
+fn describe_persisted_record(record: &Record) -> String {
     match record {
         Record::Service(spec) => format!("+service {}", spec.service.id),
         Record::Check(spec) => format!("+check {}", spec.id),
@@ -189,11 +189,11 @@ fn ttl(id: &str, seconds: u64) -> CheckSpec {
     CheckSpec::new(id, CheckKind::Ttl { ttl_ms: seconds * 1000 })
 }
 
-fn tcp(id: &str) -> CheckSpec {
+fn tcp_check_spec(id: &str) -> CheckSpec {
     let kind = CheckKind::Tcp { address: "a:1".into(), use_tls: false, tls: Default::default() };
     CheckSpec { interval_ms: 10_000, ..CheckSpec::new(id, kind) }
 }
 
-fn alias(id: &str, node: &str, service: &str) -> CheckSpec {
+fn alias_check_spec(id: &str, node: &str, service: &str) -> CheckSpec {
     CheckSpec::new(id, CheckKind::Alias { node: node.into(), service: service.into() })
 }

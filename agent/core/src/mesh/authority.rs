@@ -14,7 +14,7 @@ use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
 /// The ID of the document that stores the mesh CA.
-pub const ID: &str = "current";
+pub(crate) const MESH_CA_DOCUMENT_ID: &str = "current";
 
 /// The default lifetime of a leaf certificate.
 const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
@@ -77,7 +77,7 @@ pub struct StoredCa {
 impl State {
     /// The mesh CA, if it has been created.
     pub fn mesh_ca_record(&self) -> Option<StoredCa> {
-        let document = self.document(Collection::MeshAuthority, ID).value?;
+        let document = self.document(Collection::MeshAuthority, MESH_CA_DOCUMENT_ID).value?;
         let content = Content::parse(&document.text).ok()?;
         Some(StoredCa { content, create_index: document.create_index, modify_index: document.modify_index })
     }
@@ -154,7 +154,10 @@ pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, CaConfigError> {
 #[must_use]
 pub fn put(content: &Content<MeshCaRecord>, cas: Index) -> DocumentOp {
     let text = content.text().expect("a struct serializes to a JSON object");
-    DocumentOp::Put { document: Box::new(Document::new(Collection::MeshAuthority, ID, text)), cas: Some(cas) }
+    DocumentOp::Put {
+        document: Box::new(Document::new(Collection::MeshAuthority, MESH_CA_DOCUMENT_ID, text)),
+        cas: Some(cas),
+    }
 }
 
 /// The SPIFFE ID of a service.

@@ -6,10 +6,10 @@ use serde_json::{Map, Value};
 use super::authority::leaf_ttl_ms;
 
 /// The lifetime of a generated root, unless `RootCertTTL` is set.
-pub const ROOT_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
+pub(crate) const ROOT_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// The API names of the CA settings. Configuration files spell the names with underscores.
-const NAMES: [&str; 12] = [
+const CA_SETTING_NAMES: [&str; 12] = [
     "ClusterID",
     "CSRMaxConcurrent",
     "CSRMaxPerSecond",
@@ -57,7 +57,7 @@ pub enum CaConfigError {
 #[must_use]
 pub fn canonical_name(written: &str) -> Option<&'static str> {
     let plain = written.replace('_', "");
-    NAMES.into_iter().find(|name| name.eq_ignore_ascii_case(&plain))
+    CA_SETTING_NAMES.into_iter().find(|name| name.eq_ignore_ascii_case(&plain))
 }
 
 /// Rejects settings that the CA could not honor.
@@ -67,20 +67,21 @@ pub fn canonical_name(written: &str) -> Option<&'static str> {
 pub fn check(config: &Map<String, Value>) -> Result<(), CaConfigError> {
     leaf_ttl_ms(config)?;
     root_ttl_ms(config)?;
-    number(config, "CSRMaxPerSecond")?;
-    number(config, "CSRMaxConcurrent")?;
-    if let Some(name) =
-        ["RootCert", "PrivateKey"].iter().find(|name| get(config, name).is_some_and(|pem| !pem.is_string()))
+    numeric_setting(config, "CSRMaxPerSecond")?;
+    numeric_setting(config, "CSRMaxConcurrent")?;
+    if let Some(name) = ["RootCert", "PrivateKey"]
+        .iter()
+        .find(|name| non_empty_setting(config, name).is_some_and(|pem| !pem.is_string()))
     {
         return Err(CaConfigError::NotPem(name));
     }
-    if get(config, "PrivateKey").is_some() {
+    if non_empty_setting(config, "PrivateKey").is_some() {
         return Ok(());
     }
-    if get(config, "PrivateKeyType").is_some_and(|kind| kind != "ec") {
+    if non_empty_setting(config, "PrivateKeyType").is_some_and(|kind| kind != "ec") {
         return Err(CaConfigError::UnsupportedKeyType);
     }
-    if number(config, "PrivateKeyBits")?.is_some_and(|bits| bits > 256.0) {
+    if numeric_setting(config, "PrivateKeyBits")?.is_some_and(|bits| bits > 256.0) {
         return Err(CaConfigError::UnsupportedKeySize);
     }
     Ok(())
@@ -90,8 +91,8 @@ pub fn check(config: &Map<String, Value>) -> Result<(), CaConfigError> {
 ///
 /// # Errors
 /// `RootCertTTL` is not a duration, or is shorter than the lifetime of a leaf certificate.
-pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, CaConfigError> {
-    let ttl_ms = match get(config, "RootCertTTL") {
+pub(crate) fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, CaConfigError> {
+    let ttl_ms = match non_empty_setting(config, "RootCertTTL") {
         None => Some(0),
         Some(Value::String(text)) => duration::parse_ms(text).ok(),
         Some(nanoseconds) => nanoseconds.as_u64().map(|nanoseconds| nanoseconds.div_ceil(1_000_000)),
@@ -107,14 +108,14 @@ pub fn root_ttl_ms(config: &Map<String, Value>) -> Result<u64, CaConfigError> {
 ///
 /// # Errors
 /// The setting is negative or not a number.
-pub fn number(config: &Map<String, Value>, name: &str) -> Result<Option<f64>, CaConfigError> {
-    let Some(value) = get(config, name) else { return Ok(None) };
+pub fn numeric_setting(config: &Map<String, Value>, name: &str) -> Result<Option<f64>, CaConfigError> {
+    let Some(value) = non_empty_setting(config, name) else { return Ok(None) };
     match value.as_f64().or_else(|| value.as_str()?.parse().ok()) {
         Some(number) if number >= 0.0 => Ok((number > 0.0).then_some(number)),
         _ => Err(CaConfigError::InvalidNumber(name.to_owned())),
     }
 }
 
-fn get<'a>(config: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+fn non_empty_setting<'a>(config: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     config.get(name).filter(|value| !value.is_null() && *value != "")
 }

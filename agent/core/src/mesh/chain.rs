@@ -15,7 +15,7 @@ use super::Kind;
 use super::block::Field;
 use super::entry::{Entry, text_in};
 use super::kinds::{ProxyDefaults, ServiceDefaults, ServiceResolver, ServiceRouter, ServiceSplit, ServiceSplitter};
-use super::namespaced::DEFAULT;
+use super::namespaced::DEFAULT_NAMESPACE;
 use super::overrides::Overrides;
 use super::routing::HeaderChanges;
 use crate::state::tables::Collection;
@@ -116,13 +116,13 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
         return Err(ChainError::RoutingWithoutHttp { chain: service.to_owned(), protocol: compiler.protocol });
     }
     let start = match is_readable {
-        true => compiler.router(service)?,
-        false => compiler.resolver(compiler.target(service, ""))?,
+        true => compiler.add_router_node(service)?,
+        false => compiler.add_resolver_node(compiler.target(service, ""))?,
     };
     let Compiler { protocol, nodes, targets, changed, .. } = compiler;
     Ok(Chain {
         service_name: service.to_owned(),
-        namespace: DEFAULT.to_owned(),
+        namespace: DEFAULT_NAMESPACE.to_owned(),
         datacenter: question.datacenter.to_owned(),
         protocol,
         start_node: start,
@@ -183,17 +183,17 @@ impl Compiler<'_> {
         }
     }
 
-    fn router(&mut self, service: &str) -> Result<String, ChainError> {
+    fn add_router_node(&mut self, service: &str) -> Result<String, ChainError> {
         let Some(router) = (self.find)(Kind::ServiceRouter, service) else {
-            return self.splitter(service, &mut Vec::new());
+            return self.add_splitter_node(service, &mut Vec::new());
         };
         let mut routes = Vec::new();
         for route in ServiceRouter::of(&router.members).routes {
             let (wanted, subset) = (route.destination.service, route.destination.subset);
             let wanted = if wanted.is_empty() { service } else { wanted };
             let next = match subset {
-                "" => self.splitter(wanted, &mut Vec::new())?,
-                subset => self.resolver(self.target(wanted, subset))?,
+                "" => self.add_splitter_node(wanted, &mut Vec::new())?,
+                subset => self.add_resolver_node(self.target(wanted, subset))?,
             };
             routes.push(Route { definition: route.json.clone(), next_node: next });
         }
@@ -201,7 +201,7 @@ impl Compiler<'_> {
         let rest = json!({
             "Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": {"Service": service, "Namespace": "default"},
         });
-        let next = self.splitter(service, &mut Vec::new())?;
+        let next = self.add_splitter_node(service, &mut Vec::new())?;
         routes.push(Route { definition: rest, next_node: next });
         Ok(self.add(Node::Router { name: format!("{service}.default"), routes }))
     }
@@ -212,9 +212,9 @@ impl Compiler<'_> {
         id
     }
 
-    fn splitter(&mut self, service: &str, above: &mut Vec<String>) -> Result<String, ChainError> {
+    fn add_splitter_node(&mut self, service: &str, above: &mut Vec<String>) -> Result<String, ChainError> {
         if (self.find)(Kind::ServiceSplitter, service).is_none() {
-            return self.resolver(self.target(service, ""));
+            return self.add_resolver_node(self.target(service, ""));
         }
         let splits = self.flatten_splits(service, above)?;
         Ok(self.add(Node::Splitter { name: format!("{service}.default"), splits }))
@@ -223,7 +223,7 @@ impl Compiler<'_> {
     /// Returns a splitter's splits, with nested splitters flattened.
     fn flatten_splits(&mut self, service: &str, above: &mut Vec<String>) -> Result<Vec<Split>, ChainError> {
         let Some(splitter) = (self.find)(Kind::ServiceSplitter, service) else {
-            let next_node = self.resolver(self.target(service, ""))?;
+            let next_node = self.add_resolver_node(self.target(service, ""))?;
             return Ok(vec![Split { definition: Value::Null, weight: 100.0, next_node }]);
         };
         above.push(service.to_owned());
@@ -232,8 +232,12 @@ impl Compiler<'_> {
             let ServiceSplit { weight, service: wanted, subset, .. } = split;
             let wanted = if wanted.is_empty() { service } else { wanted };
             if wanted == service || !subset.is_empty() {
-                let next_node = self.resolver(self.target(wanted, subset))?;
-                shares.push(Split { definition: split_headers(&split, &ServiceSplit::default()), weight, next_node });
+                let next_node = self.add_resolver_node(self.target(wanted, subset))?;
+                shares.push(Split {
+                    definition: merge_split_headers(&split, &ServiceSplit::default()),
+                    weight,
+                    next_node,
+                });
                 continue;
             }
             if above.iter().any(|one| one == wanted) {
@@ -241,7 +245,7 @@ impl Compiler<'_> {
                 return Err(ChainError::CircularSplit(above.clone()));
             }
             for inner in self.flatten_splits(wanted, above)? {
-                let definition = split_headers(&ServiceSplit::decode(&inner.definition), &split);
+                let definition = merge_split_headers(&ServiceSplit::decode(&inner.definition), &split);
                 shares.push(Split { definition, weight: (weight * inner.weight).round() / 100.0, ..inner });
             }
         }
@@ -289,7 +293,7 @@ impl Compiler<'_> {
         }
     }
 
-    fn resolver(&mut self, target: TargetKey) -> Result<String, ChainError> {
+    fn add_resolver_node(&mut self, target: TargetKey) -> Result<String, ChainError> {
         let (target, entry) = self.follow_redirects(target)?;
         self.check_protocol(&target)?;
         let resolver = resolver_fields(entry.as_ref());
@@ -366,7 +370,7 @@ impl Compiler<'_> {
             id: id.clone(),
             service: target.service.clone(),
             service_subset: target.subset.clone(),
-            namespace: DEFAULT.to_owned(),
+            namespace: DEFAULT_NAMESPACE.to_owned(),
             datacenter: target.datacenter.clone(),
             peer: target.peer.clone(),
             mesh_gateway: self.gateway(target, &defaults),
@@ -404,7 +408,7 @@ fn resolver_fields(entry: Option<&Entry>) -> ServiceResolver<'_> {
 }
 
 /// Combines the header changes of a nested split (`inner`) with the changes of the split that leads to it (`outer`).
-fn split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Value {
+fn merge_split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Value {
     let blocks = [
         ("RequestHeaders", inner.request_headers, outer.request_headers),
         ("ResponseHeaders", inner.response_headers, outer.response_headers),

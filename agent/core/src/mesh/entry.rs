@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::kinds::Mesh;
-use super::namespaced::{DEFAULT, NamespacedName};
+use super::namespaced::{DEFAULT_NAMESPACE, NamespacedName};
 use super::normalization::Normalization;
 use super::{Kind, ShapeError, UnknownKind, shape};
 use crate::level::{self, Level};
@@ -15,7 +15,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 const GLOBAL: &str = "global";
 
 /// The fields that every kind accepts in addition to its own fields. The two indexes are ignored on input.
-const COMMON: [&str; 6] = ["Kind", "Name", "Namespace", "Partition", "CreateIndex", "ModifyIndex"];
+const COMMON_FIELDS: [&str; 6] = ["Kind", "Name", "Namespace", "Partition", "CreateIndex", "ModifyIndex"];
 
 /// A config entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -98,7 +98,7 @@ impl Entry {
         let mut own = Map::new();
         let mut common = Map::new();
         for (name, value) in written {
-            let known = COMMON.iter().find(|known| name.replace('_', "").eq_ignore_ascii_case(known));
+            let known = COMMON_FIELDS.iter().find(|known| name.replace('_', "").eq_ignore_ascii_case(known));
             match known {
                 Some(known) => common.insert((*known).to_owned(), value.clone()),
                 None => own.insert(name.clone(), value.clone()),
@@ -203,7 +203,7 @@ impl Entry {
         view.insert("Kind".to_owned(), self.kind.name().into());
         let NamespacedName { namespace, name } = NamespacedName::of_entry(&self.name);
         view.insert("Name".to_owned(), name.into());
-        if namespace != DEFAULT {
+        if namespace != DEFAULT_NAMESPACE {
             view.insert("Namespace".to_owned(), namespace.into());
         }
         view.insert("CreateIndex".to_owned(), self.create_index.into());

@@ -12,7 +12,7 @@ use super::Kind;
 use super::access::canonical_permissions;
 use super::entry::{Entry, text_in};
 use super::kinds::{IntentionSource, IntentionsEntry};
-use super::namespaced::{DEFAULT, NamespacedName};
+use super::namespaced::{DEFAULT_NAMESPACE, NamespacedName};
 use super::shape::select;
 use super::unsupported;
 use super::validation::{ValidationError, invalid};
@@ -61,7 +61,7 @@ pub enum IntentionError {
     #[error("{}", error_list(.0))]
     Invalid(Vec<String>),
     /// The given intention already has the same source and destination.
-    #[error("duplicate intention found: {}", .0.line())]
+    #[error("duplicate intention found: {}", .0.format_one_line())]
     Duplicate(Box<Intention>),
 }
 
@@ -71,13 +71,13 @@ pub fn precedence(source: &NamespacedName, destination: &NamespacedName) -> u8 {
     1 + 3 * destination.exactness() + source.exactness()
 }
 
-fn is_same(one: &str, other: &str) -> bool {
+fn is_same_ignoring_case(one: &str, other: &str) -> bool {
     one.eq_ignore_ascii_case(other)
 }
 
 impl Intention {
     pub(super) fn of(entry: &Entry, source: &IntentionSource<'_>) -> Intention {
-        let foreign = unsupported::foreign_source(source);
+        let foreign = unsupported::unsupported_source_field(source);
         let http =
             [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !select(source.permissions, "").is_empty())];
         let condition = foreign.or(http.into_iter().find_map(|(field, is_set)| is_set.then_some(field)));
@@ -115,7 +115,7 @@ impl Intention {
                 source[member] = value.as_str().into();
             }
         }
-        if self.source.namespace != DEFAULT {
+        if self.source.namespace != DEFAULT_NAMESPACE {
             source["Namespace"] = self.source.namespace.as_str().into();
         }
         if !self.meta.is_empty() {
@@ -161,7 +161,7 @@ impl Intention {
 
     /// Formats the intention on one line, as Consul does.
     #[must_use]
-    pub fn line(&self) -> String {
+    pub fn format_one_line(&self) -> String {
         let Intention { id, source, destination, action, .. } = self;
         let action = action.to_uppercase();
         format!("{action} {source} => {destination} (ID: {id}, Precedence: {})", self.precedence())
@@ -191,25 +191,30 @@ impl Intention {
 
     /// Looks up the intention with exactly this source and destination.
     #[must_use]
-    pub fn exact(state: &State, source: &NamespacedName, destination: &NamespacedName) -> Option<Intention> {
-        Intention::exact_for_peer(state, source, "", destination)
+    pub fn find_exact_intention(
+        state: &State,
+        source: &NamespacedName,
+        destination: &NamespacedName,
+    ) -> Option<Intention> {
+        Intention::find_exact_intention_for_peer(state, source, "", destination)
     }
 
     /// The intention for exactly these names and this source peer. An empty `peer` means this cluster.
     #[must_use]
-    pub fn exact_for_peer(
+    pub fn find_exact_intention_for_peer(
         state: &State,
         source: &NamespacedName,
         peer: &str,
         destination: &NamespacedName,
     ) -> Option<Intention> {
         let entry = Entry::find(state, Kind::ServiceIntentions, &destination.entry())?;
-        Intention::intentions_in_entry(&entry).find(|one| one.source.eq_ignore_case(source) && is_same(&one.peer, peer))
+        Intention::intentions_in_entry(&entry)
+            .find(|one| one.source.eq_ignore_case(source) && is_same_ignoring_case(&one.peer, peer))
     }
 
     /// Lists the intentions that match a service as source or destination, highest precedence first.
     #[must_use]
-    pub fn matching(state: &State, service: &NamespacedName, by_source: bool) -> Vec<Intention> {
+    pub fn intentions_matching_service(state: &State, service: &NamespacedName, by_source: bool) -> Vec<Intention> {
         let mut all = Intention::all(state);
         all.retain(|one| if by_source { &one.source } else { &one.destination }.covers(service));
         all
@@ -221,7 +226,7 @@ impl Intention {
     /// # Errors
     /// Another intention has the same source and destination.
     pub fn write(&self, state: &State, before: Option<&Intention>) -> Result<Vec<DocumentOp>, IntentionError> {
-        let other = Intention::exact_for_peer(state, &self.source, &self.peer, &self.destination);
+        let other = Intention::find_exact_intention_for_peer(state, &self.source, &self.peer, &self.destination);
         if let Some(other) = other.filter(|other| before.is_none_or(|before| before.id != other.id)) {
             return Err(IntentionError::Duplicate(Box::new(other)));
         }
@@ -330,8 +335,11 @@ pub fn decide(
         }
         let Some(one) = best_match(&entry, source, peer) else { continue };
         return match one.condition {
-            Some(field) => denied(field, one.line().trim_start()),
-            None => Decision { allowed: one.action == "allow", reason: format!("Matched intention: {}", one.line()) },
+            Some(field) => denied(field, one.format_one_line().trim_start()),
+            None => Decision {
+                allowed: one.action == "allow",
+                reason: format!("Matched intention: {}", one.format_one_line()),
+            },
         };
     }
     Decision { allowed: otherwise, reason: String::new() }
@@ -341,7 +349,7 @@ pub fn decide(
 fn best_match(entry: &Entry, source: &NamespacedName, peer: &str) -> Option<Intention> {
     let sources = IntentionsEntry::of(&entry.members).sources;
     // The members of a sameness group are unknown, so any peer may be a member.
-    let of_peer = sources.iter().filter(|one| is_same(one.peer, peer) || !one.sameness_group.is_empty());
+    let of_peer = sources.iter().filter(|one| is_same_ignoring_case(one.peer, peer) || !one.sameness_group.is_empty());
     let candidates = of_peer.map(|one| Intention::of(entry, one));
     candidates.filter(|one| one.source.covers(source)).max_by_key(|one| (one.precedence(), one.action != "allow"))
 }
@@ -387,7 +395,9 @@ pub fn assign_source_ids(entry: &mut Entry, before: Option<&Entry>, now: &str, u
     let known = before.map_or(&[][..], |before| before.list_of("Sources"));
     for source in entry.members.get_mut("Sources").and_then(Value::as_array_mut).into_iter().flatten() {
         let is_it = |other: &&Value| {
-            ["Namespace", "Name", "Peer"].iter().all(|member| is_same(text_in(other, member), text_in(source, member)))
+            ["Namespace", "Name", "Peer"]
+                .iter()
+                .all(|member| is_same_ignoring_case(text_in(other, member), text_in(source, member)))
         };
         let was = known.iter().find(is_it);
         let had = |member: &str| was.map_or("", |was| text_in(was, member)).to_owned();
@@ -426,7 +436,7 @@ mod tests {
         NamespacedName::parse(text).expect("it is a name")
     }
 
-    fn state(all: &[(&str, &str, &str)]) -> State {
+    fn state_with_intentions(all: &[(&str, &str, &str)]) -> State {
         let mut state = State::default();
         for (source, destination, action) in all {
             let ops = intention(source, destination, action).write(&state, None).expect("it is the first");
@@ -448,7 +458,7 @@ mod tests {
         for turn in 0..all.len() {
             let mut all = all;
             all.rotate_left(turn);
-            let state = state(&all);
+            let state = state_with_intentions(&all);
             for (source, destination, allowed) in [
                 ("web", "db", true),
                 ("WEB", "Db", true),
@@ -467,7 +477,8 @@ mod tests {
             assert_eq!(decide(&State::default(), &parse_name("a"), "", &parse_name("b"), otherwise).allowed, otherwise);
         }
         assert!(
-            decide(&state(&[("*", "db", "deny")]), &parse_name("web"), "shop", &parse_name("db"), true).allowed,
+            decide(&state_with_intentions(&[("*", "db", "deny")]), &parse_name("web"), "shop", &parse_name("db"), true)
+                .allowed,
             "that is about our own services"
         );
     }
@@ -477,7 +488,7 @@ mod tests {
         // The expected results come from Consul 1.8.7.
         let all =
             [("foo/*", "foo/bar", "deny"), ("api", "foo/*", "deny"), ("*/*", "*/*", "deny"), ("*/*", "db", "allow")];
-        let state = state(&all);
+        let state = state_with_intentions(&all);
         for (source, destination, allowed) in [
             ("foo/qux", "foo/bar", false),
             ("api", "foo/x", false),
@@ -491,7 +502,7 @@ mod tests {
                 "{source} {destination}"
             );
         }
-        let matching = Intention::matching(&state, &parse_name("foo/bar"), false);
+        let matching = Intention::intentions_matching_service(&state, &parse_name("foo/bar"), false);
         let found: Vec<_> = matching.iter().map(|one| (one.destination.to_string(), one.precedence())).collect();
         assert_eq!(found, [("foo/bar".to_owned(), 8), ("foo/*".to_owned(), 6), ("*/*".to_owned(), 1)]);
         assert!(
@@ -505,8 +516,9 @@ mod tests {
 
     #[test]
     fn changing_the_destination_moves_an_intention_to_another_entry() {
-        let mut state = state(&[("web", "db", "allow"), ("api", "db", "allow")]);
-        let before = Intention::exact(&state, &parse_name("web"), &parse_name("db")).expect("it is there");
+        let mut state = state_with_intentions(&[("web", "db", "allow"), ("api", "db", "allow")]);
+        let before =
+            Intention::find_exact_intention(&state, &parse_name("web"), &parse_name("db")).expect("it is there");
         let twice = intention("api", "db", "deny");
         let refused = Intention { id: before.id.clone(), ..twice }
             .write(&state, Some(&before))
@@ -516,7 +528,7 @@ mod tests {
         let moved = Intention { destination: parse_name("log"), ..before.clone() };
         let ops = moved.write(&state, Some(&before)).expect("there is none");
         write(&mut state, ops);
-        assert!(Intention::exact(&state, &parse_name("web"), &parse_name("db")).is_none());
+        assert!(Intention::find_exact_intention(&state, &parse_name("web"), &parse_name("db")).is_none());
         assert_eq!(Intention::by_id(&state, &before.id).map(|one| one.destination), Some(parse_name("log")));
         for one in Intention::all(&state) {
             let ops = one.delete(&state);

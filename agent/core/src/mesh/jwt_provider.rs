@@ -18,11 +18,11 @@ pub use crate::acl::key_set::KeySet;
 use crate::state::tables::UnixMs;
 
 const DEFAULT_CLOCK_SKEW_S: u64 = 30;
-const DEFAULT_CACHE: Duration = Duration::from_secs(300);
+const DEFAULT_JWKS_CACHE_TTL: Duration = Duration::from_secs(300);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shortest time for which a remote key set is cached.
-const CACHE_MIN: Duration = Duration::from_secs(1);
+const JWKS_CACHE_TTL_MIN: Duration = Duration::from_secs(1);
 
 /// Finds the key set that a proxy has fetched for a provider.
 pub type KeyLookup<'a> = dyn Fn(&str) -> Option<Arc<KeySet>> + 'a;
@@ -114,7 +114,8 @@ impl Provider {
             locations.push(Location::Query("access_token".to_owned()));
         }
         let forwarding = fields.forwarding.as_ref();
-        let payload_header = forwarding.map(|to| header_name(to.header_name, "Forwarding.HeaderName")).transpose()?;
+        let payload_header =
+            forwarding.map(|to| read_header_name_field(to.header_name, "Forwarding.HeaderName")).transpose()?;
         let skew_s = fields.clock_skew_s.map_or(Some(DEFAULT_CLOCK_SKEW_S), |seconds| u64::try_from(seconds).ok());
         Ok(Provider {
             issuer: fields.issuer.to_owned(),
@@ -199,7 +200,7 @@ pub(super) fn claim_includes(claim: &Value, wanted: &str) -> bool {
     claim == wanted || items(Some(claim)).iter().any(|item| item == wanted)
 }
 
-fn header_name(name: &str, field: &str) -> Result<String, ValidationError> {
+fn read_header_name_field(name: &str, field: &str) -> Result<String, ValidationError> {
     match !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
         true => Ok(name.to_ascii_lowercase()),
         false => Err(invalid!("{field} must be a valid HTTP header name")),
@@ -214,7 +215,7 @@ impl Location {
         };
         match (&fields.header, &fields.query, &fields.cookie) {
             (Some(header), None, None) => Ok(Location::Header {
-                name: header_name(header.name, "Locations.Header.Name")?,
+                name: read_header_name_field(header.name, "Locations.Header.Name")?,
                 prefix: header.value_prefix.to_owned(),
                 is_forwarded: header.forward,
             }),
@@ -295,7 +296,7 @@ impl Keys {
         Ok(Keys::Remote(RemoteJwks {
             provider: provider.to_owned(),
             uri: uri.to_owned(),
-            cache: cache_ns.map_or(DEFAULT_CACHE, Duration::from_nanos).max(CACHE_MIN),
+            cache: cache_ns.map_or(DEFAULT_JWKS_CACHE_TTL, Duration::from_nanos).max(JWKS_CACHE_TTL_MIN),
             timeout: timeout_ms.map_or(DEFAULT_TIMEOUT, Duration::from_millis),
             ca_pem,
         }))

@@ -17,7 +17,7 @@ const BACKDATE_MS: UnixMs = 3600 * 1000;
 const COMMON_NAME_CHARS_MAX: usize = 64;
 
 /// The maximum number of certificates that an agent caches.
-const CACHED_MAX: usize = 1024;
+const CACHED_LEAVES_MAX: usize = 1024;
 
 /// The shortest time between two renewals of a leaf certificate.
 const LEAF_RENEWAL_MS_MIN: u64 = 60_000;
@@ -121,7 +121,7 @@ impl LeafCache {
         roots_index: Index,
         now_ms: UnixMs,
     ) -> Arc<Leaf> {
-        if self.0.len() >= CACHED_MAX && !self.0.contains_key(service) {
+        if self.0.len() >= CACHED_LEAVES_MAX && !self.0.contains_key(service) {
             self.0.clear();
         }
         let index = self.0.get(service).map_or(0, |previous| previous.index + 1).max(signed.signed_ms);
@@ -193,10 +193,10 @@ mod tests {
     #[test]
     fn the_cache_is_bounded() {
         let mut cache = LeafCache::default();
-        for service in 0..=CACHED_MAX {
+        for service in 0..=CACHED_LEAVES_MAX {
             insert(&mut cache, &service.to_string(), NOW);
         }
-        assert!(cache.expiries().len() <= CACHED_MAX);
+        assert!(cache.expiries().len() <= CACHED_LEAVES_MAX);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use super::intention::ALL;
 
 /// The namespace of all local services.
-pub const DEFAULT: &str = "default";
+pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
 /// Separates the namespace from the name in entry names. Service names cannot contain NUL.
 const NAMESPACE_SEPARATOR: char = '\0';
@@ -35,7 +35,7 @@ impl NamespacedName {
     /// Creates a name. An empty namespace means `default`.
     #[must_use]
     pub fn new(namespace: &str, name: &str) -> NamespacedName {
-        let namespace = if namespace.is_empty() { DEFAULT } else { namespace };
+        let namespace = if namespace.is_empty() { DEFAULT_NAMESPACE } else { namespace };
         NamespacedName { namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
@@ -54,14 +54,14 @@ impl NamespacedName {
     /// Parses the name of a config entry.
     #[must_use]
     pub fn of_entry(name: &str) -> NamespacedName {
-        let (namespace, name) = name.split_once(NAMESPACE_SEPARATOR).unwrap_or((DEFAULT, name));
+        let (namespace, name) = name.split_once(NAMESPACE_SEPARATOR).unwrap_or((DEFAULT_NAMESPACE, name));
         NamespacedName::new(namespace, name)
     }
 
     /// Returns the name of the corresponding config entry.
     #[must_use]
     pub fn entry(&self) -> String {
-        match self.namespace.eq_ignore_ascii_case(DEFAULT) {
+        match self.namespace.eq_ignore_ascii_case(DEFAULT_NAMESPACE) {
             true => self.name.clone(),
             false => format!("{}{NAMESPACE_SEPARATOR}{}", self.namespace, self.name),
         }

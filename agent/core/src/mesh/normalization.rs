@@ -177,7 +177,7 @@ impl Normalization {
 
 /// Returns the path as a lenient server interprets it: with escaped slashes decoded, `;parameters` removed and slashes
 /// merged. Returns `None` if that interpretation equals the path.
-pub(super) fn lenient_reading(path: &str) -> Option<String> {
+pub(super) fn leniently_decoded_path(path: &str) -> Option<String> {
     if !path.starts_with('/') || is_plain(path) && !path.contains(';') {
         return None;
     }
@@ -203,7 +203,7 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
 
 /// Returns a path as it is spelled in a normalized request from an ordinary client, with non-printable and non-ASCII
 /// bytes escaped.
-pub(super) fn requested_spelling(path: &str) -> String {
+pub(super) fn escape_as_request_path(path: &str) -> String {
     let escape = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     normalize_escapes(path).bytes().map(escape).collect()
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::block::{Texts, blocks};
 use super::normalization::Normalization;
-use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag, text};
+use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag_at, text_at};
 use super::shape::{self, select};
 use super::validation::{ValidationError, Within, invalid};
 
@@ -135,8 +135,8 @@ impl ProxySettings {
     #[must_use]
     pub fn read(entry: &Value) -> ProxySettings {
         let upstream = |block: &Value| UpstreamOverride {
-            service: text(block, "Name").to_owned(),
-            peer: text(block, "Peer").to_owned(),
+            service: text_at(block, "Name").to_owned(),
+            peer: text_at(block, "Peer").to_owned(),
             settings: UpstreamSettings::read(block),
         };
         let defaults = select(entry, "UpstreamConfig.Defaults").into_iter().map(UpstreamSettings::read);
@@ -145,7 +145,7 @@ impl ProxySettings {
             normalization: Normalization::read(entry),
             inbound: InboundSettings::read(entry).or(InboundSettings::read(&entry["Config"])),
             exposed: ExposedPath::read_all(&entry["Expose"]),
-            access_logs: flag(entry, "AccessLogs.Enabled"),
+            access_logs: flag_at(entry, "AccessLogs.Enabled"),
             upstream_defaults: defaults.fold(UpstreamSettings::default(), UpstreamSettings::or),
             upstream_overrides: select(entry, "UpstreamConfig.Overrides").into_iter().map(upstream).collect(),
         }
@@ -163,7 +163,7 @@ impl ProxySettings {
 
 /// Reads the limit at `path`. Returns `None` if it is absent or zero, which means no limit. A malformed limit counts as
 /// 0, which allows no connections.
-pub(super) fn limit(settings: &Value, path: &str) -> Option<usize> {
+pub(super) fn read_limit_field(settings: &Value, path: &str) -> Option<usize> {
     select(settings, path)
         .into_iter()
         .map(parse_count)

@@ -38,7 +38,7 @@ const DEFAULTS: [(&str, &str); 5] = [
 
 const NO_TRANSPARENT_PROXY: &str = "transparent proxying is not supported, so list the upstreams in the registration";
 const NO_MESH_GATEWAY: &str = "the servers relay connections to other datacenters and peers, not mesh gateways";
-const UNKNOWN: &str = "it is misspelled, or lictor's proxy does not implement it";
+const UNKNOWN_FIELD_REASON: &str = "it is misspelled, or lictor's proxy does not implement it";
 const ALWAYS_MTLS: &str = "proxies always require mTLS";
 
 /// The reasons why fields have no effect, by field name. The first name in this list that occurs in a field's path
@@ -63,32 +63,32 @@ pub fn of_entry(entry: &Entry) -> Vec<String> {
     let mut warnings: Vec<String> = unsupported::check(entry).err().iter().map(ToString::to_string).collect();
     warnings.extend(ineffective_fields(entry).iter().map(|path| {
         let known = REASONS.iter().find(|(name, _)| path.split('.').any(|field| is_same_field_name(field, name)));
-        format!("{path} has no effect: {}", known.map_or(UNKNOWN, |(_, why)| why))
+        format!("{path} has no effect: {}", known.map_or(UNKNOWN_FIELD_REASON, |(_, why)| why))
     }));
     let invalid = rules::check_routing(entry).err();
     warnings.extend(invalid.map(|why| format!("requests that reach an invalid route or split fail: {why}")));
-    warnings.extend(header_variables(entry));
+    warnings.extend(header_variable_warnings(entry));
     warnings.extend(unlikely_values::of_fields(&Value::Object(entry.members.clone())));
     match entry.kind {
-        Kind::ServiceIntentions => warnings.extend(denying_sources(entry)),
-        Kind::JwtProvider => warnings.extend(unusable_provider(entry)),
+        Kind::ServiceIntentions => warnings.extend(invalid_source_warnings(entry)),
+        Kind::JwtProvider => warnings.extend(unusable_provider_warning(entry)),
         Kind::TerminatingGateway => warnings.extend(unused_tls_settings(entry)),
         _ => {}
     }
-    warnings.iter().map(|warning| one_line(warning)).collect()
+    warnings.iter().map(|warning| collapse_whitespace(warning)).collect()
 }
 
 /// Returns the warnings that depend on the entry and on the entries that it refers to.
 #[must_use]
 pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    [of_entry(entry), of_references(entry, find)].concat()
+    [of_entry(entry), reference_warnings(entry, find)].concat()
 }
 
 /// Returns all warnings for an entry, including warnings about the other entries that depend on it.
 #[must_use]
 pub fn warnings_in_state(entry: &Entry, state: &State) -> Vec<String> {
     let mut all = warnings(entry, &|kind, name| Entry::find(state, kind, name));
-    all.extend(unlikely_values::conflicts(entry, state).iter().map(|warning| one_line(warning)));
+    all.extend(unlikely_values::conflict_warnings(entry, state).iter().map(|warning| collapse_whitespace(warning)));
     all
 }
 
@@ -107,11 +107,11 @@ pub fn of_deletion(kind: Kind, name: &str, state: &State) -> Vec<(Entry, String)
     let mut added = Vec::new();
     if let Some(deleted) = before(kind, name).filter(|entry| entry.kind == Kind::ServiceDefaults) {
         let effects = unlikely_values::defaults_deletion_warnings(name, state, &after);
-        added.extend(effects.iter().map(|warning| (deleted.clone(), one_line(warning))));
+        added.extend(effects.iter().map(|warning| (deleted.clone(), collapse_whitespace(warning))));
     }
     for entry in dependent_kinds.iter().flat_map(|kind| Entry::list(state, Some(*kind))) {
-        let known = of_references(&entry, &before);
-        let new = of_references(&entry, &after).into_iter().filter(|warning| !known.contains(warning));
+        let known = reference_warnings(&entry, &before);
+        let new = reference_warnings(&entry, &after).into_iter().filter(|warning| !known.contains(warning));
         added.extend(new.map(|warning| (entry.clone(), warning)));
     }
     added
@@ -134,20 +134,20 @@ pub fn of_registration(service: &Value) -> Vec<String> {
         warnings.extend(unlikely_values::of_fields(proxy));
         warnings.extend(of_upstreams.iter().map(|warning| warning.replace("UpstreamConfig.*", "Upstreams.Config")));
     }
-    warnings.extend(ineffective.iter().map(|path| format!("{path} has no effect: {UNKNOWN}")));
-    warnings.iter().map(|warning| format!("Proxy.{}", one_line(warning))).collect()
+    warnings.extend(ineffective.iter().map(|path| format!("{path} has no effect: {UNKNOWN_FIELD_REASON}")));
+    warnings.iter().map(|warning| format!("Proxy.{}", collapse_whitespace(warning))).collect()
 }
 
-fn of_references(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+fn reference_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let found = if entry.kind == Kind::ServiceIntentions {
         missing_prerequisites(entry, find)
     } else {
         gateway::problems(entry, find)
     };
-    found.iter().map(|warning| one_line(warning)).collect()
+    found.iter().map(|warning| collapse_whitespace(warning)).collect()
 }
 
-fn one_line(text: &str) -> String {
+fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -223,7 +223,7 @@ fn is_set(value: &Value) -> bool {
 
 /// Returns a warning for each header value with a `%NAME%` variable. Envoy replaces such variables, but lictor's proxy
 /// does not.
-fn header_variables(entry: &Entry) -> BTreeSet<String> {
+fn header_variable_warnings(entry: &Entry) -> BTreeSet<String> {
     let parents =
         ["Routes.Destination.*", "Splits.*", "Listeners.Services.*", "Rules.*.Headers", "Rules.Services.*.Headers"];
     let paths = parents.iter().flat_map(|parent| ["Add", "Set"].map(|field| format!("{parent}.{field}.*")));
@@ -235,13 +235,13 @@ fn header_variables(entry: &Entry) -> BTreeSet<String> {
     values.map(|value| format!("the header value {value:?} is sent as written: variables have no effect")).collect()
 }
 
-fn denying_sources(entry: &Entry) -> Vec<String> {
+fn invalid_source_warnings(entry: &Entry) -> Vec<String> {
     if let Err(why) = JwtRequirement::of_entry(entry) {
         return vec![format!("this entry denies all connections to {:?}, because it is invalid: {why}", entry.name)];
     }
     let sources = IntentionsEntry::of(&entry.members).sources;
     let denied = sources.iter().filter_map(|source| {
-        let why = match unsupported::foreign_source(source) {
+        let why = match unsupported::unsupported_source_field(source) {
             Some(field) => format!("{field} is not supported: remove the field"),
             None => format!("the source is invalid: {}", Permission::of_source(source).err()?),
         };
@@ -276,7 +276,7 @@ fn missing_prerequisites(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     warnings
 }
 
-fn unusable_provider(entry: &Entry) -> Option<String> {
+fn unusable_provider_warning(entry: &Entry) -> Option<String> {
     let why = match Provider::read(entry) {
         Ok(provider) => format!("{} is not supported: put the content into the entry", provider.unsupported_field()?),
         Err(why) => why.to_string(),

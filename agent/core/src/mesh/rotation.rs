@@ -171,7 +171,7 @@ mod tests {
         }
     }
 
-    fn ca(name: &str) -> MeshCaRecord {
+    fn ca_with_root_named(name: &str) -> MeshCaRecord {
         MeshCaRecord { trust_domain: "ab-cd.consul".to_owned(), roots: vec![root(name, "key")], config: Map::new() }
     }
 
@@ -183,13 +183,16 @@ mod tests {
             ("lictor mesh 1 ab", ROOT_TTL_MS + 1, Some(RootSource::Key("key"))),
             ("Example Corp", ROOT_TTL_MS + 1, None),
         ] {
-            assert!(ca(name).due_renewal(now_ms, |pem| Some(pem.to_owned())) == expected, "{name} at {now_ms}");
+            assert!(
+                ca_with_root_named(name).due_renewal(now_ms, |pem| Some(pem.to_owned())) == expected,
+                "{name} at {now_ms}"
+            );
         }
     }
 
     #[test]
     fn an_expired_root_does_not_cross_sign() {
-        let cross_signs = |now_ms| ca("old").root_template(&Map::new(), now_ms).cross_signer.is_some();
+        let cross_signs = |now_ms| ca_with_root_named("old").root_template(&Map::new(), now_ms).cross_signer.is_some();
         assert_eq!([ROOT_TTL_MS - 1, ROOT_TTL_MS].map(cross_signs), [true, false]);
     }
 
@@ -199,7 +202,7 @@ mod tests {
             [("old\n", "key", true, 1), ("new", "key", true, 2), ("new", "key", false, 1), ("new", "other", false, 2)]
         {
             let source = if is_supplied { RootSource::Supplied { certificate, key } } else { RootSource::Key(key) };
-            let mut ca = ca("old");
+            let mut ca = ca_with_root_named("old");
             ca.rotate(root(certificate, key), source, 0);
             assert_eq!(ca.roots.len(), roots, "{certificate} {key} {is_supplied}");
         }

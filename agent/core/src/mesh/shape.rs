@@ -196,11 +196,11 @@ impl Reader {
                 return each.map(|(place, one)| self.value(one, item, &format!("{path}[{place}]"))).collect();
             }
             Shape::Map(item) => return self.map(value, item, path),
-            Shape::Text => text(value),
-            Shape::Flag => flag(value),
-            Shape::Integer => integer(value),
-            Shape::Number => number(value),
-            Shape::Duration => duration(value),
+            Shape::Text => decode_text(value),
+            Shape::Flag => decode_flag(value),
+            Shape::Integer => decode_integer(value),
+            Shape::Number => decode_number(value),
+            Shape::Duration => decode_duration(value),
         };
         read.unwrap_or_else(|why| {
             self.mistakes.push(why.replace("PATH", path));
@@ -241,20 +241,20 @@ fn go_kind(value: &Value) -> &'static str {
     }
 }
 
-fn mismatch(value: &Value, wanted: &str) -> String {
+fn type_mismatch_message(value: &Value, wanted: &str) -> String {
     format!("'PATH' expected type '{wanted}', got unconvertible type '{}'", go_kind(value))
 }
 
-fn text(value: &Value) -> Result<Value, String> {
+fn decode_text(value: &Value) -> Result<Value, String> {
     match value {
         Value::String(_) => Ok(value.clone()),
         Value::Number(number) => Ok(number.to_string().into()),
         Value::Bool(flag) => Ok(u8::from(*flag).to_string().into()),
-        other => Err(mismatch(other, "string")),
+        other => Err(type_mismatch_message(other, "string")),
     }
 }
 
-fn flag(value: &Value) -> Result<Value, String> {
+fn decode_flag(value: &Value) -> Result<Value, String> {
     match value {
         Value::Bool(_) => Ok(value.clone()),
         Value::Number(number) => Ok((number.as_f64() != Some(0.0)).into()),
@@ -264,11 +264,11 @@ fn flag(value: &Value) -> Result<Value, String> {
             flag.map(Value::from)
                 .ok_or_else(|| format!("cannot parse 'PATH' as bool: {text:?} is neither true nor false"))
         }
-        other => Err(mismatch(other, "bool")),
+        other => Err(type_mismatch_message(other, "bool")),
     }
 }
 
-fn integer(value: &Value) -> Result<Value, String> {
+fn decode_integer(value: &Value) -> Result<Value, String> {
     match value {
         Value::Number(number) => {
             Ok(number.as_i64().unwrap_or_else(|| number.as_f64().map_or(0, |number| number as i64)).into())
@@ -278,11 +278,11 @@ fn integer(value: &Value) -> Result<Value, String> {
             let number = text.trim().parse::<i64>();
             number.map(Value::from).map_err(|_| format!("cannot parse 'PATH' as int: {text:?} is not an integer"))
         }
-        other => Err(mismatch(other, "int")),
+        other => Err(type_mismatch_message(other, "int")),
     }
 }
 
-fn number(value: &Value) -> Result<Value, String> {
+fn decode_number(value: &Value) -> Result<Value, String> {
     let number = match value {
         Value::Number(number) => number.as_f64().unwrap_or(0.0),
         Value::String(text) if text.is_empty() => 0.0,
@@ -291,7 +291,7 @@ fn number(value: &Value) -> Result<Value, String> {
                 format!("cannot parse 'PATH' as float: strconv.ParseFloat: parsing {text:?}: invalid syntax")
             })?
         }
-        other => return Err(mismatch(other, "float32")),
+        other => return Err(type_mismatch_message(other, "float32")),
     };
     // Consul and its snapshots store weights such as 33.33 as `float32`, so recover the short decimal form of such a
     // value.
@@ -308,14 +308,14 @@ pub(super) fn compact_number(number: f64) -> Value {
     }
 }
 
-fn duration(value: &Value) -> Result<Value, String> {
+fn decode_duration(value: &Value) -> Result<Value, String> {
     let nanoseconds = match value {
         Value::String(text) if text.is_empty() => 0,
         Value::String(text) => {
             duration::parse(text).map_err(|_| format!("error decoding 'PATH': time: invalid duration {text:?}"))?
         }
         Value::Number(number) => number.as_i64().unwrap_or_else(|| number.as_f64().map_or(0, |number| number as i64)),
-        other => return Err(mismatch(other, "time.Duration")),
+        other => return Err(type_mismatch_message(other, "time.Duration")),
     };
     Ok(if nanoseconds == 0 { Value::Null } else { duration::format(nanoseconds).into() })
 }

@@ -10,17 +10,18 @@ use super::Kind;
 use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, text_in};
 use super::gateway;
-use super::normalization::requested_spelling;
+use super::normalization::escape_as_request_path;
 use super::proxy_policy::parse_count;
 use super::routing::{ExposedPath, Protocol, RetryPolicy, duration_at};
 use super::shape::select;
 use super::unsupported;
 use crate::state::State;
 
-const PROTOCOLS: [&str; 3] = ["Protocol", "Config.Protocol", "UpstreamConfig.*.Protocol"];
+const PROTOCOL_FIELDS: [&str; 3] = ["Protocol", "Config.Protocol", "UpstreamConfig.*.Protocol"];
 
 /// The paths of the blocks that configure retries.
-const RETRIES: [&str; 3] = ["Routes.Destination", "Rules.Filters.RetryFilter", "Rules.Services.Filters.RetryFilter"];
+const RETRY_BLOCK_PATHS: [&str; 3] =
+    ["Routes.Destination", "Rules.Filters.RetryFilter", "Rules.Services.Filters.RetryFilter"];
 
 /// The fields with a fixed set of values, other than protocols and retry conditions, each with its valid values.
 const CHOICES: [(&str, &[&str]); 2] = [
@@ -28,7 +29,7 @@ const CHOICES: [(&str, &[&str]); 2] = [
     ("LoadBalancer.HashPolicies.Field", &["header", "cookie", "query_parameter"]),
 ];
 
-const MILLISECONDS: [&str; 5] = [
+const MILLISECOND_FIELDS: [&str; 5] = [
     "Config.HandshakeTimeoutMs",
     "Config.LocalConnectTimeoutMs",
     "Config.LocalRequestTimeoutMs",
@@ -37,27 +38,27 @@ const MILLISECONDS: [&str; 5] = [
 ];
 
 /// The paths of the limit fields. A malformed limit counts as 0.
-const LIMITS: [&str; 4] = [
+const LIMIT_FIELDS: [&str; 4] = [
     "Config.MaxInboundConnections",
     "UpstreamConfig.*.Limits.MaxConnections",
     "UpstreamConfig.*.Limits.MaxPendingRequests",
     "UpstreamConfig.*.Limits.MaxConcurrentRequests",
 ];
 
-const PERCENTAGES: [&str; 2] = [
+const PERCENTAGE_FIELDS: [&str; 2] = [
     "UpstreamConfig.*.PassiveHealthCheck.MaxEjectionPercent",
     "UpstreamConfig.*.PassiveHealthCheck.EnforcingConsecutive5xx",
 ];
 
 /// The fields whose value is a URL path that is compared with request paths.
-const PATHS: [&str; 4] = [
+const URL_PATH_FIELDS: [&str; 4] = [
     "Routes.Match.HTTP.PathExact",
     "Routes.Match.HTTP.PathPrefix",
     "Sources.Permissions.HTTP.PathExact",
     "Sources.Permissions.HTTP.PathPrefix",
 ];
 
-const DURATIONS: [&str; 10] = [
+const DURATION_FIELDS: [&str; 10] = [
     "ConnectTimeout",
     "RequestTimeout",
     "Routes.Destination.RequestTimeout",
@@ -72,23 +73,24 @@ const DURATIONS: [&str; 10] = [
 
 /// Returns warnings about the fields of an entry, or of a registration that has the layout of an entry.
 pub(super) fn of_fields(fields: &Value) -> Vec<String> {
-    let checks: [fn(&Value) -> Vec<String>; 5] = [names, numbers, retries, paths, incomplete_blocks];
+    let checks: [fn(&Value) -> Vec<String>; 5] =
+        [unknown_value_warnings, numeric_field_warnings, retry_warnings, url_path_warnings, incomplete_blocks];
     checks.iter().flat_map(|check| check(fields)).collect()
 }
 
-fn texts<'a>(fields: &'a Value, path: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+fn strings_at_path<'a>(fields: &'a Value, path: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     select(fields, path).into_iter().filter_map(Value::as_str)
 }
 
 fn unknown_names(fields: &Value, path: &str, known: &[&str]) -> Vec<String> {
-    let unknown = texts(fields, path).filter(|name| !known.contains(name));
+    let unknown = strings_at_path(fields, path).filter(|name| !known.contains(name));
     unknown.map(|name| format!("{path} {name:?} has no effect: use one of {}", known.join(", "))).collect()
 }
 
-fn names(fields: &Value) -> Vec<String> {
+fn unknown_value_warnings(fields: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
-    for path in PROTOCOLS {
-        for name in texts(fields, path).filter(|name| is_tcp(name) && !name.eq_ignore_ascii_case("tcp")) {
+    for path in PROTOCOL_FIELDS {
+        for name in strings_at_path(fields, path).filter(|name| is_tcp(name) && !name.eq_ignore_ascii_case("tcp")) {
             warnings.push(format!("{path} {name:?} is unknown and is treated as tcp: use tcp, http, http2 or grpc"));
         }
     }
@@ -96,30 +98,30 @@ fn names(fields: &Value) -> Vec<String> {
     warnings
 }
 
-fn numbers(fields: &Value) -> Vec<String> {
+fn numeric_field_warnings(fields: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
-    for path in DURATIONS {
+    for path in DURATION_FIELDS {
         let durations = select(fields, path).into_iter().filter_map(|value| duration_at(value, ""));
         warnings.extend(durations.filter(|duration| *duration < Duration::from_millis(1)).map(|duration| {
             format!("{path} is only {} nanoseconds: write a duration with a unit, such as \"5s\"", duration.as_nanos())
         }));
     }
-    for path in DURATIONS {
-        for text in texts(fields, path).filter(|text| duration::parse(text).is_err()) {
+    for path in DURATION_FIELDS {
+        for text in strings_at_path(fields, path).filter(|text| duration::parse(text).is_err()) {
             warnings.push(format!("{path} {text:?} has no effect: write a duration with a unit, such as \"5s\""));
         }
     }
-    for path in LIMITS {
+    for path in LIMIT_FIELDS {
         for value in select(fields, path).into_iter().filter(|value| parse_count(value).is_none()) {
             warnings.push(format!("{path} {value} allows no traffic: write a non-negative number"));
         }
     }
-    for path in MILLISECONDS {
+    for path in MILLISECOND_FIELDS {
         for value in select(fields, path).into_iter().filter(|value| parse_count(value).is_none()) {
             warnings.push(format!("{path} {value} has no effect: write a number of milliseconds without a unit"));
         }
     }
-    for path in PERCENTAGES {
+    for path in PERCENTAGE_FIELDS {
         for value in
             select(fields, path).into_iter().filter(|value| parse_count(value).is_none_or(|percent| percent > 100))
         {
@@ -129,9 +131,9 @@ fn numbers(fields: &Value) -> Vec<String> {
     warnings
 }
 
-fn retries(fields: &Value) -> Vec<String> {
+fn retry_warnings(fields: &Value) -> Vec<String> {
     let (known, mut warnings) = (Vec::from_iter(RetryPolicy::known_conditions()), Vec::new());
-    for path in RETRIES {
+    for path in RETRY_BLOCK_PATHS {
         warnings.extend(unknown_names(fields, &format!("{path}.RetryOn"), &known));
         for block in select(fields, path) {
             let is_set = |name: &str| !select(block, name).is_empty();
@@ -150,12 +152,15 @@ fn retries(fields: &Value) -> Vec<String> {
     warnings
 }
 
-fn paths(fields: &Value) -> Vec<String> {
+fn url_path_warnings(fields: &Value) -> Vec<String> {
     let literal = select(fields, "Rules.Matches.Path").into_iter();
     let literal = literal.filter(|path| !text_in(path, "Match").eq_ignore_ascii_case("regex"));
     let of_rules = literal.map(|path| ("Rules.Matches.Path.Value", text_in(path, "Value")));
-    let all = PATHS.iter().flat_map(|field| texts(fields, field).map(|path| (*field, path))).chain(of_rules);
-    let warning = |(field, path): (&str, &str)| match requested_spelling(path) {
+    let all = URL_PATH_FIELDS
+        .iter()
+        .flat_map(|field| strings_at_path(fields, field).map(|path| (*field, path)))
+        .chain(of_rules);
+    let warning = |(field, path): (&str, &str)| match escape_as_request_path(path) {
         _ if path.contains('?') => Some(format!("{field} {path:?} never matches: remove the query")),
         normal if normal != path => {
             Some(format!("{field} is not spelled as in a normalized request: write {normal:?}"))
@@ -164,12 +169,12 @@ fn paths(fields: &Value) -> Vec<String> {
     };
     let mut warnings: Vec<String> = all.filter_map(warning).collect();
     for permission in select(fields, "Sources.Permissions") {
-        let is_deny = texts(permission, "Action").any(|action| action == "deny");
+        let is_deny = strings_at_path(permission, "Action").any(|action| action == "deny");
         let advice = |pattern: &str| match is_deny {
             true => pattern.contains('%').then_some("misses other spellings of the path: write it without escapes"),
             false => (!pattern.is_ascii()).then_some("misses escaped requests: write non-ASCII characters as %XX"),
         };
-        let found = texts(permission, "HTTP.PathRegex").filter_map(advice);
+        let found = strings_at_path(permission, "HTTP.PathRegex").filter_map(advice);
         warnings.extend(found.map(|advice| format!("Sources.Permissions.HTTP.PathRegex {advice}")));
     }
     warnings
@@ -205,7 +210,7 @@ fn incomplete_blocks(fields: &Value) -> Vec<String> {
 }
 
 /// Returns warnings about the effects of an entry on other entries.
-pub(super) fn conflicts(entry: &Entry, state: &State) -> Vec<String> {
+pub(super) fn conflict_warnings(entry: &Entry, state: &State) -> Vec<String> {
     let find = |kind: Kind, name: &str| Entry::find(state, kind, name);
     let has_subsets = |resolver: &Entry| !resolver.select("Subsets.*").is_empty();
     match entry.kind {
@@ -213,13 +218,13 @@ pub(super) fn conflicts(entry: &Entry, state: &State) -> Vec<String> {
         Kind::ServiceResolver
             if has_subsets(entry) && !state.gateways_of(Kind::TerminatingGateway, &entry.name).is_empty() =>
         {
-            vec![unused_subsets(&entry.name)]
+            vec![unused_subsets_warning(&entry.name)]
         }
         Kind::TcpRoute => gateway::shadowed_listeners(entry, state),
         Kind::TerminatingGateway => {
             let linked = entry.select("Services.Name").into_iter().filter_map(Value::as_str);
             let resolvers = linked.filter_map(|name| find(Kind::ServiceResolver, name));
-            resolvers.filter(has_subsets).map(|resolver| unused_subsets(&resolver.name)).collect()
+            resolvers.filter(has_subsets).map(|resolver| unused_subsets_warning(&resolver.name)).collect()
         }
         _ => Vec::new(),
     }
@@ -236,7 +241,7 @@ fn is_tcp(protocol: &str) -> bool {
     Protocol::parse(protocol) == Some(Protocol::Tcp)
 }
 
-fn unused_subsets(service: &str) -> String {
+fn unused_subsets_warning(service: &str) -> String {
     format!("the Subsets of {service:?} filter its terminating gateways, not the instances behind them")
 }
 

@@ -18,7 +18,8 @@ use super::validation::{ValidationError, invalid};
 const EXTERNAL_AUTHORIZATION: &str = "builtin/ext-authz";
 
 /// Envoy extensions that can reject requests.
-const FILTERS: [&str; 4] = [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
+const REJECTING_EXTENSIONS: [&str; 4] =
+    [EXTERNAL_AUTHORIZATION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
 /// The fields that are rejected. Each has its path, the values that are accepted because they restrict nothing, and the
 /// remedy.
@@ -79,7 +80,7 @@ pub fn check(entry: &Entry) -> Result<(), ValidationError> {
 pub fn check_extensions(extensions: &Value) -> Result<(), ValidationError> {
     for extension in select(extensions, "") {
         let name = select(extension, "Name").into_iter().find_map(Value::as_str).unwrap_or_default();
-        if FILTERS.contains(&name) || !select(extension, "Required").is_empty() {
+        if REJECTING_EXTENSIONS.contains(&name) || !select(extension, "Required").is_empty() {
             return Err(ValidationError::Unsupported {
                 field: format!("EnvoyExtensions entry {name:?}"),
                 remedy: "remove the extension and implement its behavior in the service",
@@ -90,7 +91,7 @@ pub fn check_extensions(extensions: &Value) -> Result<(), ValidationError> {
 }
 
 /// Returns the field by which an intention names a source that lictor cannot identify, such as `Partition`.
-pub(super) fn foreign_source(source: &IntentionSource<'_>) -> Option<&'static str> {
+pub(super) fn unsupported_source_field(source: &IntentionSource<'_>) -> Option<&'static str> {
     let fields = [
         ("Partition", !matches!(source.partition, "" | "default")),
         ("SamenessGroup", !source.sameness_group.is_empty()),

@@ -9,7 +9,7 @@ const API: &str = "api";
 
 /// The prefix of a `usable_by` entry `service:NAME`, which covers the API callers that register checks for that
 /// service.
-const SERVICE: &str = "service:";
+const SERVICE_ENTRY_PREFIX: &str = "service:";
 
 const HUB: &str = "hub";
 
@@ -50,8 +50,9 @@ impl Users {
     }
 
     fn parse(entries: Vec<String>, words: &'static [&'static str]) -> Result<Users, UsersError> {
-        let is_service =
-            |entry: &str| entry.strip_prefix(SERVICE).is_some_and(|name| !name.is_empty() && !name.contains('*'));
+        let is_service = |entry: &str| {
+            entry.strip_prefix(SERVICE_ENTRY_PREFIX).is_some_and(|name| !name.is_empty() && !name.contains('*'))
+        };
         match entries.iter().find(|entry| !words.contains(&entry.as_str()) && !is_service(entry)) {
             None => Ok(Users(entries.into_iter().collect())),
             Some(entry) if entry == HUB => Err(UsersError::HubForPlugin),
@@ -64,7 +65,7 @@ impl Users {
     pub(super) fn entry_for(author: Author<'_>) -> Option<String> {
         match author.origin {
             Origin::Administrator | Origin::Token if author.service.is_empty() => Some(API.to_owned()),
-            Origin::Administrator | Origin::Token => Some(format!("{SERVICE}{}", author.service)),
+            Origin::Administrator | Origin::Token => Some(format!("{SERVICE_ENTRY_PREFIX}{}", author.service)),
             Origin::Hub => Some(HUB.to_owned()),
             Origin::Discoverer => Some(DISCOVER.to_owned()),
             Origin::File | Origin::Container => None,

@@ -78,7 +78,7 @@ pub(super) fn group_by_cause(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
         };
         groups.entry((service_id.is_empty(), same)).or_default().push(trouble);
     }
-    let mut causes: Vec<Cause> = groups.values().map(|group| cause(group)).collect();
+    let mut causes: Vec<Cause> = groups.values().map(|group| summarize_as_cause(group)).collect();
     causes.sort_by(|one, other| {
         let reach = |cause: &Cause| cause.node_count.max(cause.service_count);
         one.condition.cmp(&other.condition).then(reach(other).cmp(&reach(one)))
@@ -86,7 +86,7 @@ pub(super) fn group_by_cause(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
     causes
 }
 
-fn cause(same: &[&FailingCheck<'_>]) -> Cause {
+fn summarize_as_cause(same: &[&FailingCheck<'_>]) -> Cause {
     let FailingCheck { check, condition, services, .. } = same[0];
     let nodes: BTreeSet<&str> = same.iter().map(|trouble| trouble.check.node.as_str()).collect();
     let named = |all: &BTreeSet<&str>| all.iter().take(NAMES_PER_CAUSE_MAX).map(|name| (*name).to_owned()).collect();

@@ -84,7 +84,7 @@ impl ServiceDetail {
     pub fn of(state: &State, history: &History, name: &str, sees: Visibility<'_>) -> ServiceDetail {
         let mut found = state.health_instances(name, &[]).value;
         found.retain(|one| sees(Resource::Service(&one.service.name)) && sees(Resource::Node(&one.node.name)));
-        let instances: Vec<InstanceDetail> = found.iter().map(|one| detail(history, one)).collect();
+        let instances: Vec<InstanceDetail> = found.iter().map(|one| instance_detail(history, one)).collect();
         let conditions: Vec<Condition> = instances.iter().map(|one| one.condition).collect();
         let is_given = |condition: &&Condition| !matches!(condition, Condition::Failing | Condition::Maintenance);
         ServiceDetail {
@@ -96,7 +96,7 @@ impl ServiceDetail {
     }
 }
 
-fn detail(history: &History, one: &HealthInstance) -> InstanceDetail {
+fn instance_detail(history: &History, one: &HealthInstance) -> InstanceDetail {
     let HealthInstance { node, service, checks } = one;
     let (own, of_node): (Vec<_>, Vec<_>) = checks.iter().partition(|check| !check.service_id.is_empty());
     let stories =

@@ -24,7 +24,7 @@ fn overview(trial: &StateHarness) -> Value {
 }
 
 /// Extracts the given fields from each row.
-fn rows(list: &Value, members: &[&str]) -> Value {
+fn select_row_fields(list: &Value, members: &[&str]) -> Value {
     let row = |row: &Value| Value::from_iter(members.iter().map(|member| row[*member].clone()));
     list.as_array().expect("a list").iter().map(row).collect()
 }
@@ -38,12 +38,12 @@ fn an_unreachable_node_is_one_cause_for_all_its_services() {
     trial.add(registration(node("till-1"), None, vec![check(SERF_HEALTH, "", Critical)]));
 
     let seen = overview(&trial);
-    let causes = rows(&seen["Causes"], &["Nodes", "Service", "Services", "IsAway", "Since"]);
+    let causes = select_row_fields(&seen["Causes"], &["Nodes", "Service", "Services", "IsAway", "Since"]);
     assert_eq!(causes, json!([[["till-1"], "", ["printer", "till"], true, 1_005_000]]));
-    let services = rows(&seen["Services"], &["Name", "Condition", "Story"]);
+    let services = select_row_fields(&seen["Services"], &["Name", "Condition", "Story"]);
     let till = json!([[1_000_000, {"passing": 2}], [1_005_000, {"failing": 1, "passing": 1}]]);
     assert_eq!(services[1], json!(["till", "failing", till]));
-    let nodes = rows(&seen["Nodes"], &["Name", "Condition", "Services"]);
+    let nodes = select_row_fields(&seen["Nodes"], &["Name", "Condition", "Services"]);
     assert_eq!(nodes, json!([["till-1", "failing", [0, 1]], ["till-2", "passing", [1]]]));
 }
 
@@ -59,7 +59,7 @@ fn the_same_failure_on_many_nodes_is_one_cause() {
         );
     }
     register_node(&mut trial, "till-8", &[("printer", Critical, "no paper")]);
-    let causes = rows(&overview(&trial)["Causes"], &["Condition", "Service", "NodeCount", "Nodes"]);
+    let causes = select_row_fields(&overview(&trial)["Causes"], &["Condition", "Service", "NodeCount", "Nodes"]);
     let first = json!(["till-1", "till-2", "till-3"]);
     let expected =
         json!([["failing", "printer", 7, first], ["failing", "printer", 1, ["till-8"]], ["warning", "till", 7, first]]);
@@ -74,8 +74,8 @@ fn maintenance_is_not_a_failure() {
     trial.add(registration(node("n1"), None, vec![sign]));
     let seen = overview(&trial);
     assert_eq!(seen["CauseCount"], 0);
-    assert_eq!(rows(&seen["Services"], &["Condition"]), json!([["maintenance"]]));
-    assert_eq!(rows(&seen["Nodes"], &["Condition"]), json!([["maintenance"]]));
+    assert_eq!(select_row_fields(&seen["Services"], &["Condition"]), json!([["maintenance"]]));
+    assert_eq!(select_row_fields(&seen["Nodes"], &["Condition"]), json!([["maintenance"]]));
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn service_details_count_the_discoverable_instances() {
     let detail = serde_json::to_value(detail).expect("it is plain data");
     assert_eq!((&detail["Given"], &detail["Condition"]), (&json!(1), &json!("failing")));
     let failing = &detail["Instances"][1];
-    let checks = rows(&failing["Checks"], &["ID", "Condition", "Since", "Output", "IsOfNode"]);
+    let checks = select_row_fields(&failing["Checks"], &["ID", "Condition", "Since", "Output", "IsOfNode"]);
     let expected =
         json!([["serfHealth", "passing", 1_000_000, "", true], ["of web", "failing", 1_001_000, "refused", false]]);
     assert_eq!(checks, expected);

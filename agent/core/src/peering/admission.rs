@@ -114,7 +114,7 @@ mod tests {
         apply(state, index, &Proposal { id: index.into(), now_ms: 1, command });
     }
 
-    fn peer(state: &mut State, name: &str, known: Peer) {
+    fn store_peering(state: &mut State, name: &str, known: Peer) {
         let index = state.peer(name).map_or(0, |peer| peer.modify_index);
         write(state, put(name, &Content::new(known), index));
     }
@@ -138,7 +138,7 @@ mod tests {
     fn state_with_unused_token() -> State {
         let mut state = State::default();
         let secret = Some(Digest::of(b"secret"));
-        peer(&mut state, "east", Peer { id: "id of east".to_owned(), secret, ..Peer::default() });
+        store_peering(&mut state, "east", Peer { id: "id of east".to_owned(), secret, ..Peer::default() });
         state
     }
 
@@ -168,7 +168,7 @@ mod tests {
         let first = state.admit_peer(&handshake_with("secret", b"a")).expect("it has the secret");
         write(&mut state, first.change.expect("it is new"));
         let known = state.peer("east").expect("it is kept").content.known;
-        peer(&mut state, "east", Peer { secret: Some(Digest::of(b"newer")), ..known });
+        store_peering(&mut state, "east", Peer { secret: Some(Digest::of(b"newer")), ..known });
 
         assert_eq!(state.admit_peer(&handshake_with("", b"a")).expect("it is the peer").change, None);
         let other = state.admit_peer(&handshake_with("newer", b"b")).expect("it has the secret");
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn a_peer_cannot_claim_another_peers_trust_domain() {
         let mut state = state_with_unused_token();
-        peer(&mut state, "west", Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() });
+        store_peering(&mut state, "west", Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() });
         assert!(
             state
                 .admit_peer(&handshake_with("secret", b"a"))

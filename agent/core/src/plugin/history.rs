@@ -80,9 +80,9 @@ impl History {
 
     /// Adds a run, which may create up to `new_series_max` series. A series for which the run has no value gets a gap.
     pub fn record<'a>(&mut self, now: Instant, samples: impl Iterator<Item = Sample<'a>>, new_series_max: usize) {
-        push(&mut self.times, seconds(now));
+        push_evicting_oldest(&mut self.times, seconds_since_start(now));
         for series in &mut self.series {
-            push(&mut series.values, f32::NAN);
+            push_evicting_oldest(&mut series.values, f32::NAN);
             series.current = None;
         }
         let series_max = SERIES_MAX.min(self.series.len().saturating_add(new_series_max));
@@ -119,19 +119,19 @@ impl History {
             current: series.current,
             values: series.values.iter().map(|value| Some(*value).filter(|value| !value.is_nan())).collect(),
         });
-        let ages = self.times.iter().map(|time| seconds(now).saturating_sub(*time));
+        let ages = self.times.iter().map(|time| seconds_since_start(now).saturating_sub(*time));
         Measurements { ages_seconds: ages.collect(), series: series.collect() }
     }
 }
 
-fn push<T>(ring: &mut VecDeque<T>, value: T) {
+fn push_evicting_oldest<T>(ring: &mut VecDeque<T>, value: T) {
     if ring.len() == RUNS_MAX {
         ring.pop_front();
     }
     ring.push_back(value);
 }
 
-fn seconds(time: Instant) -> u32 {
+fn seconds_since_start(time: Instant) -> u32 {
     u32::try_from(time.since_start().as_secs()).unwrap_or(u32::MAX)
 }
 

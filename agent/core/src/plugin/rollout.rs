@@ -173,7 +173,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
 
 /// Returns the reason to reject a candidate after both versions have run the same check: the candidate failed where the
 /// active version did not, or reported a worse status. An `Err` argument is a run that returned no status.
-pub fn check_fault<E: Display>(
+pub fn check_rejection_reason<E: Display>(
     check: &str,
     serving: Result<Status, E>,
     candidate: Result<Status, E>,
@@ -193,7 +193,7 @@ pub fn check_fault<E: Display>(
 /// Returns the reason to reject a candidate after both versions have run the same discoverer. Each result is the number
 /// of services found. Discovery protocols lose packets, so the numbers may differ: a candidate is rejected only if it
 /// fails or finds nothing where the active version does not.
-pub fn discovery_fault<E: Display>(
+pub fn discovery_rejection_reason<E: Display>(
     block: &str,
     serving: Result<usize, E>,
     candidate: Result<usize, E>,
@@ -208,7 +208,11 @@ pub fn discovery_fault<E: Display>(
 }
 
 /// The reason to reject a candidate after a dry run of the same notifier with both versions.
-pub fn notifier_fault<E: Display>(block: &str, serving: Result<(), E>, candidate: Result<(), E>) -> Option<String> {
+pub fn notifier_rejection_reason<E: Display>(
+    block: &str,
+    serving: Result<(), E>,
+    candidate: Result<(), E>,
+) -> Option<String> {
     serving
         .ok()
         .and(candidate.err())
@@ -221,23 +225,26 @@ mod tests {
 
     #[test]
     fn a_new_discoverer_or_notifier_is_rejected_only_if_the_active_version_does_better() {
-        fn failed<T>() -> Result<T, String> {
+        fn crashed_result<T>() -> Result<T, String> {
             Err("crashed".to_owned())
         }
         for (serving, candidate, is_rejected) in [
             (Ok(3), Ok(2), false),
             (Ok(0), Ok(0), false),
-            (failed(), failed(), false),
+            (crashed_result(), crashed_result(), false),
             (Ok(3), Ok(0), true),
-            (Ok(0), failed(), true),
+            (Ok(0), crashed_result(), true),
         ] {
-            assert_eq!(discovery_fault("lan", serving, candidate).is_some(), is_rejected);
+            assert_eq!(discovery_rejection_reason("lan", serving, candidate).is_some(), is_rejected);
         }
         assert_eq!(
-            (notifier_fault::<String>("ops", Ok(()), Ok(())), notifier_fault("ops", failed(), failed())),
+            (
+                notifier_rejection_reason::<String>("ops", Ok(()), Ok(())),
+                notifier_rejection_reason("ops", crashed_result(), crashed_result())
+            ),
             (None, None)
         );
-        assert!(notifier_fault("ops", Ok(()), failed()).is_some());
+        assert!(notifier_rejection_reason("ops", Ok(()), crashed_result()).is_some());
     }
 
     fn serving(version: u32, trials: u32) -> Rollout<u32> {
@@ -334,7 +341,7 @@ mod tests {
             (failed(), Ok(Critical), false),
         ] {
             assert_eq!(
-                check_fault("web", serving.clone(), candidate.clone()).is_some(),
+                check_rejection_reason("web", serving.clone(), candidate.clone()).is_some(),
                 faulty,
                 "{serving:?} {candidate:?}"
             );

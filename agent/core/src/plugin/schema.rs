@@ -18,7 +18,7 @@ pub const TEXT_BYTES_MAX: usize = 64 << 10;
 pub const DEPTH_MAX: usize = 32;
 /// The maximum weight of a schema. The root, each subschema, each `enum` value and each `required` name count as 1, and
 /// each pattern as 16.
-pub const WEIGHT_MAX: usize = 1024;
+pub(crate) const WEIGHT_MAX: usize = 1024;
 /// The maximum number of messages per validation.
 pub const MESSAGES_MAX: usize = 16;
 

@@ -64,7 +64,7 @@ impl Signature {
 
     /// Whether the signature is valid for its key and the file with this digest.
     pub fn verifies(&self, digest: &Digest) -> bool {
-        UnparsedPublicKey::new(&ED25519, self.key.0).verify(&message(digest), &self.bytes()).is_ok()
+        UnparsedPublicKey::new(&ED25519, self.key.0).verify(&message_to_sign(digest), &self.bytes()).is_ok()
     }
 }
 
@@ -126,12 +126,12 @@ impl SigningKey {
 
     /// Signs the file with this digest.
     pub fn sign(&self, digest: &Digest) -> Signature {
-        let signature = self.0.sign(&message(digest));
+        let signature = self.0.sign(&message_to_sign(digest));
         Signature::new(self.public(), signature.as_ref().try_into().expect("an ed25519 signature has 64 bytes"))
     }
 }
 
-fn message(digest: &Digest) -> Vec<u8> {
+fn message_to_sign(digest: &Digest) -> Vec<u8> {
     [DOMAIN, digest.as_bytes()].concat()
 }
 

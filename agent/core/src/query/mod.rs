@@ -310,7 +310,7 @@ mod tests {
     use crate::state::trial::{StateHarness, check, node, registration, service, session};
     use Status::{Critical, Passing, Warning};
 
-    fn query(value: Value) -> Query {
+    fn query_from_json(value: Value) -> Query {
         serde_json::from_value(value).expect("it is well formed")
     }
 
@@ -353,7 +353,7 @@ mod tests {
             (json!({"Service": "web", "IgnoreCheckIDs": ["c-w3"]}), &["w1", "w2", "w3"]),
             (json!({"Service": "web", "ServiceMeta": {"x": "y"}}), &[]),
         ] {
-            put(&mut trial, &query(json!({"ID": "q", "Name": "Q1", "Service": wanted})));
+            put(&mut trial, &query_from_json(json!({"ID": "q", "Name": "Q1", "Service": wanted})));
             assert_eq!(
                 find_instance_ids(&trial, "q1").as_deref(),
                 Some(&expected.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>()[..])
@@ -369,8 +369,11 @@ mod tests {
         let template = |regexp: &str| json!({"Type": "name_prefix_match", "Regexp": regexp});
         let geo = json!({"ID": "g", "Name": "geo-", "Template": template("^geo-(.*?)-([^-]+?)$"),
             "Service": {"Service": "${match(1)}", "Tags": ["${match(2)}"]}});
-        put(&mut trial, &query(geo));
-        put(&mut trial, &query(json!({"ID": "all", "Template": template(""), "Service": {"Service": "${name.full}"}})));
+        put(&mut trial, &query_from_json(geo));
+        put(
+            &mut trial,
+            &query_from_json(json!({"ID": "all", "Template": template(""), "Service": {"Service": "${name.full}"}})),
+        );
         assert_eq!(find_instance_ids(&trial, "GEO-web-a"), Some(Vec::new()), "the pattern minds the case");
         assert_eq!(find_instance_ids(&trial, "geo-web-a"), Some(vec!["w1".to_owned()]));
         assert_eq!(find_instance_ids(&trial, "geo-web-b"), Some(Vec::new()));
@@ -383,7 +386,7 @@ mod tests {
         let mut trial = StateHarness::new();
         trial.add(registration(node("n1"), None, vec![]));
         trial.session(session("s1", "n1", &[]));
-        put(&mut trial, &query(json!({"ID": "q", "Session": "s1", "Service": {"Service": "web"}})));
+        put(&mut trial, &query_from_json(json!({"ID": "q", "Session": "s1", "Service": {"Service": "web"}})));
         assert!(Query::by_id(&trial.state, "q").is_some());
         trial.destroy("s1");
         assert_eq!(trial.state.document(Collection::Query, "q").value, None);
@@ -391,7 +394,7 @@ mod tests {
 
     #[test]
     fn failover_tries_the_nearest_datacenters_then_the_listed_ones() {
-        let query = query(json!({"Service": {"Failover": {"NearestN": 2, "Datacenters": ["dc3", "dc9"]}}}));
+        let query = query_from_json(json!({"Service": {"Failover": {"NearestN": 2, "Datacenters": ["dc3", "dc9"]}}}));
         let nearest = ["dc2", "dc3", "dc4"].map(str::to_owned);
         assert_eq!(query.failover_datacenters(&nearest), ["dc2", "dc3", "dc9"]);
     }

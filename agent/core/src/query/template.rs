@@ -4,12 +4,12 @@ use agent_compat::go;
 use regex::{Captures, Regex};
 
 use super::{Query, ServiceQuery};
-use crate::interpolation::{InterpolationError, fill};
+use crate::interpolation::{InterpolationError, interpolate_variables};
 
 /// The largest compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
-fn pattern(text: &str) -> Result<Regex, go::RegexError> {
+fn compile_template_pattern(text: &str) -> Result<Regex, go::RegexError> {
     go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text)
 }
 
@@ -30,7 +30,12 @@ fn interpolated_fields(wanted: &mut ServiceQuery) -> Vec<(String, &mut String)> 
 }
 
 /// Returns a variable's value, or `None` if the variable is unknown.
-fn value<'a>(variable: &str, asked: &'a str, prefix: &str, found: Option<&Captures<'a>>) -> Option<&'a str> {
+fn template_variable_value<'a>(
+    variable: &str,
+    asked: &'a str,
+    prefix: &str,
+    found: Option<&Captures<'a>>,
+) -> Option<&'a str> {
     match variable {
         "name.full" => Some(asked),
         "name.prefix" => Some(asked.get(..prefix.len()).unwrap_or_default()),
@@ -70,11 +75,13 @@ pub(super) fn check(query: &Query) -> Result<(), TemplateError> {
     if template.kind != "name_prefix_match" {
         return Err(TemplateError::UnknownType(template.kind.clone()));
     }
-    pattern(&template.regexp).map_err(TemplateError::Regexp)?;
+    compile_template_pattern(&template.regexp).map_err(TemplateError::Regexp)?;
     for (field, text) in interpolated_fields(&mut query.service.clone()) {
-        fill(text, |variable| value(variable, "", "", None)).map_err(|cause| match cause {
-            InterpolationError::Open { .. } => TemplateError::Format { field, text: text.clone(), cause },
-            InterpolationError::Unknown { .. } => TemplateError::Evaluation { field, text: text.clone(), cause },
+        interpolate_variables(text, |variable| template_variable_value(variable, "", "", None)).map_err(|cause| {
+            match cause {
+                InterpolationError::Open { .. } => TemplateError::Format { field, text: text.clone(), cause },
+                InterpolationError::Unknown { .. } => TemplateError::Evaluation { field, text: text.clone(), cause },
+            }
         })?;
     }
     Ok(())
@@ -82,11 +89,13 @@ pub(super) fn check(query: &Query) -> Result<(), TemplateError> {
 
 /// Renders a template for the requested name.
 pub(super) fn render_template(query: &Query, asked: &str) -> Query {
-    let found = pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
+    let found = compile_template_pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
     let mut query = query.clone();
     for (_, text) in interpolated_fields(&mut query.service) {
         // A string that cannot be interpolated was written by a newer version. Leave that string unchanged.
-        if let Ok(filled) = fill(text, |variable| value(variable, asked, &query.name, found.as_ref())) {
+        if let Ok(filled) = interpolate_variables(text, |variable| {
+            template_variable_value(variable, asked, &query.name, found.as_ref())
+        }) {
             *text = filled;
         }
     }

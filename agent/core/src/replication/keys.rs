@@ -95,7 +95,7 @@ impl Rule {
     /// Whether this rule replicates the key that selects this plugin's version, without renaming the key.
     #[must_use]
     pub fn covers_plugin(&self, name: &str) -> bool {
-        self.local_key(&plugin::key(name)) == Some(plugin::key(name))
+        self.local_key(&plugin::plugin_version_key(name)) == Some(plugin::plugin_version_key(name))
     }
 
     fn excludes(&self, there: &str) -> bool {
@@ -133,7 +133,7 @@ impl Rule {
         };
         let gone = gone.into_iter().filter(|here| state.kv_get_ref(here).value.is_some());
         ops.extend(gone.map(|key| KvOp::Delete { key }));
-        Ok(transactions(ops))
+        Ok(split_into_transactions(ops))
     }
 }
 
@@ -173,7 +173,7 @@ pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), RuleError> {
 }
 
 /// Splits operations into transactions within the size limits.
-fn transactions(ops: Vec<KvOp>) -> Vec<Command> {
+fn split_into_transactions(ops: Vec<KvOp>) -> Vec<Command> {
     let mut commands = Vec::new();
     let (mut together, mut bytes) = (Vec::new(), 0);
     for op in ops {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::acl::enforcement::{BOOTSTRAP_ID, is_bootstrapped};
+use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_bootstrapped};
 use crate::acl::record::Record;
 use crate::mesh::Kind;
 use crate::state::document::OPS_MAX;
@@ -24,7 +24,7 @@ pub const CONFIG_ENTRY_COLLECTIONS: &[Collection] = &[Collection::ConfigEntry];
 pub(crate) const SOURCE: &str = "SourceDatacenter";
 
 /// The maximum total document size per command, in bytes. A single larger document gets its own command.
-const TEXT_BYTES: usize = 256 << 10;
+const COMMAND_TEXT_BYTES_MAX: usize = 256 << 10;
 
 /// A set of record changes. Datacenters that run adjacent versions exchange this type, so fields may only be appended.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ pub fn is_local(record: &Record) -> bool {
 
 /// Returns a replica's source datacenter, or `None` for a local record.
 #[must_use]
-pub fn source(record: &Record) -> Option<&str> {
+pub fn source_datacenter_of(record: &Record) -> Option<&str> {
     Some(record.text(SOURCE)).filter(|source| !source.is_empty())
 }
 
@@ -78,7 +78,7 @@ pub fn plan(
     datacenter: &str,
     state: &State,
 ) -> (Vec<Command>, Vec<String>) {
-    let is_copy = |document: &Document| source(&Record::of(document)) == Some(datacenter);
+    let is_copy = |document: &Document| source_datacenter_of(&Record::of(document)) == Some(datacenter);
     let (mut gone, mut written, mut in_the_way) = (BTreeSet::new(), Vec::new(), Vec::new());
     if let Some(all) = news.all {
         let all: BTreeSet<(Collection, String)> = all.into_iter().collect();
@@ -113,10 +113,10 @@ pub fn plan(
     ops.extend(written);
     // A datacenter with replicated tokens needs no bootstrap token and must not issue one, so mark it as bootstrapped.
     if collections == ACL_COLLECTIONS && !ops.is_empty() && !is_bootstrapped(state) {
-        let marker = Document::new(Collection::Setting, BOOTSTRAP_ID, "{}".into());
+        let marker = Document::new(Collection::Setting, BOOTSTRAP_SETTING_ID, "{}".into());
         ops.push(DocumentOp::Put { document: Box::new(marker), cas: None });
     }
-    (commands(ops), in_the_way)
+    (split_into_commands(ops), in_the_way)
 }
 
 /// Describes a record for operators, without revealing a token's secret.
@@ -128,11 +128,11 @@ fn describe(record: &Record) -> String {
     }
 }
 
-fn commands(ops: Vec<DocumentOp>) -> Vec<Command> {
+fn split_into_commands(ops: Vec<DocumentOp>) -> Vec<Command> {
     let (mut commands, mut together, mut bytes) = (Vec::new(), Vec::new(), 0);
     for op in ops {
         let size = if let DocumentOp::Put { document, .. } = &op { document.text.len() } else { 0 };
-        if together.len() == OPS_MAX || !together.is_empty() && bytes + size > TEXT_BYTES {
+        if together.len() == OPS_MAX || !together.is_empty() && bytes + size > COMMAND_TEXT_BYTES_MAX {
             commands.push(Command::Documents(std::mem::take(&mut together)));
             bytes = 0;
         }
@@ -186,7 +186,7 @@ mod tests {
         (index, in_the_way)
     }
 
-    fn names(trial: &StateHarness, collection: Collection) -> Vec<String> {
+    fn document_names(trial: &StateHarness, collection: Collection) -> Vec<String> {
         trial.state.document_list(collection).value.iter().map(|document| document.names[0].clone()).collect()
     }
 
@@ -201,7 +201,7 @@ mod tests {
 
         let (index, in_the_way) = replicate_acls(&primary, &mut other, 0);
 
-        assert_eq!((names(&other, Collection::AclToken), in_the_way), (vec!["secret".to_owned()], vec![]));
+        assert_eq!((document_names(&other, Collection::AclToken), in_the_way), (vec!["secret".to_owned()], vec![]));
         assert!(is_bootstrapped(&other.state), "nobody else gets a first token");
         let before = other.state.index;
         replicate_acls(&primary, &mut other, 0);
@@ -213,8 +213,8 @@ mod tests {
         put(&mut primary, Collection::AclPolicy, "p1", "write", json!({}));
         delete(&mut primary, Collection::AclToken, "t1");
         replicate_acls(&primary, &mut other, index);
-        assert_eq!(names(&other, Collection::AclPolicy), ["mine", "write", "read"]);
-        assert_eq!(names(&other, Collection::AclToken), Vec::<String>::new());
+        assert_eq!(document_names(&other, Collection::AclPolicy), ["mine", "write", "read"]);
+        assert_eq!(document_names(&other, Collection::AclToken), Vec::<String>::new());
     }
 
     #[test]
@@ -228,8 +228,8 @@ mod tests {
         assert_eq!(replicate_acls(&primary, &mut other, 0).1, ["policy read"]);
 
         let ours = Record::named(&other.state, Collection::AclPolicy, "read").expect("it is there");
-        assert_eq!((ours.text("Rules"), source(&ours)), ("ours", None));
-        assert_eq!(names(&other, Collection::AclRole), ["other"]);
+        assert_eq!((ours.text("Rules"), source_datacenter_of(&ours)), ("ours", None));
+        assert_eq!(document_names(&other, Collection::AclRole), ["other"]);
     }
     #[test]
     fn config_entries_are_replicated_without_overwriting_local_ones() {

@@ -23,10 +23,11 @@ const SECRET_BYTES_MIN: usize = 4;
 const REPLACEMENTS_MAX: usize = 512;
 
 /// Substrings that mark a name as the name of a credential.
-const NAME_PARTS: [&str; 7] = ["passw", "passphrase", "secret", "token", "credential", "authorization", "cookie"];
+const CREDENTIAL_NAME_PARTS: [&str; 7] =
+    ["passw", "passphrase", "secret", "token", "credential", "authorization", "cookie"];
 
 /// Suffixes that mark a name as the name of a credential.
-const NAME_ENDINGS: [&str; 8] = ["key", "pass", "pwd", "pw", "auth", "community", "signature", "sig"];
+const CREDENTIAL_NAME_SUFFIXES: [&str; 8] = ["key", "pass", "pwd", "pw", "auth", "community", "signature", "sig"];
 
 /// The headers whose values are long, but never secret.
 const PUBLIC_HEADERS: [&str; 5] = ["accept", "content-type", "host", "origin", "user-agent"];
@@ -36,7 +37,8 @@ pub fn is_credential_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_location = ["_env", "_file", "_path"].iter().any(|ending| name.ends_with(ending));
     !is_location
-        && (NAME_PARTS.iter().any(|part| name.contains(part)) || NAME_ENDINGS.iter().any(|end| name.ends_with(end)))
+        && (CREDENTIAL_NAME_PARTS.iter().any(|part| name.contains(part))
+            || CREDENTIAL_NAME_SUFFIXES.iter().any(|end| name.ends_with(end)))
 }
 
 /// Whether a value has the shape of a generated key.

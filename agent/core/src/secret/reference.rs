@@ -14,7 +14,7 @@ use crate::health::spec::CheckKind;
 const REFERENCE_PREFIX: &str = "${secret:";
 
 /// The maximum number of references in one check, which bounds the check's size once the references are resolved.
-pub const REFERENCES_MAX: usize = 32;
+pub(crate) const REFERENCES_MAX: usize = 32;
 
 /// The values of secrets, by name.
 pub type Values = BTreeMap<String, Secret>;
@@ -29,7 +29,7 @@ pub enum Part<'a> {
 }
 
 /// Splits a string at its references.
-pub fn parts(mut text: &str) -> Vec<Part<'_>> {
+pub(crate) fn split_at_references(mut text: &str) -> Vec<Part<'_>> {
     let mut parts = Vec::new();
     while let Some((before, (name, after))) =
         text.split_once(REFERENCE_PREFIX).and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
@@ -42,19 +42,19 @@ pub fn parts(mut text: &str) -> Vec<Part<'_>> {
 }
 
 /// Formats a reference to the secret `name`.
-pub fn format_reference(name: &str) -> String {
+pub(crate) fn format_reference(name: &str) -> String {
     format!("{REFERENCE_PREFIX}{name}}}")
 }
 
 /// The names of the secrets that a check refers to, once for each reference.
-pub fn names(kind: &CheckKind) -> Vec<String> {
+pub(crate) fn referenced_secret_names(kind: &CheckKind) -> Vec<String> {
     let texts: Vec<&String> = match kind {
         CheckKind::Http { url, header, body, .. } => header.values().flatten().chain([url, body]).collect(),
         CheckKind::Plugin { config, .. } => vec![config],
         _ => Vec::new(),
     };
     let name = |part| if let Part::Reference(name) = part { Some(name.to_owned()) } else { None };
-    texts.into_iter().flat_map(|text| parts(text)).filter_map(name).collect()
+    texts.into_iter().flat_map(|text| split_at_references(text)).filter_map(name).collect()
 }
 
 /// Returns a copy of a check with its references replaced by the secret values.
@@ -75,16 +75,16 @@ pub fn resolve(kind: &CheckKind, values: &Values) -> CheckKind {
 
 /// Returns a plugin's config with its references replaced by the secret values.
 pub fn resolve_config(config: &str, values: &Values) -> String {
-    fn walk(value: &mut Value, values: &Values) {
+    fn resolve_json_strings(value: &mut Value, values: &Values) {
         match value {
             Value::String(text) => *text = resolve_text(text, values),
-            Value::Array(items) => items.iter_mut().for_each(|item| walk(item, values)),
-            Value::Object(fields) => fields.values_mut().for_each(|field| walk(field, values)),
+            Value::Array(items) => items.iter_mut().for_each(|item| resolve_json_strings(item, values)),
+            Value::Object(fields) => fields.values_mut().for_each(|field| resolve_json_strings(field, values)),
             Value::Null | Value::Bool(_) | Value::Number(_) => {}
         }
     }
     let Ok(mut parsed) = serde_json::from_str(config) else { return config.to_owned() };
-    walk(&mut parsed, values);
+    resolve_json_strings(&mut parsed, values);
     parsed.to_string()
 }
 
@@ -121,7 +121,7 @@ fn resolve_text(text: &str, values: &Values) -> String {
 /// reference.
 fn substitute(text: &str, values: &Values, encode: impl Fn(&str, &str, &str) -> String) -> String {
     let (mut resolved, mut rest) = (String::new(), text);
-    for part in parts(text) {
+    for part in split_at_references(text) {
         match part {
             Part::Text(plain) => {
                 resolved.push_str(plain);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::command::Reply;
-use super::invariants::{InvariantViolation, indexes_in_order};
+use super::invariants::{InvariantViolation, check_index_order};
 use super::tables::{Index, State};
 use super::write::Write;
 
@@ -76,9 +76,9 @@ impl Write<'_> {
 }
 
 /// Checks the invariants of the autopilot record.
-pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
+pub(super) fn check_autopilot_invariants(state: &State) -> Result<(), InvariantViolation> {
     let record = state.autopilot.iter().map(|config| (config.create_index, config.modify_index));
-    indexes_in_order("autopilot", record, state.index)
+    check_index_order("autopilot", record, state.index)
 }
 
 #[cfg(test)]

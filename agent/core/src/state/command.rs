@@ -24,7 +24,7 @@ use crate::level::{Level, RECOVERY, ROLLOUTS, SNAPSHOTS, TLS};
 use crate::watch::Topic;
 
 /// The version byte in front of every stored command.
-pub const COMMAND_VERSION: u8 = 1;
+pub(crate) const COMMAND_VERSION: u8 = 1;
 
 /// A command with the ID and timestamp that its proposer assigned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -227,7 +227,7 @@ pub enum Refusal {
     #[error("missing session")]
     MissingSession,
     /// A lock names a session that does not exist.
-    #[error("{}", invalid_session(.0))]
+    #[error("{}", invalid_session_message(.0))]
     InvalidSession(SessionId),
     /// Any other error, with Consul's message.
     #[error("{0}")]
@@ -240,7 +240,7 @@ pub enum Refusal {
     },
 }
 
-fn invalid_session(id: &str) -> String {
+fn invalid_session_message(id: &str) -> String {
     match id.len() {
         UUID_TEXT_BYTES => format!("invalid session {id:?}"),
         _ => "failed session lookup: index error: UUID must be 36 characters".to_owned(),

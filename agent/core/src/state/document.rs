@@ -20,7 +20,7 @@ pub use content::Content;
 
 use super::QueryResult;
 use super::command::{Refusal, Reply};
-use super::invariants::{InvariantViolation, ensure, indexes_in_order};
+use super::invariants::{InvariantViolation, check_index_order, ensure};
 use super::tables::{Index, Record, State, UnixMs};
 use super::write::Write;
 use crate::level::{ACLS, ALERTS, FLEET, Level, MESH, ROLLOUTS, SNAPSHOTS, TLS};
@@ -515,7 +515,7 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
 }
 
 /// Checks the invariants of the document table.
-pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
+pub(super) fn check_document_invariants(state: &State) -> Result<(), InvariantViolation> {
     let Documents { records, names, expiries, indexes, permissions_index } = &state.documents;
     for (key, document) in records {
         ensure(*key == document.key(), || format!("{document:?} is stored as {key:?}"))?;
@@ -530,7 +530,7 @@ pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
     ensure(expiries.len() == expire, || "the expiry index lists a deleted document".to_string())?;
     for document in records.values() {
         let changed = state.document_indexes(document.collection).changed;
-        indexes_in_order("documents", [(document.create_index, document.modify_index)].into_iter(), changed)?;
+        check_index_order("documents", [(document.create_index, document.modify_index)].into_iter(), changed)?;
     }
     let granting = indexes.iter().filter(|(collection, _)| collection.affects_permissions());
     let latest = granting.map(|(_, indexes)| indexes.changed).max().unwrap_or(0);

@@ -34,11 +34,11 @@ impl Command {
             Command::Autopilot { .. } => Growth::Steady,
             Command::SessionCreate(_) | Command::PluginSet { .. } => Growth::Control,
             Command::PluginChunk { .. } | Command::Restore(_) | Command::Recover(_) => Growth::Data,
-            Command::Register(register) => of_register(register, state),
-            Command::Kv(op) => of_kv(op, state),
-            Command::Txn(ops) => worst(&mut ops.iter().map(|op| of_txn(op, state))),
-            Command::Documents(ops) => worst(&mut ops.iter().map(|op| of_document(op, state))),
-            Command::ApplyBundle(ops) => worst(&mut ops.iter().map(|op| of_bundle(op, state))),
+            Command::Register(register) => growth_of_register(register, state),
+            Command::Kv(op) => growth_of_kv(op, state),
+            Command::Txn(ops) => worst(&mut ops.iter().map(|op| growth_of_txn(op, state))),
+            Command::Documents(ops) => worst(&mut ops.iter().map(|op| growth_of_document(op, state))),
+            Command::ApplyBundle(ops) => worst(&mut ops.iter().map(|op| growth_of_bundle(op, state))),
         }
     }
 
@@ -60,7 +60,7 @@ fn has_check(state: &State, node: &str, check: &Check) -> bool {
     state.checks.find(&fold(node), &check.id).is_some()
 }
 
-fn of_register(Register { node, service, checks, .. }: &Register, state: &State) -> Growth {
+fn growth_of_register(Register { node, service, checks, .. }: &Register, state: &State) -> Growth {
     if !service.iter().all(|service| has_service(state, &node.name, service)) {
         return Growth::Data;
     }
@@ -73,7 +73,7 @@ fn of_register(Register { node, service, checks, .. }: &Register, state: &State)
     }
 }
 
-fn of_kv(op: &KvOp, state: &State) -> Growth {
+fn growth_of_kv(op: &KvOp, state: &State) -> Growth {
     match op {
         KvOp::Delete { .. } | KvOp::DeleteCas { .. } | KvOp::DeleteTree { .. } => Growth::Shrinks,
         KvOp::Set(write) | KvOp::Cas { write, .. } | KvOp::Lock { write, .. } | KvOp::Unlock { write, .. } => {
@@ -82,13 +82,13 @@ fn of_kv(op: &KvOp, state: &State) -> Growth {
     }
 }
 
-fn of_txn(op: &TxnOp, state: &State) -> Growth {
+fn growth_of_txn(op: &TxnOp, state: &State) -> Growth {
     let of_verb = |verb: &CatalogVerb, exists: bool| match verb {
         CatalogVerb::Get | CatalogVerb::Delete | CatalogVerb::DeleteCas => Growth::Shrinks,
         CatalogVerb::Set | CatalogVerb::Cas => growth_of_put(exists),
     };
     match op {
-        TxnOp::Kv(op) => of_kv(op, state),
+        TxnOp::Kv(op) => growth_of_kv(op, state),
         TxnOp::Node { verb, node } => of_verb(verb, state.nodes.contains_key(&fold(&node.name))),
         TxnOp::Service { verb, service } => of_verb(verb, has_service(state, &service.node, service)),
         TxnOp::Check { verb, check } => of_verb(verb, has_check(state, &check.node, check)),
@@ -102,7 +102,7 @@ fn of_txn(op: &TxnOp, state: &State) -> Growth {
     }
 }
 
-fn of_document(op: &DocumentOp, state: &State) -> Growth {
+fn growth_of_document(op: &DocumentOp, state: &State) -> Growth {
     match op {
         DocumentOp::Delete { .. } | DocumentOp::Expect { .. } => Growth::Shrinks,
         DocumentOp::Put { document, .. } => match state.document(document.collection, &document.id).value {
@@ -112,9 +112,9 @@ fn of_document(op: &DocumentOp, state: &State) -> Growth {
     }
 }
 
-fn of_bundle(op: &BundleOp, state: &State) -> Growth {
+fn growth_of_bundle(op: &BundleOp, state: &State) -> Growth {
     match op {
-        BundleOp::Document(op) => of_document(op, state),
+        BundleOp::Document(op) => growth_of_document(op, state),
         BundleOp::PutKey(..) | BundleOp::PutPlugin(..) => Growth::Control,
         BundleOp::DeleteKey(_) | BundleOp::PrunePrefix(_) | BundleOp::RemovePlugin(_) => Growth::Shrinks,
     }

@@ -17,7 +17,7 @@ pub fn check(state: &State) -> Result<(), InvariantViolation> {
     for invariants in INVARIANTS {
         invariants(state)?;
     }
-    no_index_from_the_future(state)
+    check_no_table_index_exceeds_state_index(state)
 }
 
 /// Fails with the message from `rule` unless `holds` is true.
@@ -26,7 +26,7 @@ pub(super) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), I
 }
 
 /// Checks that no record of a table changed before it was created or after the table's latest change.
-pub(super) fn indexes_in_order(
+pub(super) fn check_index_order(
     table: &str,
     records: impl Iterator<Item = (Index, Index)>,
     newest: Index,
@@ -41,7 +41,7 @@ pub(super) fn indexes_in_order(
 }
 
 /// Checks that no table's index is greater than the state's index.
-fn no_index_from_the_future(state: &State) -> Result<(), InvariantViolation> {
+fn check_no_table_index_exceeds_state_index(state: &State) -> Result<(), InvariantViolation> {
     let tables = &state.indexes;
     let newest = [
         tables.nodes,

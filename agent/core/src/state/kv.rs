@@ -19,7 +19,7 @@ pub use records::{KvEntry, KvOp, KvWrite};
 
 use super::QueryResult;
 use super::command::{Refusal, Reply};
-use super::invariants::{InvariantViolation, ensure, indexes_in_order};
+use super::invariants::{InvariantViolation, check_index_order, ensure};
 use super::tables::{Index, SessionId, State, UnixMs};
 use super::write::Write;
 use crate::watch::Topic;
@@ -136,7 +136,7 @@ pub(super) enum KvOutcome {
 }
 
 /// A key's lock state after a write.
-struct Holder {
+struct KeyLockState {
     session: SessionId,
     lock_index: u64,
 }
@@ -189,7 +189,7 @@ impl Write<'_> {
     /// Writes a key without locking it. As in Consul, the write keeps the lock holder but resets the lock index.
     fn kv_set(&mut self, write: &KvWrite) {
         let session = self.state.kv.get(&write.key).map(|entry| entry.session.clone()).unwrap_or_default();
-        self.kv_put(write, Holder { session, lock_index: 0 });
+        self.kv_put(write, KeyLockState { session, lock_index: 0 });
     }
 
     fn kv_lock(&mut self, write: &KvWrite, session: &SessionId) -> Result<KvOutcome, Refusal> {
@@ -209,7 +209,7 @@ impl Write<'_> {
             None => 1,
         };
         self.state.lock_delays.remove(&write.key);
-        self.kv_put(write, Holder { session: session.clone(), lock_index });
+        self.kv_put(write, KeyLockState { session: session.clone(), lock_index });
         Ok(KvOutcome::Done)
     }
 
@@ -220,7 +220,7 @@ impl Write<'_> {
         match self.state.kv.get(&write.key) {
             Some(entry) if entry.session == *session => {
                 let lock_index = entry.lock_index;
-                self.kv_put(write, Holder { session: SessionId::new(), lock_index });
+                self.kv_put(write, KeyLockState { session: SessionId::new(), lock_index });
                 Ok(KvOutcome::Done)
             }
             Some(_) | None => Ok(KvOutcome::NotHolder),
@@ -228,7 +228,7 @@ impl Write<'_> {
     }
 
     /// Stores an entry unless it is unchanged.
-    fn kv_put(&mut self, write: &KvWrite, holder: Holder) {
+    fn kv_put(&mut self, write: &KvWrite, holder: KeyLockState) {
         let existing = self.state.kv.get(&write.key).cloned();
         let mut entry = KvEntry {
             key: write.key.clone(),
@@ -246,7 +246,7 @@ impl Write<'_> {
                 return;
             }
             entry.modify_index = self.index;
-            self.forget_holder(existing);
+            self.remove_session_key_entry(existing);
         }
         if !entry.session.is_empty() {
             self.state.session_keys.insert((entry.session.clone(), entry.key.clone()), ());
@@ -278,12 +278,12 @@ impl Write<'_> {
 
     fn kv_remove(&mut self, key: &str) -> bool {
         let Some(entry) = self.state.kv.remove(key) else { return false };
-        self.forget_holder(&entry);
+        self.remove_session_key_entry(&entry);
         self.state.tombstones.insert(key.to_string(), self.index);
         true
     }
 
-    fn forget_holder(&mut self, entry: &KvEntry) {
+    fn remove_session_key_entry(&mut self, entry: &KvEntry) {
         if !entry.session.is_empty() {
             self.state.session_keys.remove(&(entry.session.clone(), entry.key.clone()));
         }
@@ -300,7 +300,7 @@ impl Write<'_> {
         if delete {
             self.kv_delete(key);
         } else if let Some(entry) = self.state.kv.get(key).cloned() {
-            self.forget_holder(&entry);
+            self.remove_session_key_entry(&entry);
             let released = KvEntry { session: SessionId::new(), modify_index: self.index, ..(*entry).clone() };
             self.state.kv.insert(Arc::new(released));
             self.mark_key(key);
@@ -337,7 +337,7 @@ fn is_lock_delay_active(until_ms: u64, now_ms: u64) -> bool {
 }
 
 /// Checks the invariants of the KV tables.
-pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
+pub(super) fn check_kv_invariants(state: &State) -> Result<(), InvariantViolation> {
     let mut held = 0;
     for (key, entry) in state.kv.iter() {
         ensure(!state.tombstones.contains_key(key), || format!("key {key:?} has a tombstone"))?;
@@ -352,8 +352,8 @@ pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
     ensure(held == state.session_keys.len(), || "session_keys lists keys that are not locked".to_string())?;
     ensure(state.has_exact_directories(), || "kv_directories does not match the keys and tombstones".to_string())?;
     let entries = state.kv.values().map(|entry| (entry.create_index, entry.modify_index));
-    indexes_in_order("kv", entries, state.indexes.kv)?;
-    indexes_in_order("tombstones", state.tombstones.values().map(|at| (*at, *at)), state.indexes.kv)
+    check_index_order("kv", entries, state.indexes.kv)?;
+    check_index_order("tombstones", state.tombstones.values().map(|at| (*at, *at)), state.indexes.kv)
 }
 
 #[cfg(test)]

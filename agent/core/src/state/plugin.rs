@@ -19,7 +19,7 @@ pub use files::PluginFile;
 
 use super::QueryResult;
 use super::command::{KvOp, KvWrite, Refusal};
-use super::invariants::{InvariantViolation, ensure, indexes_in_order};
+use super::invariants::{InvariantViolation, check_index_order, ensure};
 use super::tables::{Index, State};
 use super::write::Write;
 use crate::digest::Digest;
@@ -36,7 +36,7 @@ pub const FILE_BYTES_MAX: u64 = 16 << 20;
 pub const STORE_BYTES_MAX: u64 = 64 << 20;
 
 /// The maximum number of unpublished files.
-pub const UPLOADS_MAX: usize = 4;
+pub(crate) const UPLOADS_MAX: usize = 4;
 
 /// The maximum number of plugins.
 pub const PLUGINS_MAX: usize = 256;
@@ -48,16 +48,16 @@ pub const VERSIONS_MAX: usize = 3;
 pub const NAME_BYTES_MAX: usize = 64;
 
 /// The maximum length of a version string, in bytes.
-pub const VERSION_BYTES_MAX: usize = 64;
+pub(crate) const VERSION_BYTES_MAX: usize = 64;
 
 /// The maximum length of a summary, in bytes.
-pub const SUMMARY_BYTES_MAX: usize = 1024;
+pub(crate) const SUMMARY_BYTES_MAX: usize = 1024;
 
 /// The prefix of the KV keys that select plugin versions.
 pub const KEY_PREFIX: &str = "lictor/plugins/";
 
 /// Returns the KV key that selects a plugin's version.
-pub fn key(name: &str) -> String {
+pub fn plugin_version_key(name: &str) -> String {
     format!("{KEY_PREFIX}{name}")
 }
 
@@ -159,9 +159,9 @@ impl Topic {
 }
 
 impl State {
-    /// Looks up a plugin. Topics: `plugin`, and `KvKey` of [`key`].
+    /// Looks up a plugin. Topics: `plugin`, and `KvKey` of [`plugin_version_key`].
     pub fn plugin(&self, name: &str) -> QueryResult<Option<ResolvedPlugin>> {
-        let wanted = self.kv_get_ref(&key(name)).index;
+        let wanted = self.kv_get_ref(&plugin_version_key(name)).index;
         let plugin = self.plugins.get(name);
         let index = plugin.map_or(self.plugin_indexes.extinction, |plugin| plugin.modify_index).max(wanted);
         QueryResult { index, value: plugin.map(|plugin| self.resolve_plugin(plugin)) }
@@ -179,7 +179,7 @@ impl State {
     }
 
     fn selected_plugin_version(&self, plugin: &Plugin) -> VersionSelector {
-        let Some(entry) = self.kv.get(&key(&plugin.name)) else { return VersionSelector::Version(0) };
+        let Some(entry) = self.kv.get(&plugin_version_key(&plugin.name)) else { return VersionSelector::Version(0) };
         let text = String::from_utf8_lossy(&entry.value[..entry.value.len().min(128)]);
         let digest = Digest::parse(&text).ok();
         let place = digest.and_then(|digest| plugin.versions.iter().position(|version| version.digest == digest));
@@ -199,7 +199,7 @@ impl Write<'_> {
         cas: Option<Index>,
     ) -> Result<bool, Refusal> {
         check_name(name).map_err(|error| Refusal::Other(error.to_string()))?;
-        check_texts(version)?;
+        check_version_and_summary(version)?;
         let before = self.state.plugins.get(name).cloned();
         let seen = before.as_ref().map_or(0, |plugin| plugin.modify_index);
         if cas.is_some_and(|index| index != seen) {
@@ -218,8 +218,8 @@ impl Write<'_> {
         let kept = before.as_ref().map_or_else(Vec::new, |before| self.plugin_versions(before));
         self.plugin_publish(name, version, kept, before.as_ref());
         let value = self.plugin_newest(name).to_string();
-        let flags = self.state.kv.get(&key(name)).map_or(0, |entry| entry.flags);
-        self.kv(&KvOp::Set(KvWrite { key: key(name), value: value.as_bytes().into(), flags }))?;
+        let flags = self.state.kv.get(&plugin_version_key(name)).map_or(0, |entry| entry.flags);
+        self.kv(&KvOp::Set(KvWrite { key: plugin_version_key(name), value: value.as_bytes().into(), flags }))?;
         Ok(true)
     }
 
@@ -258,7 +258,7 @@ impl Write<'_> {
         let plugin = Plugin { name: name.to_string(), versions, create_index, modify_index: self.index };
         self.state.plugins.insert(name.to_string(), Arc::new(plugin));
         self.mark_plugin(name);
-        self.plugin_sweep(&dropped);
+        self.remove_unreferenced_plugin_files(&dropped);
     }
 
     /// Removes a plugin and its KV key.
@@ -266,8 +266,8 @@ impl Write<'_> {
         let Some(plugin) = self.state.plugins.remove(name) else { return };
         self.mark_plugin(name);
         self.state.plugin_indexes.extinction = self.index;
-        self.plugin_sweep(&plugin.versions);
-        self.kv(&KvOp::Delete { key: key(name) }).expect("deleting a key is never refused");
+        self.remove_unreferenced_plugin_files(&plugin.versions);
+        self.kv(&KvOp::Delete { key: plugin_version_key(name) }).expect("deleting a key is never refused");
     }
 
     fn mark_plugin(&mut self, name: &str) {
@@ -277,7 +277,7 @@ impl Write<'_> {
     }
 }
 
-fn check_texts(version: &PluginVersion) -> Result<(), Refusal> {
+fn check_version_and_summary(version: &PluginVersion) -> Result<(), Refusal> {
     for (what, text, max) in
         [("version", &version.version, VERSION_BYTES_MAX), ("summary", &version.summary, SUMMARY_BYTES_MAX)]
     {
@@ -289,7 +289,7 @@ fn check_texts(version: &PluginVersion) -> Result<(), Refusal> {
 }
 
 /// Checks the invariants of the plugin store.
-pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
+pub(super) fn check_plugin_invariants(state: &State) -> Result<(), InvariantViolation> {
     ensure(state.plugins.len() <= PLUGINS_MAX, || format!("{} plugins", state.plugins.len()))?;
     for (name, plugin) in &state.plugins {
         let count = plugin.versions.len();
@@ -307,7 +307,7 @@ pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
     ensure(bytes <= STORE_BYTES_MAX, || format!("the plugin store exceeds its size limit: {bytes} bytes"))?;
     let PluginIndexes { changed, extinction } = state.plugin_indexes;
     let plugins = state.plugins.values().map(|plugin| (plugin.create_index, plugin.modify_index));
-    indexes_in_order("plugins", plugins, changed)?;
+    check_index_order("plugins", plugins, changed)?;
     ensure(changed.max(extinction) <= state.index, || {
         format!("the plugin store has inconsistent indexes: last change {changed}, last deletion {extinction}")
     })

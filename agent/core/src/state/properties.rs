@@ -40,18 +40,18 @@ pub fn one_of(texts: &'static [&'static str]) -> impl Strategy<Value = String> {
 }
 
 /// Generates an index that often matches the modify index of a record.
-pub fn index() -> impl Strategy<Value = Index> {
+pub fn likely_modify_index() -> impl Strategy<Value = Index> {
     prop_oneof![Just(0), 10..40u64]
 }
 
 fn kv_op() -> impl Strategy<Value = KvOp> {
     prop_oneof![
         4 => kv_write().prop_map(KvOp::Set),
-        2 => (kv_write(), index()).prop_map(|(write, index)| KvOp::Cas { write, index }),
+        2 => (kv_write(), likely_modify_index()).prop_map(|(write, index)| KvOp::Cas { write, index }),
         3 => (kv_write(), one_of(&SESSIONS)).prop_map(|(write, session)| KvOp::Lock { write, session }),
         1 => (kv_write(), one_of(&SESSIONS)).prop_map(|(write, session)| KvOp::Unlock { write, session }),
         2 => one_of(&KEYS).prop_map(|key| KvOp::Delete { key }),
-        1 => (one_of(&KEYS), index()).prop_map(|(key, index)| KvOp::DeleteCas { key, index }),
+        1 => (one_of(&KEYS), likely_modify_index()).prop_map(|(key, index)| KvOp::DeleteCas { key, index }),
         1 => one_of(&PREFIXES).prop_map(|prefix| KvOp::DeleteTree { prefix }),
     ]
 }
@@ -60,7 +60,7 @@ fn node() -> impl Strategy<Value = Node> {
     (one_of(&NODES), prop::option::of(prop::sample::select(vec!['x', 'y'])), 0..2u8, any::<bool>()).prop_map(
         |(name, letter, address, rack)| Node {
             name,
-            id: letter.map(trial::id).unwrap_or_default(),
+            id: letter.map(trial::uuid_from_letter).unwrap_or_default(),
             address: format!("10.0.0.{address}"),
             meta: if rack { BTreeMap::from([("rack".to_string(), "1".to_string())]) } else { BTreeMap::new() },
             ..Node::default()
@@ -131,8 +131,8 @@ pub fn command() -> impl Strategy<Value = Command> {
         4 => session().prop_map(|session| Command::SessionCreate(Box::new(session))),
         1 => one_of(&SESSIONS).prop_map(|id| Command::SessionDestroy { id }),
         3 => prop::collection::vec(txn_op(), 0..4).prop_map(Command::Txn),
-        1 => index().prop_map(|up_to| Command::TombstoneReap { up_to }),
-        1 => prop::option::of(index())
+        1 => likely_modify_index().prop_map(|up_to| Command::TombstoneReap { up_to }),
+        1 => prop::option::of(likely_modify_index())
             .prop_map(|cas| Command::Autopilot { config: Box::default(), cas }),
     ]
 }
@@ -158,7 +158,7 @@ pub fn observe_result<T: std::fmt::Debug>(answer: QueryResult<T>) -> Observation
 }
 
 /// Runs all relevant catalog, KV and session queries.
-fn queries(state: &State) -> Vec<Query> {
+fn run_all_queries(state: &State) -> Vec<Query> {
     let mut all = Vec::new();
     let mut ask = |what: String, topic: Topic, seen: Observation| all.push(Query { what, topics: vec![topic], seen });
     for key in KEYS {
@@ -169,7 +169,7 @@ fn queries(state: &State) -> Vec<Query> {
         ask(format!("kv_list {prefix}"), topic.clone(), observe_result(state.kv_list(prefix)));
         ask(format!("kv_keys {prefix}"), topic, observe_result(state.kv_keys(prefix, "/")));
     }
-    for name in ["n1", "n2", &trial::id('x'), &trial::id('y')] {
+    for name in ["n1", "n2", &trial::uuid_from_letter('x'), &trial::uuid_from_letter('y')] {
         ask(format!("node {name}"), Topic::node(name), observe_result(state.node(name)));
         ask(format!("node_services {name}"), Topic::node_services(name), observe_result(state.node_services(name)));
         ask(format!("node_checks {name}"), Topic::node(name), observe_result(state.node_checks(name)));
@@ -233,7 +233,7 @@ pub fn check_no_change_is_missed(
 pub type Damage = Vec<(prop::sample::Index, u8)>;
 
 /// Generates 1 to 3 corrupt bytes.
-pub fn damage() -> impl Strategy<Value = Damage> {
+pub fn any_byte_corruption() -> impl Strategy<Value = Damage> {
     prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)
 }
 
@@ -254,11 +254,11 @@ pub fn decode_corrupted(command: Command, damage: &Damage) {
 proptest! {
     #[test]
     fn blocking_queries_miss_no_change_and_no_index_decreases(commands in prop::collection::vec(command(), 1..40)) {
-        check_no_change_is_missed(commands, queries)?;
+        check_no_change_is_missed(commands, run_all_queries)?;
     }
 
     #[test]
-    fn decoding_corrupt_bytes_never_panics(command in command(), damage in damage()) {
+    fn decoding_corrupt_bytes_never_panics(command in command(), damage in any_byte_corruption()) {
         decode_corrupted(command, &damage);
     }
 

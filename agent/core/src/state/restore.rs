@@ -18,11 +18,11 @@ use super::plugin::PluginIndexes;
 use super::snapshot;
 use super::tables::{Index, Record, State, TableIndexes, UnixMs};
 use super::write::Write;
-use crate::level::release;
+use crate::level::first_release_with_level;
 use crate::watch::Topic;
 
 /// The size of every chunk except the last, in bytes.
-pub const PIECE_BYTES: u64 = 256 << 10;
+pub const RESTORE_CHUNK_BYTES: u64 = 256 << 10;
 
 /// The maximum snapshot size, in bytes: the largest value that the size field of a tar header can hold.
 pub const SIZE_BYTES_MAX: u64 = (1 << 36) - 1;
@@ -35,8 +35,8 @@ pub const ORIGINAL_SIZE_BYTES_MAX: u64 = 1 << 30;
 /// the peak memory of a restore.
 const CHUNKS_PER_BLOCK: usize = 65;
 
-/// [`PIECE_BYTES`] as a `usize`.
-pub const CHUNK_LENGTH: usize = PIECE_BYTES as usize;
+/// [`RESTORE_CHUNK_BYTES`] as a `usize`.
+pub const CHUNK_LENGTH: usize = RESTORE_CHUNK_BYTES as usize;
 
 /// The version of the restore rules. An old log must be replayed with the rules that applied when it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,7 +125,7 @@ impl State {
             let piece = |(place, bytes): (usize, &[u8])| RestoreChunk {
                 id: *id,
                 size: *size,
-                offset: place as u64 * PIECE_BYTES,
+                offset: place as u64 * RESTORE_CHUNK_BYTES,
                 bytes: bytes.into(),
             };
             let pieces = pieces.iter().flat_map(|block| block.chunks(CHUNK_LENGTH)).enumerate().map(piece);
@@ -164,7 +164,7 @@ impl Write<'_> {
             None if *offset == 0 => Arc::new(RestoreDraft { id: *id, size: *size, until_ms: 0, pieces: Vec::new() }),
             None => return refuse("this snapshot restore timed out or was interrupted by another restore: try again"),
         };
-        let expected = PIECE_BYTES.min(size.saturating_sub(*offset));
+        let expected = RESTORE_CHUNK_BYTES.min(size.saturating_sub(*offset));
         let fits =
             draft.size == *size && draft.received_bytes() == *offset && bytes.len() as u64 == expected && expected > 0;
         if !fits || *size > size_max {
@@ -194,7 +194,10 @@ impl Write<'_> {
         });
         let mut saved = saved.map_err(|error| Refusal::Other(error.to_string()))?;
         if saved.level() > self.state.level() {
-            let why = format!("the snapshot requires lictor {}: upgrade every agent first", release(saved.level()));
+            let why = format!(
+                "the snapshot requires lictor {}: upgrade every agent first",
+                first_release_with_level(saved.level())
+            );
             return Err(Refusal::Other(why));
         }
         match rules {
@@ -261,10 +264,10 @@ mod tests {
     /// Returns the commands that restore a snapshot.
     fn restore_commands(bytes: &[u8], id: u128) -> Vec<Command> {
         let piece = |(place, part): (usize, &[u8])| {
-            let offset = place as u64 * PIECE_BYTES;
+            let offset = place as u64 * RESTORE_CHUNK_BYTES;
             Command::Restore(RestoreChunk { id, size: bytes.len() as u64, offset, bytes: part.into() })
         };
-        let size = usize::try_from(PIECE_BYTES).expect("it fits");
+        let size = usize::try_from(RESTORE_CHUNK_BYTES).expect("it fits");
         bytes.chunks(size).enumerate().map(piece).collect()
     }
 
@@ -291,7 +294,7 @@ mod tests {
         trial
     }
 
-    fn content(state: &State) -> Vec<String> {
+    fn records_without_indexes(state: &State) -> Vec<String> {
         let without_indexes = |record: Record| format!("{:?}", with_indexes_at(record, 1));
         state.records().map(without_indexes).collect()
     }
@@ -312,7 +315,7 @@ mod tests {
             trial.state = snapshot::decode(&snapshot::encode(&trial.state)).unwrap();
             assert_eq!(trial.apply(command.clone()), Reply::Done);
         }
-        assert_eq!(content(&trial.state), content(&saved.state));
+        assert_eq!(records_without_indexes(&trial.state), records_without_indexes(&saved.state));
         assert_eq!(trial.changes, [Topic::Everything]);
         assert!(trial.touched(&Topic::KvKey("new".to_owned())));
         assert_eq!(trial.state.kv_get_ref("new").index, trial.index, "whoever waits for a key that is gone is told");
@@ -343,8 +346,12 @@ mod tests {
         let mut trial = StateHarness::new();
         assert_ne!(trial.apply(Command::Restore(chunk(1, 0))), Reply::Done);
         assert_eq!(trial.apply(Command::Recover(chunk(2, 0))), Reply::Done);
-        assert_ne!(trial.apply(Command::Recover(chunk(1, PIECE_BYTES))), Reply::Done);
-        assert_eq!(trial.apply(Command::Recover(chunk(2, PIECE_BYTES))), Reply::Done, "a stray chunk cancels nothing");
+        assert_ne!(trial.apply(Command::Recover(chunk(1, RESTORE_CHUNK_BYTES))), Reply::Done);
+        assert_eq!(
+            trial.apply(Command::Recover(chunk(2, RESTORE_CHUNK_BYTES))),
+            Reply::Done,
+            "a stray chunk cancels nothing"
+        );
     }
 
     #[test]

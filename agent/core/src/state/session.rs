@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::QueryResult;
 use super::command::Refusal;
-use super::invariants::{InvariantViolation, ensure, indexes_in_order};
+use super::invariants::{InvariantViolation, check_index_order, ensure};
 use super::tables::{CheckId, Collection, Index, NodeName, State, Status, fold};
 use super::write::Write;
 use crate::query::of_session;
@@ -189,7 +189,7 @@ impl Write<'_> {
 }
 
 /// Checks the invariants of the session tables.
-pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
+pub(super) fn check_session_invariants(state: &State) -> Result<(), InvariantViolation> {
     for (id, session) in &state.sessions {
         let node = fold(&session.node);
         ensure(*id == session.id, || format!("session {:?} is stored under the wrong ID {id:?}", session.id))?;
@@ -204,7 +204,7 @@ pub(super) fn invariants(state: &State) -> Result<(), InvariantViolation> {
     let ended = || "node_sessions lists destroyed sessions".to_string();
     ensure(state.sessions.len() == state.node_sessions.len(), ended)?;
     let sessions = state.sessions.values().map(|session| (session.create_index, session.modify_index));
-    indexes_in_order("sessions", sessions, state.indexes.sessions)
+    check_index_order("sessions", sessions, state.indexes.sessions)
 }
 
 #[cfg(test)]

@@ -7,13 +7,13 @@
 use std::io::{self, Read, Write};
 
 use super::stored::{DecodeError, from_postcard, size_of_postcard, to_postcard};
-use super::tables::{Record, RecordError, Restore, State};
+use super::tables::{Record, RecordError, State, StateRestorer};
 
 /// The version byte in front of every snapshot.
-pub const SNAPSHOT_VERSION: u8 = 1;
+pub(crate) const SNAPSHOT_VERSION: u8 = 1;
 
 /// The maximum record size, in bytes. This limit is far above the largest configurable KV value.
-pub const RECORD_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const RECORD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A generous allowance for the memory of a record beyond its stored size: its struct, allocations and index entries.
 const RECORD_OVERHEAD_BYTES: u64 = 512;
@@ -65,7 +65,11 @@ fn write_record(record: &Record, frame: &mut Vec<u8>, out: &mut impl Write) -> i
 /// [`DecodeError`] if the snapshot is from a newer version, truncated or corrupt.
 pub fn decode(mut bytes: &[u8]) -> Result<State, DecodeError> {
     let state = read(&mut bytes)?;
-    if bytes.is_empty() { Ok(state) } else { Err(malformed(format!("{} unexpected trailing bytes", bytes.len()))) }
+    if bytes.is_empty() {
+        Ok(state)
+    } else {
+        Err(malformed_snapshot_error(format!("{} unexpected trailing bytes", bytes.len())))
+    }
 }
 
 /// Decodes a snapshot from a reader, one record at a time. Reads nothing past the end of the snapshot.
@@ -81,7 +85,7 @@ pub(super) fn read_transformed(
     from: &mut impl Read,
     mut change: impl FnMut(Record) -> Record,
 ) -> Result<State, DecodeError> {
-    let mut restore = Restore::default();
+    let mut restore = StateRestorer::default();
     read_records(from, |record| restore.record(change(record)))?;
     Ok(restore.state)
 }
@@ -119,8 +123,10 @@ pub(super) fn read_records(
         read_frame(from, &mut frame)?;
         match from_postcard(DATA_KIND, &frame)? {
             Record::End { records } if records == count => return Ok(count),
-            Record::End { records } => return Err(malformed(format!("found {count} records, expected {records}"))),
-            record => each(record).map_err(|error| malformed(error.to_string()))?,
+            Record::End { records } => {
+                return Err(malformed_snapshot_error(format!("found {count} records, expected {records}")));
+            }
+            record => each(record).map_err(|error| malformed_snapshot_error(error.to_string()))?,
         }
         count += 1;
     }
@@ -128,18 +134,21 @@ pub(super) fn read_records(
 
 fn read_frame(from: &mut impl Read, frame: &mut Vec<u8>) -> Result<(), DecodeError> {
     let mut length = [0; 4];
-    from.read_exact(&mut length).map_err(|error| malformed(error.to_string()))?;
+    from.read_exact(&mut length).map_err(|error| malformed_snapshot_error(error.to_string()))?;
     let length = u32::from_le_bytes(length) as usize;
     if length > RECORD_BYTES_MAX {
-        return Err(malformed(format!("a record has {length} bytes; the limit is {RECORD_BYTES_MAX}")));
+        return Err(malformed_snapshot_error(format!("a record has {length} bytes; the limit is {RECORD_BYTES_MAX}")));
     }
     frame.clear();
     // Grow the buffer as data arrives, so that a bogus length allocates nothing.
-    from.by_ref().take(length as u64).read_to_end(frame).map_err(|error| malformed(error.to_string()))?;
-    if frame.len() == length { Ok(()) } else { Err(malformed("the data is truncated".to_string())) }
+    from.by_ref()
+        .take(length as u64)
+        .read_to_end(frame)
+        .map_err(|error| malformed_snapshot_error(error.to_string()))?;
+    if frame.len() == length { Ok(()) } else { Err(malformed_snapshot_error("the data is truncated".to_string())) }
 }
 
-fn malformed(why: String) -> DecodeError {
+fn malformed_snapshot_error(why: String) -> DecodeError {
     DecodeError::Malformed { what: DATA_KIND, why }
 }
 
@@ -185,6 +194,6 @@ mod tests {
     fn a_missing_record_is_detected() {
         let mut bytes = vec![SNAPSHOT_VERSION];
         write_record(&Record::End { records: 1 }, &mut Vec::new(), &mut bytes).unwrap();
-        assert_eq!(decode(&bytes), Err(malformed("found 0 records, expected 1".to_string())));
+        assert_eq!(decode(&bytes), Err(malformed_snapshot_error("found 0 records, expected 1".to_string())));
     }
 }

@@ -136,11 +136,11 @@ pub struct State {
 /// The invariant checks of each record family.
 pub(super) const INVARIANTS: [fn(&State) -> Result<(), InvariantViolation>; 6] = [
     catalog::invariants::check,
-    kv::invariants,
-    session::invariants,
-    autopilot::invariants,
-    plugin::invariants,
-    document::invariants,
+    kv::check_kv_invariants,
+    session::check_session_invariants,
+    autopilot::check_autopilot_invariants,
+    plugin::check_plugin_invariants,
+    document::check_document_invariants,
 ];
 
 /// One record of a snapshot. Variants are only ever appended.
@@ -223,7 +223,7 @@ impl State {
 
 /// Rebuilds a state from snapshot records.
 #[derive(Default)]
-pub(super) struct Restore {
+pub(super) struct StateRestorer {
     /// The state restored so far.
     pub state: State,
     /// The plugin file that the next chunk belongs to.
@@ -241,7 +241,7 @@ pub(super) enum RecordError {
     UnexpectedEnd,
 }
 
-impl Restore {
+impl StateRestorer {
     /// Inserts a record and updates the derived tables.
     ///
     /// # Errors

@@ -100,11 +100,11 @@ pub fn node(name: &str) -> Node {
 
 /// Returns a node whose ID is derived from `letter`.
 pub fn node_with_id(name: &str, letter: char) -> Node {
-    Node { id: id(letter), ..node(name) }
+    Node { id: uuid_from_letter(letter), ..node(name) }
 }
 
 /// Returns a UUID derived from `letter`.
-pub fn id(letter: char) -> String {
+pub fn uuid_from_letter(letter: char) -> String {
     format!("{}-0000-0000-0000-000000000000", letter.to_string().repeat(8))
 }
 

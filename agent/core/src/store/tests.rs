@@ -21,7 +21,7 @@ fn poll(watch: &mut Watch, waker: &Waker) -> bool {
     Pin::new(watch).poll(&mut Context::from_waker(waker)).is_ready()
 }
 
-fn key(text: &str) -> Topic {
+fn kv_key_topic(text: &str) -> Topic {
     Topic::KvKey(text.to_string())
 }
 
@@ -29,21 +29,22 @@ fn key(text: &str) -> Topic {
 fn watchers_wake_in_registration_order() {
     let store = Store::new(State::default());
     let woken = Arc::new(Mutex::new(Vec::new()));
-    let mut watches: Vec<Watch> = (0..4).map(|_| store.watch(&[key("a"), Topic::KvPrefix(String::new())])).collect();
+    let mut watches: Vec<Watch> =
+        (0..4).map(|_| store.watch(&[kv_key_topic("a"), Topic::KvPrefix(String::new())])).collect();
     for number in [2, 0, 3, 1] {
         let waker = Waker::from(Arc::new(Recorder { number, woken: woken.clone() }));
         assert!(!poll(&mut watches[number], &waker));
     }
-    store.publish(State::default(), &[key("a"), key("b")]);
+    store.publish(State::default(), &[kv_key_topic("a"), kv_key_topic("b")]);
     assert_eq!(*woken.lock(), [0, 1, 2, 3]);
 }
 
 #[test]
 fn a_change_before_the_first_poll_resolves_the_watch_exactly_once() {
     let store = Store::new(State::default());
-    let mut watch = store.watch(&[key("a")]);
-    store.publish(State::default(), &[key("a")]);
-    store.publish(State::default(), &[key("a")]);
+    let mut watch = store.watch(&[kv_key_topic("a")]);
+    store.publish(State::default(), &[kv_key_topic("a")]);
+    store.publish(State::default(), &[kv_key_topic("a")]);
     assert!(poll(&mut watch, Waker::noop()));
     assert!(!poll(&mut watch, Waker::noop()));
 }
@@ -51,15 +52,15 @@ fn a_change_before_the_first_poll_resolves_the_watch_exactly_once() {
 #[test]
 fn an_unrelated_topic_wakes_no_watcher() {
     let store = Store::new(State::default());
-    let mut watch = store.watch(&[key("a")]);
-    store.publish(State::default(), &[key("b"), Topic::Nodes]);
+    let mut watch = store.watch(&[kv_key_topic("a")]);
+    store.publish(State::default(), &[kv_key_topic("b"), Topic::Nodes]);
     assert!(!poll(&mut watch, Waker::noop()));
 }
 
 #[test]
 fn replacing_the_state_wakes_all_watchers() {
     let store = Store::new(State::default());
-    let mut watch = store.watch(&[key("a")]);
+    let mut watch = store.watch(&[kv_key_topic("a")]);
     store.replace(State::default());
     assert!(poll(&mut watch, Waker::noop()));
 }
@@ -67,7 +68,7 @@ fn replacing_the_state_wakes_all_watchers() {
 #[test]
 fn a_dropped_watch_is_deregistered() {
     let store = Store::new(State::default());
-    let mut watch = store.watch(&[key("a")]);
+    let mut watch = store.watch(&[kv_key_topic("a")]);
     poll(&mut watch, Waker::noop());
     drop(watch);
     let waiting = store.waiting.lock();
@@ -86,7 +87,7 @@ impl Wake for Unpark {
 /// Runs the loop of a blocking query until the state has reached index `last`.
 fn block_until_index(store: &Store, last: u64, wakes: &AtomicUsize) {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    let mut watch = store.watch(&[key("a")]);
+    let mut watch = store.watch(&[kv_key_topic("a")]);
     while store.snapshot().index < last {
         while !poll(&mut watch, &waker) {
             std::thread::park();
@@ -105,7 +106,7 @@ fn no_reader_misses_the_last_change() {
             scope.spawn(|| block_until_index(&store, LAST, &wakes));
         }
         for index in 1..=LAST {
-            store.publish(State { index, ..State::default() }, &[key("a")]);
+            store.publish(State { index, ..State::default() }, &[kv_key_topic("a")]);
             if index % 16 == 0 {
                 std::thread::yield_now();
             }

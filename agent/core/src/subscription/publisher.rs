@@ -99,7 +99,7 @@ impl Publisher {
         let entries = state.documents_changed(Collection::ConfigEntry);
         let checked = [state.indexes.nodes, state.indexes.services, state.indexes.checks, entries];
         let Some(history) = self.subjects.get_mut(subject) else {
-            self.make_room();
+            self.evict_subjects_if_full();
             let latest = Arc::new(Version::of(state, subject));
             let history = History { latest: Arc::clone(&latest), checked, earlier: VecDeque::new(), polled: now };
             self.subjects.insert(subject.clone(), history);
@@ -116,7 +116,7 @@ impl Publisher {
         Arc::clone(&history.latest)
     }
 
-    fn make_room(&mut self) {
+    fn evict_subjects_if_full(&mut self) {
         if self.subjects.len() >= SUBJECTS_MAX {
             let oldest = self.subjects.iter().min_by_key(|(_, history)| history.polled).map(|(key, _)| key.clone());
             oldest.and_then(|subject| self.subjects.remove(&subject));

@@ -9,7 +9,7 @@ use crate::Instant;
 use crate::state::tables::Index;
 
 /// The longest time until an RPC connection to a frozen server fails. Changes may have been missed for this long.
-const DETECTION_TIME: Duration = Duration::from_secs(15);
+const FROZEN_SERVER_DETECTION_TIME: Duration = Duration::from_secs(15);
 
 /// The state of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl Status {
     /// Records a failed poll. The first failure is usually just a change of server.
     pub fn fail(&mut self, now: Instant) {
         if self.link == SubscriptionState::Live {
-            let undetected = Instant::from_start(now.since_start().saturating_sub(DETECTION_TIME));
+            let undetected = Instant::from_start(now.since_start().saturating_sub(FROZEN_SERVER_DETECTION_TIME));
             *self = Status { link: SubscriptionState::Connecting, confirmed: self.confirmed.max(undetected) };
         } else {
             self.link = SubscriptionState::Down;

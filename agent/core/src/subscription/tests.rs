@@ -26,7 +26,7 @@ use crate::state::{Command, State};
 type Token = Option<Arc<ResolvedToken>>;
 
 /// A token that may read everything except one node or service.
-fn all_except(kind: Kind, name: &str) -> Token {
+fn token_reading_all_except(kind: Kind, name: &str) -> Token {
     Some(Arc::new(ResolvedToken::new(vec![Rule::exact(kind, name, Grant::Deny)], ByDefault::Allow, "accessor")))
 }
 
@@ -135,7 +135,7 @@ fn command() -> impl Strategy<Value = Command> {
 proptest! {
     #[test]
     fn a_view_equals_a_direct_read(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
-        let tokens = [None, all_except(Kind::Node, "a"), all_except(Kind::Service, "proxy"), all_except(Kind::Service, "web")];
+        let tokens = [None, token_reading_all_except(Kind::Node, "a"), token_reading_all_except(Kind::Service, "proxy"), token_reading_all_except(Kind::Service, "web")];
         let (mut trial, mut servers) = (StateHarness::new(), [Publisher::new(1), Publisher::new(2)]);
         let mut subscribers = [false, true].map(|connect| Subscriber { subject: Subject::new("web", connect).unwrap(), view: None });
         let (mut server, mut token) = (0, first);
@@ -154,13 +154,13 @@ proptest! {
     }
 }
 
-fn set(trial: &mut StateHarness, name: &str, status: Status) {
+fn register_web_with_status(trial: &mut StateHarness, name: &str, status: Status) {
     trial.add(registration(node(name), Some(service("web", "web")), vec![check("alive", "web", status)]));
 }
 
 fn state_with_instances(count: usize) -> StateHarness {
     let mut trial = StateHarness::new();
-    (0..count).for_each(|number| set(&mut trial, &format!("n{number}"), Status::Passing));
+    (0..count).for_each(|number| register_web_with_status(&mut trial, &format!("n{number}"), Status::Passing));
     trial
 }
 
@@ -170,14 +170,14 @@ fn every_server_sends_only_the_changed_instances() {
         (state_with_instances(50), Publisher::new(1), Subscriber::of_web());
     assert_eq!(subscriber.poll(&mut publisher, &trial.state, &None).instances.len(), 50);
     for status in [Status::Warning, Status::Critical] {
-        set(&mut trial, "n7", status);
+        register_web_with_status(&mut trial, "n7", status);
     }
     trial.deregister("n8", None, None);
 
     let merged = subscriber.poll(&mut publisher, &trial.state, &None);
     assert_eq!((merged.base, merged.instances.len()), (Base::Delta { removed: vec![("n8".into(), "web".into())] }, 1));
 
-    set(&mut trial, "n9", Status::Critical);
+    register_web_with_status(&mut trial, "n9", Status::Critical);
     trial.deregister("n10", None, None);
     assert_eq!(subscriber.poll(&mut Publisher::new(2), &trial.state, &None).instances.len(), 1);
 }
@@ -185,7 +185,7 @@ fn every_server_sends_only_the_changed_instances() {
 #[test]
 fn an_update_does_not_reveal_an_instance_that_acls_hide() {
     let (mut trial, mut publisher, mut subscriber) = (state_with_instances(3), Publisher::new(1), Subscriber::of_web());
-    let token = all_except(Kind::Node, "n1");
+    let token = token_reading_all_except(Kind::Node, "n1");
     assert!(subscriber.poll(&mut publisher, &trial.state, &token).cursor.is_filtered);
     trial.deregister("n1", None, None);
     let update = subscriber.poll(&mut publisher, &trial.state, &token);
@@ -196,11 +196,11 @@ fn an_update_does_not_reveal_an_instance_that_acls_hide() {
 fn a_cursor_from_a_history_that_the_servers_lost_is_detected() {
     let (mut lost, mut other, mut subscriber) =
         (state_with_instances(2), state_with_instances(2), Subscriber::of_web());
-    set(&mut lost, "n0", Status::Warning);
+    register_web_with_status(&mut lost, "n0", Status::Warning);
     subscriber.poll(&mut Publisher::new(1), &lost.state, &None);
     assert_eq!(subscriber.fetch(&mut Publisher::new(2), &other.state, &None).base, Base::Empty);
 
-    set(&mut other, "n0", Status::Critical);
+    register_web_with_status(&mut other, "n0", Status::Critical);
     let update = subscriber.fetch(&mut Publisher::new(2), &other.state, &None);
     let result = View::updated(subscriber.view.as_ref(), &subscriber.subject, update, usize::MAX);
     assert_eq!(result.err(), Some(UpdateError::Diverged));
@@ -220,7 +220,7 @@ fn the_publisher_limits_its_remembered_versions_and_subjects() {
     let (mut trial, mut publisher, mut subscriber) = (state_with_instances(1), Publisher::new(1), Subscriber::of_web());
     subscriber.poll(&mut publisher, &trial.state, &None);
     for number in 0..=VERSIONS_MAX {
-        set(&mut trial, "n0", [Status::Critical, Status::Passing][number % 2]);
+        register_web_with_status(&mut trial, "n0", [Status::Critical, Status::Passing][number % 2]);
         publisher.latest(Instant::START, &trial.state, &subscriber.subject);
     }
     assert!(matches!(subscriber.poll(&mut publisher, &trial.state, &None).base, Base::Resume { .. }));

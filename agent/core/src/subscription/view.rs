@@ -126,7 +126,7 @@ impl View {
         self.host_names == 0
     }
 
-    fn uncount(&mut self, key: &InstanceKey) {
+    fn remove_entry_from_totals(&mut self, key: &InstanceKey) {
         if let Some(entry) = self.entries.remove(key) {
             self.bytes -= entry.bytes;
             self.host_names -= usize::from(entry.has_host_name);
@@ -145,7 +145,7 @@ impl View {
     fn remove(&mut self, subject: &Subject, key: &InstanceKey) {
         let (node, id) = key;
         Arc::make_mut(&mut self.state).speakers.remove(&(fold(subject.name()), node.clone(), id.clone()));
-        self.uncount(key);
+        self.remove_entry_from_totals(key);
         self.drop_checks(node, |check| check.service_id == *id);
         Arc::make_mut(&mut self.state).drop_service(node, id);
         if self.state.services.records_on_node(node).next().is_none() {
@@ -159,7 +159,7 @@ impl View {
         let InstanceRecords { node, service, checks } = instance;
         let address = if service.address.is_empty() { &node.address } else { &service.address };
         let entry = Entry { bytes, has_host_name: address.parse::<IpAddr>().is_err() };
-        self.uncount(&key);
+        self.remove_entry_from_totals(&key);
         self.bytes += entry.bytes;
         self.host_names += usize::from(entry.has_host_name);
         let current: BTreeSet<&str> = checks.iter().map(|check| check.id.as_str()).collect();

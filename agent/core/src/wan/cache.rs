@@ -66,11 +66,11 @@ pub struct CacheKey {
 impl CacheKey {
     /// Creates a key that reveals neither the query nor the token.
     pub fn new(protocol: Protocol, query: &[u8], token: &str, datacenter: &str) -> CacheKey {
-        CacheKey { protocol, bytes: digests(&[query, token.as_bytes(), datacenter.as_bytes()]) }
+        CacheKey { protocol, bytes: concatenated_digests(&[query, token.as_bytes(), datacenter.as_bytes()]) }
     }
 }
 
-fn digests(parts: &[&[u8]]) -> Vec<u8> {
+fn concatenated_digests(parts: &[&[u8]]) -> Vec<u8> {
     parts.iter().flat_map(|part| *Digest::of_chunks([b"remote cache", *part]).as_bytes()).collect()
 }
 
@@ -166,13 +166,13 @@ impl RemoteCache {
         if was_known {
             self.schedule.request(now, Urgency::Required);
         }
-        self.evict_by_suffix(now, &digests(&[name.as_bytes()]));
+        self.evict_by_suffix(now, &concatenated_digests(&[name.as_bytes()]));
         was_known
     }
 
     /// Evicts the responses for a token that a datacenter has rejected.
     pub fn evict_token(&mut self, now: Instant, token: &str, datacenter: &str) {
-        self.evict_by_suffix(now, &digests(&[token.as_bytes(), datacenter.as_bytes()]));
+        self.evict_by_suffix(now, &concatenated_digests(&[token.as_bytes(), datacenter.as_bytes()]));
     }
 
     /// Evicts one response.

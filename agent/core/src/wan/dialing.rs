@@ -11,7 +11,7 @@ use super::Server;
 use super::pool::IsExcluded;
 use super::redial::{DELAY_MIN, RedialBackoff};
 use crate::Instant;
-use crate::backoff::jittered;
+use crate::backoff::with_jitter;
 use crate::ca::invitation::{self, Invitation, InvitationError};
 use crate::split_mix::SplitMix64;
 
@@ -210,7 +210,7 @@ impl DialSchedule {
                 (entry.phase, entry.last_error, entry.backoff) = (Phase::Connected, None, RedialBackoff::default());
             } else if entry.phase == Phase::Connected {
                 entry.lost_at = Some(now);
-                entry.phase = Phase::Waiting(now + jittered(DELAY_MIN / 2, self.random.next_u64()));
+                entry.phase = Phase::Waiting(now + with_jitter(DELAY_MIN / 2, self.random.next_u64()));
             } else if entry.deadline().is_none_or(|until| until <= now) {
                 entry.phase = Phase::Dialing;
                 due.push(entry.target.clone());
@@ -252,7 +252,7 @@ impl DialSchedule {
                 (entry.backoff.after_failure(self.retry_interval, outage), error)
             }
         };
-        entry.phase = Phase::Waiting(now + jittered(delay, self.random.next_u64()));
+        entry.phase = Phase::Waiting(now + with_jitter(delay, self.random.next_u64()));
         entry.last_error.replace(error) != entry.last_error
     }
 }

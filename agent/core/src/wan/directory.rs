@@ -16,7 +16,7 @@ const SERVERS_MAX: usize = 4_096;
 
 /// A server's list of its connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Notice {
+pub struct ConnectionListNotice {
     /// The server's name.
     pub of: Arc<str>,
     /// The version of the notice. Of a server's notices, the one with the greatest version applies.
@@ -66,8 +66,8 @@ struct SlotRoute {
 
 impl Directory {
     /// Stores a notice unless a newer notice of the same server is known. Returns whether the directory changed.
-    pub fn store_notice(&mut self, notice: Notice) -> bool {
-        let Notice { of, version, links } = notice;
+    pub fn store_notice(&mut self, notice: ConnectionListNotice) -> bool {
+        let ConnectionListNotice { of, version, links } = notice;
         let Some(slot) = self.slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
         let known = &self.servers[slot as usize];
         // Release 0.6 empties the notice of a failed server without changing the notice's version.
@@ -96,10 +96,10 @@ impl Directory {
     }
 
     /// All notices.
-    pub fn notices(&self) -> impl Iterator<Item = Notice> {
+    pub fn notices(&self) -> impl Iterator<Item = ConnectionListNotice> {
         self.servers.iter().filter(|server| server.version > 0).map(|Vertex { name, version, links }| {
             let links = links.iter().map(|(slot, rtt_us)| (self.name(*slot), *rtt_us));
-            Notice { of: Arc::clone(name), version: *version, links: links.collect() }
+            ConnectionListNotice { of: Arc::clone(name), version: *version, links: links.collect() }
         })
     }
 
@@ -159,13 +159,13 @@ impl Directory {
 mod tests {
     use super::*;
 
-    fn notice(of: &str, version: u64, links: &[(&str, u32)]) -> Notice {
+    fn notice(of: &str, version: u64, links: &[(&str, u32)]) -> ConnectionListNotice {
         let links = links.iter().map(|(name, rtt_ms)| (Arc::from(*name), rtt_ms * 1_000)).collect();
-        Notice { of: of.into(), version, links }
+        ConnectionListNotice { of: of.into(), version, links }
     }
 
     /// Returns a directory in which datacenter `a` is the hub, and only one server of `b` is connected to the hub.
-    fn directory() -> Directory {
+    fn directory_with_hub() -> Directory {
         let mut directory = Directory::default();
         for notice in [
             notice("b1", 1, &[("b2", 1)]),
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn the_fastest_route_through_live_relays_wins() {
-        let mut directory = directory();
+        let mut directory = directory_with_hub();
         assert_eq!(route(&directory, "b2 a1 a2").as_deref(), Some("b2 a1 a2 c1"));
         assert_eq!(route(&directory, "b2 a1").as_deref(), Some("b2 a1 c1"));
         assert_eq!(route(&directory, "b2 a2"), None);

@@ -97,14 +97,15 @@ impl Flood {
         let previous = std::mem::replace(&mut self.neighbors, current);
         let updates_for = |server: Server| {
             let replays = previous.get(&server.name) != Some(&server.life);
-            let (members, notices) = (select(&members, &server, replays), select(&notices, &server, replays));
+            let (members, notices) =
+                (updates_missing_at(&members, &server, replays), updates_missing_at(&notices, &server, replays));
             (server, Exchange { members, notices })
         };
         neighbors.into_iter().map(updates_for).filter(|(_, updates)| !updates.is_empty()).collect()
     }
 }
 
-fn select<T: Clone>(recent: &[(&T, Option<Name>, bool)], to: &Server, replays: bool) -> Vec<T> {
+fn updates_missing_at<T: Clone>(recent: &[(&T, Option<Name>, bool)], to: &Server, replays: bool) -> Vec<T> {
     let missing = recent.iter().filter(|(_, source, is_new)| (replays || *is_new) && source.as_ref() != Some(&to.name));
     missing.map(|(item, ..)| T::clone(item)).collect()
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use foca::{Header, Member, Message, State};
 use serde::{Deserialize, Serialize};
 
-use super::{Notice, Server};
+use super::{ConnectionListNotice, Server};
 use crate::digest::Digest;
 
 /// The size limit of a gossip message, in bytes. Each message has its own stream, so it need not fit in a datagram.
@@ -22,7 +22,7 @@ pub struct Exchange {
     /// The members. In a whole view, the sender is last.
     pub members: Vec<Member<Server>>,
     /// The connection lists.
-    pub notices: Vec<Notice>,
+    pub notices: Vec<ConnectionListNotice>,
 }
 
 impl Exchange {
@@ -70,20 +70,20 @@ pub(super) fn decode_gossip(bytes: &[u8]) -> Option<(Header<Server>, Exchange)> 
     let (header, mut rest) = postcard::take_from_bytes::<Header<Server>>(bytes).ok()?;
     let mut updates = Exchange::default();
     if !rest.is_empty() && header.message != Message::Broadcast {
-        for _ in 0..take_number(&mut rest)? {
+        for _ in 0..take_u16(&mut rest)? {
             let member;
             (member, rest) = postcard::take_from_bytes(rest).ok()?;
             updates.members.push(member);
         }
     }
     while !rest.is_empty() {
-        let length = take_number(&mut rest)?;
+        let length = take_u16(&mut rest)?;
         updates.notices.extend(postcard::from_bytes(rest.split_off(..length)?).ok());
     }
     Some((header, updates))
 }
 
-fn take_number(bytes: &mut &[u8]) -> Option<usize> {
+fn take_u16(bytes: &mut &[u8]) -> Option<usize> {
     let (number, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(u16::from_be_bytes(*number).into())

@@ -27,7 +27,7 @@ mod simulated_tests;
 pub mod target;
 
 pub use dialing::{DialSchedule, Origin, Outcome, Target};
-pub use directory::{Directory, Notice, WanRoute};
+pub use directory::{ConnectionListNotice, Directory, WanRoute};
 pub use member::Server;
 pub use message::Exchange;
 pub use pool::{Input, Output, Pool};

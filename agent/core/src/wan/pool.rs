@@ -15,7 +15,7 @@ use foca::{
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::directory::{Directory, Notice, WanRoute, WanRoutes};
+use super::directory::{ConnectionListNotice, Directory, WanRoute, WanRoutes};
 use super::flood::Flood;
 use super::member::Revision;
 use super::message::{MESSAGE_BYTES_MAX, decode_gossip, encode_gossip, to_bytes};
@@ -104,7 +104,7 @@ pub struct Pool {
     timers: BTreeMap<Instant, Vec<Timer<Server>>>,
     directory: Directory,
     /// This server's connection list.
-    notice: Notice,
+    notice: ConnectionListNotice,
     /// The best routes from this server, computed on demand.
     routes: Option<WanRoutes>,
     /// When each unreachable member is marked as failed, by name and generation.
@@ -149,7 +149,7 @@ impl Runtime<Server> for &mut Effects {
     }
 }
 
-fn config() -> Config {
+fn foca_config() -> Config {
     Config {
         probe_period: PROBE_INTERVAL,
         max_packet_size: NonZeroUsize::new(MESSAGE_BYTES_MAX).expect("the limit is not zero"),
@@ -167,8 +167,8 @@ impl Pool {
     /// Creates a pool without other members. `seed` decides the order of probes.
     pub fn new(me: Server, seed: u64) -> Pool {
         Pool {
-            notice: Notice { of: Arc::clone(&me.name), version: 0, links: BTreeMap::new() },
-            foca: Foca::new(me, config(), StdRng::seed_from_u64(seed), PostcardCodec),
+            notice: ConnectionListNotice { of: Arc::clone(&me.name), version: 0, links: BTreeMap::new() },
+            foca: Foca::new(me, foca_config(), StdRng::seed_from_u64(seed), PostcardCodec),
             incarnation: 0,
             timers: BTreeMap::new(),
             directory: Directory::default(),

@@ -71,7 +71,7 @@ struct World {
     excluded: &'static str,
 }
 
-fn name(site: usize, server: usize) -> Name {
+fn server_name(site: usize, server: usize) -> Name {
     format!("s{server}.dc{site}").into()
 }
 
@@ -95,11 +95,11 @@ impl World {
         for site in 0..sites {
             for one in 0..servers {
                 for other in one + 1..servers {
-                    cables.insert((name(site, one), name(site, other)));
+                    cables.insert((server_name(site, one), server_name(site, other)));
                 }
                 if site > 0 {
                     for hub in [one % servers, (one + 1) % servers] {
-                        cables.insert((name(0, hub), name(site, one)));
+                        cables.insert((server_name(0, hub), server_name(site, one)));
                     }
                 }
             }
@@ -121,12 +121,12 @@ impl World {
             departures: Vec::new(),
             excluded: "",
         };
-        let names = (0..sites).flat_map(|site| (0..servers).map(move |server| name(site, server)));
+        let names = (0..sites).flat_map(|site| (0..servers).map(move |server| server_name(site, server)));
         names.for_each(|name| world.start(&name));
         world
     }
 
-    fn at(&mut self, after: Duration, event: Event) {
+    fn schedule_event_after(&mut self, after: Duration, event: Event) {
         self.turn += 1;
         self.events.push(Reverse((self.now + after, self.turn)));
         self.contents.insert(self.turn, event);
@@ -172,7 +172,7 @@ impl World {
         let ends: BTreeSet<Name> = ends.flat_map(|(one, other)| [one.clone(), other.clone()]).collect();
         for end in ends {
             let after = Duration::from_millis(self.random.next_u64() % 2_000);
-            self.at(after, Event::Notice(end));
+            self.schedule_event_after(after, Event::Notice(end));
         }
     }
 
@@ -181,7 +181,7 @@ impl World {
         let is_excluded = |datacenter: &str| name.ends_with(".dc0") && datacenter == self.excluded;
         let (outputs, result) = pool.step(self.now, input, &is_excluded);
         if let Some(at) = pool.deadline() {
-            self.at(at.saturating_since(self.now), Event::Due(Arc::clone(name)));
+            self.schedule_event_after(at.saturating_since(self.now), Event::Due(Arc::clone(name)));
         }
         // Messages to an earlier generation of a server are rejected, which is expected.
         drop(result);
@@ -197,7 +197,7 @@ impl World {
                 Output::Gone(server) => self.check_failure(name, &server),
                 Output::Rejoined => {
                     self.noticed.remove(name);
-                    self.at(Duration::ZERO, Event::Notice(Arc::clone(name)));
+                    self.schedule_event_after(Duration::ZERO, Event::Notice(Arc::clone(name)));
                 }
                 Output::Up(_) | Output::Pruned(_) => {}
             }
@@ -210,7 +210,7 @@ impl World {
             let is_remote = from.split('.').nth(1) != next.split('.').nth(1);
             self.wan_bytes += if is_remote { bytes.len() } else { 0 };
             let ms = if is_remote { WAN_RTT_MS / 2 } else { 1 } + self.random.next_u64() % 5;
-            self.at(Duration::from_millis(ms), Event::Arrive { through, bytes });
+            self.schedule_event_after(Duration::from_millis(ms), Event::Arrive { through, bytes });
         }
     }
 
@@ -249,7 +249,7 @@ impl World {
         if self.has_link(&here, &next) {
             write.passed.push(next);
             let ms = 1 + self.random.next_u64() % WAN_RTT_MS;
-            return self.at(Duration::from_millis(ms), Event::Write(write));
+            return self.schedule_event_after(Duration::from_millis(ms), Event::Write(write));
         }
         let holds = write.passed.windows(2).all(|ends| self.has_link(&ends[0], &ends[1]));
         self.retry(write, !holds);
@@ -390,9 +390,9 @@ fn run_with_faults(seed: u64) -> Vec<String> {
             }
             _ => {
                 // Restart all hub servers.
-                (0..2).for_each(|server| world.stop(&name(0, server)));
+                (0..2).for_each(|server| world.stop(&server_name(0, server)));
                 world.run(pause);
-                (0..2).for_each(|server| world.start(&name(0, server)));
+                (0..2).for_each(|server| world.start(&server_name(0, server)));
             }
         }
         for _ in 0..world.random.next_below(60) {
@@ -420,7 +420,7 @@ fn reachable_servers_stay_alive_and_the_pool_converges() {
 fn a_server_that_leaves_does_not_refute_its_departure() {
     let mut world = World::new(1, 2, 2);
     world.run(Duration::from_secs(20));
-    let (gone, other) = (name(1, 0), name(0, 0));
+    let (gone, other) = (server_name(1, 0), server_name(0, 0));
     world.step(&gone, Input::Leave);
     world.run(Duration::from_secs(5));
     world.links_changed(&gone);
@@ -431,7 +431,7 @@ fn a_server_that_leaves_does_not_refute_its_departure() {
 
 #[test]
 fn a_server_that_restarts_with_an_earlier_clock_rejoins_and_is_listed_once() {
-    let me = server(&name(0, 0), Instant::START);
+    let me = server(&server_name(0, 0), Instant::START);
     let previous = Pool::new(Server { life: 1_000, ..me.clone() }, 0);
     let mut pool = Pool::new(me, 0);
     let (outputs, _) = pool.step(Instant::START, Input::Exchange(previous.exchange()), &|_| false);

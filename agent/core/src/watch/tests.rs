@@ -4,29 +4,29 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn key(text: &str) -> Topic {
+fn kv_key_topic(text: &str) -> Topic {
     Topic::KvKey(text.to_string())
 }
 
-fn prefix(text: &str) -> Topic {
+fn kv_prefix_topic(text: &str) -> Topic {
     Topic::KvPrefix(text.to_string())
 }
 
 #[test]
 fn a_touched_topic_wakes_only_matching_subscriptions() {
     let cases = [
-        (key("a/b"), key("a/b"), true),
-        (key("a/b"), key("a"), false),
-        (key("a/b"), prefix(""), true),
-        (key("a/b"), prefix("a/"), true),
-        (key("a/b"), prefix("a/b"), true),
-        (key("a/b"), prefix("a/b/"), false),
-        (prefix("a/"), key("a/b"), true),
-        (prefix("a/"), key("a"), false),
-        (prefix("a/"), prefix("a/b/"), true),
-        (prefix("a/"), prefix("a"), true),
-        (prefix("a/"), prefix("b"), false),
-        (key("é"), prefix("e"), false),
+        (kv_key_topic("a/b"), kv_key_topic("a/b"), true),
+        (kv_key_topic("a/b"), kv_key_topic("a"), false),
+        (kv_key_topic("a/b"), kv_prefix_topic(""), true),
+        (kv_key_topic("a/b"), kv_prefix_topic("a/"), true),
+        (kv_key_topic("a/b"), kv_prefix_topic("a/b"), true),
+        (kv_key_topic("a/b"), kv_prefix_topic("a/b/"), false),
+        (kv_prefix_topic("a/"), kv_key_topic("a/b"), true),
+        (kv_prefix_topic("a/"), kv_key_topic("a"), false),
+        (kv_prefix_topic("a/"), kv_prefix_topic("a/b/"), true),
+        (kv_prefix_topic("a/"), kv_prefix_topic("a"), true),
+        (kv_prefix_topic("a/"), kv_prefix_topic("b"), false),
+        (kv_key_topic("é"), kv_prefix_topic("e"), false),
         (Topic::Nodes, Topic::Nodes, true),
         (Topic::node("N1"), Topic::node("n1"), true),
         (Topic::node("n1"), Topic::Nodes, false),
@@ -51,11 +51,11 @@ fn a_touched_topic_wakes_only_matching_subscriptions() {
 #[test]
 fn a_canceled_subscription_leaves_no_entry_in_the_registry() {
     let mut watches = Watches::default();
-    let topics = [key("a"), prefix("a"), prefix("b"), Topic::Checks];
+    let topics = [kv_key_topic("a"), kv_prefix_topic("a"), kv_prefix_topic("b"), Topic::Checks];
     let first = watches.subscribe(&topics);
     let second = watches.subscribe(&topics);
     watches.cancel(first, &topics);
-    assert_eq!(watches.woken_tickets(&[key("a")]).into_iter().collect::<Vec<_>>(), [second]);
+    assert_eq!(watches.woken_tickets(&[kv_key_topic("a")]).into_iter().collect::<Vec<_>>(), [second]);
     watches.cancel(second, &topics);
     assert!(watches.is_empty() && watches.prefix_lengths.is_empty());
 }

@@ -39,7 +39,7 @@ impl AclStartup {
         if let Some(marker) = access.settings.data_dir.as_ref().map(|directory| directory.join(MARKER_FILE))
             && tokio::fs::try_exists(&marker).await.is_ok_and(|exists| !exists)
         {
-            match is_member && access.settings.may_stay_open() {
+            match is_member && access.settings.may_leave_acls_unenforced() {
                 true => pending_marker = Some(marker),
                 false => write_marker(marker).await,
             }

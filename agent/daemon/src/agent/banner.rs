@@ -6,12 +6,12 @@ use crate::config::Config;
 
 /// Returns the product name to print, based on the executable's name. Scripts wait for lines that contain the product
 /// name.
-pub fn name(program: &str) -> &'static str {
+pub fn product_name(program: &str) -> &'static str {
     if program == "consul" { "Consul" } else { "lictor" }
 }
 
 /// Returns the banner in Consul's format: version, node, datacenter and addresses.
-pub fn text(name: &str, config: &Config, node_id: &str) -> String {
+pub fn banner_text(name: &str, config: &Config, node_id: &str) -> String {
     let port = |port: Option<u16>| port.map_or_else(|| "-1".to_owned(), |port| port.to_string());
     let ports = &config.network.ports;
     let client: Vec<String> = config.network.http.iter().map(ToString::to_string).collect();
@@ -54,7 +54,7 @@ mod tests {
         let config = Config::dev_for_tests("a");
         for (program, called) in [("consul", "Consul"), ("lictor", "lictor"), ("agent", "lictor")] {
             let first = format!("==> Starting {called} agent...\n");
-            assert!(text(name(program), &config, "id").starts_with(&first), "{program}");
+            assert!(banner_text(product_name(program), &config, "id").starts_with(&first), "{program}");
         }
     }
 }

@@ -8,7 +8,7 @@ use agent_cluster::ca::joining::{self, OnEarlyClock};
 use agent_cluster::ca::server_certificate;
 use agent_cluster::gossip;
 use agent_core::ca::invitation::Invitation;
-use agent_raft::recover::Survivor;
+use agent_raft::recover::SurvivingServer;
 use agent_runtime::env::Env;
 use agent_tls::{AgentTls, AgentTlsSettings, ConfigError, PortTls, PortTlsSettings};
 
@@ -65,17 +65,18 @@ impl Settings {
         }
         let disk =
             disks.open(self.config.data_dir.as_deref()).await.map_err(|error| AgentError::Disk(error).to_string())?;
-        let examined = Survivor::examine(Arc::clone(&disk), &self.identity.node_id).await;
+        let examined = SurvivingServer::examine(Arc::clone(&disk), &self.identity.node_id).await;
         disk.close().await;
         // Raft reports an unreadable log when it starts.
-        let Ok(Survivor { state, others, .. }) = examined else { return Ok(self.elects_itself) };
+        let Ok(SurvivingServer { state, others, .. }) = examined else { return Ok(self.elects_itself) };
         // A member of the inviter's cluster may have been offline since before the cluster's CA was created.
         let is_listed = |address: SocketAddr| {
             invitation.servers.iter().any(|server| SocketAddr::new(server.address, server.server_port) == address)
         };
         let Some(current) = state.authority() else { return Ok(!others.iter().any(|other| is_listed(other.address))) };
         let mut cas = state.former_cas().into_iter().chain([current]);
-        Ok(!cas.any(|ca| joining::digest(&ca.certificate).is_ok_and(|digest| digest == invitation.authority)))
+        Ok(!cas
+            .any(|ca| joining::certificate_digest(&ca.certificate).is_ok_and(|digest| digest == invitation.authority)))
     }
 }
 

@@ -28,7 +28,7 @@ impl ChangedFiles {
     pub fn of(given: &ParsedFlags, config: &Config) -> ChangedFiles {
         let (sender, changed) = mpsc::channel(1);
         let mut watches = JoinSet::new();
-        for path in if config.auto_reload { paths(given, config) } else { Vec::new() } {
+        for path in if config.auto_reload { watched_paths(given, config) } else { Vec::new() } {
             let watch = match path.is_dir() {
                 true => FileWatch::for_directory(&path),
                 false => FileWatch::new(&path),
@@ -64,7 +64,7 @@ async fn forward_changes(watch: FileWatch, changed: mpsc::Sender<()>) {
     }
 }
 
-fn paths(given: &ParsedFlags, config: &Config) -> Vec<PathBuf> {
+fn watched_paths(given: &ParsedFlags, config: &Config) -> Vec<PathBuf> {
     let (agents, https) = (&config.agent_tls, &config.https_tls);
     let certificates = [&agents.cert_file, &agents.key_file, &agents.ca_file, &agents.ca_path].into_iter().chain([
         &https.cert_file,

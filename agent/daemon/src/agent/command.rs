@@ -34,7 +34,7 @@ use crate::config::{self, Config, LoadedConfig, Reloadable};
 /// Runs an agent until it leaves or is stopped. Returns the exit code, which is zero only after a graceful leave.
 /// `program` is the executable's name.
 pub fn run(given: &ParsedFlags, program: &str) -> u8 {
-    let name = banner::name(program);
+    let name = banner::product_name(program);
     match prepare(given, name) {
         Ok((prepared, runtime, log)) => {
             if let Some(data_dir) = &prepared.loaded.config.data_dir {
@@ -155,7 +155,7 @@ async fn run_agent(
     let disks = Arc::new(SystemDisks { tuning: config.resources.log, on_damage });
     let persist = config.data_dir.clone().map(RecordStore::new);
     let node_id = settings::node_id(&config, persist.as_ref(), &env).map_err(|error| error.to_string())?;
-    log.print(&banner::text(name, &config, &node_id));
+    log.print(&banner::banner_text(name, &config, &node_id));
     for warning in &warnings {
         tracing::warn!("{warning}");
     }

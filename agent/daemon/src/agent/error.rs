@@ -12,7 +12,7 @@ use agent_runtime::env::ListenAddress;
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     /// A listener could not be opened.
-    #[error("could not listen for {what} on {address}: {}", listen_cause(.error))]
+    #[error("could not listen for {what} on {address}: {}", describe_listen_error(.error))]
     Listen {
         /// The protocol, such as `HTTP`.
         what: &'static str,
@@ -47,6 +47,6 @@ fn is_in_use(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrInUse
 }
 
-fn listen_cause(error: &io::Error) -> String {
+fn describe_listen_error(error: &io::Error) -> String {
     if is_in_use(error) { format!("bind{ADDRESS_IN_USE_HINT}") } else { error.to_string() }
 }

@@ -160,7 +160,7 @@ impl RoleParts {
     }
 }
 
-fn addresses(listeners: &[Box<dyn Listener>]) -> Vec<ListenAddress> {
+fn listener_addresses(listeners: &[Box<dyn Listener>]) -> Vec<ListenAddress> {
     listeners.iter().map(|found| found.local_address()).collect()
 }
 
@@ -196,13 +196,14 @@ impl Agent {
         let https_listeners = listen_with_tls(&settings, &env, &https_tls).await?;
         let bound = gossip::bind(&env, settings.gossip.bind).await.map_err(AgentError::Gossip)?;
         let naming = settings.metrics.clone();
-        let metrics = Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::names()));
+        let metrics =
+            Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::route_metric_names()));
         let agent_tls = certificates::load_agent_tls(&settings, &env).await?;
         let access = access_control(&settings, &env).await;
         assign_registration_token(&access, &mut settings.definitions);
         let restored = fleet::StoredHubDefinitions::load(&mut settings, parts.plugins.as_deref(), &access).await;
         let prepared = RoleResources::open(&settings, &env, &metrics, Arc::clone(&agent_tls), &access).await?;
-        let views = views(&settings, &env, &metrics);
+        let views = create_views(&settings, &env, &metrics);
         let dns = start_dns(&settings, &env, &prepared, (&metrics, &access, &views), &https_tls).await?;
         let role = prepared.start_raft(&*parts.disks, &settings, &env, &metrics).await?;
         if let RoleParts::Server(server) = &role {
@@ -248,7 +249,7 @@ impl Agent {
             }
             RoleParts::Client(client) => Api::Client(client.start(agent, &settings, &mut running)),
         });
-        let (http, https) = (addresses(&listeners), addresses(&https_listeners));
+        let (http, https) = (listener_addresses(&listeners), listener_addresses(&https_listeners));
         running.serve(listeners.into_iter().chain(https_listeners), &api);
         running.spawn_configured_tasks(&settings, &api, &dns);
         let hub = restored.start(&api);
@@ -269,12 +270,12 @@ impl Agent {
     }
 
     /// The bound HTTP addresses.
-    pub fn http_addresses(&self) -> &[ListenAddress] {
+    pub(crate) fn http_addresses(&self) -> &[ListenAddress] {
         &self.http
     }
 
     /// The bound HTTPS addresses.
-    pub fn https_addresses(&self) -> &[ListenAddress] {
+    pub(crate) fn https_addresses(&self) -> &[ListenAddress] {
         &self.https
     }
 
@@ -310,14 +311,14 @@ impl Agent {
     }
 
     /// Replaces the running service discovery plugins with those in `declared`.
-    pub async fn replace_discoverers(&mut self, declared: DiscoverDeclarations) {
+    pub(crate) async fn replace_discoverers(&mut self, declared: DiscoverDeclarations) {
         if let Some(plugins) = &self.api.plugins {
             self.discovery.configure(declared, plugins, &self.api.local, &self.api.env).await;
         }
     }
 
     /// Replaces the running watches.
-    pub fn replace_watches(&mut self, watches: Vec<Watch>) {
+    pub(crate) fn replace_watches(&mut self, watches: Vec<Watch>) {
         self.watches = JoinSet::new();
         for watch in watches {
             self.watches.spawn(run_watch(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch));
@@ -325,13 +326,13 @@ impl Agent {
     }
 
     /// Stops updating rendered files. An agent that leaves would otherwise render the files without its own services.
-    pub fn freeze_templates(&self) {
+    pub(crate) fn freeze_templates(&self) {
         self.api.templates.freeze();
         self.api.hub_templates.freeze();
     }
 
     /// Replaces the running templates, unless they are unchanged.
-    pub async fn replace_templates(&mut self, settings: Option<agent_template::Settings>) {
+    pub(crate) async fn replace_templates(&mut self, settings: Option<agent_template::Settings>) {
         if let (Some(running), Some(settings)) = (&self.templates, &settings)
             && running.is_up_to_date(settings).await
         {
@@ -455,7 +456,7 @@ fn warn_loopback_unavailable(what: &str, address: SocketAddr, error: &io::Error)
     tracing::warn!(%address, %error, "could not listen for {what} on this loopback address; continuing on the agent's other addresses");
 }
 
-fn views(settings: &Settings, env: &Env, metrics: &Arc<Metrics>) -> Arc<Views> {
+fn create_views(settings: &Settings, env: &Env, metrics: &Arc<Metrics>) -> Arc<Views> {
     Views::new(env.clone(), Arc::clone(metrics), &settings.identity.node_name, settings.config.resources.view_bytes_max)
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::container::Rules;
+use agent_core::container::RegistrationRules;
 use agent_dns::DnsServer;
 use agent_endpoints::Api;
 use agent_local::container_engine::Engine;
@@ -91,7 +91,7 @@ impl BackgroundTasks {
     /// Registers and deregisters services as their containers start and stop.
     fn watch_containers(&mut self, containers: &Containers, local: &LocalHandle) {
         if let Some(socket) = containers.socket.clone() {
-            let rules = Rules {
+            let rules = RegistrationRules {
                 host: hostname(),
                 address: containers.address.clone(),
                 internal: containers.internal,

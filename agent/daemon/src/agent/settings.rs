@@ -152,7 +152,7 @@ impl Settings {
         };
         Settings {
             config: config.clone(),
-            limits: limits(config),
+            limits: api_limits(config),
             access: AccessSettings { data_dir: config.data_dir.clone(), ..config.access.clone() },
             adjustable: reloadable_settings(&config.identity.node_meta, config.limits.http_conns_per_client_max),
             issued: None,
@@ -160,29 +160,29 @@ impl Settings {
             rpc_bind: SocketAddr::new(config.network.bind, rpc_port),
             expect: config.server.bootstrap_expect as usize,
             elects_itself: config.dev || config.server.bootstrap || config.server.bootstrap_expect == 1,
-            timing: timing(config.server.raft_multiplier),
+            timing: raft_timing(config.server.raft_multiplier),
             wan: wan_settings(config),
             site_connections: config.wan.fleet.clone().with_proxy_from_env(),
             gossip: lan_pool_settings(config, &identity),
             local: local::Settings {
-                policy: Arc::new(policy(config)),
+                policy: Arc::new(origin_policy(config)),
                 check_update_interval: config.checks.update_interval,
                 discard_check_output: config.checks.discard_output,
                 output_bytes_max: config.checks.output_bytes_max,
                 sidecar_ports: config.network.ports.sidecars,
                 plugins: config.plugins.declared.keys().map(|name| (name.clone(), None)).collect(),
-                ..local::Settings::new(node(config, &identity), seed)
+                ..local::Settings::new(catalog_node_record(config, &identity), seed)
             },
             definitions,
-            metrics: naming(&config.telemetry, &identity.node_name),
-            collectors: collectors(&config.telemetry),
+            metrics: metric_naming(&config.telemetry, &identity.node_name),
+            collectors: metric_collectors(&config.telemetry),
             template_destinations: Vec::new(),
             identity,
         }
     }
 
     /// The identity under which this agent requests certificates.
-    pub fn enrollee(&self) -> Enrollee {
+    pub(crate) fn enrollee(&self) -> Enrollee {
         let AgentIdentity { node_name, server, .. } = &self.identity;
         Enrollee { node: node_name.clone(), server: *server, server_name: self.config.agent_tls.server_name() }
     }
@@ -209,7 +209,7 @@ impl Settings {
 
 /// Returns the policy that limits the effects of definitions. The plugins and the `fleet` block are added to the policy
 /// later, when the hub's definitions are planned.
-fn policy(config: &Config) -> Policy {
+fn origin_policy(config: &Config) -> Policy {
     let ports = &config.network.ports;
     Policy {
         scripts: ScriptPolicy {
@@ -288,7 +288,7 @@ fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolS
 }
 
 /// Returns the options for the plugin host.
-pub fn plugin_host(config: &Config) -> HostOptions {
+pub(crate) fn plugin_host(config: &Config) -> HostOptions {
     HostOptions {
         cache: config.data_dir.as_ref().map(|folder| folder.join("plugins").join("compiled")),
         memory_bytes_max: config.plugins.memory_bytes_max,
@@ -318,7 +318,7 @@ pub(super) fn reloadable_settings(
     }
 }
 
-fn limits(config: &Config) -> Limits {
+fn api_limits(config: &Config) -> Limits {
     let bytes = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Limits {
@@ -356,7 +356,7 @@ fn response_headers(config: &Config) -> BTreeMap<String, String> {
 
 /// Returns the metric naming settings. As in Consul, the host in metric names is the machine's hostname, even if the
 /// node name differs.
-fn naming(telemetry: &config::checked::Telemetry, node_name: &str) -> Naming {
+fn metric_naming(telemetry: &config::checked::Telemetry, node_name: &str) -> Naming {
     Naming {
         prefix: telemetry.prefix.clone(),
         host: if telemetry.disable_hostname { String::new() } else { hostname() },
@@ -367,7 +367,7 @@ fn naming(telemetry: &config::checked::Telemetry, node_name: &str) -> Naming {
     }
 }
 
-fn collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
+fn metric_collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
     let found = [
         (&telemetry.statsd, Kind::Statsd),
         (&telemetry.statsite, Kind::Statsite),
@@ -378,7 +378,7 @@ fn collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
 
 /// Scales Raft's timeouts for slow hosts. At the default multiplier of 5, the timeouts are about as short as Consul's
 /// with a multiplier of 1.
-fn timing(multiplier: u32) -> Timing {
+fn raft_timing(multiplier: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
     // Consul's default of 5 doubles the base timeouts: half as many heartbeats, and a new leader after about 2 seconds.
     let stretch = |time: Duration| time * (2 * multiplier.max(1)) / 5;
@@ -391,7 +391,7 @@ fn timing(multiplier: u32) -> Timing {
 }
 
 /// This agent's node record, as anti-entropy writes it into the catalog.
-fn node(config: &Config, identity: &AgentIdentity) -> Node {
+fn catalog_node_record(config: &Config, identity: &AgentIdentity) -> Node {
     let far = config.wan.advertise.map_or_else(|| identity.address.clone(), |address| address.to_string());
     let family = |address: IpAddr| if address.is_ipv4() { "ipv4" } else { "ipv6" };
     let mut tagged_addresses: BTreeMap<String, String> = [
@@ -413,7 +413,7 @@ fn node(config: &Config, identity: &AgentIdentity) -> Node {
 }
 
 /// Returns the log options. Log files without an explicit name are named after the agent.
-pub fn log_options(log: &config::checked::Log, agent_name: &str) -> LogOptions {
+pub(crate) fn log_options(log: &config::checked::Log, agent_name: &str) -> LogOptions {
     LogOptions {
         level: log.level,
         json: log.json,

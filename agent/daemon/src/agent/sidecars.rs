@@ -55,7 +55,7 @@ fn restricted_proxy_spec(view: &LocalView, LocalService { service, origin, .. }:
 ///
 /// # Errors
 /// Names the service and the error in its definition.
-pub fn reject_invalid_registered_sidecars(view: &LocalView, invalid: &[(String, String)]) -> Result<(), String> {
+pub(crate) fn reject_invalid_registered_sidecars(view: &LocalView, invalid: &[(String, String)]) -> Result<(), String> {
     match invalid.iter().find(|(id, _)| view.services.contains_key(&format!("{id}{SUFFIX}"))) {
         Some((id, error)) => Err(format!("the sidecar_service of service {id:?} is invalid: {error}")),
         None => Ok(()),

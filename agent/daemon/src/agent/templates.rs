@@ -33,7 +33,7 @@ pub(super) struct Templates {
 impl Templates {
     /// Starts rendering the templates.
     pub(super) async fn start(settings: Settings, api: OwnApi, states: Arc<TemplateStates>) -> Templates {
-        let sources = sources(&settings).await;
+        let sources = template_source_digests(&settings).await;
         let settings = Arc::new(settings);
         let (controls, ordered) = mpsc::channel(1);
         let task = tokio::spawn(render(Arc::clone(&settings), api, states, ordered));
@@ -42,7 +42,7 @@ impl Templates {
 
     /// Whether the templates are running with these settings and their source files are unchanged.
     pub(super) async fn is_up_to_date(&self, settings: &Settings) -> bool {
-        *self.settings == *settings && self.sources == sources(settings).await
+        *self.settings == *settings && self.sources == template_source_digests(settings).await
     }
 
     /// Stops the templates and their `exec` command, if any.
@@ -71,7 +71,7 @@ pub(super) fn destinations(settings: Option<&Settings>) -> Vec<PathBuf> {
 }
 
 /// Returns the digest of each template source file, or `None` if it cannot be read.
-async fn sources(settings: &Settings) -> Vec<Option<Digest>> {
+async fn template_source_digests(settings: &Settings) -> Vec<Option<Digest>> {
     let paths: Vec<String> = settings.templates.iter().map(|template| template.source.clone()).collect();
     let digested = |path: String| Some(Digest::of(&std::fs::read(path).ok()?));
     // A panicking task reports its own panic.

@@ -33,14 +33,15 @@ pub(super) async fn set_socket_permissions(address: &ListenAddress, unix_sockets
         let named = |text: &str| !text.is_empty();
         let user = &unix_sockets.user;
         let unknown = |_| io::Error::other(format!("failed to look up user {user}: user: unknown user {user}"));
-        let owner = accounts::user(user).map_err(unknown)?;
-        let group = named(&unix_sockets.group).then(|| number(&unix_sockets.group, 10, "group")).transpose()?;
+        let owner = accounts::look_up_user_id(user).map_err(unknown)?;
+        let group =
+            named(&unix_sockets.group).then(|| parse_u32_with_radix(&unix_sockets.group, 10, "group")).transpose()?;
         if owner.is_some() || group.is_some() {
             chown(path, owner, group)?;
         }
         match unix_sockets.mode.as_str() {
             "" => Ok(()),
-            mode => fs::set_permissions(path, Permissions::from_mode(number(mode, 8, "mode")?)),
+            mode => fs::set_permissions(path, Permissions::from_mode(parse_u32_with_radix(mode, 8, "mode")?)),
         }
     })
     .await
@@ -60,6 +61,6 @@ async fn with_socket_path(
     }
 }
 
-fn number(text: &str, radix: u32, what: &str) -> io::Result<u32> {
+fn parse_u32_with_radix(text: &str, radix: u32, what: &str) -> io::Result<u32> {
     u32::from_str_radix(text, radix).map_err(|_| io::Error::other(format!("invalid {what} specified: {text}")))
 }

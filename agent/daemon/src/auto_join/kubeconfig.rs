@@ -14,7 +14,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use url::Url;
 
-const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -45,7 +45,7 @@ impl ApiServer {
         };
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let cluster = json!({"server": format!("https://{host}:{port}"), "certificate-authority": "ca.crt"});
-        ApiServer::new(&cluster, &json!({"tokenFile": "token"}), Path::new(SERVICE_ACCOUNT))
+        ApiServer::new(&cluster, &json!({"tokenFile": "token"}), Path::new(SERVICE_ACCOUNT_DIRECTORY))
             .map_err(|error| format!("could not use the pod's service account: {error}"))
     }
 
@@ -58,7 +58,8 @@ impl ApiServer {
             entry.map(|entry| &entry[kind]).ok_or_else(|| format!("the file has no {kind} named {name}"))
         };
         let context = section("context", &config["current-context"])?;
-        let user = if string(context, "user").is_empty() { &Value::Null } else { section("user", &context["user"])? };
+        let user =
+            if string_field(context, "user").is_empty() { &Value::Null } else { section("user", &context["user"])? };
         ApiServer::new(section("cluster", &context["cluster"])?, user, path.parent().unwrap_or(Path::new("")))
     }
 
@@ -70,25 +71,25 @@ impl ApiServer {
         {
             return Err(format!("{field} is not supported: connect directly, with a token or a client certificate"));
         }
-        let url = parse_url(string(cluster, "server"), false).map_err(|remedy| format!("server {remedy}"))?;
+        let url = parse_url(string_field(cluster, "server"), false).map_err(|remedy| format!("server {remedy}"))?;
         let mut tls = TlsConnector::default();
-        if let Some(pem) = pem(cluster, "certificate-authority", directory)? {
+        if let Some(pem) = read_pem_field(cluster, "certificate-authority", directory)? {
             let mut roots = TrustedRoots::none();
             roots.add_pem(&pem).map_err(|error| format!("invalid certificate-authority: {error}"))?;
             tls = TlsConnector::trusting(roots);
         }
-        if let Some(chain) = pem(user, "client-certificate", directory)? {
-            let key = pem(user, "client-key", directory)?.unwrap_or_default();
+        if let Some(chain) = read_pem_field(user, "client-certificate", directory)? {
+            let key = read_pem_field(user, "client-key", directory)?.unwrap_or_default();
             let identity =
                 OwnCertificate::of_pem(&chain, &key).map_err(|_| "invalid client-certificate or client-key")?;
             tls = tls.with_client_certificate(identity);
         }
-        let token = match string(user, "tokenFile") {
-            "" => string(user, "token").to_owned(),
+        let token = match string_field(user, "tokenFile") {
+            "" => string_field(user, "token").to_owned(),
             file => read(&directory.join(file))?,
         };
         let tls_options = TlsOptions {
-            server_name: string(cluster, "tls-server-name").to_owned(),
+            server_name: string_field(cluster, "tls-server-name").to_owned(),
             skip_verify: cluster["insecure-skip-tls-verify"] == true,
         };
         let token = (!token.is_empty()).then(|| token.trim().to_owned());
@@ -107,13 +108,13 @@ fn parse_yaml(text: &str) -> Option<Value> {
     serde_json::from_str(&json::write(&yaml::read(text).ok()?, json::Style::COMPACT).ok()?).ok()
 }
 
-fn string<'a>(section: &'a Value, field: &str) -> &'a str {
+fn string_field<'a>(section: &'a Value, field: &str) -> &'a str {
     section[field].as_str().unwrap_or_default()
 }
 
 /// The PEM text in `FIELD-data`, or in the file that `FIELD` names.
-fn pem(section: &Value, field: &str, directory: &Path) -> Result<Option<String>, String> {
-    match (string(section, &format!("{field}-data")), string(section, field)) {
+fn read_pem_field(section: &Value, field: &str, directory: &Path) -> Result<Option<String>, String> {
+    match (string_field(section, &format!("{field}-data")), string_field(section, field)) {
         ("", "") => Ok(None),
         ("", file) => read(&directory.join(file)).map(Some),
         (data, _) => {

@@ -31,10 +31,12 @@ pub struct Backup {
 impl Backup {
     /// Whether this archive still matches `state`, so that a new archive would add nothing.
     pub fn is_current(&self, state: &State) -> bool {
-        self.index >= state.last_change() && self.path.exists() && (!self.is_inherited || self.contains(state))
+        self.index >= state.last_change()
+            && self.path.exists()
+            && (!self.is_inherited || self.has_same_records_as(state))
     }
 
-    fn contains(&self, state: &State) -> bool {
+    fn has_same_records_as(&self, state: &State) -> bool {
         let Ok(file) = File::open(&self.path) else { return false };
         let mut state = state.clone();
         // Rejected writes advance the index without changing any record.
@@ -76,7 +78,7 @@ impl Directory {
     }
 
     /// Returns the newest backup, or `None` if that backup is damaged.
-    pub fn newest_intact(&self) -> io::Result<Option<Backup>> {
+    pub(crate) fn newest_intact(&self) -> io::Result<Option<Backup>> {
         let Some(newest) = self.list()?.pop() else { return Ok(None) };
         if let Err(error) = archive::verify(File::open(&newest.path)?) {
             tracing::warn!(error, file = %newest.path.display(), "the newest backup is damaged; saving a new backup");
@@ -88,7 +90,7 @@ impl Directory {
 
     /// Renames the archives with a Raft index above `index`, which can exist after a log salvage. Such an archive may
     /// be the only copy of lost data.
-    pub fn set_aside_after(&self, index: Index) -> io::Result<()> {
+    pub(crate) fn set_aside_after(&self, index: Index) -> io::Result<()> {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
             fs::rename(&backup.path, &renamed)?;
@@ -120,7 +122,7 @@ impl Directory {
     }
 
     /// Records that the backup command has succeeded.
-    pub fn clear_pending(&self) -> io::Result<()> {
+    pub(crate) fn clear_pending(&self) -> io::Result<()> {
         match fs::remove_file(self.pending_marker()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,

@@ -16,7 +16,7 @@ use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
 use agent_endpoints::read::{Consistency, barrier};
 use agent_endpoints::snapshot::status::BackupStatus;
-use agent_template::run_line;
+use agent_template::run_shell_line;
 use tokio::time::{Instant, sleep, timeout};
 
 use directory::{Backup, Directory};
@@ -119,7 +119,7 @@ async fn back_up(
     if backup.is_pending {
         if let Some(command) = &settings.command {
             let variables = vec![("LICTOR_BACKUP_FILE".to_owned(), backup.path.to_string_lossy().into_owned())];
-            let ran = run_line(command, settings.interval.max(COMMAND_TIMEOUT_MIN), &variables).await;
+            let ran = run_shell_line(command, settings.interval.max(COMMAND_TIMEOUT_MIN), &variables).await;
             ran.map_err(|why| io::Error::other(format!("backup.command failed: {why}")))?;
         }
         run_on_directory(directory, Directory::clear_pending).await?;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 
-use agent_cli::command::{BASE, Command, Failure, Invocation};
-use agent_cli::options::Http;
+use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use agent_cli::options::RequestScope;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 
@@ -21,9 +21,9 @@ pub const COMMANDS: &[Command] = &[
             -dev runs a single in-memory server for development. Settings are read from the\n\
             configuration files and then from flags; later values override earlier ones.",
         examples: &["agent -dev", "agent -server -bootstrap -data-dir=/var/lib/lictor -config-file=agent.hcl"],
-        http: Http::No,
+        http: RequestScope::No,
         run: Some(run),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "validate",
@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[
             that cannot be rendered are only warnings, so that a configuration can be validated on\n\
             another host.",
         examples: &["validate /etc/lictor"],
-        http: Http::No,
+        http: RequestScope::No,
         flags: &[
             FlagSpec::value(
                 "config-format",
@@ -44,7 +44,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("quiet", "Print nothing when the configuration is valid."),
         ],
         run: Some(validate),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
@@ -71,15 +71,15 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
     let config::LoadedConfig { config, mut warnings, definitions, templates, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;
-    warnings.extend(missing_certificates(&config));
-    warnings.extend(templates.iter().flat_map(agent_template::validate::warnings));
+    warnings.extend(missing_certificate_warnings(&config));
+    warnings.extend(templates.iter().flat_map(agent_template::validate::collect_template_warnings));
     warnings.extend(crate::plugin_updates::validate::warnings(&config));
     warnings.extend(crate::plugin_updates::validate::undeclared_plugin_warnings(&config, &definitions));
     warnings.extend(
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls))
             .map_err(|error| invalid(error.to_string()))?,
     );
-    let mut errors = super::plugin::check_configs::errors(&config, &definitions, &mut warnings);
+    let mut errors = super::plugin::check_configs::plugin_config_errors(&config, &definitions, &mut warnings);
     errors.extend(config.shared.reference_errors(&definitions));
     for warning in warnings {
         invocation.eprint_line(&warning);
@@ -94,7 +94,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Warns about certificate files that cannot be opened, and about a TLS port without a certificate.
-fn missing_certificates(config: &Config) -> Vec<String> {
+fn missing_certificate_warnings(config: &Config) -> Vec<String> {
     const KEYS: [&str; 4] = ["cert_file", "key_file", "ca_file", "ca_path"];
     let (rpc, https) = (&config.agent_tls, &config.https_tls);
     let mut files: BTreeSet<_> = KEYS.iter().zip([&rpc.cert_file, &rpc.key_file, &rpc.ca_file, &rpc.ca_path]).collect();

@@ -14,7 +14,7 @@ use std::{fs, io};
 use agent_runtime::reexec;
 
 /// The executable name that activates the entrypoint behavior.
-pub const NAME: &str = "docker-entrypoint.sh";
+pub const ENTRYPOINT_NAME: &str = "docker-entrypoint.sh";
 
 /// The user and group that own the files in Consul's image.
 const USER: u32 = 100;
@@ -134,7 +134,7 @@ fn chown_to_image_user(folder: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn start(arguments: &[&str], variables: &[(&str, &str)]) -> Result<EntrypointPlan, String> {
+    fn plan_entrypoint(arguments: &[&str], variables: &[(&str, &str)]) -> Result<EntrypointPlan, String> {
         let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
         let variable =
             |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
@@ -146,8 +146,8 @@ mod tests {
         EntrypointPlan::of(&arguments, &Container { variable: &variable, address: &address })
     }
 
-    fn line(arguments: &[&str], variables: &[(&str, &str)]) -> (String, Option<(PathBuf, String)>) {
-        let start = start(arguments, variables).unwrap();
+    fn planned_command_line(arguments: &[&str], variables: &[(&str, &str)]) -> (String, Option<(PathBuf, String)>) {
+        let start = plan_entrypoint(arguments, variables).unwrap();
         (start.arguments.join(" "), start.file)
     }
 
@@ -164,7 +164,7 @@ mod tests {
             (&["--version"], "--version".to_owned()),
             (&[], String::new()),
         ] {
-            assert_eq!(line(given, &[]).0, expected);
+            assert_eq!(planned_command_line(given, &[]).0, expected);
         }
     }
 
@@ -176,19 +176,19 @@ mod tests {
             ("CONSUL_CONFIG_DIR", "/etc/c"),
             ("CONSUL_LOCAL_CONFIG", r#"{"node_name": "n"}"#),
         ];
-        let (arguments, file) = line(&["agent"], &variables);
+        let (arguments, file) = planned_command_line(&["agent"], &variables);
         let local = Some((PathBuf::from("/etc/c/local.json"), r#"{"node_name": "n"}"#.to_owned()));
         assert_eq!(arguments, "agent -data-dir=/consul/data -config-dir=/etc/c -bind=10.0.0.5 -client=10.0.1.5");
         assert_eq!(file, local);
-        assert_eq!(line(&["consul", "agent"], &variables), ("agent".to_owned(), local));
-        assert_eq!(line(&["members"], &variables).1, None);
-        let unknown = start(&["agent"], &[("CONSUL_BIND_INTERFACE", "nope")]);
+        assert_eq!(planned_command_line(&["consul", "agent"], &variables), ("agent".to_owned(), local));
+        assert_eq!(planned_command_line(&["members"], &variables).1, None);
+        let unknown = plan_entrypoint(&["agent"], &[("CONSUL_BIND_INTERFACE", "nope")]);
         assert_eq!(unknown, Err("CONSUL_BIND_INTERFACE: no such interface".to_owned()));
     }
 
     #[test]
     fn directory_ownership_is_changed_unless_disabled() {
-        let owned = |variables: &[(&str, &str)]| start(&["agent"], variables).unwrap().owned;
+        let owned = |variables: &[(&str, &str)]| plan_entrypoint(&["agent"], variables).unwrap().owned;
         assert_eq!(owned(&[("CONSUL_DATA_DIR", "/d")]), [Path::new("/d"), Path::new("/consul/config")]);
         assert!(owned(&[("CONSUL_DISABLE_PERM_MGMT", "")]).is_empty());
     }

@@ -22,14 +22,14 @@ fn own_flags(command: &Command) -> Vec<FlagSpec> {
 }
 
 /// The listing of top-level commands.
-pub fn listing(program: &str) -> String {
-    let rows = rows("");
+pub(crate) fn top_level_help(program: &str) -> String {
+    let rows = format_subcommand_rows("");
     let more = format!("For help on a command, run: {program} <command> -h");
     format!("Usage: {program} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{rows}\n{more}\n")
 }
 
 /// Returns the help text of a command. For a group, it lists the subcommands.
-pub fn command_help(program: &str, command: &Command) -> String {
+pub(crate) fn command_help(program: &str, command: &Command) -> String {
     let usage = format!("Usage: {program} {} {}", command.name, command.arguments);
     let mut text =
         format!("{}\n\n  {}\n\n", usage.trim_end(), command.about.replace('\n', "\n  ").replace("\n  \n", "\n\n"));
@@ -40,7 +40,7 @@ pub fn command_help(program: &str, command: &Command) -> String {
         text.push('\n');
     }
     if command.run.is_none() {
-        text.push_str(&format!("Subcommands:\n{}", rows(command.name)));
+        text.push_str(&format!("Subcommands:\n{}", format_subcommand_rows(command.name)));
     }
     text.push_str(&goflag::help_section("HTTP API Options", &command.http.flags()));
     text.push_str(&goflag::help_section("Command Options", &own_flags(command)));
@@ -48,14 +48,14 @@ pub fn command_help(program: &str, command: &Command) -> String {
 }
 
 /// Returns the error for flags that precede the command name.
-pub fn misplaced_flags_error(program: &str, command: &Command) -> String {
+pub(crate) fn misplaced_flags_error(program: &str, command: &Command) -> String {
     let complaint = "Invalid flags before the subcommand. If these flags are for\nthe subcommand, please put them after the subcommand.";
     format!("{complaint}\n\n{}", command_help(program, command))
 }
 
 /// Formats the name and synopsis of each direct subcommand of `group`, or of each top-level command if `group` is
 /// empty.
-fn rows(group: &str) -> String {
+fn format_subcommand_rows(group: &str) -> String {
     let prefix = if group.is_empty() { String::new() } else { format!("{group} ") };
     let below: Vec<(&str, &str)> = commands::all()
         .into_iter()

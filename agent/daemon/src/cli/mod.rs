@@ -35,7 +35,7 @@ pub fn main() -> ExitCode {
     let program = Path::new(&invoked).file_name().map_or("lictor".into(), |name| name.to_string_lossy());
     let variable = |name: &str| std::env::var(name).ok();
     let mut args: Vec<String> = args.collect();
-    if program == container::NAME {
+    if program == container::ENTRYPOINT_NAME {
         let container = Container { variable: &variable, address: &ipv4_of };
         match EntrypointPlan::of(&args, &container).and_then(EntrypointPlan::prepare) {
             Ok(arguments) => args = arguments,
@@ -70,7 +70,7 @@ pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Wr
     let program = shell.program;
     let (code, text) = match Request::read(args) {
         Request::Version => (0, version_text()),
-        Request::Listing(code) => (code, help::listing(program)),
+        Request::Listing(code) => (code, help::top_level_help(program)),
         Request::Help(command) => (0, help::command_help(program, command)),
         Request::Group(command) => (1, help::command_help(program, command)),
         Request::EarlyFlags(command) => (1, help::misplaced_flags_error(program, command)),
@@ -142,7 +142,11 @@ fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut 
         (Ok(_), None) => Failure::new(help),
     };
     if !failure.message.is_empty() {
-        let hint = if shell.hints && reachability.is_unreachable() { hint(shell.program) } else { String::new() };
+        let hint = if shell.hints && reachability.is_unreachable() {
+            unreachable_agent_hint(shell.program)
+        } else {
+            String::new()
+        };
         // A closed standard error does not affect the exit code.
         let _ = writeln!(err, "{}{hint}", agent_cli::terminal::escape_text(&failure.message));
     }
@@ -150,7 +154,7 @@ fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut 
 }
 
 /// The remedy for an unreachable agent.
-fn hint(program: &str) -> String {
+fn unreachable_agent_hint(program: &str) -> String {
     format!(
         "\nIs an agent running at that address? Start one with `{program} agent -dev`, or specify another address \
          with -http-addr."

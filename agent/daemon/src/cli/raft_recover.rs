@@ -6,15 +6,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use agent_cli::command::{BASE, Command, Failure, Invocation};
-use agent_cli::options::Http;
+use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 use agent_local::persist::RecordStore;
 use agent_raft::Server;
 use agent_raft::disk::Disk;
 use agent_raft::disk::file::FileDisk;
 use agent_raft::disk::open::has_log;
-use agent_raft::recover::Survivor;
+use agent_raft::recover::SurvivingServer;
 use agent_runtime::env::Env;
 
 /// The command table rows.
@@ -26,18 +26,18 @@ pub const COMMANDS: &[Command] = &[Command {
         "operator raft recover -data-dir=/var/lib/lictor",
         "operator raft recover -data-dir=/var/lib/lictor -yes",
     ],
-    http: Http::No,
+    http: RequestScope::No,
     flags: &[
         FlagSpec::value("data-dir", "path", "The data directory of the stopped server."),
         FlagSpec::value("node-id", "id", "The server's node ID, if the data directory has no node-id file."),
         FlagSpec::bool("yes", "Recover the server. Without this flag nothing is changed."),
     ],
     run: Some(recover),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 /// The help text.
-pub const ABOUT: &str = "After a permanent loss of quorum, the remaining servers cannot elect a leader or accept\n\
+pub(crate) const ABOUT: &str = "After a permanent loss of quorum, the remaining servers cannot elect a leader or accept\n\
     writes. This command turns one of them into a single-server cluster that keeps its keys,\n\
     services and sessions.\n\n\
     Stop all remaining servers. On each, run the command without -yes, as the user that the\n\
@@ -102,7 +102,7 @@ fn node_id(run: &Invocation, data_dir: &Path) -> Result<String, String> {
 
 /// Prints a summary of the server's state and, with `-yes`, recovers the server.
 async fn summarize_and_recover(run: &mut Invocation<'_>, disk: Arc<FileDisk>, id: &str) -> Result<(), String> {
-    let survivor = Survivor::examine(disk, id).await.map_err(|error| error.to_string())?;
+    let survivor = SurvivingServer::examine(disk, id).await.map_err(|error| error.to_string())?;
     for line in summary(&survivor) {
         run.line(&line);
     }
@@ -114,7 +114,7 @@ async fn summarize_and_recover(run: &mut Invocation<'_>, disk: Arc<FileDisk>, id
     survivor.recover(cluster).await.map_err(|error| error.to_string())
 }
 
-fn summary(survivor: &Survivor) -> Vec<String> {
+fn summary(survivor: &SurvivingServer) -> Vec<String> {
     let (term, index) = survivor.last_entry();
     let state = &survivor.state;
     let held = format!(

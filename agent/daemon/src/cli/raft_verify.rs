@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use agent_cli::command::{BASE, Command, Failure, Invocation};
-use agent_cli::options::Http;
+use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 use agent_local::persist::RecordStore;
 use agent_raft::disk::open::has_log;
-use agent_raft::disk::verify::{Finding, Inspection, Salvage};
+use agent_raft::disk::verify::{Finding, Inspection, SalvageReport};
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[Command {
@@ -18,13 +18,13 @@ pub const COMMANDS: &[Command] = &[Command {
         "operator raft verify -data-dir=/var/lib/lictor",
         "operator raft verify -data-dir=/var/lib/lictor -salvage",
     ],
-    http: Http::No,
+    http: RequestScope::No,
     flags: &[
         FlagSpec::value("data-dir", "path", "The data directory of the stopped agent."),
         FlagSpec::bool("salvage", "Repair the Raft log by discarding the first damaged entry and all later entries."),
     ],
     run: Some(verify),
-    ..BASE
+    ..COMMAND_DEFAULTS
 }];
 
 const ABOUT: &str = "\
@@ -83,7 +83,7 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
 
 fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure> {
     let apply = run.flags.bool("salvage");
-    let Salvage { kept, kept_until_ms, lost, has_other_voters } =
+    let SalvageReport { kept, kept_until_ms, lost, has_other_voters } =
         inspection.salvage(apply).map_err(|error| Failure::new(format!("could not salvage the Raft log: {error}")))?;
     let Some((term, index)) = kept else {
         return Err(Failure::new(

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use agent_api::definition::{self, Source};
 use agent_cli::client::Call;
-use agent_cli::command::{Command, Failure, GROUP, Invocation, text};
-use agent_cli::options::Http;
+use agent_cli::command::{Command, Failure, GROUP_DEFAULTS, Invocation, json_field_text};
+use agent_cli::options::RequestScope;
 use agent_compat::go::{atoi, escape_path, quote};
 use agent_compat::goflag::FlagSpec;
 use serde_json::{Map, Value, json};
@@ -21,7 +21,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Register, deregister and export services",
         about: "Registers and deregisters services with the local agent, and exports them to cluster peers.",
         examples: &["services register -name=web -port=80", "services deregister -id=web"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "services deregister",
@@ -29,7 +29,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] [FILE...]",
         about: "Deregisters the service given by -id, or all services defined in the given files.",
         examples: &["services deregister -id=web", "services deregister web.hcl"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[FlagSpec::value("id", "string", "ID of the service.")],
         flag_error_code: 1,
@@ -42,7 +42,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Registers one service described by flags, or all services defined in the given HCL or\n\
             JSON files. The agent keeps the services until they are deregistered.",
         examples: &["services register -name=web -port=80 -tag=blue", "services register web.hcl"],
-        http: Http::Servers,
+        http: RequestScope::Servers,
         namespaced: true,
         flags: &[
             FlagSpec::value("address", "string", "Address of the service."),
@@ -80,7 +80,7 @@ fn register(run: &mut Invocation) -> Result<(), Failure> {
     }
     let client = run.client()?;
     for service in services {
-        let name = text(&service, "name");
+        let name = json_field_text(&service, "name");
         let call = Call::new("PUT", "/v1/agent/service/register").body(service.to_string().into_bytes());
         client
             .execute(call)
@@ -126,7 +126,7 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
     }
     // The name is only for error messages, and is empty with `-id`.
     let named: Vec<(String, String)> = if id.is_empty() {
-        services_from_files(run)?.iter().map(|service| (id_of(service), text(service, "name"))).collect()
+        services_from_files(run)?.iter().map(|service| (id_of(service), json_field_text(service, "name"))).collect()
     } else {
         vec![(id, String::new())]
     };
@@ -142,7 +142,7 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn id_of(service: &Value) -> String {
-    Some(text(service, "id")).filter(|id| !id.is_empty()).unwrap_or_else(|| text(service, "name"))
+    Some(json_field_text(service, "id")).filter(|id| !id.is_empty()).unwrap_or_else(|| json_field_text(service, "name"))
 }
 
 /// Reads all services defined in the given files and directories, and warns about skipped files.

@@ -81,7 +81,7 @@ fn serve_once(config: ServerConfig) -> (SocketAddr, JoinHandle<Option<String>>) 
 }
 
 /// Runs `catalog datacenters` with `flags`, and returns the exit code, stdout and stderr.
-fn datacenters(address: SocketAddr, flags: &[String], verify: bool) -> (u8, String, String) {
+fn run_catalog_datacenters(address: SocketAddr, flags: &[String], verify: bool) -> (u8, String, String) {
     let mut args = vec!["catalog".to_owned(), "datacenters".to_owned(), format!("-http-addr=https://{address}")];
     args.extend_from_slice(flags);
     let variable = |name: &str| (name == "CONSUL_HTTP_SSL_VERIFY" && !verify).then(|| "false".to_owned());
@@ -91,22 +91,23 @@ fn datacenters(address: SocketAddr, flags: &[String], verify: bool) -> (u8, Stri
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }
 
-fn flag(name: &str, path: &Path) -> String {
+fn format_path_flag(name: &str, path: &Path) -> String {
     format!("-{name}={}", path.display())
 }
 
 #[test]
 fn a_command_sends_a_client_certificate_and_verifies_the_agent() {
     let pki = Pki::new();
-    let identity = [flag("client-cert", &pki.file("leaf.pem")), flag("client-key", &pki.file("leaf.key"))];
+    let identity =
+        [format_path_flag("client-cert", &pki.file("leaf.pem")), format_path_flag("client-key", &pki.file("leaf.key"))];
     let name = "-tls-server-name=agent.test".to_owned();
     for (trust, verify) in [
-        (vec![flag("ca-file", &pki.file("authorities/ca.pem")), name.clone()], true),
-        (vec![flag("ca-path", &pki.file("authorities")), name], true),
+        (vec![format_path_flag("ca-file", &pki.file("authorities/ca.pem")), name.clone()], true),
+        (vec![format_path_flag("ca-path", &pki.file("authorities")), name], true),
         (vec![], false),
     ] {
         let (address, server) = serve_once(pki.server());
-        let done = datacenters(address, &[&identity[..], &trust].concat(), verify);
+        let done = run_catalog_datacenters(address, &[&identity[..], &trust].concat(), verify);
         assert_eq!(done, (0, "dc1\n".to_owned(), String::new()), "{trust:?}");
         assert_eq!(server.join().unwrap().unwrap(), "GET /v1/catalog/datacenters HTTP/1.1");
     }
@@ -115,14 +116,15 @@ fn a_command_sends_a_client_certificate_and_verifies_the_agent() {
 #[test]
 fn a_command_rejects_an_untrusted_agent_certificate() {
     let pki = Pki::new();
-    let identity = [flag("client-cert", &pki.file("leaf.pem")), flag("client-key", &pki.file("leaf.key"))];
-    let authority = flag("ca-file", &pki.file("authorities/ca.pem"));
+    let identity =
+        [format_path_flag("client-cert", &pki.file("leaf.pem")), format_path_flag("client-key", &pki.file("leaf.key"))];
+    let authority = format_path_flag("ca-file", &pki.file("authorities/ca.pem"));
     for (trust, reason) in [
         (vec![], "x509: certificate signed by unknown authority"),
         (vec![authority], "x509: certificate is not valid for 127.0.0.1"),
     ] {
         let (address, server) = serve_once(pki.server());
-        let (code, out, err) = datacenters(address, &[&identity[..], &trust].concat(), true);
+        let (code, out, err) = run_catalog_datacenters(address, &[&identity[..], &trust].concat(), true);
         assert_eq!((code, out.as_str(), err.contains(reason)), (1, "", true), "{err}");
         assert_eq!(server.join().unwrap(), None);
     }
@@ -132,7 +134,7 @@ fn a_command_rejects_an_untrusted_agent_certificate() {
 fn an_agent_rejects_a_command_without_a_client_certificate() {
     let pki = Pki::new();
     let (address, server) = serve_once(pki.server());
-    let (code, _, err) = datacenters(address, &[], false);
+    let (code, _, err) = run_catalog_datacenters(address, &[], false);
     assert_eq!(code, 1, "{err}");
     assert_eq!(server.join().unwrap(), None);
 }
@@ -154,7 +156,11 @@ fn ca_file_may_be_the_self_signed_agent_certificate() {
         .with_single_cert(vec![certificate.der().clone()], PrivateKeyDer::try_from(key.serialize_der()).unwrap())
         .unwrap();
     let (address, server) = serve_once(config);
-    let done = datacenters(address, &[flag("ca-file", &file), "-tls-server-name=agent.test".to_owned()], true);
+    let done = run_catalog_datacenters(
+        address,
+        &[format_path_flag("ca-file", &file), "-tls-server-name=agent.test".to_owned()],
+        true,
+    );
     assert_eq!(done, (0, "dc1\n".to_owned(), String::new()));
     assert_eq!(server.join().unwrap().unwrap(), "GET /v1/catalog/datacenters HTTP/1.1");
 }

@@ -1,18 +1,18 @@
 //! The commands of Consul that lictor does not have, each with the reason or the alternative.
 
-const ENTERPRISE: &str = "it belongs to Consul Enterprise";
+const ENTERPRISE_ONLY_REASON: &str = "it belongs to Consul Enterprise";
 
 const COMMANDS: [(&str, &str); 12] = [
     ("connect envoy", "lictor has no xDS server; use the built-in sidecars or `connect proxy`"),
     ("connect expose", "write the config entries with `config write`"),
     ("connect redirect-traffic", "lictor has no transparent proxy; configure upstreams instead"),
     ("exec", "it would turn a KV write into remote command execution; use `event` with a watch"),
-    ("license", ENTERPRISE),
-    ("namespace", ENTERPRISE),
-    ("operator area", ENTERPRISE),
-    ("operator audit", ENTERPRISE),
-    ("operator utilization", ENTERPRISE),
-    ("partition", ENTERPRISE),
+    ("license", ENTERPRISE_ONLY_REASON),
+    ("namespace", ENTERPRISE_ONLY_REASON),
+    ("operator area", ENTERPRISE_ONLY_REASON),
+    ("operator audit", ENTERPRISE_ONLY_REASON),
+    ("operator utilization", ENTERPRISE_ONLY_REASON),
+    ("partition", ENTERPRISE_ONLY_REASON),
     ("snapshot agent", "use the `backup` block in the servers' configuration"),
     ("troubleshoot", "use `doctor`"),
 ];

@@ -92,13 +92,13 @@ pub(super) fn parse_single_ip(key: &str, text: &str, host: &[Interface]) -> Resu
 /// Parses the recursors. Each string may hold several addresses or go-sockaddr expressions.
 ///
 /// # Errors
-/// An invalid expression, or any error of [`recursor`].
-pub(super) fn recursors(texts: &[String], host: &[Interface]) -> Result<Vec<Recursor>, ConfigError> {
+/// An invalid expression, or any error of [`parse_recursor`].
+pub(super) fn parse_recursors(texts: &[String], host: &[Interface]) -> Result<Vec<Recursor>, ConfigError> {
     let mut found = Vec::new();
     for text in texts {
         let expanded = sockaddr::expand(text, host).map_err(|error| ConfigError::new(format!("recursors: {error}")))?;
         for word in expanded.split_whitespace() {
-            found.push(recursor(word)?);
+            found.push(parse_recursor(word)?);
         }
     }
     Ok(found)
@@ -108,7 +108,7 @@ pub(super) fn recursors(texts: &[String], host: &[Interface]) -> Result<Vec<Recu
 ///
 /// # Errors
 /// The address is invalid. Only the message for a Unix socket matches Consul's.
-fn recursor(text: &str) -> Result<Recursor, ConfigError> {
+fn parse_recursor(text: &str) -> Result<Recursor, ConfigError> {
     if text.starts_with("unix://") {
         return Err(ConfigError::new(format!("DNS Recursors cannot be unix sockets: {text}")));
     }
@@ -153,15 +153,15 @@ mod tests {
 
     #[test]
     fn recursors_default_to_port_53() {
-        assert_eq!(recursor("8.8.8.8").map(|found| found.to_string()), Ok("8.8.8.8:53".to_owned()));
-        assert_eq!(recursor("[::1]:5353").map(|found| found.to_string()), Ok("[::1]:5353".to_owned()));
+        assert_eq!(parse_recursor("8.8.8.8").map(|found| found.to_string()), Ok("8.8.8.8:53".to_owned()));
+        assert_eq!(parse_recursor("[::1]:5353").map(|found| found.to_string()), Ok("[::1]:5353".to_owned()));
     }
 
     #[test]
     fn one_string_may_hold_several_recursors_and_expressions() {
         let expression = r#"{{ GetAllInterfaces | include "address" "^127.0.0.1/" | attr "address" }}:5353"#;
         let texts = ["1.1.1.1 dns.example", "", expression].map(str::to_owned);
-        let found = recursors(&texts, &agent_runtime::interfaces::all()).expect("all are known");
+        let found = parse_recursors(&texts, &agent_runtime::interfaces::all()).expect("all are known");
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(found, ["1.1.1.1:53", "dns.example:53", "127.0.0.1:5353"]);
     }
@@ -181,7 +181,7 @@ mod tests {
             ("", Err(())),
         ] {
             assert_eq!(
-                recursor(text).map(|found| found.to_string()).map_err(drop),
+                parse_recursor(text).map(|found| found.to_string()).map_err(drop),
                 expected.map(str::to_owned),
                 "{text}"
             );

@@ -22,7 +22,7 @@ use agent_runtime::telemetry::{Level, SyslogOptions};
 use serde_json::Value;
 
 use super::checked::{
-    Checks, Config, Http, Leave, Limits, Log, NodeIdentity, Plugins, Server, Telemetry, UnixSockets, WebUi,
+    Checks, Config, Http, LeaveSettings, Limits, Log, NodeIdentity, Plugins, Server, Telemetry, UnixSockets, WebUi,
 };
 use super::raw::Document;
 use super::resources::Resources;
@@ -67,28 +67,28 @@ pub(super) fn config(
 ) -> Result<Config, ConfigError> {
     let mut reader = Reader { document, mistakes: Vec::new() };
     let server_enabled = document.bool("server").unwrap_or(false);
-    let resources = resources(&mut reader);
-    let limits = limits(&mut reader, &resources);
-    let http = http(&mut reader);
+    let resources = read_resource_profile(&mut reader);
+    let limits = read_limits(&mut reader, &resources);
+    let http = read_http_settings(&mut reader);
     let rates = rates::config(&mut reader);
-    let mesh_switches = mesh::switches(&mut reader);
+    let mesh_switches = mesh::read_mesh_switches(&mut reader);
     let access = access::config(&mut reader, warnings);
-    let https_tls = tls::https(&mut reader);
-    let checks = checks(&mut reader);
-    let plugins = plugins(&mut reader, &resources);
+    let https_tls = tls::read_https_tls(&mut reader);
+    let checks = read_check_settings(&mut reader);
+    let plugins = read_plugin_settings(&mut reader, &resources);
     let notifiers = super::notify::config(&mut reader, &plugins.declared);
     let fleet = super::fleet::config(&mut reader);
     let shared = super::shared::config(&mut reader);
     let backup = backup::config(&mut reader);
     let containers = containers::config(&mut reader);
     let discover = discover::config(&mut reader, &plugins.declared);
-    let log = log(&mut reader)?;
-    let leave = leave(&mut reader, server_enabled);
-    let telemetry = telemetry(&mut reader, warnings);
-    let dns = dns(&mut reader, host)?;
-    let agent_tls = tls::agents(&mut reader, server_enabled, &datacenter(document)?, &dns.domain);
+    let log = read_log_settings(&mut reader)?;
+    let leave = read_leave_settings(&mut reader, server_enabled);
+    let telemetry = read_telemetry_settings(&mut reader, warnings);
+    let dns = read_dns_config(&mut reader, host)?;
+    let agent_tls = tls::read_agent_tls(&mut reader, server_enabled, &datacenter(document)?, &dns.domain);
     let certificate_lifetime = reader.duration("certificate_lifetime", 72 * 3600 * duration::SECOND);
-    let autopilot = autopilot(&mut reader);
+    let autopilot = read_autopilot_config(&mut reader);
     let gossip = gossip::config(&mut reader, host)?;
     let mut network = network::config(&mut reader, host, warnings)?;
     let wan = wan::config(&mut reader, host);
@@ -98,19 +98,19 @@ pub(super) fn config(
     network.http_extra_loopback = network.http_extra_loopback.filter(|address| allows_writes_from(&http, address));
     reader.finish()?;
     warnings.extend(shared.api_warning([network.ports.http, network.ports.https]));
-    let data_dir = path(document, "data_dir");
+    let data_dir = optional_path_setting(document, "data_dir");
     if data_dir.is_none() && !dev {
         return Err(ConfigError::new("data_dir cannot be empty"));
     }
     let config = Config {
-        identity: identity(document, warnings)?,
+        identity: read_node_identity(document, warnings)?,
         network,
-        server: server(document, dev, warnings)?,
+        server: read_server_settings(document, dev, warnings)?,
         autopilot,
         dev,
         auto_reload: document.bool("auto_reload_config").unwrap_or(false),
         data_dir,
-        pid_file: path(document, "pid_file"),
+        pid_file: optional_path_setting(document, "pid_file"),
         dns,
         limits,
         rates,
@@ -130,9 +130,9 @@ pub(super) fn config(
         containers,
         discover,
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),
-        gateways: mesh::gateways(document),
+        gateways: mesh::read_gateway_settings(document),
         mesh_authority: mesh::initial_ca_config(document, dev, warnings)?,
-        mesh_entries: mesh::entries(document, warnings)?,
+        mesh_entries: mesh::read_bootstrap_entries(document, warnings)?,
         mesh_switches,
         log,
         leave,
@@ -196,7 +196,7 @@ impl Reader<'_> {
     }
 }
 
-fn autopilot(reader: &mut Reader<'_>) -> AutopilotConfig {
+fn read_autopilot_config(reader: &mut Reader<'_>) -> AutopilotConfig {
     let default = AutopilotConfig::default();
     let mut nanoseconds = |path: &str, default: i64| {
         i64::try_from(reader.duration(path, default).as_nanos()).expect("the duration was parsed from an i64")
@@ -221,11 +221,11 @@ fn autopilot(reader: &mut Reader<'_>) -> AutopilotConfig {
     }
 }
 
-fn path(document: &Document, key: &str) -> Option<PathBuf> {
+fn optional_path_setting(document: &Document, key: &str) -> Option<PathBuf> {
     document.text(key).filter(|text| !text.is_empty()).map(PathBuf::from)
 }
 
-fn resources(reader: &mut Reader<'_>) -> Resources {
+fn read_resource_profile(reader: &mut Reader<'_>) -> Resources {
     Resources::of(reader.document.text("profile").unwrap_or_default()).unwrap_or_else(|mistake| {
         reader.mistakes.push(mistake);
         Resources::default()
@@ -235,15 +235,17 @@ fn resources(reader: &mut Reader<'_>) -> Resources {
 fn memory_limit(reader: &mut Reader<'_>) -> Option<u64> {
     let size = reader.document.size("limits.memory")?;
     let limit =
-        settings::bytes(size, "limits.memory").map_err(|error| error.to_string()).and_then(|bytes| match bytes {
-            agent_core::pressure::LIMIT_BYTES_MIN.. => Ok(bytes),
-            _ => Err(format!("limits.memory: {size} is too low; an agent needs at least 16MiB")),
+        settings::parse_size_bytes(size, "limits.memory").map_err(|error| error.to_string()).and_then(|bytes| {
+            match bytes {
+                agent_core::pressure::LIMIT_BYTES_MIN.. => Ok(bytes),
+                _ => Err(format!("limits.memory: {size} is too low; an agent needs at least 16MiB")),
+            }
         });
     limit.map_err(|mistake| reader.mistakes.push(mistake)).ok()
 }
 
-fn limits(reader: &mut Reader<'_>, resources: &Resources) -> Limits {
-    let bytes = |path: &str| document_bytes(reader.document, path, 512 * 1024);
+fn read_limits(reader: &mut Reader<'_>, resources: &Resources) -> Limits {
+    let bytes = |path: &str| byte_count_setting(reader.document, path, 512 * 1024);
     Limits {
         kv_value_bytes_max: bytes("limits.kv_max_value_size"),
         header_bytes_max: match non_negative_number(reader.document, "http_config.max_header_bytes", 0) {
@@ -264,7 +266,7 @@ fn limits(reader: &mut Reader<'_>, resources: &Resources) -> Limits {
     }
 }
 
-fn document_bytes(document: &Document, path: &str, default: u64) -> u64 {
+fn byte_count_setting(document: &Document, path: &str, default: u64) -> u64 {
     document.int(path).map_or(default, |number| u64::try_from(number).unwrap_or(0))
 }
 
@@ -273,7 +275,7 @@ fn non_negative_number(document: &Document, path: &str, default: usize) -> usize
     document.int(path).map_or(default, |number| usize::try_from(number).unwrap_or(0))
 }
 
-fn http(reader: &mut Reader<'_>) -> Http {
+fn read_http_settings(reader: &mut Reader<'_>) -> Http {
     let mut allow_write_http_from = Vec::new();
     for text in reader.document.list("http_config.allow_write_http_from") {
         match Cidr::parse(&text) {
@@ -289,7 +291,7 @@ fn http(reader: &mut Reader<'_>) -> Http {
     }
 }
 
-fn checks(reader: &mut Reader<'_>) -> Checks {
+fn read_check_settings(reader: &mut Reader<'_>) -> Checks {
     let document = reader.document;
     let scripts_from_http = document.bool("enable_script_checks").unwrap_or(false);
     Checks {
@@ -301,7 +303,7 @@ fn checks(reader: &mut Reader<'_>) -> Checks {
     }
 }
 
-fn plugins(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
+fn read_plugin_settings(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
     let document = reader.document;
     let mut mistakes = Vec::new();
     let declared = settings::parse_declarations(&document.definitions("plugins")).unwrap_or_else(|mistake| {
@@ -310,7 +312,7 @@ fn plugins(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
     });
     let memory_bytes_max = match document.size("plugin_memory_max") {
         None => resources.plugin_memory_bytes_max,
-        Some(size) => settings::bytes(size, "plugin_memory_max").unwrap_or_else(|mistake| {
+        Some(size) => settings::parse_size_bytes(size, "plugin_memory_max").unwrap_or_else(|mistake| {
             mistakes.push(mistake.to_string());
             0
         }),
@@ -328,7 +330,7 @@ fn plugins(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
     Plugins { declared, memory_bytes_max, trusted, directory, compile: document.bool("plugin_compile").unwrap_or(true) }
 }
 
-fn log(reader: &mut Reader<'_>) -> Result<Log, ConfigError> {
+fn read_log_settings(reader: &mut Reader<'_>) -> Result<Log, ConfigError> {
     let document = reader.document;
     let level = document.text("log_level").unwrap_or("INFO");
     let facility = document.text("syslog_facility").unwrap_or("LOCAL0");
@@ -340,16 +342,16 @@ fn log(reader: &mut Reader<'_>) -> Result<Log, ConfigError> {
             ConfigError::new(format!("Invalid log level: {level}. Valid log levels are: [TRACE DEBUG INFO WARN ERR]"))
         })?,
         json: document.bool("log_json").unwrap_or(false),
-        file: path(document, "log_file"),
-        rotate_bytes: document_bytes(document, "log_rotate_bytes", 0),
+        file: optional_path_setting(document, "log_file"),
+        rotate_bytes: byte_count_setting(document, "log_rotate_bytes", 0),
         rotate_duration: reader.duration("log_rotate_duration", 24 * duration::HOUR),
         rotate_files_max: document.int("log_rotate_max_files").unwrap_or(0),
         syslog,
     })
 }
 
-fn leave(reader: &mut Reader<'_>, server: bool) -> Leave {
-    Leave {
+fn read_leave_settings(reader: &mut Reader<'_>, server: bool) -> LeaveSettings {
+    LeaveSettings {
         on_terminate: reader.document.bool("leave_on_terminate").unwrap_or(!server),
         skip_on_interrupt: reader.document.bool("skip_leave_on_interrupt").unwrap_or(server),
         drain_time: reader.duration("performance.leave_drain_time", 0),
@@ -359,7 +361,7 @@ fn leave(reader: &mut Reader<'_>, server: bool) -> Leave {
 /// The default port of a metrics collector.
 const COLLECTOR_PORT: u16 = 8125;
 
-fn telemetry(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Telemetry {
+fn read_telemetry_settings(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Telemetry {
     let document = reader.document;
     let (mut allow, mut block) = (Vec::new(), Vec::new());
     for rule in document.list("telemetry.prefix_filter") {
@@ -397,7 +399,7 @@ fn telemetry(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Telemetry {
     }
 }
 
-fn dns(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsConfig, ConfigError> {
+fn read_dns_config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsConfig, ConfigError> {
     let document = reader.document;
     let defaults = DnsConfig::default();
     let bool = |path: &str, default: bool| document.bool(path).unwrap_or(default);
@@ -421,7 +423,7 @@ fn dns(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsConfig, ConfigE
             expire_s: reader.count("dns_config.soa.expire", defaults.soa.expire_s),
             min_ttl_s: reader.count("dns_config.soa.min_ttl", defaults.soa.min_ttl_s),
         },
-        recursors: address::recursors(&document.list("recursors"), host)?,
+        recursors: address::parse_recursors(&document.list("recursors"), host)?,
         recursor_strategy: match document.text("dns_config.recursor_strategy") {
             Some("random") => RecursorStrategy::Random,
             None | Some("" | "sequential") => RecursorStrategy::Sequential,
@@ -450,7 +452,7 @@ fn service_ttls(reader: &mut Reader<'_>) -> BTreeMap<String, u32> {
 /// Returns the configured datacenter, or else the invitation's datacenter, or else `dc1`.
 fn datacenter(document: &Document) -> Result<String, ConfigError> {
     let written = document.text("datacenter").map(str::to_ascii_lowercase);
-    match (written, gossip::invitation(document)?) {
+    match (written, gossip::find_join_invitation(document)?) {
         (Some(written), Some(invitation)) if written != invitation.datacenter => Err(ConfigError::new(format!(
             "the invitation is for datacenter {:?}, but this agent is configured for {written:?}: remove the \
              datacenter setting",
@@ -462,7 +464,7 @@ fn datacenter(document: &Document) -> Result<String, ConfigError> {
     }
 }
 
-fn identity(document: &Document, warnings: &mut Vec<String>) -> Result<NodeIdentity, ConfigError> {
+fn read_node_identity(document: &Document, warnings: &mut Vec<String>) -> Result<NodeIdentity, ConfigError> {
     let written = document.text("node_name").filter(|name| !name.is_empty()).map(str::to_owned);
     let node_name = written.unwrap_or_else(hostname);
     if node_name.is_empty() {
@@ -503,7 +505,7 @@ fn node_id(document: &Document) -> Result<Option<String>, ConfigError> {
     }
 }
 
-fn server(document: &Document, dev: bool, warnings: &mut Vec<String>) -> Result<Server, ConfigError> {
+fn read_server_settings(document: &Document, dev: bool, warnings: &mut Vec<String>) -> Result<Server, ConfigError> {
     let enabled = document.bool("server").unwrap_or(false);
     let expect = document.int("bootstrap_expect").unwrap_or(0);
     let bootstrap = document.bool("bootstrap").unwrap_or(false);
@@ -545,7 +547,7 @@ fn server(document: &Document, dev: bool, warnings: &mut Vec<String>) -> Result<
 /// Reads the web UI settings. `-dev` enables the built-in UI unless a custom UI directory is set.
 fn web_ui(document: &Document, dev: bool) -> Result<WebUi, ConfigError> {
     let enabled = document.bool("ui_config.enabled").or(document.bool("ui"));
-    let dir = path(document, "ui_config.dir").or(path(document, "ui_dir"));
+    let dir = optional_path_setting(document, "ui_config.dir").or(optional_path_setting(document, "ui_dir"));
     if enabled == Some(true) && dir.is_some() {
         return Err(ConfigError::new(concat!(
             "Both the ui and ui-dir flags were specified, please provide only one.\n",

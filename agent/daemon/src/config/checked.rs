@@ -3,7 +3,7 @@
 //! Defaults and validation are in `build`.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ pub struct Config {
     /// Logs.
     pub log: Log,
     /// Shutdown behavior.
-    pub leave: Leave,
+    pub leave: LeaveSettings,
     /// LAN gossip.
     pub gossip: Gossip,
     /// WAN federation.
@@ -280,7 +280,7 @@ pub struct Log {
 
 /// Shutdown behavior.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leave {
+pub struct LeaveSettings {
     /// Whether SIGTERM triggers a graceful leave.
     pub on_terminate: bool,
     /// Whether SIGINT stops the agent without leaving.
@@ -388,16 +388,17 @@ pub struct UnixSockets {
     pub mode: String,
 }
 
+#[cfg(test)]
 impl Config {
-    /// Returns the `-dev` configuration for `node_name` on a loopback-only host, for tests and the simulator. No files
-    /// are read, and the OS chooses every port.
+    /// Returns the `-dev` configuration for `node_name` on a loopback-only host, for tests. No files are read, and
+    /// the OS chooses every port.
     #[must_use]
-    pub fn dev_for_tests(node_name: &str) -> Config {
+    pub(crate) fn dev_for_tests(node_name: &str) -> Config {
         let mut document = super::build::dev_document();
         document.set("node_name", node_name.into());
         let mut config = super::build::config(&document, true, &[], &mut Vec::new())
             .expect("the -dev defaults are a valid configuration");
-        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let zero = Some(0);
         config.network.http = vec![ListenAddress::Tcp(any)];
         config.network.dns = vec![any];

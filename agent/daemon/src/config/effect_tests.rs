@@ -36,7 +36,7 @@ pub(crate) fn load_with_key(
 }
 
 /// Returns sample values, including a valid non-default value for every used key of this kind.
-pub(crate) fn values(kind: Kind) -> Vec<Value> {
+pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
     const KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
     const SUITE: &str = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
@@ -98,7 +98,7 @@ pub(crate) fn values(kind: Kind) -> Vec<Value> {
 fn every_used_key_changes_the_configuration() {
     let before = load_with_key(None).expect("a valid configuration");
     let changes = |path: &str, kind| {
-        values(kind).iter().any(|value| load_with_key(Some((path, value))).is_some_and(|after| after != before))
+        sample_values(kind).iter().any(|value| load_with_key(Some((path, value))).is_some_and(|after| after != before))
     };
     let used = schema::all().filter(|(_, key)| key.tier == Tier::Used);
     let idle: Vec<&str> = used.filter(|(path, key)| !changes(path, key.kind)).map(|(path, _)| path).collect();
@@ -118,7 +118,7 @@ fn append_other_sources(folder: &Path, text: &mut String) {
 }
 
 /// Returns the struct fields in `checked.rs` as (struct, field, type).
-fn fields() -> Vec<(&'static str, &'static str, &'static str)> {
+fn checked_struct_fields() -> Vec<(&'static str, &'static str, &'static str)> {
     let (mut owner, mut found) = ("", Vec::new());
     for line in include_str!("checked.rs").lines() {
         if let Some(rest) = line.strip_prefix("pub struct ") {
@@ -135,7 +135,7 @@ fn fields() -> Vec<(&'static str, &'static str, &'static str)> {
 fn the_agent_reads_every_value_of_the_configuration() {
     let mut sources = String::new();
     append_other_sources(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
-    let fields = fields();
+    let fields = checked_struct_fields();
     let is_named = |place: &str| {
         let goes_on = |rest: &str| rest.starts_with(|next: char| next.is_alphanumeric() || next == '_');
         sources.match_indices(place).any(|(at, _)| !goes_on(&sources[at + place.len()..]))

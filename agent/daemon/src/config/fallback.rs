@@ -22,7 +22,7 @@ pub(super) struct Fallbacks<'a> {
 impl<'a> Fallbacks<'a> {
     pub(super) fn on(host: &'a [Interface]) -> Fallbacks<'a> {
         // An empty interface list means that the host's network state is unknown, not that the host is offline.
-        let is_offline = !host.is_empty() && host_address::is_offline(&interfaces::candidates(host));
+        let is_offline = !host.is_empty() && host_address::is_offline(&interfaces::advertise_candidates(host));
         Fallbacks { host, is_offline, missing: Vec::new() }
     }
 

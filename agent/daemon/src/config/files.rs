@@ -25,7 +25,7 @@ pub(super) fn read(
                 warnings.push(format!("skipping file {name}, {reason}"));
                 continue;
             };
-            document.merge(decode(&file.display().to_string(), &text_of(&file)?, format)?);
+            document.merge(decode(&file.display().to_string(), &read_config_text(&file)?, format)?);
         }
     }
     Ok(())
@@ -42,7 +42,7 @@ fn format_of(file: &Path) -> Option<Format> {
 fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     let failed = |what: &str, error: std::io::Error| {
         let name = path.display();
-        ConfigError::new(format!("config: {what} failed on {name}. open {name}: {}", reason(&error)))
+        ConfigError::new(format!("config: {what} failed on {name}. open {name}: {}", go_io_error_text(&error)))
     };
     let metadata = std::fs::metadata(path).map_err(|error| failed("Open", error))?;
     if !metadata.is_dir() {
@@ -66,10 +66,10 @@ fn files_at(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     Ok(files)
 }
 
-fn text_of(file: &Path) -> Result<String, ConfigError> {
+fn read_config_text(file: &Path) -> Result<String, ConfigError> {
     let name = file.display();
     let failed = |error: std::io::Error| {
-        ConfigError::new(format!("config: ReadFile failed on {name}: open {name}: {}", reason(&error)))
+        ConfigError::new(format!("config: ReadFile failed on {name}: open {name}: {}", go_io_error_text(&error)))
     };
     let size = std::fs::metadata(file).map_err(failed)?.len();
     if size > hcl::SIZE_BYTES_MAX as u64 {
@@ -82,7 +82,7 @@ fn text_of(file: &Path) -> Result<String, ConfigError> {
 }
 
 /// Formats an I/O error, using Go's wording for the common ones.
-fn reason(error: &std::io::Error) -> String {
+fn go_io_error_text(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         std::io::ErrorKind::PermissionDenied => "permission denied".to_owned(),

@@ -144,7 +144,7 @@ static FLAGS: &[AgentFlag] = &[
 /// The flag table of `agent`, for [`agent_compat::goflag::parse`].
 #[must_use]
 pub fn agent_flags() -> Vec<FlagSpec> {
-    FLAGS.iter().map(|AgentFlag(name, key, help)| spec(name, key, help)).collect()
+    FLAGS.iter().map(|AgentFlag(name, key, help)| flag_spec_for_key(name, key, help)).collect()
 }
 
 /// The flag that sets the configuration key `path`.
@@ -152,7 +152,7 @@ pub(crate) fn flag_for(path: &str) -> Option<&'static str> {
     FLAGS.iter().find(|flag| flag.1 == path).map(|flag| flag.0)
 }
 
-fn spec(name: &'static str, key: &str, help: &'static str) -> FlagSpec {
+fn flag_spec_for_key(name: &'static str, key: &str, help: &'static str) -> FlagSpec {
     match (name, schema::key(key).map(|key| key.kind)) {
         ("dev" | "validate", _) | (_, Some(Kind::Bool)) => FlagSpec::bool(name, help),
         ("config-format", _) => FlagSpec::value(name, "string", help),
@@ -165,7 +165,7 @@ fn spec(name: &'static str, key: &str, help: &'static str) -> FlagSpec {
 }
 
 /// Builds a document from the settings given as flags.
-pub(super) fn document(given: &ParsedFlags) -> Result<Document, ConfigError> {
+pub(super) fn document_from_flags(given: &ParsedFlags) -> Result<Document, ConfigError> {
     let mut document = Document::default();
     if !given.positional.is_empty() {
         let all = given.positional.join(" ");
@@ -178,7 +178,7 @@ pub(super) fn document(given: &ParsedFlags) -> Result<Document, ConfigError> {
             Kind::Bool => Value::from(last == "true"),
             Kind::Int => Value::from(parse_int_flag(name, last)?),
             Kind::List => Value::from(given.all(name).to_vec()),
-            Kind::Map => pairs(given.all(name)),
+            Kind::Map => key_value_pairs_to_object(given.all(name)),
             Kind::Float | Kind::Any => continue,
         };
         document.set(key, value);
@@ -193,7 +193,7 @@ fn parse_int_flag(name: &str, text: &str) -> Result<i64, ConfigError> {
 }
 
 /// Converts `key:value` strings to an object. A string without a colon has an empty value.
-fn pairs(texts: &[String]) -> Value {
+fn key_value_pairs_to_object(texts: &[String]) -> Value {
     let pairs = texts.iter().map(|text| text.split_once(':').unwrap_or((text, "")));
     Value::Object(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))).collect::<Map<_, _>>())
 }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, PathBuf};
 
-use agent_core::fleet::is_name;
+use agent_core::fleet::is_valid_name;
 use agent_core::state::plugin::check_name;
-use agent_local::plugin::settings::{Grants, grants};
+use agent_local::plugin::settings::{Grants, parse_grants};
 use serde_json::Value;
 
 use super::build::Reader;
@@ -37,7 +37,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
     let document = reader.document;
     let mut report = |key: &str, error: &str| reader.mistakes.push(format!("fleet.{key}: {error}"));
     let hub = document.text("fleet.hub").filter(|name| !name.is_empty()).map(str::to_ascii_lowercase);
-    if hub.as_deref().is_some_and(|name| !is_name(name)) {
+    if hub.as_deref().is_some_and(|name| !is_valid_name(name)) {
         report("hub", "must be the datacenter name of a hub");
     }
     let template_directories: Vec<_> =
@@ -56,13 +56,13 @@ pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
     let (usable_plugins, replaceable_plugins) = (plugins("usable_plugins"), plugins("replaceable_plugins"));
     let plugin_allow = match &document.definitions("fleet.plugin_allow")[..] {
         [] => Ok(Grants::default()),
-        [block] => grants(block).map_err(|error| error.to_string()),
+        [block] => parse_grants(block).map_err(|error| error.to_string()),
         _ => Err("only one block is allowed: merge them".to_owned()),
     };
     FleetLimits {
         hub,
         template_directories,
-        commands: commands(&document.definitions("fleet.commands"))
+        commands: parse_fleet_commands(&document.definitions("fleet.commands"))
             .inspect_err(|error| report("commands", error))
             .unwrap_or_default(),
         plugin_allow: plugin_allow.inspect_err(|error| report("plugin_allow", error)).unwrap_or_default(),
@@ -74,11 +74,11 @@ pub(super) fn config(reader: &mut Reader<'_>) -> FleetLimits {
     }
 }
 
-fn commands(blocks: &[Value]) -> Result<BTreeMap<String, Vec<String>>, String> {
+fn parse_fleet_commands(blocks: &[Value]) -> Result<BTreeMap<String, Vec<String>>, String> {
     let mut commands = BTreeMap::new();
     for block in blocks {
         for (name, command) in block.as_object().ok_or("must map names to commands")? {
-            if !is_name(name) {
+            if !is_valid_name(name) {
                 return Err(format!(
                     "the name {name:?} must have 1 to 63 lowercase letters, digits, dashes or underscores"
                 ));

@@ -37,7 +37,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
         None => None,
     };
     let bool = |path: &str, default: bool| document.bool(path).unwrap_or(default);
-    let invitation = invitation(document)?;
+    let invitation = find_join_invitation(document)?;
     let addresses = |key: &str| {
         let written = join_list(document, key, host).into_iter();
         written.filter(|address| !invitation::looks_like_invitation(address)).collect::<Vec<String>>()
@@ -46,7 +46,7 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Goss
     let invited_by = invited_by.map(|server| SocketAddr::new(server.address, server.gossip_port).to_string());
     Ok(Gossip {
         bind,
-        timing: timing(reader),
+        timing: read_gossip_timing(reader),
         allowed: allowed_cidrs(reader, "serf_lan_allowed_cidrs")?,
         key,
         verify_incoming: bool("encrypt_verify_incoming", true),
@@ -120,7 +120,7 @@ pub(super) fn own_address(reader: &mut Reader<'_>, host: &[Interface], key: &str
 ///
 /// # Errors
 /// The invitation is unusable, or there is more than one invitation.
-pub(super) fn invitation(document: &Document) -> Result<Option<Invitation>, ConfigError> {
+pub(super) fn find_join_invitation(document: &Document) -> Result<Option<Invitation>, ConfigError> {
     let written = [document.list("start_join"), document.list("retry_join")].concat();
     let mut found = written.iter().filter(|address| invitation::looks_like_invitation(address));
     match (found.next(), found.next()) {
@@ -152,7 +152,7 @@ pub(super) fn allowed_cidrs(reader: &Reader<'_>, key: &str) -> Result<Vec<Cidr>,
     Err(ConfigError::new(format!("{key}: {}", error_list(&mistakes))))
 }
 
-fn timing(reader: &mut Reader<'_>) -> Timing {
+fn read_gossip_timing(reader: &mut Reader<'_>) -> Timing {
     let lan = Timing::LAN;
     let mut interval = |name: &str, default: Duration| {
         reader.duration(&format!("gossip_lan.{name}"), nanoseconds(default)).max(INTERVAL_MIN)

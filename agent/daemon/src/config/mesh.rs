@@ -11,7 +11,7 @@ use super::build::Reader;
 use super::raw::Document;
 
 /// The config key of the bootstrap config entries.
-const ENTRIES: &str = "config_entries.bootstrap";
+const BOOTSTRAP_ENTRIES_KEY: &str = "config_entries.bootstrap";
 
 /// The kinds of config entries that exist to restrict something. Skipping an invalid entry of such a kind would fail
 /// open.
@@ -24,13 +24,13 @@ pub struct GatewaySettings {
     pub key_directory: Option<std::path::PathBuf>,
 }
 
-pub(super) fn gateways(document: &Document) -> Option<GatewaySettings> {
+pub(super) fn read_gateway_settings(document: &Document) -> Option<GatewaySettings> {
     let key_directory = document.text("connect.gateway_key_dir").filter(|path| !path.is_empty()).map(Into::into);
     document.bool("connect.gateways").unwrap_or(false).then_some(GatewaySettings { key_directory })
 }
 
 /// Reads the settings that restrict the mesh and peering. Errors are collected in `reader`.
-pub(super) fn switches(reader: &mut Reader<'_>) -> MeshSwitches {
+pub(super) fn read_mesh_switches(reader: &mut Reader<'_>) -> MeshSwitches {
     let document = reader.document;
     let default_intention_policy = match document.text("default_intention_policy").unwrap_or_default() {
         "" => None,
@@ -55,10 +55,10 @@ pub(super) fn initial_ca_config(
     dev: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Secret>, ConfigError> {
-    let runs_proxies = document.bool("connect.sidecars").unwrap_or(false) || gateways(document).is_some();
+    let runs_proxies = document.bool("connect.sidecars").unwrap_or(false) || read_gateway_settings(document).is_some();
     let is_enabled = document.bool("connect.enabled").unwrap_or(dev || runs_proxies);
     let runs_ca = is_enabled && document.bool("server") == Some(true);
-    let settings = match settings(document, warnings) {
+    let settings = match read_ca_config_json(document, warnings) {
         Ok(settings) => settings,
         Err(why) if runs_ca => return Err(ConfigError::new(why)),
         Err(why) => {
@@ -71,16 +71,19 @@ pub(super) fn initial_ca_config(
 
 /// Reads `config_entries.bootstrap`: the config entries to create if they do not exist.
 /// An invalid entry is skipped with a warning, unless that would drop a restriction.
-pub(super) fn entries(document: &Document, warnings: &mut Vec<String>) -> Result<Vec<Value>, ConfigError> {
+pub(super) fn read_bootstrap_entries(
+    document: &Document,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Value>, ConfigError> {
     let mut found = Vec::new();
-    for (place, written) in document.definitions(ENTRIES).into_iter().enumerate() {
+    for (place, written) in document.definitions(BOOTSTRAP_ENTRIES_KEY).into_iter().enumerate() {
         let entry = Entry::read(&written).map_err(|error| error.to_string());
         match entry.and_then(|mut entry| check(&mut entry).map_err(|error| error.to_string())) {
             Ok(()) => found.push(written),
             Err(why) if document.bool("server") == Some(true) && is_restrictive_entry(&written) => {
-                return Err(ConfigError::new(format!("{ENTRIES}[{place}]: {why}")));
+                return Err(ConfigError::new(format!("{BOOTSTRAP_ENTRIES_KEY}[{place}]: {why}")));
             }
-            Err(why) => warnings.push(format!("{ENTRIES}[{place}] is ignored: {why}")),
+            Err(why) => warnings.push(format!("{BOOTSTRAP_ENTRIES_KEY}[{place}] is ignored: {why}")),
         }
     }
     Ok(found)
@@ -92,7 +95,7 @@ fn is_restrictive_entry(entry: &Value) -> bool {
 }
 
 /// Reads `connect.ca_config` into a JSON object with the API's field names.
-fn settings(document: &Document, warnings: &mut Vec<String>) -> Result<Secret, String> {
+fn read_ca_config_json(document: &Document, warnings: &mut Vec<String>) -> Result<Secret, String> {
     let provider = document.text("connect.ca_provider").unwrap_or_default();
     if !matches!(provider, "" | "consul") {
         return Err(format!(
@@ -145,7 +148,7 @@ mod tests {
         let written = agent_compat::hcl::parse(text).expect("it is HCL");
         let document = Document::decode("test", written).expect("the keys are known");
         let mut warnings = Vec::new();
-        let found = entries(&document, &mut warnings).unwrap();
+        let found = read_bootstrap_entries(&document, &mut warnings).unwrap();
         let entry = Entry::read(&found[0]).expect("it is one");
         assert_eq!(
             (found.len(), entry.kind.name(), &entry.members["Config"]["protocol"]),

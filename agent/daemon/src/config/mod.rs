@@ -74,7 +74,7 @@ impl ConfigError {
     }
 
     /// The message for the operator: Consul's text, followed by any hints.
-    pub fn with_hints(&self) -> String {
+    pub(crate) fn with_hints(&self) -> String {
         self.hints.iter().fold(self.message.clone(), |text, hint| format!("{text}\nHint: {hint}"))
     }
 }
@@ -149,7 +149,7 @@ fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<Loade
     let mut warnings = Vec::new();
     let mut document = if dev { build::dev_document() } else { Document::default() };
     files::read(&paths, format, &mut document, &mut warnings)?;
-    document.merge(flags::document(given)?);
+    document.merge(flags::document_from_flags(given)?);
     for (position, fragment) in given.all("hcl").iter().enumerate() {
         let source = format!("flags-{position}.hcl");
         document.merge(decode(&source, fragment, Format::Hcl)?);
@@ -160,7 +160,7 @@ fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<Loade
 /// Returns the address that a newly started agent would advertise, or `None` while any address is still a fallback. An
 /// agent that started without a network polls this.
 pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
-    if agent_core::host_address::is_offline(&interfaces::candidates(&interfaces::all())) {
+    if agent_core::host_address::is_offline(&interfaces::advertise_candidates(&interfaces::all())) {
         return None;
     }
     let network = load(given).ok()?.config.network;
@@ -185,7 +185,7 @@ pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfi
 ///
 /// # Errors
 /// A file cannot be read or has a malformed definition. The messages match Consul's.
-pub fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>), ConfigError> {
+pub(crate) fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>), ConfigError> {
     let mut warnings = Vec::new();
     let mut document = Document::default();
     files::read(paths, None, &mut document, &mut warnings)?;
@@ -240,10 +240,11 @@ fn finish(
 ) -> Result<LoadedConfig, ConfigError> {
     let config = build::config(document, dev, host, &mut warnings)?;
     unsupported::check(document, &config)?;
-    let services = definitions(document, "services", definition::decode_services)?.into_iter().flatten().collect();
-    let checks = definitions(document, "checks", definition::decode_check)?;
-    let watches = definitions(document, "watches", |written, _| Watch::parse(written))?;
-    let templates = templates(document, &mut warnings)?;
+    let services =
+        decode_definitions_under(document, "services", definition::decode_services)?.into_iter().flatten().collect();
+    let checks = decode_definitions_under(document, "checks", definition::decode_check)?;
+    let watches = decode_definitions_under(document, "watches", |written, _| Watch::parse(written))?;
+    let templates = read_template_settings(document, &mut warnings)?;
     warnings.extend(gossip::provider_warnings(document));
     let ignored = document.ignored_keys();
     warnings.extend(ignored.iter().map(|path| format!("key {path:?} is accepted but not implemented yet: ignored")));
@@ -267,7 +268,10 @@ pub(crate) fn single_server(node_name: &str, http: SocketAddr) -> Config {
 }
 
 /// Reads the consul-template blocks, which have the same meaning in the agent's config files.
-fn templates(document: &Document, warnings: &mut Vec<String>) -> Result<Option<agent_template::Settings>, ConfigError> {
+fn read_template_settings(
+    document: &Document,
+    warnings: &mut Vec<String>,
+) -> Result<Option<agent_template::Settings>, ConfigError> {
     let written = document.definitions("templates");
     if written.is_empty() {
         return Ok(None);
@@ -282,13 +286,13 @@ fn templates(document: &Document, warnings: &mut Vec<String>) -> Result<Option<a
             _ => _ = keys.insert(key.to_owned(), Value::Array(blocks)),
         }
     }
-    let settings = agent_template::settings::of_agent(keys).map_err(ConfigError::new)?;
+    let settings = agent_template::settings::decode_agent_templates(keys).map_err(ConfigError::new)?;
     warnings.extend(settings.warnings.iter().cloned());
     Ok(Some(settings))
 }
 
 /// Decodes every definition under `key`. An error includes the definition's index.
-fn definitions<T, E: fmt::Display>(
+fn decode_definitions_under<T, E: fmt::Display>(
     document: &Document,
     key: &str,
     decode: impl Fn(&Value, &Defaults) -> Result<T, E>,

@@ -23,28 +23,28 @@ pub(super) fn config(
     warnings: &mut Vec<String>,
 ) -> Result<NetworkConfig, ConfigError> {
     let document = reader.document;
-    let ports = ports(reader);
+    let ports = read_ports(reader);
     let mut fallbacks = Fallbacks::on(host);
-    let bind = bind(reader, &mut fallbacks)?;
+    let bind = read_bind_address(reader, &mut fallbacks)?;
     // The gossip settings read `serf_lan` and apply the fallback themselves. This call only records the address as
     // missing if the host does not have it.
     if let Some(text) = document.text("serf_lan") {
         fallbacks.loopback_fallback("serf_lan", text);
     }
-    let Choice { address: advertise, is_fallback } = advertise(reader, bind, &mut fallbacks)?;
+    let Choice { address: advertise, is_fallback } = choose_advertise_address(reader, bind, &mut fallbacks)?;
     if is_fallback {
         warnings.push(format!(
             "this host has no routable address: advertising {advertise} until a routable address is available. To \
              choose the address, set advertise_addr"
         ));
     }
-    let mut client = addresses(reader, "client_addr", "127.0.0.1", &mut fallbacks);
+    let mut client = read_address_list(reader, "client_addr", "127.0.0.1", &mut fallbacks);
     if client.iter().any(|found| matches!(found, Address::Unix(_))) {
         reader.mistakes.push("client_addr cannot be a unix socket".to_owned());
         client.clear();
     }
     let mut of = |reader: &mut Reader<'_>, key: &str| match reader.document.text(key) {
-        Some(text) => addresses(reader, key, text, &mut fallbacks),
+        Some(text) => read_address_list(reader, key, text, &mut fallbacks),
         None => client.clone(),
     };
     let http = of(reader, "addresses.http");
@@ -85,7 +85,7 @@ pub(super) fn config(
 }
 
 /// Returns the bind address for traffic between agents.
-fn bind(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, ConfigError> {
+fn read_bind_address(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, ConfigError> {
     let Some(text) = reader.document.text("bind_addr") else { return Ok(IpAddr::V4(Ipv4Addr::UNSPECIFIED)) };
     if let Some(loopback) = fallbacks.loopback_fallback("bind_addr", text) {
         return Ok(loopback);
@@ -102,14 +102,14 @@ fn socket_addresses(hosts: &[IpAddr], port: Option<u16>) -> Vec<SocketAddr> {
 }
 
 fn encrypted_dns(reader: &mut Reader<'_>, hosts: &[IpAddr]) -> EncryptedAddresses {
-    let mut at = |key: &str| socket_addresses(hosts, port(reader, key, -1));
+    let mut at = |key: &str| socket_addresses(hosts, read_port(reader, key, -1));
     EncryptedAddresses { tls: at("ports.dns_tls"), https: at("ports.dns_https"), quic: at("ports.dns_quic") }
 }
 
 /// The IPv6 loopback address, which `localhost` resolves to first on many hosts.
 const IPV6_LOOPBACK: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
-fn addresses(reader: &mut Reader<'_>, key: &str, default: &str, fallbacks: &mut Fallbacks<'_>) -> Vec<Address> {
+fn read_address_list(reader: &mut Reader<'_>, key: &str, default: &str, fallbacks: &mut Fallbacks<'_>) -> Vec<Address> {
     let text = reader.document.text(key).unwrap_or(default);
     match address::parse_address_list(key, text, fallbacks.host) {
         Ok(addresses) => fallbacks.filter_available_addresses(key, text, addresses),
@@ -120,7 +120,11 @@ fn addresses(reader: &mut Reader<'_>, key: &str, default: &str, fallbacks: &mut 
     }
 }
 
-fn advertise(reader: &Reader<'_>, bind: IpAddr, fallbacks: &mut Fallbacks<'_>) -> Result<Choice, ConfigError> {
+fn choose_advertise_address(
+    reader: &Reader<'_>,
+    bind: IpAddr,
+    fallbacks: &mut Fallbacks<'_>,
+) -> Result<Choice, ConfigError> {
     let written = |address| Choice { address, is_fallback: false };
     let keys = ["advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"];
     for key in keys {
@@ -137,29 +141,29 @@ fn advertise(reader: &Reader<'_>, bind: IpAddr, fallbacks: &mut Fallbacks<'_>) -
     if !bind.is_unspecified() {
         return Ok(written(bind));
     }
-    Ok(host_address::choose(&interfaces::candidates(fallbacks.host), bind.is_ipv4()))
+    Ok(host_address::choose(&interfaces::advertise_candidates(fallbacks.host), bind.is_ipv4()))
 }
 
-fn ports(reader: &mut Reader<'_>) -> Ports {
+fn read_ports(reader: &mut Reader<'_>) -> Ports {
     // There is no gRPC listener, but an invalid port is still an error.
-    port(reader, "ports.grpc", -1);
+    read_port(reader, "ports.grpc", -1);
     let sidecars = [("ports.sidecar_min_port", 21000), ("ports.sidecar_max_port", 21255)];
-    let [first, last] = sidecars.map(|(key, default)| port(reader, key, default).unwrap_or(0));
+    let [first, last] = sidecars.map(|(key, default)| read_port(reader, key, default).unwrap_or(0));
     if first > last {
         reader.mistakes.push(format!("ports.sidecar_min_port: {first} is greater than ports.sidecar_max_port"));
     }
     Ports {
         sidecars: (first, last),
-        dns: port(reader, "ports.dns", 8600),
-        http: port(reader, "ports.http", 8500),
-        https: port(reader, "ports.https", -1),
-        server: port(reader, "ports.server", 8300),
-        serf_lan: port(reader, "ports.serf_lan", 8301),
-        serf_wan: port(reader, "ports.serf_wan", 8302),
+        dns: read_port(reader, "ports.dns", 8600),
+        http: read_port(reader, "ports.http", 8500),
+        https: read_port(reader, "ports.https", -1),
+        server: read_port(reader, "ports.server", 8300),
+        serf_lan: read_port(reader, "ports.serf_lan", 8301),
+        serf_wan: read_port(reader, "ports.serf_wan", 8302),
     }
 }
 
-fn port(reader: &mut Reader<'_>, key: &str, default: i64) -> Option<u16> {
+fn read_port(reader: &mut Reader<'_>, key: &str, default: i64) -> Option<u16> {
     let number = reader.document.int(key).unwrap_or(default);
     match u16::try_from(number) {
         Ok(0) => None,

@@ -23,13 +23,13 @@ pub(super) fn config(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> N
     if !blocks.is_empty() && reader.document.bool("server") != Some(true) {
         reader.mistakes.push("notify requires server = true: move the notify blocks to the servers".to_owned());
     }
-    declarations(&blocks, plugins).unwrap_or_else(|error| {
+    parse_notify_blocks(&blocks, plugins).unwrap_or_else(|error| {
         reader.mistakes.push(error);
         NotifierDeclarations::new()
     })
 }
 
-fn declarations(blocks: &[Value], plugins: &PluginDeclarations) -> Result<NotifierDeclarations, String> {
+fn parse_notify_blocks(blocks: &[Value], plugins: &PluginDeclarations) -> Result<NotifierDeclarations, String> {
     let mut declared = NotifierDeclarations::new();
     for block in blocks {
         let named = block.as_object().filter(|named| !named.is_empty()).ok_or(MISSING_NAME_ERROR)?;
@@ -43,7 +43,7 @@ fn declarations(blocks: &[Value], plugins: &PluginDeclarations) -> Result<Notifi
             if is_repeated || declared.contains_key(name) {
                 return Err(explain("declared twice: give each notify block its own name"));
             }
-            declared.insert(name.clone(), settings(body, plugins).map_err(|reason| explain(&reason))?);
+            declared.insert(name.clone(), parse_notifier_settings(body, plugins).map_err(|reason| explain(&reason))?);
         }
     }
     if declared.len() > NOTIFIERS_MAX {
@@ -52,7 +52,7 @@ fn declarations(blocks: &[Value], plugins: &PluginDeclarations) -> Result<Notifi
     Ok(declared)
 }
 
-fn settings(body: &Value, plugins: &PluginDeclarations) -> Result<NotifierSettings, String> {
+fn parse_notifier_settings(body: &Value, plugins: &PluginDeclarations) -> Result<NotifierSettings, String> {
     let describe = |error| match error {
         DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", KEYS.join(", ")),
         other => other.to_string(),
@@ -70,9 +70,9 @@ fn settings(body: &Value, plugins: &PluginDeclarations) -> Result<NotifierSettin
     let default = Policy::default();
     let queue_size = fields.get("queue_size").map_or(Some(default.queue_size), Value::as_u64);
     let policy = Policy {
-        delay: delay(&fields, "for", default.delay)?,
-        flap_window: delay(&fields, "flap_window", default.flap_window)?,
-        offline_after: delay(&fields, "offline_after", default.offline_after)?,
+        delay: read_duration_field(&fields, "for", default.delay)?,
+        flap_window: read_duration_field(&fields, "flap_window", default.flap_window)?,
+        offline_after: read_duration_field(&fields, "offline_after", default.offline_after)?,
         queue_size: queue_size
             .filter(|size| (1..=QUEUE_SIZE_MAX).contains(size))
             .ok_or_else(|| format!("queue_size must be a number from 1 to {QUEUE_SIZE_MAX}"))?,
@@ -88,7 +88,7 @@ fn settings(body: &Value, plugins: &PluginDeclarations) -> Result<NotifierSettin
     Ok(NotifierSettings { plugin, config: SecretConfig::new(config.collect()), sources, filter, policy })
 }
 
-fn delay(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, String> {
+fn read_duration_field(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, String> {
     let Some(value) = fields.get(key) else { return Ok(default) };
     let nanoseconds = value.as_str().and_then(|text| u64::try_from(duration::parse(text).ok()?).ok());
     nanoseconds

@@ -40,7 +40,8 @@ fn every_kind_of_definition_has_its_origins_listed() {
         assert!(is_data != assigned.contains(&kind), "{kind:?}");
     }
 
-    let registering = routes::names().iter().filter(|name| name.contains("agent") && name.ends_with("/register"));
+    let registering =
+        routes::route_metric_names().iter().filter(|name| name.contains("agent") && name.ends_with("/register"));
     let registering: Vec<_> = registering.collect();
     assert_eq!(
         registering.len(),

@@ -38,7 +38,7 @@ impl Document {
         let Value::Object(members) = value else {
             return Err(ConfigError::new(format!("failed to parse {source}: the document must be an object")));
         };
-        let mut members = group("", members, &mut mistakes);
+        let mut members = type_check_group("", members, &mut mistakes);
         // Normalize single definitions to lists, so that the definitions of all files are concatenated.
         move_definition(&mut members, "service", "services");
         move_definition(&mut members, "check", "checks");
@@ -201,7 +201,7 @@ fn go_type(value: &Value) -> &'static str {
 }
 
 /// Returns the valid fields of the object at `path`, and records the invalid fields in `mistakes`.
-fn group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -> Map<String, Value> {
+fn type_check_group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -> Map<String, Value> {
     let mut known = Map::new();
     for (name, value) in members {
         let name_known = name.to_ascii_lowercase();
@@ -211,8 +211,8 @@ fn group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -
                 known.insert(name_known, value);
             }
         } else if schema::is_group(&inner) {
-            if let Some(inner_members) = object(&inner, value, mistakes) {
-                known.insert(name_known, Value::Object(group(&inner, inner_members, mistakes)));
+            if let Some(inner_members) = unwrap_object(&inner, value, mistakes) {
+                known.insert(name_known, Value::Object(type_check_group(&inner, inner_members, mistakes)));
             }
         } else {
             mistakes.unknown.push(if path.is_empty() { name } else { format!("{path}.{name}") });
@@ -222,7 +222,7 @@ fn group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -
 }
 
 /// Returns an object, unwrapping a single-item list. Returns `None` for null or on error.
-fn object(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Map<String, Value>> {
+fn unwrap_object(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Map<String, Value>> {
     let kind = match unwrap_single_item(value) {
         Value::Object(members) => return Some(members),
         Value::Null => return None,
@@ -251,11 +251,17 @@ fn type_check(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors)
         return None;
     }
     match kind {
-        Kind::Text => scalar(path, "string", value, mistakes, |value| value.is_string().then(|| value.clone())),
-        Kind::Bool => scalar(path, "bool", value, mistakes, |value| value.is_boolean().then(|| value.clone())),
-        Kind::Int => scalar(path, "int", value, mistakes, |value| truncate_to_int(value).map(Value::from)),
-        Kind::Float => scalar(path, "float64", value, mistakes, |value| value.is_number().then(|| value.clone())),
-        Kind::Size => scalar(path, "string", value, mistakes, |value| match value {
+        Kind::Text => {
+            type_check_scalar(path, "string", value, mistakes, |value| value.is_string().then(|| value.clone()))
+        }
+        Kind::Bool => {
+            type_check_scalar(path, "bool", value, mistakes, |value| value.is_boolean().then(|| value.clone()))
+        }
+        Kind::Int => type_check_scalar(path, "int", value, mistakes, |value| truncate_to_int(value).map(Value::from)),
+        Kind::Float => {
+            type_check_scalar(path, "float64", value, mistakes, |value| value.is_number().then(|| value.clone()))
+        }
+        Kind::Size => type_check_scalar(path, "string", value, mistakes, |value| match value {
             Value::String(_) => Some(value.clone()),
             number => truncate_to_int(number).map(Value::from),
         }),
@@ -273,7 +279,7 @@ fn type_check(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors)
     }
 }
 
-fn scalar(
+fn type_check_scalar(
     path: &str,
     wanted: &str,
     value: Value,
@@ -312,7 +318,7 @@ fn list(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> 
 }
 
 fn map(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
-    let members = object(path, value, mistakes)?;
+    let members = unwrap_object(path, value, mistakes)?;
     for (name, value) in members.iter().filter(|(_, value)| !value.is_string()) {
         mistakes.wrong_kind(&format!("{path}[{name}]"), "string", value);
     }

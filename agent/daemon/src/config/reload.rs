@@ -128,13 +128,13 @@ pub fn reloadable_diff(old: &Config, new: &Config) -> ReloadDiff {
     // The other TLS settings are reloadable, but the HTTPS listener and the enrollment task are created at startup.
     config.https_tls.handshake_timeout = old.https_tls.handshake_timeout;
     config.agent_tls.asks_for_certificate = old.agent_tls.asks_for_certificate;
-    let ignored = differences(&config, new);
+    let ignored = changed_setting_groups(&config, new);
     ReloadDiff { config, ignored }
 }
 
 /// Returns the names of the setting groups in which two configurations differ. `Config` is destructured, so that a new
 /// group cannot be forgotten.
-fn differences(config: &Config, new: &Config) -> Vec<&'static str> {
+fn changed_setting_groups(config: &Config, new: &Config) -> Vec<&'static str> {
     let Config {
         identity,
         network,

@@ -319,7 +319,7 @@ static INDEX: LazyLock<Index> = LazyLock::new(|| {
 
 /// Whether the string setting at `path` is a duration, based on its name.
 pub(crate) fn is_duration(path: &str) -> bool {
-    const ENDS: [&str; 13] = [
+    const DURATION_KEY_SUFFIXES: [&str; 13] = [
         "_interval",
         "_timeout",
         "_time",
@@ -334,7 +334,7 @@ pub(crate) fn is_duration(path: &str) -> bool {
         "keep_alive",
         "_lifetime",
     ];
-    key(path).is_some_and(|key| key.kind == Kind::Text) && ENDS.iter().any(|end| path.ends_with(end))
+    key(path).is_some_and(|key| key.kind == Kind::Text) && DURATION_KEY_SUFFIXES.iter().any(|end| path.ends_with(end))
 }
 
 /// Looks up the key at `path`, such as `ports.http`.

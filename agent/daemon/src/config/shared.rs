@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use agent_api::definition::{Fields, Source};
-use agent_core::fleet::is_name;
+use agent_core::fleet::is_valid_name;
 use agent_core::health::spec::CheckSpec;
 use agent_core::local::{Definitions, LocalView};
 use agent_core::origin::{Denial, Origin, Policy, PortRanges, SecretFile, Users};
@@ -52,20 +52,21 @@ impl SharedResources {
 pub(super) fn config(reader: &mut Reader<'_>) -> SharedResources {
     let document = reader.document;
     let ports = PortRanges::parse(&document.list("shared_ports")).map_err(|error| format!("shared_ports: {error}"));
-    let secrets = secrets(&document.definitions("secret"));
+    let secrets = parse_secret_blocks(&document.definitions("secret"));
     reader.mistakes.extend([ports.clone().err(), secrets.clone().err()].into_iter().flatten());
     SharedResources { secrets: secrets.unwrap_or_default(), ports: ports.unwrap_or_default() }
 }
 
-fn secrets(blocks: &[Value]) -> Result<BTreeMap<String, SecretFile>, String> {
-    const UNNAMED: &str = "a secret block needs a name, such as secret \"db\" { file = \"/etc/lictor/db.password\" }";
+fn parse_secret_blocks(blocks: &[Value]) -> Result<BTreeMap<String, SecretFile>, String> {
+    const UNNAMED_SECRET_ERROR: &str =
+        "a secret block needs a name, such as secret \"db\" { file = \"/etc/lictor/db.password\" }";
     let mut secrets = BTreeMap::new();
     for block in blocks {
-        for (name, fields) in block.as_object().ok_or(UNNAMED)? {
+        for (name, fields) in block.as_object().ok_or(UNNAMED_SECRET_ERROR)? {
             if !fields.is_object() && !fields.is_array() {
-                return Err(UNNAMED.to_owned());
+                return Err(UNNAMED_SECRET_ERROR.to_owned());
             }
-            let secret = secret(name, fields).map_err(|error| format!("secret {name:?}: {error}"))?;
+            let secret = parse_secret_block(name, fields).map_err(|error| format!("secret {name:?}: {error}"))?;
             if secrets.insert(name.clone(), secret).is_some() {
                 return Err(format!("secret {name:?} is declared twice"));
             }
@@ -74,8 +75,8 @@ fn secrets(blocks: &[Value]) -> Result<BTreeMap<String, SecretFile>, String> {
     Ok(secrets)
 }
 
-fn secret(name: &str, block: &Value) -> Result<SecretFile, String> {
-    if !is_name(name) {
+fn parse_secret_block(name: &str, block: &Value) -> Result<SecretFile, String> {
+    if !is_valid_name(name) {
         return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
     }
     let decode = || {

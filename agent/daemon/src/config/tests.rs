@@ -28,7 +28,7 @@ fn loaded_file(name: &str) -> LoadedConfig {
 fn rejection_message(hcl: &str) -> String {
     let text = format!("data_dir = \"/x\" bind_addr = \"127.0.0.1\" {hcl}");
     let refused = decode("case.hcl", &text, Format::Hcl)
-        .and_then(|document| finish(&document, false, &host(&["10.1.2.3"]), Vec::new()));
+        .and_then(|document| finish(&document, false, &interfaces_with_addresses(&["10.1.2.3"]), Vec::new()));
     refused.expect_err(hcl).to_string()
 }
 
@@ -209,7 +209,7 @@ fn an_invalid_sidecar_is_a_warning_and_all_services_still_load() {
 }
 
 /// Returns interfaces with these addresses.
-fn host(addresses: &[&str]) -> Vec<Interface> {
+fn interfaces_with_addresses(addresses: &[&str]) -> Vec<Interface> {
     let interface = |address: &&str| Interface {
         name: "eth0".to_owned(),
         address: address.parse().expect(address),
@@ -225,7 +225,8 @@ fn host(addresses: &[&str]) -> Vec<Interface> {
 fn build_config_on_host(hcl: &str, addresses: &[&str]) -> (Config, Vec<String>) {
     let document = decode("case.hcl", &format!("data_dir = \"/x\" {hcl}"), Format::Hcl).expect("known keys");
     let mut warnings = Vec::new();
-    let config = build::config(&document, false, &host(addresses), &mut warnings).expect("valid values");
+    let config =
+        build::config(&document, false, &interfaces_with_addresses(addresses), &mut warnings).expect("valid values");
     (config, warnings)
 }
 

@@ -32,15 +32,15 @@ impl RawTlsSettings<'_> {
 }
 
 /// Records an error only once, although `tls.defaults` is read for each kind of connection.
-fn report(reader: &mut Reader<'_>, mistake: String) {
+fn report_error_once(reader: &mut Reader<'_>, mistake: String) {
     if !reader.mistakes.contains(&mistake) {
         reader.mistakes.push(mistake);
     }
 }
 
-fn protocols(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> Protocols {
+fn read_tls_protocols(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> Protocols {
     let cipher_suites = Protocols::parse_cipher_suites(&written.text("tls_cipher_suites")).unwrap_or_else(|cause| {
-        report(reader, format!("tls_cipher_suites: {cause}"));
+        report_error_once(reader, format!("tls_cipher_suites: {cause}"));
         Vec::new()
     });
     Protocols { tls13_only: tls13_only(reader, written), cipher_suites }
@@ -63,7 +63,7 @@ fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) ->
     for text in reader.document.list("auto_encrypt.ip_san").iter().filter(|text| !text.is_empty()) {
         match text.parse() {
             Ok(address) => names.addresses.push(address),
-            Err(_) => report(reader, format!("auto_encrypt.ip_san: {text:?} is not an IP address")),
+            Err(_) => report_error_once(reader, format!("auto_encrypt.ip_san: {text:?} is not an IP address")),
         }
     }
     // Check the names only with `auto_encrypt.tls`. Servers often share a config file with their clients, but never
@@ -82,14 +82,14 @@ fn tls13_only(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> bool {
         "" | "tls10" | "tls11" | "tls12" | "tlsv1_0" | "tlsv1_1" | "tlsv1_2" | "tls_auto" => false,
         other => {
             let mistake = format!("tls_min_version: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3");
-            report(reader, mistake);
+            report_error_once(reader, mistake);
             false
         }
     }
 }
 
 /// Reads the TLS settings of the HTTPS port. Errors are collected in `reader`.
-pub(super) fn https(reader: &mut Reader<'_>) -> PortTlsSettings {
+pub(super) fn read_https_tls(reader: &mut Reader<'_>) -> PortTlsSettings {
     let handshake_timeout = reader.duration("limits.https_handshake_timeout", 5_000_000_000);
     let written = RawTlsSettings { document: reader.document, kind: "https" };
     PortTlsSettings {
@@ -98,13 +98,18 @@ pub(super) fn https(reader: &mut Reader<'_>) -> PortTlsSettings {
         ca_file: written.text("ca_file"),
         ca_path: written.text("ca_path"),
         verify_incoming: written.is_on("verify_incoming", &["verify_incoming", "verify_incoming_https"]),
-        protocols: protocols(reader, &written),
+        protocols: read_tls_protocols(reader, &written),
         handshake_timeout,
     }
 }
 
 /// Reads the TLS settings for connections between agents. Errors are collected in `reader`.
-pub(super) fn agents(reader: &mut Reader<'_>, is_server: bool, datacenter: &str, domain: &str) -> AgentTlsSettings {
+pub(super) fn read_agent_tls(
+    reader: &mut Reader<'_>,
+    is_server: bool,
+    datacenter: &str,
+    domain: &str,
+) -> AgentTlsSettings {
     let written = RawTlsSettings { document: reader.document, kind: "internal_rpc" };
     let is_set = |key: &str| written.document.bool(key) == Some(true);
     let asks_for_certificate = is_set("auto_encrypt.tls");
@@ -117,7 +122,7 @@ pub(super) fn agents(reader: &mut Reader<'_>, is_server: bool, datacenter: &str,
         verify_incoming: is_server && written.is_on("verify_incoming", &["verify_incoming", "verify_incoming_rpc"]),
         verify_outgoing: asks_for_certificate && !is_server || written.is_on("verify_outgoing", &["verify_outgoing"]),
         verify_server_name: written.is_on("verify_server_hostname", &["verify_server_hostname"]),
-        protocols: protocols(reader, &written),
+        protocols: read_tls_protocols(reader, &written),
         limits: rpc_limits(reader),
         for_checks: is_set("enable_agent_tls_for_checks") || is_set("tls.enable_agent_tls_for_checks"),
         check_server_name: written.document.text("server_name").unwrap_or_default().to_owned(),

@@ -11,7 +11,7 @@ use super::raw::Document;
 use super::{Config, ConfigError};
 
 /// The age of a server's data above which Consul refuses to rejoin by default.
-const REJOIN_AGE_DEFAULT: i64 = 168 * duration::HOUR;
+const REJOIN_AGE_DEFAULT_NS: i64 = 168 * duration::HOUR;
 
 /// The settings that can be rejected, each with the condition for rejection as the reference manual states it.
 pub(crate) const REJECTED_SETTINGS: [(&str, &str); 10] = [
@@ -37,7 +37,7 @@ pub(super) fn check(document: &Document, config: &Config) -> Result<(), ConfigEr
     };
     let is_server = config.server.enabled;
     let templates_use_token = config.access.enabled && !document.definitions("templates").is_empty();
-    let limits_rejoin = duration::parse(text("server_rejoin_age_max")).is_ok_and(|age| age < REJOIN_AGE_DEFAULT);
+    let limits_rejoin = duration::parse(text("server_rejoin_age_max")).is_ok_and(|age| age < REJOIN_AGE_DEFAULT_NS);
 
     let isolate = "run a separate datacenter to isolate these agents";
     let every_server_votes = "lictor has no non-voting servers; run this agent as a client if it must not vote";

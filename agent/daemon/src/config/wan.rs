@@ -44,20 +44,20 @@ pub(super) fn config(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     }
     Wan {
         bind: own_address(reader, host, "serf_wan"),
-        advertise: advertise(reader, host),
+        advertise: read_wan_advertise_address(reader, host),
         join,
         allowed: allowed_cidrs(reader, "serf_wan_allowed_cidrs").unwrap_or_else(|error| {
             reader.mistakes.push(error.to_string());
             Vec::new()
         }),
         retry_interval: reader.duration("retry_interval_wan", 30 * duration::SECOND),
-        replicate: replicate(reader),
-        fleet: fleet(reader),
+        replicate: read_replication_rules(reader),
+        fleet: read_fleet_settings(reader),
     }
 }
 
 /// Reads the `wan` block.
-fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
+fn read_fleet_settings(reader: &mut Reader<'_>) -> FleetSettings {
     let (document, keep_alive) = (reader.document, reader.duration("wan.keep_alive", 25 * duration::SECOND));
     let mut report = |key: &str, error: &str| reader.mistakes.push(format!("wan.{key}: {error}"));
     if !(5..=300).contains(&keep_alive.as_secs()) {
@@ -76,7 +76,7 @@ fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
         .filter(|port| *port > 0)
         .and_then(|port| u16::try_from(port).inspect_err(|_| report("extra_tcp_port", "must be at most 65535")).ok());
     let next_ca = document.text("wan.next_ca_file").filter(|file| !file.is_empty()).and_then(|file| {
-        let certificates = agent_tls::files::certificates(file)
+        let certificates = agent_tls::files::read_certificate_file(file)
             .inspect_err(|error| report("next_ca_file", &error.to_string()))
             .ok()?;
         if !matches!(&certificates[..], [only] if agent_tls::may_sign(only)) {
@@ -88,7 +88,7 @@ fn fleet(reader: &mut Reader<'_>) -> FleetSettings {
 }
 
 /// Reads the `replicate` blocks.
-fn replicate(reader: &mut Reader<'_>) -> Vec<Rule> {
+fn read_replication_rules(reader: &mut Reader<'_>) -> Vec<Rule> {
     let mut rules = Vec::new();
     for (place, written) in reader.document.definitions("replicate").into_iter().enumerate() {
         match serde_json::from_value(written) {
@@ -105,7 +105,7 @@ fn replicate(reader: &mut Reader<'_>) -> Vec<Rule> {
 
 /// Returns the advertised WAN address, which may be a NAT address. An expression that matches nothing on an offline
 /// host is ignored.
-fn advertise(reader: &mut Reader<'_>, host: &[Interface]) -> Option<IpAddr> {
+fn read_wan_advertise_address(reader: &mut Reader<'_>, host: &[Interface]) -> Option<IpAddr> {
     let keys = ["advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"];
     let written = keys.iter().find_map(|key| Some((*key, reader.document.text(key).filter(|text| !text.is_empty())?)));
     let (key, text) = written.filter(|(key, text)| !Fallbacks::on(host).is_unresolved_expression(key, text))?;

@@ -132,7 +132,7 @@ impl StoreSource {
 
     /// Downloads this agent's variants of a component.
     async fn variants(&self, component: Digest) -> Result<Offer, SourceError> {
-        let unusable = |error| ErrorKind::Permanent.error(explain(error, &component, &self.platform));
+        let unusable = |error| ErrorKind::Permanent.error(variant_error_message(error, &component, &self.platform));
         let releases = self.fetcher.published(&release::store_name(&self.name)).await.map_err(FetchError::from)?;
         let release = releases.as_ref().and_then(|releases| releases.release_of(&component));
         let release = release.ok_or_else(|| unusable(VariantError::Missing))?;
@@ -172,9 +172,9 @@ impl From<FetchError> for SourceError {
     }
 }
 
-fn explain(error: VariantError, component: &Digest, platform: &Platform) -> String {
+fn variant_error_message(error: VariantError, component: &Digest, platform: &Platform) -> String {
     match error {
-        VariantError::Missing => format!("{NO_COMPILER}, and {}", missing_variant(component, platform)),
+        VariantError::Missing => format!("{NO_COMPILER}, and {}", missing_variant_message(component, platform)),
         VariantError::Untrusted(SignatureError::Unknown(key)) => format!(
             "this agent needs the precompiled variant of the plugin, which is native code and must be signed by a key \
              in plugin_trust: add the signing key {} to plugin_trust and restart the agent, or push the plugin with a \
@@ -186,7 +186,7 @@ fn explain(error: VariantError, component: &Digest, platform: &Platform) -> Stri
 }
 
 /// Returns the error message for a missing variant, with the remedy.
-pub(super) fn missing_variant(component: &Digest, platform: &Platform) -> String {
+pub(super) fn missing_variant_message(component: &Digest, platform: &Platform) -> String {
     format!(
         "version {component} has no precompiled variant for {} and WebAssembly engine {}: run `lictor plugin push \
          -variants-only -key KEY FILE` with the full binary of lictor {}",

@@ -49,7 +49,7 @@ impl Trial {
             let Some(run) = Run::of(spec) else { continue };
             let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
             let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
-            if let Some(fault) = rollout::check_fault(run.check, before, after) {
+            if let Some(fault) = rollout::check_rejection_reason(run.check, before, after) {
                 return Some(fault);
             }
         }
@@ -57,14 +57,14 @@ impl Trial {
             let block = &discoverer.settings;
             let before = serving.discover(slot, block).await.map(|services| services.len());
             let after = candidate.discover(slot, block).await.map(|services| services.len());
-            if let Some(fault) = rollout::discovery_fault(&block.policy.name, before, after) {
+            if let Some(fault) = rollout::discovery_rejection_reason(&block.policy.name, before, after) {
                 return Some(fault);
             }
         }
         for (name, settings) in &self.notifiers {
             let before = serving.notify_dry_run(slot, name, settings, &self.sample).await;
             let after = candidate.notify_dry_run(slot, name, settings, &self.sample).await;
-            if let Some(fault) = rollout::notifier_fault(name, before, after) {
+            if let Some(fault) = rollout::notifier_rejection_reason(name, before, after) {
                 return Some(fault);
             }
         }

@@ -11,14 +11,14 @@ use agent_core::local::Definitions;
 use agent_core::plugin::release::Platform;
 use agent_core::plugin::saved::{Provenance, Trust, Version};
 use agent_endpoints::plugin::fetch::PublishedPlugin;
-use agent_endpoints::plugin::files::Files;
+use agent_endpoints::plugin::files::PluginDiskCache;
 use agent_local::plugin::Run;
 use agent_local::plugin::settings::Origin;
 use agent_local::plugin::trust::signature_error_message;
 
 use super::bundled;
 use super::offer::{NO_COMPILER, Offer};
-use super::published::missing_variant;
+use super::published::missing_variant_message;
 use super::store::{Directory, origin_text};
 use crate::config::Config;
 
@@ -83,7 +83,7 @@ impl Installation<'_> {
             return self.check_version(&version, |digest| directory.file(name, digest)).map(|()| true);
         }
         // An agent of version 0.6, or an agent that could not load any plugin version, has only its download cache.
-        let cache = Files::new(data_dir);
+        let cache = PluginDiskCache::new(data_dir);
         let record = cache.inspect_record(name).and_then(|body| PublishedPlugin::read(body.into()).ok());
         let selected = record.as_ref().and_then(|record| match origin {
             Origin::Digest(digest) => record.version_by_digest(digest),
@@ -120,6 +120,6 @@ impl Installation<'_> {
     }
 
     fn missing_variant_error(&self, version: &Digest) -> io::Error {
-        io::Error::other(format!("in the data directory, {}", missing_variant(version, &self.platform)))
+        io::Error::other(format!("in the data directory, {}", missing_variant_message(version, &self.platform)))
     }
 }

@@ -7,7 +7,7 @@ use real::cases;
 use real::cases::dns::{describe, encode_question};
 
 use super::super::respond::{Transport, respond};
-use super::super::tests::{World, config};
+use super::super::tests::{World, load_dns_config};
 use super::*;
 
 /// A test catalog that answers UDP queries from the cache whenever possible.
@@ -82,7 +82,7 @@ fn cached_answers_to_recorded_questions_match_consul() {
     let mut hits = 0;
     for file in cases::files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
-        let mut cached = CachedWorld::with(cases::dns::config(&case).map(config).unwrap_or_default());
+        let mut cached = CachedWorld::with(cases::dns::config(&case).map(load_dns_config).unwrap_or_default());
         let answered = cases::dns::with_actual_answers(&case, &mut cached);
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());

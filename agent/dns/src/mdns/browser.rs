@@ -125,7 +125,7 @@ mod tests {
         Name::from_ascii(text).expect("a valid name")
     }
 
-    fn response(records: &[(&str, RData)]) -> Vec<u8> {
+    fn encode_mdns_response(records: &[(&str, RData)]) -> Vec<u8> {
         let mut message = Message::response(0, OpCode::Query);
         message.add_answers(records.iter().map(|(owner, data)| Record::from_rdata(name(owner), 120, data.clone())));
         message.to_vec().expect("the records can be encoded")
@@ -142,15 +142,18 @@ mod tests {
                 .map(|packet| Message::from_vec(packet).unwrap().queries[0].query_type)
                 .collect()
         };
-        browser.receive(&response(&[
+        browser.receive(&encode_mdns_response(&[
             ("_a._tcp.local.", RData::Update0(RecordType::TXT)),
             ("_A._tcp.local.", RData::PTR(PTR(name("one._a._tcp.local.")))),
             ("_b._tcp.local.", RData::PTR(PTR(name("two._b._tcp.local.")))),
         ]));
         assert_eq!(pending(&browser), [RecordType::SRV]);
-        browser.receive(&response(&[("one._a._tcp.local.", RData::SRV(SRV::new(0, 0, 8301, name("host.local."))))]));
+        browser.receive(&encode_mdns_response(&[(
+            "one._a._tcp.local.",
+            RData::SRV(SRV::new(0, 0, 8301, name("host.local."))),
+        )]));
         assert_eq!(pending(&browser), [RecordType::A]);
-        browser.receive(&response(&[
+        browser.receive(&encode_mdns_response(&[
             ("host.local.", RData::A(A([10, 0, 0, 1].into()))),
             ("host.local.", RData::A(A([127, 0, 0, 1].into()))),
             ("host.local.", RData::AAAA(AAAA("fd00::1".parse().unwrap()))),

@@ -12,7 +12,7 @@ use super::{bad_request, require_acls_enabled};
 use crate::ServerApi;
 
 /// The maximum number of authorizations per request, as in Consul.
-const QUESTIONS_MAX: usize = 64;
+const AUTHORIZATIONS_PER_REQUEST_MAX: usize = 64;
 
 pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
@@ -20,14 +20,16 @@ pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Resp
     let Value::Array(mut questions) = first_value(&request.body).map_err(undecoded)? else {
         return Err(undecoded("expected a list of objects with Resource, Segment and Access".to_owned()));
     };
-    if questions.len() > QUESTIONS_MAX {
-        return Err(bad_request(format!("Refusing to process more than {QUESTIONS_MAX} authorizations at once")));
+    if questions.len() > AUTHORIZATIONS_PER_REQUEST_MAX {
+        return Err(bad_request(format!(
+            "Refusing to process more than {AUTHORIZATIONS_PER_REQUEST_MAX} authorizations at once"
+        )));
     }
     for question in &mut questions {
         let (kind, name, access) =
             (text_of(question, "Resource"), text_of(question, "Segment"), text_of(question, "Access"));
-        let resource =
-            resource(kind, name).ok_or_else(|| bad_request(format!("Invalid ACL resource requested: {kind:?}")))?;
+        let resource = parse_acl_resource(kind, name)
+            .ok_or_else(|| bad_request(format!("Invalid ACL resource requested: {kind:?}")))?;
         let access = match access {
             "read" => Access::Read,
             "write" => Access::Write,
@@ -39,7 +41,7 @@ pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Resp
     Ok(Response::json(request, api.limits.pretty, &questions))
 }
 
-fn resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
+fn parse_acl_resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
     Some(match Kind::parse(kind)? {
         Kind::Acl => Resource::Acl,
         Kind::Agent => Resource::Agent(name),

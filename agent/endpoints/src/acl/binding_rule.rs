@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::acl::login::{TEMPLATED_POLICY_BIND_TYPE, fill, is_valid_bind_name};
+use agent_core::acl::login::{TEMPLATED_POLICY_BIND_TYPE, interpolate_bind_name, is_valid_bind_name};
 use agent_core::acl::method::sample_identity;
 use agent_core::acl::record::Record;
 use agent_core::filter::{Filter, FilterError};
@@ -14,17 +14,17 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use super::templated_policy::validation_error;
-use super::{Kind, MissingRecordResponse, put, require_acls_enabled, write as write_documents};
+use super::{Kind, MissingRecordResponse, require_acls_enabled, set_view_field, write as write_documents};
 use crate::ServerApi;
 
 const RULE: Kind =
     Kind { collection: Collection::BindingRule, name: "binding rule", title: "Binding Rule", besides: &["Namespace"] };
 
-const TEXTS: [&str; 5] = ["Description", "AuthMethod", "Selector", "BindType", "BindName"];
+const BINDING_RULE_STRING_FIELDS: [&str; 5] = ["Description", "AuthMethod", "Selector", "BindType", "BindName"];
 
 fn view(rule: &Record) -> Value {
     let mut view = super::view(rule);
-    put(&mut view, "ID", rule.id.as_str());
+    set_view_field(&mut view, "ID", rule.id.as_str());
     view.into()
 }
 
@@ -61,7 +61,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     let body = RULE.body(request)?;
     let fields = RULE.fields(&body)?;
     let mut rule = RULE.target(api, request, &fields)?;
-    for member in TEXTS {
+    for member in BINDING_RULE_STRING_FIELDS {
         let text = RULE.text(&fields, member)?;
         // An update may omit the auth method.
         if member != "AuthMethod" || !text.is_empty() {
@@ -79,7 +79,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return Err(ApiError::internal(format!("cannot find auth method with name {method:?}")));
     };
     let identity = sample_identity(&known);
-    if let Err(error) = Filter::compile(identity.family(), rule.text("Selector")) {
+    if let Err(error) = Filter::compile(identity.selector_family(), rule.text("Selector")) {
         let (FilterError::Malformed(why) | FilterError::SchemaMismatch(why)) = error;
         return Err(ApiError::internal(format!("invalid Binding Rule: Selector is invalid: {why}")));
     }
@@ -93,7 +93,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         }
         _ => (rule.text("BindName"), "BindName"),
     };
-    let why = match fill(given, &identity) {
+    let why = match interpolate_bind_name(given, &identity) {
         Ok(name) if kind == TEMPLATED_POLICY_BIND_TYPE => {
             validation_error(rule.text("BindName"), &name).unwrap_or_default()
         }

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::uuid_error;
-use agent_core::acl::enforcement::{BOOTSTRAP_ID, bootstrap_closed_at, is_bootstrapped};
-use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_ID, Record};
+use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, bootstrap_closed_at, is_bootstrapped};
+use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
 use agent_core::level::ACLS;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
 use agent_core::state::{Command, Reply};
@@ -32,7 +32,7 @@ async fn create_bootstrap_token(
 ) -> Result<Result<String, Index>, ApiError> {
     barrier(api, Consistency::Default).await?;
     let made = |api: &ServerApi| {
-        let marker = api.store.read(|state| state.document(Collection::Setting, BOOTSTRAP_ID).value);
+        let marker = api.store.read(|state| state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value);
         marker.map_or(0, |marker| marker.modify_index)
     };
     let before = made(api);
@@ -46,11 +46,11 @@ async fn create_bootstrap_token(
     let mut first = Record { modify_index, ..Record::new(Collection::AclToken, &id, &secret) };
     let now = time(api.env.clock.wall_ms());
     first.set("Description", about.into());
-    first.set("Policies", json!([MANAGEMENT_ID]));
+    first.set("Policies", json!([MANAGEMENT_POLICY_ID]));
     first.set("CreateTime", now.clone().into());
     // The timestamp makes every write change the marker, even after a reset.
     let text = json!({"CreateTime": now, "AccessorID": first.id}).to_string();
-    let marker = Document::new(Collection::Setting, BOOTSTRAP_ID, text.into());
+    let marker = Document::new(Collection::Setting, BOOTSTRAP_SETTING_ID, text.into());
     let marker = DocumentOp::Put { document: Box::new(marker), cas: Some(before) };
     let applied = api.write(Command::Documents(vec![marker, first.put()])).await?;
     barrier(api, Consistency::Default).await?;
@@ -69,7 +69,7 @@ pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
     }
     // Restoring a snapshot from before ACLs were enabled leaves a bootstrapped datacenter without any token.
     let state = api.store.snapshot();
-    let marker = state.document(Collection::Setting, BOOTSTRAP_ID).value;
+    let marker = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value;
     let reset = marker.filter(|_| state.document_list(Collection::AclToken).value.is_empty());
     if create_bootstrap_token(api, secret, "Master Token", reset.map_or(0, |marker| marker.modify_index)).await?.is_ok()
     {

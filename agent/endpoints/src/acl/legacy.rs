@@ -1,7 +1,7 @@
 //! The legacy ACL endpoints that Consul 1.8 still serves. Legacy tokens embed their rules.
 
 use agent_cluster::acl::UnknownToken;
-use agent_core::acl::record::{MANAGEMENT_ID, Record};
+use agent_core::acl::record::{MANAGEMENT_POLICY_ID, Record};
 use agent_core::acl::rules::{Notation, translate as translated, validate};
 use agent_core::state::tables::Collection;
 use agent_http::message::decode::{request_body, text_of};
@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 
 use super::token::TOKEN;
-use super::{MissingRecordResponse, bad_request, deletion, require_acls_enabled, show, write};
+use super::{MissingRecordResponse, bad_request, delete_document_op, require_acls_enabled, show, write};
 use crate::ServerApi;
 
 fn find(api: &ServerApi, secret: &str) -> Option<Record> {
@@ -18,7 +18,7 @@ fn find(api: &ServerApi, secret: &str) -> Option<Record> {
 }
 
 fn is_management(token: &Record) -> bool {
-    token.text("Type") == "management" || token.texts("Policies").any(|id| id == MANAGEMENT_ID)
+    token.text("Type") == "management" || token.texts("Policies").any(|id| id == MANAGEMENT_POLICY_ID)
 }
 
 fn view(token: &Record) -> Value {
@@ -81,7 +81,7 @@ fn secret_in_path(request: &Request) -> Result<&str, ApiError> {
 pub(super) async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     if let Some(token) = find(api, secret_in_path(request)?).filter(|token| token.members.contains_key("Type")) {
-        write(api, vec![deletion(Collection::AclToken, &token.id)]).await?;
+        write(api, vec![delete_document_op(Collection::AclToken, &token.id)]).await?;
     }
     Ok(Response::json(request, api.limits.pretty, &true))
 }
@@ -110,14 +110,14 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     .await
 }
 
-fn rules(rules: &str) -> Result<Response, ApiError> {
+fn translated_rules_response(rules: &str) -> Result<Response, ApiError> {
     let translated = translated(rules).map_err(|error| bad_request(error.to_string().replace("ACL rules", "rules")))?;
     Ok(Response::text(StatusCode::OK, translated))
 }
 
 pub(super) async fn translate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    rules(&agent_compat::text::decode(&request.body).map_err(bad_request)?)
+    translated_rules_response(&agent_compat::text::decode(&request.body).map_err(bad_request)?)
 }
 
 pub(super) async fn translate_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -128,5 +128,5 @@ pub(super) async fn translate_token(api: &ServerApi, request: &Request) -> Resul
     if !token.members.contains_key("Type") {
         return Err(ApiError::internal("No rules to translate: this is not a legacy token"));
     }
-    rules(token.text("Rules"))
+    translated_rules_response(token.text("Rules"))
 }

@@ -2,7 +2,7 @@
 
 use agent_api::definition::Fields;
 use agent_core::acl::login::{is_valid_bind_name, templated_policy_link};
-use agent_core::acl::record::{Record, members};
+use agent_core::acl::record::{Record, api_field_names};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::ApiError;
@@ -10,17 +10,17 @@ use agent_http::message::decode::{field_of, text_of};
 use serde_json::{Map, Value, json};
 
 use super::templated_policy::validation_error;
-use super::{Kind, put};
+use super::{Kind, set_view_field};
 use crate::ServerApi;
 
 /// Adds the IDs and names of a record's linked policies and roles to `view`. Skips links to deleted policies and roles.
-pub(super) fn show(state: &State, record: &Record, view: &mut Map<String, Value>) {
+pub(super) fn add_links_to_view(state: &State, record: &Record, view: &mut Map<String, Value>) {
     for (member, collection) in [("Policies", Collection::AclPolicy), ("Roles", Collection::AclRole)] {
         let linked = record.texts(member).filter_map(|id| Record::by_id(state, collection, id));
         let shown: Vec<Value> = linked.map(|linked| json!({"ID": linked.id, "Name": linked.name})).collect();
         view.remove(member);
         if !shown.is_empty() {
-            put(view, member, shown);
+            set_view_field(view, member, shown);
         }
     }
 }
@@ -40,14 +40,17 @@ pub(super) fn copy_links(
     for (member, collection, what) in
         [("Policies", Collection::AclPolicy, "policy"), ("Roles", Collection::AclRole, "role")]
     {
-        if members(kind.collection).contains(&member) {
+        if api_field_names(kind.collection).contains(&member) {
             record.set(member, convert_unique(list(member)?, |link| holder.id(api, link, collection, what))?.into());
         }
     }
-    let mut services = convert_unique(list("ServiceIdentities")?, |one| holder.service(one))?;
+    let mut services = convert_unique(list("ServiceIdentities")?, |one| holder.validate_service_identity(one))?;
     services.sort_by(|one, other| text_of(one, "ServiceName").cmp(text_of(other, "ServiceName")));
     record.set("ServiceIdentities", services.into());
-    record.set("NodeIdentities", convert_unique(list("NodeIdentities")?, |one| holder.node(one))?.into());
+    record.set(
+        "NodeIdentities",
+        convert_unique(list("NodeIdentities")?, |one| holder.validate_node_identity(one))?.into(),
+    );
     record.set(
         "TemplatedPolicies",
         convert_unique(list("TemplatedPolicies")?, |one| holder.templated_policy(one))?.into(),
@@ -114,7 +117,7 @@ impl LinkOwner {
         Ok(kept)
     }
 
-    fn service(&self, identity: &Value) -> Result<Value, String> {
+    fn validate_service_identity(&self, identity: &Value) -> Result<Value, String> {
         match text_of(identity, "ServiceName") {
             "" => Err(self.missing_field_message("Service identity is missing the service name")),
             name if !is_valid_bind_name(name) => {
@@ -126,7 +129,7 @@ impl LinkOwner {
         }
     }
 
-    fn node(&self, identity: &Value) -> Result<Value, String> {
+    fn validate_node_identity(&self, identity: &Value) -> Result<Value, String> {
         match (text_of(identity, "NodeName"), text_of(identity, "Datacenter")) {
             ("", _) => Err(self.missing_field_message("Node identity is missing the node name")),
             (name, _) if !is_valid_bind_name(name) => {

@@ -2,7 +2,7 @@
 
 use agent_cluster::acl::UnknownToken;
 use agent_compat::duration;
-use agent_core::acl::login::grants;
+use agent_core::acl::login::granted_token_fields;
 use agent_core::acl::record::Record;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
@@ -10,7 +10,7 @@ use agent_http::message::decode::{field_of, first_value, text_of};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::{bad_request, deletion, require_acls_enabled, token, write};
+use super::{bad_request, delete_document_op, require_acls_enabled, token, write};
 use crate::ServerApi;
 use crate::view::time;
 
@@ -26,7 +26,7 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
     // The auth method may have been changed or deleted while the server waited for the identity provider.
     let members = api.store.read(|state| match find(state) {
         Some(current) if current.members == method.members => {
-            Ok(grants(state, name, &identity, &api.identity.datacenter))
+            Ok(granted_token_fields(state, name, &identity, &api.identity.datacenter))
         }
         Some(_) => Err(ApiError::new(StatusCode::CONFLICT, "the auth method was modified during the login: try again")),
         None => Err(UnknownToken.into()),
@@ -61,6 +61,6 @@ pub(super) async fn logout(api: &ServerApi, request: &Request) -> Result<Respons
     if found.text("AuthMethod").is_empty() {
         return Err(ApiError::denied());
     }
-    write(api, vec![deletion(Collection::AclToken, &found.id)]).await?;
+    write(api, vec![delete_document_op(Collection::AclToken, &found.id)]).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }

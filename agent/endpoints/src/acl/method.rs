@@ -10,7 +10,10 @@ use agent_http::message::decode::text_of;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
-use super::{Kind, MissingRecordResponse, bad_request, deletion, put, require_acls_enabled, write as write_documents};
+use super::{
+    Kind, MissingRecordResponse, bad_request, delete_document_op, require_acls_enabled, set_view_field,
+    write as write_documents,
+};
 use crate::ServerApi;
 
 const METHOD: Kind = Kind {
@@ -28,7 +31,7 @@ const TTL_MAX_NS: i64 = 24 * duration::HOUR;
 
 fn view(method: &Record, with_settings: bool) -> Value {
     let mut view = super::view(method);
-    put(&mut view, "Name", method.name.as_str());
+    set_view_field(&mut view, "Name", method.name.as_str());
     if !with_settings {
         view.retain(|member, _| !matches!(member.as_str(), "Config" | "MaxTokenTTL" | "TokenLocality"));
     }
@@ -60,7 +63,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         }
         if let Some(body) = body.as_object_mut() {
             body.retain(|field, _| !field.eq_ignore_ascii_case("Name"));
-            put(body, "Name", request.rest());
+            set_view_field(body, "Name", request.rest());
         }
     }
     let fields = METHOD.fields(&body)?;
@@ -125,7 +128,8 @@ pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Respons
     // Delete the method first, so that no login can succeed while its rules and tokens are being deleted.
     gone.insert(0, Record::new(Collection::AuthMethod, name, ""));
     for some in gone.chunks(agent_core::state::document::OPS_MAX) {
-        write_documents(api, some.iter().map(|record| deletion(record.collection, &record.id)).collect()).await?;
+        write_documents(api, some.iter().map(|record| delete_document_op(record.collection, &record.id)).collect())
+            .await?;
     }
     Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -21,7 +21,7 @@ mod tests;
 mod token;
 
 use agent_core::acl::login::is_valid_bind_name;
-use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_ID, READ_ONLY_ID, Record, members};
+use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID, Record, api_field_names};
 use agent_core::digest::Digest;
 use agent_core::state::tables::{Collection, DocumentOp, Index};
 use agent_core::state::{Command, QueryResult, Reply, State};
@@ -156,7 +156,7 @@ impl Kind {
     }
 
     fn fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
-        let known = [members(self.collection), self.besides].concat();
+        let known = [api_field_names(self.collection), self.besides].concat();
         Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.decode_error(error))
     }
 
@@ -222,20 +222,20 @@ impl Kind {
         let id = request.rest();
         self.check_id(id)?;
         let forbidden = match id {
-            MANAGEMENT_ID if self.collection == Collection::AclPolicy => "builtin global-management policy",
-            READ_ONLY_ID if self.collection == Collection::AclPolicy => "builtin global-read-only policy",
+            MANAGEMENT_POLICY_ID if self.collection == Collection::AclPolicy => "builtin global-management policy",
+            READ_ONLY_POLICY_ID if self.collection == Collection::AclPolicy => "builtin global-read-only policy",
             ANONYMOUS_ID if self.collection == Collection::AclToken => "anonymous token",
             _ => "",
         };
         if !forbidden.is_empty() {
             return Err(ApiError::internal(format!("Delete operation not permitted on the {forbidden}")));
         }
-        write(api, vec![deletion(self.collection, id)]).await?;
+        write(api, vec![delete_document_op(self.collection, id)]).await?;
         Ok(Response::json(request, api.limits.pretty, &true))
     }
 }
 
-fn deletion(collection: Collection, id: &str) -> DocumentOp {
+fn delete_document_op(collection: Collection, id: &str) -> DocumentOp {
     DocumentOp::Delete { collection, id: id.to_owned(), cas: None }
 }
 
@@ -300,6 +300,6 @@ fn view_with_hash(record: &Record) -> Map<String, Value> {
     view
 }
 
-fn put(view: &mut Map<String, Value>, member: &str, value: impl Into<Value>) {
+fn set_view_field(view: &mut Map<String, Value>, member: &str, value: impl Into<Value>) {
     view.insert(member.to_owned(), value.into());
 }

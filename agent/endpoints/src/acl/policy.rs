@@ -1,12 +1,14 @@
 //! `/v1/acl/policy`: named sets of rules.
 
-use agent_core::acl::record::{Record, built_in_policy};
+use agent_core::acl::record::{Record, built_in_policy_name};
 use agent_core::acl::rules::{Notation, validate};
 use agent_core::state::tables::Collection;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
-use super::{Kind, MissingRecordResponse, put, require_acls_enabled, view_with_hash, write as write_documents};
+use super::{
+    Kind, MissingRecordResponse, require_acls_enabled, set_view_field, view_with_hash, write as write_documents,
+};
 use crate::ServerApi;
 
 const POLICY: Kind =
@@ -14,10 +16,10 @@ const POLICY: Kind =
 
 pub(super) fn view(record: &Record, with_rules: bool) -> Value {
     let mut view = view_with_hash(record);
-    put(&mut view, "ID", record.id.as_str());
-    put(&mut view, "Name", record.name.as_str());
+    set_view_field(&mut view, "ID", record.id.as_str());
+    set_view_field(&mut view, "Name", record.name.as_str());
     for member in ["Description", "Rules"] {
-        put(&mut view, member, record.text(member));
+        set_view_field(&mut view, member, record.text(member));
     }
     if !with_rules {
         view.remove("Rules");
@@ -57,7 +59,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     POLICY.set_unique_name(api, &mut policy, &fields)?;
     let rules = POLICY.text(&fields, "Rules")?;
     let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.decode_error(error))?;
-    if let Some(name) = built_in_policy(&policy.id) {
+    if let Some(name) = built_in_policy_name(&policy.id) {
         let refused = |what: &str| {
             Err(ApiError::internal(format!("Changing the {what} the builtin {name} policy is not permitted")))
         };

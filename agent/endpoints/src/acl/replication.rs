@@ -1,7 +1,7 @@
 //! ACL replication: secondary datacenters replicate tokens, policies and roles from the primary.
 
 use agent_core::acl::record::Record;
-use agent_core::replication::records::{ACL_COLLECTIONS, record_changes_since, source};
+use agent_core::replication::records::{ACL_COLLECTIONS, record_changes_since, source_datacenter_of};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -11,7 +11,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::require_acls_enabled;
-use crate::kv::uint;
+use crate::kv::parse_uint_parameter;
 use crate::read::{ReadOptions, read};
 use crate::{ServerApi, view};
 
@@ -28,7 +28,7 @@ pub async fn changes_since(
     collections: &[Collection],
 ) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let since = uint(request, "since")?.unwrap_or(0);
+    let since = parse_uint_parameter(request, "since")?.unwrap_or(0);
     let topics = || collections.iter().copied().map(Topic::documents).collect();
     // The caller's `since` may be the modify index of the caller's token, which is not an index of these collections.
     let ask = |state: &State| {
@@ -74,7 +74,7 @@ pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
     if !id.is_empty() {
         let known = api.store.read(|state| Record::by_id(state, collection, id));
         return match known {
-            Some(record) => source(&record).map(str::to_owned),
+            Some(record) => source_datacenter_of(&record).map(str::to_owned),
             None => Some(primary.to_owned()),
         };
     }

@@ -6,17 +6,19 @@ use agent_core::state::tables::Collection;
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
-use super::{Kind, MissingRecordResponse, links, put, require_acls_enabled, view_with_hash, write as write_documents};
+use super::{
+    Kind, MissingRecordResponse, links, require_acls_enabled, set_view_field, view_with_hash, write as write_documents,
+};
 use crate::ServerApi;
 
 const ROLE: Kind = Kind { collection: Collection::AclRole, name: "role", title: "Role", besides: &["Namespace"] };
 
 pub(super) fn view(state: &State, record: &Record) -> Value {
     let mut view = view_with_hash(record);
-    links::show(state, record, &mut view);
-    put(&mut view, "ID", record.id.as_str());
-    put(&mut view, "Name", record.name.as_str());
-    put(&mut view, "Description", record.text("Description"));
+    links::add_links_to_view(state, record, &mut view);
+    set_view_field(&mut view, "ID", record.id.as_str());
+    set_view_field(&mut view, "Name", record.name.as_str());
+    set_view_field(&mut view, "Description", record.text("Description"));
     view.into()
 }
 

@@ -25,7 +25,7 @@ struct World {
     first: String,
 }
 
-async fn agent(data_dir: Option<PathBuf>) -> Arc<Api> {
+async fn start_agent_with_acls(data_dir: Option<PathBuf>) -> Arc<Api> {
     let settings = AccessSettings { enabled: true, default: ByDefault::Deny, data_dir, ..AccessSettings::default() };
     let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
     let api = api_with(Arc::new(access)).await;
@@ -44,7 +44,7 @@ async fn send(api: &Api, token: &str, method: Method, target: &str, body: &str) 
 
 impl World {
     async fn new() -> World {
-        let api = agent(None).await;
+        let api = start_agent_with_acls(None).await;
         let made = send(&api, "", Method::PUT, "/v1/acl/bootstrap", "").await;
         let made: Value = serde_json::from_slice(made.whole()).expect("a token");
         World { api, first: made["SecretID"].as_str().expect("a secret").to_owned() }
@@ -209,7 +209,7 @@ async fn service_write_permits_catalog_changes_to_that_service_only() {
 #[tokio::test]
 async fn acls_are_enforced_before_bootstrap_and_the_bootstrap_can_be_reset() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let api = agent(Some(folder.path().to_owned())).await;
+    let api = start_agent_with_acls(Some(folder.path().to_owned())).await;
     let Api::Server(server) = &*api else { unreachable!("it is a server") };
     let status = async |token: &str| send(&api, token, Method::PUT, "/v1/kv/a", "x").await.status.as_u16();
     assert_eq!(status("").await, 403);

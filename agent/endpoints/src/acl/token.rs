@@ -15,7 +15,9 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
-use super::{Kind, MissingRecordResponse, bad_request, links, put, require_acls_enabled, view_with_hash, write};
+use super::{
+    Kind, MissingRecordResponse, bad_request, links, require_acls_enabled, set_view_field, view_with_hash, write,
+};
 use crate::ServerApi;
 
 pub(super) const TOKEN: Kind = Kind {
@@ -28,16 +30,16 @@ pub(super) const TOKEN: Kind = Kind {
 /// Returns a token in the format of Consul's API. `secret` is the value to show as the token's secret, if any.
 pub(super) fn view(state: &State, token: &Record, secret: Option<&str>) -> Value {
     let mut view = view_with_hash(token);
-    links::show(state, token, &mut view);
-    put(&mut view, "AccessorID", token.id.as_str());
-    put(&mut view, "Description", token.text("Description"));
+    links::add_links_to_view(state, token, &mut view);
+    set_view_field(&mut view, "AccessorID", token.id.as_str());
+    set_view_field(&mut view, "Description", token.text("Description"));
     view.entry("Local").or_insert(false.into());
     view.entry("CreateTime").or_insert("0001-01-01T00:00:00Z".into());
     if view.remove("Type").is_some() {
-        put(&mut view, "Legacy", true);
+        set_view_field(&mut view, "Legacy", true);
     }
     match secret {
-        Some(secret) => put(&mut view, "SecretID", secret),
+        Some(secret) => set_view_field(&mut view, "SecretID", secret),
         None => _ = view.remove("Rules"),
     }
     view.into()

@@ -9,7 +9,7 @@ use agent_http::message::decode::request_body;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::sync::LocalError;
 
-use super::service::{origin, token, with_request_permissions};
+use super::service::{definition_sync_token, registration_origin, with_request_permissions};
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::view::{LocalCheckView, ViewsById};
@@ -26,7 +26,7 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 /// The resource that a token must be able to read to see a check.
-pub(super) fn resource<'a>(api: &'a AgentApi, check: &'a Check) -> Resource<'a> {
+pub(super) fn acl_resource_of_check<'a>(api: &'a AgentApi, check: &'a Check) -> Resource<'a> {
     match check.service_id.is_empty() {
         true => Resource::Node(&api.identity.node_name),
         false => Resource::Service(&check.service_name),
@@ -37,7 +37,7 @@ async fn checks(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let view = api.local.view();
     let mut listed: Vec<_> = view.checks.values().collect();
-    listed.retain(|local| request.authorizer.allows(Access::Read, resource(api, &local.check)));
+    listed.retain(|local| request.authorizer.allows(Access::Read, acl_resource_of_check(api, &local.check)));
     match Filter::compile(Family::Checks, request.parameter("filter").unwrap_or_default()) {
         Ok(filter) => listed.retain(|local| filter.matches(&local.check)),
         Err(FilterError::SchemaMismatch(_)) if listed.is_empty() => {}
@@ -53,7 +53,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let body = request_body(&request.body)?;
     let mut spec = decode_check(&body, &Defaults::http())?;
-    (spec.token, spec.origin) = (token(spec.token, request), origin(api, request));
+    (spec.token, spec.origin) = (definition_sync_token(spec.token, request), registration_origin(api, request));
     let source = agent_core::local::Source::Api;
     api.local.send(with_request_permissions(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
     for warning in warnings_of(&[], std::slice::from_ref(&body), Source::Http) {
@@ -73,18 +73,18 @@ async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> 
 }
 
 async fn pass(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    update_ttl_check(api, request, Status::Passing, note(request)).await
+    update_ttl_check(api, request, Status::Passing, note_parameter(request)).await
 }
 
 async fn warn(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    update_ttl_check(api, request, Status::Warning, note(request)).await
+    update_ttl_check(api, request, Status::Warning, note_parameter(request)).await
 }
 
 async fn fail(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    update_ttl_check(api, request, Status::Critical, note(request)).await
+    update_ttl_check(api, request, Status::Critical, note_parameter(request)).await
 }
 
-fn note(request: &Request) -> String {
+fn note_parameter(request: &Request) -> String {
     request.parameter("note").unwrap_or_default().to_owned()
 }
 

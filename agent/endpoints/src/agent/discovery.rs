@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::discovery::services;
+use agent_core::discovery::services_of_discoverer;
 use agent_core::doctor;
 use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};
@@ -42,23 +42,25 @@ struct RejectionView {
 
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    Ok(Response::json(request, api.limits.pretty, &views(api)))
+    Ok(Response::json(request, api.limits.pretty, &discoverer_views(api)))
 }
 
 fn discoverers(api: &Api) -> Arc<Discoverers> {
     api.plugins.as_ref().map(|plugins| plugins.discoverers.load_full()).unwrap_or_default()
 }
 
-fn views(api: &Api) -> Vec<DiscovererView> {
+fn discoverer_views(api: &Api) -> Vec<DiscovererView> {
     let (discoverers, local) = (discoverers(api), api.local.view());
     let views = discoverers.iter().map(|(name, discoverer)| {
         let Status { last_success_ms, error, failures, missing, rejected, rejections } = discoverer.status();
         DiscovererView {
             name: name.clone(),
             plugin: discoverer.settings.plugin.clone(),
-            services: services(&local, name).count(),
+            services: services_of_discoverer(&local, name).count(),
             missing,
-            blocked: services(&local, name).filter(|found| local.blocked.contains(&found.service.id)).count(),
+            blocked: services_of_discoverer(&local, name)
+                .filter(|found| local.blocked.contains(&found.service.id))
+                .count(),
             last_success_ms,
             failures,
             error,
@@ -70,7 +72,7 @@ fn views(api: &Api) -> Vec<DiscovererView> {
 }
 
 pub(super) fn gauges(api: &Api) -> Vec<Gauge> {
-    let gauges = views(api).into_iter().flat_map(|view| {
+    let gauges = discoverer_views(api).into_iter().flat_map(|view| {
         let values = [
             ("discovery.services", view.services as f64),
             ("discovery.missing", view.missing as f64),
@@ -86,10 +88,13 @@ pub(super) fn gauges(api: &Api) -> Vec<Gauge> {
 
 /// Returns the facts about the `discover` blocks that `lictor doctor` checks.
 pub(super) fn facts(api: &Api) -> Vec<doctor::Discoverer> {
-    let facts = views(api).into_iter().map(|DiscovererView { name, error, blocked, rejected, rejections, .. }| {
-        let first = rejections.into_iter().next();
-        let first_rejection = first.map(|RejectionView { id, reason }| doctor::Failure { subject: id, cause: reason });
-        doctor::Discoverer { name, error, blocked, rejected, first_rejection }
-    });
+    let facts = discoverer_views(api).into_iter().map(
+        |DiscovererView { name, error, blocked, rejected, rejections, .. }| {
+            let first = rejections.into_iter().next();
+            let first_rejection =
+                first.map(|RejectionView { id, reason }| doctor::Failure { subject: id, cause: reason });
+            doctor::Discoverer { name, error, blocked, rejected, first_rejection }
+        },
+    );
     facts.collect()
 }

@@ -37,7 +37,7 @@ fn report<'a>(
 ) -> (AggregatedStatus, Report<'a>) {
     let mut checks = deciding_checks(view, &local.service.id);
     let verdict = AggregatedStatus::worst_of(checks.iter().copied());
-    checks.retain(|check| request.authorizer.allows(Access::Read, super::check::resource(api, check)));
+    checks.retain(|check| request.authorizer.allows(Access::Read, super::check::acl_resource_of_check(api, check)));
     let report = Report {
         aggregated_status: verdict.as_str(),
         service: Some(AgentServiceView::new(&local.service, None).with_datacenter(&api.identity.datacenter)),
@@ -51,7 +51,7 @@ fn wants_text(request: &Request) -> bool {
 }
 
 /// Builds a response with the given status code and `X-Consul-Reason` header, as text or JSON.
-fn answer(api: &Api, request: &Request, code: u16, reason: &str, body: &impl Serialize) -> Response {
+fn build_health_response(api: &Api, request: &Request, code: u16, reason: &str, body: &impl Serialize) -> Response {
     let mut response = match wants_text(request) {
         true => {
             let mut response = Response::text(StatusCode::OK, reason.to_owned());
@@ -82,11 +82,11 @@ async fn by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
             response.set_header("x-consul-reason", &reason);
             return Ok(response);
         }
-        return Ok(answer(api, request, 404, &reason, &nothing));
+        return Ok(build_health_response(api, request, 404, &reason, &nothing));
     };
     request.require(Access::Read, Resource::Service(&local.service.name))?;
     let (verdict, report) = report(api, request, &view, local);
-    Ok(answer(api, request, verdict.code(), verdict.as_str(), &report))
+    Ok(build_health_response(api, request, verdict.code(), verdict.as_str(), &report))
 }
 
 /// Reports all instances of a service. The worst status determines the status code.
@@ -101,7 +101,7 @@ async fn by_name(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let named = view.services.values().filter(|local: &&Arc<LocalService>| local.service.name == name);
     let (verdicts, reports): (Vec<_>, Vec<_>) = named.map(|local| report(api, request, &view, local)).unzip();
     Ok(match verdicts.into_iter().max() {
-        Some(worst) => answer(api, request, worst.code(), worst.as_str(), &reports),
-        None => answer(api, request, 404, &format!("ServiceName {name} Not Found"), &reports),
+        Some(worst) => build_health_response(api, request, worst.code(), worst.as_str(), &reports),
+        None => build_health_response(api, request, 404, &format!("ServiceName {name} Not Found"), &reports),
     })
 }

@@ -40,17 +40,17 @@ fn collect_host_view(env: &Env) -> HostView {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let now_ms = env.clock.wall_ms();
     HostView {
-        memory: memory(&read("/proc/meminfo")),
-        processors: processors(&read("/proc/cpuinfo")),
+        memory: parse_meminfo(&read("/proc/meminfo")),
+        processors: parse_cpuinfo(&read("/proc/cpuinfo")),
         host: os_info(&read, now_ms),
-        disk: disk(Path::new("/")),
+        disk: disk_usage_info(Path::new("/")),
         collection_time: now_ms * 1_000_000,
         errors: None,
     }
 }
 
 /// Parses the `NAME: NUMBER kB` lines of `/proc/meminfo` into bytes.
-fn memory(text: &str) -> Value {
+fn parse_meminfo(text: &str) -> Value {
     let lines = text.lines().filter_map(|line| {
         let (name, value) = line.split_once(':')?;
         let kib: u64 = value.trim().trim_end_matches(" kB").parse().ok()?;
@@ -67,7 +67,7 @@ fn memory(text: &str) -> Value {
     })
 }
 
-fn processors(text: &str) -> Vec<Value> {
+fn parse_cpuinfo(text: &str) -> Vec<Value> {
     let processor = |(place, block): (usize, &str)| {
         let of = |name: &str| {
             let lines = block.lines().filter_map(|line| line.split_once(':'));
@@ -100,7 +100,7 @@ fn os_info(read: &impl Fn(&str) -> String, now_ms: u64) -> Value {
     })
 }
 
-fn disk(path: &Path) -> Value {
+fn disk_usage_info(path: &Path) -> Value {
     let Ok(found) = rustix::fs::statvfs(path) else { return Value::Null };
     let (total, free) = (found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize);
     let used = found.f_blocks.saturating_sub(found.f_bfree) * found.f_frsize;
@@ -120,13 +120,14 @@ mod tests {
 
     #[test]
     fn memory_cpu_and_disk_info_are_parsed() {
-        let found =
-            memory("MemTotal:  100 kB\nMemFree: 40 kB\nMemAvailable:  70 kB\nCached: 10 kB\nHugePages_Total: 0\n");
+        let found = parse_meminfo(
+            "MemTotal:  100 kB\nMemFree: 40 kB\nMemAvailable:  70 kB\nCached: 10 kB\nHugePages_Total: 0\n",
+        );
         assert_eq!(
             (&found["total"], &found["used"], &found["usedPercent"]),
             (&json!(102_400), &json!(51_200), &json!(50.0))
         );
-        let found = processors(
+        let found = parse_cpuinfo(
             "processor\t: 0\nmodel name\t: AMD EPYC\ncpu MHz\t\t: 2445.4\nflags\t\t: fpu de\n\nprocessor\t: 1\n\n",
         );
         assert_eq!(

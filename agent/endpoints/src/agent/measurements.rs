@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use agent_cluster::gossip::roster;
-use agent_cluster::rpc::{Head, HttpHead};
+use agent_cluster::rpc::{HttpHead, RequestHead};
 use agent_compat::go::escape_query;
 use agent_core::leader::reconcile::Presence;
 use agent_http::message::authorize::{Access, Resource};
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::time::timeout;
 
-use super::check::resource;
+use super::check::acl_resource_of_check;
 use crate::read::check_namespace;
 use crate::routes::{Route, remote_datacenter, route};
 use crate::{AgentApi, Api, ServerApi};
@@ -47,8 +47,10 @@ async fn agent_measurements(api: &Api, request: &Request) -> Result<Response, Ap
 fn local_measurements(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     let id = required_parameter(request, "check")?;
     let view = api.local.view();
-    let check =
-        view.checks.get(id).filter(|local| request.authorizer.allows(Access::Read, resource(api, &local.check)));
+    let check = view
+        .checks
+        .get(id)
+        .filter(|local| request.authorizer.allows(Access::Read, acl_resource_of_check(api, &local.check)));
     let check = check.ok_or_else(|| ApiError::not_found(format!("Unknown check ID {id:?}")))?;
     let measured =
         Run::of(&check.spec).zip(api.plugins.as_ref()).map(|(run, plugins)| plugins.histories.measurements_for(&run));
@@ -61,7 +63,9 @@ async fn server_measurements(api: &ServerApi, request: &Request) -> Result<Respo
     if node == api.identity.node_name {
         return local_measurements(api, request);
     }
-    let servers = roster::servers(&api.gossip.roster(), &api.identity.datacenter).into_iter().map(|found| found.server);
+    let servers = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter)
+        .into_iter()
+        .map(|found| found.server);
     let mut reachable = servers.filter(|server| server.name == node && server.presence == Presence::Alive);
     // A request is forwarded at most once, even if another server has taken over the address.
     let Some(server) = reachable.next().filter(|_| !request.has("forwarded")) else {
@@ -70,7 +74,7 @@ async fn server_measurements(api: &ServerApi, request: &Request) -> Result<Respo
     };
     let uri = format!("{}?forwarded&node={}&check={}", request.path, escape_query(node), escape_query(check));
     let (token, agent) = (request.authorizer.token(), request.agent_name(&api.identity.node_name));
-    let head = Head::Http(HttpHead { method: "GET", uri: uri.into(), token, agent, peer: request.peer });
+    let head = RequestHead::Http(HttpHead { method: "GET", uri: uri.into(), token, agent, peer: request.peer });
     let cause = match timeout(TIMEOUT, api.servers.forward_http(server.address, &head, Bytes::new())).await {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(error)) => error.to_string(),

@@ -101,7 +101,7 @@ async fn retry(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-fn wants(wants: &RequestedGrants) -> WantsView {
+fn requested_grants_view(wants: &RequestedGrants) -> WantsView {
     let RequestedGrants { network, urls, directories, environment } = wants.clone();
     WantsView { network, urls, directories, environment }
 }
@@ -124,7 +124,7 @@ fn view(slot: &Slot) -> PluginView {
             summary: description.summary.clone(),
             source: state.source,
             code: state.code.clone(),
-            wants: wants(&description.wants),
+            wants: requested_grants_view(&description.wants),
             load_ms: (serving.plugin.loaded_in().as_secs_f64() * 1e6).round() / 1e3,
         }
     });

@@ -22,7 +22,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
     if !matches!(request.parameter("segment"), None | Some("" | "_all")) {
         return Err(ApiError::internal("Network segments are not supported in this version of Consul"));
     }
-    let filter = super::service::filter(request, Family::Members)?;
+    let filter = super::service::compile_filter_parameter(request, Family::Members)?;
     let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Node(name));
     let mut views: Vec<MemberView> = if is_wan(request) {
         let servers = match api {

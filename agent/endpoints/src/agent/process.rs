@@ -64,7 +64,7 @@ pub async fn gauges_now(api: &Api) -> Vec<Gauge> {
         Api::Server(server) => {
             let (state, consensus) = (server.store.snapshot(), &server.consensus);
             found.extend(gauges::state_gauges(&state, &api.identity.datacenter));
-            let report = consensus.leadership().is_self.then(|| autopilot::report(server));
+            let report = consensus.leadership().is_self.then(|| autopilot::local_health_report(server));
             found.extend(gauges::server_gauges(&state, consensus.stats(), report.as_ref()));
             found.extend(gauges::wan_connection_gauges(&[server.wan.links(), server.fleet.links(false)].concat()));
             found.extend(gauges::fleet_gauges(&server.fleet, state.is_hub(), api.env.clock.wall_ms()));

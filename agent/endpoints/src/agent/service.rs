@@ -38,26 +38,26 @@ pub(super) fn with_request_permissions(request: &Request, input: Input) -> Resul
 
 /// Returns the origin of a definition that a request registers. Without ACLs the caller is unknown, and so is not
 /// recorded as an administrator. This matters if ACLs are enabled later.
-pub(super) fn origin(api: &Api, request: &Request) -> Origin {
+pub(super) fn registration_origin(api: &Api, request: &Request) -> Origin {
     let agent = Resource::Agent(&api.identity.node_name);
     let is_administrator = api.access.settings.enabled && request.authorizer.allows(Access::Write, agent);
     if is_administrator { Origin::Administrator } else { Origin::Token }
 }
 
 /// Returns the token for syncing a definition: the definition's own token, or else the request's token.
-pub(super) fn token(own: String, request: &Request) -> String {
+pub(super) fn definition_sync_token(own: String, request: &Request) -> String {
     if own.is_empty() { request.authorizer.token().to_owned() } else { own }
 }
 
 /// Compiles the `filter` parameter of a request.
-pub(crate) fn filter(request: &Request, family: Family) -> Result<Filter, ApiError> {
+pub(crate) fn compile_filter_parameter(request: &Request, family: Family) -> Result<Filter, ApiError> {
     let text = request.parameter("filter").unwrap_or_default();
     Filter::compile(family, text).map_err(|error| ApiError::internal(error.to_string()))
 }
 
 async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let filter = filter(request, Family::Services)?;
+    let filter = compile_filter_parameter(request, Family::Services)?;
     let view = api.local.view();
     let listed = view.services.values().map(|local| &local.service).filter(|service| {
         request.authorizer.allows(Access::Read, Resource::Service(&service.name)) && filter.matches(*service)
@@ -107,10 +107,10 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let body = request_body(&request.body)?;
     let specs = decode_services(&body, &Defaults::http())?;
     let replace_existing_checks = matches!(request.parameter("replace-existing-checks"), Some("" | "true"));
-    let (origin, view) = (origin(api, request), api.local.view());
+    let (origin, view) = (registration_origin(api, request), api.local.view());
     let permitted = specs.iter().try_for_each(|spec| view.authorize_service(&spec.service, origin));
     let input = |spec: ServiceSpec| {
-        let spec = Box::new(ServiceSpec { token: token(spec.token, request), origin, ..spec });
+        let spec = Box::new(ServiceSpec { token: definition_sync_token(spec.token, request), origin, ..spec });
         Input::AddService { spec, source: Source::Api, replace_existing_checks }
     };
     let inputs: Vec<Input> = specs.into_iter().map(input).collect();

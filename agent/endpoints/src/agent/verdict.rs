@@ -51,14 +51,14 @@ impl AggregatedStatus {
     }
 
     /// Returns the worst status of `checks`.
-    pub fn worst_of<'a>(checks: impl IntoIterator<Item = &'a Check>) -> AggregatedStatus {
+    pub(crate) fn worst_of<'a>(checks: impl IntoIterator<Item = &'a Check>) -> AggregatedStatus {
         checks.into_iter().map(AggregatedStatus::of).max().unwrap_or(AggregatedStatus::Passing)
     }
 }
 
 /// Returns the checks that determine a local service's health: the service's checks and the node's checks, sorted by
 /// ID.
-pub fn deciding_checks<'a>(view: &'a LocalView, service_id: &str) -> Vec<&'a Check> {
+pub(crate) fn deciding_checks<'a>(view: &'a LocalView, service_id: &str) -> Vec<&'a Check> {
     let decides = |check: &Check| check.service_id.is_empty() || check.service_id == service_id;
     view.checks.values().map(|local: &'a Arc<_>| &local.check).filter(|check| decides(check)).collect()
 }

@@ -28,53 +28,55 @@ pub fn decode(body: &[u8]) -> Result<AutopilotConfig, String> {
         other => return Err(json_type_error(&other, "api.AutopilotConfiguration")),
     };
     for (name, value) in fields {
-        set(&mut config, &name, &value)?;
+        set_config_field(&mut config, &name, &value)?;
     }
     Ok(config)
 }
 
-fn set(config: &mut AutopilotConfig, name: &str, value: &Value) -> Result<(), String> {
+fn set_config_field(config: &mut AutopilotConfig, name: &str, value: &Value) -> Result<(), String> {
     match name.to_ascii_lowercase().as_str() {
-        "cleanupdeadservers" => config.cleanup_dead_servers = flag("CleanupDeadServers", value)?,
-        "lastcontactthreshold" => config.last_contact_threshold_ns = nanoseconds(value)?,
-        "maxtrailinglogs" => config.max_trailing_logs = number("MaxTrailingLogs", "uint64", value)?,
-        "minquorum" => config.min_quorum = number("MinQuorum", "uint", value)?,
-        "serverstabilizationtime" => config.server_stabilization_time_ns = nanoseconds(value)?,
-        "redundancyzonetag" => config.redundancy_zone_tag = text("RedundancyZoneTag", value)?,
-        "disableupgrademigration" => config.disable_upgrade_migration = flag("DisableUpgradeMigration", value)?,
-        "upgradeversiontag" => config.upgrade_version_tag = text("UpgradeVersionTag", value)?,
+        "cleanupdeadservers" => config.cleanup_dead_servers = decode_bool_field("CleanupDeadServers", value)?,
+        "lastcontactthreshold" => config.last_contact_threshold_ns = decode_duration_ns(value)?,
+        "maxtrailinglogs" => config.max_trailing_logs = decode_unsigned_field("MaxTrailingLogs", "uint64", value)?,
+        "minquorum" => config.min_quorum = decode_unsigned_field("MinQuorum", "uint", value)?,
+        "serverstabilizationtime" => config.server_stabilization_time_ns = decode_duration_ns(value)?,
+        "redundancyzonetag" => config.redundancy_zone_tag = decode_string_field("RedundancyZoneTag", value)?,
+        "disableupgrademigration" => {
+            config.disable_upgrade_migration = decode_bool_field("DisableUpgradeMigration", value)?
+        }
+        "upgradeversiontag" => config.upgrade_version_tag = decode_string_field("UpgradeVersionTag", value)?,
         // Clients send back the indexes that they read. The indexes are ignored, because the state machine sets them.
-        "createindex" => drop(number("CreateIndex", "uint64", value)?),
-        "modifyindex" => drop(number("ModifyIndex", "uint64", value)?),
+        "createindex" => drop(decode_unsigned_field("CreateIndex", "uint64", value)?),
+        "modifyindex" => drop(decode_unsigned_field("ModifyIndex", "uint64", value)?),
         _ => return Err(format!("json: unknown field {name:?}")),
     }
     Ok(())
 }
 
-fn flag(name: &str, value: &Value) -> Result<bool, String> {
+fn decode_bool_field(name: &str, value: &Value) -> Result<bool, String> {
     match value {
         Value::Null => Ok(false),
         Value::Bool(flag) => Ok(*flag),
-        other => Err(mismatch(name, "bool", other)),
+        other => Err(type_mismatch_message(name, "bool", other)),
     }
 }
 
-fn number(name: &str, wanted: &str, value: &Value) -> Result<u64, String> {
+fn decode_unsigned_field(name: &str, wanted: &str, value: &Value) -> Result<u64, String> {
     match value {
         Value::Null => Ok(0),
-        other => other.as_u64().ok_or_else(|| mismatch(name, wanted, other)),
+        other => other.as_u64().ok_or_else(|| type_mismatch_message(name, wanted, other)),
     }
 }
 
-fn text(name: &str, value: &Value) -> Result<String, String> {
+fn decode_string_field(name: &str, value: &Value) -> Result<String, String> {
     match value {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text.clone()),
-        other => Err(mismatch(name, "string", other)),
+        other => Err(type_mismatch_message(name, "string", other)),
     }
 }
 
-fn nanoseconds(value: &Value) -> Result<i64, String> {
+fn decode_duration_ns(value: &Value) -> Result<i64, String> {
     match value {
         Value::Null => Ok(0),
         Value::String(text) => duration::parse(text).map_err(|error| error.to_string()),
@@ -84,7 +86,7 @@ fn nanoseconds(value: &Value) -> Result<i64, String> {
     }
 }
 
-fn mismatch(name: &str, wanted: &str, value: &Value) -> String {
+fn type_mismatch_message(name: &str, wanted: &str, value: &Value) -> String {
     json_field_error(value, &format!("AutopilotConfiguration.{name}"), wanted)
 }
 

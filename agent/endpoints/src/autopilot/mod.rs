@@ -162,16 +162,16 @@ async fn state(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 }
 
 /// Returns this server's view of server health, which is meaningful only on the leader.
-pub(super) fn report(api: &ServerApi) -> Report {
+pub(super) fn local_health_report(api: &ServerApi) -> Report {
     let roster = api.gossip.roster();
-    let candidates = roster::servers(&roster, &api.identity.datacenter);
+    let candidates = roster::servers_in_datacenter(&roster, &api.identity.datacenter);
     let known = managed_servers(api.consensus.cluster(), api.levels.current_level(), &candidates);
     api.server_health.report(api.env.now(), &api.store.snapshot(), &api.consensus, &api.identity.node_id, &known)
 }
 
 /// Combines the health report with gossip and Raft details.
 fn health_view(api: &ServerApi) -> HealthView {
-    let Report { healthy, failure_tolerance, servers } = report(api);
+    let Report { healthy, failure_tolerance, servers } = local_health_report(api);
     let (roster, now, own_id) = (api.gossip.roster(), api.env.now(), &api.identity.node_id);
     let (followers, named) = (api.consensus.followers(), api.consensus.servers());
     let view = |server: ServerReport| {
@@ -179,7 +179,7 @@ fn health_view(api: &ServerApi) -> HealthView {
         let member = roster.members.iter().find(|member| member.profile.id.to_string() == *id);
         let follower = followers.iter().find(|follower| follower.server.id == *id);
         let name = named.iter().find(|server| server.id == *id).map(|server| server.node.clone());
-        let since = stable_since(api, now, server.since);
+        let since = format_stable_since(api, now, server.since);
         ServerView::new(server, name.unwrap_or_default(), member, follower, own_id, since)
             .with_leader_log_position(&api.consensus.stats())
     };
@@ -201,7 +201,7 @@ impl ServerView {
             name,
             address: server.peer.address.to_string(),
             serf_status: member.map_or("none", |member| member.status.as_str()),
-            version: member.map_or_else(String::new, version),
+            version: member.map_or_else(String::new, member_version),
             last_contact: duration::format(i64::try_from(silence.as_nanos()).unwrap_or(i64::MAX)),
             last_term: follower.map_or(0, |follower| follower.last_log_term),
             last_index: follower.map_or(0, |follower| follower.last_log_index),
@@ -224,13 +224,13 @@ impl ServerView {
 }
 
 /// Returns the version from a member's `build` tag, which looks like `1.8.7:abcdef`.
-fn version(member: &Member) -> String {
+fn member_version(member: &Member) -> String {
     let build = member.profile.tags.get("build").unwrap_or(API_VERSION);
     build.split(':').next().unwrap_or_default().to_owned()
 }
 
 /// Formats a monotonic instant as wall-clock time, in whole seconds.
-fn stable_since(api: &ServerApi, now: Instant, since: Instant) -> String {
+fn format_stable_since(api: &ServerApi, now: Instant, since: Instant) -> String {
     let ago_ms = u64::try_from(now.saturating_since(since).as_millis()).unwrap_or(u64::MAX);
     let at_ms = i64::try_from(api.env.clock.wall_ms().saturating_sub(ago_ms)).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(at_ms).unwrap_or(jiff::Timestamp::UNIX_EPOCH);

@@ -186,7 +186,7 @@ impl RawService {
             address: fields.string("Address")?,
             tagged_addresses: tagged_addresses(&fields, Source::Http)?,
             meta: fields.string_map("Meta")?.into(),
-            weights: weights(&fields)?,
+            weights: decode_weights(&fields)?,
             enable_tag_override: fields.flag("EnableTagOverride")?.unwrap_or(false),
             connect_native: connect.transpose()?.map_or(Ok(None), |c| c.flag("Native"))?.unwrap_or(false),
             proxy_json: proxy.to_json(),
@@ -225,7 +225,7 @@ impl RawService {
 }
 
 /// Decodes the weights. Values outside the range that DNS supports become the default, as in Consul.
-fn weights(fields: &Fields<'_>) -> Result<Weights, DecodeError> {
+fn decode_weights(fields: &Fields<'_>) -> Result<Weights, DecodeError> {
     let Some(value) = fields.get("Weights") else {
         return Ok(Weights::default());
     };
@@ -246,12 +246,12 @@ struct RawCheck {
 impl RawCheck {
     fn read(value: &Value) -> Result<RawCheck, DecodeError> {
         let fields = Fields::open(value, CHECK_FIELDS, Source::Http, "structs.HealthCheck")?.of("HealthCheck");
-        let definition = fields.get("Definition").map(definition).transpose()?.unwrap_or_default();
+        let definition = fields.get("Definition").map(decode_check_definition).transpose()?.unwrap_or_default();
         let name = fields.string("Name")?;
         let id = fields.string("CheckID")?;
         let mut kind = fields.string("Type")?;
         if kind.is_empty() {
-            kind.push_str(kind_of(&definition));
+            kind.push_str(infer_check_type(&definition));
         }
         let check = Check {
             node: fields.string("Node")?,
@@ -328,7 +328,7 @@ pub(crate) fn decode_txn_check(value: &Value) -> Result<Check, DecodeError> {
 
 /// Decodes the definition that an external monitor uses to run the check. Unknown fields are ignored, as in Consul,
 /// which ignores them only in this definition.
-fn definition(value: &Value) -> Result<CheckDefinition, DecodeError> {
+fn decode_check_definition(value: &Value) -> Result<CheckDefinition, DecodeError> {
     let fields = Fields::open_any(value, Source::Http, "structs.HealthCheckDefinition")?.of("HealthCheckDefinition");
     Ok(CheckDefinition {
         http: fields.string("HTTP")?,
@@ -344,7 +344,7 @@ fn definition(value: &Value) -> Result<CheckDefinition, DecodeError> {
     })
 }
 
-fn kind_of(definition: &CheckDefinition) -> &'static str {
+fn infer_check_type(definition: &CheckDefinition) -> &'static str {
     match definition {
         CheckDefinition { interval_ms: 0, .. } => "",
         CheckDefinition { http, .. } if !http.is_empty() => "http",

@@ -16,7 +16,7 @@ use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView, ViewsById
 
 /// The records that a query lists. Service names are lowercased, except in mesh queries, where ACLs apply to the name.
 #[derive(Clone, Debug)]
-pub enum Subject {
+pub enum ListSubject {
     /// All nodes.
     Nodes,
     /// All service names with their tags.
@@ -38,7 +38,7 @@ pub enum Subject {
 /// One request's query for a list of catalog records.
 pub struct CatalogList<'a> {
     /// The records to list.
-    pub subject: Subject,
+    pub subject: ListSubject,
     /// The selection criteria and permissions.
     pub listing: Listing<'a>,
 }
@@ -48,32 +48,32 @@ impl CatalogList<'_> {
     pub fn topics(&self, state: &State) -> Vec<Topic> {
         let nodes = (!self.listing.node_meta.is_empty()).then_some(Topic::Nodes);
         match &self.subject {
-            Subject::Nodes => vec![Topic::Nodes],
-            Subject::Services if !self.listing.filter.is_empty() => vec![Topic::INSTANCES, Topic::Nodes],
-            Subject::Services => [Topic::Services].into_iter().chain(nodes).collect(),
-            Subject::Instances(name) => vec![Topic::ServiceInstances(name.clone())],
-            Subject::Health(name) | Subject::ServiceChecks(name) => vec![Topic::Service(name.clone())],
-            Subject::MeshInstances(name) | Subject::MeshHealth(name) => state.mesh_topics(name),
-            Subject::ChecksInState(_) => [Topic::Checks].into_iter().chain(nodes).collect(),
+            ListSubject::Nodes => vec![Topic::Nodes],
+            ListSubject::Services if !self.listing.filter.is_empty() => vec![Topic::INSTANCES, Topic::Nodes],
+            ListSubject::Services => [Topic::Services].into_iter().chain(nodes).collect(),
+            ListSubject::Instances(name) => vec![Topic::ServiceInstances(name.clone())],
+            ListSubject::Health(name) | ListSubject::ServiceChecks(name) => vec![Topic::Service(name.clone())],
+            ListSubject::MeshInstances(name) | ListSubject::MeshHealth(name) => state.mesh_topics(name),
+            ListSubject::ChecksInState(_) => [Topic::Checks].into_iter().chain(nodes).collect(),
         }
     }
 
     /// Selects the whole list before encoding it in batches, because sorting needs all records.
     fn batches_of_full_selection<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         let listing = &self.listing;
-        let format = Format { datacenter: &listing.datacenter, pretty };
+        let format = RecordEncoder { datacenter: &listing.datacenter, pretty };
         let instances = |found| Batches::of_records(found, move |batch: &[Instance]| format.instances(batch));
         let health = |found| Batches::of_records(found, move |batch: &[HealthInstance]| format.health(batch));
         let checks = |found| Batches::of_records(found, move |batch: &[Arc<Check>]| format.checks(batch));
         match &self.subject {
-            Subject::Nodes => Batches::of_records(listing.nodes(state).value, move |batch| format.nodes(batch)),
-            Subject::Services => self.services(state, pretty).into_object(),
-            Subject::Instances(name) => instances(listing.instances(state, name).value),
-            Subject::MeshInstances(name) => instances(listing.mesh_instances(state, name).value),
-            Subject::Health(name) => health(listing.health(state, name).value),
-            Subject::MeshHealth(name) => health(listing.mesh_health(state, name).value),
-            Subject::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
-            Subject::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
+            ListSubject::Nodes => Batches::of_records(listing.nodes(state).value, move |batch| format.nodes(batch)),
+            ListSubject::Services => self.services(state, pretty).into_object(),
+            ListSubject::Instances(name) => instances(listing.instances(state, name).value),
+            ListSubject::MeshInstances(name) => instances(listing.mesh_instances(state, name).value),
+            ListSubject::Health(name) => health(listing.health(state, name).value),
+            ListSubject::MeshHealth(name) => health(listing.mesh_health(state, name).value),
+            ListSubject::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
+            ListSubject::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
         }
     }
 
@@ -113,41 +113,43 @@ impl CatalogList<'_> {
 impl ListQuery for CatalogList<'_> {
     fn index(&self, state: &State) -> Index {
         match &self.subject {
-            Subject::Nodes => state.node_list_index(),
-            Subject::Services if !self.listing.filter.is_empty() => state.indexes.services.max(state.node_list_index()),
-            Subject::Services => state.service_list_index(&self.listing.node_meta),
-            Subject::Instances(name) => state.service_instances_index(name),
-            Subject::Health(name) | Subject::ServiceChecks(name) => state.service_index(name),
-            Subject::MeshInstances(name) | Subject::MeshHealth(name) => state.mesh_index(name),
-            Subject::ChecksInState(_) => self.listing.checks_in_state_index(state),
+            ListSubject::Nodes => state.node_list_index(),
+            ListSubject::Services if !self.listing.filter.is_empty() => {
+                state.indexes.services.max(state.node_list_index())
+            }
+            ListSubject::Services => state.service_list_index(&self.listing.node_meta),
+            ListSubject::Instances(name) => state.service_instances_index(name),
+            ListSubject::Health(name) | ListSubject::ServiceChecks(name) => state.service_index(name),
+            ListSubject::MeshInstances(name) | ListSubject::MeshHealth(name) => state.mesh_index(name),
+            ListSubject::ChecksInState(_) => self.listing.checks_in_state_index(state),
         }
     }
 
     fn batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         let listing = &self.listing;
-        let format = Format { datacenter: &listing.datacenter, pretty };
+        let format = RecordEncoder { datacenter: &listing.datacenter, pretty };
         let is_listed = move |check: &&Arc<Check>| listing.lists_check(state, check);
         match &self.subject {
             _ if listing.near.is_sorting() => self.batches_of_full_selection(state, pretty),
-            Subject::MeshInstances(_) | Subject::MeshHealth(_) => self.batches_of_full_selection(state, pretty),
-            Subject::Services => self.services(state, pretty).into_object(),
-            Subject::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
+            ListSubject::MeshInstances(_) | ListSubject::MeshHealth(_) => self.batches_of_full_selection(state, pretty),
+            ListSubject::Services => self.services(state, pretty).into_object(),
+            ListSubject::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
                 format.nodes(batch.iter().copied().filter(|node| listing.lists_node(node)))
             }),
-            Subject::Instances(name) => Batches::reusable(records(state.instances(name)), move |batch| {
+            ListSubject::Instances(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
                 let listed = batch.iter().filter(|one| listing.lists_instance(&one.node, &one.service));
                 let instances = listed.map(|one| Instance { node: one.node.clone(), service: one.service.clone() });
                 format.instances(&instances.collect::<Vec<_>>())
             }),
-            Subject::Health(name) => Batches::reusable(records(state.instances(name)), move |batch| {
+            ListSubject::Health(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
                 format.health(batch.iter().copied().filter(|instance| listing.lists_health(instance)))
             }),
             // An instance includes its node, so a change of the node's metadata replaces the instance.
-            Subject::ServiceChecks(name) => Batches::reusable(records(state.instances(name)), move |batch| {
+            ListSubject::ServiceChecks(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
                 format.checks(batch.iter().flat_map(|instance| instance.own_checks()).filter(is_listed))
             }),
-            Subject::ChecksInState(word) => {
-                let checks = records(CheckState::parse(word).map(|wanted| state.check_table(wanted)));
+            ListSubject::ChecksInState(word) => {
+                let checks = table_records(CheckState::parse(word).map(|wanted| state.check_table(wanted)));
                 let encode = move |batch: &[&'a Arc<Check>]| format.checks(batch.iter().copied().filter(is_listed));
                 match listing.node_meta.is_empty() {
                     true => Batches::reusable(checks, encode),
@@ -159,18 +161,18 @@ impl ListQuery for CatalogList<'_> {
     }
 }
 
-fn records<T: NodeRecord>(table: Option<&NodeTable<T>>) -> impl Iterator<Item = &Arc<T>> {
+fn table_records<T: NodeRecord>(table: Option<&NodeTable<T>>) -> impl Iterator<Item = &Arc<T>> {
     table.into_iter().flat_map(NodeTable::iter)
 }
 
 /// Encodes records as JSON arrays.
 #[derive(Clone, Copy)]
-struct Format<'a> {
+struct RecordEncoder<'a> {
     datacenter: &'a str,
     pretty: bool,
 }
 
-impl Format<'_> {
+impl RecordEncoder<'_> {
     fn nodes<'a>(self, nodes: impl IntoIterator<Item = &'a Arc<Node>>) -> Vec<u8> {
         json::encode(&Vec::from_iter(nodes.into_iter().map(|node| NodeView::new(node, self.datacenter))), self.pretty)
     }

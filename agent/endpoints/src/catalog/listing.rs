@@ -28,7 +28,7 @@ pub async fn parse<'a>(
 ///
 /// # Errors
 /// The same as for [`parse`].
-pub fn parse_unsorted<'a>(
+pub(crate) fn parse_unsorted<'a>(
     api: &AgentApi,
     request: &'a Request,
     options: &ReadOptions,
@@ -45,7 +45,7 @@ pub fn parse_unsorted<'a>(
 }
 
 /// A listing that selects only by `node-meta` and permissions.
-pub fn listing_by_node_meta<'a>(api: &AgentApi, request: &'a Request, options: &ReadOptions) -> Listing<'a> {
+pub(crate) fn listing_by_node_meta<'a>(api: &AgentApi, request: &'a Request, options: &ReadOptions) -> Listing<'a> {
     Listing {
         datacenter: api.identity.datacenter.clone(),
         filter: Filter::default(),
@@ -61,7 +61,7 @@ pub fn listing_by_node_meta<'a>(api: &AgentApi, request: &'a Request, options: &
 ///
 /// # Errors
 /// The agent is shutting down.
-pub async fn parse_near(api: &ServerApi, request: &Request, near: &str) -> Result<Near, ApiError> {
+pub(crate) async fn parse_near(api: &ServerApi, request: &Request, near: &str) -> Result<Near, ApiError> {
     let node = match near {
         "" => return Ok(Near::default()),
         "_agent" => request.agent_name(&api.identity.node_name),

@@ -14,7 +14,7 @@ use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 
-use self::list::{CatalogList, Subject};
+use self::list::{CatalogList, ListSubject};
 use super::ServerApi;
 use super::read::{ReadOptions, ReadResult, check_namespace, read, read_list};
 use super::routes::{Reach, Route, route};
@@ -42,7 +42,12 @@ pub(super) fn required_path_name<'a>(request: &'a Request, what: &str) -> Result
 }
 
 /// Builds the response to a catalog or health read, including the effective consistency header.
-pub(super) fn answer<T, V: Serialize>(api: &ServerApi, request: &Request, found: &ReadResult<T>, view: &V) -> Response {
+pub(super) fn catalog_response<T, V: Serialize>(
+    api: &ServerApi,
+    request: &Request,
+    found: &ReadResult<T>,
+    view: &V,
+) -> Response {
     let mut response = found.json(api, request, view);
     response.header(&names::CONSISTENCY, found.effective_consistency());
     response
@@ -57,7 +62,7 @@ pub(super) async fn list(
     request: &Request,
     options: &ReadOptions,
     family: Family,
-    subject: Subject,
+    subject: ListSubject,
 ) -> Result<Response, ApiError> {
     let list = CatalogList { subject, listing: listing::parse(api, request, options, family).await? };
     answer_list(api, request, options, &list).await
@@ -92,26 +97,26 @@ async fn datacenters(api: &ServerApi, request: &Request) -> Result<Response, Api
 }
 
 async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    list(api, request, &ReadOptions::parse(api, request)?, Family::Nodes, Subject::Nodes).await
+    list(api, request, &ReadOptions::parse(api, request)?, Family::Nodes, ListSubject::Nodes).await
 }
 
 /// Lists the service names with their tags. `filter` selects the instances whose names and tags are listed.
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let listing = listing::parse_unsorted(api, request, &options, Family::Instances)?;
-    let list = CatalogList { subject: Subject::Services, listing: Listing { tags: Vec::new(), ..listing } };
+    let list = CatalogList { subject: ListSubject::Services, listing: Listing { tags: Vec::new(), ..listing } };
     Ok(mark_cached(request, answer_list(api, request, &options, &list).await?))
 }
 
 async fn service(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = Subject::Instances(fold(required_path_name(request, "service name")?));
+    let subject = ListSubject::Instances(fold(required_path_name(request, "service name")?));
     Ok(mark_cached(request, list(api, request, &options, Family::Instances, subject).await?))
 }
 
 async fn connect(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = Subject::MeshInstances(required_path_name(request, "service name")?.to_owned());
+    let subject = ListSubject::MeshInstances(required_path_name(request, "service name")?.to_owned());
     Ok(mark_cached(request, list(api, request, &options, Family::Instances, subject).await?))
 }
 
@@ -135,7 +140,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             services.iter().flatten().map(|service| (service.id.as_str(), ServiceView::new(service))).collect(),
         )),
     });
-    Ok(answer(api, request, &found, &view))
+    Ok(catalog_response(api, request, &found, &view))
 }
 
 /// Returns a node with a list of its instances; an empty list is `null`. For an unregistered node, both the node and
@@ -155,5 +160,5 @@ async fn node_services(api: &ServerApi, request: &Request) -> Result<Response, A
                 .map(|services| services.iter().map(|service| ServiceView::new(service)).collect::<Vec<_>>()),
         },
     };
-    Ok(answer(api, request, &found, &view))
+    Ok(catalog_response(api, request, &found, &view))
 }

@@ -30,7 +30,7 @@ pub(crate) const ROUTES: &[Route] = &[
 /// The service metadata key that names the tool that registered an instance.
 const EXTERNAL_SOURCE: &str = "external-source";
 
-fn topics() -> Vec<Topic> {
+fn catalog_topics() -> Vec<Topic> {
     vec![Topic::Nodes, Topic::INSTANCES, Topic::Checks]
 }
 
@@ -41,7 +41,7 @@ fn catalog_index(state: &State) -> Index {
 async fn nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let list = NodeList(listing::parse_unsorted(api, request, &options, Family::Nodes)?);
-    Ok(read_list(api, request, &options, topics, &list).await?.into_response())
+    Ok(read_list(api, request, &options, catalog_topics, &list).await?.into_response())
 }
 
 async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -70,7 +70,7 @@ async fn node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let list = ServiceList(listing::parse_unsorted(api, request, &options, Family::Health)?);
-    Ok(read_list(api, request, &options, topics, &list).await?.into_response())
+    Ok(read_list(api, request, &options, catalog_topics, &list).await?.into_response())
 }
 
 struct NodeList<'a>(Listing<'a>);

@@ -3,7 +3,7 @@
 use agent_api::revision::{UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::{BLOB_BYTES_MAX, BlobRef, CHUNK_BYTES, SealError};
-use agent_core::fleet::desired::limits::cost;
+use agent_core::fleet::desired::limits::blob_storage_bytes;
 use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
 use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
@@ -105,7 +105,7 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
              bytes together"
         )));
     }
-    check_capacity(api, cost(&BlobRef { size: data.len() as u64, ..blob }))?;
+    check_capacity(api, blob_storage_bytes(&BlobRef { size: data.len() as u64, ..blob }))?;
     update(api, |state| match state.blob_seal(&blob.digest) {
         Some(_) => Ok(Vec::new()),
         None => Ok(store::put_chunks(state, &blob.digest, (offset / chunk_bytes) as u32, data)),
@@ -145,7 +145,7 @@ async fn upload_small(api: &ServerApi, request: &Request) -> Result<Response, Ap
              {CHUNK_BYTES} bytes"
         ))
     })?;
-    check_capacity(api, contents.iter().map(|content| cost(&BlobRef::of(content))).sum())?;
+    check_capacity(api, contents.iter().map(|content| blob_storage_bytes(&BlobRef::of(content))).sum())?;
     let now_ms = api.env.clock.wall_ms();
     for ops in api.store.read(|state| store::put_single_chunk_blobs(state, &contents, now_ms)) {
         api.server().write_documents(ops).await?;

@@ -11,7 +11,7 @@ use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::check::check_nodes;
 use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, PolicyItem, Revision};
-use agent_core::fleet::is_name;
+use agent_core::fleet::is_valid_name;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::plugin::release::{Release, store_name};
 use agent_core::plugin::signature::{self, PublicKey};
@@ -31,7 +31,7 @@ const LOCAL_TEMPLATE_FIELDS: [&str; 7] =
 
 /// The result of validating a definition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct DefinitionSummary {
     /// The name of the definition's item.
     pub name: String,
     /// The plugins that the definition uses.
@@ -44,7 +44,7 @@ pub struct Summary {
 ///
 /// # Errors
 /// The first invalid field.
-pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Summary, String> {
+pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<DefinitionSummary, String> {
     check_nodes(&definition.nodes).map_err(|error| error.to_string())?;
     let body = std::slice::from_ref(&definition.body);
     let (name, checks, warnings) = match kind {
@@ -53,7 +53,7 @@ pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Summa
             let decoded = definition::decode_services(&body[0], &Defaults::file());
             let services = decoded.map_err(|error| error.to_string())?;
             if services.iter().any(|service| !service.token.is_empty()) {
-                return Err(local_only("token"));
+                return Err(local_only_field_error("token"));
             }
             let name = services.first().map(|spec| spec.service.id.clone()).unwrap_or_default();
             restrictions::check_service_id(&name)?;
@@ -67,16 +67,16 @@ pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Summa
     };
     let plugins =
         checks.iter().filter_map(|check| validate_health_check(check).transpose()).collect::<Result<_, _>>()?;
-    Ok(Summary { name, plugins, warnings })
+    Ok(DefinitionSummary { name, plugins, warnings })
 }
 
-fn local_only(field: &str) -> String {
+fn local_only_field_error(field: &str) -> String {
     format!("{field} is not allowed in a fleet: remove it, or move the block to the site's own configuration")
 }
 
 fn check_command(field: &str, words: &[String], example: &str) -> Result<(), String> {
     match words {
-        [name] if is_name(name) => Ok(()),
+        [name] if is_valid_name(name) => Ok(()),
         _ => Err(format!(
             "{field} must be the name of a command in the site's own fleet.commands setting, such as {example}"
         )),
@@ -87,25 +87,26 @@ fn check_command(field: &str, words: &[String], example: &str) -> Result<(), Str
 fn validate_health_check(check: &CheckSpec) -> Result<Option<String>, String> {
     restrictions::check_check_id(&check.id)?;
     if !check.token.is_empty() {
-        return Err(local_only("token"));
+        return Err(local_only_field_error("token"));
     }
     if check.deregister_critical_service_after_ms > 0 {
-        return Err(local_only("deregister_critical_service_after"));
+        return Err(local_only_field_error("deregister_critical_service_after"));
     }
     match &check.kind {
-        CheckKind::Fixed => Err(local_only("os_service")),
-        CheckKind::Docker { .. } => Err(local_only("docker_container_id")),
+        CheckKind::Fixed => Err(local_only_field_error("os_service")),
+        CheckKind::Docker { .. } => Err(local_only_field_error("docker_container_id")),
         CheckKind::Script { args } => check_command("args", args, "[\"check-printer\"]").map(|()| None),
         CheckKind::Plugin { plugin, .. } => Ok(Some(plugin.clone())),
         _ => Ok(None),
     }
 }
 
-fn check_template(body: &Value) -> Result<Summary, String> {
+fn check_template(body: &Value) -> Result<DefinitionSummary, String> {
     if let Some(field) = LOCAL_TEMPLATE_FIELDS.into_iter().find(|field| body.get(field).is_some()) {
-        return Err(local_only(field));
+        return Err(local_only_field_error(field));
     }
-    let mut settings = agent_template::settings::of_agent(Map::from_iter([("template".to_owned(), body.clone())]))?;
+    let mut settings =
+        agent_template::settings::decode_agent_templates(Map::from_iter([("template".to_owned(), body.clone())]))?;
     let (Some(template), true) = (settings.templates.pop(), body.is_object()) else {
         return Err("a template must be a block".to_owned());
     };
@@ -124,7 +125,7 @@ fn check_template(body: &Value) -> Result<Summary, String> {
     if plugins.is_empty() {
         restrictions::check_template(TEMPLATE_NAME, &template.contents, &template.delimiters)?;
     }
-    Ok(Summary { name: template.destination, plugins, warnings: settings.warnings })
+    Ok(DefinitionSummary { name: template.destination, plugins, warnings: settings.warnings })
 }
 
 /// Validates a template's destination path. Only the file name's characters are restricted, because only the site knows
@@ -150,7 +151,7 @@ pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Resu
     if name.contains("--") {
         return Err("the name must not contain \"--\", which the names of releases use".to_owned());
     }
-    match settings::settings(&definition.body).map_err(|error| error.to_string())?.origin {
+    match settings::parse_plugin_settings(&definition.body).map_err(|error| error.to_string())?.origin {
         Origin::File(_) => Err("path is not allowed in a fleet: set source to a file in the fleet directory".into()),
         Origin::Digest(_) if has_file => Err("digest cannot be combined with source".to_owned()),
         Origin::Bundled if has_file => Err("bundled cannot be combined with source".to_owned()),
@@ -207,11 +208,12 @@ pub fn check_revision(
     for assignment in &revision.assignments {
         let plugins = PluginItems::of(assignment);
         for item in assignment.items.iter().filter(|item| !matches!(item.kind, ItemKind::Prefix | ItemKind::Key)) {
-            let result =
-                plugins.role(item).and_then(|role| match checked.insert((item.kind, &item.name, item.content, role)) {
+            let result = plugins.dependencies_of(item).and_then(|role| {
+                match checked.insert((item.kind, &item.name, item.content, role)) {
                     true => check_content(item, role, &content, trusted),
                     false => Ok(()),
-                });
+                }
+            });
             if let Err(reason) = result {
                 errors.push(format!("{}: {} {:?}: {reason}", assignment.title(), item.kind.name(), item.name));
             }
@@ -239,7 +241,7 @@ impl<'a> PluginItems<'a> {
         PluginItems(items.map(|item| ((item.kind, item.name.as_str()), item.content)).collect())
     }
 
-    fn role(&self, item: &Item) -> Result<ItemDependencies, String> {
+    fn dependencies_of(&self, item: &Item) -> Result<ItemDependencies, String> {
         let find = |kind, name: &str| self.0.get(&(kind, name)).copied();
         let (file, signature) = (find(ItemKind::PluginFile, &item.name), find(ItemKind::PluginSignature, &item.name));
         match item.kind {

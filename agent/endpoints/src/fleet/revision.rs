@@ -9,7 +9,7 @@ use std::sync::Arc;
 use agent_api::revision::{MissingBlob, RevisionRequest};
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::check::{self, Sites};
-use agent_core::fleet::desired::limits::{MANIFEST_BYTES_MAX, cost};
+use agent_core::fleet::desired::limits::{MANIFEST_BYTES_MAX, blob_storage_bytes};
 use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
 use agent_core::fleet::desired::{Revision, RevisionHeader};
 use agent_core::fleet::registry::Site;
@@ -125,7 +125,7 @@ impl Submission {
         }
         let Some(text) = state.blob(&manifest) else { return Ok(upload_step(state, &[manifest].into())) };
         let revision = self.decode(state, &text)?;
-        let mut blobs = check::blobs(&revision);
+        let mut blobs = check::distinct_blobs(&revision);
         blobs.insert(manifest);
         if !blobs.iter().all(|blob| state.has_blob(blob)) {
             return Ok(upload_step(state, &blobs));
@@ -152,12 +152,12 @@ impl Submission {
         if revision.items().next().is_none() && !self.request.allow_empty {
             return Err(ApiError::bad_request("the revision has no items: set AllowEmpty to store it anyway"));
         }
-        fail_if_any_errors(check::check(&revision, &sites(state)))?;
+        fail_if_any_errors(check::check(&revision, &labels_by_site(state)))?;
         Ok(revision)
     }
 }
 
-fn sites(state: &State) -> Sites {
+fn labels_by_site(state: &State) -> Sites {
     let all = state.site_documents().filter_map(|(name, document)| Some((name, Site::decode(document)?)));
     all.filter(|(_, site)| site.device.is_some()).map(|(name, site)| (name.to_owned(), site.labels)).collect()
 }
@@ -176,7 +176,8 @@ fn upload_step(state: &State, blobs: &BTreeSet<BlobRef>) -> Step {
     let missing = blobs.iter().filter(|blob| !state.has_blob(blob));
     let missing: Vec<_> =
         missing.map(|blob| MissingBlob { blob: *blob, offset: u64::from(chunk(blob)) * CHUNK_BYTES as u64 }).collect();
-    let bytes = store::stored_bytes(state) + missing.iter().map(|missing| cost(&missing.blob)).sum::<u64>();
+    let bytes =
+        store::stored_bytes(state) + missing.iter().map(|missing| blob_storage_bytes(&missing.blob)).sum::<u64>();
     let urgent = || Sweep::for_full_store(state, &blobs.iter().map(|blob| blob.digest).collect());
     Step::Upload(missing, (bytes > STORE_BYTES_MAX).then(urgent))
 }

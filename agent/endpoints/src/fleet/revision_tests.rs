@@ -17,14 +17,14 @@ use crate::Api;
 use crate::tests::{send, synced_api};
 
 /// Returns a server whose feature level supports revisions. The level is raised here, because no leader task runs.
-async fn hub() -> Arc<Api> {
+async fn start_hub() -> Arc<Api> {
     let api = synced_api().await;
     let Api::Server(server) = &*api else { panic!("the API is a server's") };
     raise_feature_level(&server.consensus, &server.store, &server.metrics, ROLLOUTS).await.unwrap();
     api
 }
 
-async fn call(api: &Api, method: Method, path: &str, body: &[u8]) -> (u16, String) {
+async fn send_fleet_request(api: &Api, method: Method, path: &str, body: &[u8]) -> (u16, String) {
     let response = send(api, method, &format!("/v1/fleet/{path}"), &[], body).await;
     (response.status.as_u16(), String::from_utf8_lossy(response.whole()).into_owned())
 }
@@ -41,9 +41,9 @@ async fn submit(api: &Api, items: &[(ItemKind, &str, &[u8])]) -> (u16, String) {
     let contents = items.iter().map(|(_, _, content)| *content).chain([&manifest[..]]);
     let small: Value =
         contents.filter(|content| content.len() <= CHUNK_BYTES).map(|one| STANDARD.encode(one)).collect();
-    assert_eq!(call(api, Method::PUT, "blobs", small.to_string().as_bytes()).await.0, 200);
+    assert_eq!(send_fleet_request(api, Method::PUT, "blobs", small.to_string().as_bytes()).await.0, 200);
     let request = json!({"Manifest": BlobRef::of(&manifest), "Base": 0});
-    call(api, Method::PUT, "revision", request.to_string().as_bytes()).await
+    send_fleet_request(api, Method::PUT, "revision", request.to_string().as_bytes()).await
 }
 
 async fn submit_value(api: &Api, value: &[u8]) -> (u16, String) {
@@ -52,7 +52,7 @@ async fn submit_value(api: &Api, value: &[u8]) -> (u16, String) {
 
 #[tokio::test]
 async fn the_server_validates_every_item_of_a_revision() {
-    let api = hub().await;
+    let api = start_hub().await;
     let script = br#"{"Body": {"id": "c", "args": ["sh", "-c", "true"], "interval": "1s"}}"#;
     let template = br#"{"Body": {"source": "/etc/hosts", "destination": "/tmp/t"}}"#;
     for (item, expected) in [
@@ -69,16 +69,18 @@ async fn the_server_validates_every_item_of_a_revision() {
         assert!(status == 400 && text.contains(expected) && !text.contains("hunter2"), "{expected}: {status} {text}");
     }
     assert!(submit(&api, &[]).await.1.contains("AllowEmpty"));
-    assert_eq!(call(&api, Method::GET, "revisions", b"").await, (200, "[]".to_owned()));
+    assert_eq!(send_fleet_request(&api, Method::GET, "revisions", b"").await, (200, "[]".to_owned()));
 }
 
 #[tokio::test]
 async fn an_interrupted_upload_resumes_and_a_corrupt_upload_restarts() {
-    let api = hub().await;
+    let api = start_hub().await;
     let value: Vec<u8> = (0..3 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect();
     let blob = BlobRef::of(&value);
     let upload = async |offset: usize, data: &[u8]| {
-        call(&api, Method::PUT, &format!("blob/{}?size={}&offset={offset}", blob.digest, blob.size), data).await.0
+        send_fleet_request(&api, Method::PUT, &format!("blob/{}?size={}&offset={offset}", blob.digest, blob.size), data)
+            .await
+            .0
     };
     let offset = async || {
         let (status, text) = submit_value(&api, &value).await;
@@ -101,14 +103,14 @@ async fn an_interrupted_upload_resumes_and_a_corrupt_upload_restarts() {
 
 #[tokio::test]
 async fn storing_a_revision_deletes_the_oldest_one_and_its_content() {
-    let api = hub().await;
+    let api = start_hub().await;
     for number in 1..=REVISIONS_MAX + 1 {
         assert_eq!(submit_value(&api, number.to_string().as_bytes()).await.0, 200);
     }
     for (number, status) in [("1", 404), ("2", 200)] {
         let digest = BlobRef::of(number.as_bytes()).digest;
         for path in [format!("revision/{number}"), format!("blob/{digest}")] {
-            assert_eq!(call(&api, Method::GET, &path, b"").await.0, status, "{path}");
+            assert_eq!(send_fleet_request(&api, Method::GET, &path, b"").await.0, status, "{path}");
         }
     }
 }

@@ -47,8 +47,10 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     if !options.filter.is_empty() {
         return Err(ApiError::bad_request("?filter= is not supported for rollouts"));
     }
-    let query =
-        |state: &State| QueryResult { index: state.documents_changed(Collection::Rollout), value: status(state) };
+    let query = |state: &State| QueryResult {
+        index: state.documents_changed(Collection::Rollout),
+        value: rollout_status(state),
+    };
     let found = read(api, &options, || vec![Topic::documents(Collection::Rollout)], query).await?;
     Ok(found.json(api, request, &found.value))
 }
@@ -63,38 +65,38 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let (sites, now_ms) = (api.fleet.rollout_sites(), api.env.clock.wall_ms());
     update(api, |state| operations::start(state, &start, &sites, now_ms).map_err(api_error)).await?;
     tracing::info!(revision = start.revision, previous = start.base, stages = start.stages.len(), "started a rollout");
-    Ok(Response::json(request, api.limits.pretty, &api.store.read(status)))
+    Ok(Response::json(request, api.limits.pretty, &api.store.read(rollout_status)))
 }
 
 async fn pause(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    change(api, request, Action::Pause).await
+    apply_rollout_action(api, request, Action::Pause).await
 }
 
 async fn resume(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
-    change(api, request, Action::Resume).await
+    apply_rollout_action(api, request, Action::Resume).await
 }
 
 async fn undo(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
-    change(api, request, Action::Undo).await
+    apply_rollout_action(api, request, Action::Undo).await
 }
 
-async fn change(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
+async fn apply_rollout_action(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
     let id = request.parameter("id").map(str::parse).transpose();
     let id = id.map_err(|_| ApiError::bad_request("the ?id= parameter must be the number of a rollout"))?;
     let now_ms = api.env.clock.wall_ms();
     update(api, |state| operations::change(state, action, id, now_ms).map_err(api_error)).await?;
     tracing::info!(action = action.name(), "an operator changed the rollout");
-    Ok(Response::json(request, api.limits.pretty, &api.store.read(status)))
+    Ok(Response::json(request, api.limits.pretty, &api.store.read(rollout_status)))
 }
 
-fn status(state: &State) -> RolloutStatus {
+fn rollout_status(state: &State) -> RolloutStatus {
     let Some(head) = state.rollout_head() else { return RolloutStatus::default() };
-    RolloutStatus { stable: head.stable, rollout: Some(view(state, head.rollout)) }
+    RolloutStatus { stable: head.stable, rollout: Some(rollout_view(state, head.rollout)) }
 }
 
-fn view(state: &State, rollout: Rollout) -> RolloutView {
+fn rollout_view(state: &State, rollout: Rollout) -> RolloutView {
     let has_failures = rollout.stages.iter().any(|stage| stage.counts.failed > 0);
     let members = if has_failures { state.rollout_members(rollout.id) } else { BTreeMap::new() };
     let failed = members.into_iter().filter_map(|(site, member)| Some(FailedSite { site, reason: member.failure? }));

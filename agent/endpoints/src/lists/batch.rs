@@ -146,7 +146,7 @@ impl<'a> Batches<'a> {
     }
 
     /// Marks the batches as JSON objects instead of arrays.
-    pub fn into_object(self) -> Self {
+    pub(crate) fn into_object(self) -> Self {
         Batches { brackets: *b"{}", ..self }
     }
 

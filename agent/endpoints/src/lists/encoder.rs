@@ -16,13 +16,13 @@ use super::ListQuery;
 use super::batch::{Batch, BatchId, Batches};
 
 /// The amount of work between two yields to the runtime, in bytes of JSON. Encoding this much takes about 0.5 ms.
-const SLICE_WORK: usize = 96 << 10;
+const WORK_PER_SLICE_BYTES: usize = 96 << 10;
 
 /// The cost of filtering one record, expressed in bytes of JSON encoded in the same time.
-const RECORD_WORK: usize = 64;
+const WORK_PER_RECORD_BYTES: usize = 64;
 
 /// How many bytes are copied in the time that one byte is encoded.
-const COPIED_PER_ENCODED: usize = 8;
+const COPY_TO_ENCODE_SPEED_RATIO: usize = 8;
 
 /// The size in bytes below which a single-batch body is not cached, because encoding it is as fast as looking it up.
 const BODY_BYTES_MIN: usize = 512;
@@ -117,7 +117,7 @@ impl<'a> Encoder<'a> {
             list.is_filtered |= is_filtered;
             list.batches += 1;
             runs.extend(Some(run).filter(|run| !run.is_empty()));
-            self.pace(records * RECORD_WORK / COPIED_PER_ENCODED).await;
+            self.pace(records * WORK_PER_RECORD_BYTES / COPY_TO_ENCODE_SPEED_RATIO).await;
         }
         list.is_filtered |= self.authorizer.has_refused();
         if had_refused {
@@ -136,7 +136,7 @@ impl<'a> Encoder<'a> {
     /// Encodes a batch and strips its brackets. Also returns whether ACLs removed a record.
     fn encode_batch(&mut self, records: usize, encode: impl FnOnce() -> Vec<u8>) -> (Bytes, bool) {
         let json = Bytes::from(encode());
-        self.work += json.len() + records * RECORD_WORK;
+        self.work += json.len() + records * WORK_PER_RECORD_BYTES;
         let end = json.trim_ascii_end().len() - 1;
         (json.slice(1..json[..end].trim_ascii_end().len()), self.authorizer.take_refused())
     }
@@ -150,7 +150,7 @@ impl<'a> Encoder<'a> {
                 body.push(b',');
             }
             body.extend_from_slice(&run);
-            self.pace(run.len() / COPIED_PER_ENCODED).await;
+            self.pace(run.len() / COPY_TO_ENCODE_SPEED_RATIO).await;
         }
         body.extend((self.pretty && length > 0).then_some(b'\n'));
         body.push(close);
@@ -162,7 +162,7 @@ impl<'a> Encoder<'a> {
     /// small lists never wait.
     async fn pace(&mut self, work: usize) {
         self.work += work;
-        if self.work < SLICE_WORK {
+        if self.work < WORK_PER_SLICE_BYTES {
             return;
         }
         self.work = 0;

@@ -91,7 +91,7 @@ impl ListCache {
 
     /// Returns a list's body as [`ListCache::body`] does, but with a cache key that the caller supplies. Without a key,
     /// the body is not shared.
-    pub async fn keyed_body(
+    pub(crate) async fn keyed_body(
         &self,
         key: Option<String>,
         authorizer: &Authorizer,
@@ -125,7 +125,7 @@ impl ListCache {
     ///
     /// # Errors
     /// The agent is shutting down.
-    pub async fn whole_body(
+    pub(crate) async fn whole_body(
         &self,
         request: &Request,
         wanted: Index,
@@ -160,15 +160,15 @@ impl ListCache {
     }
 
     /// Waits for the earlier requests with this key, and returns this request's turn to encode the list.
-    async fn join<'a>(&'a self, key: &'a str) -> Turn<'a> {
+    async fn join<'a>(&'a self, key: &'a str) -> EncodingTurn<'a> {
         let flight = {
             let mut entries = self.lock();
             let (requests, flight) = entries.flights.entry(key.to_owned()).or_default();
             *requests += 1;
             Arc::clone(flight)
         };
-        let membership = Membership { cache: self, key };
-        Turn { result: flight.lock_owned().await, membership }
+        let membership = FlightMembership { cache: self, key };
+        EncodingTurn { result: flight.lock_owned().await, membership }
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {
@@ -178,32 +178,32 @@ impl ListCache {
 
 /// The exclusive right to encode the list of a key. If the request that holds it is canceled, the next request takes
 /// over.
-struct Turn<'a> {
+struct EncodingTurn<'a> {
     result: OwnedMutexGuard<Option<Arc<EncodedList>>>,
-    membership: Membership<'a>,
+    membership: FlightMembership<'a>,
 }
 
 /// A guard that counts a request as a member of its [`Flight`] until the guard is dropped.
-struct Membership<'a> {
+struct FlightMembership<'a> {
     cache: &'a ListCache,
     key: &'a str,
 }
 
-impl Turn<'_> {
+impl EncodingTurn<'_> {
     fn previous(&self) -> Option<Arc<EncodedList>> {
         self.result.clone().or_else(|| self.membership.cache.cached(self.membership.key))
     }
 
     /// Shares a list with the waiting requests, even if it is too large for the cache.
     fn publish(&mut self, list: EncodedList) -> Arc<EncodedList> {
-        let Membership { cache, key } = self.membership;
+        let FlightMembership { cache, key } = self.membership;
         let list = Arc::new(list);
         cache.lock().replace(key, &list, cache.bytes_max);
         Arc::clone(self.result.insert(list))
     }
 }
 
-impl Drop for Membership<'_> {
+impl Drop for FlightMembership<'_> {
     fn drop(&mut self) {
         let mut entries = self.cache.lock();
         match entries.flights.get_mut(self.key) {

@@ -18,9 +18,9 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 
 use super::*;
-use crate::catalog::list::{CatalogList, Subject};
+use crate::catalog::list::{CatalogList, ListSubject};
 use crate::kv::KvView;
-use crate::tests::{World, get, send, world};
+use crate::tests::{ApiFixture, get, send, unsynced_fixture};
 use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView};
 
 const RULES: &str = r#"node_prefix "" { policy = "read" } node "n7" { policy = "deny" }
@@ -35,17 +35,17 @@ fn request(uri: &str, rules: Option<&str>) -> Request {
 
 const DENY: agent_core::acl::Default = agent_core::acl::Default::Deny;
 
-fn listing(authorizer: &(dyn Authorize + Sync)) -> Listing<'_> {
+fn unfiltered_listing(authorizer: &(dyn Authorize + Sync)) -> Listing<'_> {
     let (filter, near) = (Filter::default(), Near::default());
     Listing { datacenter: "dc1".into(), filter, near, node_meta: [].into(), tags: vec![], passing: false, authorizer }
 }
 
-fn change(state: &mut Arc<State>, command: Command) {
+fn apply_command(state: &mut Arc<State>, command: Command) {
     let index = state.index + 1;
     apply(Arc::make_mut(state), index, &Proposal { id: index.into(), now_ms: 0, command });
 }
 
-fn register(node: usize, id: &str, name: &str, variant: usize) -> Command {
+fn register_command(node: usize, id: &str, name: &str, variant: usize) -> Command {
     let meta = [("rack".to_owned(), (variant / 6 % 2).to_string())].into();
     let tags = vec![format!("<t{}>", variant / 3 % 2)].into();
     let status = [Status::Passing, Status::Warning, Status::Critical][variant % 3];
@@ -68,7 +68,7 @@ fn random_change(random: &mut SplitMix64) -> Command {
     match random.next_below(12) {
         0 => Command::Deregister { node: format!("n{node}"), service_id: None, check_id: None },
         1 => Command::Deregister { node: format!("n{node}"), service_id: Some(id), check_id: None },
-        _ => register(node, &id, &name, random.next_below(60)),
+        _ => register_command(node, &id, &name, random.next_below(60)),
     }
 }
 
@@ -77,21 +77,21 @@ fn encode_directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &S
     let checks =
         |found: Vec<Arc<Check>>| json::encode(&Vec::from_iter(found.iter().map(|one| CheckView::new(one))), pretty);
     match subject {
-        Subject::Nodes => json::encode(
+        ListSubject::Nodes => json::encode(
             &Vec::from_iter(listing.nodes(state).value.iter().map(|one| NodeView::new(one, "dc1"))),
             pretty,
         ),
-        Subject::Instances(name) | Subject::MeshInstances(name) => {
+        ListSubject::Instances(name) | ListSubject::MeshInstances(name) => {
             let found = listing.instances(state, name).value;
             json::encode(&Vec::from_iter(found.iter().map(|one| CatalogServiceView::new(one, "dc1"))), pretty)
         }
-        Subject::Health(name) | Subject::MeshHealth(name) => {
+        ListSubject::Health(name) | ListSubject::MeshHealth(name) => {
             let found = listing.health(state, name).value;
             json::encode(&Vec::from_iter(found.iter().map(|one| HealthView::new(one, "dc1"))), pretty)
         }
-        Subject::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
-        Subject::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
-        Subject::Services => {
+        ListSubject::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
+        ListSubject::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
+        ListSubject::Services => {
             let can_read = |resource: Resource<'_>| listing.authorizer.allows(Access::Read, resource);
             let mut found: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
             for service in state.services.values().filter(|service| can_read(Resource::Service(&service.name))) {
@@ -105,12 +105,12 @@ fn encode_directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &S
     }
 }
 
-fn catalog_list<'a>(request: &'a Request, subject: &Subject, variant: usize) -> CatalogList<'a> {
-    let mut listing = listing(&request.authorizer);
+fn catalog_list<'a>(request: &'a Request, subject: &ListSubject, variant: usize) -> CatalogList<'a> {
+    let mut listing = unfiltered_listing(&request.authorizer);
     match variant {
         1 => (listing.passing, listing.tags) = (true, vec!["<T1>".into()]),
         2 => listing.node_meta = [("rack".to_owned(), "1".to_owned())].into(),
-        3 if matches!(subject, Subject::Health(_)) => {
+        3 if matches!(subject, ListSubject::Health(_)) => {
             listing.filter =
                 Filter::compile(Family::Health, r#"Node.Node matches "^n1" and Checks.Status == warning"#).unwrap();
         }
@@ -120,7 +120,7 @@ fn catalog_list<'a>(request: &'a Request, subject: &Subject, variant: usize) -> 
     CatalogList { subject: subject.clone(), listing }
 }
 
-async fn body(cache: &ListCache, request: &Request, query: &dyn ListQuery, state: &Arc<State>) -> Bytes {
+async fn list_body(cache: &ListCache, request: &Request, query: &dyn ListQuery, state: &Arc<State>) -> Bytes {
     let found = cache.body(request, query, request.has("pretty"), query.index(state), &|| Arc::clone(state)).await;
     assert_eq!(found.index, query.index(state));
     found.value
@@ -129,8 +129,14 @@ async fn body(cache: &ListCache, request: &Request, query: &dyn ListQuery, state
 #[tokio::test]
 async fn every_catalog_list_and_its_acl_header_equal_a_direct_encoding() {
     let (web, any, critical) = ("web".to_owned(), "any".to_owned(), "critical".to_owned());
-    let of_service = [Subject::Instances, Subject::Health, Subject::ServiceChecks].map(|of| of(web.clone()));
-    let others = [Subject::Nodes, Subject::Services, Subject::ChecksInState(any), Subject::ChecksInState(critical)];
+    let of_service =
+        [ListSubject::Instances, ListSubject::Health, ListSubject::ServiceChecks].map(|of| of(web.clone()));
+    let others = [
+        ListSubject::Nodes,
+        ListSubject::Services,
+        ListSubject::ChecksInState(any),
+        ListSubject::ChecksInState(critical),
+    ];
     let subjects = [&of_service[..], &others].concat();
     let (cache, mut state, mut random) = (ListCache::new(8 << 20), Arc::default(), SplitMix64::new(1));
     let mut filtered = BTreeSet::new();
@@ -144,21 +150,22 @@ async fn every_catalog_list_and_its_acl_header_equal_a_direct_encoding() {
                 let expected = encode_directly(&catalog_list(&direct, subject, variant), &state, pretty);
                 // The second request is answered from the cache.
                 for request in [request(&uri, rules), request(&uri, rules)] {
-                    let found = body(&cache, &request, &catalog_list(&request, subject, variant), &state).await;
+                    let found = list_body(&cache, &request, &catalog_list(&request, subject, variant), &state).await;
                     assert_eq!(str::from_utf8(&found), str::from_utf8(&expected), "{subject:?} {uri} in round {round}");
                     assert_eq!(request.authorizer.has_refused(), direct.authorizer.has_refused(), "{subject:?} {uri}");
                 }
                 filtered.extend(rules.map(|_| (number, direct.authorizer.has_refused())));
             }
         }
-        (0..if round == 1 { 150 } else { 1 + round % 3 }).for_each(|_| change(&mut state, random_change(&mut random)));
+        (0..if round == 1 { 150 } else { 1 + round % 3 })
+            .for_each(|_| apply_command(&mut state, random_change(&mut random)));
     }
     assert_eq!(filtered.len(), 2 * subjects.len(), "each list was both filtered and complete");
 }
 
 #[tokio::test(start_paused = true)]
 async fn key_lists_equal_a_direct_encoding() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let crate::Api::Server(server) = &*api else { panic!("expected a server") };
     let mut random = SplitMix64::new(2);
     for round in 0..200 {
@@ -181,12 +188,12 @@ async fn key_lists_equal_a_direct_encoding() {
 
 #[tokio::test]
 async fn the_summary_of_a_large_catalog_reflects_catalog_changes() {
-    let World { api, .. } = world().await;
+    let ApiFixture { api, .. } = unsynced_fixture().await;
     let crate::Api::Server(server) = &*api else { panic!("expected a server") };
-    let writes = join_all((0..300).map(|node| server.write(register(node, "web", "web", 0)))).await;
+    let writes = join_all((0..300).map(|node| server.write(register_command(node, "web", "web", 0)))).await;
     assert!(writes.iter().all(Result::is_ok));
     for name in ["first-service", "second-service"] {
-        server.write(register(1, "other", name, 0)).await.unwrap();
+        server.write(register_command(1, "other", name, 0)).await.unwrap();
         let overview = send(&api, Method::GET, "/v1/internal/ui/overview", &[], b"").await;
         assert!(String::from_utf8_lossy(overview.whole()).contains(name));
     }
@@ -209,13 +216,13 @@ impl CountingAuthorizer {
     }
 
     fn web(&self) -> CatalogList<'_> {
-        CatalogList { subject: Subject::Health("web".into()), listing: listing(self) }
+        CatalogList { subject: ListSubject::Health("web".into()), listing: unfiltered_listing(self) }
     }
 }
 
 fn web(instances: usize) -> Arc<State> {
     let mut state = Arc::default();
-    (0..instances).for_each(|node| change(&mut state, register(node, "web", "web", 0)));
+    (0..instances).for_each(|node| apply_command(&mut state, register_command(node, "web", "web", 0)));
     state
 }
 
@@ -224,11 +231,11 @@ async fn a_change_re_encodes_only_a_few_batches_once_for_all_requests() {
     let (cache, request, counting, mut state) =
         (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), web(1000));
     let list = counting.web();
-    join_all((0..10).map(|_| body(&cache, &request, &list, &state))).await;
+    join_all((0..10).map(|_| list_body(&cache, &request, &list, &state))).await;
     assert_eq!(counting.take(), 1000);
     for node in [0, 500, 999, 1000] {
-        change(&mut state, register(node, "web", "web", 1));
-        let bodies = join_all((0..10).map(|_| body(&cache, &request, &list, &state))).await;
+        apply_command(&mut state, register_command(node, "web", "web", 1));
+        let bodies = join_all((0..10).map(|_| list_body(&cache, &request, &list, &state))).await;
         assert!((1..=100).contains(&counting.take()));
         assert!(bodies.iter().all(|body| body.as_ptr() == bodies[0].as_ptr()));
     }
@@ -240,7 +247,7 @@ async fn a_list_that_exceeds_the_cache_is_shared_by_concurrent_requests() {
     let (cache, request, counting, state) =
         (ListCache::new(1000), request("/", None), CountingAuthorizer::default(), web(1000));
     let list = counting.web();
-    join_all((0..10).map(|_| body(&cache, &request, &list, &state))).await;
+    join_all((0..10).map(|_| list_body(&cache, &request, &list, &state))).await;
     assert_eq!((counting.take(), cache.lock().bytes), (1000, 0));
 }
 
@@ -249,13 +256,13 @@ async fn concurrent_encoding_is_limited_for_large_lists_but_not_for_small_lists(
     let (cache, counting, large, small) = (ListCache::new(8 << 20), CountingAuthorizer::default(), web(1000), web(50));
     let (list, requests) = (counting.web(), ["/0", "/1", "/2", "/small"].map(|path| request(path, None)));
     let mut running: Vec<_> =
-        requests[..3].iter().map(|request| Box::pin(body(&cache, request, &list, &large))).collect();
+        requests[..3].iter().map(|request| Box::pin(list_body(&cache, request, &list, &large))).collect();
     for (round, number) in (0..2).flat_map(|round| (0..3).map(move |number| (round, number))) {
         assert!((&mut running[number]).now_or_never().is_none());
         let is_queued = round > 0 && number >= LARGE_LISTS_MAX;
         assert!(if is_queued { 0..1 } else { 1..300 }.contains(&counting.take()), "{round} {number}");
     }
-    assert!(body(&cache, &requests[3], &list, &small).now_or_never().is_some());
+    assert!(list_body(&cache, &requests[3], &list, &small).now_or_never().is_some());
 
     let queued = running.pop().unwrap();
     drop(running);
@@ -267,7 +274,7 @@ async fn concurrent_encoding_is_limited_for_large_lists_but_not_for_small_lists(
 async fn the_cache_is_bounded_and_evicts_the_oldest_list() {
     let (cache, counting, state) = (ListCache::new(100_000), CountingAuthorizer::default(), web(20));
     for number in 0..50 {
-        body(&cache, &request(&format!("/{number}"), None), &counting.web(), &state).await;
+        list_body(&cache, &request(&format!("/{number}"), None), &counting.web(), &state).await;
     }
     let is_cached = |path| cache.cached(&shared_key(&request(path, None))).is_some();
     assert_eq!(["/0", "/48", "/49"].map(is_cached), [false, true, true]);

@@ -27,10 +27,10 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 /// The setting that is echoed as the provider state, as in Consul.
-const STATE: &str = "test_state";
+const PROVIDER_STATE_SETTING: &str = "test_state";
 
 /// Returns a CA root in Consul's JSON format.
-fn view(root: &Root, stored: &StoredCa) -> Value {
+fn root_view(root: &Root, stored: &StoredCa) -> Value {
     let marks = certificate_ids(&root.certificate).ok();
     let of = |part: fn(&agent_tls::issue::mesh::CertificateIds) -> &String| {
         marks.as_ref().map_or("", |marks| part(marks).as_str())
@@ -68,7 +68,7 @@ async fn roots(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         response.set_header("content-type", "application/pem-certificate-chain");
         return Ok(response);
     }
-    let views: Vec<Value> = known.trusted(now_ms).map(|root| view(root, stored)).collect();
+    let views: Vec<Value> = known.trusted(now_ms).map(|root| root_view(root, stored)).collect();
     let active = views.first().map_or(Value::Null, |root| root["ID"].clone());
     let view = json!({"ActiveRootID": active, "TrustDomain": known.trust_domain, "Roots": views});
     Ok(found.json(api, request, &view))
@@ -83,9 +83,9 @@ async fn configuration(api: &ServerApi, request: &Request) -> Result<Response, A
             .into_iter()
             .collect();
     config.extend(stored.content.known.config.clone());
-    // Earlier versions stored a key that was written as `private_key`.
+    // Earlier versions stored a key that was written as `read_private_key_file`.
     config.retain(|name, _| ca_config::canonical_name(name) != Some(PRIVATE_KEY));
-    let state = config.get(STATE).cloned();
+    let state = config.get(PROVIDER_STATE_SETTING).cloned();
     let view = json!({
         "Provider": "consul", "Config": config, "State": state, "ForceWithoutCrossSigning": false,
         "CreateIndex": stored.create_index, "ModifyIndex": stored.modify_index,

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::{may_read, require_write};
 use crate::ServerApi;
-use crate::kv::uint;
+use crate::kv::parse_uint_parameter;
 use crate::read::{ReadOptions, ReadResult, check_namespace, read};
 use crate::routes::{Reach, Route, route};
 
@@ -40,14 +40,17 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let written = first_value(&request.body).map_err(undecoded)?;
     let mut entry = Entry::read(&written).map_err(|error| undecoded(error.to_string()))?;
     require_write(api, request, &entry)?;
-    let cas = uint(request, "cas")?;
+    let cas = parse_uint_parameter(request, "cas")?;
     check(&mut entry).map_err(|error| ApiError::internal(error.to_string()))?;
     if entry.kind == Kind::InlineCertificate {
-        agent_tls::gateway::certificate(entry.text("Certificate"), entry.text("PrivateKey"))
+        agent_tls::gateway::parse_certificate_and_key(entry.text("Certificate"), entry.text("PrivateKey"))
             .map_err(|error| ApiError::internal(error.to_string()))?;
     }
     let done = config_entry::put(api.server(), entry.clone(), cas).await?;
-    Ok(with_warnings(config_entry::warnings(api.server(), &entry), Response::json(request, api.limits.pretty, &done)))
+    Ok(with_warnings(
+        config_entry::entry_warnings(api.server(), &entry),
+        Response::json(request, api.limits.pretty, &done),
+    ))
 }
 
 /// Adds a response header for each warning about a part of an entry that does not behave as written. The body keeps the
@@ -67,7 +70,7 @@ fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response 
 }
 
 /// Returns an entry as JSON. A private key is redacted unless the token is authorized to replace that key.
-fn view(token: &Authorizer, entry: &Entry) -> Value {
+fn entry_view(token: &Authorizer, entry: &Entry) -> Value {
     let has_key = entry.kind == Kind::InlineCertificate;
     if has_key && !token.allows(Access::Write, Resource::Mesh) { entry.redacted_view() } else { entry.view() }
 }
@@ -90,7 +93,7 @@ async fn all_warnings(api: &ServerApi, request: &Request) -> Result<Response, Ap
     let found = read_all(api, &ReadOptions::parse(api, request)?, None).await?;
     let mut views = Vec::new();
     for entry in found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name)) {
-        let warnings = config_entry::warnings(api.server(), entry);
+        let warnings = config_entry::entry_warnings(api.server(), entry);
         if !warnings.is_empty() {
             views.push(json!({"Kind": entry.kind, "Name": entry.name, "Warnings": warnings}));
         }
@@ -110,15 +113,15 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         let filter = list_filter(request, kind)?;
         let found = read_all(api, &options, kind).await?;
         let seen = found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name));
-        let views = seen.map(|entry| view(&request.authorizer, entry));
+        let views = seen.map(|entry| entry_view(&request.authorizer, entry));
         let views: Vec<_> = views.filter(|view| filter.matches(&JsonRow(view))).collect();
         return Ok(found.json(api, request, &views));
     };
     let found = read_entry(api, &request.authorizer, &options, kind, name).await?;
     Ok(match &found.value {
         Some(entry) => with_warnings(
-            config_entry::warnings(api.server(), entry),
-            found.json(api, request, &view(&request.authorizer, entry)),
+            config_entry::entry_warnings(api.server(), entry),
+            found.json(api, request, &entry_view(&request.authorizer, entry)),
         ),
         None => {
             let why = format!("Config entry not found for {:?} / {name:?}", kind.name());
@@ -130,7 +133,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// Parses the `filter` parameter for a list of entries. The filter's selectors must start with fields of the listed
 /// `kind`.
 fn list_filter(request: &Request, kind: Option<Kind>) -> Result<Filter, ApiError> {
-    let filter = crate::agent::service::filter(request, Family::ConfigEntries)?;
+    let filter = crate::agent::service::compile_filter_parameter(request, Family::ConfigEntries)?;
     let known = field_order(kind);
     if let Some(unknown) = filter.fields().into_iter().find(|field| !known.contains(field)) {
         let why = format!("invalid filter: Selector {unknown:?} is not valid: use one of {}", known.join(", "));
@@ -170,7 +173,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     };
     let kind = wanted.parse::<Kind>().map_err(|error| ApiError::bad_request(error.to_string()))?;
     require_write(api, request, &Entry::new(kind, name))?;
-    let cas = uint(request, "cas")?;
+    let cas = parse_uint_parameter(request, "cas")?;
     let affected = api.server().read(|state| report::of_deletion(kind, name, state));
     let done = config_entry::delete(api.server(), kind, name, cas).await?;
     let response = match cas {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_cluster::wan::PEER_PARAMETERS;
+use agent_cluster::wan::FORWARDED_QUERY_PARAMETERS;
 use agent_core::mesh::{Entry, Kind};
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{QueryResult, State};
@@ -70,7 +70,7 @@ async fn unknown_peer_response(
     };
     let options = ReadOptions { index, index_min: 0, ..options };
     let found = read(api, &options, || vec![Topic::documents(Collection::Authority)], query).await?;
-    Ok((!found.value).then(|| crate::catalog::answer(api, request, &found, &empty)))
+    Ok((!found.value).then(|| crate::catalog::catalog_response(api, request, &found, &empty)))
 }
 
 /// Forwards a query to a peer. The token needs read access to the local service of the same name.
@@ -117,13 +117,13 @@ pub(super) fn index_of(response: &Response) -> Index {
 ///
 /// # Errors
 /// The handler's errors.
-pub async fn answer(
+pub async fn answer_peer_query(
     api: &ServerApi,
     request: &mut Request,
     handler: ServerHandler,
     peer: &str,
 ) -> Result<Response, ApiError> {
-    request.query.retain(|(name, _)| PEER_PARAMETERS.contains(&name.as_str()));
+    request.query.retain(|(name, _)| FORWARDED_QUERY_PARAMETERS.contains(&name.as_str()));
     let seen: Index = request.parameter("index").and_then(|index| index.parse().ok()).unwrap_or(0);
     let topics = [exports_topic()];
     loop {

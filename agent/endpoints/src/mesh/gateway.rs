@@ -10,7 +10,7 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
 use crate::ServerApi;
-use crate::catalog::{answer, listing, mark_cached, required_path_name};
+use crate::catalog::{catalog_response, listing, mark_cached, required_path_name};
 use crate::read::{ReadOptions, read};
 use crate::routes::{Reach, Route, route};
 use crate::view::HealthView;
@@ -35,16 +35,16 @@ async fn services(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     };
     let found = read(api, &options, Topic::gateway_links, query).await?;
     let visible = found.value.iter().filter(|(_, link)| may_read(request, link));
-    let views: Vec<Value> = visible.map(|(kind, link)| view(name, *kind, link)).collect();
+    let views: Vec<Value> = visible.map(|(kind, link)| gateway_service_view(name, *kind, link)).collect();
     // Consul responds with null instead of an empty list.
-    Ok(answer(api, request, &found, &Some(views).filter(|views| !views.is_empty())))
+    Ok(catalog_response(api, request, &found, &Some(views).filter(|views| !views.is_empty())))
 }
 
 fn may_read(request: &Request, link: &Link) -> bool {
     request.authorizer.allows(Access::Read, Resource::Service(&link.service))
 }
 
-fn view(gateway: &str, kind: Kind, link: &Link) -> Value {
+fn gateway_service_view(gateway: &str, kind: Kind, link: &Link) -> Value {
     let mut view = json!({
         "Gateway": {"Name": gateway}, "Service": {"Name": link.service}, "GatewayKind": kind,
         "CreateIndex": link.indexes[0], "ModifyIndex": link.indexes[1],
@@ -78,7 +78,7 @@ async fn ingress(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     };
     let found = read(api, &options, topics, query).await?;
     let views: Vec<_> = found.value.iter().map(|one| HealthView::new(one, &listing.datacenter)).collect();
-    Ok(mark_cached(request, answer(api, request, &found, &views)))
+    Ok(mark_cached(request, catalog_response(api, request, &found, &views)))
 }
 
 /// Returns the configuration that an agent needs to run a gateway, including the private keys of its listeners.

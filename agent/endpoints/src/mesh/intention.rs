@@ -62,11 +62,11 @@ const INTENTION_FIELDS: &[&str] = &[
     "ModifyIndex",
 ];
 
-fn topics() -> Vec<Topic> {
+fn intention_topics() -> Vec<Topic> {
     vec![Topic::documents(Collection::ConfigEntry)]
 }
 
-fn view(one: &Intention) -> Value {
+fn intention_view(one: &Intention) -> Value {
     let mut view = json!({
         "ID": one.id, "Description": one.description, "SourceNS": one.source.namespace, "SourceName": one.source.name,
         "DestinationNS": one.destination.namespace, "DestinationName": one.destination.name, "SourceType": "consul", "Action": one.action,
@@ -102,9 +102,9 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         index: state.documents_changed(Collection::ConfigEntry).max(1),
         value: Intention::all(state),
     };
-    let found = read(api, &options, topics, ask).await?;
+    let found = read(api, &options, intention_topics, ask).await?;
     let seen = found.value.iter().filter(|one| may_read_intention(request, one) && filter.matches(*one));
-    let views: Vec<Value> = seen.map(view).collect();
+    let views: Vec<Value> = seen.map(intention_view).collect();
     Ok(found.json(api, request, &views))
 }
 
@@ -185,11 +185,11 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         index: state.documents_changed(Collection::ConfigEntry).max(1),
         value: Intention::by_id(state, id),
     };
-    let found = read(api, &options, topics, ask).await?;
+    let found = read(api, &options, intention_topics, ask).await?;
     match &found.value {
         None => Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, "Intention not found"))),
         Some(one) if !may_read_intention(request, one) => Err(request.refusal()),
-        Some(one) => Ok(found.json(api, request, &view(one))),
+        Some(one) => Ok(found.json(api, request, &intention_view(one))),
     }
 }
 
@@ -223,14 +223,15 @@ async fn remove(api: &ServerApi, request: &Request, before: &Intention) -> Resul
 }
 
 /// Returns the value of a required query parameter.
-fn parameter<'a>(request: &'a Request, name: &str) -> Result<&'a str, ApiError> {
+fn required_parameter<'a>(request: &'a Request, name: &str) -> Result<&'a str, ApiError> {
     let given = request.parameter(name).filter(|given| !given.is_empty());
     given.ok_or_else(|| ApiError::internal(format!("required query parameter '{name}' not set")))
 }
 
 /// Parses a required query parameter of the form `[NAMESPACE/]NAME`.
 fn namespaced_parameter(request: &Request, name: &str) -> Result<NamespacedName, ApiError> {
-    NamespacedName::parse(parameter(request, name)?).map_err(|why| ApiError::bad_request(format!("{name} {why}")))
+    NamespacedName::parse(required_parameter(request, name)?)
+        .map_err(|why| ApiError::bad_request(format!("{name} {why}")))
 }
 
 /// Parses the `source` and `destination` parameters, and looks up the intention with exactly those names.
@@ -240,7 +241,7 @@ fn find_exact_intention(
 ) -> Result<(NamespacedName, NamespacedName, Option<Intention>), ApiError> {
     let (source, destination) =
         (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
-    let found = api.store.read(|state| Intention::exact(state, &source, &destination));
+    let found = api.store.read(|state| Intention::find_exact_intention(state, &source, &destination));
     Ok((source, destination, found))
 }
 
@@ -254,7 +255,7 @@ async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiE
     match found {
         None => Err(ApiError::not_found("Intention not found")),
         Some(one) if !may_read_intention(request, &one) => Err(request.refusal()),
-        Some(one) => Ok(Response::json(request, api.limits.pretty, &view(&one))),
+        Some(one) => Ok(Response::json(request, api.limits.pretty, &intention_view(&one))),
     }
 }
 
@@ -262,7 +263,8 @@ async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     let (source, destination) =
         (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
     let one = intention_from_body(request)?;
-    let before = api.store.read(|state| Intention::exact_for_peer(state, &source, &one.peer, &destination));
+    let before =
+        api.store.read(|state| Intention::find_exact_intention_for_peer(state, &source, &one.peer, &destination));
     for (given, wanted) in [(&one.source, &source), (&one.destination, &destination)] {
         if !given.name.is_empty() && !given.eq_ignore_case(wanted) {
             return Err(ApiError::bad_request(format!(
@@ -287,12 +289,12 @@ async fn delete_exact(api: &ServerApi, request: &Request) -> Result<Response, Ap
 }
 
 async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let by_source = match parameter(request, "by")? {
+    let by_source = match required_parameter(request, "by")? {
         "source" => true,
         "destination" => false,
         _ => return Err(ApiError::internal("'by' parameter must be one of 'source' or 'destination'")),
     };
-    parameter(request, "name")?;
+    required_parameter(request, "name")?;
     let read_name =
         |name| Ok((name, NamespacedName::parse(name).map_err(|error| ApiError::bad_request(error.to_string()))?));
     let names: Vec<(&str, NamespacedName)> =
@@ -303,13 +305,13 @@ async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| {
         let of = |(name, service): &(&str, NamespacedName)| {
-            let found = Intention::matching(state, service, by_source);
-            ((*name).to_owned(), found.iter().map(view).collect())
+            let found = Intention::intentions_matching_service(state, service, by_source);
+            ((*name).to_owned(), found.iter().map(intention_view).collect())
         };
         let value: Map<String, Value> = names.iter().map(of).collect();
         QueryResult { index: state.documents_changed(Collection::ConfigEntry).max(1), value }
     };
-    let found = read(api, &options, topics, ask).await?;
+    let found = read(api, &options, intention_topics, ask).await?;
     Ok(found.json(api, request, &found.value))
 }
 

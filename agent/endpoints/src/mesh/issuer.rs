@@ -19,14 +19,14 @@ use serde_json::json;
 use super::authority::read_ca;
 use super::exported::index_of;
 use super::require;
-use crate::identify::authorizer;
+use crate::identify::resolve_authorizer;
 use crate::own_api::request;
 use crate::read::ReadOptions;
 use crate::{Api, ServerApi};
 
 /// Runs a blocking query for the leaf certificate of a service. The caller must check `service:write` before and after
 /// the query.
-pub(super) async fn leaf(
+pub(super) async fn query_leaf_certificate(
     api: &Api,
     cache: &LeafCertificates,
     token: &str,
@@ -62,7 +62,7 @@ impl LeafIssuer for LocalIssuer<'_> {
 
     async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {
         self.charge(Budget::Write)?;
-        require(&authorizer(self.api, self.token).await?, Access::Write, Resource::Service(service))?;
+        require(&resolve_authorizer(self.api, self.token).await?, Access::Write, Resource::Service(service))?;
         Ok(self.api.mesh_ca().sign(service, public_key).await?)
     }
 }

@@ -35,7 +35,8 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
     }
     request.require(Access::Write, Resource::Service(service))?;
     let (after, wait) = parse_wait(api, request)?;
-    let leaf = issuer::leaf(api, &api.leaves, request.authorizer.token(), service, after, wait).await?;
+    let leaf =
+        issuer::query_leaf_certificate(api, &api.leaves, request.authorizer.token(), service, after, wait).await?;
     let signed = &leaf.signed;
     let marks = certificate_ids(&signed.chain).map_err(|error| ApiError::internal(error.to_string()))?;
     let view = json!({

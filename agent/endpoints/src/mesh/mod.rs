@@ -17,7 +17,7 @@ mod source;
 
 use std::sync::Arc;
 
-use agent_cluster::mesh::config_entry::{bootstrap, report_stored};
+use agent_cluster::mesh::config_entry::{bootstrap, log_stored_entry_warnings};
 use agent_core::mesh::{Entry, Kind, permission};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request};
@@ -47,7 +47,7 @@ pub async fn run(api: Arc<ServerApi>, bootstrap_entries: Vec<serde_json::Value>)
     let is_replica =
         api.replication.entries_from().is_some() && api.access.settings.token_resolution_datacenter().is_none();
     let entries = if is_replica { Vec::new() } else { bootstrap_entries };
-    tokio::join!(bootstrap(server, &entries), report_stored(server), api.mesh_ca().maintain());
+    tokio::join!(bootstrap(server, &entries), log_stored_entry_warnings(server), api.mesh_ca().maintain());
 }
 
 /// Whether a token may read a config entry.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_cluster::peering;
-use agent_cluster::wan::PORT_DISABLED;
+use agent_cluster::wan::PORT_DISABLED_ERROR;
 use agent_core::peering::{Disconnect, PROTOCOL, Remote, StoredPeering, Token, check_name, delete};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
@@ -35,7 +35,7 @@ pub(super) const ROUTES: &[Route] = &[
 const EXPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Encodes a DER certificate as PEM.
-fn certificate_text(certificate: &[u8]) -> String {
+fn certificate_to_pem(certificate: &[u8]) -> String {
     agent_tls::pem::encode("CERTIFICATE", certificate)
 }
 
@@ -59,7 +59,7 @@ fn decode_peer_request(request: &Request) -> Result<(Value, String), ApiError> {
 }
 
 /// Decodes the `Meta` field, if present.
-fn meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiError> {
+fn decode_meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiError> {
     let meta = field_of(body, "Meta").map(|meta| serde_json::from_value(meta.clone()));
     meta.transpose().map_err(|_| peering_error("Meta must be an object with string values"))
 }
@@ -74,14 +74,14 @@ async fn create_mesh_ca(api: &ServerApi) {
 async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (body, name) = decode_peer_request(request)?;
     if api.wan.port() == 0 {
-        return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED));
+        return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED_ERROR));
     }
     let external = field_of(&body, "ServerExternalAddresses").map(|list| serde_json::from_value(list.clone()));
     let external: Vec<String> = external
         .transpose()
         .map_err(|_| peering_error("ServerExternalAddresses must be a list of strings"))?
         .unwrap_or_default();
-    let meta = meta(&body)?;
+    let meta = decode_meta(&body)?;
     let authority = server_ca(api).await?;
     create_mesh_ca(api).await;
     let (peer_id, secret) = peering::create_secret(api.server(), &name, meta).await?;
@@ -89,7 +89,7 @@ async fn generate(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     let servers = wan_endpoints(api);
     let own = servers.iter().map(|server| join_host_port(&server.address.to_string(), server.gossip_port)).collect();
     let token = Token {
-        authorities: vec![certificate_text(&authority)],
+        authorities: vec![certificate_to_pem(&authority)],
         server_addresses: if external.is_empty() { own } else { external },
         server_name: api.wan.server_name(),
         peer_id,
@@ -110,7 +110,7 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
         ));
     }
     let token = Token::parse(token).map_err(peering_error)?;
-    let meta = meta(&body)?;
+    let meta = decode_meta(&body)?;
     create_mesh_ca(api).await;
     peering::establish(api.server(), &api.wan, &name, token, meta).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({})))
@@ -128,7 +128,7 @@ fn state_of(api: &ServerApi, peer: &StoredPeering) -> &'static str {
     }
 }
 
-fn view(api: &ServerApi, peer: &StoredPeering, imported: &[String]) -> Value {
+fn peering_view(api: &ServerApi, peer: &StoredPeering, imported: &[String]) -> Value {
     let known = &peer.content.known;
     let exported = api.store.read(|state| state.exported(&peer.name));
     let mut view = json!({
@@ -171,7 +171,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     };
     let found = read(api, &options, topics, ask).await?;
     match &found.value {
-        Some(peer) => Ok(found.json(api, request, &view(api, peer, &imported_services(api, &peer.name).await))),
+        Some(peer) => Ok(found.json(api, request, &peering_view(api, peer, &imported_services(api, &peer.name).await))),
         None => {
             Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, format!("Peering not found for {name:?}"))))
         }
@@ -189,7 +189,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let found = read(api, &options, topics, ask).await?;
     let mut views = Vec::new();
     for peer in &found.value {
-        views.push(view(api, peer, &imported_services(api, &peer.name).await));
+        views.push(peering_view(api, peer, &imported_services(api, &peer.name).await));
     }
     Ok(found.json(api, request, &views))
 }

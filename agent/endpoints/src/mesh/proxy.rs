@@ -14,9 +14,9 @@ use agent_http::message::authorize::{Access, Authorizer, DENIED, Resource};
 use agent_runtime::dial::connect_unless_closed;
 use agent_runtime::env::Stream;
 
-use super::source::queries::{endpoint, read_instances};
+use super::source::queries::{instance_endpoint, read_instances};
 use crate::ServerApi;
-use crate::identify::authorizer;
+use crate::identify::resolve_authorizer;
 use crate::read::{Consistency, ReadOptions, barrier};
 
 /// How long a proxy may take to accept a connection.
@@ -44,7 +44,7 @@ pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAdd
     api.limits.rates.admit(Budget::Read, api.env.now(), &api.metrics)?;
     barrier(api, Consistency::Stale).await?;
     let caller = match peer {
-        None => authorizer(api, token).await?,
+        None => resolve_authorizer(api, token).await?,
         Some(_) if api.limits.mesh.peering_disabled => return Err(ApiError::bad_request(PEERING_DISABLED)),
         Some(peer) => {
             let mut exports = Authorizer::new(String::new());
@@ -55,7 +55,8 @@ pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAdd
     let options = ReadOptions { consistency: Consistency::Stale, ..ReadOptions::blocking(0, Duration::ZERO) };
     let destination = Destination { service: service.to_string(), ..Destination::default() };
     let instances = read_instances(api, &caller, &options, &destination).await?.value;
-    match instances.iter().map(endpoint).any(|registered| registered.host == *host && registered.port == *port) {
+    match instances.iter().map(instance_endpoint).any(|registered| registered.host == *host && registered.port == *port)
+    {
         true => Ok(()),
         false => Err(ApiError::not_found(format!("service {service} has no proxy at {host}:{port} in the catalog"))),
     }

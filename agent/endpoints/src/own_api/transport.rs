@@ -15,7 +15,7 @@ impl OwnApi {
 
     /// A read-only client that uses the agent token, as [`OwnApi::get_as_agent`] does.
     pub fn agent_client(&self) -> Client {
-        Client::new(AgentReads(self.clone()))
+        Client::new(AgentTokenTransport(self.clone()))
     }
 }
 
@@ -25,9 +25,9 @@ impl Transport for OwnApi {
     }
 }
 
-struct AgentReads(OwnApi);
+struct AgentTokenTransport(OwnApi);
 
-impl Transport for AgentReads {
+impl Transport for AgentTokenTransport {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
         Box::pin(async move {
             match call.method {

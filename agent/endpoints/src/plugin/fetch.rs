@@ -16,7 +16,7 @@ use agent_local::plugin::trust::signature_error_message;
 use agent_runtime::env::Env;
 use bytes::Bytes;
 
-use super::files::Files;
+use super::files::PluginDiskCache;
 use crate::Api;
 use crate::own_api::OwnApi;
 use crate::plugin::view::PluginView;
@@ -84,7 +84,7 @@ impl PublishedPlugin {
 pub struct Fetcher {
     client: Client,
     env: Env,
-    files: Option<Files>,
+    files: Option<PluginDiskCache>,
     trusted: Vec<PublicKey>,
 }
 
@@ -95,7 +95,7 @@ impl Fetcher {
         Fetcher {
             env: api.env.clone(),
             client: OwnApi::new(api).agent_client(),
-            files: data_dir.map(Files::new),
+            files: data_dir.map(PluginDiskCache::new),
             trusted,
         }
     }

@@ -22,14 +22,14 @@ const CACHED_FILES_MAX: usize = 32;
 
 /// The cache directory. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Files {
+pub struct PluginDiskCache {
     folder: PathBuf,
 }
 
-impl Files {
+impl PluginDiskCache {
     /// Creates a cache under `data_dir`. Directories are created on first use.
-    pub fn new(data_dir: &Path) -> Files {
-        Files { folder: data_dir.join("plugins") }
+    pub fn new(data_dir: &Path) -> PluginDiskCache {
+        PluginDiskCache { folder: data_dir.join("plugins") }
     }
 
     /// Returns the cached file if it matches its digest. A damaged file is removed.
@@ -55,9 +55,9 @@ impl Files {
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub async fn store_file(&self, digest: Digest, bytes: Bytes, now_ms: UnixMs) -> io::Result<()> {
+    pub(crate) async fn store_file(&self, digest: Digest, bytes: Bytes, now_ms: UnixMs) -> io::Result<()> {
         let path = self.path(&digest);
-        blocking(move || {
+        run_blocking(move || {
             write(&path, &bytes)?;
             touch(&path, now_ms)?;
             prune(path.parent().expect("a cached plugin file has a parent directory"), &path)
@@ -85,22 +85,22 @@ impl Files {
     ///
     /// # Errors
     /// An I/O error, with the file name.
-    pub async fn store_record(&self, name: &str, bytes: Bytes) -> io::Result<()> {
+    pub(crate) async fn store_record(&self, name: &str, bytes: Bytes) -> io::Result<()> {
         let path = self.record_path(name);
         let known = move || match mirrored::read(&path) {
             Ok(known) if known == bytes => Ok(()),
             Ok(_) | Err(_) => mirrored::write(&path, &bytes).map_err(|error| with_file_name(&path, &error)),
         };
-        blocking(known).await
+        run_blocking(known).await
     }
 
     /// Removes a plugin's cached record. A missing record is not an error.
     ///
     /// # Errors
     /// An I/O error.
-    pub async fn remove_record(&self, name: &str) -> io::Result<()> {
+    pub(crate) async fn remove_record(&self, name: &str) -> io::Result<()> {
         let path = self.record_path(name);
-        blocking(move || mirrored::remove(&path)).await
+        run_blocking(move || mirrored::remove(&path)).await
     }
 
     fn path(&self, digest: &Digest) -> PathBuf {
@@ -114,7 +114,7 @@ impl Files {
     }
 }
 
-async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+async fn run_blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
@@ -168,7 +168,7 @@ mod tests {
     #[tokio::test]
     async fn a_cached_file_is_verified_against_its_digest() {
         let folder = tempfile::tempdir().unwrap();
-        let files = Files::new(folder.path());
+        let files = PluginDiskCache::new(folder.path());
         let digest = Digest::of(b"plugin");
         files.store_file(digest, Bytes::from_static(b"plugin"), 1_000).await.unwrap();
         assert_eq!(files.file(digest, 2_000).await.as_deref(), Some(&b"plugin"[..]));
@@ -184,7 +184,7 @@ mod tests {
     #[tokio::test]
     async fn the_oldest_cached_files_are_evicted() {
         let folder = tempfile::tempdir().unwrap();
-        let files = Files::new(folder.path());
+        let files = PluginDiskCache::new(folder.path());
         let bytes = |number: usize| Bytes::from(number.to_string());
         for number in 0..CACHED_FILES_MAX + 2 {
             files.store_file(Digest::of(&bytes(number)), bytes(number), 1_000 * number as u64).await.unwrap();
@@ -200,7 +200,7 @@ mod tests {
     #[tokio::test]
     async fn a_file_cached_before_the_clock_is_set_is_not_evicted() {
         let folder = tempfile::tempdir().unwrap();
-        let files = Files::new(folder.path());
+        let files = PluginDiskCache::new(folder.path());
         let bytes = |number: usize| Bytes::from(number.to_string());
         for number in 0..=CACHED_FILES_MAX {
             let now_ms = if number == CACHED_FILES_MAX { 1_000 } else { 1_790_000_000_000 };
@@ -212,7 +212,7 @@ mod tests {
     #[tokio::test]
     async fn a_record_is_cached_until_it_is_removed() {
         let folder = tempfile::tempdir().unwrap();
-        let files = Files::new(folder.path());
+        let files = PluginDiskCache::new(folder.path());
         files.store_record("p", Bytes::from_static(b"{}")).await.unwrap();
         assert_eq!(files.record("p").await.as_deref(), Some(&b"{}"[..]));
         for _ in 0..2 {

@@ -42,14 +42,15 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 /// The header with the total file size, in bytes.
-pub const SIZE_HEADER: &str = "x-lictor-file-size";
+pub(crate) const SIZE_HEADER: &str = "x-lictor-file-size";
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     request.require(Access::List, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
     let topics = || vec![Topic::PLUGINS, Topic::KvPrefix(plugin::KEY_PREFIX.to_owned())];
     let found = read(api, &options, topics, State::plugin_list).await?;
-    let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Key(&plugin::key(name)));
+    let may_read =
+        |name: &str| request.authorizer.allows(Access::Read, Resource::Key(&plugin::plugin_version_key(name)));
     let readable = found.value.iter().filter(|one| may_read(&one.plugin.name));
     let views: Vec<PluginView> = readable.map(PluginView::new).collect();
     Ok(found.json(api, request, &views))
@@ -57,7 +58,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let (name, key) = name(request)?;
+    let (name, key) = plugin_name_and_key(request)?;
     request.require(Access::Read, Resource::Key(&key))?;
     let topics = || vec![Topic::plugin(name), Topic::KvKey(key.clone())];
     let found = read(api, &options, topics, |state| state.plugin(name)).await?;
@@ -69,7 +70,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 /// Publishes a fully uploaded file.
 async fn publish(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (name, key) = name(request)?;
+    let (name, key) = plugin_name_and_key(request)?;
     request.require(Access::Write, Resource::Key(&key))?;
     let bad = |reason: String| ApiError::bad_request(format!("Request decode failed: {reason}"));
     let body = first_value(&request.body).map_err(bad)?;
@@ -78,13 +79,13 @@ async fn publish(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     let trusted = &api.limits.plugin_trust;
     signature::check(&version.digest, version.signature.as_ref(), trusted)
         .map_err(|distrust| ApiError::new(StatusCode::FORBIDDEN, signature_error_message(&distrust)))?;
-    let cas = uint(request, "cas")?;
+    let cas = parse_uint_parameter(request, "cas")?;
     let reply = write(api, Command::PluginSet { name: name.to_owned(), version: Box::new(version), cas }).await?;
     Ok(Response::json(request, api.limits.pretty, &(reply != Reply::Bool(false))))
 }
 
 async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (name, key) = name(request)?;
+    let (name, key) = plugin_name_and_key(request)?;
     request.require(Access::Write, Resource::Key(&key))?;
     write(api, Command::PluginRemove { name: name.to_owned() }).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
@@ -92,11 +93,11 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Stores a chunk. Returns 409 if it is not the next chunk; `?have` reports the expected offset.
 async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let digest = digest(request)?;
+    let digest = requested_digest(request)?;
     request.require(Access::Write, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
     let missing = |name| ApiError::bad_request(format!("the parameter {name} is missing"));
-    let size = uint(request, "size")?.ok_or_else(|| missing("size"))?;
-    let offset = uint(request, "offset")?.ok_or_else(|| missing("offset"))?;
+    let size = parse_uint_parameter(request, "size")?.ok_or_else(|| missing("size"))?;
+    let offset = parse_uint_parameter(request, "offset")?.ok_or_else(|| missing("offset"))?;
     // Reject an oversized chunk here, because the Raft log would store it even if the state machine rejected it.
     if request.body.len() as u64 > CHUNK_BYTES {
         let (bytes, text) = (request.body.len(), format!("but the limit is {CHUNK_BYTES}"));
@@ -110,14 +111,14 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 /// Returns a chunk of a complete file, or the part of the chunk that `?start` and `?length` select. With `?have`,
 /// returns the progress of the upload.
 async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let digest = digest(request)?;
+    let digest = requested_digest(request)?;
     request.require(Access::Read, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
     if request.has("have") {
         barrier(api, Consistency::Default).await?;
         let view = api.store.read(|state| upload_progress(state, &digest));
         return Ok(Response::json(request, api.limits.pretty, &view));
     }
-    let offset = uint(request, "offset")?.unwrap_or(0);
+    let offset = parse_uint_parameter(request, "offset")?.unwrap_or(0);
     // Content is immutable, so a read barrier is needed only if the chunk is missing locally.
     let mut found = api.store.read(|state| chunk_at_offset(state, &digest, offset));
     if found.is_none() {
@@ -126,15 +127,15 @@ async fn chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     }
     let (size, bytes) =
         found.ok_or_else(|| ApiError::not_found(format!("plugin file {digest} has no chunk at offset {offset}")))?;
-    let mut response = Response::text(StatusCode::OK, part(request, &bytes)?);
+    let mut response = Response::text(StatusCode::OK, requested_chunk_range(request, &bytes)?);
     response.set_header("content-type", "application/octet-stream");
     response.set_header(SIZE_HEADER, &size.to_string());
     Ok(response)
 }
 
-fn part(request: &Request, chunk: &Bytes) -> Result<Bytes, ApiError> {
-    let (size, start) = (chunk.len() as u64, uint(request, "start")?.unwrap_or(0));
-    let end = uint(request, "length")?.map_or(size, |length| start.saturating_add(length));
+fn requested_chunk_range(request: &Request, chunk: &Bytes) -> Result<Bytes, ApiError> {
+    let (size, start) = (chunk.len() as u64, parse_uint_parameter(request, "start")?.unwrap_or(0));
+    let end = parse_uint_parameter(request, "length")?.map_or(size, |length| start.saturating_add(length));
     if start > end || end > size {
         return Err(ApiError::bad_request(format!("start and length exceed the chunk, which has {size} bytes")));
     }
@@ -168,17 +169,17 @@ async fn write(api: &ServerApi, command: Command) -> Result<Reply, ApiError> {
 }
 
 /// Returns the plugin's name, and the KV key that selects the version to run.
-fn name(request: &Request) -> Result<(&str, String), ApiError> {
+fn plugin_name_and_key(request: &Request) -> Result<(&str, String), ApiError> {
     let name = request.rest();
     plugin::check_name(name).map_err(ApiError::bad_request)?;
-    Ok((name, plugin::key(name)))
+    Ok((name, plugin::plugin_version_key(name)))
 }
 
-fn digest(request: &Request) -> Result<Digest, ApiError> {
+fn requested_digest(request: &Request) -> Result<Digest, ApiError> {
     Digest::parse(request.rest()).map_err(ApiError::bad_request)
 }
 
-fn uint(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {
+fn parse_uint_parameter(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {
     let bad = |reason| ApiError::bad_request(format!("the parameter {name} is not a number: {reason}"));
     request.parameter(name).map(parse_uint).transpose().map_err(bad)
 }

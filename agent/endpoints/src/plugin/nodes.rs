@@ -32,7 +32,7 @@ impl PluginReports {
 
 /// Lists the nodes that the token can read, with problems first.
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (name, key) = super::name(request)?;
+    let (name, key) = super::plugin_name_and_key(request)?;
     request.require(Access::Read, Resource::Key(&key))?;
     if !api.consensus.leadership().is_self {
         // The request arrived during an election.
@@ -44,7 +44,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let (roster, now_ms) = (api.gossip.roster(), api.env.steady_ms());
     let is_readable = |node: &Node<'_>| request.authorizer.allows(Access::Read, Resource::Node(node.name));
     let reports = api.plugin_reports.lock();
-    let nodes = roster.members.iter().filter_map(node).filter(is_readable);
+    let nodes = roster.members.iter().filter_map(member_to_node).filter(is_readable);
     let mut nodes: Vec<_> = nodes.map(|node| (reports.status(node, name, now_ms), node.name)).collect();
     nodes.sort_by_key(|((state, _), name)| (*state, *name));
     let mut counts = BTreeMap::new();
@@ -53,7 +53,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let view = |((state, status), node): ((NodeState, Option<&PluginStatus>), &str)| {
         let status = status.cloned().unwrap_or_default();
         let may_read_agent = request.authorizer.allows(Access::Read, Resource::Agent(node));
-        NodeView { node: node.to_owned(), state, status: if may_read_agent { status } else { redacted(status) } }
+        NodeView { node: node.to_owned(), state, status: if may_read_agent { status } else { redact_status(status) } }
     };
     let nodes = nodes.into_iter().take(NODES_MAX).map(view).collect();
     drop(reports);
@@ -62,7 +62,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 
 /// Hides a status's reason and error, which may name checks and files. `/v1/agent/plugins` shows these texts only with
 /// `agent:read`.
-fn redacted(mut status: PluginStatus) -> PluginStatus {
+fn redact_status(mut status: PluginStatus) -> PluginStatus {
     for text in [&mut status.reason, &mut status.error].into_iter().filter(|text| !text.is_empty()) {
         "the reason is hidden because the token lacks agent:read on this node".clone_into(text);
     }
@@ -70,7 +70,7 @@ fn redacted(mut status: PluginStatus) -> PluginStatus {
 }
 
 /// Converts a gossip member to a node. Returns `None` for a member that has left.
-fn node(member: &Member) -> Option<Node<'_>> {
+fn member_to_node(member: &Member) -> Option<Node<'_>> {
     let level: Option<Level> = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok());
     (member.status != Status::Left).then(|| Node {
         name: &member.profile.name,

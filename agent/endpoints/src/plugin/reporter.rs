@@ -14,7 +14,7 @@ use crate::Api;
 use crate::own_api::OwnApi;
 
 /// The wait time of the blocking query that detects a new leader.
-const WAIT: Duration = Duration::from_secs(600);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
 
 /// The time limit for the leader to store a report.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,13 +47,13 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
                 tracing::debug!(%error, "could not report the plugin status to the leader");
             }
         }
-        tokio::time::sleep(delay(&api.env, failures)).await;
+        tokio::time::sleep(random_report_delay(&api.env, failures)).await;
     }
 }
 
 /// Returns a random delay before a report. The delay batches rapid changes, and spreads the reports of many agents
 /// after an election or an outage.
-fn delay(env: &Env, failures: u32) -> Duration {
+fn random_report_delay(env: &Env, failures: u32) -> Duration {
     let limit_ms = BACKOFF.doubled(failures).as_millis() as u64;
     Duration::from_millis(limit_ms / 4 + env.random.u64() % (limit_ms * 3 / 4))
 }
@@ -68,8 +68,8 @@ async fn deliver(api: &Arc<Api>, report: &Report, failures: &mut u32) -> Result<
     let index = sent.map_err(|_| Error::Transport("the leader did not respond".to_owned()))??.ok()?.index();
     let reader = own.agent_client();
     *failures = 0;
-    while reader.send(Call::get(&path).blocking(index, WAIT)).await?.ok()?.index() == index {
-        tokio::time::sleep(delay(&api.env, 0)).await;
+    while reader.send(Call::get(&path).blocking(index, BLOCKING_QUERY_WAIT)).await?.ok()?.index() == index {
+        tokio::time::sleep(random_report_delay(&api.env, 0)).await;
     }
     Ok(())
 }

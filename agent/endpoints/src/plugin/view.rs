@@ -155,7 +155,7 @@ impl VersionView {
             version: self.version.clone(),
             summary: self.summary.clone(),
             size: self.size,
-            signature: signature(&self.key, &self.signature)?,
+            signature: parse_optional_signature(&self.key, &self.signature)?,
             publish_index: self.publish_index,
         })
     }
@@ -168,13 +168,13 @@ impl Publication {
     /// The digest or signature is invalid.
     pub fn record(self) -> Result<PluginVersion, String> {
         let digest = Digest::parse(&self.digest).map_err(|error| error.to_string())?;
-        let signature = signature(&self.key, &self.signature)?;
+        let signature = parse_optional_signature(&self.key, &self.signature)?;
         let Publication { version, summary, .. } = self;
         Ok(PluginVersion { digest, version, summary, size: 0, signature, publish_index: 0 })
     }
 }
 
-fn signature(key: &str, signature: &str) -> Result<Option<Signature>, String> {
+fn parse_optional_signature(key: &str, signature: &str) -> Result<Option<Signature>, String> {
     if key.is_empty() && signature.is_empty() {
         return Ok(None);
     }

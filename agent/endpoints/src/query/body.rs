@@ -67,7 +67,7 @@ impl QuerySection {
     }
 
     /// Opens this section, which is the field `name` of `whole`. A missing section is empty.
-    fn of<'a>(&self, whole: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
+    fn open_nested<'a>(&self, whole: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
         match whole.get(name) {
             Some(value) if !value.is_object() => Err(whole.mismatch(value, name, self.0)),
             part => self.open(part.unwrap_or(&Value::Null)),
@@ -81,7 +81,7 @@ impl QuerySection {
 /// A field is unknown or has the wrong type.
 pub(super) fn decode(body: &Value) -> Result<Query, DecodeError> {
     let fields = QUERY.open(body)?;
-    let template = TEMPLATE.of(&fields, "Template")?;
+    let template = TEMPLATE.open_nested(&fields, "Template")?;
     Ok(Query {
         id: fields.string("ID")?,
         name: fields.string("Name")?,
@@ -92,26 +92,26 @@ pub(super) fn decode(body: &Value) -> Result<Query, DecodeError> {
             regexp: template.string("Regexp")?,
             remove_empty_tags: template.flag("RemoveEmptyTags")?.unwrap_or(false),
         },
-        service: decode_service_query(&SERVICE_QUERY.of(&fields, "Service")?)?,
-        dns: Dns { ttl: DNS.of(&fields, "DNS")?.string("TTL")? },
+        service: decode_service_query(&SERVICE_QUERY.open_nested(&fields, "Service")?)?,
+        dns: Dns { ttl: DNS.open_nested(&fields, "DNS")?.string("TTL")? },
         ..Query::default()
     })
 }
 
 fn decode_service_query(fields: &Fields<'_>) -> Result<ServiceQuery, DecodeError> {
-    let failover = FAILOVER.of(fields, "Failover")?;
+    let failover = FAILOVER.open_nested(fields, "Failover")?;
     let map = |name: &str| fields.get(name).map(|_| fields.string_map(name)).transpose();
     Ok(ServiceQuery {
         service: fields.string("Service")?,
         failover: Failover {
             nearest_n: failover.integer("NearestN")?,
-            datacenters: datacenters(&failover)?,
+            datacenters: decode_failover_datacenters(&failover)?,
             ..Failover::default()
         },
         only_passing: fields.flag("OnlyPassing")?.unwrap_or(false),
-        ignore_check_ids: strings(fields, "IgnoreCheckIDs")?,
+        ignore_check_ids: decode_optional_strings(fields, "IgnoreCheckIDs")?,
         near: fields.string("Near")?,
-        tags: strings(fields, "Tags")?,
+        tags: decode_optional_strings(fields, "Tags")?,
         node_meta: map("NodeMeta")?,
         service_meta: map("ServiceMeta")?,
         connect: fields.flag("Connect")?.unwrap_or(false),
@@ -119,8 +119,8 @@ fn decode_service_query(fields: &Fields<'_>) -> Result<ServiceQuery, DecodeError
 }
 
 /// Returns the failover datacenters. Newer clients list them in `Targets`.
-fn datacenters(failover: &Fields<'_>) -> Result<Option<Vec<String>>, DecodeError> {
-    let named = strings(failover, "Datacenters")?;
+fn decode_failover_datacenters(failover: &Fields<'_>) -> Result<Option<Vec<String>>, DecodeError> {
+    let named = decode_optional_strings(failover, "Datacenters")?;
     let targets = match failover.get("Targets") {
         None => return Ok(named),
         Some(Value::Array(targets)) => targets,
@@ -132,7 +132,7 @@ fn datacenters(failover: &Fields<'_>) -> Result<Option<Vec<String>>, DecodeError
 }
 
 /// Reads an optional list, preserving the difference between empty and missing.
-fn strings(fields: &Fields<'_>, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
+fn decode_optional_strings(fields: &Fields<'_>, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
     fields.get(name).map(|_| fields.strings(name)).transpose()
 }
 

@@ -195,7 +195,7 @@ async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> R
 }
 
 /// Parses `?limit=`, the maximum number of instances in the response; zero for all.
-fn limit(request: &Request) -> Result<usize, ApiError> {
+fn parse_limit(request: &Request) -> Result<usize, ApiError> {
     let Some(text) = request.parameter("limit").filter(|text| !text.is_empty()) else { return Ok(0) };
     let limit: i64 = text
         .parse()
@@ -210,7 +210,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
         near.clone_into(&mut query.service.near);
     }
     query.service.connect |= request.is_enabled("connect");
-    let limit = limit(request)?;
+    let limit = parse_limit(request)?;
     let found = execute_locally(api, request, &query).await?;
     let mut found: Vec<Value> =
         serde_json::from_slice(&found).map_err(|error| ApiError::internal(error.to_string()))?;

@@ -12,7 +12,7 @@ use crate::tests::synced_api;
 #[test]
 fn the_busiest_prefixes_shadow_no_other_pattern() {
     for busy in BUSIEST_PREFIXES {
-        let below: Vec<_> = names().iter().filter(|name| name.starts_with(busy)).collect();
+        let below: Vec<_> = route_metric_names().iter().filter(|name| name.starts_with(busy)).collect();
         assert_eq!(below, [&busy], "a pattern that begins with another one");
     }
 }
@@ -20,7 +20,7 @@ fn the_busiest_prefixes_shadow_no_other_pattern() {
 #[tokio::test]
 async fn a_request_for_an_unknown_datacenter_reaches_no_handler() {
     let api = synced_api().await;
-    let routes = FAMILIES.iter().copied().flatten().filter(|route| route.reach != Reach::Here);
+    let routes = ROUTE_TABLES.iter().copied().flatten().filter(|route| route.reach != Reach::Here);
     for Route { method, pattern, .. } in routes {
         let uri = format!("{pattern}?dc=elsewhere").parse().expect("patterns are paths");
         let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None);

@@ -32,7 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::outgoing::{Coding, Compressor};
-use super::routes::{BodyLimit, OTHER_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
+use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_BYTES_MAX;
 use super::{Api, respond, stream};
 
@@ -54,14 +54,16 @@ pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future
     let admit = |open: &mut JoinSet<()>, stream, peer| {
         let max = api.adjustable.load().connections_per_client_max;
         match peers.admit(peer, max) {
-            Some(place) => drop(open.spawn(connection(stream, peer, Arc::clone(&api), Arc::clone(&compressor), place))),
+            Some(place) => {
+                drop(open.spawn(serve_connection(stream, peer, Arc::clone(&api), Arc::clone(&compressor), place)))
+            }
             None => drop(open.spawn(reject_connection(stream, Arc::clone(&turned_away).try_acquire_owned().ok()))),
         }
     };
     accept::accept_connections(listener, "a connection", admit, stop, DRAIN_TIMEOUT).await;
 }
 
-async fn connection(
+async fn serve_connection(
     stream: Box<dyn Stream>,
     peer: Option<SocketAddr>,
     api: Arc<Api>,
@@ -79,7 +81,7 @@ async fn connection(
             on_behalf::restrict_check_request(&mut request, &head.headers)?;
             Ok(request)
         });
-        Box::pin(answer(api, request, body, &compressor, coding))
+        Box::pin(answer_request(api, request, body, &compressor, coding))
     };
     let (stream, ended) = agent_http::serve(stream, api.limits.buffer_bytes_max, &service).await;
     if let Err(error) = ended {
@@ -106,7 +108,7 @@ async fn reject_connection(mut stream: Box<dyn Stream>, room: Option<OwnedSemaph
     }
 }
 
-async fn answer(
+async fn answer_request(
     api: &Arc<Api>,
     request: Result<Request, ApiError>,
     body: Incoming,
@@ -161,7 +163,7 @@ async fn read_body<'a>(
             return Box::pin(defer_body(api, request, route, body)).await;
         }
         BodyLimit::Snapshot => (SNAPSHOT_BYTES_MAX, "snapshot"),
-        BodyLimit::Other => (OTHER_BYTES_MAX, "http_config"),
+        BodyLimit::Other => (DEFAULT_BODY_BYTES_MAX, "http_config"),
     };
     let announced = body.size_hint().lower();
     if announced > max as u64 {

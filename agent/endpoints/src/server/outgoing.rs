@@ -110,7 +110,7 @@ impl Compressor {
     async fn compress(&self, body: &Bytes) -> Bytes {
         let compressed = self.cell_for(body).get_or_init(|| self.gzip(body)).await.clone();
         if body.len() > SHARED_BYTES_MAX {
-            self.lock().retain(|(other, _)| !is_same(other, body));
+            self.lock().retain(|(other, _)| !is_same_buffer(other, body));
         }
         compressed
     }
@@ -120,7 +120,7 @@ impl Compressor {
             return Arc::default();
         }
         let mut shared = self.lock();
-        if let Some((_, cell)) = shared.iter().find(|(other, _)| is_same(other, body)) {
+        if let Some((_, cell)) = shared.iter().find(|(other, _)| is_same_buffer(other, body)) {
             return Arc::clone(cell);
         }
         // Evict the bodies that only this list references, because no later response can use them.
@@ -159,7 +159,7 @@ fn is_compressible(Response { status, headers, .. }: &Response) -> bool {
     *status == StatusCode::OK && is_text && !headers.contains_key(CONTENT_ENCODING)
 }
 
-fn is_same(a: &Bytes, b: &Bytes) -> bool {
+fn is_same_buffer(a: &Bytes, b: &Bytes) -> bool {
     std::ptr::eq::<[u8]>(&**a, &**b)
 }
 
@@ -184,18 +184,18 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::tests::{World, get, put, world};
+    use crate::tests::{ApiFixture, get, put, unsynced_fixture};
 
-    fn coding(path: &str, peer: Option<&str>, accepted: &str) -> Coding {
+    fn choose_coding(path: &str, peer: Option<&str>, accepted: &str) -> Coding {
         let request = hyper::Request::get(path).header(ACCEPT_ENCODING, accepted).body(()).unwrap();
         Coding::of(&request.into_parts().0, peer.map(|peer| peer.parse().unwrap()))
     }
 
-    fn json(bytes: usize) -> Bytes {
+    fn json_of_size(bytes: usize) -> Bytes {
         (0..).flat_map(|number: u32| format!("{number},").into_bytes()).take(bytes).collect()
     }
 
-    async fn prepared(compressor: &Compressor, mut response: Response, coding: Coding) -> Response {
+    async fn prepare_response(compressor: &Compressor, mut response: Response, coding: Coding) -> Response {
         compressor.prepare(&mut response, coding).await;
         response
     }
@@ -204,21 +204,21 @@ mod tests {
     fn gzip_is_used_only_for_a_remote_client_that_accepts_it() {
         let remote = Some("192.0.2.1:1");
         for accepted in ["gzip", "br, GZIP", "gzip ; q=0.5", "*", "identity;q=0,gzip;Q=1"] {
-            assert_eq!(coding("/v1/kv/", remote, accepted), Coding::Gzip, "{accepted}");
+            assert_eq!(choose_coding("/v1/kv/", remote, accepted), Coding::Gzip, "{accepted}");
         }
         for accepted in ["", "br", "gzip;q=0", "*, gzip;q=0.000", "*;q=0", "gzip;q=x", "gzip;q=NaN", "gzipped"] {
-            assert_eq!(coding("/v1/kv/", remote, accepted), Coding::Identity, "{accepted}");
+            assert_eq!(choose_coding("/v1/kv/", remote, accepted), Coding::Identity, "{accepted}");
         }
         for peer in [None, Some("127.0.0.9:1"), Some("[::1]:1"), Some("[::ffff:127.0.0.1]:1")] {
-            assert_eq!(coding("/v1/kv/", peer, "gzip"), Coding::Fixed, "{peer:?}");
+            assert_eq!(choose_coding("/v1/kv/", peer, "gzip"), Coding::Fixed, "{peer:?}");
         }
-        assert_eq!(coding("/v1/acl/tokens", remote, "gzip"), Coding::Fixed);
+        assert_eq!(choose_coding("/v1/acl/tokens", remote, "gzip"), Coding::Fixed);
     }
 
     #[tokio::test]
     async fn a_shared_body_is_compressed_once_and_then_released() {
-        let (compressor, body) = (Compressor::new(), json(300_000));
-        let respond = |body: &Bytes| prepared(&compressor, Response::encoded_json(body.clone()), Coding::Gzip);
+        let (compressor, body) = (Compressor::new(), json_of_size(300_000));
+        let respond = |body: &Bytes| prepare_response(&compressor, Response::encoded_json(body.clone()), Coding::Gzip);
         assert!(respond(&body).now_or_never().is_none(), "it yields, and a canceled request blocks no other");
         let (first, second) = tokio::join!(respond(&body), respond(&body));
         assert_eq!(first.whole().as_ptr(), second.whole().as_ptr());
@@ -228,7 +228,7 @@ mod tests {
         assert!(decoded == body && first.whole().len() < body.len() / 2);
 
         drop(body);
-        respond(&json(10_000)).await;
+        respond(&json_of_size(10_000)).await;
         assert_eq!(compressor.lock().iter().map(|(body, _)| body.len()).collect::<Vec<_>>(), [10_000]);
     }
 
@@ -236,21 +236,21 @@ mod tests {
     async fn responses_that_do_not_qualify_for_gzip_are_left_unchanged() {
         let compressor = Compressor::new();
         let with = |name, value| {
-            let mut response = Response::encoded_json(json(10_000));
+            let mut response = Response::encoded_json(json_of_size(10_000));
             response.set_header(name, value);
             response
         };
         let cases = [
-            (Response::encoded_json(json(10_000)), Coding::Identity, true),
-            (Response::encoded_json(json(10_000)), Coding::Fixed, false),
-            (Response::encoded_json(json(1_000)), Coding::Gzip, false),
+            (Response::encoded_json(json_of_size(10_000)), Coding::Identity, true),
+            (Response::encoded_json(json_of_size(10_000)), Coding::Fixed, false),
+            (Response::encoded_json(json_of_size(1_000)), Coding::Gzip, false),
             (with("content-type", "application/x-gzip"), Coding::Gzip, false),
             (with("content-encoding", "br"), Coding::Gzip, false),
-            (Response::stream(Chunks::new(stream::iter([json(10_000)]))), Coding::Gzip, false),
+            (Response::stream(Chunks::new(stream::iter([json_of_size(10_000)]))), Coding::Gzip, false),
         ];
         for (response, coding, varies) in cases {
             let (body, encoding) = (response.whole().to_vec(), response.headers.get(CONTENT_ENCODING).cloned());
-            let response = prepared(&compressor, response, coding).await;
+            let response = prepare_response(&compressor, response, coding).await;
             assert!(response.whole() == body && response.headers.get(CONTENT_ENCODING) == encoding.as_ref());
             assert_eq!(response.headers.contains_key(VARY), varies);
         }
@@ -258,7 +258,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_remote_client_receives_the_same_list_with_and_without_gzip() {
-        let World { api, .. } = world().await;
+        let ApiFixture { api, .. } = unsynced_fixture().await;
         for key in ["a", "b"] {
             put(&api, key, &"x".repeat(WRITE_SLICE_BYTES / 2)).await;
         }
@@ -266,7 +266,7 @@ mod tests {
         for accepted in ["gzip", "identity"] {
             let (mut client, stream) = tokio::io::duplex(1 << 16);
             let (peer, compressor) = ("192.0.2.1:1".parse().ok(), Arc::new(Compressor::new()));
-            tokio::spawn(crate::server::connection(Box::new(stream), peer, Arc::clone(&api), compressor, None));
+            tokio::spawn(crate::server::serve_connection(Box::new(stream), peer, Arc::clone(&api), compressor, None));
             let request =
                 format!("GET /v1/kv/?recurse HTTP/1.1\r\nAccept-Encoding: {accepted}\r\nConnection: close\r\n\r\n");
             client.write_all(request.as_bytes()).await.unwrap();
@@ -286,8 +286,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_body_is_written_in_slices_with_its_length() {
-        let body = json(2 * WRITE_SLICE_BYTES + 1);
-        let response = prepared(&Compressor::new(), Response::encoded_json(body.clone()), Coding::Fixed).await;
+        let body = json_of_size(2 * WRITE_SLICE_BYTES + 1);
+        let response = prepare_response(&Compressor::new(), Response::encoded_json(body.clone()), Coding::Fixed).await;
         assert!(matches!(response.body, Content::Stream(_)));
         assert_eq!(response.headers[CONTENT_LENGTH], body.len().to_string());
         assert!(response.body.collect_limited(usize::MAX).await.unwrap() == body);

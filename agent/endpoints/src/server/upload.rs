@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::sync::SemaphorePermit;
 
 use crate::identify::identify_here;
-use crate::routes::{BodyLimit, Route, check, remote_datacenter};
+use crate::routes::{BodyLimit, Route, check_route_access, remote_datacenter};
 use crate::{Api, respond_to_agent};
 
 /// The largest body that is read without a token check, in bytes. Such a body costs no more than its connection's
@@ -42,7 +42,7 @@ async fn may_write(api: &Api, request: &mut Request, route: &Route) -> Result<bo
     identify_here(api, request, route).await?;
     // A client agent may have cached older permissions, so only a server rejects the request here.
     if matches!(api, Api::Server(_)) {
-        check(api, request, route)?;
+        check_route_access(api, request, route)?;
         if route.body == BodyLimit::KvValue {
             request.require(Access::Write, Resource::Key(&request.path[route.pattern.len()..]))?;
         }

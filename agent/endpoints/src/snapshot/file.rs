@@ -8,7 +8,7 @@ use agent_runtime::draft_file::check_space;
 use bytes::Bytes;
 use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
-use super::blocking;
+use super::run_blocking;
 use crate::AgentApi;
 
 /// The largest spool that stays in memory, in bytes.
@@ -55,11 +55,11 @@ impl Spool {
         if self.batch.len() < BATCH_BYTES {
             return Ok(self);
         }
-        blocking(move || self.flush().map(|()| self).map_err(|error| spool_error_message(&error))).await
+        run_blocking(move || self.flush().map(|()| self).map_err(|error| spool_error_message(&error))).await
     }
 
     /// Prepares for reading from the start. Blocks.
-    pub fn flush_and_rewind(mut self) -> Result<Spool, String> {
+    pub(crate) fn flush_and_rewind(mut self) -> Result<Spool, String> {
         self.flush().and_then(|()| self.file.rewind()).map(|()| self).map_err(|error| spool_error_message(&error))
     }
 
@@ -75,8 +75,8 @@ impl Spool {
     }
 
     /// Reads the next batch without blocking the runtime.
-    pub async fn next_batch(mut self) -> Result<(Bytes, Spool), ApiError> {
-        let spool = blocking(move || self.read_up_to(SEND_BYTES).map(|_| ()).map(|()| self)).await?;
+    pub(crate) async fn next_batch(mut self) -> Result<(Bytes, Spool), ApiError> {
+        let spool = run_blocking(move || self.read_up_to(SEND_BYTES).map(|_| ()).map(|()| self)).await?;
         // Copy here, so that the bytes are allocated on the thread that frees them. Otherwise every blocking thread
         // would retain dozens of buffers.
         Ok((Bytes::copy_from_slice(&spool.last_read), spool))

@@ -33,7 +33,9 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 /// Runs `work` on a blocking thread. An error from `work` becomes a 500.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, ApiError> {
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, ApiError> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| error.to_string()).and_then(|result| result).map_err(ApiError::internal)
 }

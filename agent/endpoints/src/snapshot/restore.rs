@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::file::Spool;
 use super::stage::{self, PART_BYTES, Position};
-use super::{PATH, blocking};
+use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
 use crate::{AgentApi, Api, ServerApi, respond_to_agent};
 
@@ -34,12 +34,12 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Restores an archive that is in memory, because it is small or because a 0.6 agent forwarded it.
 pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = request.body.clone();
-    let opened = blocking(move || Ok((archive::verify(&body[..])?, StateReader::open(Cursor::new(body))?)));
+    let opened = run_blocking(move || Ok((archive::verify(&body[..])?, StateReader::open(Cursor::new(body))?)));
     let (records, mut state) = opened.await?;
     let mut position = first_position(api, &state, records);
     while position.offset < position.size {
         let part;
-        (part, state) = blocking(move || Ok((state.next_part(PART_BYTES)?, state))).await?;
+        (part, state) = run_blocking(move || Ok((state.next_part(PART_BYTES)?, state))).await?;
         stage::propose(api, position, &part).await?;
         position.offset += PART_BYTES;
     }
@@ -48,8 +48,8 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
 
 /// Restores an archive that is still arriving, on any agent. The caller's token has been checked.
 pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Result<Response, ApiError> {
-    let spool = receive(api, body).await?;
-    let opened = blocking(move || {
+    let spool = spool_upload(api, body).await?;
+    let opened = run_blocking(move || {
         let mut spool = spool.flush_and_rewind()?;
         Ok((archive::verify(&mut spool)?, StateReader::open(spool.flush_and_rewind()?)?))
     });
@@ -60,7 +60,7 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };
     while position.offset < position.size {
         let mut part = stage::part_buffer();
-        (part, state) = blocking(move || {
+        (part, state) = run_blocking(move || {
             Ok((compress(&state.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, state))
         })
         .await?;
@@ -79,7 +79,7 @@ fn first_position(api: &AgentApi, state: &StateReader<impl Read>, records: u64) 
     Position { id: api.env.random.u64(), size: state.remaining(), records, offset: 0 }
 }
 
-async fn receive(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiError> {
+async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiError> {
     let failed = |why: &str| ApiError::bad_request(format!("could not read the request body: {why}"));
     let mut spool = Spool::new(api);
     while let Some(frame) = timeout(UPLOAD_TIMEOUT, body.frame()).await.map_err(|_| failed("timed out"))? {
@@ -104,7 +104,7 @@ async fn send_whole(api: &Api, request: &Request, query: &str, spool: Spool) -> 
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, why));
     }
     let archive =
-        blocking(move || spool.flush_and_rewind()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;
+        run_blocking(move || spool.flush_and_rewind()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;
     send(api, request_for_same_caller(request, Method::PUT, &format!("{PATH}?{query}"), archive)?).await
 }
 

@@ -18,8 +18,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::blocking;
 use super::file::{BATCH_BYTES, SEND_BYTES, Spool};
+use super::run_blocking;
 use crate::read::{ReadOptions, read};
 use crate::routes::remote_datacenter;
 use crate::{AgentApi, ServerApi};
@@ -40,14 +40,14 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     // Spool only for a direct caller: a forwarding agent would time out while this server spools.
     if request.agent.is_none() {
         let (mut spool, write) = (Spool::new(api), pack.clone());
-        match blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
-            Ok(spool) => return with_body(response, spool).await,
+        match run_blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
+            Ok(spool) => return attach_spooled_body(response, spool).await,
             // Do not fail: a server with a full or failing disk is in most need of a backup.
             Err(error) => tracing::warn!(%error, "could not buffer the snapshot on disk; streaming it directly"),
         }
         // Packing is deterministic, so a dry run yields the length by which the caller detects a broken transfer.
         let write = pack.clone();
-        let length = blocking(move || measure_output_bytes(write).map_err(|error| error.to_string())).await?;
+        let length = run_blocking(move || measure_output_bytes(write).map_err(|error| error.to_string())).await?;
         response.headers.insert(CONTENT_LENGTH, length.into());
     }
     Ok(Response { body: body_from_writer(pack), ..response })
@@ -68,22 +68,22 @@ pub async fn verify_relayed(api: &AgentApi, request: &Request, mut response: Res
             }
         }
     }
-    let verified = blocking(move || {
+    let verified = run_blocking(move || {
         let mut spool = spool.flush_and_rewind()?;
         archive::verify_checksums(&mut spool)
             .map_err(|why| format!("the snapshot transfer from the server failed: {why}"))?;
         Ok(spool)
     });
-    with_body(response, verified.await?).await
+    attach_spooled_body(response, verified.await?).await
 }
 
-async fn with_body(mut response: Response, spool: Spool) -> Result<Response, ApiError> {
+async fn attach_spooled_body(mut response: Response, spool: Spool) -> Result<Response, ApiError> {
     if spool.size() <= BATCH_BYTES as u64 {
-        let bytes = blocking(move || spool.flush_and_rewind()?.read_up_to(BATCH_BYTES).map(<[u8]>::to_vec)).await?;
+        let bytes = run_blocking(move || spool.flush_and_rewind()?.read_up_to(BATCH_BYTES).map(<[u8]>::to_vec)).await?;
         return Ok(Response { body: Content::Whole(bytes.into()), ..response });
     }
     response.headers.insert(CONTENT_LENGTH, spool.size().into());
-    let batches = unfold(blocking(move || spool.flush_and_rewind()).await?, |spool| async move {
+    let batches = unfold(run_blocking(move || spool.flush_and_rewind()).await?, |spool| async move {
         let read = spool.next_batch().await;
         let read = read.inspect_err(|error| tracing::warn!(%error, "could not send the snapshot"));
         read.ok().filter(|(batch, _)| !batch.is_empty())
@@ -169,7 +169,7 @@ mod tests {
             let endless = body_from_writer(|out| io::copy(&mut io::repeat(0), out).map(drop));
             let Content::Stream(mut body) = endless else { panic!("expected a stream") };
             assert!(body.recv().await.is_some());
-            assert!(timeout(STALL_TIMEOUT / 2, blocking(|| Ok(()))).await.is_ok());
+            assert!(timeout(STALL_TIMEOUT / 2, run_blocking(|| Ok(()))).await.is_ok());
         });
     }
 }

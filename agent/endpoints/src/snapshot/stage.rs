@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_cluster::leader::levels::OutdatedAgents;
 use agent_core::level::{FLEET, GATEWAYS, MESH, RECOVERY, ROLLOUTS};
-use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, PIECE_BYTES, RestoreChunk};
+use agent_core::state::restore::{CHUNK_LENGTH, ORIGINAL_SIZE_BYTES_MAX, RESTORE_CHUNK_BYTES, RestoreChunk};
 use agent_core::state::{Command, snapshot};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::draft_file::check_space;
@@ -15,19 +15,19 @@ use flate2::bufread::GzDecoder;
 use hyper::StatusCode;
 use tokio::time::timeout;
 
-use super::blocking;
+use super::run_blocking;
 use crate::ServerApi;
-use crate::routes::OTHER_BYTES_MAX;
+use crate::routes::DEFAULT_BODY_BYTES_MAX;
 
 /// The uncompressed size of a part, in bytes. Even an incompressible part stays below the limit for ordinary request
 /// bodies.
-pub(super) const PART_BYTES: u64 = 3 * PIECE_BYTES;
+pub(super) const PART_BYTES: u64 = 3 * RESTORE_CHUNK_BYTES;
 
 /// A state of up to `limits.memory` divided by this number (25% of the limit) is always accepted.
-const MEMORY_SHARE: u64 = 4;
+const ACCEPTED_STATE_MEMORY_DIVISOR: u64 = 4;
 
 /// How long the leader may take to raise the feature level.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The position of a part in its restore.
 #[derive(Clone, Copy)]
@@ -66,14 +66,14 @@ impl Position {
 /// Allocates a buffer for a blocking thread to fill. The calling thread allocates the buffer, since that thread also
 /// frees it.
 pub(super) fn part_buffer() -> Vec<u8> {
-    Vec::with_capacity(OTHER_BYTES_MAX)
+    Vec::with_capacity(DEFAULT_BODY_BYTES_MAX)
 }
 
 /// Receives a gzipped part from the agent that holds the archive.
 pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (position, body) = (Position::of(request)?, request.body.clone());
     let mut part = part_buffer();
-    let part = blocking(move || match GzDecoder::new(&body[..]).take(PART_BYTES + 1).read_to_end(&mut part) {
+    let part = run_blocking(move || match GzDecoder::new(&body[..]).take(PART_BYTES + 1).read_to_end(&mut part) {
         Ok(length) if (1..=PART_BYTES).contains(&(length as u64)) => Ok(part),
         Ok(_) => Err(format!("each uploaded part of a snapshot must contain 1 to {PART_BYTES} bytes")),
         Err(error) => Err(format!("could not decompress a snapshot part: {error}")),
@@ -131,20 +131,20 @@ async fn raise_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, ApiError
         let _ = api.levels.try_reach_level(MESH).await;
         Some(older)
     };
-    timeout(LEVEL_TIMEOUT, raised).await.map_err(|_| ApiError::internal("No cluster leader"))
+    timeout(FEATURE_LEVEL_TIMEOUT, raised).await.map_err(|_| ApiError::internal("No cluster leader"))
 }
 
 /// Rejects a state that would exhaust this server's disk or memory limit.
 async fn check_capacity(api: &ServerApi, Position { size, records, .. }: Position) -> Result<(), ApiError> {
     let (state, limit) = (api.store.snapshot(), api.limits.memory_bytes_max);
     let data_dir = api.access.settings.data_dir.clone().filter(|_| size > PART_BYTES);
-    blocking(move || {
+    run_blocking(move || {
         if let Some(data_dir) = data_dir {
             // The state is written to the log, where it takes twice its size, and then to a Raft snapshot.
             check_space(&data_dir, size.saturating_mul(3))
                 .map_err(|error| format!("cannot restore the snapshot: {error}"))?;
         }
-        if limit == 0 || size <= limit / MEMORY_SHARE {
+        if limit == 0 || size <= limit / ACCEPTED_STATE_MEMORY_DIVISOR {
             return Ok(());
         }
         match snapshot::memory_estimate(size, records).saturating_add(snapshot::memory_estimate_of(&state)) {

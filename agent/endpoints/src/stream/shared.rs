@@ -37,7 +37,11 @@ pub struct NextEvents {
 impl NextEvents {
     /// Returns the pending event for the key `asked`. If there is no such event, calls `ask` to start a task that
     /// fetches it. The future yields `None` if the task fails.
-    pub fn get_or_fetch(&self, asked: EventKey, ask: impl FnOnce() -> JoinHandle<StreamEvent>) -> Shared<NextEvent> {
+    pub(crate) fn get_or_fetch(
+        &self,
+        asked: EventKey,
+        ask: impl FnOnce() -> JoinHandle<StreamEvent>,
+    ) -> Shared<NextEvent> {
         let mut awaited = self.lock();
         if let Some(event) = awaited.get(&asked).and_then(WeakShared::upgrade) {
             return event;

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::client::mark_outdated;
-use agent_cluster::views::{Source, ViewKey, ViewSnapshot, Views};
+use agent_cluster::views::{ViewKey, ViewSnapshot, ViewSource, Views};
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::state::tables::Index;
 use agent_core::subscription::Subject;
@@ -61,7 +61,7 @@ pub struct Subscriptions {
     pub views: Arc<Views>,
     publications: publish::Publications,
     lists: ListCache,
-    flights: shared::Flights,
+    flights: shared::InFlightRequests,
     simple: simple::SimpleCache,
 }
 
@@ -71,7 +71,7 @@ impl Subscriptions {
         Subscriptions {
             publications: publish::Publications::new(env),
             lists: ListCache::new(views.bytes_max() / 4),
-            flights: shared::Flights::default(),
+            flights: shared::InFlightRequests::default(),
             simple: simple::SimpleCache::new(env.clone(), views.bytes_max() / 64),
             views,
         }
@@ -110,7 +110,7 @@ impl Subscriptions {
         let totals = [
             unlabeled_gauge("view.bytes", stats.bytes as f64),
             unlabeled_gauge("view.received_bytes", stats.received_bytes as f64),
-            unlabeled_gauge("view.published_services", self.publications.subjects() as f64),
+            unlabeled_gauge("view.published_services", self.publications.subject_count() as f64),
         ];
         counts.into_iter().chain(totals).collect()
     }
@@ -162,7 +162,7 @@ pub(crate) async fn read(via: ForwardTarget<'_>, request: &Request) -> Result<Re
 
 /// Adds the `X-Cache` header to the response to a `?cached` request, unless a view has already set the header.
 pub(crate) fn mark_cached(request: &Request, mut response: Response) -> Response {
-    let is_cached = request.has("cached") && (is_refreshed(request) || simple::applies_to(request));
+    let is_cached = request.has("cached") && (is_refreshed_in_background(request) || simple::applies_to(request));
     if is_cached && response.status.is_success() && !response.headers.contains_key(&X_CACHE) {
         let is_hit = response.headers.contains_key(AGE);
         set_cache_status(&mut response, is_hit);
@@ -175,12 +175,12 @@ fn set_cache_status(response: &mut Response, is_hit: bool) {
     response.headers.entry(AGE).or_insert(HeaderValue::from_static("0"));
 }
 
-fn is_refreshed(request: &Request) -> bool {
+fn is_refreshed_in_background(request: &Request) -> bool {
     request.method == Method::GET && BACKGROUND_REFRESH_ROUTES.iter().any(|route| request.path.starts_with(route))
 }
 
 /// Returns the source of the view that could answer a request.
-fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -> Option<Source> {
+fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -> Option<ViewSource> {
     let is_client = matches!(via, ForwardTarget::Servers(_));
     // A client agent leaves remote data to its server, so that each change crosses the WAN once for all its clients.
     let is_relayed = named_peer(request).is_some() || is_client && remote_datacenter(via.api(), request).is_some();
@@ -191,14 +191,14 @@ fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -
         && !is_relayed
         && !is_sorted
     {
-        return render::listing(via, request, options).map(|_| Source::Instances(subject));
+        return render::parse_health_listing(via, request, options).map(|_| ViewSource::Instances(subject));
     }
-    if !request.has("cached") || !is_refreshed(request) || is_sorted && !is_client {
+    if !request.has("cached") || !is_refreshed_in_background(request) || is_sorted && !is_client {
         return None;
     }
     let mut query = request.query.clone();
     query.retain(|(name, _)| !["index", "wait", "stale", "cached", "token"].contains(&name.as_str()));
-    Some(Source::Response(format!("{}?{}", escape_path(&request.path), encode_query(&query))))
+    Some(ViewSource::Response(format!("{}?{}", escape_path(&request.path), encode_query(&query))))
 }
 
 async fn answer_from_view(
@@ -232,7 +232,7 @@ async fn respond(
     reading: &ViewSnapshot,
 ) -> Option<Response> {
     via.key(key.source.clone(), request).filter(|current| current == key)?;
-    let mut response = render::response(via, &key.source, request, options, &reading.contents).await?;
+    let mut response = render::render_response(via, &key.source, request, options, &reading.contents).await?;
     if let Some(age) = reading.outdated {
         mark_outdated(&mut response, u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
     }

@@ -45,7 +45,7 @@ impl Publications {
         self.publisher.lock()
     }
 
-    pub fn subjects(&self) -> usize {
+    pub fn subject_count(&self) -> usize {
         self.publisher().subjects()
     }
 
@@ -57,14 +57,17 @@ impl Publications {
     pub async fn expire(&self) {
         loop {
             self.polled.notified().await;
-            while self.subjects() > 0 {
+            while self.subject_count() > 0 {
                 sleep(EXPIRY_INTERVAL).await;
                 self.publisher().expire(self.env.now());
             }
         }
     }
 
-    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+    async fn compute_large_update<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
         let _turn = self.large_updates.acquire().await;
         let result = tokio::task::spawn_blocking(work).await;
         result.map_err(|error| ApiError::internal(format!("could not compute the update of a view: {error}")))
@@ -107,13 +110,13 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         Some(update) if update.instances.len() <= INLINE_INSTANCES_MAX => wire::encode(&update, is_remote),
         delta => {
             let encode = move || wire::encode(&delta.unwrap_or_else(|| plan.update(pretty)), is_remote);
-            Box::pin(publications.compute(encode)).await?
+            Box::pin(publications.compute_large_update(encode)).await?
         }
     };
     Ok(Response::text(StatusCode::OK, body))
 }
 
-fn latest(api: &ServerApi, subject: &Subject) -> Arc<Version> {
+fn latest_version(api: &ServerApi, subject: &Subject) -> Arc<Version> {
     let mut publisher = api.subscriptions.publications.publisher();
     publisher.latest(api.env.now(), &api.store.snapshot(), subject)
 }
@@ -122,7 +125,7 @@ fn latest(api: &ServerApi, subject: &Subject) -> Arc<Version> {
 async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptions) {
     let (deadline, _waiting) = (Instant::now() + options.wait, api.metrics.track_blocking_query());
     let position = || {
-        let version = latest(api, subject);
+        let version = latest_version(api, subject);
         (version.index.max(options.index_min), version.topics.clone())
     };
     loop {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_cluster::views::{Contents, Data, Source};
+use agent_cluster::views::{ViewContents, ViewData, ViewSource};
 use agent_core::filter::Family;
 use agent_core::state::catalog::Listing;
 use agent_core::subscription::Subject;
@@ -19,22 +19,28 @@ use crate::read::{Consistency, ReadOptions};
 
 /// Parses the selection criteria of a health query. Returns `None` if they are invalid, so that a server reports the
 /// error.
-pub(super) fn listing<'a>(via: ForwardTarget<'_>, request: &'a Request, options: &ReadOptions) -> Option<Listing<'a>> {
+pub(super) fn parse_health_listing<'a>(
+    via: ForwardTarget<'_>,
+    request: &'a Request,
+    options: &ReadOptions,
+) -> Option<Listing<'a>> {
     let listing = parse_unsorted(via.api(), request, options, Family::Health).ok()?;
     Some(Listing { datacenter: via.datacenter().to_owned(), ..listing })
 }
 
-pub(super) async fn response(
+pub(super) async fn render_response(
     via: ForwardTarget<'_>,
-    source: &Source,
+    source: &ViewSource,
     request: &Request,
     options: &ReadOptions,
-    contents: &Contents,
+    contents: &ViewContents,
 ) -> Option<Response> {
     let mut response = match (source, &contents.data) {
-        (Source::Instances(subject), Data::Instances(view)) => instances(via, subject, request, options, view).await?,
-        (_, Data::Response(cached)) => cached.original_response(),
-        (Source::Response(_), Data::Instances(_)) => return None,
+        (ViewSource::Instances(subject), ViewData::Instances(view)) => {
+            render_instances(via, subject, request, options, view).await?
+        }
+        (_, ViewData::Response(cached)) => cached.original_response(),
+        (ViewSource::Response(_), ViewData::Instances(_)) => return None,
     };
     if options.consistency == Consistency::Stale && response.headers.contains_key(&names::CONSISTENCY) {
         response.header(&names::CONSISTENCY, HeaderValue::from_static("stale"));
@@ -45,7 +51,7 @@ pub(super) async fn response(
     Some(response)
 }
 
-async fn instances(
+async fn render_instances(
     via: ForwardTarget<'_>,
     subject: &Subject,
     request: &Request,
@@ -53,10 +59,11 @@ async fn instances(
     view: &View,
 ) -> Option<Response> {
     let subject = match subject {
-        Subject::Service(name) => list::Subject::Health(name.clone()),
-        Subject::Connect(name) => list::Subject::MeshHealth(name.clone()),
+        Subject::Service(name) => list::ListSubject::Health(name.clone()),
+        Subject::Connect(name) => list::ListSubject::MeshHealth(name.clone()),
     };
-    let (query, cursor) = (CatalogList { subject, listing: listing(via, request, options)? }, &view.cursor);
+    let (query, cursor) =
+        (CatalogList { subject, listing: parse_health_listing(via, request, options)? }, &view.cursor);
     // An index identifies a result only within one server's history and for the same permissions.
     let permissions = cursor.permissions.map(|permissions| permissions.hex()).unwrap_or_default();
     let key = format!("{} {permissions} {} {}", cursor.publisher, cursor.is_filtered, question_of(request));

@@ -27,7 +27,7 @@ const BODY_BYTES_MAX: usize = 64 << 20;
 
 /// The requests in flight, by query.
 #[derive(Default)]
-pub(super) struct Flights(Mutex<BTreeMap<Digest, Arc<Flight>>>);
+pub(super) struct InFlightRequests(Mutex<BTreeMap<Digest, Arc<Flight>>>);
 
 #[derive(Default)]
 struct Flight {
@@ -36,7 +36,7 @@ struct Flight {
     ended: Notify,
 }
 
-impl Flights {
+impl InFlightRequests {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Arc<Flight>>> {
         self.0.lock()
     }
@@ -53,7 +53,7 @@ impl Flights {
 
 /// The handle of the query that sends a shared request. Dropping the handle ends the flight.
 struct Sender<'a> {
-    flights: &'a Flights,
+    flights: &'a InFlightRequests,
     key: Option<Digest>,
     flight: Arc<Flight>,
 }

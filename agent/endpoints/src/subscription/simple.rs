@@ -15,7 +15,7 @@ use super::set_cache_status;
 use crate::encoded::token_suffix;
 use crate::{ClientApi, question_of};
 
-const DATACENTERS: &str = "/v1/catalog/datacenters";
+const DATACENTERS_PATH: &str = "/v1/catalog/datacenters";
 
 /// The cached responses, bounded in bytes.
 pub(super) struct SimpleCache {
@@ -62,7 +62,7 @@ impl SimpleCache {
 
 pub(super) fn applies_to(request: &Request) -> bool {
     let is_execute = request.path.starts_with("/v1/query/") && request.path.ends_with("/execute");
-    request.method == Method::GET && (is_execute || request.path == DATACENTERS)
+    request.method == Method::GET && (is_execute || request.path == DATACENTERS_PATH)
 }
 
 pub(super) async fn read(api: &ClientApi, request: &Request) -> Result<Response, ApiError> {
@@ -88,7 +88,7 @@ pub(super) async fn read(api: &ClientApi, request: &Request) -> Result<Response,
 /// Returns the cache key of a request; `None` for an unknown token. The key includes the token's permissions, so a
 /// permission change takes effect within `acl.token_ttl`.
 async fn key_of(api: &ClientApi, request: &Request) -> Option<String> {
-    if request.path == DATACENTERS {
+    if request.path == DATACENTERS_PATH {
         return Some(question_of(request));
     }
     let permissions = match api.access.settings.enabled {

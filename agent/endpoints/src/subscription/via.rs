@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_cluster::acl::is_delegated;
-use agent_cluster::views::{Source, Upstream, ViewKey};
+use agent_cluster::views::{Upstream, ViewKey, ViewSource};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
 
@@ -50,7 +50,7 @@ impl<'a> ForwardTarget<'a> {
     }
 
     /// Returns the key of the request's view; `None` if the request may not use a view.
-    pub(super) fn key(self, source: Source, request: &Request) -> Option<ViewKey> {
+    pub(super) fn key(self, source: ViewSource, request: &Request) -> Option<ViewKey> {
         let token = request.authorizer.token().to_owned();
         let ForwardTarget::Datacenter(server, datacenter) = self else {
             return Some(ViewKey { datacenter: String::new(), source, token, local_permissions: None });

@@ -36,7 +36,7 @@ pub fn decode_ops(body: &Value) -> Result<Body, DecodeError> {
     let items = match body {
         Value::Null => &[],
         Value::Array(items) => items.as_slice(),
-        other => return Err(mismatch(other, "api.TxnOps")),
+        other => return Err(type_mismatch_error(other, "api.TxnOps")),
     };
     let mut decoded = Body::default();
     for item in items.iter().filter(|item| !item.is_null()) {
@@ -55,7 +55,7 @@ pub fn decode_ops(body: &Value) -> Result<Body, DecodeError> {
     Ok(decoded)
 }
 
-fn mismatch(value: &Value, go_type: &str) -> DecodeError {
+fn type_mismatch_error(value: &Value, go_type: &str) -> DecodeError {
     DecodeError::Shape(json_type_error(value, go_type))
 }
 
@@ -87,7 +87,7 @@ fn decode_kv(value: &Value) -> Result<DecodedOp, DecodeError> {
     let known = ["Verb", "Key", "Value", "Flags", "Index", "Session", "Namespace"];
     let fields = Fields::open(value, &known, Source::Http, "api.KVTxnOp")?.of("KVTxnOp.KV");
     let (key, session, index) = (fields.string("Key")?, fields.string("Session")?, fields.index("Index")?);
-    let write = KvWrite { key: key.clone(), value: bytes(&fields)?, flags: fields.index("Flags")? };
+    let write = KvWrite { key: key.clone(), value: decode_base64_value(&fields)?, flags: fields.index("Flags")? };
     let op = match fields.string("Verb")?.as_str() {
         "set" => TxnOp::Kv(KvOp::Set(write)),
         "cas" => TxnOp::Kv(KvOp::Cas { write, index }),
@@ -110,7 +110,7 @@ fn decode_kv(value: &Value) -> Result<DecodedOp, DecodeError> {
 }
 
 /// Decodes the base64 `Value` field.
-fn bytes(fields: &Fields<'_>) -> Result<Arc<[u8]>, DecodeError> {
+fn decode_base64_value(fields: &Fields<'_>) -> Result<Arc<[u8]>, DecodeError> {
     let text = match fields.get("Value") {
         None => return Ok(Arc::from([])),
         Some(Value::String(text)) => text,

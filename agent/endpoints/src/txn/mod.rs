@@ -47,13 +47,13 @@ async fn txn(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let outcome = if !failures.is_empty() {
         Outcome { results: Vec::new(), failures }
     } else if writes {
-        outcome(api.write(Command::Txn(ops)).await?.reply)?
+        reply_to_outcome(api.write(Command::Txn(ops)).await?.reply)?
     } else {
         barrier(api, consistency).await?;
         run_read_only(api, ops)?
     };
     let outcome = filter_results(request, outcome);
-    Ok(answer(api, request, &outcome, !writes))
+    Ok(txn_response(api, request, &outcome, !writes))
 }
 
 fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Result<(), ApiError> {
@@ -63,7 +63,7 @@ fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Resu
         return too_large(format!("Transaction contains too many operations ({count} > {OPS_MAX})"));
     }
     let max = api.limits.kv_value_bytes_max;
-    match ops.iter().filter_map(write_of).find(|write| write.value.len() > max) {
+    match ops.iter().filter_map(kv_write_of).find(|write| write.value.len() > max) {
         None => Ok(()),
         Some(write) => {
             too_large(format!("Value for key {:?} is too large ({} > {max} bytes)", write.key, write.value.len()))
@@ -76,11 +76,11 @@ fn check_plugin_keys(api: &ServerApi, request: &Request, op: &TxnOp) -> Result<(
     match op {
         TxnOp::Kv(KvOp::DeleteTree { prefix }) => scope::check_tree_deletion(api, request, prefix),
         TxnOp::Kv(KvOp::Delete { key } | KvOp::DeleteCas { key, .. }) => scope::check_key_write(api, request, key),
-        _ => write_of(op).map_or(Ok(()), |write| scope::check_key_write(api, request, &write.key)),
+        _ => kv_write_of(op).map_or(Ok(()), |write| scope::check_key_write(api, request, &write.key)),
     }
 }
 
-fn write_of(op: &TxnOp) -> Option<&KvWrite> {
+fn kv_write_of(op: &TxnOp) -> Option<&KvWrite> {
     match op {
         TxnOp::Kv(
             KvOp::Set(write) | KvOp::Cas { write, .. } | KvOp::Lock { write, .. } | KvOp::Unlock { write, .. },
@@ -125,10 +125,10 @@ fn run_read_only(api: &ServerApi, ops: Vec<TxnOp>) -> Result<Outcome, ApiError> 
     let mut state = (*api.store.snapshot()).clone();
     let index = state.index;
     let proposal = Proposal { id: 0, now_ms: api.env.clock.wall_ms(), command: Command::Txn(ops) };
-    outcome(apply(&mut state, index, &proposal).reply)
+    reply_to_outcome(apply(&mut state, index, &proposal).reply)
 }
 
-fn outcome(reply: Reply) -> Result<Outcome, ApiError> {
+fn reply_to_outcome(reply: Reply) -> Result<Outcome, ApiError> {
     match reply {
         Reply::Txn(results) => Ok(Outcome { results, failures: Vec::new() }),
         Reply::TxnRefused(failures) => Ok(Outcome { results: Vec::new(), failures }),
@@ -181,7 +181,7 @@ fn view_of<'a>(api: &'a ServerApi, result: &'a TxnResult) -> ResultView<'a> {
     }
 }
 
-fn answer(api: &ServerApi, request: &Request, outcome: &Outcome, read_only: bool) -> Response {
+fn txn_response(api: &ServerApi, request: &Request, outcome: &Outcome, read_only: bool) -> Response {
     let known_leader = api.consensus.has_leader();
     let failed = !outcome.failures.is_empty();
     let view = AnswerView {

@@ -22,7 +22,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// The meta tag that holds the relative path from the page to the agent's root.
-const ROOT: &str = r#"name="agent" content="..""#;
+const AGENT_ROOT_META_TAG: &str = r#"name="agent" content="..""#;
 
 /// Serves a web UI request. Returns `None` if the request is not for the UI.
 pub async fn answer(api: &AgentApi, request: &Request) -> Option<Response> {
@@ -52,7 +52,7 @@ pub(crate) fn redirect_response(location: &str) -> Response {
 
 fn serve_embedded_file(ui: &Ui, name: &str, datacenter: &str) -> Response {
     if matches!(name, "" | "index.html") {
-        return page(ui, INDEX.to_owned());
+        return index_page_response(ui, INDEX.to_owned());
     }
     let Some(name) = name.strip_prefix(MARK).and_then(|rest| rest.strip_prefix('/')) else {
         return redirect_response(&links::redirect_target(name, datacenter));
@@ -60,7 +60,7 @@ fn serve_embedded_file(ui: &Ui, name: &str, datacenter: &str) -> Response {
     let Some((name, bytes)) = FILES.iter().find(|(known, _)| *known == name) else {
         return Response::empty(StatusCode::NOT_FOUND);
     };
-    let mut response = file(name, *bytes);
+    let mut response = file_response(name, *bytes);
     response.set_header("content-encoding", "gzip");
     response.set_header("cache-control", "public, max-age=31536000, immutable");
     response
@@ -71,12 +71,12 @@ async fn serve_directory_file(ui: &Ui, folder: &Path, name: &str) -> Response {
     let is_below = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
     let name = if name.is_empty() || !is_below { "index.html" } else { name };
     let read = match tokio::fs::read(folder.join(name)).await {
-        Ok(bytes) if name != "index.html" => return file(name, bytes),
+        Ok(bytes) if name != "index.html" => return file_response(name, bytes),
         Ok(bytes) => Ok(bytes),
         Err(_) => tokio::fs::read(folder.join("index.html")).await,
     };
     match read.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other)) {
-        Ok(text) => page(ui, text),
+        Ok(text) => index_page_response(ui, text),
         Err(error) => {
             let text = format!("could not read index.html in {} (ui_config.dir): {error}", folder.display());
             Response::text(StatusCode::NOT_FOUND, text)
@@ -84,16 +84,16 @@ async fn serve_directory_file(ui: &Ui, folder: &Path, name: &str) -> Response {
     }
 }
 
-fn page(ui: &Ui, text: String) -> Response {
+fn index_page_response(ui: &Ui, text: String) -> Response {
     let up = match ui.path.matches('/').count() {
         0 | 1 => ".".to_owned(),
         slashes => vec![".."; slashes - 1].join("/"),
     };
-    let text = text.replacen(ROOT, &ROOT.replace("..", &up), 1);
-    file("index.html", text)
+    let text = text.replacen(AGENT_ROOT_META_TAG, &AGENT_ROOT_META_TAG.replace("..", &up), 1);
+    file_response("index.html", text)
 }
 
-fn file(name: &str, bytes: impl Into<bytes::Bytes>) -> Response {
+fn file_response(name: &str, bytes: impl Into<bytes::Bytes>) -> Response {
     let mut response = Response::text(StatusCode::OK, bytes);
     let kind = match name.rsplit_once('.').map_or("", |(_, kind)| kind) {
         "html" => "text/html; charset=utf-8",

@@ -49,11 +49,11 @@ const WRITABLE_PREFIXES: [&str; 8] = [
 const ACL_PREFIXES: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/policies", "/v1/acl/role"];
 
 /// Paths below `/v1/site/NAME/` that a session may read.
-const SITE_READ: [&str; 2] = ["agent/metrics", "agent/monitor"];
+const READABLE_SITE_PATHS: [&str; 2] = ["agent/metrics", "agent/monitor"];
 
 /// Path prefixes of the fleet that a session may `PUT` with its page key. These writes admit a device, or change what
 /// sites run. Starting a rollout, or changing labels or site policies, requires a token.
-const FLEET_WRITE: [&str; 5] = [
+const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
     "/v1/fleet/rollout/pause",
     "/v1/fleet/rollout/resume",
     "/v1/fleet/rollout/undo",
@@ -67,11 +67,13 @@ pub(super) fn check(request: &Request, has_page_key: bool) -> Result<(), ApiErro
     let site = request.path.strip_prefix("/v1/site/");
     // Stream events are shared by token and would bypass `hide_secret`.
     let is_acl = is_below(&ACL_PREFIXES) && request.follows.is_none();
-    let is_site_read = site.is_some_and(|site| site.split_once('/').is_none_or(|(_, rest)| SITE_READ.contains(&rest)));
+    let is_site_read =
+        site.is_some_and(|site| site.split_once('/').is_none_or(|(_, rest)| READABLE_SITE_PATHS.contains(&rest)));
     let is_read = request.method == Method::GET && (is_below(&READABLE_PREFIXES) || is_acl || is_site_read);
     // Without a fingerprint, this request would remove the whole site.
     let rejects_device = request.method == Method::DELETE && site.is_some() && request.has("fingerprint");
-    let needs_page_key = is_acl || rejects_device || request.method == Method::PUT && is_below(&FLEET_WRITE);
+    let needs_page_key =
+        is_acl || rejects_device || request.method == Method::PUT && is_below(&WRITABLE_FLEET_PREFIXES);
     if is_below(&WRITABLE_PREFIXES) || is_read || needs_page_key && has_page_key {
         return Ok(());
     }

@@ -35,7 +35,7 @@ const SIGNED_IN_HEADER_VALUE: &str = "signed-in";
 static UI_PAGE_HEADER: HeaderName = HeaderName::from_static("x-lictor-ui");
 
 /// The header with the page key.
-static PAGE_KEY: HeaderName = HeaderName::from_static("x-lictor-ui-key");
+static PAGE_KEY_HEADER: HeaderName = HeaderName::from_static("x-lictor-ui-key");
 
 /// The active sessions.
 pub struct Sessions {
@@ -59,7 +59,7 @@ impl Sessions {
         Sessions { env, cookie: format!("lictor-{node_id}"), open: Mutex::default() }
     }
 
-    fn open(&self) -> MutexGuard<'_, Vec<Session>> {
+    fn lock_unexpired(&self) -> MutexGuard<'_, Vec<Session>> {
         let mut open = self.open.lock();
         let now = Instant::now();
         open.retain(|session| now < session.until);
@@ -69,7 +69,7 @@ impl Sessions {
     /// Starts a session, and returns the cookie to set. `is_encrypted` marks the cookie as `Secure`.
     pub fn begin(&self, token: &str, page_key: &str, is_encrypted: bool) -> String {
         let name = self.env.uuid();
-        let (mut open, until) = (self.open(), Instant::now() + LIFETIME);
+        let (mut open, until) = (self.lock_unexpired(), Instant::now() + LIFETIME);
         if open.len() >= SESSIONS_MAX {
             open.remove(0);
         }
@@ -84,7 +84,7 @@ impl Sessions {
 
     /// Ends a session, and returns a cookie that clears the session cookie.
     pub fn end(&self, name: &str) -> String {
-        self.open().retain(|session| session.name != name);
+        self.lock_unexpired().retain(|session| session.name != name);
         self.cookie("", Duration::ZERO, false)
     }
 
@@ -98,7 +98,7 @@ impl Sessions {
     ///
     /// # Errors
     /// 403 for a request that a session may not make.
-    pub fn attach_session_token(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
+    pub(crate) fn attach_session_token(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
         if !request.authorizer.token().is_empty() {
             return Ok(());
         }
@@ -109,10 +109,10 @@ impl Sessions {
         if name.is_none() && page != SIGNED_IN_HEADER_VALUE {
             return Ok(());
         }
-        let open = self.open();
+        let open = self.lock_unexpired();
         let session = open.iter().find(|session| Some(session.name.as_str()) == name);
         if let Some(session) = session {
-            scope::check(request, headers.get(&PAGE_KEY).is_some_and(|key| *key == session.page_key.0))?;
+            scope::check(request, headers.get(&PAGE_KEY_HEADER).is_some_and(|key| *key == session.page_key.0))?;
         }
         request.session = session.map(|session| Box::new(session.name.clone()));
         request
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     /// Returns the token that a request with these headers gets.
-    fn token(sessions: &Sessions, headers: &[(&'static str, &str)]) -> String {
+    fn token_for_headers(sessions: &Sessions, headers: &[(&'static str, &str)]) -> String {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.insert(*name, value.parse().expect("a header value"));
@@ -148,15 +148,15 @@ mod tests {
         assert!(cookie.contains("HttpOnly; SameSite=Strict; Secure") && !cookie.contains("secret"), "{cookie}");
         let sent = format!("other=1; {}", cookie.split(';').next().unwrap_or_default());
         let own = ("x-lictor-ui", "1");
-        assert_eq!(token(&sessions, &[("cookie", &sent), own]), "secret");
-        assert_eq!(token(&sessions, &[("cookie", &sent)]), "", "any page's request has the cookie");
-        assert_eq!(token(&sessions, &[("x-lictor-ui", SIGNED_IN_HEADER_VALUE)]), ENDED_SESSION_TOKEN);
-        assert_eq!(token(&sessions, &[("cookie", &sent), own, ("x-consul-token", "other")]), "other");
+        assert_eq!(token_for_headers(&sessions, &[("cookie", &sent), own]), "secret");
+        assert_eq!(token_for_headers(&sessions, &[("cookie", &sent)]), "", "any page's request has the cookie");
+        assert_eq!(token_for_headers(&sessions, &[("x-lictor-ui", SIGNED_IN_HEADER_VALUE)]), ENDED_SESSION_TOKEN);
+        assert_eq!(token_for_headers(&sessions, &[("cookie", &sent), own, ("x-consul-token", "other")]), "other");
         let of_another_agent = sent.replace("lictor-n1", "lictor-n2");
-        assert_eq!(token(&sessions, &[("cookie", &of_another_agent), own]), "");
+        assert_eq!(token_for_headers(&sessions, &[("cookie", &of_another_agent), own]), "");
 
         tokio::time::advance(LIFETIME).await;
-        assert_eq!(token(&sessions, &[("cookie", &sent), own]), ENDED_SESSION_TOKEN);
+        assert_eq!(token_for_headers(&sessions, &[("cookie", &sent), own]), ENDED_SESSION_TOKEN);
     }
 
     #[test]
@@ -164,7 +164,7 @@ mod tests {
         let sessions = Sessions::new(Env::real(), "n1");
         let cookies: Vec<String> =
             (0..=SESSIONS_MAX).map(|number| sessions.begin(&number.to_string(), "key", false)).collect();
-        let own = |cookie: &str| token(&sessions, &[("cookie", cookie), ("x-lictor-ui", "1")]);
+        let own = |cookie: &str| token_for_headers(&sessions, &[("cookie", cookie), ("x-lictor-ui", "1")]);
         assert_eq!((own(&cookies[0]).as_str(), own(&cookies[1]).as_str()), (ENDED_SESSION_TOKEN, "1"));
         let name = cookies[1].split(['=', ';']).nth(1).expect("it has a value");
         sessions.end(name);

@@ -176,11 +176,11 @@ impl<'a> CatalogServiceView<'a> {
 pub struct HealthView<'a> {
     node: NodeView<'a>,
     service: ServiceView<'a>,
-    #[serde(serialize_with = "checks")]
+    #[serde(serialize_with = "serialize_checks")]
     checks: &'a [Arc<Check>],
 }
 
-fn checks<S: Serializer>(checks: &[Arc<Check>], serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_checks<S: Serializer>(checks: &[Arc<Check>], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(checks.iter().map(|check| CheckView::new(check)))
 }
 

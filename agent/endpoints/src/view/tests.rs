@@ -13,27 +13,27 @@ use super::{
 #[test]
 fn a_node_matches_consuls_json() {
     let expected = r#"{"ID":"40e4a748-2192-161a-0510-9bf59fe950b9","Node":"e","Address":"192.168.10.10","Datacenter":"dc1","TaggedAddresses":{"lan":"192.168.10.10","wan":"10.0.10.10"},"Meta":{"somekey":"somevalue"},"CreateIndex":162,"ModifyIndex":162}"#;
-    assert_eq!(json(NodeView::new(&full_node(), "dc1")), expected);
+    assert_eq!(to_json(NodeView::new(&full_node(), "dc1")), expected);
 }
 
 #[test]
 fn a_minimal_node_matches_consuls_json() {
     let expected = r#"{"ID":"","Node":"x","Address":"1.1.1.1","Datacenter":"dc1","TaggedAddresses":null,"Meta":null,"CreateIndex":131,"ModifyIndex":158}"#;
-    assert_eq!(json(NodeView::new(&bare_node(), "dc1")), expected);
+    assert_eq!(to_json(NodeView::new(&bare_node(), "dc1")), expected);
 }
 
 #[test]
 fn a_catalog_instance_matches_consuls_json() {
     let instance = Instance { node: Arc::new(full_node()), service: Arc::new(full_service()) };
     let expected = r#"{"ID":"40e4a748-2192-161a-0510-9bf59fe950b9","Node":"e","Address":"192.168.10.10","Datacenter":"dc1","TaggedAddresses":{"lan":"192.168.10.10","wan":"10.0.10.10"},"NodeMeta":{"somekey":"somevalue"},"ServiceKind":"","ServiceID":"redis1","ServiceName":"redis","ServiceTags":["primary","v1"],"ServiceAddress":"127.0.0.1","ServiceTaggedAddresses":{"lan":{"Address":"127.0.0.1","Port":8000},"wan":{"Address":"198.18.0.1","Port":80}},"ServiceWeights":{"Passing":1,"Warning":1},"ServiceMeta":{"redis_version":"4.0"},"ServicePort":8000,"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":162,"ModifyIndex":162}"#;
-    assert_eq!(json(CatalogServiceView::new(&instance, "dc1")), expected);
+    assert_eq!(to_json(CatalogServiceView::new(&instance, "dc1")), expected);
 }
 
 #[test]
 fn a_minimal_catalog_instance_matches_consuls_json() {
     let instance = Instance { node: Arc::new(bare_node()), service: Arc::new(bare_service()) };
     let expected = r#"{"ID":"","Node":"x","Address":"1.1.1.1","Datacenter":"dc1","TaggedAddresses":null,"NodeMeta":null,"ServiceKind":"","ServiceID":"s","ServiceName":"s","ServiceTags":[],"ServiceAddress":"","ServiceWeights":{"Passing":1,"Warning":1},"ServiceMeta":{},"ServicePort":80,"ServiceEnableTagOverride":true,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":133,"ModifyIndex":161}"#;
-    assert_eq!(json(CatalogServiceView::new(&instance, "dc1")), expected);
+    assert_eq!(to_json(CatalogServiceView::new(&instance, "dc1")), expected);
 }
 
 #[test]
@@ -63,16 +63,16 @@ fn a_health_entry_matches_consuls_json() {
     let (node, service) = (Arc::new(full_node()), Arc::new(full_service()));
     let instance = HealthInstance { node, service, checks: vec![Arc::new(check)] };
     let expected = r#"{"Node":{"ID":"40e4a748-2192-161a-0510-9bf59fe950b9","Node":"e","Address":"192.168.10.10","Datacenter":"dc1","TaggedAddresses":{"lan":"192.168.10.10","wan":"10.0.10.10"},"Meta":{"somekey":"somevalue"},"CreateIndex":162,"ModifyIndex":162},"Service":{"ID":"redis1","Service":"redis","Tags":["primary","v1"],"Address":"127.0.0.1","TaggedAddresses":{"lan":{"Address":"127.0.0.1","Port":8000},"wan":{"Address":"198.18.0.1","Port":80}},"Meta":{"redis_version":"4.0"},"Port":8000,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":162,"ModifyIndex":162},"Checks":[{"Node":"e","CheckID":"service:redis1","Name":"Redis health check","Status":"passing","Notes":"Script based health check","Output":"","ServiceID":"redis1","ServiceName":"redis","ServiceTags":["primary","v1"],"Type":"tcp","Definition":{"Interval":"5s","Timeout":"1s","DeregisterCriticalServiceAfter":"30s","TCP":"localhost:8888"},"CreateIndex":162,"ModifyIndex":162}]}"#;
-    assert_eq!(json(HealthView::new(&instance, "dc1")), expected);
+    assert_eq!(to_json(HealthView::new(&instance, "dc1")), expected);
 }
 
 #[test]
 fn a_minimal_service_view_matches_consuls_json() {
     let expected = r#"{"ID":"s","Service":"s","Tags":[],"Address":"","Meta":null,"Port":80,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":true,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":133,"ModifyIndex":161}"#;
-    assert_eq!(json(ServiceView::new(&bare_service())), expected);
+    assert_eq!(to_json(ServiceView::new(&bare_service())), expected);
     let in_txn = expected.replace("\"Tags\":[]", "\"Tags\":null");
-    assert_eq!(json(ServiceView::for_txn_result(&bare_service())), in_txn);
-    assert_eq!(json(ServiceView::for_txn_result(&full_service())), json(ServiceView::new(&full_service())));
+    assert_eq!(to_json(ServiceView::for_txn_result(&bare_service())), in_txn);
+    assert_eq!(to_json(ServiceView::for_txn_result(&full_service())), to_json(ServiceView::new(&full_service())));
 }
 
 #[test]
@@ -98,9 +98,9 @@ fn a_check_with_a_definition_matches_consuls_json() {
         ..Check::default()
     };
     let expected = r#"{"Node":"x","CheckID":"c4","Name":"","Status":"warning","Notes":"","Output":"","ServiceID":"","ServiceName":"","ServiceTags":[],"Type":"http","Definition":{"Interval":"10s","Timeout":"5s","DeregisterCriticalServiceAfter":"1h30m0s","HTTP":"http://x","TLSSkipVerify":true,"Header":{"a":["b"]},"Method":"GET"},"CreateIndex":141,"ModifyIndex":141}"#;
-    assert_eq!(json(CheckView::new(&check)), expected);
+    assert_eq!(to_json(CheckView::new(&check)), expected);
     let in_txn = expected.replace("\"ServiceTags\":[]", "\"ServiceTags\":null");
-    assert_eq!(json(TxnCheckView::new(&check)), in_txn);
+    assert_eq!(to_json(TxnCheckView::new(&check)), in_txn);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn an_agent_health_check_matches_consuls_json() {
         ..Check::default()
     };
     let expected = r#"{"Node":"n1","CheckID":"nodettl","Name":"nodettl","Status":"critical","Notes":"","Output":"","ServiceID":"","ServiceName":"","ServiceTags":null,"Type":"","Definition":{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSSkipVerify":false,"TCP":""},"CreateIndex":0,"ModifyIndex":0}"#;
-    assert_eq!(json(AgentCheckView::new(&check)), expected);
+    assert_eq!(to_json(AgentCheckView::new(&check)), expected);
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_local_connect_native_service_matches_consuls_json() {
         ..Service::default()
     };
     let expected = r#"{"ID":"m4","Service":"m4","Tags":[],"Meta":{"a":"b"},"Port":8,"Address":"9.9.9.9","TaggedAddresses":{"lan":{"Address":"1.2.3.4","Port":1},"lan_ipv4":{"Address":"9.9.9.9","Port":8},"wan_ipv4":{"Address":"9.9.9.9","Port":8}},"Weights":{"Passing":3,"Warning":0},"EnableTagOverride":false,"ContentHash":"28ccb60f23ee2cf9","Connect":{"Native":true}}"#;
-    assert_eq!(json(AgentServiceView::new(&service, Some("28ccb60f23ee2cf9"))), expected);
+    assert_eq!(to_json(AgentServiceView::new(&service, Some("28ccb60f23ee2cf9"))), expected);
 }
 
 #[test]
@@ -147,11 +147,11 @@ fn agent_and_catalog_views_of_a_proxy_match_consuls_json() {
     let service = agent_api::definition::decode_service(&body, &defaults).expect("valid").service;
     let agent = r#"{"Kind":"connect-proxy","ID":"m5","Service":"m5","Tags":[],"Meta":{},"Port":9,"Address":"","Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"Proxy":{"DestinationServiceName":"m4","Config":{"a":1},"Upstreams":[{"DestinationType":"service","DestinationName":"x","LocalBindPort":1,"MeshGateway":{}}],"MeshGateway":{},"Expose":{}}}"#;
     let catalog = r#"{"Kind":"connect-proxy","ID":"m5","Service":"m5","Tags":[],"Address":"","Meta":null,"Port":9,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"Proxy":{"DestinationServiceName":"m4","Config":{"a":1},"Upstreams":[{"DestinationType":"service","DestinationName":"x","Datacenter":"","LocalBindPort":1,"Config":null,"MeshGateway":{}}],"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":0,"ModifyIndex":0}"#;
-    assert_eq!(json(AgentServiceView::new(&service, None)), agent);
-    assert_eq!(json(ServiceView::new(&service)), catalog);
+    assert_eq!(to_json(AgentServiceView::new(&service, None)), agent);
+    assert_eq!(to_json(ServiceView::new(&service)), catalog);
 }
 
-fn json(view: impl Serialize) -> String {
+fn to_json(view: impl Serialize) -> String {
     serde_json::to_string(&view).expect("views always serialise")
 }
 

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use super::super::envelope::Envelope;
 use super::super::wire::{KeyQuery, KeyResponse, Message, Request, Snapshot};
 use super::super::*;
-use super::pool::{Pool, address, config};
+use super::pool::{Pool, member_address, member_config};
 
 const TABLE: &str = include_str!("../../../../tests/cases/ports.txt");
 
@@ -20,7 +20,7 @@ fn each_caller_gets_the_result_in_ports_txt_for_every_message() {
     let rows: Vec<Vec<&str>> =
         TABLE.lines().filter_map(|line| Some(line.strip_prefix("8301")?.split_whitespace().collect())).collect();
     let listed: Vec<&str> = rows.iter().map(|row| row[0]).collect();
-    assert_eq!(listed, [variants::<Message>("Datagram."), variants::<Request>("Stream.")].concat());
+    assert_eq!(listed, [enum_variant_names::<Message>("Datagram."), enum_variant_names::<Request>("Stream.")].concat());
     for row in rows {
         let results = CALLERS.map(|(label, keys)| if is_accepted(row[0], label, keys) { "yes" } else { "no" });
         assert_eq!(results, row[1..], "{}", row[0]);
@@ -31,17 +31,19 @@ fn is_accepted(name: &str, label: &str, keys: &[u8]) -> bool {
     let ring = |keys: &[u8]| KeyRing::new(keys.iter().map(|byte| Key::new(&[*byte; 32]).unwrap()));
     let seal = |body: &[u8]| Envelope::new(label, ring(keys), true, true).seal(body, &mut StdRng::seed_from_u64(1));
     let input = match name.split_once('.').unwrap() {
-        ("Stream", name) => {
-            Input::StreamRequest { request: RequestId(1), from: address(1), bytes: seal(&request(name).encode()) }
-        }
+        ("Stream", name) => Input::StreamRequest {
+            request: RequestId(1),
+            from: member_address(1),
+            bytes: seal(&sample_request(name).encode()),
+        },
         (_, name) => {
             let mut body = Vec::new();
-            wire::append(&mut body, &message(name).encode());
-            Input::Datagram { from: address(1), bytes: seal(&body) }
+            wire::append(&mut body, &sample_message(name).encode());
+            Input::Datagram { from: member_address(1), bytes: seal(&body) }
         }
     };
     let mut pool = Pool::default();
-    pool.add(Config { keys: ring(&[1]), ..config(0) });
+    pool.add(Config { keys: ring(&[1]), ..member_config(0) });
     let outputs = pool.members[0].step(pool.now, input);
     let counters = pool.members[0].counters();
     assert_eq!(counters.malformed + counters.messages_skipped, 0, "{name} is well formed");
@@ -51,7 +53,7 @@ fn is_accepted(name: &str, label: &str, keys: &[u8]) -> bool {
     is_accepted
 }
 
-fn message(kind: &str) -> Message {
+fn sample_message(kind: &str) -> Message {
     let (name, sender, time) = ("m0".into(), "m1".into(), LamportTime(1));
     match kind {
         "Ping" => Message::Ping { seq: 1, target: name, source: sender },
@@ -78,7 +80,7 @@ fn message(kind: &str) -> Message {
             time,
             id: 1,
             origin: sender,
-            answer_to: address(1),
+            answer_to: member_address(1),
             again: false,
             operation: KeyOperation::List,
         }),
@@ -87,8 +89,8 @@ fn message(kind: &str) -> Message {
     }
 }
 
-fn request(kind: &str) -> Request {
-    let messages = vec![message("UserEvent").encode()];
+fn sample_request(kind: &str) -> Request {
+    let messages = vec![sample_message("UserEvent").encode()];
     match kind {
         "Exchange" => Request::Exchange(Snapshot { sender: "m1".into(), ..Snapshot::default() }),
         "Ping" => Request::Ping { target: "m0".into(), source: "m1".into(), messages },
@@ -98,7 +100,7 @@ fn request(kind: &str) -> Request {
 }
 
 /// Returns the variant names of an enum, taken from serde's error message for an unknown variant.
-fn variants<'a, T: serde::Deserialize<'a>>(prefix: &str) -> Vec<String> {
+fn enum_variant_names<'a, T: serde::Deserialize<'a>>(prefix: &str) -> Vec<String> {
     let error = serde_json::from_str::<T>("\"?\"").err().expect("no variant has this name").to_string();
     error.split('`').skip(3).step_by(2).map(|name| format!("{prefix}{name}")).collect()
 }

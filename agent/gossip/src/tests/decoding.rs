@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::super::*;
-use super::pool::{Pool, address, config};
+use super::pool::{Pool, member_address, member_config};
 use crate::coordinate::Coordinate;
 
 /// Wraps `body` in the test pool's unencrypted envelope.
@@ -11,10 +11,10 @@ fn wrap_in_envelope(body: &[u8]) -> Vec<u8> {
     [&b"L\x01\x00\x07lan.dc1"[..], body].concat()
 }
 
-fn messages() -> Vec<wire::Message> {
+fn sample_messages() -> Vec<wire::Message> {
     let name: std::sync::Arc<str> = "m1".into();
     let profile = |name: &str| {
-        let (name, address) = (name.into(), address(3));
+        let (name, address) = (name.into(), member_address(3));
         Profile { name, id: NodeId(77), address, tags: Tags::default(), revision: 3 }
     };
     let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
@@ -24,7 +24,7 @@ fn messages() -> Vec<wire::Message> {
         time: LamportTime(3),
         id: 4,
         origin: name.clone(),
-        answer_to: address(1),
+        answer_to: member_address(1),
         again: true,
         operation: KeyOperation::Install(Key::new(&[1; 16]).unwrap()),
     };
@@ -45,8 +45,9 @@ fn messages() -> Vec<wire::Message> {
     ]
 }
 
-fn snapshot() -> wire::Snapshot {
-    let profile = Profile { name: "m9".into(), id: NodeId(9), address: address(9), tags: Tags::default(), revision: 1 };
+fn sample_snapshot() -> wire::Snapshot {
+    let profile =
+        Profile { name: "m9".into(), id: NodeId(9), address: member_address(9), tags: Tags::default(), revision: 1 };
     let known = |state| wire::MemberRecord {
         profile: profile.clone().into(),
         incarnation: 5,
@@ -55,11 +56,11 @@ fn snapshot() -> wire::Snapshot {
         age_s: u32::MAX,
     };
     let states = [
-        wire::KnownState::Alive,
-        wire::KnownState::Suspect,
-        wire::KnownState::Leaving,
-        wire::KnownState::Left,
-        wire::KnownState::Failed,
+        wire::SyncedMemberState::Alive,
+        wire::SyncedMemberState::Suspect,
+        wire::SyncedMemberState::Leaving,
+        wire::SyncedMemberState::Left,
+        wire::SyncedMemberState::Failed,
     ];
     let members = states.map(known).to_vec();
     let (time, event_time) = (LamportTime(1), LamportTime(1));
@@ -68,19 +69,19 @@ fn snapshot() -> wire::Snapshot {
 
 #[test]
 fn every_message_round_trips() {
-    for message in messages() {
+    for message in sample_messages() {
         assert_eq!(wire::Message::decode(&message.encode()), Some(message));
     }
-    let request = wire::Request::Exchange(snapshot());
+    let request = wire::Request::Exchange(sample_snapshot());
     assert_eq!(wire::Request::decode(&request.encode()), Some(request));
-    let answer = wire::StreamResponse::Exchange(snapshot());
+    let answer = wire::StreamResponse::Exchange(sample_snapshot());
     assert_eq!(wire::StreamResponse::decode(&answer.encode()), Some(answer));
 }
 
 /// Rolling upgrades require that message kinds keep their numbers and encodings.
 #[test]
 fn the_wire_format_matches_version_1() {
-    let kinds: Vec<u8> = messages().iter().map(|message| message.encode()[0]).collect();
+    let kinds: Vec<u8> = sample_messages().iter().map(|message| message.encode()[0]).collect();
     assert_eq!(kinds, [0, 1, 2, 3, 4, 4, 5, 6, 7, 8, 9, 10]);
     let ping = wire::Message::Ping { seq: 300, target: "m0".into(), source: "m1".into() };
     assert_eq!(ping.encode(), b"\x00\xac\x02\x02m0\x02m1");
@@ -93,8 +94,8 @@ fn an_unknown_message_is_skipped_and_the_rest_of_the_packet_is_read() {
     let mut pool = Pool::with_joined_members(2);
     let mut body = Vec::new();
     wire::append(&mut body, &[200, 1, 2, 3]);
-    wire::append(&mut body, &messages()[4].encode());
-    pool.inject(0, address(1), &wrap_in_envelope(&body));
+    wire::append(&mut body, &sample_messages()[4].encode());
+    pool.inject(0, member_address(1), &wrap_in_envelope(&body));
     assert_eq!(pool.status(9, 0), Some(Status::Alive));
     assert_eq!(pool.members[0].counters().messages_skipped, 1);
 }
@@ -113,12 +114,13 @@ fn an_indirect_ping_for_an_unknown_member_is_not_relayed() {
     let mut pool = Pool::with_joined_members(2);
     let mut body = Vec::new();
     wire::append(&mut body, &wire::Message::IndirectPing { seq: 1, target: "stranger".into() }.encode());
-    let outputs = pool.members[0].step(pool.now, Input::Datagram { from: address(1), bytes: wrap_in_envelope(&body) });
+    let outputs =
+        pool.members[0].step(pool.now, Input::Datagram { from: member_address(1), bytes: wrap_in_envelope(&body) });
     let targets = outputs.iter().filter_map(|output| match output {
         Output::Datagram { to, .. } => Some(*to),
         _ => None,
     });
-    assert_eq!(targets.collect::<Vec<_>>(), [address(1)]);
+    assert_eq!(targets.collect::<Vec<_>>(), [member_address(1)]);
 }
 
 /// Mutates a valid message by truncating it, changing bytes and appending bytes.
@@ -151,7 +153,7 @@ proptest! {
     fn arbitrary_datagrams_preserve_the_invariants(body in prop::collection::vec(any::<u8>(), 0..300), is_enveloped in any::<bool>()) {
         let mut pool = Pool::with_joined_members(2);
         let packet = if is_enveloped { wrap_in_envelope(&body) } else { body };
-        pool.inject(0, address(1), &packet);
+        pool.inject(0, member_address(1), &packet);
         assert_invariants(&mut pool);
     }
 
@@ -159,10 +161,10 @@ proptest! {
     fn mutated_messages_preserve_the_invariants(which in 0usize..12, cut in 0usize..4, changes in prop::collection::vec((0usize..80, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::with_joined_members(2);
-        let message = mutate(messages()[which].encode(), cut, &changes, &tail);
+        let message = mutate(sample_messages()[which].encode(), cut, &changes, &tail);
         let mut body = Vec::new();
         wire::append(&mut body, &message);
-        pool.inject(0, address(1), &wrap_in_envelope(&body));
+        pool.inject(0, member_address(1), &wrap_in_envelope(&body));
         assert_invariants(&mut pool);
     }
 
@@ -170,8 +172,8 @@ proptest! {
     fn a_mutated_request_gets_exactly_one_reply_or_close(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::with_joined_members(2);
-        let body = mutate(wire::Request::Exchange(snapshot()).encode(), cut, &changes, &tail);
-        let input = Input::StreamRequest { request: RequestId(1), from: address(1), bytes: wrap_in_envelope(&body) };
+        let body = mutate(wire::Request::Exchange(sample_snapshot()).encode(), cut, &changes, &tail);
+        let input = Input::StreamRequest { request: RequestId(1), from: member_address(1), bytes: wrap_in_envelope(&body) };
         let outputs = pool.members[0].step(pool.now, input);
         let answers = outputs.iter().filter(|output| matches!(output, Output::Reply { .. } | Output::Close { .. }));
         prop_assert_eq!(answers.count(), 1);
@@ -181,9 +183,9 @@ proptest! {
     #[test]
     fn an_arbitrary_response_completes_the_join(body in prop::collection::vec(any::<u8>(), 0..300), shaped in any::<bool>()) {
         let mut pool = Pool::default();
-        pool.add(config(0));
-        pool.add(config(1));
-        let outputs = pool.members[0].step(pool.now, Input::Join { ticket: Ticket(1), addresses: vec![address(1)] });
+        pool.add(member_config(0));
+        pool.add(member_config(1));
+        let outputs = pool.members[0].step(pool.now, Input::Join { ticket: Ticket(1), addresses: vec![member_address(1)] });
         let stream = outputs.iter().find_map(|output| match output {
             Output::OpenStream { stream, .. } => Some(*stream),
             _ => None,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::super::*;
-use super::pool::{Pool, address, config};
+use super::pool::{Pool, member_address, member_config};
 
 fn is_member_failed_event(event: &Event) -> bool {
     matches!(event, Event::MemberFailed(_))
@@ -34,7 +34,7 @@ fn a_recovered_member_is_reconnected_without_a_join() {
 fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
     let mut pool = Pool::default();
     for number in 0..3 {
-        pool.add(Config { reconnect_timeout: Duration::from_secs(600), ..config(number) });
+        pool.add(Config { reconnect_timeout: Duration::from_secs(600), ..member_config(number) });
     }
     (1..3).for_each(|number| pool.join(number, 0));
     pool.run(5);
@@ -50,7 +50,7 @@ fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
 fn a_new_member_reaps_a_failed_member_at_the_same_time_as_existing_members() {
     let mut pool = Pool::default();
     for number in 0..4 {
-        pool.add(Config { reconnect_timeout: Duration::from_secs(600), ..config(number) });
+        pool.add(Config { reconnect_timeout: Duration::from_secs(600), ..member_config(number) });
     }
     (1..3).for_each(|number| pool.join(number, 0));
     pool.run(5);
@@ -71,7 +71,7 @@ fn a_member_whose_datagrams_are_blocked_stays_alive() {
     pool.run(300);
     assert!((0..5).all(|of| pool.all_report_status(of, Status::Alive)));
     assert_eq!((0..5).map(|at| pool.count_events(at, is_member_failed_event)).sum::<usize>(), 0);
-    let blocked = Note::DatagramsBlocked { name: "m2".to_owned(), address: address(2) };
+    let blocked = Note::DatagramsBlocked { name: "m2".to_owned(), address: member_address(2) };
     let said = pool.notes.iter().filter(|(at, note)| *at == 0 && *note == blocked).count();
     assert_eq!(said, 1);
 }
@@ -86,7 +86,7 @@ fn broadcasts_reach_a_member_whose_datagrams_are_blocked() {
 }
 
 /// A `Suspect` message about `m0`.
-fn accusation(incarnation: u64) -> wire::Message {
+fn suspect_message(incarnation: u64) -> wire::Message {
     wire::Message::Suspect { name: "m0".into(), incarnation, accuser: "m1".into() }
 }
 
@@ -94,7 +94,7 @@ fn accusation(incarnation: u64) -> wire::Message {
 fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
     let mut pool = Pool::with_joined_members(3);
     for at in [0, 2] {
-        pool.inject_message(at, 1, &accusation(u64::MAX));
+        pool.inject_message(at, 1, &suspect_message(u64::MAX));
     }
     pool.run(60);
     assert!(pool.all_report_status(0, Status::Alive));
@@ -104,7 +104,7 @@ fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
 #[test]
 fn a_suspected_member_is_notified_and_refutes() {
     let mut pool = Pool::with_joined_members(3);
-    pool.inject_message(2, 1, &accusation(1));
+    pool.inject_message(2, 1, &suspect_message(1));
     assert!(pool.notes.iter().any(|(at, note)| *at == 2 && *note == Note::Suspected { name: "m0".to_owned() }));
     pool.run(5);
     assert!(pool.all_report_status(0, Status::Alive));
@@ -117,7 +117,7 @@ fn a_suspected_member_is_notified_and_refutes() {
 fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
     let mut pool = Pool::with_joined_members(3);
     pool.blocked.insert(0);
-    pool.inject_message(2, 1, &accusation(1));
+    pool.inject_message(2, 1, &suspect_message(1));
     pool.run_for(Duration::from_millis(3));
     assert_eq!(pool.status(0, 2), Some(Status::Alive), "there and back again");
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
@@ -126,15 +126,15 @@ fn a_suspected_member_with_blocked_udp_refutes_over_a_stream() {
 /// A member that missed a refutation repeats the accusation. By then, the refutation has left the broadcast queue.
 #[test]
 fn a_refutation_is_resent_to_a_member_that_missed_it() {
-    for old in [accusation(1), wire::Message::Dead { name: "m0".into(), incarnation: 1, accuser: "m1".into() }] {
+    for old in [suspect_message(1), wire::Message::Dead { name: "m0".into(), incarnation: 1, accuser: "m1".into() }] {
         let mut pool = Pool::with_joined_members(3);
-        pool.inject_message(0, 1, &accusation(1));
+        pool.inject_message(0, 1, &suspect_message(1));
         pool.run(30);
         pool.heard.clear();
         pool.inject_message(0, 1, &old);
         let [(to, from, bytes)] = &pool.heard[..] else { panic!("one answer to whoever says so") };
         let objection = wire::Message::Alive { name: "m0".into(), incarnation: 2, revision: 1, profile: None }.encode();
-        assert_eq!((*to, *from), (1, address(0)));
+        assert_eq!((*to, *from), (1, member_address(0)));
         assert!(bytes.ends_with(&objection), "{bytes:?}");
     }
 }

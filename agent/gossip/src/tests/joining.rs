@@ -1,12 +1,12 @@
 //! Tests of joining, discovery and rejoining.
 
 use super::super::*;
-use super::pool::{Pool, address, config};
+use super::pool::{Pool, member_address, member_config};
 
 #[test]
 fn a_lone_member_has_no_timers() {
     let mut pool = Pool::default();
-    pool.add(config(0));
+    pool.add(member_config(0));
     assert_eq!(pool.members[0].deadline(), None);
 }
 
@@ -23,13 +23,13 @@ fn every_member_discovers_all_others() {
 #[test]
 fn a_join_reports_contacted_and_failed_addresses() {
     let mut pool = Pool::default();
-    (0..2).for_each(|number| pool.add(config(number)));
-    pool.join_at(1, &[address(1), address(0), address(9)]);
+    (0..2).for_each(|number| pool.add(member_config(number)));
+    pool.join_at(1, &[member_address(1), member_address(0), member_address(9)]);
     pool.run(1);
     let joined = Event::Joined {
         ticket: Ticket(1),
         contacted: 2,
-        failures: vec![(address(9), "connection refused".to_owned())],
+        failures: vec![(member_address(9), "connection refused".to_owned())],
     };
     assert_eq!(pool.count_events(1, |event| *event == joined), 1);
 }
@@ -37,9 +37,9 @@ fn a_join_reports_contacted_and_failed_addresses() {
 #[test]
 fn a_member_can_join_its_own_second_address_without_a_conflict() {
     let mut pool = Pool::default();
-    pool.add(config(0));
-    pool.also_at.insert(address(7), 0);
-    pool.join_at(0, &[address(7)]);
+    pool.add(member_config(0));
+    pool.also_at.insert(member_address(7), 0);
+    pool.join_at(0, &[member_address(7)]);
     pool.run(1);
     let joined = Event::Joined { ticket: Ticket(1), contacted: 1, failures: Vec::new() };
     assert_eq!(pool.count_events(0, |event| *event == joined), 1);
@@ -49,7 +49,7 @@ fn a_member_can_join_its_own_second_address_without_a_conflict() {
 #[test]
 fn one_join_merges_two_pools() {
     let mut pool = Pool::default();
-    (0..6).for_each(|number| pool.add(config(number)));
+    (0..6).for_each(|number| pool.add(member_config(number)));
     for number in [1, 2] {
         pool.join(number, 0);
     }
@@ -68,7 +68,7 @@ fn a_restarted_member_updates_its_tags_without_being_marked_as_failed() {
     let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(2);
     let tags = Tags::new([("build".to_owned(), "2".to_owned())].into()).unwrap();
-    pool.add(Config { tags: tags.clone(), incarnation: 50, ..config(2) });
+    pool.add(Config { tags: tags.clone(), incarnation: 50, ..member_config(2) });
     pool.join(3, 0);
     pool.run(5);
     for at in [0, 1] {
@@ -81,15 +81,15 @@ fn a_restarted_member_updates_its_tags_without_being_marked_as_failed() {
 #[test]
 fn a_restart_with_an_earlier_clock_supersedes_the_old_incarnation() {
     let mut pool = Pool::default();
-    pool.add(config(0));
-    pool.add(Config { incarnation: 1_000_000, ..config(1) });
+    pool.add(member_config(0));
+    pool.add(Config { incarnation: 1_000_000, ..member_config(1) });
     pool.join(1, 0);
     pool.run(2);
     pool.dead.insert(1);
     pool.run(60);
     assert_eq!(pool.status(1, 0), Some(Status::Failed));
     let tags = Tags::new([("build".to_owned(), "2".to_owned())].into()).unwrap();
-    pool.add(Config { tags: tags.clone(), incarnation: 5, ..config(1) });
+    pool.add(Config { tags: tags.clone(), incarnation: 5, ..member_config(1) });
     pool.join(2, 0);
     pool.run(5);
     let member = pool.members[0].member("m1").unwrap();
@@ -102,12 +102,12 @@ fn a_failed_member_can_rejoin_at_a_new_address() {
     let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(2);
     pool.run(10);
-    pool.add(Config { address: address(7), incarnation: 50, ..config(2) });
+    pool.add(Config { address: member_address(7), incarnation: 50, ..member_config(2) });
     pool.join(3, 0);
     pool.run(5);
     for at in [0, 1] {
         let member = pool.members[at].member("m2").unwrap();
-        assert_eq!((member.status, member.profile.address), (Status::Alive, address(7)));
+        assert_eq!((member.status, member.profile.address), (Status::Alive, member_address(7)));
     }
 }
 
@@ -117,12 +117,12 @@ fn a_stale_address_is_not_a_name_conflict() {
     let before = pool.members[0].member("m2").unwrap().profile;
     pool.dead.insert(2);
     pool.run(10);
-    pool.add(Config { address: address(7), incarnation: 50, ..config(2) });
+    pool.add(Config { address: member_address(7), incarnation: 50, ..member_config(2) });
     pool.join(3, 0);
     pool.run(5);
     let stale = wire::Message::Alive { name: "m2".into(), incarnation: 1, revision: 1, profile: Some(before) };
     pool.inject_message(0, 1, &stale);
-    assert_eq!(pool.members[0].member("m2").unwrap().profile.address, address(7));
+    assert_eq!(pool.members[0].member("m2").unwrap().profile.address, member_address(7));
     assert_eq!(pool.members[0].counters().name_conflicts, 0);
 }
 
@@ -132,7 +132,7 @@ fn a_new_member_learns_of_left_and_failed_members() {
     pool.step(2, Input::Leave);
     pool.dead.insert(3);
     pool.run(60);
-    pool.add(config(4));
+    pool.add(member_config(4));
     pool.join(4, 0);
     pool.run(5);
     assert_eq!((pool.status(2, 4), pool.status(3, 4)), (Some(Status::Left), Some(Status::Failed)));
@@ -155,7 +155,7 @@ fn recent_peers_are_the_other_live_members() {
     let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(2);
     pool.run(60);
-    assert_eq!(pool.members[0].recent_peers(), [("m1".into(), address(1))]);
+    assert_eq!(pool.members[0].recent_peers(), [("m1".into(), member_address(1))]);
 }
 
 #[test]

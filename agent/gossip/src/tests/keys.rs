@@ -1,19 +1,19 @@
 //! Tests of encrypted pools: key rotation and the rollout of encryption.
 
 use super::super::*;
-use super::pool::{Pool, address, config};
+use super::pool::{Pool, member_address, member_config};
 
 fn key(byte: u8) -> Key {
     Key::new(&[byte; 32]).unwrap()
 }
 
-fn ring(bytes: &[u8]) -> KeyRing {
+fn keyring_with_keys(bytes: &[u8]) -> KeyRing {
     KeyRing::new(bytes.iter().map(|byte| key(*byte)))
 }
 
 fn encrypted_pool(count: usize) -> Pool {
     let mut pool = Pool::default();
-    (0..count).for_each(|number| pool.add(Config { keys: ring(&[1]), ..config(number) }));
+    (0..count).for_each(|number| pool.add(Config { keys: keyring_with_keys(&[1]), ..member_config(number) }));
     (1..count).for_each(|number| pool.join(number, 0));
     pool.run(10);
     pool
@@ -51,7 +51,7 @@ fn a_key_is_rotated_without_disrupting_the_pool() {
 fn a_keyring_change_emits_an_event() {
     let mut pool = encrypted_pool(2);
     run_key_operation(&mut pool, KeyOperation::Install(key(2)));
-    assert_eq!(pool.count_events(1, |event| *event == Event::KeysChanged(ring(&[1, 2]))), 1);
+    assert_eq!(pool.count_events(1, |event| *event == Event::KeysChanged(keyring_with_keys(&[1, 2]))), 1);
 }
 
 #[test]
@@ -85,18 +85,18 @@ fn a_member_with_blocked_udp_is_queried_over_a_stream() {
     pool.blocked.insert(2);
     let report = run_key_operation(&mut pool, KeyOperation::Install(key(2)));
     assert_eq!((report.members, report.answered), (3, 3));
-    assert_eq!(pool.members[2].keys(), &ring(&[1, 2]));
+    assert_eq!(pool.members[2].keys(), &keyring_with_keys(&[1, 2]));
 }
 
 #[test]
 fn a_member_with_the_wrong_key_is_rejected_with_a_reason() {
     let mut pool = encrypted_pool(2);
-    pool.add(Config { keys: ring(&[9]), ..config(2) });
+    pool.add(Config { keys: keyring_with_keys(&[9]), ..member_config(2) });
     pool.join(2, 0);
     pool.run(5);
     assert_eq!(pool.status(2, 0), None);
     let reason = "No installed keys could decrypt the message".to_owned();
-    let failures = vec![(address(0), reason)];
+    let failures = vec![(member_address(0), reason)];
     assert_eq!(
         pool.count_events(2, |event| *event
             == Event::Joined { ticket: Ticket(1), contacted: 0, failures: failures.clone() }),
@@ -108,7 +108,7 @@ fn a_member_with_the_wrong_key_is_rejected_with_a_reason() {
 #[test]
 fn an_unencrypted_member_is_rejected_by_an_encrypted_pool() {
     let mut pool = encrypted_pool(2);
-    pool.add(config(2));
+    pool.add(member_config(2));
     pool.join(2, 0);
     pool.run(5);
     assert_eq!(pool.status(2, 0), None);
@@ -119,14 +119,15 @@ fn an_unencrypted_member_is_rejected_by_an_encrypted_pool() {
 /// stages can communicate.
 #[test]
 fn encryption_is_rolled_out_without_splitting_the_pool() {
-    let plain = config(0);
-    let accepts = Config { keys: ring(&[1]), verify_incoming: false, verify_outgoing: false, ..config(1) };
-    let seals = Config { keys: ring(&[1]), verify_incoming: false, ..config(1) };
-    let verifies = Config { keys: ring(&[1]), ..config(2) };
+    let plain = member_config(0);
+    let accepts =
+        Config { keys: keyring_with_keys(&[1]), verify_incoming: false, verify_outgoing: false, ..member_config(1) };
+    let seals = Config { keys: keyring_with_keys(&[1]), verify_incoming: false, ..member_config(1) };
+    let verifies = Config { keys: keyring_with_keys(&[1]), ..member_config(2) };
     for [first, second] in [[plain, accepts.clone()], [accepts, seals.clone()], [seals, verifies]] {
         let mut pool = Pool::default();
-        pool.add(Config { name: "m0".into(), id: NodeId(1), address: address(0), ..first });
-        pool.add(Config { name: "m1".into(), id: NodeId(2), address: address(1), ..second });
+        pool.add(Config { name: "m0".into(), id: NodeId(1), address: member_address(0), ..first });
+        pool.add(Config { name: "m1".into(), id: NodeId(2), address: member_address(1), ..second });
         pool.join(1, 0);
         pool.run(60);
         assert_eq!((pool.status(1, 0), pool.status(0, 1)), (Some(Status::Alive), Some(Status::Alive)));

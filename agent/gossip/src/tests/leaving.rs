@@ -1,7 +1,7 @@
 //! Tests of graceful leave, force-leave and pruning.
 
 use super::super::*;
-use super::pool::{Pool, config};
+use super::pool::{Pool, member_config};
 
 fn is_member_left_event(event: &Event) -> bool {
     matches!(event, Event::MemberLeft(_))
@@ -55,7 +55,7 @@ fn a_member_that_left_can_rejoin() {
     pool.step(2, Input::Leave);
     pool.run(10);
     pool.dead.insert(2);
-    pool.add(Config { incarnation: 9, ..config(2) });
+    pool.add(Config { incarnation: 9, ..member_config(2) });
     pool.join(3, 0);
     pool.run(60);
     assert_eq!((pool.status(2, 0), pool.status(2, 1)), (Some(Status::Alive), Some(Status::Alive)));

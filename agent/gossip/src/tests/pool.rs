@@ -42,21 +42,21 @@ pub(super) struct Pool {
 }
 
 /// The address of a member.
-pub(super) fn address(number: usize) -> SocketAddr {
+pub(super) fn member_address(number: usize) -> SocketAddr {
     ([10, 0, 0, number as u8 + 1], 8301).into()
 }
 
 /// The configuration of a member.
-pub(super) fn config(number: usize) -> Config {
+pub(super) fn member_config(number: usize) -> Config {
     let id = NodeId(1000 + number as u128);
-    Config { incarnation: 1, ..Config::lan(&format!("m{number}"), id, address(number), "lan.dc1") }
+    Config { incarnation: 1, ..Config::lan(&format!("m{number}"), id, member_address(number), "lan.dc1") }
 }
 
 impl Pool {
     /// Creates a pool of `count` members that have all joined through the first member.
     pub(super) fn with_joined_members(count: usize) -> Pool {
         let mut pool = Pool::default();
-        (0..count).for_each(|number| pool.add(config(number)));
+        (0..count).for_each(|number| pool.add(member_config(number)));
         (1..count).for_each(|number| pool.join(number, 0));
         pool.run(10);
         pool
@@ -68,7 +68,7 @@ impl Pool {
     }
 
     pub(super) fn join(&mut self, number: usize, through: usize) {
-        self.join_at(number, &[address(through)]);
+        self.join_at(number, &[member_address(through)]);
     }
 
     pub(super) fn join_at(&mut self, number: usize, addresses: &[SocketAddr]) {
@@ -86,7 +86,7 @@ impl Pool {
 
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
-        while let Some(at) = self.next().filter(|at| *at <= end) {
+        while let Some(at) = self.next_event_time().filter(|at| *at <= end) {
             self.now = at;
             self.deliver();
             for number in 0..self.members.len() {
@@ -131,14 +131,14 @@ impl Pool {
     pub(super) fn inject_message(&mut self, to: usize, from: usize, message: &wire::Message) {
         let mut packet = b"L\x01\x00\x07lan.dc1".to_vec();
         wire::append(&mut packet, &message.encode());
-        self.inject(to, address(from), &packet);
+        self.inject(to, member_address(from), &packet);
     }
 
     pub(super) fn count_events(&self, number: usize, wanted: impl Fn(&Event) -> bool) -> usize {
         self.events.iter().filter(|(at, event)| *at == number && wanted(event)).count()
     }
 
-    fn next(&self) -> Option<Instant> {
+    fn next_event_time(&self) -> Option<Instant> {
         let living = (0..self.members.len()).filter(|number| !self.dead.contains(number));
         let due = living.filter_map(|number| self.members[number].deadline()).map(|(at, _)| at).min();
         let arrives = self.under_way.first_key_value().map(|((at, _), _)| *at);
@@ -174,13 +174,13 @@ impl Pool {
             Output::Datagram { to, bytes } => {
                 assert!(bytes.len() <= DATAGRAM_BYTES_MAX, "{} bytes", bytes.len());
                 let Some(to) = self.member_number_at(to) else { return };
-                self.heard.push((to, address(number), bytes.clone()));
+                self.heard.push((to, member_address(number), bytes.clone()));
                 if !self.blocked.contains(&number) && !self.blocked.contains(&to) {
-                    self.send(to, Delivery::Datagram { from: address(number), bytes });
+                    self.send(to, Delivery::Datagram { from: member_address(number), bytes });
                 }
             }
             Output::OpenStream { stream, to, bytes, timeout: _ } => {
-                let bytes = body_of(&bytes, ANSWER_BYTES_MAX);
+                let bytes = body_of(&bytes, RESPONSE_FRAME_BYTES_MAX);
                 match self.member_number_at(to).filter(|to| !self.dead.contains(to) && !self.silent.contains(to)) {
                     Some(to) => self.send(to, Delivery::Request { from: number, stream, bytes }),
                     None => self.send(number, Delivery::Failed { stream }),
@@ -188,7 +188,7 @@ impl Pool {
             }
             Output::Reply { request, bytes } => {
                 let (to, stream) = self.waiting.remove(&request).expect("answered once");
-                self.send(to, Delivery::Answer { stream, bytes: body_of(&bytes, ANSWER_BYTES_MAX) });
+                self.send(to, Delivery::Answer { stream, bytes: body_of(&bytes, RESPONSE_FRAME_BYTES_MAX) });
             }
             Output::Close { request } => {
                 let (to, stream) = self.waiting.remove(&request).expect("answered once");

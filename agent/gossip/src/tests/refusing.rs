@@ -5,7 +5,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::super::*;
-use super::pool::{Pool, address, config};
+use super::pool::{Pool, member_address, member_config};
 
 fn join_failure(pool: &Pool, number: usize) -> String {
     let failure = pool.events.iter().find_map(|(at, event)| match event {
@@ -18,7 +18,7 @@ fn join_failure(pool: &Pool, number: usize) -> String {
 #[test]
 fn another_datacenter_is_rejected_counted_and_reported_once() {
     let mut pool = Pool::with_joined_members(2);
-    pool.add(Config { label: "lan.dc2".to_owned(), ..config(2) });
+    pool.add(Config { label: "lan.dc2".to_owned(), ..member_config(2) });
     for _ in 0..3 {
         pool.join(2, 0);
     }
@@ -32,10 +32,10 @@ fn another_datacenter_is_rejected_counted_and_reported_once() {
 #[test]
 fn a_member_with_a_duplicate_name_is_rejected_and_the_holder_keeps_the_name() {
     let mut pool = Pool::with_joined_members(3);
-    pool.add(Config { name: "m1".into(), ..config(5) });
+    pool.add(Config { name: "m1".into(), ..member_config(5) });
     pool.join(3, 0);
     pool.run(60);
-    assert_eq!(pool.members[0].member("m1").unwrap().profile.address, address(1));
+    assert_eq!(pool.members[0].member("m1").unwrap().profile.address, member_address(1));
     assert_eq!(join_failure(&pool, 3), "Member 'm1' has conflicting name with the member at 10.0.0.2:8301");
     assert_eq!(pool.members[0].counters().name_conflicts, 1);
 }
@@ -43,19 +43,19 @@ fn a_member_with_a_duplicate_name_is_rejected_and_the_holder_keeps_the_name() {
 #[test]
 fn a_claim_to_the_local_name_is_rejected() {
     let mut pool = Pool::with_joined_members(2);
-    pool.add(Config { name: "m0".into(), ..config(5) });
+    pool.add(Config { name: "m0".into(), ..member_config(5) });
     pool.join(2, 0);
     pool.run(10);
     assert_eq!(pool.status(0, 1), Some(Status::Alive));
-    assert_eq!(pool.members[1].member("m0").unwrap().profile.address, address(0));
+    assert_eq!(pool.members[1].member("m0").unwrap().profile.address, member_address(0));
     assert_eq!(pool.members[0].counters().name_conflicts, 1);
 }
 
 #[test]
 fn a_duplicate_node_id_is_rejected_with_consuls_error_message() {
     let mut pool = Pool::with_joined_members(2);
-    let id = config(1).id;
-    pool.add(Config { id, ..config(2) });
+    let id = member_config(1).id;
+    pool.add(Config { id, ..member_config(2) });
     pool.join(2, 0);
     pool.run(10);
     assert_eq!(pool.status(2, 0), None);
@@ -67,7 +67,7 @@ fn members_from_other_networks_are_refused() {
     let mut pool = Pool::default();
     let allowed = vec![Cidr::parse("10.0.0.0/30").unwrap()];
     for number in [0, 1, 5] {
-        pool.add(Config { allowed: allowed.clone(), ..config(number) });
+        pool.add(Config { allowed: allowed.clone(), ..member_config(number) });
     }
     pool.join(1, 0);
     pool.join(2, 0);
@@ -93,7 +93,7 @@ fn malformed_packets_are_counted_and_reported_once_per_sender() {
 fn replayed_packets_change_nothing() {
     let key = |byte| Key::new(&[byte; 16]).unwrap();
     let mut pool = Pool::default();
-    (0..5).for_each(|number| pool.add(Config { keys: KeyRing::new([key(1)]), ..config(number) }));
+    (0..5).for_each(|number| pool.add(Config { keys: KeyRing::new([key(1)]), ..member_config(number) }));
     (1..5).for_each(|number| pool.join(number, 0));
     pool.run(5);
     pool.step(1, Input::SetTags(Tags::new([("build".to_owned(), "2".to_owned())].into()).unwrap()));
@@ -127,7 +127,7 @@ fn the_number_of_diagnostic_notes_is_bounded() {
     assert_eq!(pool.members[0].counters().malformed, 5000);
     assert_eq!(pool.notes.len(), 1024);
     // The quota for packet notes is exhausted, but notes about members are still reported.
-    pool.add(Config { name: "m1".into(), ..config(5) });
+    pool.add(Config { name: "m1".into(), ..member_config(5) });
     pool.join(2, 0);
     pool.run(1);
     assert!(pool.notes.iter().any(|(at, note)| *at == 0 && matches!(note, Note::NameConflict { .. })));
@@ -139,7 +139,7 @@ fn the_number_of_diagnostic_notes_is_bounded() {
 fn truncated_packets_are_refused_and_counted() {
     for keys in [KeyRing::default(), KeyRing::new([Key::new(&[1; 16]).unwrap()])] {
         let mut pool = Pool::default();
-        (0..2).for_each(|number| pool.add(Config { keys: keys.clone(), ..config(number) }));
+        (0..2).for_each(|number| pool.add(Config { keys: keys.clone(), ..member_config(number) }));
         let mut body = Vec::new();
         let suspect = wire::Message::Suspect { name: "m1".into(), incarnation: 1, accuser: "m7".into() };
         wire::append(&mut body, &suspect.encode());
@@ -149,13 +149,13 @@ fn truncated_packets_are_refused_and_counted() {
         pool.run(1);
         let header = packet.len() - body.len();
         for cut in (0..packet.len()).filter(|cut| *cut != header) {
-            pool.inject(0, address(7), &packet[..cut]);
+            pool.inject(0, member_address(7), &packet[..cut]);
         }
         let counters = pool.members[0].counters();
         let refused = counters.malformed + counters.refused_key;
         assert_eq!(refused, packet.len() as u64 - u64::from(header < packet.len()), "{counters:?}");
         assert_eq!(pool.status(1, 0), Some(Status::Alive));
-        pool.inject(0, address(7), &packet);
+        pool.inject(0, member_address(7), &packet);
         assert_eq!(pool.members[0].counters().suspicions, 1);
     }
 }
@@ -165,7 +165,7 @@ fn truncated_packets_are_refused_and_counted() {
 fn wrong_key_and_unencrypted_packets_are_counted_and_reported_once() {
     let key = |byte| KeyRing::new([Key::new(&[byte; 32]).unwrap()]);
     let mut pool = Pool::default();
-    pool.add(Config { keys: key(1), ..config(0) });
+    pool.add(Config { keys: key(1), ..member_config(0) });
     let mut body = Vec::new();
     wire::append(&mut body, &wire::Message::Nack { seq: 1 }.encode());
     for ring in [key(2), KeyRing::default()] {
@@ -185,6 +185,6 @@ fn unanswered_streams_are_counted_and_reported_once() {
     pool.run(200);
     assert!(pool.members[0].counters().streams_failed >= 3, "{:?}", pool.members[0].counters());
     let reason = "connection refused".to_owned();
-    assert_eq!(pool.notes, [(0, Note::ExchangeFailed { address: address(1), reason })]);
+    assert_eq!(pool.notes, [(0, Note::ExchangeFailed { address: member_address(1), reason })]);
     assert_eq!(pool.status(1, 0), Some(Status::Alive));
 }

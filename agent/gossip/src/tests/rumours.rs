@@ -1,7 +1,7 @@
 //! Tests of user events and gossip broadcasts.
 
 use super::super::*;
-use super::pool::{Pool, config};
+use super::pool::{Pool, member_config};
 
 fn deploy_event(id: u128, payload: usize) -> BoundedEvent {
     let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
@@ -25,7 +25,7 @@ fn a_new_member_does_not_receive_earlier_events() {
     let mut pool = Pool::with_joined_members(3);
     pool.step(0, Input::Fire(deploy_event(1, 10)));
     pool.run(5);
-    pool.add(config(3));
+    pool.add(member_config(3));
     pool.join(3, 0);
     pool.run(100);
     assert_eq!(pool.count_events(3, is_user_event), 0);

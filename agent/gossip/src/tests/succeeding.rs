@@ -1,7 +1,7 @@
 //! Tests of agents that return with an empty data directory, a new address or a new name.
 
 use super::super::*;
-use super::pool::{Pool, address, config};
+use super::pool::{Pool, member_address, member_config};
 
 /// Creates a pool of 3 whose second member dies, immediately restarts with `config`, and joins the first member.
 fn restart_member(config: Config) -> Pool {
@@ -13,7 +13,7 @@ fn restart_member(config: Config) -> Pool {
 }
 
 /// Whether members 0 and 2 list member `number` as alive, with its current profile.
-fn is_known(pool: &Pool, number: usize) -> bool {
+fn is_listed_as_alive(pool: &Pool, number: usize) -> bool {
     let me = pool.members[number].me();
     [0, 2].iter().all(|at| {
         let seen = pool.members[*at].member(&me.profile.name);
@@ -27,15 +27,15 @@ fn assert_rejoined_cleanly(mut pool: Pool) -> Pool {
     assert_eq!(pool.count_events(3, joined), 1, "{:?}", pool.events);
     assert!(!pool.notes.iter().any(|(_, note)| matches!(note, Note::NameConflict { .. } | Note::IdConflict { .. })));
     pool.run(120);
-    assert!(is_known(&pool, 3), "{:?}", pool.members[0].members().collect::<Vec<_>>());
+    assert!(is_listed_as_alive(&pool, 3), "{:?}", pool.members[0].members().collect::<Vec<_>>());
     assert!([0, 2].iter().all(|at| pool.status(*at, 3) == Some(Status::Alive)));
     pool
 }
 
 #[test]
 fn a_member_that_lost_its_disk_regains_its_name_immediately() {
-    let mut pool = restart_member(Config { id: NodeId(7), incarnation: 9, ..config(1) });
-    assert!(pool.run_until(1, |pool| is_known(pool, 3)).is_some());
+    let mut pool = restart_member(Config { id: NodeId(7), incarnation: 9, ..member_config(1) });
+    assert!(pool.run_until(1, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
 
@@ -43,40 +43,40 @@ fn a_member_that_lost_its_disk_regains_its_name_immediately() {
 #[test]
 fn a_member_that_lost_its_disk_regains_its_name_despite_an_earlier_clock() {
     let mut pool = Pool::default();
-    (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..config(number) }));
+    (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..member_config(number) }));
     (1..3).for_each(|number| pool.join(number, 0));
     pool.run(10);
     pool.dead.insert(1);
-    pool.add(Config { id: NodeId(7), incarnation: 9, ..config(1) });
+    pool.add(Config { id: NodeId(7), incarnation: 9, ..member_config(1) });
     pool.join(3, 0);
-    assert!(pool.run_until(2, |pool| is_known(pool, 3)).is_some());
+    assert!(pool.run_until(2, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
 
 #[test]
 fn a_moved_member_is_known_at_its_new_address() {
-    let mut pool = restart_member(Config { address: address(9), incarnation: 9, ..config(1) });
-    assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
+    let mut pool = restart_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
+    assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
 
 #[test]
 fn a_new_host_takes_over_a_name_if_the_old_host_does_not_respond() {
-    let mut pool = restart_member(Config { name: "m1".into(), incarnation: 9, ..config(9) });
-    assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
+    let mut pool = restart_member(Config { name: "m1".into(), incarnation: 9, ..member_config(9) });
+    assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
 
 #[test]
 fn a_new_host_with_a_lower_incarnation_takes_over_a_name() {
     let mut pool = Pool::default();
-    (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..config(number) }));
+    (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..member_config(number) }));
     (1..3).for_each(|number| pool.join(number, 0));
     pool.run(10);
     pool.dead.insert(1);
-    pool.add(Config { name: "m1".into(), incarnation: 9, ..config(9) });
+    pool.add(Config { name: "m1".into(), incarnation: 9, ..member_config(9) });
     pool.join(3, 0);
-    assert!(pool.run_until(4, |pool| is_known(pool, 3)).is_some());
+    assert!(pool.run_until(4, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
 
@@ -87,7 +87,7 @@ fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
     for id in [NodeId(1001), NodeId(7)] {
         let mut pool = Pool::with_joined_members(3);
         pool.dead.extend([1, 2]);
-        pool.add(Config { id, address: address(9), incarnation: 9, ..config(1) });
+        pool.add(Config { id, address: member_address(9), incarnation: 9, ..member_config(1) });
         pool.join(3, 0);
         pool.run(3);
         pool.dead.remove(&2);
@@ -95,7 +95,7 @@ fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
         let (name, incarnation, revision) = (me.profile.name.clone(), me.incarnation, me.profile.revision);
         pool.inject_message(2, 0, &wire::Message::Alive { name, incarnation, revision, profile: None });
         let before = pool.events.len();
-        assert!(pool.run_until(120, |pool| is_known(pool, 3)).is_some());
+        assert!(pool.run_until(120, |pool| is_listed_as_alive(pool, 3)).is_some());
         pool.run(10);
         let is_failure = |event: &Event| matches!(event, Event::MemberFailed(member) if &*member.profile.name == "m1");
         assert!(!pool.events[before..].iter().any(|(_, event)| is_failure(event)), "{:?}", &pool.events[before..]);
@@ -107,18 +107,18 @@ fn a_member_that_refuted_from_its_new_address_is_not_marked_as_failed() {
 fn a_member_can_move_while_still_reachable_at_its_old_address() {
     let mut pool = Pool::with_joined_members(3);
     pool.dead.insert(1);
-    pool.also_at.insert(address(1), 3);
-    pool.add(Config { address: address(9), incarnation: 9, ..config(1) });
+    pool.also_at.insert(member_address(1), 3);
+    pool.add(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     pool.join(3, 0);
-    assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
+    assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
 
 #[test]
 fn the_old_name_of_a_renamed_member_is_marked_as_left() {
-    for address in [address(1), address(9)] {
-        let mut pool = restart_member(Config { name: "new".into(), address, incarnation: 9, ..config(1) });
-        assert!(pool.run_until(3, |pool| is_known(pool, 3)).is_some());
+    for address in [member_address(1), member_address(9)] {
+        let mut pool = restart_member(Config { name: "new".into(), address, incarnation: 9, ..member_config(1) });
+        assert!(pool.run_until(3, |pool| is_listed_as_alive(pool, 3)).is_some());
         let pool = assert_rejoined_cleanly(pool);
         assert_eq!([0, 2].map(|at| pool.status(1, at)), [Some(Status::Left); 2]);
     }
@@ -128,18 +128,19 @@ fn the_old_name_of_a_renamed_member_is_marked_as_left() {
 #[test]
 fn a_live_member_keeps_its_name_against_a_conflicting_broadcast() {
     let mut pool = Pool::with_joined_members(4);
-    let rival = Profile { id: NodeId(7), address: address(9), revision: 9, ..(*pool.members[1].me().profile).clone() };
+    let rival =
+        Profile { id: NodeId(7), address: member_address(9), revision: 9, ..(*pool.members[1].me().profile).clone() };
     let name = rival.name.clone();
     let rumour = wire::Message::Alive { name, incarnation: 9, revision: 9, profile: Some(rival.into()) };
     pool.inject_message(0, 2, &rumour);
     pool.run(10);
-    assert!((0..4).all(|at| pool.members[at].member("m1").unwrap().profile.address == address(1)));
+    assert!((0..4).all(|at| pool.members[at].member("m1").unwrap().profile.address == member_address(1)));
     assert!(pool.notes.iter().any(|(at, note)| *at == 0 && matches!(note, Note::NameConflict { .. })));
 }
 
 #[test]
 fn leaving_closes_streams_that_wait_for_a_claim() {
-    let mut pool = restart_member(Config { address: address(9), incarnation: 9, ..config(1) });
+    let mut pool = restart_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     pool.run_for(std::time::Duration::from_millis(5));
     pool.step(0, Input::Leave);
     pool.run(20);

@@ -19,7 +19,7 @@ pub fn normalized_path(path: &str) -> Option<String> {
         return None;
     }
     let is_clean = path.strip_prefix('/').is_some_and(is_clean);
-    (!is_clean).then(|| clean(path, KV_PATH_PREFIX))
+    (!is_clean).then(|| clean_path(path, KV_PATH_PREFIX))
 }
 
 /// Returns the key that Consul redirects to for a key with `.`, `..` or empty segments. Returns `None` if the key is
@@ -28,7 +28,7 @@ pub fn normalized_key(key: &str) -> Option<String> {
     if is_clean(key) {
         return None;
     }
-    clean(&format!("{KV_PATH_PREFIX}{key}"), "").strip_prefix(KV_PATH_PREFIX).map(str::to_owned)
+    clean_path(&format!("{KV_PATH_PREFIX}{key}"), "").strip_prefix(KV_PATH_PREFIX).map(str::to_owned)
 }
 
 /// Whether a path has no `.`, `..` or empty segments. The last segment may be empty.
@@ -43,7 +43,7 @@ fn is_clean(path: &str) -> bool {
 }
 
 /// Normalizes a path. Once the normalized prefix equals `enough`, the rest is copied unchanged.
-fn clean(path: &str, enough: &str) -> String {
+fn clean_path(path: &str, enough: &str) -> String {
     let mut clean = String::from("/");
     let mut rest = path;
     while !rest.is_empty() {

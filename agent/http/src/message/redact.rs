@@ -9,7 +9,7 @@ use super::Request;
 impl Request {
     /// The URL for the log, without secrets.
     pub fn redacted_url(&self) -> String {
-        let mut url = hide(self.path.clone(), path_secret(&self.path));
+        let mut url = hide_secrets(self.path.clone(), path_secret(&self.path));
         for (place, (name, value)) in self.query.iter().enumerate() {
             url.push(if place == 0 { '?' } else { '&' });
             url.push_str(name);
@@ -24,7 +24,7 @@ impl Request {
     /// Prepares an error message for the log by hiding any secrets that the message quotes from the URL.
     pub fn without_secrets(&self, message: String) -> String {
         let parameter = self.query.iter().find(|(name, _)| is_secret_parameter(name));
-        hide(message, path_secret(&self.path).into_iter().chain(parameter.map(|(_, value)| value.as_str())))
+        hide_secrets(message, path_secret(&self.path).into_iter().chain(parameter.map(|(_, value)| value.as_str())))
     }
 }
 
@@ -53,7 +53,7 @@ fn path_secret(path: &str) -> Option<&str> {
     }
 }
 
-fn hide<'a>(mut text: String, secrets: impl IntoIterator<Item = &'a str>) -> String {
+fn hide_secrets<'a>(mut text: String, secrets: impl IntoIterator<Item = &'a str>) -> String {
     for secret in secrets.into_iter().filter(|secret| !secret.is_empty()) {
         text = text.replace(secret, HIDDEN);
     }

@@ -76,8 +76,8 @@ impl Request {
             _ => path::normalized_path(&path).unwrap_or(path),
         };
         let query = go::parse_query(uri.query().unwrap_or_default()).ok_or_else(|| ApiError::internal(""))?;
-        let token = token(headers, &query);
-        let cache_control = cache_control(headers, &query)?;
+        let token = extract_token(headers, &query);
+        let cache_control = parse_cache_control(headers, &query)?;
         Ok(Request {
             method,
             path,
@@ -176,7 +176,7 @@ fn accepts_prometheus(headers: &HeaderMap) -> bool {
     })
 }
 
-fn cache_control(headers: &HeaderMap, query: &[(String, String)]) -> Result<Option<Box<CacheControl>>, ApiError> {
+fn parse_cache_control(headers: &HeaderMap, query: &[(String, String)]) -> Result<Option<Box<CacheControl>>, ApiError> {
     let is_cached = query.iter().any(|(name, _)| name == "cached");
     let Some(header) = is_cached.then(|| headers.get(CACHE_CONTROL)).flatten() else { return Ok(None) };
     let invalid = "Invalid Cache-Control header: max-age and stale-if-error must be numbers of seconds";
@@ -185,7 +185,7 @@ fn cache_control(headers: &HeaderMap, query: &[(String, String)]) -> Result<Opti
 }
 
 /// Extracts the token from `X-Consul-Token`, the bearer token or the `token` parameter, in that order.
-fn token(headers: &HeaderMap, query: &[(String, String)]) -> String {
+fn extract_token(headers: &HeaderMap, query: &[(String, String)]) -> String {
     static CONSUL_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
     let header = |name: &HeaderName| headers.get(name).and_then(|value| std::str::from_utf8(value.as_bytes()).ok());
     let bearer = header(&AUTHORIZATION).and_then(|value| {

@@ -59,7 +59,7 @@ pub(super) async fn dial_unless_closed(
 /// # Errors
 /// Go's message for `network` (`tcp` or `udp`).
 pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -> Result<Vec<SocketAddr>, String> {
-    let Some((host, port)) = split(host_port) else {
+    let Some((host, port)) = split_host_port(host_port) else {
         return Err(format!("dial {network}: address {host_port}: missing port in address"));
     };
     let port = match port.parse() {
@@ -92,7 +92,7 @@ fn port_of(service: &str, network: &str, list: &str) -> Option<u16> {
 }
 
 /// Splits `host:port`, ignoring surrounding whitespace. An IPv6 host must be in brackets.
-fn split(host_port: &str) -> Option<(&str, &str)> {
+fn split_host_port(host_port: &str) -> Option<(&str, &str)> {
     let (host, port) = host_port.trim().rsplit_once(':')?;
     let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
     if bare.is_none() && host.contains(':') {
@@ -104,7 +104,7 @@ fn split(host_port: &str) -> Option<(&str, &str)> {
 
 /// Returns the host of `host:port` without brackets, or the whole string if there is no port.
 pub(super) fn host_of(host_port: &str) -> &str {
-    split(host_port).map_or(host_port, |(host, _)| host)
+    split_host_port(host_port).map_or(host_port, |(host, _)| host)
 }
 
 /// Formats an OS error as Go does: in lowercase and without the error number.
@@ -130,7 +130,7 @@ mod tests {
             ("host:", None),
         ];
         for (text, expected) in cases {
-            assert_eq!(split(text), expected, "{text}");
+            assert_eq!(split_host_port(text), expected, "{text}");
         }
     }
 

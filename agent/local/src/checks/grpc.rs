@@ -25,7 +25,7 @@ const UNHEALTHY_MESSAGE: &str = "gRPC application didn't report service healthy"
 pub(super) async fn probe(target: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> Outcome {
     let deadline = Instant::now() + timeout;
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
-    match timeout_at(deadline, call(address, service, tls, deadline)).await {
+    match timeout_at(deadline, call_health_service(address, service, tls, deadline)).await {
         Ok(Ok(SERVING)) => passing_outcome(format!("gRPC check {target}: success")),
         Ok(Ok(_)) => critical_outcome(UNHEALTHY_MESSAGE.to_owned()),
         Ok(Err(error)) => critical_outcome(format!("rpc error: {error}")),
@@ -34,7 +34,7 @@ pub(super) async fn probe(target: &str, tls: Option<(&TlsConnector, &TlsOptions)
 }
 
 /// Calls the health service and returns the status it reports.
-async fn call(
+async fn call_health_service(
     address: &str,
     service: &str,
     tls: Option<(&TlsConnector, &TlsOptions)>,

@@ -32,10 +32,10 @@ pub(super) async fn open(
 ) -> Result<Session, OpenError> {
     let stream = dial(address, deadline).await.map_err(OpenError::Dial)?;
     match tls {
-        None => session(stream).await,
+        None => start_http2_session(stream).await,
         Some((connector, options)) => {
             let handshake = connector.connect(stream, host_of(address), options, &[b"h2"]);
-            session(handshake.await.map_err(|error| OpenError::Tls(error.to_string()))?).await
+            start_http2_session(handshake.await.map_err(|error| OpenError::Tls(error.to_string()))?).await
         }
     }
 }
@@ -47,7 +47,9 @@ pub(super) enum OpenError {
     Http2(String),
 }
 
-async fn session<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(stream: S) -> Result<Session, OpenError> {
+async fn start_http2_session<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+    stream: S,
+) -> Result<Session, OpenError> {
     let handshake = client::Builder::new().handshake::<_, Bytes>(stream).await;
     let (requests, mut connection): (_, Connection<S>) = handshake.map_err(|e| OpenError::Http2(e.to_string()))?;
     let ping_pong = connection.ping_pong();

@@ -66,7 +66,7 @@ pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Du
         Err(error) => return critical_outcome(format!("parse {:?}: {error}", request.url)),
     };
     match send_following_redirects(request, method, url, tls, deadline).await {
-        Err((url, error)) => critical_outcome(format!("{} {url:?}: {error}", go_verb(method))),
+        Err((url, error)) => critical_outcome(format!("{} {url:?}: {error}", go_style_method_name(method))),
         Ok((head, body)) => {
             let result = match head.code {
                 200..=299 => Status::Passing,
@@ -80,7 +80,7 @@ pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Du
 }
 
 /// Formats the method as Go's client does in errors: `Get`, `Post`.
-fn go_verb(method: &str) -> String {
+fn go_style_method_name(method: &str) -> String {
     let lower = method.to_ascii_lowercase();
     let mut letters = lower.chars();
     letters.next().map(|first| first.to_ascii_uppercase().to_string() + letters.as_str()).unwrap_or_default()
@@ -111,7 +111,7 @@ async fn send_following_redirects(
             return Ok((head, request.redactor.hide_truncated_secrets(tail.text(), request.output_bytes_max)));
         };
         let shown = url_without_credentials(&location);
-        hop = redirect(hop, head.code, &location, &home)
+        hop = next_redirect_hop(hop, head.code, &location, &home)
             .map_err(|error| (at, format!("failed to parse Location header {shown:?}: parse {shown:?}: {error}")))?;
         at = shown;
     }
@@ -236,7 +236,7 @@ fn is_redirect(code: u16) -> bool {
 
 /// Builds the request that follows a redirect: 307 and 308 repeat the request, and other codes switch to GET without a
 /// body.
-fn redirect<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<Hop<'a>, String> {
+fn next_redirect_hop<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<Hop<'a>, String> {
     let url = hop.url.join(location)?;
     let repeats = matches!(code, 307 | 308);
     let method = if repeats || matches!(hop.method, "GET" | "HEAD") { hop.method } else { "GET" };

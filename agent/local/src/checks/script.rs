@@ -24,7 +24,7 @@ use super::tail::Tail;
 use super::{critical_outcome, script_memory};
 
 /// How long to wait for a killed process group to close its output.
-const KILLED_GRACE: Duration = Duration::from_secs(1);
+const KILLED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The check output for a script that was killed before it printed anything.
 pub(super) const KILLED_MESSAGE: &str =
@@ -43,7 +43,7 @@ pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: 
     script_memory::raise_oom_score(process);
     let ended = tokio::select! {
         biased;
-        ended = timeout_at(deadline, run(&mut child, &mut output, &mut tail)) => ended,
+        ended = timeout_at(deadline, read_output_and_wait(&mut child, &mut output, &mut tail)) => ended,
         mib = script_memory::until_group_exhausts_memory(process) => {
             return critical_outcome(format!("killed the script: it used {mib} MiB, and the host was out of memory"));
         }
@@ -61,7 +61,9 @@ pub(super) async fn probe(args: &[String], timeout: Duration, output_bytes_max: 
         Err(_) => {
             drop(group);
             // Output written before the kill is still in the pipe.
-            let _ = tokio::time::timeout(KILLED_GRACE, run(&mut child, &mut output, &mut tail)).await;
+            let _ =
+                tokio::time::timeout(KILLED_OUTPUT_TIMEOUT, read_output_and_wait(&mut child, &mut output, &mut tail))
+                    .await;
             critical_outcome(text::script_timeout_output(timeout, &captured_output(&tail, output_bytes_max)))
         }
     }
@@ -85,7 +87,11 @@ fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
 }
 
 /// Reads the output until EOF, then waits for the process to exit.
-async fn run(child: &mut Child, output: &mut pipe::Receiver, tail: &mut Tail) -> io::Result<ExitStatus> {
+async fn read_output_and_wait(
+    child: &mut Child,
+    output: &mut pipe::Receiver,
+    tail: &mut Tail,
+) -> io::Result<ExitStatus> {
     let mut chunk = [0; 4096];
     loop {
         match output.read(&mut chunk).await? {

@@ -35,13 +35,13 @@ pub(super) async fn until_group_exhausts_memory(group: u32) -> u64 {
             // script needs to use up the remaining memory. Otherwise do not pause it, because `SIGSTOP` interrupts some
             // system calls.
             if is_falling {
-                signal(group, Signal::STOP);
+                signal_process_group(group, Signal::STOP);
             }
             if let Some(kib) = excessive_kib(proc, memory, group) {
                 return kib >> 10;
             }
             if is_falling {
-                signal(group, Signal::CONT);
+                signal_process_group(group, Signal::CONT);
             }
             (peak_kib, scanned_at) = (memory.available_kib, Instant::now());
         }
@@ -50,7 +50,7 @@ pub(super) async fn until_group_exhausts_memory(group: u32) -> u64 {
     std::future::pending().await
 }
 
-fn signal(group: u32, signal: Signal) {
+fn signal_process_group(group: u32, signal: Signal) {
     if let Some(group) = Pid::from_raw(group.cast_signed()) {
         // The script may have exited already.
         let _ = kill_process_group(group, signal);
@@ -59,7 +59,10 @@ fn signal(group: u32, signal: Signal) {
 
 fn host_memory(proc: &Path) -> Option<Memory> {
     let table = fs::read_to_string(proc.join("meminfo")).ok()?;
-    Some(Memory { total_kib: field(&table, "MemTotal:")?, available_kib: field(&table, "MemAvailable:")? })
+    Some(Memory {
+        total_kib: parse_proc_field(&table, "MemTotal:")?,
+        available_kib: parse_proc_field(&table, "MemAvailable:")?,
+    })
 }
 
 /// Returns the process group's memory use in KiB if the group must be killed, and `None` otherwise.
@@ -67,11 +70,12 @@ fn excessive_kib(proc: &Path, memory: Memory, group: u32) -> Option<u64> {
     let is_process = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<u32>().is_ok();
     let statuses = fs::read_dir(proc).ok()?.flatten().filter(is_process);
     let statuses = statuses.filter_map(|process| fs::read_to_string(process.path().join("status")).ok());
-    let members = statuses.filter(|status| field(status, "NSpgid:") == Some(group.into()));
-    Some(members.filter_map(|status| field(&status, "RssAnon:")).sum()).filter(|kib| memory.is_exhausted_by(*kib))
+    let members = statuses.filter(|status| parse_proc_field(status, "NSpgid:") == Some(group.into()));
+    Some(members.filter_map(|status| parse_proc_field(&status, "RssAnon:")).sum())
+        .filter(|kib| memory.is_exhausted_by(*kib))
 }
 
-fn field(table: &str, name: &str) -> Option<u64> {
+fn parse_proc_field(table: &str, name: &str) -> Option<u64> {
     table.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }
 

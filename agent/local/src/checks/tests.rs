@@ -25,7 +25,7 @@ async fn run_with(kind: CheckKind, tls: TlsConnector) -> Outcome {
     SystemProber::new(tls).probe(&CheckSpec { timeout_ms: 5_000, ..CheckSpec::new("c", kind) }).await
 }
 
-fn http(url: String) -> CheckKind {
+fn http_check(url: String) -> CheckKind {
     CheckKind::Http {
         url,
         method: String::new(),
@@ -36,7 +36,7 @@ fn http(url: String) -> CheckKind {
     }
 }
 
-fn script(program: &str) -> CheckKind {
+fn script_check(program: &str) -> CheckKind {
     CheckKind::Script { args: ["sh", "-c", program].map(str::to_owned).to_vec() }
 }
 
@@ -89,7 +89,7 @@ async fn read_request(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
     }
 }
 
-fn response(status: &str, body: &str) -> String {
+fn http_response_text(status: &str, body: &str) -> String {
     format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
 }
 
@@ -97,7 +97,7 @@ fn response(status: &str, body: &str) -> String {
 async fn http_status_code_sets_the_result_and_appears_in_the_output() {
     let address = serve(|request| {
         let path = request.split(' ').nth(1).unwrap();
-        response(&path[1..].replace('_', " "), "hello\n")
+        http_response_text(&path[1..].replace('_', " "), "hello\n")
     })
     .await;
     let cases = [
@@ -112,7 +112,7 @@ async fn http_status_code_sets_the_result_and_appears_in_the_output() {
         let url = format!("http://{address}/{path}");
         let body = if path.starts_with("204") { "" } else { "hello\n" };
         let output = format!("HTTP GET {url}: {line} Output: {body}");
-        assert_eq!(run(http(url)).await, Outcome { status, output });
+        assert_eq!(run(http_check(url)).await, Outcome { status, output });
     }
 }
 
@@ -122,7 +122,7 @@ async fn http_sends_the_configured_request_with_consuls_default_headers() {
     let sink = seen.clone();
     let address = serve(move |request| {
         *sink.lock().unwrap() = request.to_owned();
-        response("200 OK", "")
+        http_response_text("200 OK", "")
     })
     .await;
     let mut header = BTreeMap::from([("X-A".to_owned(), vec!["b".to_owned(), "c".to_owned()])]);
@@ -158,14 +158,14 @@ async fn http_follows_redirects_up_to_a_limit() {
     let address = serve(|request| match request.split(' ').nth(1).unwrap() {
         "/loop" => "HTTP/1.1 302 Found\r\nLocation: /loop\r\nContent-Length: 0\r\n\r\n".to_owned(),
         "/a/start" => "HTTP/1.1 302 Found\r\nLocation: end\r\nContent-Length: 0\r\n\r\n".to_owned(),
-        "/a/end" => response("200 OK", &request[..3]),
-        other => response("404 Not Found", other),
+        "/a/end" => http_response_text("200 OK", &request[..3]),
+        other => http_response_text("404 Not Found", other),
     })
     .await;
-    let outcome = run(http(format!("http://{address}/loop"))).await;
+    let outcome = run(http_check(format!("http://{address}/loop"))).await;
     assert_eq!(outcome, critical_outcome("Get \"/loop\": stopped after 10 redirects".into()));
 
-    let mut posted = http(format!("http://{address}/a/start"));
+    let mut posted = http_check(format!("http://{address}/a/start"));
     let CheckKind::Http { method, body, .. } = &mut posted else { unreachable!() };
     (*method, *body) = ("POST".into(), "q".into());
     let output = format!("HTTP POST http://{address}/a/start: 200 OK Output: GET");
@@ -179,9 +179,9 @@ async fn http_follows_redirects_up_to_a_limit() {
 
 #[tokio::test]
 async fn http_output_keeps_the_end_of_a_long_response_body() {
-    let address = serve(|_| response("200 OK", &("x".repeat(10_000) + "end"))).await;
+    let address = serve(|_| http_response_text("200 OK", &("x".repeat(10_000) + "end"))).await;
     let url = format!("http://{address}/");
-    let output = run(http(url.clone())).await.output;
+    let output = run(http_check(url.clone())).await.output;
     assert_eq!(output, format!("HTTP GET {url}: 200 OK Output: {}end", "x".repeat(4093)));
 }
 
@@ -206,7 +206,7 @@ async fn http_errors_match_go() {
         (format!("https://{plain}/"), "tls: first record does not look like a TLS handshake".to_owned()),
     ];
     for (url, error) in cases {
-        assert_eq!(run(http(url.clone())).await, critical_outcome(format!("Get {url:?}: {error}")));
+        assert_eq!(run(http_check(url.clone())).await, critical_outcome(format!("Get {url:?}: {error}")));
     }
 }
 
@@ -227,7 +227,7 @@ async fn advance_one_hour() {
 async fn http_times_out_without_a_response() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
-    let running = start_with_long_timeout(http(url.clone()));
+    let running = start_with_long_timeout(http_check(url.clone()));
     let (mut stream, _) = listener.accept().await.unwrap();
     read_request(&mut stream).await;
     advance_one_hour().await;
@@ -254,7 +254,7 @@ async fn serve_tls() -> (SocketAddr, TrustedRoots) {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(mut stream) = acceptor.accept(stream).await {
                 read_request(&mut stream).await;
-                let _ = stream.write_all(response("200 OK", "tls").as_bytes()).await;
+                let _ = stream.write_all(http_response_text("200 OK", "tls").as_bytes()).await;
                 let _ = stream.shutdown().await;
             }
         }
@@ -276,7 +276,7 @@ async fn certificates_are_verified_unless_skip_verify_is_set() {
         (TlsOptions::default(), trusting(), Some("x509: certificate is not valid for 127.0.0.1")),
     ];
     for (options, connector, error) in cases {
-        let mut kind = http(format!("https://{address}/"));
+        let mut kind = http_check(format!("https://{address}/"));
         let CheckKind::Http { tls, .. } = &mut kind else { unreachable!() };
         *tls = options;
         let outcome = run_with(kind, connector).await;
@@ -341,7 +341,7 @@ async fn script_exit_code_determines_the_status() {
         ("kill -9 $$", Critical, script::KILLED_MESSAGE),
     ];
     for (program, status, output) in cases {
-        assert_eq!(run(script(program)).await, Outcome { status, output: output.into() }, "{program}");
+        assert_eq!(run(script_check(program)).await, Outcome { status, output: output.into() }, "{program}");
     }
     let missing = |program: &str| run(CheckKind::Script { args: vec![program.to_owned()] });
     assert_eq!(missing("/no/such").await, critical_outcome("fork/exec /no/such: no such file or directory".into()));
@@ -353,7 +353,7 @@ async fn script_exit_code_determines_the_status() {
 
 #[tokio::test]
 async fn long_script_output_is_truncated_to_its_tail() {
-    let output = run(script("seq 1 3000")).await.output;
+    let output = run(script_check("seq 1 3000")).await.output;
     assert!(output.starts_with("Captured 4096 of 13893 bytes\n...\n\n2182\n"), "{}", &output[..60]);
     assert!(output.ends_with("\n3000\n"));
     assert_eq!(output.len(), 4129);
@@ -383,7 +383,7 @@ async fn a_timed_out_script_is_killed_with_its_children() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pid");
     let program = format!("echo begin; sleep 1000 & echo $! > {0}.tmp; mv {0}.tmp {0}; wait", file.display());
-    let running = start_with_long_timeout(script(&program));
+    let running = start_with_long_timeout(script_check(&program));
     while !file.exists() {
         tokio::task::yield_now().await;
     }
@@ -397,7 +397,7 @@ async fn a_canceled_script_leaves_no_process() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pid");
     let program = format!("sleep 1000 & echo $! > {0}.tmp; mv {0}.tmp {0}; wait", file.display());
-    let running = tokio::spawn(run(script(&program)));
+    let running = tokio::spawn(run(script_check(&program)));
     while !file.exists() {
         tokio::task::yield_now().await;
     }
@@ -473,6 +473,6 @@ async fn h2ping_passes_only_for_http2_servers() {
         run(CheckKind::H2ping { address: address.to_string(), use_tls: false, tls: TlsOptions::default() })
     };
     assert_eq!(ping(server).await, passing_outcome("HTTP2 ping was successful".into()));
-    let http1 = serve(|_| response("400 Bad Request", "")).await;
+    let http1 = serve(|_| http_response_text("400 Bad Request", "")).await;
     assert_eq!(ping(http1).await.status, Critical);
 }

@@ -26,21 +26,21 @@ fn skip_verify_options() -> TlsOptions {
     TlsOptions { server_name: String::new(), skip_verify: true }
 }
 
-fn https(address: SocketAddr, tls: TlsOptions) -> CheckKind {
+fn https_check(address: SocketAddr, tls: TlsOptions) -> CheckKind {
     let url = format!("https://{address}/");
     let (method, header, body) = Default::default();
     CheckKind::Http { url, method, header, body, disable_redirects: false, tls }
 }
 
-fn tcp(address: SocketAddr, tls: TlsOptions) -> CheckKind {
+fn tcp_check(address: SocketAddr, tls: TlsOptions) -> CheckKind {
     CheckKind::Tcp { address: address.to_string(), use_tls: true, tls }
 }
 
-fn grpc(address: SocketAddr, tls: TlsOptions) -> CheckKind {
+fn grpc_check(address: SocketAddr, tls: TlsOptions) -> CheckKind {
     CheckKind::Grpc { target: address.to_string(), use_tls: true, tls }
 }
 
-fn h2ping(address: SocketAddr, tls: TlsOptions) -> CheckKind {
+fn h2ping_check(address: SocketAddr, tls: TlsOptions) -> CheckKind {
     CheckKind::H2ping { address: address.to_string(), use_tls: true, tls }
 }
 
@@ -53,7 +53,7 @@ async fn run(kind: CheckKind, trusted: &[CertificateDer<'_>]) -> Outcome {
 }
 
 /// Runs `openssl` in a directory.
-fn openssl(folder: &Path, words: &str) {
+fn run_openssl(folder: &Path, words: &str) {
     let made =
         Command::new("openssl").args(words.split(' ')).current_dir(folder).output().expect("openssl is installed");
     assert!(made.status.success(), "openssl {words}: {}", String::from_utf8_lossy(&made.stderr));
@@ -87,8 +87,11 @@ impl Drop for OpensslServer {
 /// Generates `server.key` and an X.509 version 1 `server.pem` in a new directory.
 fn generate_v1_certificate() -> (tempfile::TempDir, PathBuf) {
     let folder = tempfile::tempdir().unwrap();
-    openssl(folder.path(), "req -new -newkey rsa:2048 -nodes -keyout server.key -subj /CN=127.0.0.1 -out server.csr");
-    openssl(folder.path(), "x509 -req -in server.csr -signkey server.key -days 30 -out server.pem");
+    run_openssl(
+        folder.path(),
+        "req -new -newkey rsa:2048 -nodes -keyout server.key -subj /CN=127.0.0.1 -out server.csr",
+    );
+    run_openssl(folder.path(), "x509 -req -in server.csr -signkey server.key -days 30 -out server.pem");
     let certificate = folder.path().join("server.pem");
     (folder, certificate)
 }
@@ -97,7 +100,7 @@ fn generate_v1_certificate() -> (tempfile::TempDir, PathBuf) {
 fn generate_self_signed_certificate(key: &str) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let words = format!("req -x509 -newkey {key} -nodes -keyout server.key -subj /CN=x -days 30 -out server.pem");
-    openssl(folder.path(), &format!("{words} -addext subjectAltName=IP:127.0.0.1"));
+    run_openssl(folder.path(), &format!("{words} -addext subjectAltName=IP:127.0.0.1"));
     folder
 }
 
@@ -114,7 +117,9 @@ async fn any_certificate_passes_with_skip_verify() {
         [(&old, "-tls1_3"), (&old, "-tls1_2"), (&small, "-tls1_3"), (&small, "-tls1_2"), (&large, "-tls1_3")]
     {
         let server = OpensslServer::start(folder.path(), &[&any[..], &[version]].concat());
-        for kind in [https(server.address, skip_verify_options()), tcp(server.address, skip_verify_options())] {
+        for kind in
+            [https_check(server.address, skip_verify_options()), tcp_check(server.address, skip_verify_options())]
+        {
             let outcome = run(kind, &[]).await;
             assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
         }
@@ -147,14 +152,14 @@ async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
-                tokio::spawn(answer(stream));
+                tokio::spawn(answer_any_check(stream));
             }
         }
     });
     address
 }
 
-async fn answer(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStream>) {
+async fn answer_any_check(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStream>) {
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
         // A TCP check sends nothing.
         if stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {
@@ -177,7 +182,7 @@ async fn all_check_types_accept_a_v1_certificate_with_skip_verify() {
     let (folder, certificate) = generate_v1_certificate();
     let key = PrivateKeyDer::from_pem_file(folder.path().join("server.key")).unwrap();
     let address = serve(CertificateDer::from_pem_file(certificate).unwrap(), key).await;
-    for kind in [https, tcp, grpc, h2ping] {
+    for kind in [https_check, tcp_check, grpc_check, h2ping_check] {
         let outcome = run(kind(address, skip_verify_options()), &[]).await;
         assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
     }
@@ -197,7 +202,7 @@ fn self_signed_ca_certificate(last_year: i32) -> (CertificateDer<'static>, Priva
 async fn a_trusted_self_signed_certificate_passes() {
     let (certificate, key) = self_signed_ca_certificate(9999);
     let address = serve(certificate.clone(), key).await;
-    for kind in [https, tcp, grpc, h2ping] {
+    for kind in [https_check, tcp_check, grpc_check, h2ping_check] {
         let outcome = run(kind(address, TlsOptions::default()), std::slice::from_ref(&certificate)).await;
         assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
     }
@@ -210,7 +215,7 @@ async fn a_trusted_self_signed_certificate_needs_a_valid_name_and_dates() {
             let (certificate, key) = self_signed_ca_certificate(last_year);
             let address = serve(certificate.clone(), key).await;
             let options = TlsOptions { server_name: server_name.to_owned(), skip_verify: false };
-            let outcome = run(tcp(address, options), &trusted(&certificate)).await;
+            let outcome = run(tcp_check(address, options), &trusted(&certificate)).await;
             assert_eq!(outcome.status, Status::Critical, "{}", outcome.output);
             outcome.output
         };
@@ -240,7 +245,7 @@ async fn errors_explain_why_a_certificate_cannot_be_verified() {
     ] {
         let server = OpensslServer::start(folder.path(), &["-cipher", "DEFAULT@SECLEVEL=0"]);
         let trusted = CertificateDer::from_pem_file(certificate).unwrap();
-        let outcome = run(tcp(server.address, TlsOptions::default()), &[trusted]).await;
+        let outcome = run(tcp_check(server.address, TlsOptions::default()), &[trusted]).await;
         assert_eq!(outcome, super::critical_outcome(expected.to_owned()));
     }
 }
@@ -258,7 +263,7 @@ async fn errors_explain_unsupported_tls_versions_and_cipher_suites() {
     ] {
         let server = OpensslServer::start(folder.path(), &flags);
         assert_eq!(
-            run(tcp(server.address, skip_verify_options()), &[]).await,
+            run(tcp_check(server.address, skip_verify_options()), &[]).await,
             super::critical_outcome(expected.to_owned())
         );
     }
@@ -281,7 +286,7 @@ async fn the_error_names_the_obsolete_tls_version_of_the_server() {
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
         let expected = format!("tls: the server offers only {name}, which lictor does not support");
-        assert_eq!(run(tcp(address, skip_verify_options()), &[]).await, super::critical_outcome(expected));
+        assert_eq!(run(tcp_check(address, skip_verify_options()), &[]).await, super::critical_outcome(expected));
         server.await.unwrap();
     }
 }

@@ -22,7 +22,7 @@ const RESERVED_CHECK_KEYS: [&str; 5] = ["id", "check_id", "service_id", "token",
 const INTERVAL_DEFAULT: Duration = Duration::from_secs(60);
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(300);
-const SERVICES_DEFAULT: i64 = 256;
+const SERVICE_LIMIT_DEFAULT: i64 = 256;
 
 /// The maximum number of services that one run can return.
 const SERVICES_MAX: i64 = 1024;
@@ -83,7 +83,7 @@ pub fn parse_discover_blocks(
         };
         for (name, body) in block.as_object().filter(is_named).ok_or(DeclarationError::MissingName)? {
             check_name(name).map_err(|_| DeclarationError::InvalidName { name: name.clone() })?;
-            let settings = settings(name, body, plugins)
+            let settings = parse_discover_settings(name, body, plugins)
                 .map_err(|cause| DeclarationError::InvalidSettings { name: name.clone(), cause })?;
             if declared.insert(name.clone(), settings).is_some() {
                 return Err(DeclarationError::DuplicateName { name: name.clone() });
@@ -96,58 +96,76 @@ pub fn parse_discover_blocks(
     Ok(declared)
 }
 
-fn settings(name: &str, body: &Value, plugins: &PluginDeclarations) -> Result<DiscoverSettings, DecodeError> {
-    let fields = open(body, KEYS, "")?;
+fn parse_discover_settings(
+    name: &str,
+    body: &Value,
+    plugins: &PluginDeclarations,
+) -> Result<DiscoverSettings, DecodeError> {
+    let fields = open_block(body, KEYS, "")?;
     let plugin = fields.string("plugin")?;
     if plugin.is_empty() {
-        return Err(invalid("plugin is required: set it to the name of a plugin block"));
+        return Err(invalid_setting_error("plugin is required: set it to the name of a plugin block"));
     }
-    let policy = policy(name, &fields)?;
+    let policy = parse_result_policy(name, &fields)?;
     let used = policy.checks.iter().filter_map(CheckTemplate::plugin).chain([plugin.as_str()]);
     if let Some(missing) = used.into_iter().find(|plugin| !plugins.contains_key(*plugin)) {
-        return Err(invalid(format!("plugin {missing:?} is not declared: add a plugin block for it")));
+        return Err(invalid_setting_error(format!("plugin {missing:?} is not declared: add a plugin block for it")));
     }
-    let interval = duration(&fields, "interval", INTERVAL_DEFAULT)?;
+    let interval = parse_duration_field(&fields, "interval", INTERVAL_DEFAULT)?;
     if interval < INTERVAL_MIN {
-        return Err(invalid("interval must be at least 1s"));
+        return Err(invalid_setting_error("interval must be at least 1s"));
     }
     let config = fields.map("config", "object")?.map(|(key, value)| (key.clone(), value.clone())).collect();
     let token = Secret(fields.string("token")?);
     Ok(DiscoverSettings { plugin, config: Value::Object(config).to_string(), interval, token, policy })
 }
 
-fn policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
-    let allow = open(fields.get("allow").unwrap_or(&Value::Null), &["services", "addresses"], "allow.")?;
-    let services_max = fields.get("max_services").map_or(Ok(SERVICES_DEFAULT), |_| fields.integer("max_services"))?;
+fn parse_result_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
+    let allow = open_block(fields.get("allow").unwrap_or(&Value::Null), &["services", "addresses"], "allow.")?;
+    let services_max =
+        fields.get("max_services").map_or(Ok(SERVICE_LIMIT_DEFAULT), |_| fields.integer("max_services"))?;
     if !(1..=SERVICES_MAX).contains(&services_max) {
-        return Err(invalid(format!("max_services must be 1 to {SERVICES_MAX}")));
+        return Err(invalid_setting_error(format!("max_services must be 1 to {SERVICES_MAX}")));
     }
     let checks = fields.list("checks", "[]check")?.iter().chain(fields.list("check", "[]check")?);
-    let checks = checks.map(|block| check(block).map_err(|error| invalid(format!("check: {error}"))));
+    let checks = checks
+        .map(|block| parse_check_template(block).map_err(|error| invalid_setting_error(format!("check: {error}"))));
     let checks = checks.collect::<Result<Vec<_>, _>>()?;
     if checks.len() > CHECKS_MAX {
-        return Err(invalid(format!("at most {CHECKS_MAX} checks are allowed")));
+        return Err(invalid_setting_error(format!("at most {CHECKS_MAX} checks are allowed")));
     }
     Ok(Policy {
         name: name.to_owned(),
-        services: rules(&allow, "services", name_pattern, "a service name or a pattern such as \"camera-*\"")?,
-        addresses: rules(&allow, "addresses", AddressRule::parse, "an IP address, CIDR range, host name or *.DOMAIN")?,
+        services: parse_allow_list(
+            &allow,
+            "services",
+            name_pattern,
+            "a service name or a pattern such as \"camera-*\"",
+        )?,
+        addresses: parse_allow_list(
+            &allow,
+            "addresses",
+            AddressRule::parse,
+            "an IP address, CIDR range, host name or *.DOMAIN",
+        )?,
         tags: fields.strings("tags")?,
         checks,
-        grace_period: duration(fields, "grace_period", GRACE_PERIOD_DEFAULT)?,
+        grace_period: parse_duration_field(fields, "grace_period", GRACE_PERIOD_DEFAULT)?,
         services_max: services_max as usize,
     })
 }
 
 /// Parses the list `key` of the `allow` block. A missing list is `None`, and differs from an empty list, which allows
 /// nothing.
-fn rules<T>(
+fn parse_allow_list<T>(
     allow: &Fields<'_>,
     key: &str,
     parse: fn(&str) -> Option<T>,
     expected: &str,
 ) -> Result<Option<Vec<T>>, DecodeError> {
-    let rule = |text: &String| parse(text).ok_or_else(|| invalid(format!("allow.{key}: {text:?} is not {expected}")));
+    let rule = |text: &String| {
+        parse(text).ok_or_else(|| invalid_setting_error(format!("allow.{key}: {text:?} is not {expected}")))
+    };
     allow.get(key).map(|_| allow.strings(key)?.iter().map(rule).collect()).transpose()
 }
 
@@ -156,10 +174,10 @@ fn name_pattern(text: &str) -> Option<String> {
     is_valid.then(|| text.to_ascii_lowercase())
 }
 
-fn check(block: &Value) -> Result<CheckTemplate, DecodeError> {
+fn parse_check_template(block: &Value) -> Result<CheckTemplate, DecodeError> {
     let fields = Fields::open_any(block, Source::File, "object")?;
     if let Some(key) = RESERVED_CHECK_KEYS.iter().find(|key| fields.get(key).is_some()) {
-        return Err(invalid(format!("{key} is not supported in a discover block: remove it")));
+        return Err(invalid_setting_error(format!("{key} is not supported in a discover block: remove it")));
     }
     // The decoder requires an ID or a name, so use a placeholder ID. Each service's copy of the check gets its own ID.
     let mut named = block.as_object().cloned().unwrap_or_default();
@@ -169,29 +187,32 @@ fn check(block: &Value) -> Result<CheckTemplate, DecodeError> {
     if let CheckKind::Http { disable_redirects, .. } = &mut spec.kind {
         *disable_redirects = fields.flag("disable_redirects")?.unwrap_or(true);
     }
-    CheckTemplate::new(spec).map_err(|error| invalid(error.to_string()))
+    CheckTemplate::new(spec).map_err(|error| invalid_setting_error(error.to_string()))
 }
 
-fn duration(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, DecodeError> {
+fn parse_duration_field(fields: &Fields<'_>, key: &str, default: Duration) -> Result<Duration, DecodeError> {
     let Some(value) = fields.get(key) else { return Ok(default) };
     if lacks_unit(value) {
-        return Err(invalid(format!("{key}: {value} has no unit: write \"{value}s\"")));
+        return Err(invalid_setting_error(format!("{key}: {value} has no unit: write \"{value}s\"")));
     }
-    let nanoseconds =
-        u64::try_from(fields.duration(key)?).map_err(|_| invalid(format!("{key} must not be negative")))?;
+    let nanoseconds = u64::try_from(fields.duration(key)?)
+        .map_err(|_| invalid_setting_error(format!("{key} must not be negative")))?;
     Ok(Duration::from_nanos(nanoseconds))
 }
 
-fn open<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, DecodeError> {
+fn open_block<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, DecodeError> {
     Fields::open(block, known, Source::File, "object").map_err(|error| match error {
         DecodeError::UnknownKey(key) => {
-            invalid(format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")))
+            invalid_setting_error(format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")))
         }
-        _ => invalid(format!("expected one block with the keys {prefix}{}", known.join(&format!(", {prefix}")))),
+        _ => invalid_setting_error(format!(
+            "expected one block with the keys {prefix}{}",
+            known.join(&format!(", {prefix}"))
+        )),
     })
 }
 
-fn invalid(reason: impl Into<String>) -> DecodeError {
+fn invalid_setting_error(reason: impl Into<String>) -> DecodeError {
     DecodeError::Invalid(reason.into())
 }
 
@@ -202,7 +223,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<DiscoverDeclarations, DeclarationError> {
+    fn parse_hcl_blocks(text: &str) -> Result<DiscoverDeclarations, DeclarationError> {
         let plugins = crate::plugin::settings::parse_declarations(&[json!({"p": {}})]).unwrap();
         match &hcl::parse(text).unwrap()["discover"] {
             Value::Array(blocks) => parse_discover_blocks(blocks, &plugins),
@@ -212,7 +233,7 @@ mod tests {
 
     #[test]
     fn an_empty_allow_list_differs_from_a_missing_one() {
-        let declared = read(
+        let declared = parse_hcl_blocks(
             r#"discover "a" { plugin = "p" }
             discover "b" { plugin = "p" grace_period = "0s" allow { services = [] addresses = [] } token = "s3cret" }"#,
         )
@@ -232,7 +253,7 @@ mod tests {
     fn http_checks_follow_redirects_only_if_disable_redirects_is_false() {
         let checks = |setting: &str| {
             let check = format!(r#"check {{ http = "http://${{address}}/" interval = "5s" {setting} }}"#);
-            read(&format!(r#"discover "a" {{ plugin = "p" {check} }}"#)).unwrap()["a"].policy.checks.clone()
+            parse_hcl_blocks(&format!(r#"discover "a" {{ plugin = "p" {check} }}"#)).unwrap()["a"].policy.checks.clone()
         };
         assert_eq!(checks(""), checks("disable_redirects = true"));
         assert_ne!(checks(""), checks("disable_redirects = false"));
@@ -255,7 +276,8 @@ mod tests {
             (r#"check { tcp = "x" interval = "1s" service_id = "web" }"#, "check: service_id is not supported"),
             (r#"check { plugin = "ping" interval = "1s" }"#, r#"plugin "ping" is not declared"#),
         ] {
-            let error = read(&format!(r#"discover "a" {{ plugin = "p" {body} }}"#)).unwrap_err().to_string();
+            let error =
+                parse_hcl_blocks(&format!(r#"discover "a" {{ plugin = "p" {body} }}"#)).unwrap_err().to_string();
             assert!(error.starts_with(r#"discover "a": "#) && error.contains(expected), "{body}: {error}");
         }
         for (text, expected) in [
@@ -264,7 +286,7 @@ mod tests {
             (r#"discover "a" {}"#, "plugin is required"),
             (r#"discover "a" { plugin = "p" } discover "a" { plugin = "p" }"#, "declared twice"),
         ] {
-            assert!(read(text).unwrap_err().to_string().contains(expected), "{text}");
+            assert!(parse_hcl_blocks(text).unwrap_err().to_string().contains(expected), "{text}");
         }
     }
 }

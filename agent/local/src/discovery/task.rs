@@ -16,7 +16,7 @@ use crate::sync::LocalHandle;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest delay after a failed run. The network is often not up yet when a host boots.
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of rejected services whose reason is stored.
 const REJECTIONS_MAX: usize = 20;
@@ -57,7 +57,7 @@ impl Task {
                 }
                 Err(error) => {
                     self.record_failed_run(&error.to_string());
-                    RETRY_MAX.min(*interval)
+                    RETRY_DELAY_MAX.min(*interval)
                 }
             };
             tokio::select! {

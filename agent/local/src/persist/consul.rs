@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 pub(super) type ConsulFileParser = fn(&[u8]) -> Option<Result<Record, String>>;
 
 /// Parses a service file.
-pub(super) fn service(file: &[u8]) -> Option<Result<Record, String>> {
+pub(super) fn parse_service_file(file: &[u8]) -> Option<Result<Record, String>> {
     let (mut written, token) = record_and_token(file, "Service")?;
     rename(&mut written, "Service", "Name");
     // Consul writes empty `Proxy` and `Connect` fields even if the service is not a proxy.
@@ -25,10 +25,10 @@ pub(super) fn service(file: &[u8]) -> Option<Result<Record, String>> {
 }
 
 /// Parses a check file.
-pub(super) fn check(file: &[u8]) -> Option<Result<Record, String>> {
+pub(super) fn parse_check_file(file: &[u8]) -> Option<Result<Record, String>> {
     let (known, token) = record_and_token(file, "Check")?;
     let Value::Object(mut written) = serde_json::from_slice::<Value>(file).ok()?["ChkType"].take() else {
-        return fixed_check(&known, &token).map(Ok);
+        return check_without_definition(&known, &token).map(Ok);
     };
     // Empty values mean that the field was not set.
     written.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)) && *value != 0 && *value != "");
@@ -42,7 +42,7 @@ pub(super) fn check(file: &[u8]) -> Option<Result<Record, String>> {
 }
 
 /// Converts a check without a definition, which stays critical. Consul stores maintenance mode this way.
-fn fixed_check(check: &Map<String, Value>, token: &Value) -> Option<Record> {
+fn check_without_definition(check: &Map<String, Value>, token: &Value) -> Option<Record> {
     let string = |name: &str| check.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     Some(Record::Check(Box::new(CheckSpec {
         name: string("Name"),
@@ -54,7 +54,7 @@ fn fixed_check(check: &Map<String, Value>, token: &Value) -> Option<Record> {
 }
 
 /// Parses a TTL state file. The record's `ttl_ms` is the absolute expiry time, in milliseconds.
-pub(super) fn state(file: &[u8]) -> Option<Result<Record, String>> {
+pub(super) fn parse_ttl_state_file(file: &[u8]) -> Option<Result<Record, String>> {
     let written: Value = serde_json::from_slice(file).ok()?;
     let text = |name: &str| written[name].as_str().map(str::to_owned);
     let (id, status, ends) = (text("CheckID")?, Status::parse(&text("Status")?)?, written["Expires"].as_u64()?);

@@ -15,9 +15,9 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::{RecordStore, file_name, files};
+use super::{RecordStore, file_name, list_files};
 
-const NAMES: [&str; 9] = [
+const MIRRORED_FILE_NAMES: [&str; 9] = [
     "node-id",
     "acl-tokens.json",
     "serf/local.keyring",
@@ -38,15 +38,18 @@ fn a_damaged_file_yields_its_correct_content_or_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());
     populate(&persist);
-    let (intact, records) = (image(&persist), persist.load(0));
-    assert_eq!(persist.verify().iter().filter(|(_, finding)| *finding == Finding::Intact).count(), NAMES.len() + 6);
+    let (intact, records) = (capture_directory_image(&persist), persist.load(0));
+    assert_eq!(
+        persist.verify().iter().filter(|(_, finding)| *finding == Finding::Intact).count(),
+        MIRRORED_FILE_NAMES.len() + 6
+    );
     let mut outcomes = BTreeMap::<&str, usize>::new();
     for seed in (variable("SEED", 0)..).take(variable("SEEDS", 60) as usize) {
         let damaged = damage(&intact, &mut SmallRng::seed_from_u64(seed));
-        let before = image(&persist);
+        let before = capture_directory_image(&persist);
         let findings = BTreeMap::from_iter(persist.verify());
-        assert!(image(&persist) == before, "seed {seed}: verification wrote to a file");
-        for name in NAMES {
+        assert!(capture_directory_image(&persist) == before, "seed {seed}: verification wrote to a file");
+        for name in MIRRORED_FILE_NAMES {
             let path = persist.data_dir.join(name);
             *outcomes.entry(check_mirrored(seed, &path, &damaged, &findings[&path])).or_default() += 1;
         }
@@ -56,9 +59,9 @@ fn a_damaged_file_yields_its_correct_content_or_an_error() {
             !damaged.contains(&path)
         };
         let PersistedState { mut services, mut checks, mut ttl } = records.clone();
-        services.retain(|spec| is_intact(persist.services(), &spec.service.id));
-        checks.retain(|spec| is_intact(persist.checks(), &spec.id));
-        ttl.retain(|id, _| is_intact(persist.states(), id));
+        services.retain(|spec| is_intact(persist.services_directory(), &spec.service.id));
+        checks.retain(|spec| is_intact(persist.checks_directory(), &spec.id));
+        ttl.retain(|id, _| is_intact(persist.ttl_states_directory(), id));
         let loaded = persist.load(0);
         assert_eq!((loaded.services, loaded.checks, loaded.ttl), (services, checks, ttl), "seed {seed}");
     }
@@ -70,7 +73,8 @@ fn a_ttl_state_in_a_check_file_is_not_loaded_as_a_check() {
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());
     populate(&persist);
-    fs::copy(persist.states().join(file_name("a")), persist.checks().join(file_name("a"))).unwrap();
+    fs::copy(persist.ttl_states_directory().join(file_name("a")), persist.checks_directory().join(file_name("a")))
+        .unwrap();
 
     assert_eq!(persist.load(0).checks.len(), 1);
 }
@@ -81,20 +85,20 @@ fn check_mirrored(seed: u64, path: &Path, damaged: &BTreeSet<PathBuf>, finding: 
     let result = mirrored::read(path);
     assert_eq!([result.is_err(), matches!(finding, Finding::Damaged(_))], [copies == [true; 2]; 2], "{context}");
     let Ok(bytes) = result else { return "error" };
-    assert!(bytes == content(path) && fs::read(path).unwrap() == bytes, "{context}");
+    assert!(bytes == expected_content(path) && fs::read(path).unwrap() == bytes, "{context}");
     assert_eq!(mirrored::inspect(path).unwrap().0, mirrored::Condition::Intact, "{context}");
     let was_intact = !damaged.contains(path) && copies == [false; 2];
     assert_eq!(*finding == Finding::Intact, was_intact, "{context}");
     if was_intact { "not damaged" } else { "repaired" }
 }
 
-fn content(path: &Path) -> Vec<u8> {
+fn expected_content(path: &Path) -> Vec<u8> {
     path.file_name().unwrap().as_encoded_bytes().repeat(5)
 }
 
 fn populate(persist: &RecordStore) {
-    for path in NAMES.map(|name| persist.data_dir.join(name)) {
-        mirrored::write(&path, &content(&path)).unwrap();
+    for path in MIRRORED_FILE_NAMES.map(|name| persist.data_dir.join(name)) {
+        mirrored::write(&path, &expected_content(&path)).unwrap();
     }
     for id in ["a", "b"] {
         let service = Service { id: id.into(), name: "web".into(), port: 8080, ..Service::default() };
@@ -114,9 +118,9 @@ fn populate(persist: &RecordStore) {
     }
 }
 
-fn image(persist: &RecordStore) -> DirectoryImage {
+fn capture_directory_image(persist: &RecordStore) -> DirectoryImage {
     let directories = ["", "serf", "tls", "plugins/names", "services", "checks", "checks/state"];
-    let paths = directories.iter().flat_map(|name| files(&persist.data_dir.join(name)));
+    let paths = directories.iter().flat_map(|name| list_files(&persist.data_dir.join(name)));
     paths.map(|path| (path.clone(), fs::read(&path).unwrap(), path.metadata().unwrap().modified().unwrap())).collect()
 }
 

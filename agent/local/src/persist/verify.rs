@@ -12,7 +12,7 @@ use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_raft::disk::verify::Finding;
 use agent_runtime::mirrored::{self, COPY_EXTENSIONS, Condition};
 
-use super::{KeyedRecord, RecordStore, StoredTtl, files, read_record};
+use super::{KeyedRecord, RecordStore, StoredTtl, list_files, read_record};
 
 /// The mirrored files at the top of the data directory.
 const MIRRORED_FILES: [&str; 2] = ["node-id", "acl-tokens.json"];
@@ -29,16 +29,16 @@ impl RecordStore {
             findings.extend(in_use.map(|path| (path.clone(), verify(&path))));
         };
         check(self.mirrored_files(), verify_mirrored);
-        check(files(&self.services()), verify_record::<ServiceSpec>);
-        check(files(&self.checks()), verify_record::<CheckSpec>);
-        check(files(&self.states()), |path| match verify_record::<StoredTtl>(path) {
+        check(list_files(&self.services_directory()), verify_record::<ServiceSpec>);
+        check(list_files(&self.checks_directory()), verify_record::<CheckSpec>);
+        check(list_files(&self.ttl_states_directory()), |path| match verify_record::<StoredTtl>(path) {
             // TTL state files are not synced to disk, so a power cut is enough to lose such a file.
             Finding::Damaged(_) => warning(
                 "the saved TTL check status is unreadable; the check uses its initial status until its next update",
             ),
             other => other,
         });
-        check(files(&self.data_dir.join("plugins/files")), verify_plugin);
+        check(list_files(&self.data_dir.join("plugins/files")), verify_plugin);
         findings
     }
 
@@ -46,9 +46,9 @@ impl RecordStore {
     fn mirrored_files(&self) -> Vec<PathBuf> {
         let original =
             |path: PathBuf| if has_extension(&path, &COPY_EXTENSIONS) { path.with_extension("") } else { path };
-        let top = files(&self.data_dir).into_iter().map(original);
+        let top = list_files(&self.data_dir).into_iter().map(original);
         let top = top.filter(|path| MIRRORED_FILES.iter().any(|name| path.ends_with(name)));
-        let nested = MIRRORED_DIRECTORIES.iter().flat_map(|name| files(&self.data_dir.join(name))).map(original);
+        let nested = MIRRORED_DIRECTORIES.iter().flat_map(|name| list_files(&self.data_dir.join(name))).map(original);
         top.chain(nested).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }

@@ -29,7 +29,7 @@ impl Catalog for AgentCatalog {
             let request = self.client.health().service(service).tag(tag);
             let mut entries = read(if passing { request.passing() } else { request }, datacenter).await?;
             entries.sort_by(|a, b| (&a.node.name, &a.service.id).cmp(&(&b.node.name, &b.service.id)));
-            Ok(entries.into_iter().map(instance).collect())
+            Ok(entries.into_iter().map(to_plugin_instance).collect())
         })
     }
 
@@ -41,18 +41,18 @@ impl Catalog for AgentCatalog {
         Box::pin(async move {
             let mut nodes = read(self.client.catalog().nodes(), datacenter).await?;
             nodes.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(nodes.into_iter().map(node).collect())
+            Ok(nodes.into_iter().map(to_plugin_node).collect())
         })
     }
 
     fn key<'a>(&'a self, path: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Option<Entry>> {
-        Box::pin(async move { Ok(read(self.client.kv().get(path), datacenter).await?.map(entry)) })
+        Box::pin(async move { Ok(read(self.client.kv().get(path), datacenter).await?.map(to_plugin_entry)) })
     }
 
     fn tree<'a>(&'a self, prefix: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Vec<Entry>> {
-        Box::pin(
-            async move { Ok(read(self.client.kv().list(prefix), datacenter).await?.into_iter().map(entry).collect()) },
-        )
+        Box::pin(async move {
+            Ok(read(self.client.kv().list(prefix), datacenter).await?.into_iter().map(to_plugin_entry).collect())
+        })
     }
 }
 
@@ -64,11 +64,11 @@ async fn read<T: Send + 'static>(request: Request<T>, datacenter: &str) -> Resul
     })
 }
 
-fn node(node: agent_api::catalog::Node) -> Node {
+fn to_plugin_node(node: agent_api::catalog::Node) -> Node {
     Node { name: node.name, address: node.address, datacenter: node.datacenter, meta: node.meta.into_iter().collect() }
 }
 
-fn instance(entry: ServiceEntry) -> Instance {
+fn to_plugin_instance(entry: ServiceEntry) -> Instance {
     let health = match entry.status() {
         _ if entry.checks.iter().any(|check| check.is_maintenance()) => Health::Maintenance,
         CheckStatus::Passing => Health::Passing,
@@ -80,7 +80,7 @@ fn instance(entry: ServiceEntry) -> Instance {
         id: service.id,
         service: service.name,
         address,
-        node: node(entry.node),
+        node: to_plugin_node(entry.node),
         port: service.port,
         tags: service.tags,
         meta: service.meta.into_iter().collect(),
@@ -89,6 +89,6 @@ fn instance(entry: ServiceEntry) -> Instance {
     }
 }
 
-fn entry(KvEntry { key, value, flags, .. }: KvEntry) -> Entry {
+fn to_plugin_entry(KvEntry { key, value, flags, .. }: KvEntry) -> Entry {
     Entry { key, value, flags }
 }

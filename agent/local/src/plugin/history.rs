@@ -48,7 +48,7 @@ impl Histories {
     /// Adds the values of one run.
     pub(super) fn record(&self, run: &Run<'_>, metrics: &[Metric]) {
         let Store { checks, series } = &mut *self.store.lock();
-        let definition = definition(run);
+        let definition = definition_digest(run);
         let previous = checks.remove(run.check);
         *series -= previous.as_ref().map_or(0, |entry| entry.history.series());
         let previous = previous.filter(|entry| entry.definition == definition);
@@ -69,7 +69,7 @@ impl Histories {
     /// The values that a check has measured with its current plugin and config.
     pub fn measurements_for(&self, run: &Run<'_>) -> Measurements {
         let store = self.store.lock();
-        let entry = store.checks.get(run.check).filter(|entry| entry.definition == definition(run));
+        let entry = store.checks.get(run.check).filter(|entry| entry.definition == definition_digest(run));
         entry.map(|entry| entry.history.measurements(self.now())).unwrap_or_default()
     }
 
@@ -96,7 +96,7 @@ impl Histories {
     }
 }
 
-fn definition(run: &Run<'_>) -> Digest {
+fn definition_digest(run: &Run<'_>) -> Digest {
     Digest::of_chunks([run.plugin.as_bytes(), b"\0", run.config.as_bytes()])
 }
 
@@ -104,7 +104,7 @@ fn definition(run: &Run<'_>) -> Digest {
 mod tests {
     use super::*;
 
-    fn run<'a>(check: &'a str, config: &'a str) -> Run<'a> {
+    fn sample_run<'a>(check: &'a str, config: &'a str) -> Run<'a> {
         Run { plugin: "ping", check, config, timeout: None, output_bytes_max: None, permit: Box::leak(Box::default()) }
     }
 
@@ -120,24 +120,24 @@ mod tests {
     #[test]
     fn a_changed_check_definition_starts_with_an_empty_history() {
         let histories = Histories::default();
-        histories.record(&run("a", "old"), &metrics());
-        assert_eq!(histories.measurements_for(&run("a", "new")), Measurements::default());
-        histories.record(&run("a", "new"), &metrics());
-        assert_eq!(histories.measurements_for(&run("a", "new")).ages_seconds.len(), 1);
+        histories.record(&sample_run("a", "old"), &metrics());
+        assert_eq!(histories.measurements_for(&sample_run("a", "new")), Measurements::default());
+        histories.record(&sample_run("a", "new"), &metrics());
+        assert_eq!(histories.measurements_for(&sample_run("a", "new")).ages_seconds.len(), 1);
     }
 
     #[test]
     fn no_series_are_added_at_the_limit_until_checks_are_removed() {
         let histories = Histories::default();
         for number in 0..SERIES_MAX / 2 {
-            histories.record(&run(&number.to_string(), ""), &metrics());
+            histories.record(&sample_run(&number.to_string(), ""), &metrics());
         }
-        histories.record(&run("late", ""), &metrics());
-        histories.record(&run("0", ""), &metrics());
-        assert_eq!(histories.measurements_for(&run("late", "")).series.len(), 0);
-        assert_eq!(histories.measurements_for(&run("0", "")).series[1].values.len(), 2);
+        histories.record(&sample_run("late", ""), &metrics());
+        histories.record(&sample_run("0", ""), &metrics());
+        assert_eq!(histories.measurements_for(&sample_run("late", "")).series.len(), 0);
+        assert_eq!(histories.measurements_for(&sample_run("0", "")).series[1].values.len(), 2);
         histories.retain(|check| check != "0");
-        histories.record(&run("late", ""), &metrics());
-        assert_eq!(histories.measurements_for(&run("late", "")).series.len(), 2);
+        histories.record(&sample_run("late", ""), &metrics());
+        assert_eq!(histories.measurements_for(&sample_run("late", "")).series.len(), 2);
     }
 }

@@ -24,7 +24,7 @@ impl LoadedVersion {
     ) -> Result<(), RunError> {
         self.can_run(slot, World::Notifier, config)?;
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
-        let ran = secrets(slot, config)
+        let ran = collect_secrets(slot, config)
             .run_with_redaction(self.plugin.notify(grants, limits, subject, config, notification))
             .await;
         ran.result.map_err(|failure| RunError::Failed(failure.to_string()))
@@ -46,7 +46,7 @@ impl LoadedVersion {
             .map_err(|error| error.redacted(|message| redact(slot, settings, message)))?;
         let grants = Grants { environment: slot.settings.grants.environment.clone(), ..Grants::default() };
         let run = self.plugin.notify(&grants, &slot.settings.limits, name, &config, sample);
-        let ran = secrets(slot, &config).run_with_redaction(run).await;
+        let ran = collect_secrets(slot, &config).run_with_redaction(run).await;
         match ran.result.map_err(|failure| failure.kind) {
             Ok(()) | Err(FailureKind::Reported(_)) => Ok(()),
             Err(kind) => Err(RunError::Failed(redact(slot, settings, &kind.to_string()))),
@@ -79,7 +79,7 @@ impl NotificationSender for Plugins {
 }
 
 /// Collects the secrets to hide in a notifier's log lines. The path of a webhook URL counts as a secret.
-fn secrets(slot: &Slot, config: &str) -> RunSecrets {
+fn collect_secrets(slot: &Slot, config: &str) -> RunSecrets {
     let mut redactor = Redactor::default();
     config.split('"').filter(|text| text.contains("://")).for_each(|url| redactor.add_whole_url(url));
     RunSecrets::new(redactor, &slot.settings.grants, config)

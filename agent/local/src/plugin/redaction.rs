@@ -46,6 +46,6 @@ impl RunSecrets {
 }
 
 /// Returns a log line with the secrets of the current run removed.
-pub(super) fn log_line(message: &str) -> String {
+pub(super) fn redact_log_line(message: &str) -> String {
     CURRENT_REDACTOR.try_with(|redactor| redactor.apply(message.to_owned())).unwrap_or_else(|_| message.to_owned())
 }

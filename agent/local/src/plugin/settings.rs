@@ -10,8 +10,8 @@ use agent_core::origin::{PluginAccess, Users, UsersError};
 use agent_core::state::plugin::{InvalidPluginName, check_name};
 pub use agent_wasm::Grants;
 use agent_wasm::{
-    DirectoryGrant, GrantError, Hosts, Limits, NetworkGrant, UrlGrant, multicast_group, parse_environment_grant,
-    parse_exact_path_grant,
+    DirectoryGrant, GrantError, Hosts, Limits, NetworkGrant, UrlGrant, parse_environment_grant, parse_exact_path_grant,
+    parse_multicast_grant,
 };
 use serde_json::Value;
 
@@ -170,8 +170,8 @@ pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, Decla
     let mut declared = PluginDeclarations::new();
     for (name, block) in written.iter().filter_map(Value::as_object).flatten() {
         check_name(name).map_err(|cause| DeclarationError::InvalidName { name: name.clone(), cause })?;
-        let settings =
-            settings(block).map_err(|cause| DeclarationError::InvalidSettings { name: name.clone(), cause })?;
+        let settings = parse_plugin_settings(block)
+            .map_err(|cause| DeclarationError::InvalidSettings { name: name.clone(), cause })?;
         if declared.insert(name.clone(), settings).is_some() {
             return Err(DeclarationError::DuplicateName { name: name.clone() });
         }
@@ -187,8 +187,8 @@ pub fn parse_declarations(written: &[Value]) -> Result<PluginDeclarations, Decla
 ///
 /// # Errors
 /// The block is invalid. The message names the key.
-pub fn settings(block: &Value) -> Result<PluginSettings, SettingsError> {
-    let fields = open(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
+pub fn parse_plugin_settings(block: &Value) -> Result<PluginSettings, SettingsError> {
+    let fields = open_block(block, &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"], "")?;
     let is_bundled = fields.flag("bundled")? == Some(true);
     let origin = match (fields.string("path")?, fields.string("digest")?) {
         (path, digest) if path.is_empty() && digest.is_empty() && is_bundled => Origin::Bundled,
@@ -206,8 +206,8 @@ pub fn settings(block: &Value) -> Result<PluginSettings, SettingsError> {
         return Err(SettingsError::TooManyTrials(trials));
     }
     let none = Value::Null;
-    let grants = grants(fields.get("allow").unwrap_or(&none))?;
-    let limits = limits(fields.get("limits").unwrap_or(&none))?;
+    let grants = parse_grants(fields.get("allow").unwrap_or(&none))?;
+    let limits = parse_limits(fields.get("limits").unwrap_or(&none))?;
     let usable_by = match fields.get("usable_by") {
         None => None,
         Some(_) => Some(Users::of_plugin(fields.strings("usable_by")?)?),
@@ -219,8 +219,8 @@ pub fn settings(block: &Value) -> Result<PluginSettings, SettingsError> {
 ///
 /// # Errors
 /// A key or a grant is invalid.
-pub fn grants(block: &Value) -> Result<Grants, SettingsError> {
-    let fields = open(block, GRANT_KEYS, "allow.")?;
+pub fn parse_grants(block: &Value) -> Result<Grants, SettingsError> {
+    let fields = open_block(block, GRANT_KEYS, "allow.")?;
     let flag = |key| fields.flag(key).map(Option::unwrap_or_default);
     let list = |key| fields.strings(key);
     fn parse_each<T>(texts: Vec<String>, parse: fn(&str) -> Result<T, GrantError>) -> Result<Vec<T>, GrantError> {
@@ -232,7 +232,7 @@ pub fn grants(block: &Value) -> Result<Grants, SettingsError> {
         directories: parse_each(list("directories")?, DirectoryGrant::parse)?,
         environment: parse_each(list("environment")?, parse_environment_grant)?,
         icmp: parse_each(list("icmp")?, Hosts::parse_icmp)?,
-        multicast: parse_each(list("multicast")?, multicast_group)?,
+        multicast: parse_each(list("multicast")?, parse_multicast_grant)?,
         serial: parse_each(list("serial")?, |path| parse_exact_path_grant("serial", path))?,
         unix: parse_each(list("unix")?, |path| parse_exact_path_grant("unix", path))?,
         disks: parse_each(list("disks")?, |path| parse_exact_path_grant("disks", path))?,
@@ -242,10 +242,10 @@ pub fn grants(block: &Value) -> Result<Grants, SettingsError> {
     })
 }
 
-fn limits(block: &Value) -> Result<Limits, SettingsError> {
-    let fields = open(block, &["memory", "cpu", "wall", "output", "files", "sockets"], "limits.")?;
+fn parse_limits(block: &Value) -> Result<Limits, SettingsError> {
+    let fields = open_block(block, &["memory", "cpu", "wall", "output", "files", "sockets"], "limits.")?;
     let default = Limits::default();
-    let size = |key: &str, default: u64| fields.get(key).map_or(Ok(default), |value| bytes(value, key));
+    let size = |key: &str, default: u64| fields.get(key).map_or(Ok(default), |value| parse_size_bytes(value, key));
     let time = |key: &str, default: Duration| match fields.get(key) {
         None => Ok(default),
         // Never guess the unit of a limit.
@@ -271,7 +271,7 @@ fn limits(block: &Value) -> Result<Limits, SettingsError> {
 
 /// Returns the fields of a block, or of a list with one block. The error for an unknown key shows the key with `prefix`
 /// and lists the valid keys.
-fn open<'a>(block: &'a Value, known: &'static [&'static str], prefix: &str) -> Result<Fields<'a>, SettingsError> {
+fn open_block<'a>(block: &'a Value, known: &'static [&'static str], prefix: &str) -> Result<Fields<'a>, SettingsError> {
     let block = match block {
         Value::Array(items) if items.len() == 1 => &items[0],
         other => other,
@@ -286,7 +286,7 @@ fn open<'a>(block: &'a Value, known: &'static [&'static str], prefix: &str) -> R
 ///
 /// # Errors
 /// The value is not a size. The message names `key` and gives an example.
-pub fn bytes(value: &Value, key: &str) -> Result<u64, InvalidSize> {
+pub fn parse_size_bytes(value: &Value, key: &str) -> Result<u64, InvalidSize> {
     let wrong = || InvalidSize { key: key.to_owned(), value: value.clone() };
     if let Some(bytes) = value.as_u64() {
         return Ok(bytes);
@@ -311,7 +311,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str) -> Result<PluginDeclarations, DeclarationError> {
+    fn parse_hcl_blocks(text: &str) -> Result<PluginDeclarations, DeclarationError> {
         let written = hcl::parse(text).unwrap();
         match &written["plugin"] {
             Value::Array(blocks) => parse_declarations(blocks),
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn parses_a_block_with_grants_and_limits() {
-        let declared = read(
+        let declared = parse_hcl_blocks(
             r#"plugin "redis" {
               path = "/etc/redis.wasm"
               allow { network = ["127.0.0.1:6379"] environment = ["REDIS_PASSWORD"] }
@@ -366,7 +366,7 @@ mod tests {
             (r#"plugin "a" { trials = 1000 }"#, "trials is 1000; at most 100 are allowed"),
             (r#"plugin "a" {} plugin "a" {}"#, r#"plugin "a": declared twice"#),
         ] {
-            let error = read(block).unwrap_err().to_string();
+            let error = parse_hcl_blocks(block).unwrap_err().to_string();
             assert!(error.contains(expected), "{block}: {error}");
         }
     }

@@ -127,7 +127,7 @@ impl Slot {
     }
 
     /// Waits up to `limit` while the first version is loading, so that a restart does not fail the plugin's checks.
-    pub async fn wait_until_started(&self, limit: Duration) {
+    pub(crate) async fn wait_until_started(&self, limit: Duration) {
         if self.serving.load().is_some() {
             return;
         }
@@ -243,7 +243,7 @@ impl LoadedVersion {
         if let Err(error) = self.can_run(slot, World::HealthCheck, &config) {
             return (Err(error.redacted(|message| secrets.redact(message))), Vec::new());
         }
-        let limits = limits(&slot.settings.limits, run);
+        let limits = effective_limits(&slot.settings.limits, run);
         let ran = secrets.run_with_redaction(self.plugin.check(&grants, &limits, run.check, &config)).await;
         match ran.result {
             Ok(mut found) => {
@@ -322,7 +322,7 @@ impl LoadedVersion {
 }
 
 /// Returns the plugin's limits, tightened by the check's own limits.
-fn limits(declared: &Limits, run: &Run<'_>) -> Limits {
+fn effective_limits(declared: &Limits, run: &Run<'_>) -> Limits {
     let mut limits = declared.clone();
     if let Some(timeout) = run.timeout {
         limits.wall = limits.wall.min(timeout);

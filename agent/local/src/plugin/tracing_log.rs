@@ -8,7 +8,7 @@ pub(super) struct TracingPluginLog;
 impl PluginLog for TracingPluginLog {
     fn line(&self, line: &LogLine<'_>) {
         let LogLine { plugin, subject: check, level, message } = *line;
-        let message = super::redaction::log_line(message);
+        let message = super::redaction::redact_log_line(message);
         match level {
             LogLevel::Trace => tracing::trace!(plugin, check, "{message}"),
             LogLevel::Debug => tracing::debug!(plugin, check, "{message}"),

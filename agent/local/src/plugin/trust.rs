@@ -54,7 +54,7 @@ pub fn parse_signature(key: &str, signature: &str) -> Result<Signature, FormatEr
 }
 
 /// Returns the contents of a `.sig` file.
-pub fn sig_file(signature: &Signature) -> String {
+pub fn format_sig_file(signature: &Signature) -> String {
     format!("{SIG_FILE} {} {}\n", key_text(&signature.key), signature_text(signature))
 }
 
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn keys_and_signatures_round_trip() {
         let signature = SigningKey::from_seed(&[1; 32]).0.sign(&Digest::of(b"file"));
-        assert_eq!(parse_sig_file(&sig_file(&signature)), Ok(signature));
+        assert_eq!(parse_sig_file(&format_sig_file(&signature)), Ok(signature));
         assert_eq!(parse_key(&key_text(&signature.key)), Ok(signature.key));
     }
 

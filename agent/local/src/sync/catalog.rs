@@ -12,7 +12,7 @@ use agent_cluster::rpc::Pool;
 use agent_core::acl::effect::Writer;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::{Access, Resource};
-use agent_core::local::anti_entropy::Remote;
+use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::local::{Input, SyncId, SyncResult};
 use agent_core::state::tables::{Collection, Index, fold};
 use agent_core::state::{Command, Refusal, Reply};
@@ -115,7 +115,7 @@ impl RaftCatalog {
         past: Index,
         token: &str,
         own_node: Option<&str>,
-    ) -> Result<(Index, Remote), ReadError> {
+    ) -> Result<(Index, CatalogNodeRecords), ReadError> {
         let (index, mut remote) = self.read(name, past).await?;
         let owns = own_node.is_some_and(|own| own.eq_ignore_ascii_case(name));
         let rights = self.access.resolve(&self.store, token).await;
@@ -154,7 +154,7 @@ impl Catalog for RaftCatalog {
         self.access.tokens_for(command, given)
     }
 
-    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
+    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
             self.metrics.count(Counter::Rpc);
             let leadership = self.consensus.leadership();
@@ -172,7 +172,7 @@ impl Catalog for RaftCatalog {
                 let state = self.store.snapshot();
                 let index = state.node(name).index.max(1);
                 if index > past || state.index < past {
-                    return Ok((index, Remote::of(&state, name)));
+                    return Ok((index, CatalogNodeRecords::of(&state, name)));
                 }
                 drop(state);
                 changed.await;

@@ -7,14 +7,14 @@ use std::time::Duration;
 use agent_cluster::catalog::Catalog;
 use agent_core::backoff::Backoff;
 use agent_core::local::Input;
-use agent_core::local::anti_entropy::Remote;
+use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::NodeName;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 /// The maximum backoff after a failed catalog read. The backoff starts at [`READ_INTERVAL_MIN`] and doubles, because restarted
 /// servers elect a leader within seconds.
-const RETRY_MAX: Duration = Duration::from_secs(15);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The minimum interval between reads of one node, which bounds the cost of a node that changes constantly.
 const READ_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -24,16 +24,16 @@ const READ_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const READ_INTERVAL_PER_RECORD: Duration = Duration::from_millis(1);
 
 /// The tasks that watch the catalog, one per mirrored node. Dropping this value aborts the tasks.
-pub(super) struct Mirrors {
+pub(super) struct NodeWatchers {
     catalog: Arc<dyn Catalog>,
     reports: mpsc::Sender<Input>,
     tasks: JoinSet<()>,
     handles: BTreeMap<NodeName, AbortHandle>,
 }
 
-impl Mirrors {
+impl NodeWatchers {
     pub(super) fn new(catalog: Arc<dyn Catalog>, reports: mpsc::Sender<Input>) -> Self {
-        Mirrors { catalog, reports, tasks: JoinSet::new(), handles: BTreeMap::new() }
+        NodeWatchers { catalog, reports, tasks: JoinSet::new(), handles: BTreeMap::new() }
     }
 
     /// Replaces the set of watched nodes with `nodes`.
@@ -61,9 +61,9 @@ pub(super) async fn watch_node_records(
     catalog: Arc<dyn Catalog>,
     node: NodeName,
     reports: mpsc::Sender<Input>,
-    input: fn(NodeName, Box<Remote>) -> Input,
+    input: fn(NodeName, Box<CatalogNodeRecords>) -> Input,
 ) {
-    let (mut past, mut servers, mut backoff) = (0, 0, Backoff::new(READ_INTERVAL_MIN, RETRY_MAX));
+    let (mut past, mut servers, mut backoff) = (0, 0, Backoff::new(READ_INTERVAL_MIN, RETRY_DELAY_MAX));
     loop {
         let read = tokio::select! {
             biased;

@@ -23,7 +23,7 @@ const PROBES_MAX: usize = 64;
 const EXHAUSTION_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The running probes of one agent. Dropping this value aborts the probes.
-pub(super) struct Runs {
+pub(super) struct RunningProbes {
     prober: Arc<dyn Prober>,
     reports: mpsc::Sender<Input>,
     permits: Arc<Semaphore>,
@@ -31,9 +31,9 @@ pub(super) struct Runs {
     handles: BTreeMap<RunId, AbortHandle>,
 }
 
-impl Runs {
+impl RunningProbes {
     pub(super) fn new(prober: Arc<dyn Prober>, reports: mpsc::Sender<Input>) -> Self {
-        Runs {
+        RunningProbes {
             prober,
             reports,
             permits: Arc::new(Semaphore::new(PROBES_MAX)),

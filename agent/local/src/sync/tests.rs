@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, ServiceSpec};
 use agent_core::local::Source;
 use agent_core::local::SyncResult;
-use agent_core::local::anti_entropy::Remote;
+use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::{Index, Node, Service, State, Status};
 use agent_core::state::{Command, Proposal, apply};
 use agent_raft::consensus::{ReadError, WriteError};
@@ -42,12 +42,12 @@ impl Catalog for MemoryCatalog {
         Box::pin(async move { agent_cluster::catalog::sync_result(reply.ok_or(WriteError::NoLeader)) })
     }
 
-    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, Remote), ReadError>> {
+    fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
             let mut changes = self.state.subscribe();
             let state = changes.wait_for(|state| state.node(name).index > past).await;
             let state = state.map_err(|_| ReadError::NoLeader)?;
-            Ok((state.node(name).index, Remote::of(&state, name)))
+            Ok((state.node(name).index, CatalogNodeRecords::of(&state, name)))
         })
     }
 
@@ -92,7 +92,7 @@ async fn launch(persist: Option<RecordStore>) -> (LocalHandle, JoinHandle<()>, A
     (handle, task, catalog)
 }
 
-fn web() -> Input {
+fn add_web_service_input() -> Input {
     let kind = CheckKind::Udp { address: "a:1".into() };
     let service = Service { id: "web".into(), name: "web".into(), ..Service::default() };
     let checks = vec![CheckSpec { interval_ms: 10_000, ..CheckSpec::new("c", kind) }];
@@ -110,7 +110,7 @@ async fn wait_for(handle: &LocalHandle, wanted: (Status, &str)) {
 #[tokio::test(start_paused = true)]
 async fn a_panicking_probe_is_critical_and_the_check_runs_again() {
     let (handle, _task, catalog) = launch(None).await;
-    assert_eq!(handle.send(web()).await, Ok(()));
+    assert_eq!(handle.send(add_web_service_input()).await, Ok(()));
     let defect = "could not run the check because of a bug in the agent; the service's health is unknown";
     wait_for(&handle, (Status::Critical, defect)).await;
     wait_for(&handle, (Status::Passing, "fine")).await;
@@ -122,7 +122,7 @@ async fn a_panicking_probe_is_critical_and_the_check_runs_again() {
 #[tokio::test(start_paused = true)]
 async fn lost_catalog_records_are_restored_within_seconds() {
     let (handle, _task, catalog) = launch(None).await;
-    assert_eq!(handle.send(web()).await, Ok(()));
+    assert_eq!(handle.send(add_web_service_input()).await, Ok(()));
     wait_for(&handle, (Status::Passing, "fine")).await;
     let node = || Command::Deregister { node: "n1".into(), service_id: None, check_id: None };
     let losses: [&dyn Fn(); 2] = [&|| drop(catalog.write(node(), "")), &|| catalog.replace_servers()];
@@ -141,7 +141,7 @@ async fn api_registrations_survive_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let persist = || Some(RecordStore::new(folder.path()));
     let (handle, task, _catalog) = launch(persist()).await;
-    handle.send(web()).await.unwrap();
+    handle.send(add_web_service_input()).await.unwrap();
     drop(handle);
     task.await.unwrap();
 
@@ -157,7 +157,7 @@ async fn a_registration_that_cannot_be_persisted_returns_an_error() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("services"), "in the way").unwrap();
     let (handle, _task, _catalog) = launch(Some(RecordStore::new(folder.path()))).await;
-    let error = handle.send(web()).await.unwrap_err();
+    let error = handle.send(add_web_service_input()).await.unwrap_err();
     assert!(matches!(error, LocalError::NotPersisted(_)), "{error}");
     assert!(handle.view().services.contains_key("web"));
 }

@@ -7,7 +7,7 @@ use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerError, L
 use agent_core::mesh::normalization::{Normalization, has_dot_segment};
 use agent_core::mesh::routing::{InboundSettings, RequestHead};
 use agent_runtime::env::{BoxFuture, Stream};
-use agent_tls::gateway::{certificate, server_config};
+use agent_tls::gateway::{parse_certificate_and_key, server_config};
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
@@ -24,7 +24,7 @@ use super::{Gateway, Snapshots};
 use crate::counter::Counter;
 use crate::http::{
     self, Body, FORWARDING_HEADERS, Handler, Head, apply, apply_to_request, normalize, remove_header,
-    remove_identity_headers, reply, rewrite_path, with_connection_close,
+    remove_identity_headers, rewrite_path, text_response, with_connection_close,
 };
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
 use crate::source::latest_value;
@@ -58,7 +58,7 @@ struct Ingress {
     gateway: Arc<Gateway>,
     upstreams: Arc<Upstreams>,
     leaf: Option<Arc<MeshCertificate>>,
-    listeners: BTreeMap<ListenerKey, (watch::Sender<Arc<Port>>, ShutdownGuard)>,
+    listeners: BTreeMap<ListenerKey, (watch::Sender<Arc<ListenerState>>, ShutdownGuard)>,
     tasks: JoinSet<()>,
 }
 
@@ -70,22 +70,22 @@ struct MeshCertificate {
 }
 
 /// One version of a listener's configuration.
-struct Port {
-    tls: Option<Termination>,
+struct ListenerState {
+    tls: Option<TlsTermination>,
     routes: Routes,
     normalization: Normalization,
     upstreams: Arc<Upstreams>,
 }
 
 /// The current configuration of a listener. Each request on an open connection uses the latest configuration.
-struct CurrentPort {
-    port: watch::Receiver<Arc<Port>>,
+struct CurrentListenerState {
+    port: watch::Receiver<Arc<ListenerState>>,
     registered: InboundSettings,
     connections: Arc<Counter>,
     overload: OverloadGuard,
 }
 
-struct Termination {
+struct TlsTermination {
     gateway: Arc<Gateway>,
     settings: ListenerTls,
     leaf: Option<Arc<MeshCertificate>>,
@@ -113,7 +113,7 @@ impl Ingress {
         for Listener { port: number, tls, routes } in listeners {
             let is_http = matches!(routes, Routes::Http(_));
             let key = (number, tls.is_some(), is_http);
-            let port = Arc::new(Port {
+            let port = Arc::new(ListenerState {
                 tls: tls.map(|settings| self.termination(settings, is_http)),
                 routes,
                 normalization: snapshot.normalization(),
@@ -139,18 +139,18 @@ impl Ingress {
         }
     }
 
-    fn termination(&self, settings: ListenerTls, is_http: bool) -> Termination {
+    fn termination(&self, settings: ListenerTls, is_http: bool) -> TlsTermination {
         let alpn: &'static [&'static str] = if is_http { &["h2", "http/1.1"] } else { &[] };
         let (gateway, leaf) = (Arc::clone(&self.gateway), self.leaf.clone());
-        Termination { gateway, settings, leaf, alpn, config: ReloadingTlsConfig::new() }
+        TlsTermination { gateway, settings, leaf, alpn, config: ReloadingTlsConfig::new() }
     }
 
-    fn listen(&mut self, number: u16, port: Arc<Port>) -> (watch::Sender<Arc<Port>>, ShutdownGuard) {
+    fn listen(&mut self, number: u16, port: Arc<ListenerState>) -> (watch::Sender<Arc<ListenerState>>, ShutdownGuard) {
         let (env, address) = (self.gateway.host.env.clone(), self.gateway.spec.listen_address(number));
         let (gateway, tls) = (self.gateway.spec.name.clone(), port.tls.is_some());
         let opened = move |address: &str| tracing::info!(gateway, address, tls, "Gateway is listening");
         let ((tx, current), (guard, shutdown)) = (watch::channel(port), Shutdown::channel());
-        let current = Arc::new(CurrentPort {
+        let current = Arc::new(CurrentListenerState {
             port: current,
             registered: self.gateway.spec.inbound(),
             connections: Arc::default(),
@@ -197,8 +197,8 @@ impl Upstreams {
     }
 }
 
-impl CurrentPort {
-    fn get(&self) -> Arc<Port> {
+impl CurrentListenerState {
+    fn get(&self) -> Arc<ListenerState> {
         Arc::clone(&self.port.borrow())
     }
 
@@ -208,7 +208,7 @@ impl CurrentPort {
         tokio::select! {
             biased;
             () = Arc::clone(&self).serve_admitted(stream, caller, shutdown) => {}
-            () = self.overload.out_of_memory() => {}
+            () = self.overload.until_out_of_memory() => {}
         }
     }
 
@@ -241,11 +241,14 @@ impl CurrentPort {
     }
 }
 
-impl Handler for CurrentPort {
+impl Handler for CurrentListenerState {
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             let Some(slot) = self.overload.admit_request() else {
-                return with_connection_close(reply(StatusCode::SERVICE_UNAVAILABLE, "the gateway is overloaded"));
+                return with_connection_close(text_response(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "the gateway is overloaded",
+                ));
             };
             let mut response = self.get().forward(request, caller).await;
             response.body_mut().hold(slot);
@@ -254,14 +257,14 @@ impl Handler for CurrentPort {
     }
 }
 
-impl Port {
+impl ListenerState {
     async fn forward(&self, request: Request<Body>, caller: Caller) -> Response<Body> {
         let (mut head, mut body) = request.into_parts();
         if let Some(rejection) = normalize(&mut head, self.normalization) {
             return rejection;
         }
         if has_dot_segment(head.uri.path()) {
-            return reply(StatusCode::BAD_REQUEST, "the request path contains a dot segment");
+            return text_response(StatusCode::BAD_REQUEST, "the request path contains a dot segment");
         }
         remove_identity_headers(&mut head.headers);
         add_forwarding_headers(&mut head, caller, self.tls.is_some());
@@ -273,7 +276,7 @@ impl Port {
             return self.not_found(&head, &caller).await;
         };
         if path.is_some_and(|path| !rewrite_path(&mut head, &path)) {
-            return reply(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
+            return text_response(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
         }
         apply_to_request(&backend.policy.request_headers, &mut head, &mut body);
         let client = self.upstreams.client(backend);
@@ -287,7 +290,7 @@ impl Port {
         if let Some(entry) = context.settings().await.ok().and_then(|settings| settings.access_entry(head)) {
             entry.write(&context.service, "", caller, StatusCode::NOT_FOUND);
         }
-        reply(StatusCode::NOT_FOUND, "the gateway has no route for this host and path")
+        text_response(StatusCode::NOT_FOUND, "the gateway has no route for this host and path")
     }
 }
 
@@ -305,10 +308,10 @@ fn add_forwarding_headers(head: &mut Parts, caller: Caller, is_tls: bool) {
     head.headers.insert("x-forwarded-proto", HeaderValue::from_static(if is_tls { "https" } else { "http" }));
 }
 
-impl Termination {
+impl TlsTermination {
     async fn accept(&self, stream: Box<dyn Stream>) -> Result<Box<dyn Stream>, String> {
         let build = |pems: &[String]| {
-            let pairs = pems.chunks(2).map(|pair| certificate(&pair[0], &pair[1]));
+            let pairs = pems.chunks(2).map(|pair| parse_certificate_and_key(&pair[0], &pair[1]));
             server_config(&pairs.collect::<Result<Vec<_>, _>>()?, &self.settings.parameters, self.alpn)
         };
         let config = self.config.get(self.read(), |pems| build(pems).map_err(|error| error.to_string())).await?;

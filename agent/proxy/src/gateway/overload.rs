@@ -82,7 +82,7 @@ impl OverloadGuard {
     }
 
     /// Resolves when memory is so short that open connections must be closed.
-    pub async fn out_of_memory(&self) {
+    pub async fn until_out_of_memory(&self) {
         let Some(mut level) = self.level.clone() else { return std::future::pending().await };
         // An error means that the agent is stopping.
         drop(level.wait_for(|level| level.disconnects_gateway_clients()).await);

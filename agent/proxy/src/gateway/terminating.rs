@@ -10,7 +10,7 @@ use agent_core::mesh::gateway::Link;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
 use agent_runtime::dial::connect_unless_closed;
 use agent_runtime::env::{BoxFuture, Stream};
-use agent_tls::gateway::{certificate, client_config};
+use agent_tls::gateway::{client_config, parse_certificate_and_key};
 use agent_tls::handshake;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -108,7 +108,7 @@ impl Services {
                 known => LinkedService::new(&self.gateway, link, known.and_then(|known| known.running.into_inner())),
             };
             if !service.link.from_wildcard {
-                service.running(&self.gateway);
+                service.get_or_start_proxy(&self.gateway);
             }
             linked.insert(name, service);
         }
@@ -125,7 +125,7 @@ impl Services {
             Some(name) => linked.get(service_of(name)?)?,
             None => linked.values().next().filter(|_| linked.len() == 1)?,
         };
-        let running = service.running(&self.gateway);
+        let running = service.get_or_start_proxy(&self.gateway);
         Some((Arc::clone(&running.target.proxy), service.unlinked.clone()))
     }
 
@@ -139,7 +139,7 @@ impl Services {
             return tracing::debug!(gateway, server_name, "connection rejected: the service is not linked");
         };
         let drained = async {
-            unlinked.requested().await;
+            unlinked.until_requested().await;
             sleep(DRAIN_TIMEOUT).await;
         };
         tokio::select! {
@@ -162,7 +162,7 @@ impl LinkedService {
         LinkedService { link, running: running.map_or_else(OnceLock::new, OnceLock::from), unlinked, _guard: guard }
     }
 
-    fn running(&self, gateway: &Arc<Gateway>) -> &RunningProxy {
+    fn get_or_start_proxy(&self, gateway: &Arc<Gateway>) -> &RunningProxy {
         self.running.get_or_init(|| {
             let (name, service): (_, Arc<dyn Connect>) = (&self.link.service, Arc::new(UnlinkedService));
             let proxy = InboundProxy::start(&Context::start(&gateway.host, name), Arc::clone(&service));
@@ -256,7 +256,7 @@ impl ExternalService {
     async fn tls_config(&self) -> Result<Arc<ClientConfig>, String> {
         let is_http2 = Protocol::parse(&self.link.protocol) == Some(Protocol::Http2);
         let build = |pems: &[String]| {
-            let own = if let [_, chain, key] = pems { Some(certificate(chain, key)?) } else { None };
+            let own = if let [_, chain, key] = pems { Some(parse_certificate_and_key(chain, key)?) } else { None };
             client_config(&pems[0], own.as_ref(), is_http2.then_some("h2"))
         };
         self.tls.get(self.read(), |pems| build(pems).map_err(|error| error.to_string())).await

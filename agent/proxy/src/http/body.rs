@@ -39,14 +39,14 @@ impl Body {
     }
 
     /// Removes the trailers with these names when they arrive.
-    pub fn remove_trailers<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
+    pub(crate) fn remove_trailers<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
         if !hyper::body::Body::is_end_stream(self) {
             self.removed_trailers.extend(names.cloned());
         }
     }
 
     /// Makes the body fail at a deadline.
-    pub fn set_deadline(&mut self, deadline: Option<Deadline>) {
+    pub(crate) fn set_deadline(&mut self, deadline: Option<Deadline>) {
         self.deadline = deadline;
     }
 }

@@ -53,7 +53,7 @@ pub(crate) fn is_upgrade(head: &Parts) -> bool {
 }
 
 /// Builds a plain-text response that comes from the proxy itself.
-pub(crate) fn reply(status: StatusCode, text: &str) -> Response<Body> {
+pub(crate) fn text_response(status: StatusCode, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(format!("{text}\n")));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
@@ -122,7 +122,7 @@ fn set_path(head: &mut Parts, path: &str) -> bool {
 /// Normalizes the path and the headers, so that the rules and the service see the same request. Returns the response
 /// if the request is rejected.
 pub(crate) fn normalize(head: &mut Parts, normalization: Normalization) -> Option<Response<Body>> {
-    let bad_request = |why: &str| Some(reply(StatusCode::BAD_REQUEST, why));
+    let bad_request = |why: &str| Some(text_response(StatusCode::BAD_REQUEST, why));
     let mut dropped = Vec::new();
     for name in head.headers.keys() {
         match normalization.header(name.as_str()) {
@@ -151,9 +151,9 @@ fn redirect(path: &str, query: Option<&str>) -> Response<Body> {
     let path = path.trim_start_matches(['/', '\\']);
     let location = query.map_or_else(|| format!("/{path}"), |query| format!("/{path}?{query}"));
     let Ok(location) = HeaderValue::try_from(location) else {
-        return reply(StatusCode::BAD_REQUEST, "the normalized path is invalid");
+        return text_response(StatusCode::BAD_REQUEST, "the normalized path is invalid");
     };
-    let mut response = reply(StatusCode::TEMPORARY_REDIRECT, "the path contains an escaped slash");
+    let mut response = text_response(StatusCode::TEMPORARY_REDIRECT, "the path contains an escaped slash");
     response.headers_mut().insert(LOCATION, location);
     response
 }
@@ -218,19 +218,19 @@ pub(super) fn accept_response<B>(response: &mut Response<B>) -> Result<(), &'sta
 /// Returns the host of a request. A host in the request target takes precedence over the `Host` header, and is removed
 /// from the target.
 fn take_host(head: &mut Parts) -> Result<Option<HeaderValue>, &'static str> {
-    const INVALID: &str = "the host is invalid";
+    const INVALID_HOST_MESSAGE: &str = "the host is invalid";
     if head.headers.get_all(HOST).iter().nth(1).is_some() {
         return Err("the request has more than one Host header");
     }
     let host = match head.uri.authority() {
-        Some(authority) => HeaderValue::try_from(authority.as_str()).map_err(|_| INVALID)?,
+        Some(authority) => HeaderValue::try_from(authority.as_str()).map_err(|_| INVALID_HOST_MESSAGE)?,
         None => match head.headers.get(HOST) {
             Some(host) if !host.is_empty() => host.clone(),
             _ => return Ok(None),
         },
     };
     if host.as_bytes().contains(&b'@') || Authority::try_from(host.as_bytes()).is_err() {
-        return Err(INVALID);
+        return Err(INVALID_HOST_MESSAGE);
     }
     if head.uri.authority().is_some() {
         let path = head.uri.path().to_owned();
@@ -246,13 +246,13 @@ fn is_plain_chunked(headers: &HeaderMap) -> bool {
     encodings.next().is_none_or(|first| first.as_bytes().eq_ignore_ascii_case(b"chunked")) && encodings.next().is_none()
 }
 
-fn tokens(value: &HeaderValue) -> impl Iterator<Item = &str> {
+fn header_tokens(value: &HeaderValue) -> impl Iterator<Item = &str> {
     value.to_str().unwrap_or_default().split(',').map(str::trim)
 }
 
 /// Whether a header lists a token.
 fn header_has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
-    headers.get_all(name).into_iter().flat_map(tokens).any(|listed| listed.eq_ignore_ascii_case(token))
+    headers.get_all(name).into_iter().flat_map(header_tokens).any(|listed| listed.eq_ignore_ascii_case(token))
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
@@ -262,7 +262,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
             "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade"
         )
     };
-    let listed = headers.get_all(CONNECTION).into_iter().flat_map(tokens);
+    let listed = headers.get_all(CONNECTION).into_iter().flat_map(header_tokens);
     let listed = listed.filter_map(|name| HeaderName::try_from(name).ok()).filter(|name| name != CONTENT_LENGTH);
     let names: Vec<HeaderName> = headers.keys().filter(is_fixed).cloned().chain(listed).collect();
     for name in names {

@@ -15,7 +15,7 @@ pub(crate) use body::Body;
 pub(crate) use deadline::{Deadline, run_until_deadline};
 pub(crate) use message::{
     FORWARDING_HEADERS, Head, apply, apply_to_request, host, is_upgrade, normalize, remove_header,
-    remove_identity_headers, reply, rewrite_path, with_connection_close,
+    remove_identity_headers, rewrite_path, text_response, with_connection_close,
 };
 pub(crate) use pool::{Connect, Failure, FailureLog, OutgoingRequest, Pool, STREAMS_PER_CONNECTION};
 pub(crate) use private::PrivatePools;

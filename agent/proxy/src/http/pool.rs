@@ -19,7 +19,7 @@ use super::message::accept_response;
 use super::private::PrivatePools;
 use super::replay::Recording;
 use super::{
-    Body, CONNECTION_WINDOW_BYTES, Deadline, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, host, is_upgrade, reply,
+    Body, CONNECTION_WINDOW_BYTES, Deadline, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, host, is_upgrade, text_response,
     with_connection_close,
 };
 
@@ -69,22 +69,22 @@ impl OutgoingRequest {
         OutgoingRequest { head, body: (!body.is_end_stream()).then(|| Recording::new(body, activity)), is_http2 }
     }
 
-    pub fn is_http2(&self) -> bool {
+    pub(crate) fn is_http2(&self) -> bool {
         self.is_http2
     }
 
     /// The client's private connection pools, if the client must not share connections with other clients.
-    pub fn private_pools(&self) -> Option<&PrivatePools> {
+    pub(crate) fn private_pools(&self) -> Option<&PrivatePools> {
         self.head.extensions.get()
     }
 
     /// Whether the whole body is still available for another attempt.
-    pub fn can_resend(&self) -> bool {
+    pub(crate) fn can_resend(&self) -> bool {
         self.body.as_ref().is_none_or(Recording::can_replay)
     }
 
     /// Whether an attempt failed because of the client's body.
-    pub fn is_aborted(&self) -> bool {
+    pub(crate) fn is_aborted(&self) -> bool {
         self.body.as_ref().is_some_and(Recording::has_failed)
     }
 
@@ -142,7 +142,7 @@ impl Failure {
     /// not learn addresses.
     pub fn into_response(self, service: &str, outgoing: &OutgoingRequest, log: &FailureLog) -> Response<Body> {
         if outgoing.is_aborted() {
-            return with_connection_close(reply(
+            return with_connection_close(text_response(
                 StatusCode::BAD_REQUEST,
                 "the request body is incomplete or malformed",
             ));
@@ -151,8 +151,8 @@ impl Failure {
             tracing::warn!(service, error = self.error, "could not forward a request");
         }
         match self.outcome {
-            Outcome::Reset => reply(StatusCode::BAD_GATEWAY, "the service sent no valid response"),
-            _ => reply(StatusCode::SERVICE_UNAVAILABLE, "no instance of the service is reachable"),
+            Outcome::Reset => text_response(StatusCode::BAD_GATEWAY, "the service sent no valid response"),
+            _ => text_response(StatusCode::SERVICE_UNAVAILABLE, "no instance of the service is reachable"),
         }
     }
 
@@ -190,7 +190,7 @@ pub(crate) struct Pool {
 pub(super) struct PoolId(Weak<Mutex<Connections>>);
 
 impl PoolId {
-    pub fn is(&self, pool: &Pool) -> bool {
+    pub fn refers_to(&self, pool: &Pool) -> bool {
         self.0.as_ptr() == Arc::as_ptr(&pool.connections)
     }
 }
@@ -226,7 +226,7 @@ impl Drop for Lease {
 impl Pool {
     /// Creates a pool for connections to an application. Many applications close idle connections after 2 to 5 seconds,
     /// which could race with a request that cannot be retried.
-    pub fn for_application() -> Pool {
+    pub(crate) fn for_application() -> Pool {
         Pool { reuse_limit: Some(Duration::from_secs(1)), ..Pool::default() }
     }
 
@@ -239,7 +239,7 @@ impl Pool {
     }
 
     /// The number of idle HTTP/1.1 connections.
-    pub fn idle(&self) -> usize {
+    pub(crate) fn idle_count(&self) -> usize {
         self.connections.lock().idle.len()
     }
 

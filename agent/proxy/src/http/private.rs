@@ -29,13 +29,13 @@ pub(crate) struct PrivatePools(Arc<Mutex<Vec<(super::pool::PoolId, Arc<Pool>)>>>
 impl PrivatePools {
     /// Whether the client already has a private pool for the address of the `shared` pool.
     pub fn has_used(&self, shared: &Pool) -> bool {
-        self.0.lock().iter().any(|(id, _)| id.is(shared))
+        self.0.lock().iter().any(|(id, _)| id.refers_to(shared))
     }
 
     /// Returns the client's private replacement for a shared pool.
     pub(super) fn replacement_for(&self, shared: &Pool) -> Arc<Pool> {
         let mut pools = self.0.lock();
-        if let Some((_, pool)) = pools.iter().find(|(id, _)| id.is(shared)) {
+        if let Some((_, pool)) = pools.iter().find(|(id, _)| id.refers_to(shared)) {
             return Arc::clone(pool);
         }
         if pools.len() == POOLS_MAX {

@@ -56,7 +56,7 @@ impl Recording {
         Some(Replay { state: Arc::clone(&self.0), attempt: state.attempt, position: 0 })
     }
 
-    pub fn can_replay(&self) -> bool {
+    pub(crate) fn can_replay(&self) -> bool {
         self.0.lock().frames.is_some()
     }
 

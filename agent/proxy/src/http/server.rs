@@ -26,7 +26,8 @@ use tokio_util::io::InspectReader;
 use super::message::accept_request;
 use super::private::{PrivatePools, authenticates_connection};
 use super::{
-    Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, is_upgrade, reply, with_connection_close,
+    Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, is_upgrade, text_response,
+    with_connection_close,
 };
 use crate::counter::Counter;
 use crate::forward;
@@ -38,7 +39,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long an idle HTTP/1.1 connection stays open after a shutdown. Closing it at once would race with a request that
 /// is about to be sent, which the client could not safely retry.
-const LINGER: Duration = Duration::from_secs(5);
+const SHUTDOWN_LINGER_TIME: Duration = Duration::from_secs(5);
 
 /// The most concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 1024;
@@ -127,8 +128,8 @@ impl Connection {
             .serve_connection(stream, service_fn(|request| Arc::clone(&self).respond(request)));
         let mut connection = pin!(connection.with_upgrades());
         let lingered = async {
-            self.shutdown.requested().await;
-            sleep(LINGER).await;
+            self.shutdown.until_requested().await;
+            sleep(SHUTDOWN_LINGER_TIME).await;
         };
         tokio::select! {
             biased;
@@ -165,9 +166,9 @@ impl Connection {
         tokio::select! {
             biased;
             served = connection.as_mut() => return served,
-            () = self.shutdown.requested() => {}
+            () = self.shutdown.until_requested() => {}
             () = self.close.notified() => {}
-            () = self.idle() => {}
+            () = self.until_idle() => {}
         }
         connection.as_mut().graceful_shutdown();
         // A graceful shutdown waits for the client, which may never respond.
@@ -188,7 +189,7 @@ impl Connection {
     }
 
     /// Resolves when no request has started for a whole `IDLE_TIMEOUT`.
-    async fn idle(&self) {
+    async fn until_idle(&self) {
         loop {
             let before = self.requests.load(Ordering::Relaxed);
             sleep(IDLE_TIMEOUT).await;
@@ -207,7 +208,7 @@ impl Connection {
                 }
                 response
             }
-            Err(why) => with_connection_close(reply(StatusCode::BAD_REQUEST, why)),
+            Err(why) => with_connection_close(text_response(StatusCode::BAD_REQUEST, why)),
         };
         if self.shutdown.is_requested() {
             response = with_connection_close(response);
@@ -234,7 +235,10 @@ impl Connection {
 
     fn switch_protocols(&self, client: Option<OnUpgrade>, mut response: Response<Body>) -> Response<Body> {
         let Some(client) = client else {
-            return reply(StatusCode::BAD_GATEWAY, "the service switched protocols although the client did not ask");
+            return text_response(
+                StatusCode::BAD_GATEWAY,
+                "the service switched protocols although the client did not ask",
+            );
         };
         let upstream = upgrade::on(&mut response);
         *self.tunnel.lock() = Some((client, upstream, std::mem::take(response.body_mut())));
@@ -256,7 +260,7 @@ mod tests {
         fn handle(self: Arc<Self>, _: Request<Body>, _: Caller) -> BoxFuture<'static, Response<Body>> {
             Box::pin(async {
                 sleep(Duration::from_secs(3600)).await;
-                reply(StatusCode::OK, "done")
+                text_response(StatusCode::OK, "done")
             })
         }
     }

@@ -72,7 +72,7 @@ impl Authorizer {
     }
 
     /// Resolves once the result of [`Authorizer::access`] satisfies a condition. An outage changes no result.
-    pub async fn wait_for_access(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
+    pub(crate) async fn wait_for_access(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
         let mut mode = self.mode.clone();
         loop {
             // Subscribe first, so that a change during the check is not missed.

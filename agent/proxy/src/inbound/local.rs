@@ -10,8 +10,8 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
-use crate::http::{Body, Connect, Deadline, FailureLog, OutgoingRequest, Pool, reply, run_until_deadline};
-use crate::{CONNECT_TIMEOUT, NOT_DELIVERED};
+use crate::http::{Body, Connect, Deadline, FailureLog, OutgoingRequest, Pool, run_until_deadline, text_response};
+use crate::{CONNECT_TIMEOUT, NOT_DELIVERED_HEADER};
 
 /// The header that identifies the authenticated caller to the service.
 pub(super) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
@@ -50,9 +50,9 @@ impl LocalService {
         let outgoing = OutgoingRequest::new(head, body, protocol, service, deadline.as_ref());
         let sent = self.pool.send(&*self.address, settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT), &outgoing);
         match run_until_deadline(&mut deadline, sent).await {
-            None => reply(StatusCode::GATEWAY_TIMEOUT, "the request to the local service timed out"),
+            None => text_response(StatusCode::GATEWAY_TIMEOUT, "the request to the local service timed out"),
             Some(Ok(mut response)) => {
-                response.headers_mut().remove(NOT_DELIVERED);
+                response.headers_mut().remove(NOT_DELIVERED_HEADER);
                 response.body_mut().set_deadline(deadline);
                 response
             }
@@ -68,7 +68,7 @@ impl LocalService {
 /// instance.
 pub(super) fn mark_not_delivered(mut response: Response<Body>, service: &str) -> Response<Body> {
     if let Ok(service) = HeaderValue::from_bytes(service.as_bytes()) {
-        response.headers_mut().insert(NOT_DELIVERED, service);
+        response.headers_mut().insert(NOT_DELIVERED_HEADER, service);
     }
     response
 }

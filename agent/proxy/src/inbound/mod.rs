@@ -66,12 +66,12 @@ impl InboundProxy {
 
     /// Serves a connection whose `ClientHello` has been read.
     pub async fn accept(self: Arc<Self>, start: StartHandshake<Box<dyn Stream>>, caller: Caller, shutdown: Shutdown) {
-        if let Err(error) = Box::pin(self.connection(start, caller, shutdown)).await {
+        if let Err(error) = Box::pin(self.serve_connection(start, caller, shutdown)).await {
             tracing::debug!(service = self.context.service, error, "inbound proxy connection failed");
         }
     }
 
-    async fn connection(
+    async fn serve_connection(
         self: &Arc<Self>,
         start: StartHandshake<Box<dyn Stream>>,
         caller: Caller,
@@ -154,7 +154,7 @@ impl InboundProxy {
             };
             tokio::select! {
                 biased;
-                () = listener.requested() => {}
+                () = listener.until_requested() => {}
                 () = self.authorizer.wait_for_access(client, is_outdated) => {}
             }
             drop(guard);

@@ -12,7 +12,9 @@ use super::InboundProxy;
 use super::authorizer::MeshClient;
 use super::local::{CLIENT_CERT, mark_not_delivered};
 use crate::context::Settings;
-use crate::http::{Body, Handler, apply_to_request, normalize, remove_identity_headers, reply, with_connection_close};
+use crate::http::{
+    Body, Handler, apply_to_request, normalize, remove_identity_headers, text_response, with_connection_close,
+};
 use crate::listener::Caller;
 
 /// The response body for a denied request. It matches Envoy's text, which runbooks for Consul mention.
@@ -31,7 +33,7 @@ impl Handler for InboundRequests {
             let context = &self.proxy.context;
             let settings = match context.settings().await {
                 Ok(settings) => settings,
-                Err(error) => return self.unavailable(error),
+                Err(error) => return self.unavailable_response(error),
             };
             let (mut head, mut body) = request.into_parts();
             let logged = settings.access_entry(&head);
@@ -74,7 +76,7 @@ impl InboundRequests {
             Ok((Access::Allow, _)) => None,
             Ok((Access::PerRequest(rules), _)) => Box::pin(self.check(&rules, head, body)).await,
             Ok((Access::Deny(reason), _)) => Some(with_connection_close(self.deny(StatusCode::FORBIDDEN, &reason))),
-            Err(error) => Some(self.unavailable(&error)),
+            Err(error) => Some(self.unavailable_response(&error)),
         }
     }
 
@@ -98,12 +100,15 @@ impl InboundRequests {
 
     fn deny(&self, status: StatusCode, reason: &str) -> Response<Body> {
         tracing::debug!(service = self.proxy.context.service, from = self.client.id.uri(), reason, "request denied");
-        reply(status, if status == StatusCode::UNAUTHORIZED { reason } else { ACCESS_DENIED_BODY })
+        text_response(status, if status == StatusCode::UNAUTHORIZED { reason } else { ACCESS_DENIED_BODY })
     }
 
-    fn unavailable(&self, error: &str) -> Response<Body> {
+    fn unavailable_response(&self, error: &str) -> Response<Body> {
         let service = &self.proxy.context.service;
         tracing::warn!(service, error, "could not authorize a request");
-        mark_not_delivered(reply(StatusCode::SERVICE_UNAVAILABLE, "the proxy could not authorize the request"), service)
+        mark_not_delivered(
+            text_response(StatusCode::SERVICE_UNAVAILABLE, "the proxy could not authorize the request"),
+            service,
+        )
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_core::mesh::routing::{AttemptHistory, Candidate, InstanceKey, Resolution, SelectionInput, UpstreamSettings};
 use agent_runtime::dial::join_host_port;
 
-use super::destinations::{Group, Instance, Routing};
+use super::destinations::{Instance, InstanceGroup, Routing};
 use super::dial::MeshDialer;
 use crate::http::PrivatePools;
 use crate::{CONNECT_TIMEOUT, Context};
@@ -26,7 +26,7 @@ pub(super) struct Attempts<'a> {
 
 /// One attempt on an instance.
 pub(super) struct Attempt<'a> {
-    group: &'a Group,
+    group: &'a InstanceGroup,
     group_index: usize,
     pub active: InstanceLoadGuard,
 }
@@ -82,7 +82,7 @@ impl<'a> Attempts<'a> {
                 if self.history.is_exhausted(*index) {
                     continue;
                 }
-                let group: &'a Group = &self.routing.groups[*index];
+                let group: &'a InstanceGroup = &self.routing.groups[*index];
                 if let Some(instance) = self.pick(*index, &group.instances().await, *skips_ejected) {
                     instance.active.fetch_add(1, Ordering::Relaxed);
                     let (upstream, endpoint) = (&group.destination.service, &instance.endpoint);
@@ -139,8 +139,10 @@ impl<'a> Attempts<'a> {
     }
 
     /// Closes idle connections before a new HTTP/1.1 connection is opened, so that `MaxConnections` is not exceeded.
-    pub fn trim_idle_connections(&self, attempt: &Attempt<'_>, active: usize) {
-        let Some(limit) = self.settings.max_connections.filter(|_| attempt.active.0.pool.idle() == 0) else { return };
+    pub(crate) fn trim_idle_connections(&self, attempt: &Attempt<'_>, active: usize) {
+        let Some(limit) = self.settings.max_connections.filter(|_| attempt.active.0.pool.idle_count() == 0) else {
+            return;
+        };
         let mut keep = limit.saturating_sub(active);
         for group in &self.routing.groups {
             group.loaded_instances().iter().for_each(|instance| keep -= instance.pool.trim(keep));

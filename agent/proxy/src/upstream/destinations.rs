@@ -21,11 +21,11 @@ type Instances = Arc<[Arc<Instance>]>;
 pub(super) struct Routing {
     pub table: RouteTable,
     /// One group for each of the table's destinations, in the same order.
-    pub groups: Vec<Arc<Group>>,
+    pub groups: Vec<Arc<InstanceGroup>>,
 }
 
 /// The instances of one destination. Dropping the group stops its query.
-pub(super) struct Group {
+pub(super) struct InstanceGroup {
     pub destination: Destination,
     /// The round-robin position.
     pub turn: AtomicU64,
@@ -46,16 +46,16 @@ pub(super) struct Instance {
     pub pool: Pool,
 }
 
-impl Group {
-    fn new(destination: &Destination, instances: watch::Receiver<Option<Instances>>) -> Group {
+impl InstanceGroup {
+    fn new(destination: &Destination, instances: watch::Receiver<Option<Instances>>) -> InstanceGroup {
         let (destination, turn, removals, task) =
             (destination.clone(), AtomicU64::new(0), Default::default(), JoinSet::new());
-        Group { destination, turn, removals, instances, task }
+        InstanceGroup { destination, turn, removals, instances, task }
     }
 
-    fn watch(source: &dyn ProxySource, destination: &Destination) -> Arc<Group> {
+    fn watch(source: &dyn ProxySource, destination: &Destination) -> Arc<InstanceGroup> {
         let (tx, instances) = watch::channel(None);
-        let mut group = Group::new(destination, instances);
+        let mut group = InstanceGroup::new(destination, instances);
         let (mut query, name) = (source.instances(destination), format!("instances of {}", destination.service));
         let removals = group.removals.clone();
         group.task.spawn(async move {
@@ -72,7 +72,7 @@ impl Group {
         latest_value(&self.instances).await.unwrap_or_default()
     }
 
-    /// Returns the healthy instances as [`Group::instances`] does, but does not wait for the query's first result.
+    /// Returns the healthy instances as [`InstanceGroup::instances`] does, but does not wait for the query's first result.
     pub fn loaded_instances(&self) -> Instances {
         self.instances.borrow().clone().unwrap_or_default()
     }
@@ -121,7 +121,7 @@ pub(super) async fn publish(source: Arc<dyn ProxySource>, upstream: Upstream, tx
         let group = |destination: &Destination| {
             let mut known = before.iter().flat_map(|routing| &routing.groups);
             let known = known.find(|group| group.destination == *destination).cloned();
-            known.unwrap_or_else(|| Group::watch(&*source, destination))
+            known.unwrap_or_else(|| InstanceGroup::watch(&*source, destination))
         };
         let groups = table.destinations.iter().map(group).collect();
         tx.send_replace(Some(Arc::new(Routing { table, groups })));
@@ -153,7 +153,7 @@ async fn publish_query(source: &dyn ProxySource, upstream: &Upstream, tx: &watch
     let (mut destination, mut endpoints) = next_value(&mut query, &name).await;
     loop {
         let (instances_tx, instances) = watch::channel(None);
-        let group = Group::new(&destination, instances);
+        let group = InstanceGroup::new(&destination, instances);
         let (removals, groups) = (group.removals.clone(), vec![Arc::new(group)]);
         tx.send_replace(Some(Arc::new(Routing {
             table: RouteTable::for_single_destination(destination.clone()),

@@ -64,7 +64,7 @@ impl MeshDialer<'_> {
     /// Opens a tunnel if the instance is remote, and otherwise a direct connection.
     async fn dial(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
         let (host, destination) = (&self.context.host, self.destination);
-        let target = crate::target(&destination.datacenter, &destination.peer);
+        let target = crate::remote_target(&destination.datacenter, &destination.peer);
         let mut removals = self.removals.subscribe();
         let direct = async {
             let stream = connect(&host.env, address, timeout).await?;

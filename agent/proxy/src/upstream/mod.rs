@@ -51,7 +51,7 @@ impl UpstreamClient {
 
     /// The protocol of the upstream.
     pub async fn protocol(&self) -> Result<Protocol, &'static str> {
-        let (settings, routing) = self.current().await?;
+        let (settings, routing) = self.current_settings_and_routing().await?;
         Ok(settings.upstream(&self.upstream).protocol.unwrap_or(routing.table.protocol))
     }
 
@@ -70,7 +70,7 @@ impl UpstreamClient {
 
     /// Connects to the first instance that responds with the expected identity.
     async fn open(&self, caller: &Caller) -> Result<(Box<dyn Stream>, InstanceLoadGuard, Slot), String> {
-        let (settings, routing) = self.current().await?;
+        let (settings, routing) = self.current_settings_and_routing().await?;
         let settings = settings.upstream(&self.upstream);
         let slot = self.limiter.active.admit(settings.max_connections);
         let slot = slot.ok_or("the upstream has reached its connection limit")?;
@@ -90,7 +90,7 @@ impl UpstreamClient {
         Err(failure)
     }
 
-    async fn current(&self) -> Result<(Arc<Settings>, Arc<Routing>), &'static str> {
+    async fn current_settings_and_routing(&self) -> Result<(Arc<Settings>, Arc<Routing>), &'static str> {
         if self.context.is_revoked() {
             return Err("the proxy's ACL token was deleted or has expired");
         }

@@ -9,11 +9,11 @@ use tokio::time::{Instant, sleep};
 use super::attempts::{Attempt, Attempts};
 use super::destinations::Routing;
 use super::{NO_INSTANCE, UpstreamClient};
-use crate::NOT_DELIVERED;
+use crate::NOT_DELIVERED_HEADER;
 use crate::context::Settings;
 use crate::http::{
-    Body, Deadline, Failure, Head, OutgoingRequest, STREAMS_PER_CONNECTION, apply, apply_to_request, normalize, reply,
-    rewrite_path, run_until_deadline,
+    Body, Deadline, Failure, Head, OutgoingRequest, STREAMS_PER_CONNECTION, apply, apply_to_request, normalize,
+    rewrite_path, run_until_deadline, text_response,
 };
 use crate::listener::Caller;
 
@@ -27,11 +27,11 @@ impl UpstreamClient {
     /// discovery chain.
     pub async fn send_with(&self, request: Request<Body>, caller: &Caller, overrides: &RoutePolicy) -> Response<Body> {
         let started = Instant::now();
-        let (settings, routing) = match self.current().await {
+        let (settings, routing) = match self.current_settings_and_routing().await {
             Ok(current) => current,
             Err(error) => {
                 self.meter.record(started.elapsed(), true);
-                return reply(StatusCode::SERVICE_UNAVAILABLE, error);
+                return text_response(StatusCode::SERVICE_UNAVAILABLE, error);
             }
         };
         let (mut head, body) = request.into_parts();
@@ -58,13 +58,13 @@ impl UpstreamClient {
         let (settings, random) = (settings.upstream(&self.upstream), &self.context.host.env.random);
         let selection = match routing.table.route_request(&Head(&head), random.u64()) {
             Ok(selection) => selection,
-            Err(error) => return reply(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+            Err(error) => return text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         };
         let Selection { policy, resolution, .. } = selection;
         let source = caller.address.map(|address| address.ip());
         let affinity = resolution.balancer.affinity(Some(&Head(&head)), source, random.u64());
         if selection.path.is_some_and(|path| !rewrite_path(&mut head, &path)) {
-            return reply(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
+            return text_response(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
         }
         selection.request_headers.iter().for_each(|changes| apply_to_request(changes, &mut head, &mut body));
 
@@ -77,7 +77,7 @@ impl UpstreamClient {
             let streams = if outgoing.is_http2() { STREAMS_PER_CONNECTION } else { 1 };
             let slot = match self.limiter.admit_request(&settings, streams).await {
                 Ok(slot) => slot,
-                Err(error) => return reply(StatusCode::SERVICE_UNAVAILABLE, error),
+                Err(error) => return text_response(StatusCode::SERVICE_UNAVAILABLE, error),
             };
             let in_flight = self.context.host.metrics.in_flight.admit(None);
             let mut attempts = Attempts::new(&self.context, routing, resolution, &settings, affinity.hash);
@@ -89,7 +89,7 @@ impl UpstreamClient {
             response
         };
         let Some(mut response) = run_until_deadline(&mut deadline, exchange).await else {
-            return reply(StatusCode::GATEWAY_TIMEOUT, "the upstream request timed out");
+            return text_response(StatusCode::GATEWAY_TIMEOUT, "the upstream request timed out");
         };
         response.body_mut().set_deadline(deadline);
         let headers = response.headers_mut();
@@ -146,7 +146,7 @@ impl UpstreamClient {
         }
         let pool = &attempt.active.0.pool;
         let mut response = pool.send(&attempts.dialer(attempt), attempts.connect_timeout(), outgoing).await?;
-        let undelivered = response.headers_mut().remove(NOT_DELIVERED);
+        let undelivered = response.headers_mut().remove(NOT_DELIVERED_HEADER);
         match undelivered.is_some_and(|service| service.as_bytes().eq_ignore_ascii_case(attempt.service().as_bytes())) {
             true => {
                 Err(Failure::unreachable(format!("the proxy of {} did not deliver the request", attempt.service())))

@@ -37,7 +37,7 @@ fn new_store() -> Arc<Store> {
     Arc::new(Store::new(State::default()))
 }
 
-fn put(key: &str, value: &[u8]) -> Command {
+fn put_command(key: &str, value: &[u8]) -> Command {
     Command::Kv(KvOp::Set(KvWrite { key: key.into(), value: Arc::from(value), flags: 0 }))
 }
 
@@ -54,7 +54,7 @@ async fn start_in(dir: &Path) -> (Consensus, Arc<Store>) {
 async fn an_acknowledged_write_is_published() {
     let (consensus, store) = start(Arc::new(MemoryDisk::new())).await;
 
-    let applied = consensus.write(put("k", b"v")).await.unwrap();
+    let applied = consensus.write(put_command("k", b"v")).await.unwrap();
 
     assert_eq!(store.snapshot().index, applied.index);
     assert!(consensus.barrier(ReadMode::Lease).await.is_ok());
@@ -67,7 +67,7 @@ async fn a_restart_restores_all_acknowledged_writes_before_serving() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, store) = start_in(dir.path()).await;
     for number in 0..200 {
-        consensus.write(put(&format!("k{number}"), b"v")).await.unwrap();
+        consensus.write(put_command(&format!("k{number}"), b"v")).await.unwrap();
     }
     let before = store.snapshot();
     consensus.shutdown().await;
@@ -86,7 +86,7 @@ async fn concurrent_writes_all_complete() {
     let writers: Vec<_> = (0..64)
         .map(|number| {
             let consensus = consensus.clone();
-            tokio::spawn(async move { consensus.write(put(&format!("k{number}"), b"v")).await.unwrap().index })
+            tokio::spawn(async move { consensus.write(put_command(&format!("k{number}"), b"v")).await.unwrap().index })
         })
         .collect();
     let mut indexes = Vec::new();
@@ -106,7 +106,7 @@ async fn a_steady_load_is_compacted_and_the_file_stays_small() {
         let begun = consensus.stats().applied_index;
         // Write enough to trigger a snapshot.
         for _ in 0..50 {
-            consensus.write(put("k", &value)).await.unwrap();
+            consensus.write(put_command("k", &value)).await.unwrap();
         }
         // On a busy machine, the writes can finish before the compaction task runs.
         while consensus.stats().snapshot_index <= begun {
@@ -114,7 +114,7 @@ async fn a_steady_load_is_compacted_and_the_file_stays_small() {
         }
     }
     let (consensus, before) = {
-        consensus.write(put("last", b"v")).await.unwrap();
+        consensus.write(put_command("last", b"v")).await.unwrap();
         let stats = consensus.stats();
         consensus.shutdown().await;
         let (again, _) = start_in(dir.path()).await;
@@ -131,7 +131,7 @@ async fn a_steady_load_is_compacted_and_the_file_stays_small() {
 async fn an_idle_server_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, _) = start_in(dir.path()).await;
-    consensus.write(put("k", b"v")).await.unwrap();
+    consensus.write(put_command("k", b"v")).await.unwrap();
     let file = dir.path().join("raft/log.redb");
     let before = std::fs::read(&file).unwrap();
 
@@ -172,7 +172,7 @@ async fn without_a_leader_a_write_is_refused_after_the_hold_time() {
     let consensus = Consensus::start(config).await.unwrap();
     let began = Instant::now();
 
-    let refused = consensus.write(put("k", b"v")).await;
+    let refused = consensus.write(put_command("k", b"v")).await;
 
     assert_eq!(refused, Err(WriteError::NoLeader));
     assert!((6..=7).contains(&began.elapsed().as_secs()));
@@ -185,7 +185,7 @@ async fn reads_and_writes_fail_after_shutdown() {
 
     consensus.shutdown().await;
 
-    assert!(matches!(consensus.write(put("k", b"v")).await, Err(WriteError::Stopped(_))));
+    assert!(matches!(consensus.write(put_command("k", b"v")).await, Err(WriteError::Stopped(_))));
     assert!(matches!(consensus.barrier(ReadMode::Lease).await, Err(ReadError::Stopped(_))));
 }
 
@@ -194,7 +194,7 @@ async fn a_multi_chunk_snapshot_restores_the_same_state() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, store) = start_in(dir.path()).await;
     for number in 0..20 {
-        consensus.write(put(&format!("k{number}"), &vec![number; 100 << 10])).await.unwrap();
+        consensus.write(put_command(&format!("k{number}"), &vec![number; 100 << 10])).await.unwrap();
     }
     let before = store.snapshot();
     let mut metrics = consensus.inner.raft.metrics();

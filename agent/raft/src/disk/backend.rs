@@ -17,23 +17,23 @@ use super::manifest::Manifest;
 /// The size of redb's header, in bytes.
 pub(super) const HEADER_BYTES: usize = 320;
 
-const FLAGS_AT: usize = 9;
+const FLAGS_OFFSET: usize = 9;
 const PRIMARY_SLOT: u8 = 1;
 const RECOVERY_REQUIRED: u8 = 2;
 const TWO_PHASE_COMMIT: u8 = 4;
-const SLOTS_AT: [usize; 2] = [64, 192];
+const SLOT_OFFSETS: [usize; 2] = [64, 192];
 const SLOT_BYTES: usize = 128;
 
 /// Makes redb verify the file on open: marks the header as left by a crash, and puts the newest commit in both slots.
 pub(super) fn verify_on_open(header: &mut [u8]) {
-    let primary = usize::from(header[FLAGS_AT] & PRIMARY_SLOT);
-    header.copy_within(SLOTS_AT[primary]..SLOTS_AT[primary] + SLOT_BYTES, SLOTS_AT[1 - primary]);
-    header[FLAGS_AT] = (header[FLAGS_AT] | RECOVERY_REQUIRED) & !TWO_PHASE_COMMIT;
+    let primary = usize::from(header[FLAGS_OFFSET] & PRIMARY_SLOT);
+    header.copy_within(SLOT_OFFSETS[primary]..SLOT_OFFSETS[primary] + SLOT_BYTES, SLOT_OFFSETS[1 - primary]);
+    header[FLAGS_OFFSET] = (header[FLAGS_OFFSET] | RECOVERY_REQUIRED) & !TWO_PHASE_COMMIT;
 }
 
 /// Whether redb wrote this header only after the pages of its newest commit were durable.
 pub(super) fn is_two_phase(header: &[u8]) -> bool {
-    header[FLAGS_AT] & TWO_PHASE_COMMIT != 0
+    header[FLAGS_OFFSET] & TWO_PHASE_COMMIT != 0
 }
 
 /// A database file whose header is in the manifest.

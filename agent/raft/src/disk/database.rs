@@ -12,17 +12,17 @@ use super::directory::{File, damage_error};
 use super::manifest::Manifest;
 use super::{Bytes, DiskState, Op};
 
-pub(super) const NAME: &str = "log.redb";
+pub(super) const DATABASE_FILE_NAME: &str = "log.redb";
 
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 
 pub(super) const COMMITTED: &str = "committed";
-pub(super) const PURGED: &str = "purged";
+pub(super) const PURGED_KEY: &str = "purged";
 pub(super) const SNAPSHOT: &str = "snapshot";
 pub(super) const SNAPSHOT_ID: &str = "snapshot_id";
 /// The metadata key of the first journal round that is not in the database.
-pub(super) const ROUND: &str = "journal_round";
+pub(super) const JOURNAL_ROUND_KEY: &str = "journal_round";
 
 pub(super) struct Database {
     redb: redb::Database,
@@ -47,7 +47,7 @@ impl Database {
             let mut set = |key, value: &[u8]| {
                 meta.insert(key, &*Frame { log_id: self.log_id, index: NO_INDEX, epoch: 0, value }.encode()).map(drop)
             };
-            set(ROUND, &round.to_le_bytes())?;
+            set(JOURNAL_ROUND_KEY, &round.to_le_bytes())?;
             let mut committed = None;
             for op in ops {
                 match op {
@@ -57,7 +57,7 @@ impl Database {
                     Op::Truncate { from } => log.retain_in::<u64, _>(from.., |_, _| false)?,
                     Op::Purge { up_to, record } => {
                         log.retain_in::<u64, _>(..=up_to, |_, _| false)?;
-                        set(PURGED, record)?;
+                        set(PURGED_KEY, record)?;
                     }
                     Op::Committed(record) => committed = Some(record),
                     Op::Snapshot { id, record } => {
@@ -78,7 +78,7 @@ impl Database {
     }
 
     pub fn round(&self) -> io::Result<u64> {
-        decode_u64(&self.meta(ROUND)?.unwrap_or_default())
+        decode_u64(&self.meta(JOURNAL_ROUND_KEY)?.unwrap_or_default())
     }
 
     pub fn snapshot_id(&self) -> io::Result<Option<u64>> {
@@ -86,8 +86,8 @@ impl Database {
     }
 
     /// The log ID of the last purged entry.
-    pub fn purged(&self) -> io::Result<Option<Bytes>> {
-        self.meta(PURGED)
+    pub fn last_purged_log_id(&self) -> io::Result<Option<Bytes>> {
+        self.meta(PURGED_KEY)
     }
 
     pub fn last_index(&self) -> io::Result<Option<u64>> {
@@ -104,7 +104,7 @@ impl Database {
                 log_bytes += Frame::value(frame.value(), index.value())?.len() as u64;
             }
             let last = log.last()?.map(|(index, frame)| Frame::value(frame.value(), index.value()).map(Bytes::from));
-            let (committed, purged, snapshot) = (self.meta(COMMITTED)?, self.meta(PURGED)?, self.meta(SNAPSHOT)?);
+            let (committed, purged, snapshot) = (self.meta(COMMITTED)?, self.meta(PURGED_KEY)?, self.meta(SNAPSHOT)?);
             Ok(DiskState { committed, purged, last: last.transpose()?, log_bytes, snapshot, ..DiskState::default() })
         })
     }

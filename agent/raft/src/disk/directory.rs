@@ -13,7 +13,7 @@ use rustix::fs::{Advice, OFlags, fadvise, fstatvfs};
 use rustix::io::Errno;
 
 use super::legacy;
-use super::open::{InFile, OpenError};
+use super::open::{OpenError, WithFileContext};
 
 /// The unit that a power cut may destroy while it is written, in bytes.
 pub(super) const BLOCK_BYTES: usize = 4096;

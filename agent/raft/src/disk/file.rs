@@ -138,7 +138,7 @@ impl FileDisk {
         Ok(Arc::new(FileDisk { requests, queue_bytes, committed: PendingCommit::default(), health, dir }))
     }
 
-    async fn on_thread<T: Send + 'static>(
+    async fn run_on_writer_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Writer) -> T + Send + 'static,
     ) -> io::Result<T> {
@@ -155,7 +155,7 @@ impl FileDisk {
         read: impl Fn(&mut Storage) -> io::Result<T> + Copy + Send + 'static,
     ) -> io::Result<T> {
         loop {
-            match self.on_thread(move |writer| writer.read_storage(read)).await? {
+            match self.run_on_writer_thread(move |writer| writer.read_storage(read)).await? {
                 Err(error) if is_transient(&error) => tokio::time::sleep(READ_RETRY_DELAY).await,
                 result => return result,
             }
@@ -196,7 +196,7 @@ impl Disk for FileDisk {
 
     fn refresh(&self) -> BoxFuture<'_, ()> {
         // A closed disk has nothing to refresh.
-        Box::pin(async { self.on_thread(Writer::refresh).await.unwrap_or_default() })
+        Box::pin(async { self.run_on_writer_thread(Writer::refresh).await.unwrap_or_default() })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

@@ -16,10 +16,10 @@ use super::checksum::{CHECKSUM_BYTES, seal, unseal};
 use super::directory::{BLOCK_BYTES, File, damage_error, none_if_damaged, read_at};
 use super::{Bytes, Op};
 
-pub(super) const NAME: &str = "journal";
+pub(super) const JOURNAL_FILE_NAME: &str = "journal";
 
 /// The size of the file, in blocks. Up to this many batches share a database transaction.
-pub(super) const BLOCKS: usize = 256;
+pub(super) const JOURNAL_BLOCKS: usize = 256;
 
 /// The largest record, in blocks. Larger batches go directly to the database, so they are written only once.
 pub(super) const RECORD_BLOCKS_MAX: usize = 17;
@@ -75,8 +75,8 @@ impl Journal {
     pub fn append(&mut self, ops: &[Op]) -> io::Result<bool> {
         let is_small = ops.iter().map(Op::size_bytes).sum::<usize>() <= RECORD_BLOCKS_MAX * PAYLOAD_BYTES;
         let Some(record) = is_small.then(|| encode(ops)).flatten() else { return Ok(false) };
-        let blocks = extent(self.end, record.len());
-        if blocks.len() > RECORD_BLOCKS_MAX || blocks.end > BLOCKS {
+        let blocks = record_block_range(self.end, record.len());
+        if blocks.len() > RECORD_BLOCKS_MAX || blocks.end > JOURNAL_BLOCKS {
             return Ok(false);
         }
         self.end = blocks.end;
@@ -103,7 +103,7 @@ impl Journal {
 }
 
 /// Returns the range of blocks that a record occupies.
-fn extent(first: usize, record_bytes: usize) -> Range<usize> {
+fn record_block_range(first: usize, record_bytes: usize) -> Range<usize> {
     first..first + record_bytes.div_ceil(PAYLOAD_BYTES).max(1)
 }
 
@@ -146,7 +146,7 @@ pub(super) struct Scan {
 pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
     let mut scan = Scan::default();
     let (mut heads, mut record, mut end) = (Vec::new(), Vec::new(), 0);
-    for position in 0..BLOCKS {
+    for position in 0..JOURNAL_BLOCKS {
         let (head, payload) = read_block(file, position)?;
         let head = head.filter(|head| head.log_id == log_id);
         heads.push(head);
@@ -175,7 +175,7 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
     // An intact block of an earlier round proves that no complete record reaches that far.
     let tail = heads[end..].iter().take_while(|head| head.is_none_or(|head| head.round == round)).count();
     let partial = heads[end..].iter().flatten().find(|head| head.round == round);
-    let expected = partial.map(|head| extent(end, head.record_bytes).len());
+    let expected = partial.map(|head| record_block_range(end, head.record_bytes).len());
     if end + tail > (file.len()? / BLOCK_BYTES as u64) as usize {
         return Err(damage_error("the file is truncated"));
     }
@@ -189,7 +189,7 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
 /// Returns the log ID of any intact block and the unverified payloads of all blocks, for salvage.
 pub(super) fn read_unverified(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
     let (mut log_id, mut payloads) = (None, Vec::new());
-    for position in 0..BLOCKS {
+    for position in 0..JOURNAL_BLOCKS {
         let (head, payload) = read_block(file, position)?;
         log_id = log_id.or(head.map(|head| head.log_id));
         payloads.extend_from_slice(&payload);
@@ -250,10 +250,10 @@ mod tests {
     }
 
     /// Returns a journal with three records: in block 0, in block 1, and in blocks 2 to 4.
-    fn journal() -> Journal {
+    fn journal_with_three_records() -> Journal {
         let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 9, 1);
-        journal.file.set_len((BLOCKS * BLOCK_BYTES) as u64).unwrap();
-        journal.format(&Vec::from_iter(0..BLOCKS)).unwrap();
+        journal.file.set_len((JOURNAL_BLOCKS * BLOCK_BYTES) as u64).unwrap();
+        journal.format(&Vec::from_iter(0..JOURNAL_BLOCKS)).unwrap();
         for op in [entry(1, 10), entry(2, 10), entry(3, 10_000)] {
             assert!(journal.append(&[op]).unwrap());
         }
@@ -262,13 +262,13 @@ mod tests {
 
     /// Scans a journal. Returns the number of operations and whether the tail is torn, or `None` if the journal is
     /// damaged.
-    fn outcome(journal: &Journal) -> Option<(usize, bool)> {
+    fn scan_summary(journal: &Journal) -> Option<(usize, bool)> {
         scan(&journal.file, 9, journal.round).ok().map(|scan| (scan.ops.len(), scan.has_torn_tail))
     }
 
     #[test]
     fn only_the_current_round_of_this_log_is_read() {
-        let mut journal = journal();
+        let mut journal = journal_with_three_records();
         journal.next_round();
         let ops = [Op::Truncate { from: 3 }, entry(3, 0), Op::Committed([1].into())];
         journal.append(&ops).unwrap();
@@ -283,25 +283,25 @@ mod tests {
         let cases =
             [(0..1, None), (1..3, None), (3..4, torn), (2..5, torn), (4..6, None), (2..30, None), (6..99, intact)];
         for (blocks, expected) in cases {
-            let journal = journal();
+            let journal = journal_with_three_records();
             journal.file.write((blocks.start * BLOCK_BYTES) as u64, &vec![0; blocks.len() * BLOCK_BYTES]).unwrap();
-            assert_eq!(outcome(&journal), expected, "{blocks:?}");
+            assert_eq!(scan_summary(&journal), expected, "{blocks:?}");
         }
     }
 
     #[test]
     fn a_record_with_an_unwritten_block_was_never_acknowledged() {
         for unwritten in 2..5 {
-            let mut journal = journal();
+            let mut journal = journal_with_three_records();
             journal.format(&[unwritten]).unwrap();
-            assert_eq!(outcome(&journal), Some((2, false)));
+            assert_eq!(scan_summary(&journal), Some((2, false)));
         }
     }
 
     #[test]
     fn a_full_journal_rejects_appends_and_is_read_completely() {
-        let mut journal = journal();
+        let mut journal = journal_with_three_records();
         while journal.append(&[entry(4, 1)]).unwrap() {}
-        assert_eq!(outcome(&journal), Some((BLOCKS - 2, false)));
+        assert_eq!(scan_summary(&journal), Some((JOURNAL_BLOCKS - 2, false)));
     }
 }

@@ -11,7 +11,7 @@ use redb::{ReadableDatabase, StorageBackend, TableDefinition};
 use super::backend::{HEADER_BYTES, Overlay, PassthroughFile, is_two_phase, verify_on_open};
 use super::database::{self, LOG, META, decode_u64, open_redb, read_meta, with_io_error};
 use super::directory::{Dir, File, Mode, damage_error, none_if_damaged, read_at};
-use super::open::{FORMAT_VERSION, InFile, OpenError};
+use super::open::{FORMAT_VERSION, OpenError, WithFileContext};
 use super::rebuild::Rebuild;
 use super::snapshot_data::{self, CHUNK_BYTES, SnapshotData, SnapshotSource};
 use super::storage::OFFLINE_CACHE_BYTES;
@@ -49,26 +49,28 @@ impl LegacyDirectory {
         }
         let read_number = |key| read_meta(&redb, key).and_then(|value| value.as_deref().map(decode_u64).transpose());
         let (round, snapshot) =
-            (read_number(database::ROUND).at(path())?, read_number(database::SNAPSHOT_ID).at(path())?);
+            (read_number(database::JOURNAL_ROUND_KEY).at(path())?, read_number(database::SNAPSHOT_ID).at(path())?);
         let mut legacy = LegacyDirectory { dir: dir.clone(), redb, snapshot: None, journaled: Vec::new(), gap: None };
         if let Some(id) = snapshot {
-            legacy.snapshot = Some((id, legacy.read_snapshot(id).at(dir.path(&snapshot_file::name(id)))?));
+            legacy.snapshot =
+                Some((id, legacy.read_snapshot(id).at(dir.path(&snapshot_file::snapshot_file_name(id)))?));
         }
-        round.map(|round| legacy.read_journal(round)).transpose().at(dir.path(journal::NAME))?;
+        round.map(|round| legacy.read_journal(round)).transpose().at(dir.path(journal::JOURNAL_FILE_NAME))?;
         Ok(legacy)
     }
 
     fn read_snapshot(&self, id: u64) -> io::Result<StoredSnapshot> {
-        let data: SnapshotData = match none_if_damaged(self.dir.open(&snapshot_file::name(id), Mode::Read))? {
-            Some(file) => Arc::new(PlainSnapshot { size_bytes: file.len()?, file }),
-            None => Arc::new(with_io_error(|| {
-                let mut whole = Vec::new();
-                for chunk in self.redb.begin_read()?.open_table(CHUNKS)?.range((id, 0)..=(id, u32::MAX))? {
-                    whole.extend_from_slice(chunk?.1.value());
-                }
-                Ok(whole)
-            })?),
-        };
+        let data: SnapshotData =
+            match none_if_damaged(self.dir.open(&snapshot_file::snapshot_file_name(id), Mode::Read))? {
+                Some(file) => Arc::new(PlainSnapshot { size_bytes: file.len()?, file }),
+                None => Arc::new(with_io_error(|| {
+                    let mut whole = Vec::new();
+                    for chunk in self.redb.begin_read()?.open_table(CHUNKS)?.range((id, 0)..=(id, u32::MAX))? {
+                        whole.extend_from_slice(chunk?.1.value());
+                    }
+                    Ok(whole)
+                })?),
+            };
         // Without a checksum, decoding is the only check.
         snapshot_data::decode(&*data)?;
         Ok(StoredSnapshot { record: read_meta(&self.redb, database::SNAPSHOT)?.unwrap_or_default(), data })
@@ -76,11 +78,12 @@ impl LegacyDirectory {
 
     fn read_journal(&mut self, round: u64) -> io::Result<()> {
         let read = |file: File| read_at(&file, 0, file.len()?.min(JOURNAL_BYTES as u64) as usize);
-        let bytes = none_if_damaged(self.dir.open(journal::NAME, Mode::Read).and_then(read))?.unwrap_or_default();
+        let bytes =
+            none_if_damaged(self.dir.open(journal::JOURNAL_FILE_NAME, Mode::Read).and_then(read))?.unwrap_or_default();
         let (mut at, mut expected, mut later) = (0, 0, Vec::new());
         while at < bytes.len() {
             // A record of the next round shows that the database lost its last commit.
-            let Some((position, ops, size)) = record(&bytes[at..], round) else {
+            let Some((position, ops, size)) = read_journal_record(&bytes[at..], round) else {
                 at += 1;
                 continue;
             };
@@ -97,7 +100,8 @@ impl LegacyDirectory {
             (false, false) => format!("record {expected} in the middle of the journal is unreadable"),
             (false, true) => return Ok(()),
         };
-        self.gap = Some((OpenError::from_io_error(self.dir.path(journal::NAME), damage_error(why)), later));
+        self.gap =
+            Some((OpenError::from_io_error(self.dir.path(journal::JOURNAL_FILE_NAME), damage_error(why)), later));
         Ok(())
     }
 
@@ -113,7 +117,7 @@ impl LegacyDirectory {
         if let Some((id, snapshot)) = &self.snapshot {
             rebuild.copy_snapshot(*id, snapshot)?;
         }
-        if let Some(record) = read_meta(&self.redb, database::PURGED)? {
+        if let Some(record) = read_meta(&self.redb, database::PURGED_KEY)? {
             rebuild.storage.write([Op::Purge { up_to: decode_log_id("purged log id", &record)?.index, record }])?;
         }
         rebuild.copy_entries(self.entries()?)?;
@@ -141,7 +145,7 @@ fn open_unchanged(dir: &Dir) -> io::Result<redb::Database> {
 /// ```text
 /// record: CRC-32 of the rest (4 bytes), length of what follows (4), round (8), number (4), operations
 /// ```
-fn record(bytes: &[u8], round: u64) -> Option<((u64, u32), Vec<Op>, usize)> {
+fn read_journal_record(bytes: &[u8], round: u64) -> Option<((u64, u32), Vec<Op>, usize)> {
     let (checksum, rest) = bytes.split_first_chunk()?;
     let covered = rest.get(..(u32::from_le_bytes(*rest.first_chunk()?) as usize).checked_add(4)?)?;
     let (found, rest) = covered[4..].split_first_chunk()?;

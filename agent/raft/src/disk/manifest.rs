@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::RoleState;
 use super::checksum::{CHECKSUM_BYTES, seal, unseal};
 use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage_error, none_if_damaged, read_at};
-use super::open::{FORMAT_VERSION, InFile, OpenError};
+use super::open::{FORMAT_VERSION, OpenError, WithFileContext};
 use super::rebuild::Phase;
 
-pub(super) const NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
+pub(super) const MANIFEST_FILE_NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
 
 /// The maximum number of truncations in a lineage. With this limit, the truncation lists of both lineages always fit in
 /// the manifest's block.
@@ -24,7 +24,7 @@ const TRUNCATIONS_MAX: usize = 96;
 
 /// What the manifest stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Contents {
+pub(super) struct ManifestContents {
     /// The number of updates so far.
     pub sequence: u64,
     pub vote: Option<Vec<u8>>,
@@ -70,8 +70,8 @@ impl Lineage {
 }
 
 /// Reads both copies; a missing or damaged one is `None`.
-pub(super) fn read_copies(dir: &Dir) -> Result<[Option<Contents>; 2], OpenError> {
-    let [a, b] = NAMES.map(|name| {
+pub(super) fn read_copies(dir: &Dir) -> Result<[Option<ManifestContents>; 2], OpenError> {
+    let [a, b] = MANIFEST_FILE_NAMES.map(|name| {
         let block = none_if_damaged(dir.open(name, Mode::Read).and_then(|file| read_at(&file, 0, BLOCK_BYTES)));
         match block.at(dir.path(name))?.as_deref().and_then(unseal) {
             Some([FORMAT_VERSION, rest @ ..]) => Ok(postcard::from_bytes(rest).ok()),
@@ -85,22 +85,22 @@ pub(super) fn read_copies(dir: &Dir) -> Result<[Option<Contents>; 2], OpenError>
 }
 
 /// Reads the newest intact copy.
-pub(super) fn read(dir: &Dir) -> Result<Option<Contents>, OpenError> {
+pub(super) fn read(dir: &Dir) -> Result<Option<ManifestContents>, OpenError> {
     Ok(read_copies(dir)?.into_iter().flatten().max_by_key(|contents| contents.sequence))
 }
 
 /// The error for a directory without an intact copy.
 pub(super) fn missing_manifest_error(dir: &Dir) -> OpenError {
     OpenError::from_io_error(
-        dir.path(NAMES[0]),
-        damage_error(format!("this file and its copy {} are both missing or damaged", NAMES[1])),
+        dir.path(MANIFEST_FILE_NAMES[0]),
+        damage_error(format!("this file and its copy {} are both missing or damaged", MANIFEST_FILE_NAMES[1])),
     )
 }
 
 /// An open manifest. Clones share the same contents and files.
 #[derive(Clone, Debug)]
 pub(super) struct Manifest {
-    contents: Arc<Mutex<Contents>>,
+    contents: Arc<Mutex<ManifestContents>>,
     files: Arc<[File]>,
     /// Whether further updates are rejected. After a failed update, only one copy may be intact, and only
     /// [`Manifest::store`] determines which one.
@@ -109,12 +109,12 @@ pub(super) struct Manifest {
 
 impl Manifest {
     /// A manifest that is not written anywhere.
-    pub fn in_memory(contents: Contents) -> Manifest {
+    pub(crate) fn in_memory(contents: ManifestContents) -> Manifest {
         Manifest { contents: Arc::new(Mutex::new(contents)), files: Arc::new([]), is_closed: Arc::default() }
     }
 
     /// Writes `contents` to both copies, starting with the damaged or older copy.
-    pub fn store(dir: &Dir, mut contents: Contents) -> Result<Manifest, OpenError> {
+    pub fn store(dir: &Dir, mut contents: ManifestContents) -> Result<Manifest, OpenError> {
         let copies = read_copies(dir)?;
         let is_stored = copies.iter().all(|copy| copy.as_ref() == Some(&contents));
         let sequences = copies.map(|copy| copy.map(|copy| copy.sequence));
@@ -122,26 +122,28 @@ impl Manifest {
             contents.sequence = sequences[0].max(sequences[1]).map_or(0, |newest| newest + 1);
         }
         // A killed process may have left its last update in the page cache.
-        for (name, _) in NAMES.iter().zip(sequences).filter(|(_, sequence)| sequence.is_some()) {
+        for (name, _) in MANIFEST_FILE_NAMES.iter().zip(sequences).filter(|(_, sequence)| sequence.is_some()) {
             dir.open(name, Mode::Write).and_then(|file| file.sync_data()).at(dir.path(name))?;
         }
         let open = |copy: usize| {
-            let file = dir.open(NAMES[copy], if sequences[copy].is_some() { Mode::Write } else { Mode::Create })?;
+            let file = dir
+                .open(MANIFEST_FILE_NAMES[copy], if sequences[copy].is_some() { Mode::Write } else { Mode::Create })?;
             if !is_stored {
                 write(&file, &contents)?;
             }
             dir.sync().map(|()| file)
         };
         let order = if sequences[0] <= sequences[1] { [0, 1] } else { [1, 0] };
-        let files = order.iter().map(|copy| open(*copy).at(dir.path(NAMES[*copy]))).collect::<Result<_, _>>()?;
+        let files =
+            order.iter().map(|copy| open(*copy).at(dir.path(MANIFEST_FILE_NAMES[*copy]))).collect::<Result<_, _>>()?;
         Ok(Manifest { contents: Arc::new(Mutex::new(contents)), files, is_closed: Arc::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Contents> {
+    fn lock(&self) -> MutexGuard<'_, ManifestContents> {
         self.contents.lock()
     }
 
-    pub fn get<T>(&self, read: impl FnOnce(&Contents) -> T) -> T {
+    pub fn get<T>(&self, read: impl FnOnce(&ManifestContents) -> T) -> T {
         read(&self.lock())
     }
 
@@ -151,7 +153,7 @@ impl Manifest {
     }
 
     /// Changes the contents durably. Writes nothing if they stay the same.
-    pub fn update(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
+    pub fn update(&self, change: impl FnOnce(&mut ManifestContents)) -> io::Result<()> {
         let mut current = self.lock();
         if self.is_closed.load(Ordering::Relaxed) {
             return Err(io::Error::other("an earlier write to the Raft directory failed"));
@@ -167,7 +169,7 @@ impl Manifest {
     }
 }
 
-fn write(file: &File, contents: &Contents) -> io::Result<()> {
+fn write(file: &File, contents: &ManifestContents) -> io::Result<()> {
     let mut block = [0; BLOCK_BYTES];
     block[0] = FORMAT_VERSION;
     postcard::to_slice(contents, &mut block[1..BLOCK_BYTES - CHECKSUM_BYTES]).map_err(io::Error::other)?;

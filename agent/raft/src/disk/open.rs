@@ -9,13 +9,13 @@ use rustix::io::Errno;
 
 use super::directory::{self, Dir, is_damage};
 use super::legacy::{self, LegacyDirectory};
-use super::manifest::{self, Contents, Manifest};
+use super::manifest::{self, Manifest, ManifestContents};
 use super::rebuild::{self, DAMAGED_FILE_PREFIX, Phase, Rebuild};
 use super::storage::Storage;
 use super::{database, journal, repair};
 
 /// The disk format that this build writes, which is also the newest format that it reads.
-pub const FORMAT_VERSION: u8 = 4;
+pub(crate) const FORMAT_VERSION: u8 = 4;
 
 /// The name of the Raft directory inside a data directory.
 pub(super) const DIRECTORY: &str = "raft";
@@ -25,7 +25,9 @@ pub(super) const DIRECTORY: &str = "raft";
 /// # Errors
 /// The directory cannot be read.
 pub fn has_log(data_dir: &Path) -> io::Result<bool> {
-    let mut names = [legacy::DATABASE, database::NAME, journal::NAME].into_iter().chain(manifest::NAMES);
+    let mut names = [legacy::DATABASE, database::DATABASE_FILE_NAME, journal::JOURNAL_FILE_NAME]
+        .into_iter()
+        .chain(manifest::MANIFEST_FILE_NAMES);
     names.try_fold(false, |found, name| Ok(found || data_dir.join(DIRECTORY).join(name).try_exists()?))
 }
 
@@ -118,11 +120,11 @@ impl From<OpenError> for io::Error {
 }
 
 /// Attributes an I/O error to a file.
-pub(super) trait InFile<T> {
+pub(super) trait WithFileContext<T> {
     fn at(self, file: PathBuf) -> Result<T, OpenError>;
 }
 
-impl<T> InFile<T> for io::Result<T> {
+impl<T> WithFileContext<T> for io::Result<T> {
     fn at(self, file: PathBuf) -> Result<T, OpenError> {
         self.map_err(|source| OpenError::from_io_error(file, source))
     }
@@ -133,13 +135,13 @@ pub(super) enum Layout {
     Empty,
     Legacy,
     /// The current format, with its manifest unless both copies are lost.
-    Current(Option<Box<Contents>>),
+    Current(Option<Box<ManifestContents>>),
 }
 
-pub(super) fn layout(dir: &Dir) -> Result<Layout, OpenError> {
+pub(super) fn detect_layout(dir: &Dir) -> Result<Layout, OpenError> {
     let names = dir.list().at(dir.path(""))?;
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
-    let is_current = has(database::NAME) || manifest::NAMES.into_iter().any(has);
+    let is_current = has(database::DATABASE_FILE_NAME) || manifest::MANIFEST_FILE_NAMES.into_iter().any(has);
     Ok(if is_current && !rebuild::is_uncommitted(dir).at(dir.path(""))? {
         Layout::Current(manifest::read(dir)?.map(Box::new))
     } else if has(legacy::DATABASE) || names.iter().any(|name| rebuild::is_data(name)) {
@@ -164,7 +166,7 @@ pub(super) fn create_directory(data_dir: &Path) -> Result<Dir, OpenError> {
 }
 
 pub(super) fn open(dir: &Dir, cache_bytes: usize, on_damage: OnDamage) -> Result<Storage, OpenError> {
-    let manifest = match (rebuild::resume(dir)?, layout(dir)?) {
+    let manifest = match (rebuild::resume(dir)?, detect_layout(dir)?) {
         (Some(manifest), _) => Ok(manifest),
         (None, Layout::Empty) => Ok(Rebuild::begin(dir)?.commit_migration(Phase::Install)?),
         (None, Layout::Legacy) => Ok(migrate(dir)?),

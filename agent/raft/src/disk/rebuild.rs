@@ -9,8 +9,8 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use super::directory::{Dir, prefixed_directory};
-use super::manifest::{self, Contents, Lineage, Manifest};
-use super::open::{InFile, OpenError};
+use super::manifest::{self, Lineage, Manifest, ManifestContents};
+use super::open::{OpenError, WithFileContext};
 use super::storage::Storage;
 use super::{Bytes, Op, StoredSnapshot, database, journal, legacy, snapshot_file};
 
@@ -45,7 +45,11 @@ impl Rebuild {
         Ok(Rebuild { storage: storage.at(dir.path(""))?, dir: dir.clone() })
     }
 
-    pub fn copy_snapshot(&mut self, id: u64, StoredSnapshot { record, data }: &StoredSnapshot) -> io::Result<()> {
+    pub(crate) fn copy_snapshot(
+        &mut self,
+        id: u64,
+        StoredSnapshot { record, data }: &StoredSnapshot,
+    ) -> io::Result<()> {
         let (mut offset, mut number) = (0, 0);
         while offset < data.size_bytes() {
             let bytes = Bytes::from(data.chunk_at(offset)?);
@@ -56,7 +60,7 @@ impl Rebuild {
         self.storage.write([Op::Snapshot { id, record: record.clone() }])
     }
 
-    pub fn copy_entries(&mut self, entries: impl Iterator<Item = io::Result<(u64, Bytes)>>) -> io::Result<()> {
+    pub(crate) fn copy_entries(&mut self, entries: impl Iterator<Item = io::Result<(u64, Bytes)>>) -> io::Result<()> {
         let (mut batch, mut size) = (Vec::new(), 0);
         for entry in entries {
             let (index, bytes) = entry?;
@@ -77,13 +81,13 @@ impl Rebuild {
         let contents = storage.close().at(dir.path(""))?;
         let is_superseded = |name: &str| first == Phase::SetAside && name.starts_with(DAMAGED_FILE_PREFIX);
         dir.remove_where(&is_superseded).and_then(|()| dir.sync()).at(dir.path(""))?;
-        let manifest = Manifest::store(&dir, Contents { phase: Some(first), set_aside, ..contents })?;
+        let manifest = Manifest::store(&dir, ManifestContents { phase: Some(first), set_aside, ..contents })?;
         finish(&dir, &manifest).at(dir.path(""))?;
         Ok(manifest)
     }
 
     /// Replaces the files of an older format, if there are any, with the new files.
-    pub fn commit_migration(self, first: Phase) -> Result<Manifest, OpenError> {
+    pub(crate) fn commit_migration(self, first: Phase) -> Result<Manifest, OpenError> {
         legacy::write_marker(&prefixed_directory(&self.dir, NEW_FILE_PREFIX)).at(self.dir.path(""))?;
         self.commit(first, None)
     }
@@ -98,11 +102,15 @@ pub(super) fn is_uncommitted(dir: &Dir) -> io::Result<bool> {
 pub(super) fn resume(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
     let contents = manifest::read(dir)?;
     if is_uncommitted(dir).at(dir.path(""))? {
-        dir.remove_where(&|name| manifest::NAMES.contains(&name)).and_then(|()| dir.sync()).at(dir.path(""))?;
+        dir.remove_where(&|name| manifest::MANIFEST_FILE_NAMES.contains(&name))
+            .and_then(|()| dir.sync())
+            .at(dir.path(""))?;
         return Ok(None);
     }
     let Some(contents) = contents else { return Ok(None) };
-    for (name, _) in manifest::NAMES.iter().zip(manifest::read_copies(dir)?).filter(|(_, copy)| copy.is_none()) {
+    for (name, _) in
+        manifest::MANIFEST_FILE_NAMES.iter().zip(manifest::read_copies(dir)?).filter(|(_, copy)| copy.is_none())
+    {
         tracing::warn!(
             file = %dir.path(name).display(),
             "restoring the damaged Raft manifest file from its backup copy"
@@ -119,7 +127,9 @@ fn clean_up(dir: &Dir) -> io::Result<()> {
 
 /// Whether a file holds a part of the log.
 pub(super) fn is_data(name: &str) -> bool {
-    name == database::NAME || name == journal::NAME || name.starts_with(snapshot_file::PREFIX)
+    name == database::DATABASE_FILE_NAME
+        || name == journal::JOURNAL_FILE_NAME
+        || name.starts_with(snapshot_file::PREFIX)
 }
 
 fn finish(dir: &Dir, manifest: &Manifest) -> io::Result<()> {

@@ -15,7 +15,7 @@ use super::{Bytes, StoredSnapshot, database, journal};
 use crate::wire::MESSAGE_BYTES_MAX;
 
 /// The snapshot and log entries that are readable in one set of files.
-pub(super) struct ReadableData {
+pub(super) struct SalvageableLog {
     pub snapshot: Option<(u64, StoredSnapshot)>,
     /// The highest log index of which the files contain any evidence.
     pub newest_index: Option<u64>,
@@ -31,17 +31,19 @@ struct Location {
     size: usize,
 }
 
-impl ReadableData {
+impl SalvageableLog {
     /// Searches the files in `dir` for readable data. Without a `lineage`, the journal supplies the log ID.
-    pub fn search(dir: &Dir, lineage: Option<&Lineage>) -> io::Result<ReadableData> {
-        let journal =
-            none_if_damaged(dir.open(journal::NAME, Mode::Read).and_then(|file| journal::read_unverified(&file)))?;
+    pub fn search(dir: &Dir, lineage: Option<&Lineage>) -> io::Result<SalvageableLog> {
+        let journal = none_if_damaged(
+            dir.open(journal::JOURNAL_FILE_NAME, Mode::Read).and_then(|file| journal::read_unverified(&file)),
+        )?;
         let (log_id, payloads) = journal.unwrap_or_default();
         let journal: File = Box::new(InMemoryBackend::new());
         journal.set_len(payloads.len() as u64)?;
         journal.write(0, &payloads)?;
-        let files = none_if_damaged(dir.open(database::NAME, Mode::Read))?.into_iter().chain([journal]).collect();
-        let mut remains = ReadableData { snapshot: None, newest_index: None, files, entries: BTreeMap::new() };
+        let files =
+            none_if_damaged(dir.open(database::DATABASE_FILE_NAME, Mode::Read))?.into_iter().chain([journal]).collect();
+        let mut remains = SalvageableLog { snapshot: None, newest_index: None, files, entries: BTreeMap::new() };
         if let Some(lineage) = lineage.cloned().or(log_id.map(Lineage::new)) {
             (0..remains.files.len()).try_for_each(|file| remains.search_file(file, &lineage))?;
         }

@@ -9,17 +9,17 @@ use openraft::impls::leader_id_std::LeaderId;
 
 use super::directory::{Dir, prefixed_directory};
 use super::legacy::LegacyDirectory;
-use super::manifest::{Contents, Manifest};
-use super::open::{InFile, OpenError};
+use super::manifest::{Manifest, ManifestContents};
+use super::open::{OpenError, WithFileContext};
 use super::rebuild::{DAMAGED_FILE_PREFIX, Phase, Rebuild};
-use super::remains::ReadableData;
+use super::remains::SalvageableLog;
 use super::{Bytes, Integrity, Op, RoleState, StoredSnapshot};
 use crate::record::{decode_entry, decode_snapshot_head, decode_vote, encode_log_id, encode_vote};
 use crate::types::{LogId, Payload, SharedProposal, Vote};
 
 /// A report of the log entries that salvage keeps and loses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Salvage {
+pub struct SalvageReport {
     /// The term and index of the last entry that is kept; `None` if nothing can be kept.
     pub kept: Option<(u64, u64)>,
     /// The time of the last kept write, in milliseconds since the Unix epoch; `None` if that write is in the snapshot.
@@ -30,12 +30,12 @@ pub struct Salvage {
     pub has_other_voters: bool,
 }
 
-impl Salvage {
-    fn starting_at_snapshot(snapshot: Option<&(u64, StoredSnapshot)>) -> io::Result<Salvage> {
-        let Some((_, snapshot)) = snapshot else { return Ok(Salvage::default()) };
+impl SalvageReport {
+    fn starting_at_snapshot(snapshot: Option<&(u64, StoredSnapshot)>) -> io::Result<SalvageReport> {
+        let Some((_, snapshot)) = snapshot else { return Ok(SalvageReport::default()) };
         let meta = decode_snapshot_head(&snapshot.record)?.meta;
         let has_other_voters = meta.last_membership.voter_ids().count() > 1;
-        Ok(Salvage { kept: meta.last_log_id.map(position), has_other_voters, ..Salvage::default() })
+        Ok(SalvageReport { kept: meta.last_log_id.map(term_and_index), has_other_voters, ..SalvageReport::default() })
     }
 
     fn next_index(&self) -> u64 {
@@ -45,8 +45,8 @@ impl Salvage {
     /// Keeps an entry if the entry continues the intact prefix, or replaces the end of the prefix in a later term.
     fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
         let entry = decode_entry(bytes)?;
-        if entry.log_id.index <= self.next_index() && Some(position(entry.log_id)) > self.kept {
-            self.kept = Some(position(entry.log_id));
+        if entry.log_id.index <= self.next_index() && Some(term_and_index(entry.log_id)) > self.kept {
+            self.kept = Some(term_and_index(entry.log_id));
             if let Payload::Normal(SharedProposal(proposal)) = &entry.payload {
                 self.kept_until_ms = Some(proposal.now_ms);
             }
@@ -57,44 +57,44 @@ impl Salvage {
         Ok(())
     }
 
-    fn ending_at(self, newest_index: Option<u64>) -> Salvage {
+    fn ending_at(self, newest_index: Option<u64>) -> SalvageReport {
         let first = self.next_index();
-        Salvage { lost: newest_index.filter(|last| *last >= first).map(|last| (first, last)), ..self }
+        SalvageReport { lost: newest_index.filter(|last| *last >= first).map(|last| (first, last)), ..self }
     }
 
-    fn standing(&self, before: RoleState) -> RoleState {
+    fn role_state_after_salvage(&self, before: RoleState) -> RoleState {
         RoleState { integrity: if self.has_other_voters { Integrity::Damaged } else { Integrity::Intact }, ..before }
     }
 }
 
-fn position(id: LogId) -> (u64, u64) {
+fn term_and_index(id: LogId) -> (u64, u64) {
     (id.leader_id.term, id.index)
 }
 
 /// Replaces the log with an empty log. `old` is the previous manifest; `None` if that manifest is lost.
-pub(super) fn reset(dir: &Dir, old: Option<&Contents>) -> Result<Manifest, OpenError> {
+pub(super) fn reset(dir: &Dir, old: Option<&ManifestContents>) -> Result<Manifest, OpenError> {
     let standing = RoleState { integrity: Integrity::Damaged, ..old.map(|old| old.standing).unwrap_or_default() };
     commit(dir, Rebuild::begin(dir)?, old, standing)
 }
 
 /// Finds the intact prefix of the log. If `apply` is set and a prefix exists, replaces the log with that prefix.
-pub(super) fn salvage(dir: &Dir, old: Option<&Contents>, apply: bool) -> Result<Salvage, OpenError> {
+pub(super) fn salvage(dir: &Dir, old: Option<&ManifestContents>, apply: bool) -> Result<SalvageReport, OpenError> {
     let standing = old.map(|old| old.standing).unwrap_or_default();
     let (mut plan, remains) = longest_prefix(dir, old).at(dir.path(""))?;
     plan.has_other_voters = standing.has_other_voters.unwrap_or(plan.has_other_voters);
     if apply && plan.kept.is_some() {
         let mut rebuild = Rebuild::begin(dir)?;
         copy(&remains, plan.next_index(), &mut rebuild).at(dir.path(""))?;
-        commit(dir, rebuild, old, plan.standing(standing))?;
+        commit(dir, rebuild, old, plan.role_state_after_salvage(standing))?;
     }
     Ok(plan)
 }
 
 /// Finds the longest intact prefix in the current files and, during a repair, in the files that were set aside.
-fn longest_prefix(dir: &Dir, old: Option<&Contents>) -> io::Result<(Salvage, ReadableData)> {
+fn longest_prefix(dir: &Dir, old: Option<&ManifestContents>) -> io::Result<(SalvageReport, SalvageableLog)> {
     let search = |dir: &Dir, lineage| {
-        let remains = ReadableData::search(dir, lineage)?;
-        let mut plan = Salvage::starting_at_snapshot(remains.snapshot.as_ref())?;
+        let remains = SalvageableLog::search(dir, lineage)?;
+        let mut plan = SalvageReport::starting_at_snapshot(remains.snapshot.as_ref())?;
         remains.entries().try_for_each(|entry| plan.add(&entry?.1))?;
         io::Result::Ok((plan, remains))
     };
@@ -110,7 +110,7 @@ fn longest_prefix(dir: &Dir, old: Option<&Contents>) -> io::Result<(Salvage, Rea
     Ok((plan.ending_at(newest_index), remains))
 }
 
-fn copy(remains: &ReadableData, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
+fn copy(remains: &SalvageableLog, end: u64, rebuild: &mut Rebuild) -> io::Result<()> {
     if let Some((id, snapshot)) = &remains.snapshot {
         rebuild.copy_snapshot(*id, snapshot)?;
         let last = decode_snapshot_head(&snapshot.record)?.meta.last_log_id;
@@ -119,8 +119,13 @@ fn copy(remains: &ReadableData, end: u64, rebuild: &mut Rebuild) -> io::Result<(
     rebuild.copy_entries(remains.entries().take_while(|entry| !matches!(entry, Ok((index, _)) if *index >= end)))
 }
 
-fn commit(dir: &Dir, mut rebuild: Rebuild, old: Option<&Contents>, standing: RoleState) -> Result<Manifest, OpenError> {
-    let vote = vote(dir, old).at(dir.path(""))?.map(Op::Vote);
+fn commit(
+    dir: &Dir,
+    mut rebuild: Rebuild,
+    old: Option<&ManifestContents>,
+    standing: RoleState,
+) -> Result<Manifest, OpenError> {
+    let vote = recover_vote(dir, old).at(dir.path(""))?.map(Op::Vote);
     rebuild.storage.write(vote.into_iter().chain([Op::Standing(standing)])).at(dir.path(""))?;
     match old {
         // The files that an unfinished repair set aside may be the last copy. The current files came from a leader.
@@ -133,14 +138,14 @@ fn commit(dir: &Dir, mut rebuild: Rebuild, old: Option<&Contents>, standing: Rol
 
 /// Returns the stored vote. If that vote is lost, returns a vote in the newest term found in the files, so that the
 /// server rejects deposed leaders.
-fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
+fn recover_vote(dir: &Dir, old: Option<&ManifestContents>) -> io::Result<Option<Bytes>> {
     let leader_id = match old {
         Some(old) => old.vote.as_deref().map(decode_vote).transpose()?.map(|vote| vote.leader_id),
         None => {
-            let remains = ReadableData::search(dir, None)?;
-            let mut newest = Salvage::starting_at_snapshot(remains.snapshot.as_ref())?.kept;
+            let remains = SalvageableLog::search(dir, None)?;
+            let mut newest = SalvageReport::starting_at_snapshot(remains.snapshot.as_ref())?.kept;
             for entry in remains.entries() {
-                newest = newest.max(Some(position(decode_entry(&entry?.1)?.log_id)));
+                newest = newest.max(Some(term_and_index(decode_entry(&entry?.1)?.log_id)));
             }
             newest.map(|(term, _)| LeaderId { term, voted_for: 0 })
         }
@@ -151,23 +156,23 @@ fn vote(dir: &Dir, old: Option<&Contents>) -> io::Result<Option<Bytes>> {
 
 /// Salvages a directory of format 3 with a damaged journal, as [`salvage`] does for the current format. Applying the
 /// salvage also migrates the directory.
-pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<Salvage, OpenError> {
+pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<SalvageReport, OpenError> {
     let legacy = LegacyDirectory::open(dir)?;
     let plan = legacy_prefix(&legacy).at(dir.path(""))?;
     if apply && plan.kept.is_some() {
         let mut rebuild = Rebuild::begin(dir)?;
         legacy.copy_to(&mut rebuild).at(dir.path(""))?;
-        rebuild.storage.write([Op::Standing(plan.standing(RoleState::default()))]).at(dir.path(""))?;
+        rebuild.storage.write([Op::Standing(plan.role_state_after_salvage(RoleState::default()))]).at(dir.path(""))?;
         rebuild.commit_migration(Phase::SetAside)?;
     }
     Ok(plan)
 }
 
-fn legacy_prefix(legacy: &LegacyDirectory) -> io::Result<Salvage> {
+fn legacy_prefix(legacy: &LegacyDirectory) -> io::Result<SalvageReport> {
     fn entries(ops: &[Op]) -> impl Iterator<Item = &(u64, Bytes)> {
         ops.iter().flat_map(|op| if let Op::Append(entries) = op { entries.as_slice() } else { &[] })
     }
-    let mut plan = Salvage::starting_at_snapshot(legacy.snapshot.as_ref())?;
+    let mut plan = SalvageReport::starting_at_snapshot(legacy.snapshot.as_ref())?;
     legacy.entries()?.try_for_each(|entry| plan.add(&entry?.1))?;
     entries(&legacy.journaled).try_for_each(|(_, bytes)| plan.add(bytes))?;
     let lost = || legacy.gap.iter().flat_map(|(_, ops)| entries(ops));

@@ -16,21 +16,21 @@ use serde::{Deserialize, Serialize};
 use super::StoredSnapshot;
 use super::checksum::{CHECKSUM_BYTES, seal, unseal};
 use super::directory::{Dir, File, Mode, damage_error, read_at};
-use super::open::InFile;
+use super::open::WithFileContext;
 use super::snapshot_data::{CHUNK_BYTES, SnapshotData, SnapshotSource, Spool};
 
 pub(super) const PREFIX: &str = "snapshot-";
 
 /// The name of a snapshot that is being written.
-const DRAFT: &str = "snapshot-draft";
+const DRAFT_FILE_NAME: &str = "snapshot-draft";
 
 /// The name that a spool has between its creation and its unlinking.
-const SPOOL: &str = "incoming";
+const SPOOL_FILE_NAME: &str = "incoming";
 
 /// The maximum size of a trailer, which is enough for the checksums of 200 GB.
 const TRAILER_BYTES_MAX: u64 = 4 << 20;
 
-pub(super) fn name(id: u64) -> String {
+pub(super) fn snapshot_file_name(id: u64) -> String {
     format!("{PREFIX}{id}")
 }
 
@@ -55,13 +55,13 @@ impl SnapshotFile {
     }
 
     pub fn draft(dir: &Dir) -> io::Result<SnapshotFile> {
-        SnapshotFile::create(dir, DRAFT)
+        SnapshotFile::create(dir, DRAFT_FILE_NAME)
     }
 
     /// Creates a temporary file that disappears when it is dropped.
     pub fn spool(dir: &Dir) -> io::Result<SnapshotFile> {
-        let spool = SnapshotFile::create(dir, SPOOL)?;
-        dir.remove(SPOOL).map(|()| spool)
+        let spool = SnapshotFile::create(dir, SPOOL_FILE_NAME)?;
+        dir.remove(SPOOL_FILE_NAME).map(|()| spool)
     }
 
     pub fn sync(&self) -> io::Result<()> {
@@ -77,13 +77,13 @@ impl SnapshotFile {
         bytes.extend(u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes());
         self.file.write(trailer.size_bytes, &bytes)?;
         self.file.sync_data()?;
-        dir.rename(DRAFT, &name(id))?;
+        dir.rename(DRAFT_FILE_NAME, &snapshot_file_name(id))?;
         dir.sync()
     }
 
     /// Opens a published file and verifies its trailer.
     pub fn open(dir: &Dir, id: u64) -> io::Result<SnapshotFile> {
-        let file = dir.open(&name(id), Mode::Read)?;
+        let file = dir.open(&snapshot_file_name(id), Mode::Read)?;
         let invalid = || damage_error("the end of the snapshot file is missing or has an invalid checksum");
         let end = file.len()?.checked_sub(4).ok_or_else(invalid)?;
         let mut length = [0; 4];
@@ -93,7 +93,7 @@ impl SnapshotFile {
         let bytes = read_at(&file, start, length as usize)?;
         let trailer = unseal(&bytes).and_then(|bytes| postcard::from_bytes::<Trailer>(bytes).ok());
         let trailer = trailer.filter(|trailer| (trailer.id, trailer.size_bytes) == (id, start)).ok_or_else(invalid)?;
-        Ok(SnapshotFile { file, path: dir.path(&name(id)), trailer })
+        Ok(SnapshotFile { file, path: dir.path(&snapshot_file_name(id)), trailer })
     }
 
     /// Verifies every chunk.
@@ -153,7 +153,7 @@ impl Spool for SnapshotFile {
 
 /// Removes every snapshot file except `current`. A file that cannot be removed only wastes space.
 pub(super) fn remove_old_snapshots(dir: &Dir, current: Option<u64>) {
-    let current = current.map(name);
+    let current = current.map(snapshot_file_name);
     if let Err(error) = dir.remove_where(&|name| name.starts_with(PREFIX) && Some(name) != current.as_deref()) {
         tracing::warn!(%error, "could not remove an old snapshot");
     }
@@ -162,5 +162,5 @@ pub(super) fn remove_old_snapshots(dir: &Dir, current: Option<u64>) {
 /// Frees the space of an unfinished snapshot.
 pub(super) fn remove_draft(dir: &Dir) {
     // If this fails, the next draft replaces the file.
-    let _ = dir.remove_where(&|name| name == DRAFT);
+    let _ = dir.remove_where(&|name| name == DRAFT_FILE_NAME);
 }

@@ -10,8 +10,8 @@ use super::checksum::Frame;
 use super::database::{self, Database};
 use super::directory::{Dir, Mode};
 use super::journal::{self, Journal};
-use super::manifest::{Contents, Lineage, Manifest};
-use super::open::{InFile, OpenError};
+use super::manifest::{Lineage, Manifest, ManifestContents};
+use super::open::{OpenError, WithFileContext};
 use super::snapshot_data::Spool;
 use super::snapshot_file::{self, SnapshotFile};
 use super::{Bytes, DiskState, Integrity, Op, StoredSnapshot};
@@ -41,11 +41,13 @@ impl Storage {
     /// Creates empty files. Their manifest stays in memory until [`Storage::close`] returns it.
     pub fn create(dir: Dir) -> io::Result<Storage> {
         let log_id = crate::runtime::random();
-        let manifest = Manifest::in_memory(Contents { lineage: Lineage::new(log_id), ..Contents::default() });
-        let database = Database::open(dir.open(database::NAME, Mode::Create)?, &manifest, OFFLINE_CACHE_BYTES)?;
-        dir.open(journal::NAME, Mode::Create)?;
-        let mut journal = Journal::new(dir.open(journal::NAME, Mode::Direct)?, log_id, 0);
-        journal.format(&Vec::from_iter(0..journal::BLOCKS))?;
+        let manifest =
+            Manifest::in_memory(ManifestContents { lineage: Lineage::new(log_id), ..ManifestContents::default() });
+        let database =
+            Database::open(dir.open(database::DATABASE_FILE_NAME, Mode::Create)?, &manifest, OFFLINE_CACHE_BYTES)?;
+        dir.open(journal::JOURNAL_FILE_NAME, Mode::Create)?;
+        let mut journal = Journal::new(dir.open(journal::JOURNAL_FILE_NAME, Mode::Direct)?, log_id, 0);
+        journal.format(&Vec::from_iter(0..journal::JOURNAL_BLOCKS))?;
         let mut storage =
             Storage { database, journal, journaled: Vec::new(), manifest, draft: None, is_fresh: true, dir };
         storage.checkpoint(&[]).map(|()| storage)
@@ -53,15 +55,19 @@ impl Storage {
 
     /// Verifies all files and replays the journal.
     pub fn open(dir: Dir, manifest: Manifest, cache_bytes: usize) -> Result<Storage, OpenError> {
-        let (in_database, in_journal) = (|| dir.path(database::NAME), || dir.path(journal::NAME));
-        let file = dir.open(database::NAME, Mode::Write).at(in_database())?;
+        let (in_database, in_journal) =
+            (|| dir.path(database::DATABASE_FILE_NAME), || dir.path(journal::JOURNAL_FILE_NAME));
+        let file = dir.open(database::DATABASE_FILE_NAME, Mode::Write).at(in_database())?;
         let database = Database::open(file, &manifest, cache_bytes).at(in_database())?;
         let (round, snapshot) = (database.round().at(in_database())?, database.snapshot_id().at(in_database())?);
         if let Some(id) = snapshot {
-            SnapshotFile::open(&dir, id).and_then(SnapshotFile::verify).at(dir.path(&snapshot_file::name(id)))?;
+            SnapshotFile::open(&dir, id)
+                .and_then(SnapshotFile::verify)
+                .at(dir.path(&snapshot_file::snapshot_file_name(id)))?;
         }
         let log_id = manifest.get(|contents| contents.lineage.log_id);
-        let scan = dir.open(journal::NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
+        let scan =
+            dir.open(journal::JOURNAL_FILE_NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
         let scan = scan.at(in_journal())?;
         if scan.has_torn_tail {
             tracing::warn!(
@@ -70,14 +76,15 @@ impl Storage {
                  power failure; otherwise, check the disk"
             );
             // Record the torn tail before the unreadable blocks, which are the only evidence, are overwritten.
-            let mark = |Contents { standing, .. }: &mut Contents| {
+            let mark = |ManifestContents { standing, .. }: &mut ManifestContents| {
                 standing.integrity = standing.integrity.max(Integrity::TornTail);
             };
             manifest.update(mark).at(dir.path(""))?;
         } else if !scan.invalid.is_empty() {
             tracing::warn!(file = %in_journal().display(), blocks = scan.invalid.len(), "found damage in an unused part of the Raft journal; repairing it");
         }
-        let mut journal = Journal::new(dir.open(journal::NAME, Mode::Direct).at(in_journal())?, log_id, round);
+        let mut journal =
+            Journal::new(dir.open(journal::JOURNAL_FILE_NAME, Mode::Direct).at(in_journal())?, log_id, round);
         journal.format(&scan.invalid).at(in_journal())?;
         snapshot_file::remove_old_snapshots(&dir, snapshot);
         let path = in_database();
@@ -100,7 +107,8 @@ impl Storage {
         for op in batch {
             match op {
                 Op::Append(mut entries) => {
-                    let (log_id, epoch) = self.manifest.get(|Contents { lineage, .. }| (lineage.log_id, lineage.epoch));
+                    let (log_id, epoch) =
+                        self.manifest.get(|ManifestContents { lineage, .. }| (lineage.log_id, lineage.epoch));
                     for (index, value) in &mut entries {
                         *value = Frame { log_id, index: *index, epoch, value }.encode();
                     }
@@ -170,7 +178,7 @@ impl Storage {
         if !self.journaled.is_empty() {
             self.checkpoint(&[])?;
         }
-        Ok(read(&self.database).at(self.dir.path(database::NAME))?)
+        Ok(read(&self.database).at(self.dir.path(database::DATABASE_FILE_NAME))?)
     }
 
     pub fn load(&mut self) -> io::Result<DiskState> {
@@ -183,20 +191,25 @@ impl Storage {
     }
 
     pub fn read_snapshot(&mut self) -> io::Result<Option<StoredSnapshot>> {
-        let Some(id) = self.database.snapshot_id().at(self.dir.path(database::NAME))? else { return Ok(None) };
-        Ok(Some(SnapshotFile::open(&self.dir, id).at(self.dir.path(&snapshot_file::name(id)))?.into_stored()))
+        let Some(id) = self.database.snapshot_id().at(self.dir.path(database::DATABASE_FILE_NAME))? else {
+            return Ok(None);
+        };
+        Ok(Some(
+            SnapshotFile::open(&self.dir, id).at(self.dir.path(&snapshot_file::snapshot_file_name(id)))?.into_stored(),
+        ))
     }
 
     /// The index after the last entry of a storage that was just opened.
-    pub fn end_index(&self) -> io::Result<u64> {
-        let purged = self.database.purged()?.map(|record| decode_log_id("purged log id", &record)).transpose()?;
+    pub(crate) fn end_index(&self) -> io::Result<u64> {
+        let purged =
+            self.database.last_purged_log_id()?.map(|record| decode_log_id("purged log id", &record)).transpose()?;
         Ok(self.database.last_index()?.or(purged.map(|id| id.index)).map_or(0, |last| last + 1))
     }
 
     /// Compacts the database after a purge, when the log is short. Does so only if this is the first purge, the file is
     /// large, or disk space is short.
     pub fn shrink(&mut self) -> io::Result<()> {
-        let size = self.dir.open(database::NAME, Mode::Read).and_then(|file| file.len());
+        let size = self.dir.open(database::DATABASE_FILE_NAME, Mode::Read).and_then(|file| file.len());
         let size_max = SHRINK_BYTES_MIN.min(self.dir.free_bytes() / 16);
         if std::mem::take(&mut self.is_fresh) || size.is_ok_and(|size| size > size_max) {
             self.database.compact()?;
@@ -204,7 +217,7 @@ impl Storage {
         Ok(())
     }
 
-    pub fn discard_draft(&mut self) {
+    pub(crate) fn discard_draft(&mut self) {
         self.draft = None;
         snapshot_file::remove_draft(&self.dir);
     }
@@ -216,9 +229,9 @@ impl Storage {
     }
 
     /// Empties the journal, closes the files and returns the final manifest.
-    pub fn close(mut self) -> io::Result<Contents> {
+    pub fn close(mut self) -> io::Result<ManifestContents> {
         self.query(|_| Ok(()))?;
         drop(self.database);
-        Ok(self.manifest.get(Contents::clone))
+        Ok(self.manifest.get(ManifestContents::clone))
     }
 }

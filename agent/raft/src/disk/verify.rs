@@ -6,9 +6,9 @@ use super::backend::Overlay;
 use super::database::{self, Database};
 use super::directory::{self, Dir, Mode};
 use super::legacy::{self, LegacyDirectory};
-use super::manifest::{self, Contents, Manifest};
-use super::open::{DIRECTORY, InFile, Layout, OpenError, layout};
-pub use super::repair::Salvage;
+use super::manifest::{self, Manifest, ManifestContents};
+use super::open::{DIRECTORY, Layout, OpenError, WithFileContext, detect_layout};
+pub use super::repair::SalvageReport;
 use super::snapshot_file::{self, SnapshotFile};
 use super::storage::OFFLINE_CACHE_BYTES;
 use super::{Integrity, journal, rebuild, repair};
@@ -44,7 +44,7 @@ impl Inspection {
     /// A file could not be checked, for a reason other than damage.
     pub fn verify(&self) -> Result<Vec<(PathBuf, Finding)>, OpenError> {
         let dir = &self.dir;
-        let results = match layout(dir)? {
+        let results = match detect_layout(dir)? {
             Layout::Empty => Vec::new(),
             Layout::Legacy => vec![verify_legacy(dir)],
             Layout::Current(None) => vec![Err(manifest::missing_manifest_error(dir))],
@@ -70,15 +70,15 @@ impl Inspection {
     ///
     /// # Errors
     /// [`OpenError`]. The log is either unchanged or salvaged.
-    pub fn salvage(&self, apply: bool) -> Result<Salvage, OpenError> {
+    pub fn salvage(&self, apply: bool) -> Result<SalvageReport, OpenError> {
         if apply {
             rebuild::resume(&self.dir)?;
         }
-        match layout(&self.dir)? {
-            Layout::Empty => Ok(Salvage::default()),
+        match detect_layout(&self.dir)? {
+            Layout::Empty => Ok(SalvageReport::default()),
             Layout::Legacy => match repair::salvage_legacy(&self.dir, apply) {
                 // Entries of older formats cannot be verified without their database.
-                Err(OpenError::Damaged { .. }) => Ok(Salvage::default()),
+                Err(OpenError::Damaged { .. }) => Ok(SalvageReport::default()),
                 other => other,
             },
             Layout::Current(contents) => repair::salvage(&self.dir, contents.as_deref(), apply),
@@ -102,12 +102,12 @@ fn verify_legacy(dir: &Dir) -> FileResult {
     }
 }
 
-fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, OpenError> {
+fn verify_current(dir: &Dir, contents: ManifestContents) -> Result<Vec<FileResult>, OpenError> {
     let mut results = Vec::new();
     let mut add = |name: &str, result: std::io::Result<Finding>| {
         results.push(result.map(|finding| (dir.path(name), finding)).at(dir.path(name)));
     };
-    for (name, copy) in manifest::NAMES.iter().zip(manifest::read_copies(dir)?) {
+    for (name, copy) in manifest::MANIFEST_FILE_NAMES.iter().zip(manifest::read_copies(dir)?) {
         add(
             name,
             Ok(copy.map_or(
@@ -125,17 +125,18 @@ fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, Open
         );
     }
     let log_id = contents.lineage.log_id;
-    let database = dir.open(database::NAME, Mode::Read).and_then(Overlay::new).and_then(|file| {
+    let database = dir.open(database::DATABASE_FILE_NAME, Mode::Read).and_then(Overlay::new).and_then(|file| {
         let database = Database::open(Box::new(file), &Manifest::in_memory(contents), OFFLINE_CACHE_BYTES)?;
         database.load()?;
         Ok((database.round()?, database.snapshot_id()?))
     });
     match database {
         // Only the database records which journal round and which snapshot are current.
-        Err(error) => add(database::NAME, Err(error)),
+        Err(error) => add(database::DATABASE_FILE_NAME, Err(error)),
         Ok((round, snapshot)) => {
-            add(database::NAME, Ok(Finding::Intact));
-            let scan = dir.open(journal::NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
+            add(database::DATABASE_FILE_NAME, Ok(Finding::Intact));
+            let scan =
+                dir.open(journal::JOURNAL_FILE_NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
             let finding = scan.map(|scan| match (scan.has_torn_tail, scan.invalid.is_empty()) {
                 (true, _) => warning(
                     "the last record is unreadable, probably because of a power cut; the server discards it at the \
@@ -146,10 +147,10 @@ fn verify_current(dir: &Dir, contents: Contents) -> Result<Vec<FileResult>, Open
                 }
                 (false, true) => Finding::Intact,
             });
-            add(journal::NAME, finding);
+            add(journal::JOURNAL_FILE_NAME, finding);
             if let Some(id) = snapshot {
                 let file = SnapshotFile::open(dir, id).and_then(SnapshotFile::verify);
-                add(&snapshot_file::name(id), file.map(|_| Finding::Intact));
+                add(&snapshot_file::snapshot_file_name(id), file.map(|_| Finding::Intact));
             }
         }
     }

@@ -51,7 +51,7 @@ impl Writer {
         let health = Arc::new(Health::default());
         let (durable_end, files) = match open::open(&dir, cache_bytes, on_damage) {
             Ok(storage) => (storage.end_index(), Files::Writable(storage)),
-            Err(error) if error.is_transient() && matches!(open::layout(&dir), Ok(Layout::Current(Some(_)))) => {
+            Err(error) if error.is_transient() && matches!(open::detect_layout(&dir), Ok(Layout::Current(Some(_)))) => {
                 let Ok(view) = open_view(&dir, cache_bytes) else { return Err(error) };
                 health.set_fault(Some(error.to_string()));
                 (view.end_index(), Files::Suspended(Some(view)))
@@ -80,7 +80,7 @@ impl Writer {
     }
 
     /// The number of writes in the batch, and their size.
-    pub fn batch_size(&self) -> (usize, usize) {
+    pub(crate) fn batch_size(&self) -> (usize, usize) {
         (self.waiting.len(), self.batch_bytes)
     }
 
@@ -163,7 +163,7 @@ impl Writer {
     }
 
     /// Runs `read` on the storage after all earlier writes.
-    pub fn read_storage<T>(&mut self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
+    pub(crate) fn read_storage<T>(&mut self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
         self.flush();
         if let Files::Writable(storage) = &mut self.files {
             match read(storage) {
@@ -210,7 +210,7 @@ impl Writer {
     fn reopen(&self) -> io::Result<Storage> {
         self.dir.drop_cache();
         // Without this check, missing files would become an empty log.
-        if !matches!(open::layout(&self.dir)?, Layout::Current(_)) {
+        if !matches!(open::detect_layout(&self.dir)?, Layout::Current(_)) {
             return Err(damage_error("the files have been removed"));
         }
         let storage = open::open(&self.dir, self.cache_bytes, OnDamage::Fail)?;

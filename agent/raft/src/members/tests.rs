@@ -16,7 +16,7 @@ use crate::disk::memory::MemoryDisk;
 use crate::network::{ResponseFuture, Transport, TransportError};
 use crate::start::{Config, Timing};
 use crate::types::TypeConfig;
-use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, seal};
+use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, encode_with_envelope};
 
 /// The test network: the reachable servers, injected faults, and message counts by kind.
 #[derive(Default)]
@@ -118,7 +118,7 @@ impl TestNetwork {
     }
 }
 
-fn put(key: &str, size: usize) -> Command {
+fn put_command(key: &str, size: usize) -> Command {
     Command::Kv(KvOp::Set(KvWrite { key: key.into(), value: vec![7; size].into(), flags: 0 }))
 }
 
@@ -131,7 +131,7 @@ async fn three_servers_form_a_cluster_and_a_follower_forwards_writes() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
 
-    let applied = servers[1].0.write(put("k", 1)).await.unwrap();
+    let applied = servers[1].0.write(put_command("k", 1)).await.unwrap();
 
     assert_eq!(servers[0].1.snapshot().index, applied.index);
     assert_eq!(wires.sent_count(Rpc::Forward), 1);
@@ -168,7 +168,7 @@ async fn a_partitioned_leader_is_replaced_and_rejoins_as_a_follower() {
     let dead = id_of(&servers[0].0);
     wires.cut.lock().unwrap().insert(dead);
 
-    let applied = servers[1].0.write(put("k", 1)).await.unwrap();
+    let applied = servers[1].0.write(put_command("k", 1)).await.unwrap();
 
     assert_eq!(servers[0].0.barrier(ReadMode::Lease).await.unwrap_err(), crate::ReadError::NoLeader);
     wires.cut.lock().unwrap().clear();
@@ -188,7 +188,7 @@ async fn moved_servers_elect_a_leader_once_they_learn_the_new_addresses() {
     wires.is_told.store(true, Ordering::Relaxed);
 
     for (server, _) in &servers {
-        server.write(put("k", 1)).await.unwrap();
+        server.write(put_command("k", 1)).await.unwrap();
         let others: Vec<_> = server.servers().into_iter().filter(|other| other.id != id_of(server)).collect();
         assert!(others.len() == 2 && others.iter().all(|other| *other == moved_server(&other.id)), "{others:?}");
     }
@@ -202,14 +202,14 @@ async fn a_moved_follower_is_reached_at_once_and_its_new_address_is_recorded_lat
     let (id, to) = (id_of(moved), moved_server(&id_of(moved)));
     wires.moved.lock().unwrap().insert(id.clone(), to.address);
     wires.is_told.store(true, Ordering::Relaxed);
-    moved.write(put("k", 1)).await.unwrap();
+    moved.write(put_command("k", 1)).await.unwrap();
     assert!(leader.recorded_servers().contains(&server(&id)));
 
     leader.change(&Change::Add(to.clone())).await.unwrap();
 
     assert!(leader.recorded_servers().contains(&to));
     wires.cut.lock().unwrap().insert(id_of(other));
-    moved.write(put("k", 2)).await.unwrap();
+    moved.write(put_command("k", 2)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,10 +239,10 @@ async fn a_wiped_server_with_its_old_id_does_not_help_elect_a_stale_leader() {
     let ids = [0, 1, 2].map(|place| id_of(&servers[place].0));
     let [lagging, leader, unlucky] = [0, 1, 2].map(|place| &servers[place].0);
     lagging.change(&Change::Transfer(Some(ids[1].clone()))).await.unwrap();
-    lagging.write(put("before", 1)).await.unwrap();
+    lagging.write(put_command("before", 1)).await.unwrap();
     lagging.barrier(ReadMode::Quorum).await.unwrap();
     wires.cut.lock().unwrap().insert(ids[0].clone());
-    leader.write(put("k", 1)).await.unwrap();
+    leader.write(put_command("k", 1)).await.unwrap();
     unlucky.shutdown().await;
     *wires.cut.lock().unwrap() = [ids[1].clone()].into();
 
@@ -251,7 +251,7 @@ async fn a_wiped_server_with_its_old_id_does_not_help_elect_a_stale_leader() {
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert!(!back.has_leader() && !lagging.has_leader());
     wires.cut.lock().unwrap().clear();
-    back.write(put("after", 1)).await.unwrap();
+    back.write(put_command("after", 1)).await.unwrap();
     back.barrier(ReadMode::Quorum).await.unwrap();
     assert!(["before", "k", "after"].iter().all(|key| store.snapshot().kv.contains_key(key)));
 }
@@ -263,11 +263,11 @@ async fn a_write_does_not_wait_for_a_frozen_leader() {
     wires.frozen.lock().unwrap().insert(id_of(&servers[0].0));
     let began = tokio::time::Instant::now();
 
-    let asked = servers[1].0.write(put("k", 1)).await;
+    let asked = servers[1].0.write(put_command("k", 1)).await;
 
     assert_eq!(asked.unwrap_err(), WriteError::Unknown);
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
-    servers[1].0.write(put("k", 1)).await.unwrap();
+    servers[1].0.write(put_command("k", 1)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,9 +277,9 @@ async fn without_a_quorum_writes_fail_after_the_hold_time() {
     wires.cut.lock().unwrap().extend([id_of(&servers[1].0), id_of(&servers[2].0)]);
     let began = tokio::time::Instant::now();
 
-    let at_once = servers[0].0.write(put("k", 1)).await;
+    let at_once = servers[0].0.write(put_command("k", 1)).await;
     let waited = began.elapsed();
-    let later = servers[0].0.write(put("k", 1)).await;
+    let later = servers[0].0.write(put_command("k", 1)).await;
 
     assert_eq!(at_once.unwrap_err(), WriteError::Unknown);
     assert!(waited < Duration::from_secs(8), "{waited:?}");
@@ -293,7 +293,7 @@ async fn a_forwarded_write_times_out_if_no_new_leader_can_be_elected() {
     wires.frozen.lock().unwrap().extend([id_of(&servers[0].0), id_of(&servers[2].0)]);
     let began = tokio::time::Instant::now();
 
-    let asked = servers[1].0.write(put("k", 1)).await;
+    let asked = servers[1].0.write(put_command("k", 1)).await;
 
     assert_eq!(asked.unwrap_err(), WriteError::Unknown);
     assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
@@ -312,7 +312,7 @@ async fn a_single_voter_stays_leader_without_contact_to_non_voters() {
     assert!(!a.inner.alone.load(Ordering::Acquire));
     assert_eq!((a.has_leader(), a.last_contact()), (true, Some(Duration::ZERO)));
     assert!(!b.has_leader());
-    a.write(put("k", 1)).await.unwrap();
+    a.write(put_command("k", 1)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -323,14 +323,14 @@ async fn a_heartbeat_from_a_deposed_leader_does_not_count_as_contact() {
     let vote = |server: &Consensus| server.inner.raft.server_metrics().borrow_watched().vote;
     let deposed = vote(&servers[1].0);
     servers[0].0.change(&Change::Transfer(Some(id_of(&servers[2].0)))).await.unwrap();
-    servers[1].0.write(put("k", 1)).await.unwrap();
+    servers[1].0.write(put_command("k", 1)).await.unwrap();
     wires.cut.lock().unwrap().extend(servers.iter().map(|(server, _)| id_of(server)));
     tokio::time::sleep(Duration::from_secs(20)).await;
     let heartbeat = async |vote| {
         let request =
             AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: None, entries: vec![], leader_commit: None };
         let envelope = Envelope { cluster: servers[1].0.cluster().unwrap(), from, to };
-        servers[1].0.handle(Rpc::Heartbeat, &seal(envelope, &request)).await.unwrap();
+        servers[1].0.handle(Rpc::Heartbeat, &encode_with_envelope(envelope, &request)).await.unwrap();
         servers[1].0.last_contact().unwrap().as_secs()
     };
 
@@ -348,7 +348,7 @@ async fn a_slow_write_does_not_time_out_while_the_leader_has_a_quorum() {
         wires.loses_entries.store(false, Ordering::Relaxed);
     };
 
-    let (written, ()) = tokio::join!(servers[0].0.write(put("k", 1)), heals);
+    let (written, ()) = tokio::join!(servers[0].0.write(put_command("k", 1)), heals);
 
     written.unwrap();
     assert!(servers.iter().all(|(server, _)| server.has_leader()));
@@ -383,7 +383,7 @@ async fn isolated_leaders_and_followers_report_no_leader() {
 async fn a_single_server_can_add_a_voter_and_then_remove_itself() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
-    a.write(put("k", 1)).await.unwrap();
+    a.write(put_command("k", 1)).await.unwrap();
     assert!(a.inner.alone.load(Ordering::Acquire));
     let (b, b_store) = wires.start("b", false).await;
 
@@ -396,7 +396,7 @@ async fn a_single_server_can_add_a_voter_and_then_remove_itself() {
     a.change(&Change::Remove("a".into())).await.unwrap();
     assert!(b.leadership().is_self);
     assert_eq!(b.servers(), [server("b")]);
-    b.write(put("l", 1)).await.unwrap();
+    b.write(put_command("l", 1)).await.unwrap();
     let last = b.change(&Change::Remove("b".into())).await.unwrap_err();
     assert_eq!(last.to_string(), "server b is the last voter; add another voting server first");
 }
@@ -432,7 +432,7 @@ async fn leadership_is_transferred_on_request() {
 
     servers[1].0.change(&Change::Transfer(Some(to.clone()))).await.unwrap();
 
-    servers[2].0.write(put("k", 1)).await.unwrap();
+    servers[2].0.write(put_command("k", 1)).await.unwrap();
     assert!(servers[2].0.leadership().is_self);
     assert_eq!(servers[2].0.followers().len(), 2);
     servers[0].0.change(&Change::Transfer(None)).await.unwrap();
@@ -444,7 +444,7 @@ async fn a_new_server_receives_a_snapshot_in_chunks() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     for number in 0..30 {
-        a.write(put(&format!("k{number}"), 100 << 10)).await.unwrap();
+        a.write(put_command(&format!("k{number}"), 100 << 10)).await.unwrap();
     }
     a.compact().await;
     while a.stats().snapshot_index == 0 {
@@ -465,7 +465,7 @@ async fn misaddressed_and_malformed_messages_are_rejected() {
     let (a, _) = wires.start("a", true).await;
     let to = raft_id("a");
     let ours = Envelope { cluster: a.cluster().unwrap(), from: 1, to };
-    let heartbeat = |envelope| seal(envelope, &false);
+    let heartbeat = |envelope| encode_with_envelope(envelope, &false);
     let mut newer = heartbeat(ours);
     newer[0] = WIRE_VERSION + 1;
     let mut long = heartbeat(ours);
@@ -483,17 +483,17 @@ async fn misaddressed_and_malformed_messages_are_rejected() {
         assert_eq!(a.handle(Rpc::ReadIndex, &message).await, Err(refused));
     }
     for rpc in [Rpc::Append, Rpc::Vote, Rpc::PreVote, Rpc::Snapshot, Rpc::TransferLeader, Rpc::Forward, Rpc::Change] {
-        let refused = a.handle(rpc, &seal(ours, &[0xff_u8; 3])).await;
+        let refused = a.handle(rpc, &encode_with_envelope(ours, &[0xff_u8; 3])).await;
         assert!(matches!(refused, Err(RpcRejection::Damaged(_))), "{rpc:?}");
     }
-    a.write(put("k", 1)).await.unwrap();
+    a.write(put_command("k", 1)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_read_after_a_write_waits_only_for_network_latency() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
-    servers[0].0.write(put("k", 1)).await.unwrap();
+    servers[0].0.write(put_command("k", 1)).await.unwrap();
     let began = Instant::now();
 
     servers[1].0.barrier(ReadMode::Lease).await.unwrap();
@@ -515,7 +515,7 @@ async fn an_interrupted_snapshot_transfer_resumes_until_it_expires() {
         bytes: vec![0; size],
     };
     let send = async |chunk: crate::wire::Chunk| {
-        let answer = a.handle(Rpc::Snapshot, &seal(envelope, &chunk)).await?;
+        let answer = a.handle(Rpc::Snapshot, &encode_with_envelope(envelope, &chunk)).await?;
         match crate::wire::read(&answer)? {
             crate::wire::ChunkResponse::From(offset) => Ok(offset),
             crate::wire::ChunkResponse::Whole(_) => panic!("it is not whole"),

@@ -25,13 +25,13 @@ fn server(id: &str) -> Server {
     Server { id: id.into(), node: format!("node-{id}"), address: "127.0.0.1:8300".parse().unwrap(), voter: true }
 }
 
-fn members(ids: &[&str]) -> Payload {
+fn membership_payload(ids: &[&str]) -> Payload {
     let nodes: BTreeMap<_, _> =
         ids.iter().map(|id| (raft_id(id), ServerNode::new(&server(id), OLD_CLUSTER_ID))).collect();
     Payload::Membership(Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap())
 }
 
-fn put(key: &str) -> Payload {
+fn put_payload(key: &str) -> Payload {
     let write = KvWrite { key: key.into(), value: b"v".as_slice().into(), flags: 0 };
     Payload::Normal(SharedProposal(Arc::new(Proposal { id: 1, now_ms: 1, command: Command::Kv(KvOp::Set(write)) })))
 }
@@ -46,7 +46,8 @@ async fn write(disk: &FileDisk, op: Op) {
 /// known to be committed.
 async fn survivor_disk(dir: &Path) -> Arc<FileDisk> {
     let disk = FileDisk::open(dir).await.unwrap();
-    let payloads = [members(&["a", "b", "c"]), Payload::Blank, put("committed"), put("perhaps")];
+    let payloads =
+        [membership_payload(&["a", "b", "c"]), Payload::Blank, put_payload("committed"), put_payload("perhaps")];
     let entries = (0..).zip(payloads).map(|(index, payload)| Entry { log_id: log_id(3, index), payload });
     write(&disk, Op::Append(entries.map(|entry| (entry.log_id.index, encode_entry(&entry))).collect())).await;
     let vote = Vote { leader_id: LeaderId { term: 4, voted_for: raft_id("c") }, committed: false };
@@ -80,7 +81,7 @@ async fn examine_reports_the_state_without_changing_the_disk() {
     let disk = survivor_disk(dir.path()).await;
     let before = disk.load().await.unwrap();
 
-    let survivor = Survivor::examine(disk.clone(), "A").await.unwrap();
+    let survivor = SurvivingServer::examine(disk.clone(), "A").await.unwrap();
 
     assert_eq!((survivor.server.id.as_str(), survivor.others.len()), ("a", 2));
     assert_eq!((survivor.last_entry(), survivor.cluster()), ((3, 3), OLD_CLUSTER_ID));
@@ -92,7 +93,7 @@ async fn examine_reports_the_state_without_changing_the_disk() {
 async fn a_recovered_server_is_the_only_member_and_keeps_all_data() {
     let dir = tempfile::tempdir().unwrap();
     let disk = survivor_disk(dir.path()).await;
-    Survivor::examine(disk.clone(), "a").await.unwrap().recover(NEW_CLUSTER_ID).await.unwrap();
+    SurvivingServer::examine(disk.clone(), "a").await.unwrap().recover(NEW_CLUSTER_ID).await.unwrap();
     disk.close().await;
 
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;
@@ -111,9 +112,9 @@ async fn a_recovered_server_is_the_only_member_and_keeps_all_data() {
 async fn recovering_twice_or_after_a_snapshot_loses_no_data() {
     let dir = tempfile::tempdir().unwrap();
     let disk = survivor_disk(dir.path()).await;
-    Survivor::examine(disk.clone(), "a").await.unwrap().recover(NEW_CLUSTER_ID).await.unwrap();
+    SurvivingServer::examine(disk.clone(), "a").await.unwrap().recover(NEW_CLUSTER_ID).await.unwrap();
 
-    let again = Survivor::examine(disk.clone(), "a").await.unwrap();
+    let again = SurvivingServer::examine(disk.clone(), "a").await.unwrap();
     assert_eq!((again.last_entry(), again.others.len()), ((5, 4), 0));
     again.recover(NEW_CLUSTER_ID + 1).await.unwrap();
     disk.close().await;
@@ -127,7 +128,12 @@ async fn recovering_twice_or_after_a_snapshot_loses_no_data() {
 async fn a_crash_during_recovery_before_the_log_is_purged_is_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let disk = survivor_disk(dir.path()).await;
-    Survivor::examine(disk.clone(), "a").await.unwrap().write_single_member_snapshot(NEW_CLUSTER_ID).await.unwrap();
+    SurvivingServer::examine(disk.clone(), "a")
+        .await
+        .unwrap()
+        .write_single_member_snapshot(NEW_CLUSTER_ID)
+        .await
+        .unwrap();
     disk.close().await;
 
     let (consensus, store) = start(FileDisk::open(dir.path()).await.unwrap()).await;
@@ -140,10 +146,10 @@ async fn a_crash_during_recovery_before_the_log_is_purged_is_harmless() {
 async fn recovery_rejects_an_empty_disk_and_a_non_member() {
     let dir = tempfile::tempdir().unwrap();
     let empty = FileDisk::open(&dir.path().join("empty")).await.unwrap();
-    let error = Survivor::examine(empty, "a").await.unwrap_err();
+    let error = SurvivingServer::examine(empty, "a").await.unwrap_err();
     assert!(matches!(error, RecoverError::Empty), "{error}");
 
     let disk = survivor_disk(dir.path()).await;
-    let error = Survivor::examine(disk, "d").await.unwrap_err();
+    let error = SurvivingServer::examine(disk, "d").await.unwrap_err();
     assert!(error.to_string().starts_with("node id d is not among the servers"), "{error}");
 }

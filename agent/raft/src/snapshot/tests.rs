@@ -84,7 +84,7 @@ fn meta(index: u64) -> SnapshotMeta {
 }
 
 /// The encoded state after `writes` writes.
-fn state(writes: u64) -> SnapshotData {
+fn encoded_state(writes: u64) -> SnapshotData {
     let mut state = State::default();
     for index in 1..=writes {
         let write = KvWrite { key: index.to_string(), value: vec![7; 1000].into(), flags: 0 };
@@ -101,7 +101,7 @@ fn state(writes: u64) -> SnapshotData {
 async fn a_snapshot_read_during_replacement_is_consistent() {
     let disk = Arc::new(GatedDisk::default());
     let store = SnapshotStore::load(disk.clone(), Arc::default()).await.unwrap();
-    let (old, new) = (state(3), state(9));
+    let (old, new) = (encoded_state(3), encoded_state(9));
     disk.ends.open();
     store.store_snapshot_data(&meta(3), &old).await.unwrap();
     disk.ends.wait_for_arrival().await;
@@ -121,7 +121,7 @@ async fn a_snapshot_read_during_replacement_is_consistent() {
 
     let expected = match found.meta {
         read if read == meta(3) => old,
-        read if read == meta(9) => state(9),
+        read if read == meta(9) => encoded_state(9),
         read => panic!("{read:?} was never kept"),
     };
     assert_eq!(found.snapshot.chunk_at(0).unwrap(), expected.chunk_at(0).unwrap());

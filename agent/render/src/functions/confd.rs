@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use agent_compat::go::{self, clean_path, matches, parse_bool};
 
 use super::arguments::{Arguments, wrong_type};
-use super::sprig::convert::{base, dir};
-use super::sprig::list::steps;
+use super::sprig::convert::{path_base_name, path_directory};
+use super::sprig::list::range_with_step;
 use super::text::{join_strings, replace_occurrences};
 use super::{ANY_ARGUMENT_COUNT, Function, Scope, function, variadic};
 use crate::answer::field_text;
@@ -23,18 +23,18 @@ static SERVICE: Shape = Shape { name: "*net.SRV", fields: &["Target", "Port", "P
 pub const FUNCTIONS: &[Function] = &[
     function("add", 2, |_, given| calculate(given, i64::wrapping_add)),
     function("atoi", 1, |_, given| Ok(Value::Int(go::atoi(&given.text(0)?)?))),
-    function("base", 1, |_, given| Ok(Value::from(base(&given.text(0)?)))),
+    function("base", 1, |_, given| Ok(Value::from(path_base_name(&given.text(0)?)))),
     function("base64Decode", 1, |_, given| Ok(Value::from(go::base64::decode(given.bytes(0)?.bytes())?))),
     function("contains", 2, |_, given| Ok(Value::Bool(given.text(0)?.contains(&*given.text(1)?)))),
     function("datetime", 0, |scope, _| Ok(Value::Time(scope.host.now_ms()))),
-    function("dir", 1, |_, given| Ok(Value::from(dir(&given.text(0)?)))),
+    function("dir", 1, |_, given| Ok(Value::from(path_directory(&given.text(0)?)))),
     function("div", 2, |_, given| divide(given, i64::wrapping_div)),
     function("exists", 1, |scope, given| Ok(Value::Bool(scope.keys.contains_key(&*given.text(0)?)))),
     function("fileExists", 1, |scope, given| Ok(Value::Bool(scope.host.file_exists(&given.text(0)?)))),
     function("get", 1, |scope, given| {
         let key = given.text(0)?;
         match scope.keys.get(&*key) {
-            Some(value) => Ok(pair(&key, value)),
+            Some(value) => Ok(kv_pair_value(&key, value)),
             None => Err(format!("key does not exist: {key}").into()),
         }
     }),
@@ -49,7 +49,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("gets", 1, |scope, given| {
         let pattern = given.text(0)?;
         Ok(Value::list(
-            scope.keys.iter().filter(|(key, _)| matches(&pattern, key)).map(|(key, value)| pair(key, value)),
+            scope.keys.iter().filter(|(key, _)| matches(&pattern, key)).map(|(key, value)| kv_pair_value(key, value)),
         ))
     }),
     variadic("getv", 1, 2, |scope, given| {
@@ -69,8 +69,12 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("hostname", 0, |scope, _| Ok(Value::from(scope.host.name()))),
     function("join", 2, |_, given| Ok(Value::from(join_strings(given.list(0)?, given.bytes(1)?.bytes())?))),
-    function("json", 1, |_, given| json_of(&given.text(0)?, "map[string]interface {}", serde_json::Value::is_object)),
-    function("jsonArray", 1, |_, given| json_of(&given.text(0)?, "[]interface {}", serde_json::Value::is_array)),
+    function("json", 1, |_, given| {
+        parse_json_of_type(&given.text(0)?, "map[string]interface {}", serde_json::Value::is_object)
+    }),
+    function("jsonArray", 1, |_, given| {
+        parse_json_of_type(&given.text(0)?, "[]interface {}", serde_json::Value::is_array)
+    }),
     function("lookupIP", 1, |scope, given| Ok(Value::texts(scope.host.resolve(&given.text(0)?)))),
     function("lookupIPV4", 1, |scope, given| {
         Ok(Value::texts(scope.host.resolve(&given.text(0)?).into_iter().filter(|address| address.contains('.'))))
@@ -119,7 +123,9 @@ pub const FUNCTIONS: &[Function] = &[
         [Value::Record(_), ..] => Ok(given.value(0).clone()),
         items => Ok(Value::list(items.iter().rev().cloned())),
     }),
-    function("seq", 2, |_, given| Ok(Value::list(steps(given.integer(0)?, given.integer(1)?.saturating_add(1), 1)?))),
+    function("seq", 2, |_, given| {
+        Ok(Value::list(range_with_step(given.integer(0)?, given.integer(1)?.saturating_add(1), 1)?))
+    }),
     function("sortByLength", 1, |_, given| {
         let length = |item: &Value| if let Value::Text(text) = item { text.bytes().len() } else { 0 };
         let mut items = given.list(0)?.to_vec();
@@ -153,7 +159,7 @@ pub const FUNCTIONS: &[Function] = &[
 ];
 
 /// Functions that newer versions of confd adopted from Sprig.
-pub const FROM_SPRIG: &[&str] = &[
+pub const SPRIG_FUNCTION_NAMES: &[&str] = &[
     "append",
     "camelcase",
     "coalesce",
@@ -185,10 +191,14 @@ pub const FROM_SPRIG: &[&str] = &[
 ];
 
 /// confd functions with the same name and behavior as in consul-template.
-pub const AS_IN_CONSUL_TEMPLATE: &[&str] = &["base64Encode", "toLower", "toUpper"];
+pub const CONSUL_TEMPLATE_FUNCTION_NAMES: &[&str] = &["base64Encode", "toLower", "toUpper"];
 
 /// Parses JSON that must have a given type. `go_type` is that type's name in errors.
-fn json_of(text: &str, go_type: &str, is_of_type: fn(&serde_json::Value) -> bool) -> Result<Value, FunctionError> {
+fn parse_json_of_type(
+    text: &str,
+    go_type: &str,
+    is_of_type: fn(&serde_json::Value) -> bool,
+) -> Result<Value, FunctionError> {
     let json: serde_json::Value = serde_json::from_str(text).map_err(|error| go::json_error(text, &error))?;
     match is_of_type(&json) {
         true => Ok(value_of(&json)),
@@ -212,7 +222,7 @@ fn encryption_unsupported() -> Result<Value, FunctionError> {
     Err("values encrypted with OpenPGP are not supported".into())
 }
 
-fn pair(key: &str, value: &Text) -> Value {
+fn kv_pair_value(key: &str, value: &Text) -> Value {
     Value::record(&PAIR, vec![Value::from(key), Value::Text(value.clone())])
 }
 
@@ -235,7 +245,7 @@ fn child_names(scope: &Scope<'_>, folder: &str, only_folders: bool) -> BTreeSet<
     let mut found = BTreeSet::new();
     for key in scope.keys.keys() {
         if *key == folder && !only_folders {
-            found.insert(base(key));
+            found.insert(path_base_name(key));
         } else if let Some(rest) = key.strip_prefix(&start) {
             match rest.split_once('/') {
                 Some((name, _)) if folder != "/" => _ = found.insert(name.to_owned()),

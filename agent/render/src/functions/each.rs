@@ -127,7 +127,7 @@ mod tests {
     use crate::tests::FakeHost;
 
     /// Renders the files of a template, or returns the error.
-    fn files(expression: &str, destination: &str, text: &str) -> Result<Vec<(String, String)>, String> {
+    fn render_files(expression: &str, destination: &str, text: &str) -> Result<Vec<(String, String)>, String> {
         let for_each = ForEach::parse(expression, destination).map_err(|error| error.to_string())?;
         let template = Template::parse("t", text, &Delimiters::default(), &Dialect::ConsulTemplate)
             .map_err(|error| error.to_string())?;
@@ -140,16 +140,17 @@ mod tests {
     fn one_file_is_rendered_for_each_element() {
         let owned =
             |all: &[(&str, &str)]| Ok(all.iter().map(|(path, text)| ((*path).into(), (*text).into())).collect());
-        let of_list = files("\"a,b\" | split \",\"", "/x/{{ . }}.conf", "name {{ . }}{{ scratch.SetX \"n\" . }}");
+        let of_list =
+            render_files("\"a,b\" | split \",\"", "/x/{{ . }}.conf", "name {{ . }}{{ scratch.SetX \"n\" . }}");
         assert_eq!(of_list, owned(&[("/x/a.conf", "name a"), ("/x/b.conf", "name b")]));
-        let of_map = files("{{ \"k=v\" | splitToMap \",\" \"=\" }}", "{{ .Key }}", "{{ .Value }}");
+        let of_map = render_files("{{ \"k=v\" | splitToMap \",\" \"=\" }}", "{{ .Key }}", "{{ .Value }}");
         assert_eq!(of_map, owned(&[("k", "v")]));
-        assert_eq!(files("parseJSON \"[]\"", "{{ . }}", ""), Ok(Vec::new()));
+        assert_eq!(render_files("parseJSON \"[]\"", "{{ . }}", ""), Ok(Vec::new()));
     }
 
     #[test]
     fn invalid_expressions_and_destinations_are_reported() {
-        let error = |expression, destination| files(expression, destination, "").expect_err("it is wrong");
+        let error = |expression, destination| render_files(expression, destination, "").expect_err("it is wrong");
         assert_eq!(
             error("\"a,a\" | split \",\"", "/x"),
             "template: destination: for_each would write \"/x\" twice: give each element its own destination"

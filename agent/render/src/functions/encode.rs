@@ -30,9 +30,9 @@ pub const FUNCTIONS: &[Function] = &[
     function("base64URLEncode", 1, |_, given| Ok(Value::from(URL_SAFE.encode(given.bytes(0)?.bytes())))),
     function("hmacSHA256Hex", 2, |_, given| {
         let key = hmac::Key::new(hmac::HMAC_SHA256, given.bytes(1)?.bytes());
-        Ok(hexadecimal(hmac::sign(&key, given.bytes(0)?.bytes()).as_ref()))
+        Ok(encode_hex(hmac::sign(&key, given.bytes(0)?.bytes()).as_ref()))
     }),
-    function("md5sum", 1, |_, given| Ok(hexadecimal(&Md5::digest(given.bytes(0)?.bytes())))),
+    function("md5sum", 1, |_, given| Ok(encode_hex(&Md5::digest(given.bytes(0)?.bytes())))),
     function("parseBool", 1, |_, given| {
         parse_or_default(&given.text(0)?, Value::Bool(false), "parseBool", |text| {
             parse_bool(text).map(Value::Bool).ok_or_else(|| strconv_error("ParseBool", text, StrconvError::Syntax))
@@ -43,7 +43,9 @@ pub const FUNCTIONS: &[Function] = &[
             text.parse().map(Value::Float).map_err(|_| strconv_error("ParseFloat", text, StrconvError::Syntax))
         })
     }),
-    function("parseInt", 1, |_, given| parse_or_default(&given.text(0)?, Value::Int(0), "parseInt", integer)),
+    function("parseInt", 1, |_, given| {
+        parse_or_default(&given.text(0)?, Value::Int(0), "parseInt", parse_signed_integer)
+    }),
     function("parseJSON", 1, |_, given| match &*given.text(0)? {
         "" => Ok(Value::map(std::collections::BTreeMap::new())),
         text => Ok(json::read(text)?),
@@ -56,7 +58,7 @@ pub const FUNCTIONS: &[Function] = &[
         text => Ok(yaml::read(text)?),
     }),
     function("sha256Hex", 1, |_, given| {
-        Ok(hexadecimal(digest::digest(&digest::SHA256, given.bytes(0)?.bytes()).as_ref()))
+        Ok(encode_hex(digest::digest(&digest::SHA256, given.bytes(0)?.bytes()).as_ref()))
     }),
     function("toJSON", 1, |_, given| encoded_value(json::write(given.value(0), json::Style::COMPACT), "toJSON")),
     function("toJSONPretty", 1, |_, given| {
@@ -74,7 +76,7 @@ pub const FUNCTIONS: &[Function] = &[
 ];
 
 /// Encodes bytes as a hexadecimal string.
-pub fn hexadecimal(bytes: &[u8]) -> Value {
+pub fn encode_hex(bytes: &[u8]) -> Value {
     Value::from(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
@@ -92,7 +94,7 @@ fn parse_or_default(
 }
 
 /// Parses a decimal integer with an optional sign.
-pub fn integer(text: &str) -> Result<Value, String> {
+pub fn parse_signed_integer(text: &str) -> Result<Value, String> {
     go::atoi(text).map(Value::Int).map_err(|reason| reason.replacen("Atoi", "ParseInt", 1))
 }
 

@@ -31,10 +31,10 @@ pub const FUNCTIONS: &[Function] = &[
         })
     }),
     function("contains", 2, |_, given| Ok(Value::Bool(contains_value(given.value(1), given.value(0))))),
-    function("containsAll", 2, |_, given| count(given, |found, all| found == all)),
-    function("containsAny", 2, |_, given| count(given, |found, _| found > 0)),
-    function("containsNone", 2, |_, given| count(given, |found, _| found == 0)),
-    function("containsNotAll", 2, |_, given| count(given, |found, all| found < all)),
+    function("containsAll", 2, |_, given| decide_by_contained_count(given, |found, all| found == all)),
+    function("containsAny", 2, |_, given| decide_by_contained_count(given, |found, _| found > 0)),
+    function("containsNone", 2, |_, given| decide_by_contained_count(given, |found, _| found == 0)),
+    function("containsNotAll", 2, |_, given| decide_by_contained_count(given, |found, all| found < all)),
     function("explode", 1, |_, given| {
         let mut tree = Tree::default();
         for pair in given.list(0)? {
@@ -46,14 +46,14 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("explodeMap", 1, |_, given| {
         let mut tree = Tree::default();
-        for (key, value) in &map(given, 0)?.entries {
+        for (key, value) in &map_argument(given, 0)?.entries {
             tree.add(&key.name(), value.clone(), "explodeMap")?;
         }
         Ok(tree.value())
     }),
     function("in", 2, |_, given| Ok(Value::Bool(contains_value(given.value(0), given.value(1))))),
-    function("mergeMap", 2, |_, given| Ok(merge_maps(given.value(0), map(given, 1)?, false))),
-    function("mergeMapWithOverride", 2, |_, given| Ok(merge_maps(given.value(0), map(given, 1)?, true))),
+    function("mergeMap", 2, |_, given| Ok(merge_maps(given.value(0), map_argument(given, 1)?, false))),
+    function("mergeMapWithOverride", 2, |_, given| Ok(merge_maps(given.value(0), map_argument(given, 1)?, true))),
     function("splitToMap", 3, |_, given| {
         let (items, pair, text) = (given.text(0)?, given.text(1)?, given.text(2)?);
         let parts = split(text.trim(), &items);
@@ -70,7 +70,7 @@ pub const FUNCTIONS: &[Function] = &[
 ///
 /// # Errors
 /// The argument is not a map.
-pub fn map<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Map, FunctionError> {
+pub fn map_argument<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Map, FunctionError> {
     match given.value(place) {
         Value::Map(map) => Ok(map),
         other => Err(wrong_type("map[string]interface {}", other)),
@@ -160,7 +160,7 @@ fn contains_value(whole: &Value, part: &Value) -> bool {
 
 /// Counts the items of the first argument, a list, that the second argument contains. Passes that count and the list's
 /// length to `decide`.
-fn count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
+fn decide_by_contained_count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
     let wanted = given.list(0)?;
     let found = wanted.iter().filter(|item| contains_value(given.value(1), item)).count();
     Ok(Value::Bool(decide(found, wanted.len())))

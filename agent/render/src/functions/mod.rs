@@ -32,7 +32,7 @@ pub use sprig::crypto::{CertificateRequest, Issuer, KeyType};
 /// The dependency values fetched so far. A missing key has the value [`Value::Nil`].
 pub type DependencyValues = BTreeMap<Arc<Dependency>, Value>;
 
-const NO_CRYPTOGRAPHY: &str = "keys and certificates are not available on this host";
+const NO_CRYPTOGRAPHY_MESSAGE: &str = "keys and certificates are not available on this host";
 
 /// The host facilities that template functions use.
 pub trait Host {
@@ -60,7 +60,7 @@ pub trait Host {
     /// # Errors
     /// The host has no cryptography or no randomness.
     fn generate_key(&self, _: KeyType) -> Result<String, String> {
-        Err(NO_CRYPTOGRAPHY.to_owned())
+        Err(NO_CRYPTOGRAPHY_MESSAGE.to_owned())
     }
 
     /// Issues a certificate, as PEM.
@@ -68,7 +68,7 @@ pub trait Host {
     /// # Errors
     /// A key, a name or the CA is invalid.
     fn issue_certificate(&self, _: &CertificateRequest) -> Result<String, String> {
-        Err(NO_CRYPTOGRAPHY.to_owned())
+        Err(NO_CRYPTOGRAPHY_MESSAGE.to_owned())
     }
 
     /// Checks that a PEM certificate and a PEM key can be read.
@@ -76,7 +76,7 @@ pub trait Host {
     /// # Errors
     /// The certificate or the key is invalid.
     fn validate_certificate(&self, _certificate: &str, _key: &str) -> Result<(), String> {
-        Err(NO_CRYPTOGRAPHY.to_owned())
+        Err(NO_CRYPTOGRAPHY_MESSAGE.to_owned())
     }
 
     /// Runs a program with these arguments and returns its output.
@@ -287,8 +287,8 @@ impl Dialect {
                 Some(name) => among(sprig::FAMILIES, name),
                 None => among(FAMILIES, name),
             },
-            Dialect::Confd if confd::FROM_SPRIG.contains(&name) => among(sprig::FAMILIES, name),
-            Dialect::Confd if confd::AS_IN_CONSUL_TEMPLATE.contains(&name) => among(FAMILIES, name),
+            Dialect::Confd if confd::SPRIG_FUNCTION_NAMES.contains(&name) => among(sprig::FAMILIES, name),
+            Dialect::Confd if confd::CONSUL_TEMPLATE_FUNCTION_NAMES.contains(&name) => among(FAMILIES, name),
             Dialect::Confd => among(&[confd::FUNCTIONS, METHODS], name),
         }
     }
@@ -340,7 +340,7 @@ impl Functions for Scope<'_> {
     }
 
     fn modifies_map(&self, name: &str) -> bool {
-        name.strip_prefix("sprig_").is_some_and(|name| sprig::MODIFIERS.contains(&name))
+        name.strip_prefix("sprig_").is_some_and(|name| sprig::MAP_MODIFYING_FUNCTIONS.contains(&name))
     }
 
     fn holds_secrets(&self) -> bool {

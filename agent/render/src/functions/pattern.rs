@@ -10,12 +10,12 @@ pub fn translate(pattern: &str) -> String {
         match letter {
             '\\' if translator.skip("Q") => {
                 let (text, rest) = translator.rest.split_once(r"\E").unwrap_or((translator.rest, ""));
-                text.chars().for_each(|letter| translator.literal(letter));
+                text.chars().for_each(|letter| translator.push_literal(letter));
                 translator.rest = rest;
             }
-            '\\' => _ = translator.escape(),
-            '[' => translator.class(),
-            '{' if !is_repetition(translator.rest) => translator.literal('{'),
+            '\\' => _ = translator.translate_escape(),
+            '[' => translator.translate_class(),
+            '{' if !is_repetition(translator.rest) => translator.push_literal('{'),
             other => translator.out.push(other),
         }
     }
@@ -60,7 +60,7 @@ impl Translator<'_> {
         self.rest = &self.rest[end..];
     }
 
-    fn literal(&mut self, letter: char) {
+    fn push_literal(&mut self, letter: char) {
         match letter.is_ascii() && !letter.is_ascii_alphabetic() {
             true => self.out.push_str(&format!(r"\x{:02X}", u32::from(letter))),
             false => self.out.push(letter),
@@ -68,18 +68,18 @@ impl Translator<'_> {
     }
 
     /// Translates the escape sequence after a backslash. Returns whether it stands for a single character, not a class.
-    fn escape(&mut self) -> bool {
+    fn translate_escape(&mut self) -> bool {
         let digits = self.rest.bytes().take(3).take_while(|byte| (b'0'..=b'7').contains(byte)).count();
         // A single digit other than 0 is a backreference, which neither syntax has.
         if digits > 1 || self.rest.starts_with('0') {
             let (octal, rest) = self.rest.split_at(digits);
             self.rest = rest;
-            self.literal(u32::from_str_radix(octal, 8).ok().and_then(char::from_u32).unwrap_or_default());
+            self.push_literal(u32::from_str_radix(octal, 8).ok().and_then(char::from_u32).unwrap_or_default());
             return true;
         }
         let letter = self.next();
         if let Some(letter) = letter.filter(|letter| letter.is_ascii() && !letter.is_ascii_alphanumeric()) {
-            self.literal(letter);
+            self.push_literal(letter);
             return true;
         }
         self.out.push('\\');
@@ -96,7 +96,7 @@ impl Translator<'_> {
     }
 
     /// Translates the character class that follows a `[`.
-    fn class(&mut self) {
+    fn translate_class(&mut self) {
         let opening = if self.skip("^") { "[^" } else { "[" };
         self.out.push_str(opening);
         // The first member may be `]`.
@@ -107,9 +107,9 @@ impl Translator<'_> {
                 .map(|name| name.trim_start_matches(|c: char| c == '^' || c.is_ascii_lowercase()));
             if let Some(after) = name.and_then(|after| after.strip_prefix(":]")) {
                 self.copy(self.rest.len() - after.len());
-            } else if self.member() && !self.rest.starts_with("-]") && self.skip("-") {
+            } else if self.translate_class_member() && !self.rest.starts_with("-]") && self.skip("-") {
                 self.out.push('-');
-                self.member();
+                self.translate_class_member();
             }
             if self.skip("]") {
                 return self.out.push(']');
@@ -121,10 +121,10 @@ impl Translator<'_> {
     }
 
     /// Translates one member of a class. Returns whether it is a single character.
-    fn member(&mut self) -> bool {
+    fn translate_class_member(&mut self) -> bool {
         match self.next() {
-            Some('\\') => self.escape(),
-            letter => letter.map(|letter| self.literal(letter)).is_some(),
+            Some('\\') => self.translate_escape(),
+            letter => letter.map(|letter| self.push_literal(letter)).is_some(),
         }
     }
 }

@@ -14,7 +14,7 @@ pub const FUNCTIONS: &[Function] = &[
         _ => Ok(scope.read(Dependency::Leaf { service: given.text(0)?.into_owned() }).unwrap_or(Value::Nil)),
     }),
     variadic("caRoots", 0, ANY_ARGUMENT_COUNT, |scope, _| Ok(scope.read(Dependency::Roots).unwrap_or(Value::Nil))),
-    variadic("connect", 0, ANY_ARGUMENT_COUNT, |scope, given| instances(scope, given, true)),
+    variadic("connect", 0, ANY_ARGUMENT_COUNT, |scope, given| read_service_instances(scope, given, true)),
     variadic("datacenters", 0, 1, |scope, given| {
         let only_reachable = match (given.count(), given.value(0)) {
             (0, _) => false,
@@ -49,7 +49,7 @@ pub const FUNCTIONS: &[Function] = &[
         }
         Ok(scope.read(Dependency::key(&path)?).filter(Value::is_true).unwrap_or(otherwise))
     }),
-    function("ls", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct_child, false)),
+    function("ls", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_direct_child, false)),
     variadic("node", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         let node = Dependency::node(&given.strings_from(0)?.concat())?;
         Ok(scope.read(node).unwrap_or(Value::Nil))
@@ -60,13 +60,13 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("peerings", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         scope.read_list(Dependency::peerings(&given.strings_from(0)?.concat())?)
     }),
-    function("safeLs", 1, |scope, given| pairs(scope, &given.text(0)?, is_direct_child, true)),
-    function("safeTree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, true)),
-    variadic("service", 0, ANY_ARGUMENT_COUNT, |scope, given| instances(scope, given, false)),
+    function("safeLs", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_direct_child, true)),
+    function("safeTree", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_key, true)),
+    variadic("service", 0, ANY_ARGUMENT_COUNT, |scope, given| read_service_instances(scope, given, false)),
     variadic("services", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         scope.read_list(Dependency::services(&given.strings_from(0)?.concat())?)
     }),
-    function("tree", 1, |scope, given| pairs(scope, &given.text(0)?, is_key, false)),
+    function("tree", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_key, false)),
     // Functions of other products or editions return a specific error instead of being undefined.
     variadic("exportedServices", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
     variadic("importedServices", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
@@ -109,7 +109,7 @@ impl Scope<'_> {
     }
 }
 
-fn instances(scope: &mut Scope<'_>, given: &Arguments<'_>, is_mesh: bool) -> Result<Value, FunctionError> {
+fn read_service_instances(scope: &mut Scope<'_>, given: &Arguments<'_>, is_mesh: bool) -> Result<Value, FunctionError> {
     let written = given.strings_from(0)?.join("|");
     if written.is_empty() {
         return Ok(Value::list([]));
@@ -128,7 +128,7 @@ fn is_key(key: &str) -> bool {
 }
 
 /// Returns the KV pairs under a prefix. With `must_be_some`, the render waits until there is at least one pair.
-fn pairs(
+fn read_kv_pairs(
     scope: &mut Scope<'_>,
     prefix: &str,
     wanted: fn(&str) -> bool,

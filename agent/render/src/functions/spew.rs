@@ -13,12 +13,14 @@ use crate::language::{FunctionError, Value, format_value, printf};
 pub const FUNCTIONS: &[Function] = &[
     variadic("spew_sdump", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(dump_arguments(given)))),
     variadic("spew_sprintf", 1, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(spew_sprintf(given)?))),
-    variadic("spew_dump", 0, ANY_ARGUMENT_COUNT, |scope, given| Ok(show(scope, dump_arguments(given).as_bytes()))),
-    variadic("spew_printf", 1, ANY_ARGUMENT_COUNT, |scope, given| Ok(show(scope, &spew_sprintf(given)?))),
+    variadic("spew_dump", 0, ANY_ARGUMENT_COUNT, |scope, given| {
+        Ok(print_debug_output(scope, dump_arguments(given).as_bytes()))
+    }),
+    variadic("spew_printf", 1, ANY_ARGUMENT_COUNT, |scope, given| Ok(print_debug_output(scope, &spew_sprintf(given)?))),
 ];
 
 /// Prints debugging output, but only once all dependencies are available, so that it is not repeated.
-fn show(scope: &Scope<'_>, text: &[u8]) -> Value {
+fn print_debug_output(scope: &Scope<'_>, text: &[u8]) -> Value {
     if scope.rendering.missing.is_empty() {
         // Standard output is often the log.
         scope.host.print(if scope.holds_secrets { b"(hidden: the template reads from Vault)\n" } else { text });
@@ -50,14 +52,14 @@ fn dump(value: &Value, depth: usize, out: &mut String) {
                 // Writing to a `String` cannot fail.
                 let _ = write!(out, "(len={0} cap={0}) ", items.len());
             }
-            block(items.iter(), depth, out, |item, out| dump(item, depth + 1, out));
+            write_braced_items(items.iter(), depth, out, |item, out| dump(item, depth + 1, out));
         }
         Value::Map(map) => {
             out.push_str(&open);
             if !map.entries.is_empty() {
                 let _ = write!(out, "(len={}) ", map.entries.len());
             }
-            block(map.entries.iter(), depth, out, |(key, item), out| {
+            write_braced_items(map.entries.iter(), depth, out, |(key, item), out| {
                 dump(&key.value(), depth + 1, out);
                 out.push_str(": ");
                 dump(item, depth + 1, out);
@@ -67,7 +69,7 @@ fn dump(value: &Value, depth: usize, out: &mut String) {
             let is_pointer = record.shape.name.starts_with('*');
             out.push_str(if is_pointer { open.trim_end() } else { &open });
             out.push_str(if is_pointer { "(" } else { "" });
-            block(record.shape.fields.iter().zip(&record.values), depth, out, |(name, item), out| {
+            write_braced_items(record.shape.fields.iter().zip(&record.values), depth, out, |(name, item), out| {
                 let _ = write!(out, "{name}: ");
                 dump(item, depth + 1, out);
             });
@@ -88,7 +90,7 @@ fn dump_text(text: &str, length: usize, out: &mut String) {
 }
 
 /// Writes items in braces, each starting on a new line.
-fn block<I>(
+fn write_braced_items<I>(
     items: impl ExactSizeIterator<Item = I>,
     depth: usize,
     out: &mut String,

@@ -36,7 +36,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::texts(split(text.trim(), &separator)))
     }),
     function("toLower", 1, |_, given| Ok(Value::from(given.text(0)?.to_lowercase()))),
-    function("toTitle", 1, |_, given| Ok(Value::from(title(&given.text(0)?)))),
+    function("toTitle", 1, |_, given| Ok(Value::from(to_title_case(&given.text(0)?)))),
     function("toUpper", 1, |_, given| Ok(Value::from(given.text(0)?.to_uppercase()))),
     function("trim", 2, |_, given| {
         let (letters, text) = (given.text(0)?, given.text(1)?);
@@ -123,7 +123,7 @@ pub fn compile_regex(written: &str) -> Result<Regex, FunctionError> {
 }
 
 /// Capitalizes the first letter of each word. An apostrophe within a word does not start a new word.
-pub fn title(text: &str) -> String {
+pub fn to_title_case(text: &str) -> String {
     let mut in_word = false;
     let mut out = String::with_capacity(text.len());
     for letter in text.chars() {

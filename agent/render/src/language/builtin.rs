@@ -20,9 +20,9 @@ const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
     ("eq", 1, true, eq),
     ("ge", 2, false, |values| compare_values(values, Ordering::is_ge)),
     ("gt", 2, false, |values| compare_values(values, Ordering::is_gt)),
-    ("html", 0, true, |values| Ok(Value::from(html(&concatenate_values(values))))),
+    ("html", 0, true, |values| Ok(Value::from(escape_html(&concatenate_values(values))))),
     ("index", 1, true, index),
-    ("js", 0, true, |values| Ok(Value::from(js(&concatenate_values(values))))),
+    ("js", 0, true, |values| Ok(Value::from(escape_javascript(&concatenate_values(values))))),
     ("le", 2, false, |values| compare_values(values, Ordering::is_le)),
     ("len", 1, false, len),
     ("lt", 2, false, |values| compare_values(values, Ordering::is_lt)),
@@ -39,7 +39,7 @@ const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
 ];
 
 /// Whether `name` is a built-in function, including `and` and `or`.
-pub fn knows(name: &str) -> bool {
+pub fn is_builtin(name: &str) -> bool {
     matches!(name, "and" | "or") || find(name).is_some()
 }
 
@@ -112,14 +112,14 @@ fn index(values: &[Value]) -> Result<Value, FunctionError> {
 
 /// Converts an index and checks it against `length`.
 fn checked_index(index: &Value, length: usize) -> Result<usize, FunctionError> {
-    let place = bound(index)?;
+    let place = index_to_usize(index)?;
     match place < length {
         true => Ok(place),
         false => Err(format!("index out of range: {place}").into()),
     }
 }
 
-fn bound(index: &Value) -> Result<usize, FunctionError> {
+fn index_to_usize(index: &Value) -> Result<usize, FunctionError> {
     match index {
         Value::Int(number) => usize::try_from(*number).map_err(|_| format!("index out of range: {number}").into()),
         Value::Uint(number) => usize::try_from(*number).map_err(|_| format!("index out of range: {number}").into()),
@@ -140,7 +140,7 @@ fn slice(values: &[Value]) -> Result<Value, FunctionError> {
     }
     let mut bounds = [0, length];
     for (place, index) in values[1..].iter().take(2).enumerate() {
-        let index = bound(index)?;
+        let index = index_to_usize(index)?;
         if index > length {
             return Err(format!("index out of range: {index}").into());
         }
@@ -169,7 +169,7 @@ fn concatenate_values(values: &[Value]) -> String {
     String::from_utf8_lossy(&print_all(values)).into_owned()
 }
 
-fn html(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for letter in text.chars() {
         match letter {
@@ -185,7 +185,7 @@ fn html(text: &str) -> String {
     out
 }
 
-fn js(text: &str) -> String {
+fn escape_javascript(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for letter in text.chars() {
         match letter {

@@ -137,7 +137,7 @@ impl<'a> Lexer<'a> {
             '.' | '+' | '-' | '0'..='9' => self.number(),
             _ if is_alphanumeric(first) => self.name(0, closing).map(Token::Name),
             _ if first.is_ascii_graphic() => simple(self, 1, Token::Sign(first)),
-            _ => Err(format!("unrecognized character in action: {}", unicode(first))),
+            _ => Err(format!("unrecognized character in action: {}", format_code_point(first))),
         }
     }
 
@@ -148,7 +148,7 @@ impl<'a> Lexer<'a> {
         let behind = rest[length..].chars().next();
         let ends = behind.is_none_or(|letter| is_space(letter) || ".,|:=()".contains(letter));
         if !ends && !rest[length..].starts_with(closing) {
-            return Err(format!("bad character {}", unicode(behind.unwrap_or_default())));
+            return Err(format!("bad character {}", format_code_point(behind.unwrap_or_default())));
         }
         self.at += skipped + length;
         Ok(rest[..length].to_owned())
@@ -217,7 +217,8 @@ impl<'a> Lexer<'a> {
             before = letter;
         }
         let written = &rest[..length];
-        let token = number_of(written).ok_or_else(|| format!("bad number syntax: {}", go::quote(written)))?;
+        let token =
+            parse_number_literal(written).ok_or_else(|| format!("bad number syntax: {}", go::quote(written)))?;
         self.at += length;
         Ok(token)
     }
@@ -225,7 +226,7 @@ impl<'a> Lexer<'a> {
 
 /// Parses a Go number literal, which may have underscores, a hexadecimal, octal or binary prefix, a fraction or an
 /// exponent.
-fn number_of(written: &str) -> Option<Token> {
+fn parse_number_literal(written: &str) -> Option<Token> {
     let unsigned = written.strip_prefix(['+', '-']).unwrap_or(written);
     if !unsigned.starts_with(|letter: char| letter.is_ascii_digit() || letter == '.') {
         return None;
@@ -246,6 +247,6 @@ fn is_alphanumeric(letter: char) -> bool {
 }
 
 /// Formats a character like Go's `%#U`.
-fn unicode(letter: char) -> String {
+fn format_code_point(letter: char) -> String {
     format!("U+{:04X} '{letter}'", u32::from(letter))
 }

@@ -125,7 +125,7 @@ impl Template {
     ) -> Result<Template, TemplateError> {
         let source = source.into();
         let knows = |function: &str| {
-            builtin::knows(function) || functions.knows(function) || functions.execute_template() == function
+            builtin::is_builtin(function) || functions.knows(function) || functions.execute_template() == function
         };
         let templates = parser::parse(name, &source, delimiters, &knows)?;
         Ok(Template { name: name.to_owned(), source, templates })

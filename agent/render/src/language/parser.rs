@@ -87,14 +87,14 @@ impl Parser<'_> {
         }
         let mut pieces = Vec::new();
         let end = loop {
-            if !self.text(&mut pieces)? {
+            if !self.consume_text(&mut pieces)? {
                 if is_inner {
                     return Err((self.at, "unexpected EOF".to_owned()));
                 }
                 break Terminator::Source;
             }
             let place = self.next_token_offset();
-            let end = match self.keyword().as_deref() {
+            let end = match self.peek_keyword().as_deref() {
                 Some("end") => Terminator::End,
                 Some("else") => Terminator::Else,
                 _ => {
@@ -114,7 +114,7 @@ impl Parser<'_> {
     }
 
     /// Consumes the text before the next action and tokenizes that action. Returns whether there is a next action.
-    fn text(&mut self, pieces: &mut Vec<Node>) -> Result<bool, SyntaxError> {
+    fn consume_text(&mut self, pieces: &mut Vec<Node>) -> Result<bool, SyntaxError> {
         loop {
             let mut start = self.at;
             if self.trims {
@@ -165,7 +165,7 @@ impl Parser<'_> {
     }
 
     /// The next token, if it is a keyword.
-    fn keyword(&self) -> Option<String> {
+    fn peek_keyword(&self) -> Option<String> {
         match &self.words.get(self.next)?.token {
             Token::Name(name) if KEYWORDS.contains(&name.as_str()) => Some(name.clone()),
             _ => None,
@@ -174,7 +174,7 @@ impl Parser<'_> {
 
     fn action(&mut self) -> Result<Option<Node>, SyntaxError> {
         let place = self.next_token_offset();
-        let Some(keyword) = self.keyword() else {
+        let Some(keyword) = self.peek_keyword() else {
             let pipeline = self.pipeline("command")?;
             self.expect_end_of_action("command")?;
             return Ok(Some(Node::Action(pipeline)));
@@ -290,7 +290,7 @@ impl Parser<'_> {
 
     /// Parses an `else` branch, which may be another `if` or `with` that shares the same `end`.
     fn parse_else(&mut self, keyword: &str) -> Result<Vec<Node>, SyntaxError> {
-        match (keyword, self.keyword().as_deref()) {
+        match (keyword, self.peek_keyword().as_deref()) {
             ("if", Some("if")) => {
                 self.next += 1;
                 self.parse_nested(|parser| parser.branch("if").map(Node::If))

@@ -62,10 +62,10 @@ impl Printer<'_> {
             rest = after;
         }
         rest = self.parse_argument_index(rest);
-        (layout.width, rest) = self.size(rest);
+        (layout.width, rest) = self.parse_width_or_precision(rest);
         if let Some(after) = rest.strip_prefix(b".") {
             let after = self.parse_argument_index(after);
-            (layout.precision, rest) = self.size(after);
+            (layout.precision, rest) = self.parse_width_or_precision(after);
             layout.precision = Some(layout.precision.unwrap_or(0));
         }
         rest = self.parse_argument_index(rest);
@@ -90,14 +90,14 @@ impl Printer<'_> {
     fn parse_argument_index<'t>(&mut self, text: &'t [u8]) -> &'t [u8] {
         let Some(inner) = text.strip_prefix(b"[") else { return text };
         let Some(end) = inner.iter().position(|byte| *byte == b']') else { return text };
-        if let Some(place) = number(&inner[..end]).and_then(|place| place.checked_sub(1)) {
+        if let Some(place) = parse_width_digits(&inner[..end]).and_then(|place| place.checked_sub(1)) {
             (self.next, self.reordered) = (place, true);
         }
         &inner[end + 1..]
     }
 
     /// Parses a width or precision: a number, or `*` for the next argument.
-    fn size<'t>(&mut self, text: &'t [u8]) -> (Option<usize>, &'t [u8]) {
+    fn parse_width_or_precision<'t>(&mut self, text: &'t [u8]) -> (Option<usize>, &'t [u8]) {
         if let Some(rest) = text.strip_prefix(b"*") {
             let size = match self.values.get(self.next) {
                 Some(Value::Int(size)) => usize::try_from(*size).ok(),
@@ -107,7 +107,7 @@ impl Printer<'_> {
             return (size.map(|size| size.min(WIDTH_MAX)), rest);
         }
         let length = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        (number(&text[..length]), &text[length..])
+        (parse_width_digits(&text[..length]), &text[length..])
     }
 
     fn print_extra_arguments(&mut self, values: &[Value]) {
@@ -122,7 +122,7 @@ impl Printer<'_> {
     }
 }
 
-fn number(digits: &[u8]) -> Option<usize> {
+fn parse_width_digits(digits: &[u8]) -> Option<usize> {
     std::str::from_utf8(digits).ok()?.parse().ok().map(|size: usize| size.min(WIDTH_MAX))
 }
 
@@ -144,10 +144,10 @@ fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
     }
     let written = match value {
         Value::Bool(on) if matches!(verb, 't' | 'v') => Some(on.to_string().into_bytes()),
-        Value::Int(number) => integer(i128::from(*number), verb, &layout),
-        Value::Uint(number) => integer(i128::from(*number), verb, &layout),
-        Value::Float(number) => float(*number, verb, &layout),
-        Value::Text(text) => text_of(text.bytes(), verb, &layout),
+        Value::Int(number) => format_integer_verb(i128::from(*number), verb, &layout),
+        Value::Uint(number) => format_integer_verb(i128::from(*number), verb, &layout),
+        Value::Float(number) => format_float_verb(*number, verb, &layout),
+        Value::Text(text) => format_string_verb(text.bytes(), verb, &layout),
         Value::List(items) => {
             out.push(b'[');
             print_space_separated(items.iter(), out, |item, out| print_verb(item, verb, layout, out));
@@ -192,7 +192,7 @@ fn print_verb(value: &Value, verb: char, layout: Layout, out: &mut Vec<u8>) {
     }
 }
 
-fn integer(number: i128, verb: char, layout: &Layout) -> Option<Vec<u8>> {
+fn format_integer_verb(number: i128, verb: char, layout: &Layout) -> Option<Vec<u8>> {
     let magnitude = number.unsigned_abs();
     let letter = || u32::try_from(number).ok().and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER);
     let (prefix, digits) = match verb {
@@ -212,7 +212,7 @@ fn integer(number: i128, verb: char, layout: &Layout) -> Option<Vec<u8>> {
     Some(with_sign_and_padding(number < 0, &format!("{prefix}{digits}"), layout))
 }
 
-fn float(number: f64, verb: char, layout: &Layout) -> Option<Vec<u8>> {
+fn format_float_verb(number: f64, verb: char, layout: &Layout) -> Option<Vec<u8>> {
     let (notation, precision) = match verb {
         'f' | 'F' => (Notation::Plain, layout.precision.or(Some(6))),
         'e' | 'E' => (Notation::Exponent, layout.precision.or(Some(6))),
@@ -243,7 +243,7 @@ fn zero_pad(digits: &str, width: usize) -> String {
     format!("{}{digits}", "0".repeat(width.saturating_sub(digits.len())))
 }
 
-fn text_of(bytes: &[u8], verb: char, layout: &Layout) -> Option<Vec<u8>> {
+fn format_string_verb(bytes: &[u8], verb: char, layout: &Layout) -> Option<Vec<u8>> {
     let short = |bytes: &[u8]| match layout.precision {
         None => bytes.to_vec(),
         Some(length) => String::from_utf8_lossy(bytes).chars().take(length).collect::<String>().into_bytes(),

@@ -20,10 +20,10 @@ const SAFE_MESSAGE_PREFIXES: [&str; 11] = [
 
 /// The part of an error's reason that is safe to log.
 pub fn redact(reason: &str) -> String {
-    const HIDDEN: &str = "the details are hidden because they may contain a secret";
+    const HIDDEN_DETAILS_MESSAGE: &str = "the details are hidden because they may contain a secret";
     match reason.split_once(": ") {
         _ if SAFE_MESSAGE_PREFIXES.iter().any(|prefix| reason.starts_with(prefix)) => reason.to_owned(),
-        Some((call, _)) if call.starts_with("error calling ") => format!("{call}: {HIDDEN}"),
-        _ => HIDDEN.to_owned(),
+        Some((call, _)) if call.starts_with("error calling ") => format!("{call}: {HIDDEN_DETAILS_MESSAGE}"),
+        _ => HIDDEN_DETAILS_MESSAGE.to_owned(),
     }
 }

@@ -24,7 +24,7 @@ pub fn run(
     missing_key: MissingKey,
     functions: &mut dyn Functions,
 ) -> Result<Vec<u8>, TemplateError> {
-    let mut run = Run {
+    let mut run = Evaluator {
         template,
         missing_key,
         functions,
@@ -48,7 +48,7 @@ enum Flow {
     Continue,
 }
 
-struct Run<'t, 'f> {
+struct Evaluator<'t, 'f> {
     template: &'t Template,
     missing_key: MissingKey,
     functions: &'f mut dyn Functions,
@@ -62,7 +62,7 @@ struct Run<'t, 'f> {
     edits: Edits,
 }
 
-impl<'t> Run<'t, '_> {
+impl<'t> Evaluator<'t, '_> {
     fn fail<T>(&self, at: Span, reason: impl AsRef<str>) -> Result<T, TemplateError> {
         let source = &self.template.source;
         let before = &source[..at.mark];
@@ -333,7 +333,7 @@ impl<'t> Run<'t, '_> {
         let mut value = value.clone();
         for name in names {
             value = self.edits.resolve_shallow(value);
-            value = match field(&value, name, self.missing_key) {
+            value = match look_up_field(&value, name, self.missing_key) {
                 Ok(field) => field,
                 Err(reason) => match method_of(&value, name).filter(|method| self.functions.knows(method)) {
                     Some(method) => self.call(&method, name, [operand.at; 2], &[value])?,
@@ -396,7 +396,7 @@ impl<'t> Run<'t, '_> {
         last: Option<Value>,
     ) -> Result<Value, TemplateError> {
         if name == "and" || name == "or" {
-            return self.and_or(name, at[0], operands, dot, last);
+            return self.evaluate_and_or(name, at[0], operands, dot, last);
         }
         let arguments = self.arguments(operands, dot, last)?;
         if name == self.functions.execute_template() {
@@ -406,7 +406,7 @@ impl<'t> Run<'t, '_> {
     }
 
     /// Evaluates `and` or `or`: returns the first argument that decides the result, without evaluating the rest.
-    fn and_or(
+    fn evaluate_and_or(
         &mut self,
         name: &str,
         at: Span,
@@ -455,7 +455,7 @@ impl<'t> Run<'t, '_> {
         if let (Ok(arguments), false) = (&current, matches!(full_name, "len" | "index")) {
             self.check_printed_size(at, arguments)?;
         }
-        let given = current.map_err(FunctionError::Failed).and_then(|arguments| match builtin::knows(full_name) {
+        let given = current.map_err(FunctionError::Failed).and_then(|arguments| match builtin::is_builtin(full_name) {
             true => builtin::call(full_name, &arguments),
             false => self.functions.call(full_name, &arguments),
         });
@@ -489,7 +489,7 @@ fn method_of(value: &Value, name: &str) -> Option<String> {
 }
 
 /// Looks up a struct field or a map entry.
-fn field(value: &Value, name: &str, missing_key: MissingKey) -> Result<Value, String> {
+fn look_up_field(value: &Value, name: &str, missing_key: MissingKey) -> Result<Value, String> {
     match value {
         Value::Absent if missing_key == MissingKey::Refused => {
             Err(format!("nil data; no entry for key {}", go::quote(name)))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::tests::cases;
+use crate::tests::parse_cases;
 
 const CASES: &str = include_str!("../../../../tests/cases/template/language.txt");
 
@@ -47,7 +47,7 @@ fn run(source: &str) -> Result<String, String> {
 #[test]
 fn template_output_matches_go() {
     let mut wrong = Vec::new();
-    for case in cases(CASES) {
+    for case in parse_cases(CASES) {
         let got = run(&case.template);
         if got != case.expected {
             wrong.push(format!("{}\n  expected {:?}\n       got {got:?}", case.template, case.expected));

@@ -119,7 +119,7 @@ pub enum Kind {
 
 impl Operand {
     /// Whether the operand is a literal or `.`, which cannot receive a piped value.
-    pub fn is_constant(&self) -> bool {
+    pub(crate) fn is_constant(&self) -> bool {
         match self.kind {
             Kind::Dot | Kind::Nil | Kind::Bool(_) | Kind::Text(_) | Kind::Int(_) | Kind::Uint(_) | Kind::Float(_) => {
                 true

@@ -11,10 +11,10 @@ use super::memory::{self, Charge};
 
 /// The memory overhead of a string, in bytes.
 const TEXT_OVERHEAD_BYTES: usize = 32;
-const ENTRY_BYTES: usize = 96;
+const MAP_ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// The printed size of a number, or of the punctuation around a value.
-const SCALAR_BYTES: usize = 8;
+const PRINTED_SCALAR_BYTES: usize = 8;
 
 /// A string that may contain any bytes, so that KV values are rendered unchanged.
 #[derive(Clone)]
@@ -201,7 +201,7 @@ impl Map {
         self.printed_bytes = match self.entries.insert(key, value) {
             Some(old) => self.printed_bytes.saturating_sub(old.printed_bytes()),
             None => {
-                self.charge.add(ENTRY_BYTES);
+                self.charge.add(MAP_ENTRY_OVERHEAD_BYTES);
                 self.printed_bytes.saturating_add(key_bytes)
             }
         };
@@ -254,7 +254,7 @@ fn container_depth<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
 }
 
 fn container_printed_bytes<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
-    values.into_iter().map(Value::printed_bytes).fold(SCALAR_BYTES, usize::saturating_add)
+    values.into_iter().map(Value::printed_bytes).fold(PRINTED_SCALAR_BYTES, usize::saturating_add)
 }
 
 /// A template value. Cheap to clone.
@@ -312,11 +312,11 @@ impl Value {
 
     /// A map whose missing keys yield `absent`.
     #[must_use]
-    pub fn map_of(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
+    pub(crate) fn map_of(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
         let depth = container_depth(entries.values());
         let key_bytes = entries.keys().map(|key| key.value().printed_bytes());
         let printed_bytes = key_bytes.fold(container_printed_bytes(entries.values()), usize::saturating_add);
-        let charge = Charge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * ENTRY_BYTES);
+        let charge = Charge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * MAP_ENTRY_OVERHEAD_BYTES);
         Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity: Identity::new() }))
     }
 
@@ -332,13 +332,13 @@ impl Value {
     /// The approximate printed size. Shared parts count each time, so this can far exceed the value's memory use.
     pub(super) fn printed_bytes(&self) -> usize {
         match self {
-            Value::Text(text) => text.bytes().len() + SCALAR_BYTES,
+            Value::Text(text) => text.bytes().len() + PRINTED_SCALAR_BYTES,
             Value::List(list) => list.printed_bytes,
             Value::Map(map) => map.printed_bytes,
             Value::Record(record) => record.printed_bytes,
             // The encoders write at most this many numbers.
-            Value::Numbers(start, end) => end.saturating_sub(*start).clamp(1, 1 << 20) as usize * SCALAR_BYTES,
-            _ => SCALAR_BYTES,
+            Value::Numbers(start, end) => end.saturating_sub(*start).clamp(1, 1 << 20) as usize * PRINTED_SCALAR_BYTES,
+            _ => PRINTED_SCALAR_BYTES,
         }
     }
 

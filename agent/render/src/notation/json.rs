@@ -19,7 +19,7 @@ impl Style {
     /// Matches Go's `Marshal`.
     pub const COMPACT: Style = Style { is_pretty: false, escapes_html: true };
     /// Matches Go's `MarshalIndent`.
-    pub const PRETTY: Style = Style { is_pretty: true, escapes_html: true };
+    pub(crate) const PRETTY: Style = Style { is_pretty: true, escapes_html: true };
 }
 
 /// Encodes a value as JSON.
@@ -45,7 +45,7 @@ impl Writer {
             Value::Bool(on) => self.out.push_str(if *on { "true" } else { "false" }),
             Value::Int(number) => self.out.push_str(&number.to_string()),
             Value::Uint(number) => self.out.push_str(&number.to_string()),
-            Value::Float(number) => self.out.push_str(&float(*number)?),
+            Value::Float(number) => self.out.push_str(&format_json_float(*number)?),
             Value::Text(text) if text.is_number() => self.out.push_str(&text.chars()),
             Value::Text(text) => self.text(&text.chars()),
             Value::Time(at) => self.text(&go::format_time(*at, "2006-01-02T15:04:05.999Z07:00")),
@@ -129,7 +129,7 @@ impl Writer {
 }
 
 /// Formats a number like JavaScript: with an exponent only if it is very large or small.
-fn float(number: f64) -> Result<String, String> {
+fn format_json_float(number: f64) -> Result<String, String> {
     if !number.is_finite() {
         let shown = format_float(number, Notation::Shorter, None);
         return Err(format!("json: unsupported value: {shown}"));

@@ -10,13 +10,13 @@ use crate::language::Value;
 /// The value is not a map or struct, or contains a value that TOML cannot represent.
 pub fn write(value: &Value) -> Result<String, String> {
     let mut out = String::new();
-    let members = members(value).ok_or("toml: top-level values must be Go maps or structs")?;
-    table(&members, &mut Vec::new(), &mut out)?;
+    let members = table_entries(value).ok_or("toml: top-level values must be Go maps or structs")?;
+    write_table(&members, &mut Vec::new(), &mut out)?;
     Ok(out.trim().to_owned())
 }
 
 /// Returns the entries of a map or the fields of a struct.
-fn members(value: &Value) -> Option<Vec<(String, Value)>> {
+fn table_entries(value: &Value) -> Option<Vec<(String, Value)>> {
     match value {
         Value::Map(map) => {
             Some(map.entries.iter().map(|(key, item)| (key.name().into_owned(), item.clone())).collect())
@@ -30,14 +30,14 @@ fn members(value: &Value) -> Option<Vec<(String, Value)>> {
 }
 
 /// Writes a table's plain values, then its nested tables.
-fn table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut String) -> Result<(), String> {
+fn write_table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut String) -> Result<(), String> {
     let indent = "  ".repeat(path.len());
     let is_table = |value: &Value| matches!(value, Value::Map(_) | Value::Record(_));
     let are_tables = |value: &Value| matches!(value, Value::List(items) if items.first().is_some_and(is_table));
     for (name, value) in members.iter().filter(|(_, value)| !is_table(value) && !are_tables(value)) {
         // TOML cannot represent nil.
         if !matches!(value, Value::Nil | Value::Absent) {
-            out.push_str(&format!("{indent}{} = ", key(name)));
+            out.push_str(&format!("{indent}{} = ", format_key(name)));
             write_plain_value(value, out)?;
             out.push('\n');
         }
@@ -48,23 +48,23 @@ fn table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut String) 
             value if is_table(value) => vec![value.clone()],
             _ => continue,
         };
-        path.push(key(name));
+        path.push(format_key(name));
         let (open, close) = if are_tables(value) { ("[[", "]]") } else { ("[", "]") };
         for item in inner {
-            let members = self::members(&item).ok_or("toml: array mixes tables with other values")?;
+            let members = self::table_entries(&item).ok_or("toml: array mixes tables with other values")?;
             // An empty line precedes top-level tables and arrays of tables, but not nested tables.
             if !out.is_empty() && (path.len() == 1 || open == "[[") {
                 out.push('\n');
             }
             out.push_str(&format!("{indent}{open}{}{close}\n", path.join(".")));
-            table(&members, path, out)?;
+            write_table(&members, path, out)?;
         }
         path.pop();
     }
     Ok(())
 }
 
-fn key(name: &str) -> String {
+fn format_key(name: &str) -> String {
     let is_bare = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-');
     match !name.is_empty() && name.chars().all(is_bare) {
         true => name.to_owned(),

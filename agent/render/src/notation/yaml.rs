@@ -9,7 +9,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 use crate::language::{Key, Value, format_value};
 
 /// The preferred line width. Lines are folded at the first space after this column.
-const WIDTH: usize = 80;
+const PREFERRED_LINE_WIDTH: usize = 80;
 
 /// The maximum number of values in a document. Aliased values count each time they appear.
 const VALUES_MAX: usize = 1 << 20;
@@ -21,12 +21,12 @@ const DEPTH_MAX: usize = 100;
 #[must_use]
 pub fn write(value: &Value) -> String {
     let mut out = String::new();
-    match members(value) {
+    match sorted_entries(value) {
         Some(members) if !members.is_empty() => write_members(&members, 0, &mut out),
         _ => match value {
             Value::List(items) if !items.is_empty() => write_items(items, 0, &mut out),
             value => {
-                scalar(value, 0, 0, &mut out);
+                write_scalar(value, 0, 0, &mut out);
                 out.push('\n');
             }
         },
@@ -35,7 +35,7 @@ pub fn write(value: &Value) -> String {
 }
 
 /// Returns the entries of a map or the fields of a struct, in `yaml.v2`'s order: numbers within keys sort numerically.
-fn members(value: &Value) -> Option<Vec<(String, Value)>> {
+fn sorted_entries(value: &Value) -> Option<Vec<(String, Value)>> {
     match value {
         Value::Map(map) => {
             let name = |key: &Key| match key {
@@ -105,7 +105,7 @@ fn write_members(members: &[(String, Value)], indent: usize, out: &mut String) {
 }
 
 fn write_member(item: &Value, indent: usize, out: &mut String) {
-    if let Some(inner) = members(item).filter(|inner| !inner.is_empty()) {
+    if let Some(inner) = sorted_entries(item).filter(|inner| !inner.is_empty()) {
         out.push('\n');
         return write_members(&inner, indent + 2, out);
     }
@@ -118,7 +118,7 @@ fn write_member(item: &Value, indent: usize, out: &mut String) {
         item => {
             out.push(' ');
             let column = out.len() - out.rfind('\n').map_or(0, |place| place + 1);
-            scalar(item, indent + 2, column, out);
+            write_scalar(item, indent + 2, column, out);
             out.push('\n');
         }
     }
@@ -130,21 +130,21 @@ fn write_items(items: &[Value], indent: usize, out: &mut String) {
             out.push_str(&" ".repeat(indent));
         }
         out.push_str("- ");
-        if let Some(inner) = members(item).filter(|inner| !inner.is_empty()) {
+        if let Some(inner) = sorted_entries(item).filter(|inner| !inner.is_empty()) {
             write_members(&inner, indent + 2, out);
             continue;
         }
         match item {
             Value::List(inner) if !inner.is_empty() => write_items(inner, indent + 2, out),
             item => {
-                scalar(item, indent + 2, indent + 2, out);
+                write_scalar(item, indent + 2, indent + 2, out);
                 out.push('\n');
             }
         }
     }
 }
 
-fn scalar(value: &Value, indent: usize, column: usize, out: &mut String) {
+fn write_scalar(value: &Value, indent: usize, column: usize, out: &mut String) {
     match value {
         Value::Absent | Value::Nil | Value::Object(_) => out.push_str("null"),
         Value::Bool(on) => out.push_str(if *on { "true" } else { "false" }),
@@ -170,7 +170,7 @@ enum Style {
     Literal,
 }
 
-fn style(text: &str, is_key: bool) -> Style {
+fn choose_quoting_style(text: &str, is_key: bool) -> Style {
     let letters: Vec<char> = text.chars().collect();
     let at = |place: usize| letters.get(place).copied();
     let is_space = |letter: Option<char>| letter.is_none_or(|letter| matches!(letter, ' ' | '\t' | '\n' | '\r'));
@@ -241,7 +241,7 @@ fn is_date(text: &str) -> bool {
 
 fn quoted_key(key: &str) -> String {
     let mut out = String::new();
-    match style(key, true) {
+    match choose_quoting_style(key, true) {
         Style::Plain => out.push_str(key),
         Style::Single => out.push_str(&format!("'{}'", key.replace('\'', "''"))),
         Style::Double | Style::Literal => write_double_quoted(key, 0, 0, false, &mut out),
@@ -250,7 +250,7 @@ fn quoted_key(key: &str) -> String {
 }
 
 fn write_text(text: &str, indent: usize, column: usize, out: &mut String) {
-    match style(text, false) {
+    match choose_quoting_style(text, false) {
         Style::Plain => write_folded(text, indent, column, out),
         Style::Single => {
             out.push('\'');
@@ -286,7 +286,8 @@ fn write_folded(text: &str, indent: usize, mut column: usize, out: &mut String) 
     let letters: Vec<char> = text.chars().collect();
     for (place, letter) in letters.iter().enumerate() {
         let is_lone = |place: usize| letters.get(place).is_some_and(|letter| *letter != ' ');
-        let breaks = *letter == ' ' && column > WIDTH && place > 0 && is_lone(place - 1) && is_lone(place + 1);
+        let breaks =
+            *letter == ' ' && column > PREFERRED_LINE_WIDTH && place > 0 && is_lone(place - 1) && is_lone(place + 1);
         if breaks {
             out.push('\n');
             out.push_str(&" ".repeat(indent));
@@ -319,7 +320,8 @@ fn write_double_quoted(text: &str, indent: usize, column: usize, may_break: bool
             other if other.is_control() => format!("\\x{:02X}", u32::from(*other)),
             other => other.to_string(),
         };
-        let breaks = *letter == ' ' && may_break && column > WIDTH && place > 0 && place + 1 < letters.len();
+        let breaks =
+            *letter == ' ' && may_break && column > PREFERRED_LINE_WIDTH && place > 0 && place + 1 < letters.len();
         if breaks {
             out.push('\n');
             out.push_str(&" ".repeat(indent));
@@ -347,7 +349,7 @@ pub fn read(text: &str) -> Result<Value, String> {
             let line = error.marker().line();
             format!("yaml: line {line}: {}", error.info())
         })?;
-        builder.take(event).map_err(|reason| format!("yaml: line {}: {reason}", at.start.line()))?;
+        builder.handle_event(event).map_err(|reason| format!("yaml: line {}: {reason}", at.start.line()))?;
         if let Some(value) = builder.document.take() {
             return Ok(value);
         }
@@ -371,7 +373,7 @@ struct Builder {
 }
 
 impl Builder {
-    fn take(&mut self, event: Event<'_>) -> Result<(), String> {
+    fn handle_event(&mut self, event: Event<'_>) -> Result<(), String> {
         match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text = style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
@@ -395,7 +397,7 @@ impl Builder {
                         Value::map(entries)
                     }
                 };
-                let size = size(&value);
+                let size = count_nested_values(&value);
                 self.values = self.values.saturating_sub(size);
                 self.add(value, anchor, size)
             }
@@ -423,7 +425,7 @@ impl Builder {
             None => self.document = Some(value),
             Some((OpenCollection::List(items), _)) => items.push(value),
             Some((OpenCollection::Map(entries, waiting, merged), _)) => match waiting.take() {
-                None => *waiting = Some(key(&value)),
+                None => *waiting = Some(to_map_key(&value)),
                 Some(key) if key == Key::from("<<") => merged.push(value),
                 Some(key) => _ = entries.insert(key, value),
             },
@@ -442,15 +444,15 @@ fn merged_entries(value: &Value) -> Vec<(Key, Value)> {
 }
 
 /// Counts a value and all values nested in it.
-fn size(value: &Value) -> usize {
+fn count_nested_values(value: &Value) -> usize {
     match value {
-        Value::List(items) => 1 + items.iter().map(size).sum::<usize>(),
-        Value::Map(map) => 1 + map.entries.values().map(size).sum::<usize>(),
+        Value::List(items) => 1 + items.iter().map(count_nested_values).sum::<usize>(),
+        Value::Map(map) => 1 + map.entries.values().map(count_nested_values).sum::<usize>(),
         _ => 1,
     }
 }
 
-fn key(value: &Value) -> Key {
+fn to_map_key(value: &Value) -> Key {
     match value {
         Value::Int(number) => Key::Int(*number),
         Value::Text(text) => Key::Text(text.clone()),

@@ -6,7 +6,7 @@ use agent_compat::cidr::Cidr;
 use agent_compat::go;
 use regex::Regex;
 
-use super::{Interface, number};
+use super::{Interface, parse_number};
 
 /// A predicate on an address.
 pub(super) type AddressPredicate = Box<dyn Fn(&Interface) -> bool>;
@@ -18,20 +18,19 @@ fn boxed_predicate(test: impl Fn(&Interface) -> bool + 'static) -> AddressPredic
 /// Returns a selector's predicates. Alternatives that go-sockaddr evaluates in sequence get one predicate each.
 pub(super) fn selector_predicates(key: &str, wanted: &str) -> Result<Vec<AddressPredicate>, String> {
     match key.to_ascii_lowercase().as_str() {
-        "name" => regex(wanted).map(|name| vec![boxed_predicate(move |found| name.is_match(&found.name))]),
-        "address" => {
-            regex(wanted).map(|address| vec![boxed_predicate(move |found| address.is_match(&found.to_cidr_string()))])
-        }
-        "type" => is_type(wanted).map(|test| vec![test]),
-        "flag" | "flags" => has_flags(wanted).map(|test| vec![test]),
-        "size" => number(wanted).map(|prefix: u8| vec![boxed_predicate(move |found| found.prefix == prefix)]),
-        "network" => wanted.split('|').map(is_in_network).collect(),
-        "rfc" | "rfcs" => wanted.split('|').map(is_of_rfc).collect(),
+        "name" => compile_go_regex(wanted).map(|name| vec![boxed_predicate(move |found| name.is_match(&found.name))]),
+        "address" => compile_go_regex(wanted)
+            .map(|address| vec![boxed_predicate(move |found| address.is_match(&found.to_cidr_string()))]),
+        "type" => address_type_predicate(wanted).map(|test| vec![test]),
+        "flag" | "flags" => flags_predicate(wanted).map(|test| vec![test]),
+        "size" => parse_number(wanted).map(|prefix: u8| vec![boxed_predicate(move |found| found.prefix == prefix)]),
+        "network" => wanted.split('|').map(network_predicate).collect(),
+        "rfc" | "rfcs" => wanted.split('|').map(rfc_predicate).collect(),
         _ => Err(format!("unknown selector {key:?}")),
     }
 }
 
-fn is_type(wanted: &str) -> Result<AddressPredicate, String> {
+fn address_type_predicate(wanted: &str) -> Result<AddressPredicate, String> {
     let (mut ipv4, mut ipv6) = (false, false);
     for kind in wanted.to_ascii_lowercase().split('|') {
         match kind {
@@ -53,7 +52,7 @@ pub(super) const MULTICAST: u32 = 0x1000;
 
 /// Matches an interface that has all the flags, or an address of any of the kinds. Some names mean both a flag and a
 /// kind.
-fn has_flags(wanted: &str) -> Result<AddressPredicate, String> {
+fn flags_predicate(wanted: &str) -> Result<AddressPredicate, String> {
     let mut bits = 0;
     let mut kinds: Vec<fn(&Interface) -> bool> = Vec::new();
     for name in wanted.to_ascii_lowercase().split('|') {
@@ -95,30 +94,30 @@ fn is_global_unicast(found: &Interface) -> bool {
 
 /// Whether routers forward packets to the address.
 pub(super) fn is_forwardable(found: &Interface) -> bool {
-    !is_in(found, NOT_FORWARDABLE)
+    !is_in_any_network(found, NOT_FORWARDABLE)
 }
 
 /// Whether the address is special-purpose under RFC 6890, which is go-sockaddr's definition of private.
 pub(super) fn is_special(found: &Interface) -> bool {
-    is_in(found, SPECIAL_PURPOSE)
+    is_in_any_network(found, SPECIAL_PURPOSE)
 }
 
-fn is_in_network(written: &str) -> Result<AddressPredicate, String> {
+fn network_predicate(written: &str) -> Result<AddressPredicate, String> {
     let range = Cidr::parse(written).ok_or_else(|| format!("{written:?} is not a network in CIDR notation"))?;
-    Ok(boxed_predicate(move |found| lies_in(found, range)))
+    Ok(boxed_predicate(move |found| is_within_range(found, range)))
 }
 
-fn is_of_rfc(number: &str) -> Result<AddressPredicate, String> {
+fn rfc_predicate(number: &str) -> Result<AddressPredicate, String> {
     let known = RFCS.iter().find(|(rfc, _)| *rfc == number);
     let (_, networks) = known.ok_or_else(|| format!("filtering addresses by RFC {number} is not supported"))?;
-    Ok(boxed_predicate(move |found| is_in(found, networks)))
+    Ok(boxed_predicate(move |found| is_in_any_network(found, networks)))
 }
 
-fn is_in(found: &Interface, networks: &[&str]) -> bool {
-    networks.iter().filter_map(|text| Cidr::parse(text)).any(|range| lies_in(found, range))
+fn is_in_any_network(found: &Interface, networks: &[&str]) -> bool {
+    networks.iter().filter_map(|text| Cidr::parse(text)).any(|range| is_within_range(found, range))
 }
 
-fn lies_in(found: &Interface, range: Cidr) -> bool {
+fn is_within_range(found: &Interface, range: Cidr) -> bool {
     Cidr::new(found.address, found.prefix).is_some_and(|network| range.covers(network))
 }
 
@@ -176,6 +175,6 @@ pub(super) const NOT_FORWARDABLE: &[&str] = &[
 ];
 
 /// Compiles a regular expression with Go's syntax.
-pub(super) fn regex(pattern: &str) -> Result<Regex, String> {
+pub(super) fn compile_go_regex(pattern: &str) -> Result<Regex, String> {
     go::regex(pattern).map_err(|error| format!("{pattern:?} is not a regular expression: {error}"))
 }

@@ -7,12 +7,12 @@ use super::Interface;
 /// A comparison function, and whether it is reversed.
 pub(super) type Order = (fn(&Interface, &Interface) -> Ordering, bool);
 
-pub(super) fn order(key: &str) -> Result<Order, String> {
+pub(super) fn parse_sort_key(key: &str) -> Result<Order, String> {
     let key = key.trim().to_ascii_lowercase();
     let descending = key.starts_with('-');
     match key.trim_start_matches(['+', '-']) {
         "address" => Ok((by_address, descending)),
-        "default" => Ok((by_default, descending)),
+        "default" => Ok((by_default_route, descending)),
         "name" => Ok((by_name, descending)),
         "size" => Ok((by_size, descending)),
         "type" => Ok((by_type, descending)),
@@ -24,7 +24,7 @@ fn by_address(one: &Interface, other: &Interface) -> Ordering {
     if same_family(one, other) { one.address.cmp(&other.address) } else { Ordering::Equal }
 }
 
-pub(super) fn by_default(one: &Interface, other: &Interface) -> Ordering {
+pub(super) fn by_default_route(one: &Interface, other: &Interface) -> Ordering {
     other.default_route.cmp(&one.default_route)
 }
 

@@ -9,7 +9,7 @@ use super::*;
 
 const UP_AND_BROADCAST: u32 = UP | BROADCAST | MULTICAST;
 
-fn host() -> Vec<Interface> {
+fn sample_interfaces() -> Vec<Interface> {
     let addresses = [
         ("lo", "127.0.0.1", 8, UP | LOOPBACK),
         ("lo", "::1", 128, UP | LOOPBACK),
@@ -91,8 +91,8 @@ fn filter_and_sort_stages_match_go_sockaddr() {
 
 #[test]
 fn text_around_expressions_is_preserved() {
-    assert_eq!(expand("{{ GetPublicIP }} 127.0.0.1", &host()), Ok("8.8.4.4 127.0.0.1".to_owned()));
-    assert_eq!(expand("127.0.0.1", &host()), Ok("127.0.0.1".to_owned()));
+    assert_eq!(expand("{{ GetPublicIP }} 127.0.0.1", &sample_interfaces()), Ok("8.8.4.4 127.0.0.1".to_owned()));
+    assert_eq!(expand("127.0.0.1", &sample_interfaces()), Ok("127.0.0.1".to_owned()));
 }
 
 #[test]
@@ -115,10 +115,10 @@ fn errors_name_the_unsupported_or_invalid_part() {
         ("GetPrivateIP | attr \"address\"", "\"attr address\" must come before `attr` or `join`"),
         ("", "the expression is empty"),
     ] {
-        let error = expand(&format!("{{{{ {expression} }}}}"), &host()).unwrap_err();
+        let error = expand(&format!("{{{{ {expression} }}}}"), &sample_interfaces()).unwrap_err();
         assert!(error.starts_with("address expression") && error.contains(part), "{expression}: {error}");
     }
-    assert!(expand("{{ GetPrivateIP", &host()).is_err());
+    assert!(expand("{{ GetPrivateIP", &sample_interfaces()).is_err());
 }
 
 #[test]
@@ -129,7 +129,11 @@ fn every_address_block_is_valid_cidr() {
 
 #[track_caller]
 fn check(expression: &str, expected: &str) {
-    assert_eq!(expand(&format!("{{{{ {expression} }}}}"), &host()), Ok(expected.to_owned()), "{expression}");
+    assert_eq!(
+        expand(&format!("{{{{ {expression} }}}}"), &sample_interfaces()),
+        Ok(expected.to_owned()),
+        "{expression}"
+    );
 }
 
 proptest! {
@@ -140,7 +144,7 @@ proptest! {
         words in vec(r#"include "(name|type|network|size|flags|rfc|address|port)" "[\PC]{0,8}""#, 0..3),
     ) {
         let expression = format!("{{{{ {source} {} | {} }}}}", stages.join(" "), words.join(" | "));
-        if let Err(reason) = expand(&expression, &host()) {
+        if let Err(reason) = expand(&expression, &sample_interfaces()) {
             prop_assert!(!reason.is_empty());
         }
     }

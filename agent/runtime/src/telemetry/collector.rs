@@ -110,7 +110,7 @@ impl CollectorConnection {
     }
 
     async fn send(&mut self, measures: &[Measure], naming: &Naming) {
-        let packets = packets(measures, &self.collector.kind, naming);
+        let packets = pack_into_packets(measures, &self.collector.kind, naming);
         let sent = timeout(SEND_TIMEOUT, self.try_send(&packets)).await;
         let address = &self.collector.address;
         match sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -155,9 +155,9 @@ async fn connect(collector: &Collector) -> io::Result<Socket> {
 }
 
 /// Formats the measures that are not filtered out, and packs the lines into packets.
-fn packets(measures: &[Measure], kind: &Kind, naming: &Naming) -> Vec<String> {
+fn pack_into_packets(measures: &[Measure], kind: &Kind, naming: &Naming) -> Vec<String> {
     let mut packets = vec![String::new()];
-    for line in measures.iter().filter_map(|measure| line(measure, kind, naming)) {
+    for line in measures.iter().filter_map(|measure| format_statsd_line(measure, kind, naming)) {
         match packets.last_mut() {
             Some(last) if last.is_empty() || last.len() + line.len() <= DATAGRAM_BYTES_MAX => last.push_str(&line),
             _ => packets.push(line),
@@ -168,19 +168,21 @@ fn packets(measures: &[Measure], kind: &Kind, naming: &Naming) -> Vec<String> {
 }
 
 /// Formats a route as Consul reports it: `/v1/kv/` is `v1.kv._`.
-fn route(path: &str) -> String {
+fn route_metric_name(path: &str) -> String {
     let parts = path.trim_start_matches('/').split('/');
     let parts: Vec<&str> = parts.map(|part| if part.is_empty() { "_" } else { part }).collect();
     parts.join(".")
 }
 
-fn line(measure: &Measure, kind: &Kind, naming: &Naming) -> Option<String> {
+fn format_statsd_line(measure: &Measure, kind: &Kind, naming: &Naming) -> Option<String> {
     let Measure { name, labels, value, unit } = measure;
     // Collectors that support tags identify the host by a tag, not in the name.
     let is_flat = !matches!(kind, Kind::Dogstatsd(_));
-    let mut line = if *unit == "g" && is_flat { naming.gauge(name)? } else { naming.value(name)? };
-    let labels =
-        labels.iter().map(|(label, value)| (label, if label == "path" { route(value) } else { value.clone() }));
+    let mut line =
+        if *unit == "g" && is_flat { naming.gauge_name(name)? } else { naming.counter_or_timer_name(name)? };
+    let labels = labels
+        .iter()
+        .map(|(label, value)| (label, if label == "path" { route_metric_name(value) } else { value.clone() }));
     let labels: Vec<_> = labels.collect();
     if is_flat {
         labels.iter().for_each(|(_, value)| line.extend([".", value]));
@@ -259,7 +261,7 @@ mod tests {
         metrics.count(Counter::RaftApply);
         metrics.count(Counter::RaftApply);
         metrics.time(Timer::KvsApply, 1.5);
-        metrics.http(&Method::PUT, 1, 2.5);
+        metrics.record_http_request(&Method::PUT, 1, 2.5);
         let count = statsd.recv(&mut datagram).await.expect("what was counted follows");
         let flat =
             "consul.kvs.apply:1.500000|ms\nconsul.api.http.PUT.v1.kv._:2.500000|ms\nconsul.raft.apply:2.000000|c\n";

@@ -49,7 +49,7 @@ pub struct Interval {
 #[serde(rename_all = "PascalCase")]
 struct GaugeView {
     name: String,
-    #[serde(serialize_with = "number")]
+    #[serde(serialize_with = "serialize_go_number")]
     value: f64,
     labels: BTreeMap<Cow<'static, str>, String>,
 }
@@ -59,24 +59,24 @@ struct GaugeView {
 struct AggregateView {
     name: String,
     count: u64,
-    #[serde(serialize_with = "number")]
+    #[serde(serialize_with = "serialize_go_number")]
     rate: f64,
-    #[serde(serialize_with = "number")]
+    #[serde(serialize_with = "serialize_go_number")]
     sum: f64,
-    #[serde(serialize_with = "number")]
+    #[serde(serialize_with = "serialize_go_number")]
     min: f64,
-    #[serde(serialize_with = "number")]
+    #[serde(serialize_with = "serialize_go_number")]
     max: f64,
-    #[serde(serialize_with = "number")]
+    #[serde(serialize_with = "serialize_go_number")]
     mean: f64,
-    #[serde(serialize_with = "number")]
+    #[serde(serialize_with = "serialize_go_number")]
     stddev: f64,
     labels: BTreeMap<Cow<'static, str>, String>,
 }
 
 /// Serializes a number as Go does: integers have no fraction.
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands a reference")]
-fn number<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_go_number<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     if value.fract() == 0.0 && value.abs() < 1e15 {
         return serializer.serialize_i64(*value as i64);
     }
@@ -84,7 +84,7 @@ fn number<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> 
 }
 
 /// Builds the interval that started at `start_ms`.
-pub(super) fn interval(
+pub(super) fn build_interval(
     start_ms: UnixMs,
     gauges: Vec<(SeriesName, f64)>,
     counters: Vec<(SeriesName, Aggregate)>,
@@ -92,17 +92,17 @@ pub(super) fn interval(
 ) -> Interval {
     let gauges = sort_series(gauges).into_iter();
     Interval {
-        timestamp: timestamp(start_ms),
+        timestamp: format_go_timestamp(start_ms),
         gauges: gauges
             .map(|(SeriesName { name, labels }, value)| GaugeView { name, value, labels: labels.into_iter().collect() })
             .collect(),
         points: [],
-        counters: sort_series(counters).into_iter().map(aggregate).collect(),
-        samples: sort_series(samples).into_iter().map(aggregate).collect(),
+        counters: sort_series(counters).into_iter().map(aggregate_view).collect(),
+        samples: sort_series(samples).into_iter().map(aggregate_view).collect(),
     }
 }
 
-fn aggregate((SeriesName { name, labels }, values): (SeriesName, Aggregate)) -> AggregateView {
+fn aggregate_view((SeriesName { name, labels }, values): (SeriesName, Aggregate)) -> AggregateView {
     AggregateView {
         name,
         count: values.count,
@@ -123,29 +123,29 @@ fn sort_series<T>(mut series: Vec<(SeriesName, T)>) -> Vec<(SeriesName, T)> {
 }
 
 /// Formats a UTC time like Go's default format, to the second.
-fn timestamp(at_ms: UnixMs) -> String {
+fn format_go_timestamp(at_ms: UnixMs) -> String {
     let at_ms = i64::try_from(at_ms).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(at_ms).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
     at.strftime("%Y-%m-%d %H:%M:%S +0000 UTC").to_string()
 }
 
 /// Encodes metrics in the Prometheus text format 0.0.4.
-pub(super) fn prometheus(
+pub(super) fn encode_prometheus(
     gauges: Vec<(SeriesName, f64)>,
     counters: Vec<(SeriesName, Total)>,
     samples: Vec<(SeriesName, Total)>,
 ) -> String {
-    let mut text = Text::default();
+    let mut text = PrometheusWriter::default();
     for (shown, value) in sort_series(gauges) {
-        let name = text.family(&shown.name, "gauge");
+        let name = text.start_family(&shown.name, "gauge");
         text.line(&name, "", &shown.labels, None, value);
     }
     for (shown, total) in sort_series(counters) {
-        let name = text.family(&shown.name, "counter");
+        let name = text.start_family(&shown.name, "counter");
         text.line(&name, "", &shown.labels, None, total.sum);
     }
     for (shown, total) in sort_series(samples) {
-        let name = text.family(&shown.name, "summary");
+        let name = text.start_family(&shown.name, "summary");
         for (quantile, value) in ["0.5", "0.9", "0.99"].into_iter().zip(total.quantiles) {
             text.line(&name, "", &shown.labels, Some(quantile), value);
         }
@@ -156,14 +156,14 @@ pub(super) fn prometheus(
 }
 
 #[derive(Default)]
-struct Text {
+struct PrometheusWriter {
     text: String,
     family: String,
 }
 
-impl Text {
+impl PrometheusWriter {
     /// Starts the metric family of `name` unless that family is already current, and returns its Prometheus name.
-    fn family(&mut self, name: &str, kind: &str) -> String {
+    fn start_family(&mut self, name: &str, kind: &str) -> String {
         let name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
         if self.family != name {
             self.family.clone_from(&name);

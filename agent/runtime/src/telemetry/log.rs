@@ -27,10 +27,10 @@ use super::syslog::SyslogOptions;
 use crate::env::Clock;
 
 /// The capacity of the writer thread's queue. New lines are dropped when the queue is full.
-const QUEUE_LINES: usize = 4096;
+const WRITER_QUEUE_LINES_MAX: usize = 4096;
 
 /// The queue capacity per monitor subscriber, as in Consul. New lines are dropped when the queue is full.
-const SUBSCRIBER_LINES: usize = 512;
+const SUBSCRIBER_QUEUE_LINES_MAX: usize = 512;
 
 /// A log level, ordered from least to most verbose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -179,7 +179,7 @@ impl LogStream {
         console: Box<dyn io::Write + Send>,
     ) -> io::Result<(LogStream, LogLayer)> {
         let outputs = Outputs::open(options, &*clock)?;
-        let (writer, lines) = mpsc::sync_channel(QUEUE_LINES);
+        let (writer, lines) = mpsc::sync_channel(WRITER_QUEUE_LINES_MAX);
         let shared = Arc::new(Shared {
             clock: Arc::clone(&clock),
             level: AtomicU8::new(options.level as u8),
@@ -209,7 +209,7 @@ impl LogStream {
 
     /// Subscribes to lines at `level` and above. Dropping the receiver unsubscribes.
     pub fn subscribe_to_lines(&self, level: Level, json: bool) -> tokio::sync::mpsc::Receiver<String> {
-        let (lines, receiver) = tokio::sync::mpsc::channel(SUBSCRIBER_LINES);
+        let (lines, receiver) = tokio::sync::mpsc::channel(SUBSCRIBER_QUEUE_LINES_MAX);
         if let Some(record) = self.shared.compiled_out_warning(level, STATIC_MAX_LEVEL) {
             // A new channel has spare capacity.
             lines.try_send(record.line(json, "")).ok();
@@ -348,8 +348,12 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
         for span in context.event_scope(event).into_iter().flatten() {
             fields.inherit(span.extensions().get());
         }
-        let record =
-            Record { at_ms: self.shared.clock.wall_ms(), level, module: module(event.metadata().target()), fields };
+        let record = Record {
+            at_ms: self.shared.clock.wall_ms(),
+            level,
+            module: log_module_name(event.metadata().target()),
+            fields,
+        };
         if level as u8 <= self.shared.level.load(Ordering::Relaxed) {
             self.shared.write(Line::Text(level, record.line(self.shared.json, "    ")));
         }
@@ -360,7 +364,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
 /// The module name in a log line, from the Rust path of the event: `agent_endpoints::kv` is `agent.http`.
 ///
 /// Operators filter logs by these names, so the names do not change when code moves in the source tree.
-fn module(target: &str) -> String {
+fn log_module_name(target: &str) -> String {
     let path: Vec<&str> = target.split("::").collect();
     let name = match path[..] {
         ["agent_raft" | "openraft", ..] => "server.raft",
@@ -433,7 +437,8 @@ impl Record {
 
     fn text(&self, indent: &str) -> String {
         let Record { at_ms, level, module, fields } = self;
-        let mut line = format!("{indent}{} {} {module}: {}", timestamp(*at_ms), level.tag(), escape(&fields.message));
+        let mut line =
+            format!("{indent}{} {} {module}: {}", format_timestamp(*at_ms), level.tag(), escape(&fields.message));
         for (place, (name, value)) in fields.pairs.iter().enumerate() {
             let quoted = value.is_empty()
                 || value.contains(|c: char| c.is_whitespace() || c == '"' || c == '=' || c.is_control());
@@ -454,7 +459,7 @@ impl Record {
         object.insert("@level".to_owned(), self.level.lowercase_name().into());
         object.insert("@message".to_owned(), self.fields.message.as_str().into());
         object.insert("@module".to_owned(), self.module.as_str().into());
-        object.insert("@timestamp".to_owned(), timestamp(self.at_ms).into());
+        object.insert("@timestamp".to_owned(), format_timestamp(self.at_ms).into());
         for (name, value) in &self.fields.pairs {
             object.insert((*name).to_owned(), value.as_str().into());
         }
@@ -475,7 +480,7 @@ fn escape(message: &str) -> String {
     message.replace('\n', "\\n").replace('\r', "\\r")
 }
 
-fn timestamp(at_ms: u64) -> String {
+fn format_timestamp(at_ms: u64) -> String {
     let at_ms = i64::try_from(at_ms).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(at_ms).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
     at.strftime("%Y-%m-%dT%H:%M:%S%.3fZ").to_string()

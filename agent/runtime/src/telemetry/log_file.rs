@@ -149,12 +149,12 @@ mod tests {
         FixedClock(AtomicU64::new(1_795_232_277_871))
     }
 
-    fn rotation(rotate_bytes: u64, rotate_ms: u64, rotate_files_max: i64) -> LogOptions {
+    fn rotation_options(rotate_bytes: u64, rotate_ms: u64, rotate_files_max: i64) -> LogOptions {
         let options = LogOptions::console(Level::Info, "lictor");
         LogOptions { rotate_bytes, rotate_ms, rotate_files_max, ..options }
     }
 
-    fn names(folder: &Path) -> Vec<String> {
+    fn sorted_file_names(folder: &Path) -> Vec<String> {
         let entries = fs::read_dir(folder).expect("the folder");
         let mut names: Vec<String> =
             entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned()).collect();
@@ -170,7 +170,8 @@ mod tests {
             ("b/agent", "agent-1795232277871000000.log"),
             ("c/", "lictor-1795232277871000000.log"),
         ] {
-            let file = LogFile::open(&folder.path().join(path), &rotation(0, 0, 0), &clock()).expect("a new file");
+            let file =
+                LogFile::open(&folder.path().join(path), &rotation_options(0, 0, 0), &clock()).expect("a new file");
             assert_eq!(file.path().file_name().and_then(|name| name.to_str()), Some(name));
         }
     }
@@ -181,12 +182,12 @@ mod tests {
         // An unrelated file with the same prefix.
         fs::write(folder.path().join("agent-notes.log"), "").expect("a writable folder");
         let path = folder.path().join("agent.log");
-        let mut file = LogFile::open(&path, &rotation(8, 0, 1), &clock()).expect("a new file");
+        let mut file = LogFile::open(&path, &rotation_options(8, 0, 1), &clock()).expect("a new file");
         for line in ["12345678\n", "second 78\n", "third 678\n"] {
             file.write(line, &clock()).expect("a writable folder");
         }
         let expected = ["agent-1795232277871000001.log", "agent-1795232277871000002.log", "agent-notes.log"];
-        assert_eq!(names(folder.path()), expected);
+        assert_eq!(sorted_file_names(folder.path()), expected);
         assert_eq!(fs::read_to_string(file.path()).expect("the current file"), "third 678\n");
     }
 
@@ -194,18 +195,19 @@ mod tests {
     fn rotates_by_age() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (path, clock) = (folder.path().join("agent.log"), clock());
-        let mut file = LogFile::open(&path, &rotation(0, 1000, -1), &clock).expect("a new file");
+        let mut file = LogFile::open(&path, &rotation_options(0, 1000, -1), &clock).expect("a new file");
         file.write("first\n", &clock).expect("a writable folder");
         clock.0.fetch_add(1000, Ordering::Relaxed);
         file.write("second\n", &clock).expect("a writable folder");
-        assert_eq!(names(folder.path()), ["agent-1795232278871000000.log"]);
+        assert_eq!(sorted_file_names(folder.path()), ["agent-1795232278871000000.log"]);
     }
 
     #[test]
     fn writes_to_the_old_file_if_rotation_fails() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (before, after) = (folder.path().join("before"), folder.path().join("after"));
-        let mut file = LogFile::open(&before.join("agent.log"), &rotation(1, 0, 0), &clock()).expect("a new file");
+        let mut file =
+            LogFile::open(&before.join("agent.log"), &rotation_options(1, 0, 0), &clock()).expect("a new file");
         file.write("first\n", &clock()).expect("a writable folder");
         fs::rename(&before, &after).expect("a writable folder");
         file.write("second\n", &clock()).expect_err("the folder is gone");

@@ -55,7 +55,7 @@ impl Drop for BlockingQueryGuard<'_> {
 }
 
 impl Metrics {
-    /// Creates an empty registry. `routes` are the HTTP route names; [`Metrics::http`] takes an index into them.
+    /// Creates an empty registry. `routes` are the HTTP route names; [`Metrics::record_http_request`] takes an index into them.
     pub fn new(clock: Arc<dyn Clock>, naming: Naming, routes: &'static [&'static str]) -> Self {
         let count = COUNTERS.len() + TIMERS.len() + routes.len() * METHODS.len();
         let places = (0..count).map(|_| OnceLock::new()).collect();
@@ -91,7 +91,7 @@ impl Metrics {
 
     /// Records the duration of an HTTP API request in milliseconds. `route` is an index into the names passed to
     /// [`Metrics::new`].
-    pub fn http(&self, method: &Method, route: usize, ms: f64) {
+    pub fn record_http_request(&self, method: &Method, route: usize, ms: f64) {
         let other = METHODS.len() - 1;
         let method = METHODS.iter().position(|name| *name == method.as_str()).unwrap_or(other);
         self.add(COUNTERS.len() + TIMERS.len() + route * METHODS.len() + method, true, ms);
@@ -117,7 +117,7 @@ impl Metrics {
             let values = self.reported_series(range);
             values.filter_map(|(shown, series)| Some((shown, series.aggregate_for_interval(interval)?))).collect()
         };
-        exposition::interval(
+        exposition::build_interval(
             interval * INTERVAL_MS,
             self.gauges(gauges),
             shown(0..COUNTERS.len()),
@@ -136,11 +136,15 @@ impl Metrics {
                 None if place < COUNTERS.len() + TIMERS.len() => Total::EMPTY_TOTAL,
                 None => return None,
             };
-            let (name, labels) = self.identity(place);
-            Some((SeriesName { name: naming.value(name)?, labels }, total))
+            let (name, labels) = self.series_name_and_labels(place);
+            Some((SeriesName { name: naming.counter_or_timer_name(name)?, labels }, total))
         };
         let shown = |range: std::ops::Range<usize>| range.filter_map(total).collect();
-        exposition::prometheus(self.gauges(gauges), shown(0..COUNTERS.len()), shown(COUNTERS.len()..self.places.len()))
+        exposition::encode_prometheus(
+            self.gauges(gauges),
+            shown(0..COUNTERS.len()),
+            shown(COUNTERS.len()..self.places.len()),
+        )
     }
 
     fn add(&self, place: usize, timed: bool, value: f64) {
@@ -168,7 +172,7 @@ impl Metrics {
         let mut sums = [0.0; COUNTERS.len()];
         let mut measures = Vec::new();
         let measure = |place, value, unit| {
-            let (name, labels) = self.identity(place);
+            let (name, labels) = self.series_name_and_labels(place);
             Measure { name: name.to_owned(), labels, value, unit }
         };
         for (place, value) in received {
@@ -194,7 +198,7 @@ impl Metrics {
     fn gauges(&self, gauges: &[Gauge]) -> Vec<(SeriesName, f64)> {
         let naming = self.naming.load();
         let named = |gauge: &Gauge| {
-            Some((SeriesName { name: naming.gauge(&gauge.name)?, labels: gauge.labels.clone() }, gauge.value))
+            Some((SeriesName { name: naming.gauge_name(&gauge.name)?, labels: gauge.labels.clone() }, gauge.value))
         };
         gauges.iter().filter_map(named).collect()
     }
@@ -204,13 +208,13 @@ impl Metrics {
         let naming = self.naming.load_full();
         range.filter_map(move |place| {
             let series = self.places[place].get()?;
-            let (name, labels) = self.identity(place);
-            Some((SeriesName { name: naming.value(name)?, labels }, &**series))
+            let (name, labels) = self.series_name_and_labels(place);
+            Some((SeriesName { name: naming.counter_or_timer_name(name)?, labels }, &**series))
         })
     }
 
     /// Returns the name and labels of the series in a slot.
-    fn identity(&self, place: usize) -> (&'static str, Labels) {
+    fn series_name_and_labels(&self, place: usize) -> (&'static str, Labels) {
         if let Some((_, name)) = COUNTERS.get(place) {
             return (name, Labels::new());
         }
@@ -310,7 +314,7 @@ mod tests {
     fn unknown_http_methods_share_one_series() {
         let (_, metrics) = metrics_at(1_000_000);
         for method in ["GET", "BREW", "WHEN"] {
-            metrics.http(&Method::from_bytes(method.as_bytes()).expect("a token"), 1, 1.0);
+            metrics.record_http_request(&Method::from_bytes(method.as_bytes()).expect("a token"), 1, 1.0);
         }
         let shown = json_of(&metrics);
         let labels: Vec<&Value> =

@@ -142,12 +142,12 @@ impl Default for Naming {
 
 impl Naming {
     /// Returns the full name of a counter or timer, or `None` if it is filtered out.
-    pub(super) fn value(&self, name: &str) -> Option<String> {
+    pub(super) fn counter_or_timer_name(&self, name: &str) -> Option<String> {
         self.filtered_name([&self.prefix, name])
     }
 
     /// Returns the full name of a gauge, or `None` if it is filtered out.
-    pub(super) fn gauge(&self, name: &str) -> Option<String> {
+    pub(super) fn gauge_name(&self, name: &str) -> Option<String> {
         self.filtered_name([&self.prefix, &self.host, name])
     }
 
@@ -190,10 +190,10 @@ mod tests {
             ("kvs.apply", Some("acme.kvs.apply")),
             ("same", None),
         ] {
-            assert_eq!(naming.value(name).as_deref(), shown, "{name}");
+            assert_eq!(naming.counter_or_timer_name(name).as_deref(), shown, "{name}");
         }
-        assert_eq!(naming.gauge("raft.applied_index").as_deref(), Some("acme.vm.raft.applied_index"));
-        assert_eq!(naming.gauge("runtime.heap_objects"), None);
-        assert_eq!(Naming { keep_unmatched: false, ..naming }.value("kvs.apply"), None);
+        assert_eq!(naming.gauge_name("raft.applied_index").as_deref(), Some("acme.vm.raft.applied_index"));
+        assert_eq!(naming.gauge_name("runtime.heap_objects"), None);
+        assert_eq!(Naming { keep_unmatched: false, ..naming }.counter_or_timer_name("kvs.apply"), None);
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Level;
 
 /// The socket of the syslog daemon.
-const SOCKET: &str = "/dev/log";
+const SYSLOG_SOCKET_PATH: &str = "/dev/log";
 
 /// The write timeout. A line that the daemon does not accept in time is dropped from syslog.
 const SYSLOG_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl Syslog {
     /// # Errors
     /// The socket can't be created.
     pub(super) fn open(options: &SyslogOptions) -> io::Result<Syslog> {
-        Syslog::at_socket(Path::new(SOCKET), options)
+        Syslog::at_socket(Path::new(SYSLOG_SOCKET_PATH), options)
     }
 
     fn at_socket(path: &Path, options: &SyslogOptions) -> io::Result<Syslog> {

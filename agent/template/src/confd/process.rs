@@ -22,12 +22,12 @@ use super::settings::{Backend, Settings};
 use crate::consul::Retry;
 use crate::files::{Target, stage};
 use crate::host::SystemHost;
-use crate::program::{expand_command, run_line};
+use crate::program::{expand_command, run_shell_line};
 use crate::runner::Report;
-use crate::watcher::{DataSource, QueryOptions, Update, request, watch_dependency};
+use crate::watcher::{DataSource, QueryOptions, Update, build_dependency_request, watch_dependency};
 
 /// The wait time of blocking queries.
-const WAIT: Duration = Duration::from_secs(60);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(60);
 
 /// The context for rendering confd resources.
 pub struct Confd {
@@ -103,7 +103,7 @@ impl Confd {
         all.sort();
         all.dedup();
         let retry = Retry { attempts: 0, ..Retry::default() };
-        let options = QueryOptions::new(WAIT, Duration::ZERO, retry);
+        let options = QueryOptions::new(BLOCKING_QUERY_WAIT, Duration::ZERO, retry);
         for dependency in all {
             tasks.spawn(watch_dependency(self.data.clone(), dependency, Arc::clone(&options), tx.clone()));
         }
@@ -182,7 +182,7 @@ impl Confd {
         let runs = !self.settings.sync_only;
         if let Some(check) = resource.check.as_ref().filter(|_| runs) {
             let command = expand_command(check, &staged.staged_path().to_string_lossy(), &dest.to_string())?;
-            let checked = run_line(&command, resource.check_timeout, &Vec::new()).await;
+            let checked = run_shell_line(&command, resource.check_timeout, &Vec::new()).await;
             checked.map_err(|reason| format!("Config check failed: {dest}: {reason}"))?;
         }
         if self.settings.keeps_staged {
@@ -196,7 +196,7 @@ impl Confd {
         (self.report)(Level::Info, &format!("Target config {dest} has been updated"));
         if let Some(reload) = resource.reload.as_ref().filter(|_| runs) {
             let command = expand_command(reload, &dest.to_string(), &dest.to_string())?;
-            let reloaded = run_line(&command, resource.reload_timeout, &Vec::new()).await;
+            let reloaded = run_shell_line(&command, resource.reload_timeout, &Vec::new()).await;
             reloaded.map_err(|reason| format!("reload_cmd {} failed for {dest}: {reason}", quote(reload)))?;
         }
         Ok(())
@@ -219,7 +219,7 @@ impl Confd {
                         Some(value) => value.clone(),
                         None => self.fetch(&dependency).await?,
                     };
-                    keys.extend(pairs(&value));
+                    keys.extend(extract_kv_pairs(&value));
                 }
                 keys
             }
@@ -233,7 +233,7 @@ impl Confd {
 
     async fn fetch(&self, dependency: &Arc<Dependency>) -> Result<Value, String> {
         let failed = |error| format!("{dependency}: {error}");
-        request(&self.data.client(), dependency).await.map_err(failed)?.await.map_err(failed)
+        build_dependency_request(&self.data.client(), dependency).await.map_err(failed)?.await.map_err(failed)
     }
 }
 
@@ -259,7 +259,7 @@ fn prefix_dependencies(keys: &[String]) -> Vec<Arc<Dependency>> {
 }
 
 /// Extracts the key-value pairs from a KV query result.
-fn pairs(value: &Value) -> Vec<(String, Text)> {
+fn extract_kv_pairs(value: &Value) -> Vec<(String, Text)> {
     let Value::List(items) = value else { return Vec::new() };
     let pair = |record: &Record| match (record.get("Path"), record.get("Value")) {
         (Some(Value::Text(path)), Some(Value::Text(value))) => {

@@ -77,7 +77,7 @@ pub fn read(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
     let (files, mut wrong) = files_below(&folder.join("conf.d"), true);
     let mut found = Vec::new();
     for file in files.into_iter().filter(|file| file.to_string_lossy().ends_with("toml")) {
-        match read_one(&file, folder, prefix) {
+        match read_resource_file(&file, folder, prefix) {
             Ok(resource) => found.push(resource),
             Err(reason) => wrong.push(reason),
         }
@@ -85,8 +85,8 @@ pub fn read(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
     (found, wrong)
 }
 
-fn read_one(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String> {
-    let mut all = Block::new(lowercase(read_toml(file)?));
+fn read_resource_file(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String> {
+    let mut all = Block::new(lowercase_keys(read_toml(file)?));
     let named = |reason: String| format!("{}: {reason}", file.display());
     let block = all.block("template").map_err(named)?;
     let block = block.ok_or_else(|| named("the [template] section is missing".to_owned()))?;
@@ -94,9 +94,9 @@ fn read_one(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String
 }
 
 /// Lowercases the keys of a TOML table, because confd matches keys case-insensitively.
-fn lowercase(table: Map<String, Value>) -> Map<String, Value> {
+fn lowercase_keys(table: Map<String, Value>) -> Map<String, Value> {
     let entry = |(key, value): (String, Value)| match value {
-        Value::Object(inner) => (key.to_lowercase(), Value::Object(lowercase(inner))),
+        Value::Object(inner) => (key.to_lowercase(), Value::Object(lowercase_keys(inner))),
         other => (key.to_lowercase(), other),
     };
     table.into_iter().map(entry).collect()
@@ -134,7 +134,7 @@ fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, Str
 
 impl Resource {
     /// Returns the keys with the prefix prepended.
-    pub fn full_keys(&self) -> Vec<String> {
+    pub(crate) fn full_keys(&self) -> Vec<String> {
         self.keys.iter().map(|key| join_path(&self.prefix, key)).collect()
     }
 }

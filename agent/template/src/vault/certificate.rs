@@ -36,7 +36,7 @@ pub fn parse_issued_certificate(response: &Json, settings: &VaultSettings) -> Re
     let now_ms = SystemClock.wall_ms();
     let start_ms = if (from_ms..until_ms).contains(&now_ms) { now_ms } else { from_ms };
     let wait = refresh_delay(Duration::from_millis(until_ms.saturating_sub(start_ms)), settings);
-    let value = vault::certificate(&certificate, &pem(&data["private_key"]).unwrap_or_default(), &chain);
+    let value = vault::certificate_value(&certificate, &pem(&data["private_key"]).unwrap_or_default(), &chain);
     Ok((value, Lease::Fixed(wait.max(INTERVAL_MIN))))
 }
 
@@ -75,5 +75,5 @@ pub async fn read_reusable_certificate(path: &str, settings: &VaultSettings) -> 
     let (from_ms, until_ms) = validity_of(leaf)?;
     let age = Duration::from_millis(SystemClock.wall_ms().checked_sub(from_ms)?);
     let wait = refresh_delay(Duration::from_millis(until_ms.saturating_sub(from_ms)), settings).checked_sub(age)?;
-    Some((vault::certificate(leaf, key, &chain), Lease::Fixed(wait)))
+    Some((vault::certificate_value(leaf, key, &chain), Lease::Fixed(wait)))
 }

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const REQUESTS_MAX: usize = 16;
 
 /// The maximum number of characters that are reported from Vault's error message.
-const MESSAGE_MAX: usize = 300;
+const MESSAGE_CHARS_MAX: usize = 300;
 
 /// A client for one Vault server.
 pub struct Vault {
@@ -66,7 +66,7 @@ impl fmt::Display for VaultError {
             VaultError::Status(status, message) => {
                 let words = message.split(|letter: char| letter.is_whitespace() || letter.is_control());
                 let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
-                write!(out, "Vault responded with status {status}: {line:.MESSAGE_MAX$}")
+                write!(out, "Vault responded with status {status}: {line:.MESSAGE_CHARS_MAX$}")
             }
             VaultError::Other(reason) => out.write_str(reason),
         }
@@ -130,7 +130,7 @@ impl Vault {
         // A standby node that does not forward the request names the active node.
         if response.status == 307 {
             let location = response.headers.get("location").and_then(|value| value.to_str().ok());
-            let active = active_node(location.unwrap_or_default(), &self.settings.address)?;
+            let active = parse_active_node_address(location.unwrap_or_default(), &self.settings.address)?;
             response = self.exchange(&active, call, token).await?;
         }
         match (response.status, serde_json::from_slice::<Json>(&response.body)) {
@@ -174,7 +174,7 @@ impl Vault {
 
 /// Parses the active node's address from the `Location` header of a redirect. Rejects a redirect from HTTPS to HTTP,
 /// which would expose the token.
-fn active_node(location: &str, standby: &Address) -> Result<Address, VaultError> {
+fn parse_active_node_address(location: &str, standby: &Address) -> Result<Address, VaultError> {
     let refused = |cause: &str| VaultError::Other(format!("did not follow Vault's redirect: {cause}"));
     let (scheme, rest) = location.split_once("://").unwrap_or_default();
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn a_redirect_must_name_a_host_and_must_not_downgrade_to_http() {
         let standby = Address::parse("https://standby:8200", true).unwrap();
-        let follow = |location| active_node(location, &standby).ok().map(|address| address.url_root());
+        let follow = |location| parse_active_node_address(location, &standby).ok().map(|address| address.url_root());
         assert_eq!(follow("https://[fd00::1]:8200/v1/a?b").as_deref(), Some("https://[fd00::1]:8200"));
         for location in ["http://active:8200/v1/a", "unix:///run/x", "https://a@b/", "https:///a", "/v1/a", ""] {
             assert_eq!(follow(location), None, "{location}");

@@ -35,11 +35,11 @@ pub enum Lease {
 
 /// A renewable lease.
 pub struct Renewal {
-    subject: Subject,
+    subject: RenewalTarget,
     lifetime: Duration,
 }
 
-enum Subject {
+enum RenewalTarget {
     LeaseId(String),
     /// A token that a template has created.
     Token(String),
@@ -50,8 +50,8 @@ impl Lease {
     pub fn of(response: &Json, is_write: bool, settings: &VaultSettings) -> Lease {
         let text = |json: &Json| json.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
         let (subject, lease) = match text(&response["auth"]["client_token"]) {
-            Some(token) => (Some(Subject::Token(token)), &response["auth"]),
-            None => (text(&response["lease_id"]).map(Subject::LeaseId), response),
+            Some(token) => (Some(RenewalTarget::Token(token)), &response["auth"]),
+            None => (text(&response["lease_id"]).map(RenewalTarget::LeaseId), response),
         };
         let (data, lifetime) = (&response["data"], positive_seconds(&lease["lease_duration"]));
         let rotates = data.get("rotation_period").or(data.get("rotation_schedule")).is_some();
@@ -134,8 +134,8 @@ impl Vault {
 
     async fn request_extension(&self, renewal: &Renewal) -> Result<Option<Duration>, VaultError> {
         match &renewal.subject {
-            Subject::Token(token) => self.renew_token(token).await,
-            Subject::LeaseId(id) => {
+            RenewalTarget::Token(token) => self.renew_token(token).await,
+            RenewalTarget::LeaseId(id) => {
                 let call = Call::new("PUT", "/v1/sys/leases/renew").json(&json!({"lease_id": id}));
                 Ok(positive_seconds(&self.send(call, &self.token().await?).await?["lease_duration"]))
             }

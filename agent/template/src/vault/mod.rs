@@ -27,7 +27,7 @@ pub use settings::VaultSettings;
 
 impl Vault {
     /// Reports the value of a Vault dependency and each change, until the retries are exhausted.
-    pub async fn watch_secret(self: Arc<Self>, dependency: Arc<Dependency>, updates: mpsc::Sender<Update>) {
+    pub(crate) async fn watch_secret(self: Arc<Self>, dependency: Arc<Dependency>, updates: mpsc::Sender<Update>) {
         let Dependency::Vault(query) = &*dependency else { return };
         let (mut new_tokens, mut failures, mut is_first) = (self.new_tokens.subscribe(), 0, true);
         loop {
@@ -73,11 +73,11 @@ impl Vault {
             Operation::Read | Operation::Write => {
                 let response = self.query(query).await?.ok_or_else(missing)?;
                 let lease = Lease::of(&response, query.operation == Operation::Write, &self.settings);
-                Ok((vault::secret(&response), lease))
+                Ok((vault::secret_value(&response), lease))
             }
             Operation::List => {
                 let response = self.query(query).await?.unwrap_or_default();
-                Ok((vault::names(&response), Lease::Fixed(self.settings.default_lease_duration)))
+                Ok((vault::secret_names_value(&response), Lease::Fixed(self.settings.default_lease_duration)))
             }
             Operation::Certificate { destination } => {
                 if is_first

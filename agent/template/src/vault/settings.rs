@@ -7,7 +7,7 @@ use agent_api::{Address, TlsConfig};
 use agent_compat::go::parse_bool;
 
 use crate::block::Block;
-use crate::consul::{Retry, retry};
+use crate::consul::{Retry, parse_retry_block};
 
 /// Where Kubernetes mounts the token of a pod's service account.
 const SERVICE_ACCOUNT_TOKEN_FILE: &str = "/run/secrets/kubernetes.io/serviceaccount/token";
@@ -71,7 +71,7 @@ impl VaultSettings {
             (Some(file), ..) => (TokenSource::File(file), None, false),
             (None, None, Some((login, source))) => (source, Some(login), true),
             (None, token, _) => {
-                let token = token.or_else(|| address.as_ref().and_then(|_| token_of_cli())).unwrap_or_default();
+                let token = token.or_else(|| address.as_ref().and_then(|_| read_vault_cli_token())).unwrap_or_default();
                 (TokenSource::Fixed(token.trim().to_owned()), None, !token.is_empty())
             }
         };
@@ -94,7 +94,7 @@ impl VaultSettings {
                 .ok()
                 .filter(|fraction| *fraction > 0.0 && *fraction <= 1.0)
                 .ok_or("vault.lease_renewal_threshold must be a number greater than 0 and at most 1")?,
-            retry: retry(&mut block)?,
+            retry: parse_retry_block(&mut block)?,
         };
         // Ignore these settings, which only tune consul-template's own Vault client.
         drop((block.block("transport")?, block.text("grace")?));
@@ -153,6 +153,6 @@ fn non_empty_env_variable(name: &str) -> Option<String> {
 }
 
 /// Reads the token that `vault login` saves in the home directory.
-fn token_of_cli() -> Option<String> {
+fn read_vault_cli_token() -> Option<String> {
     super::token::read_file(&format!("{}/.vault-token", non_empty_env_variable("HOME")?)).ok()
 }

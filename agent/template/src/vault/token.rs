@@ -30,7 +30,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A cache from the latest wrapping token to the token that it contained. A wrapping token can be unwrapped only once,
 /// so the cache must survive a reload of the configuration.
-static UNWRAPPED: Mutex<BTreeMap<String, String>> = Mutex::const_new(BTreeMap::new());
+static UNWRAPPED_TOKEN_CACHE: Mutex<BTreeMap<String, String>> = Mutex::const_new(BTreeMap::new());
 
 impl Vault {
     /// Returns the Vault token to send with requests.
@@ -42,7 +42,7 @@ impl Vault {
         if !self.settings.unwrap_token {
             return Ok(configured);
         }
-        let mut unwrapped = UNWRAPPED.lock().await;
+        let mut unwrapped = UNWRAPPED_TOKEN_CACHE.lock().await;
         if let Some(token) = unwrapped.get(&configured) {
             return Ok(token.clone());
         }
@@ -72,7 +72,7 @@ impl Vault {
     }
 
     /// Renews the token, and watches its file. Never returns.
-    pub async fn maintain_token(self: Arc<Self>, report: Report) {
+    pub(crate) async fn maintain_token(self: Arc<Self>, report: Report) {
         if let Some(login) = &self.settings.login {
             return self.maintain_session(login, &report).await;
         }

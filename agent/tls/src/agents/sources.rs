@@ -12,10 +12,10 @@ use rustls::{ClientConfig, Error, ServerConfig};
 
 use super::{AgentTlsSettings, CaCoverage, ClientAuthRequirement, IssuedCertificate};
 use crate::clock::TlsClock;
-use crate::files::certificates;
+use crate::files::read_certificate_file;
 use crate::sites::verify_with_ca;
-use crate::trusted_client::TrustedClient;
-use crate::trusted_server::TrustedServer;
+use crate::trusted_client::TrustedClientVerifier;
+use crate::trusted_server::TrustedServerVerifier;
 use crate::{
     ConfigError, Defect, Expiry, KeyError, MissingSetting, OwnCertificate, RootsError, TlsConnector, TrustedRoots,
     WanTls,
@@ -31,7 +31,7 @@ pub(super) struct Sources {
 
 /// How to connect to servers.
 #[derive(Debug, Default)]
-pub(super) enum Outgoing {
+pub(super) enum OutgoingTlsMode {
     /// Without TLS.
     #[default]
     Plain,
@@ -49,7 +49,7 @@ pub(super) struct ActiveTls {
     pub sources: Sources,
     /// The configuration for incoming connections, or `None` if the agent has no certificate.
     pub incoming: Option<Arc<ServerConfig>>,
-    pub outgoing: Outgoing,
+    pub outgoing: OutgoingTlsMode,
     /// A client configuration that verifies the server and presents no certificate, or `None` without `auto_encrypt`.
     pub anonymous: Option<Arc<ClientConfig>>,
     /// The connector for health checks, or `None` without `enable_agent_tls_for_checks`.
@@ -67,8 +67,8 @@ impl Sources {
         if cert_file.is_empty() || ca_file.is_empty() {
             return Ok(None);
         }
-        let own = certificates(cert_file)?;
-        let signer = certificates(ca_file)?
+        let own = read_certificate_file(cert_file)?;
+        let signer = read_certificate_file(ca_file)?
             .into_iter()
             .find(|authority| verify_with_ca(authority, &own, &*self.clock.0).is_ok());
         signer
@@ -109,11 +109,11 @@ impl Sources {
         let is_required =
             settings.verify_outgoing || settings.verify_server_name || holders == Some(CaCoverage::AllServers);
         let outgoing = match &roots {
-            Some(roots) if is_required => Outgoing::Required(client(own.as_ref(), roots)?),
-            Some(roots) if holders.is_some() => Outgoing::Preferred(client(own.as_ref(), roots)?),
-            None if is_required && awaits_ca => Outgoing::Blocked,
+            Some(roots) if is_required => OutgoingTlsMode::Required(client(own.as_ref(), roots)?),
+            Some(roots) if holders.is_some() => OutgoingTlsMode::Preferred(client(own.as_ref(), roots)?),
+            None if is_required && awaits_ca => OutgoingTlsMode::Blocked,
             None if is_required => return Err(MissingSetting::ServerCa.into()),
-            _ => Outgoing::Plain,
+            _ => OutgoingTlsMode::Plain,
         };
         let anonymous =
             roots.as_ref().filter(|_| settings.asks_for_certificate).map(|roots| client(None, roots)).transpose()?;
@@ -189,7 +189,9 @@ impl Sources {
     ) -> Result<Arc<ServerConfig>, Error> {
         let builder = self.settings.protocols.server()?;
         let builder = match roots {
-            Some(roots) => builder.with_client_cert_verifier(Arc::new(TrustedClient::optional(Arc::clone(roots)))),
+            Some(roots) => {
+                builder.with_client_cert_verifier(Arc::new(TrustedClientVerifier::optional(Arc::clone(roots))))
+            }
             None => builder.with_no_client_auth(),
         };
         let mut config = crate::ciphers::apply_preference(builder.with_cert_resolver(own.resolver()?));
@@ -203,7 +205,8 @@ impl Sources {
         roots: &Arc<TrustedRoots>,
     ) -> Result<Arc<ClientConfig>, Error> {
         let algorithms = ring::default_provider().signature_verification_algorithms;
-        let trusted = TrustedServer { roots: Arc::clone(roots), verifies_name: self.verifies_names(), algorithms };
+        let trusted =
+            TrustedServerVerifier { roots: Arc::clone(roots), verifies_name: self.verifies_names(), algorithms };
         let builder = self.settings.protocols.client()?.dangerous().with_custom_certificate_verifier(Arc::new(trusted));
         let mut config = match own {
             Some(own) => builder.with_client_cert_resolver(own.resolver()?),

@@ -27,7 +27,7 @@ pub(crate) fn encode(tag: Tag, contents: &[u8]) -> Vec<u8> {
 }
 
 /// Wraps an element in the context-specific tag `[number]`.
-pub(crate) fn explicit(number: u32, element: &[u8]) -> Vec<u8> {
+pub(crate) fn wrap_in_explicit_tag(number: u32, element: &[u8]) -> Vec<u8> {
     with_header(Header::new_simple(Tag(number)).with_class(Class::ContextSpecific).with_constructed(true), element)
 }
 
@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn encoded_der_elements_can_be_parsed_again() {
-        let tagged = explicit(1, &encode(Tag::Integer, &[7]));
+        let tagged = wrap_in_explicit_tag(1, &encode(Tag::Integer, &[7]));
         assert_eq!(encode(Tag::Sequence, &tagged), [0x30, 5, 0xa1, 3, 2, 1, 7]);
         for length in [0, 127, 128, 256, 70_000] {
             let bytes = encode(Tag::OctetString, &vec![7; length]);

@@ -6,7 +6,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{
-    CertificateWithKey, IssueError, Names, NewKey, ParseError, SigningCa, Validity, key_pair, params, uri_name,
+    CertificateWithKey, IssueError, Names, NewKey, ParseError, SigningCa, Validity, base_certificate_params,
+    parse_key_pair, uri_name,
 };
 use crate::certificate::Certificate;
 use crate::issue::der::{self, Tag};
@@ -37,7 +38,7 @@ pub fn create_mesh_root(
         Some(pem) => read_key(pem)?,
         None => KeyPair::generate().map_err(IssueError::Rcgen)?,
     };
-    let mut wanted = with_mesh_ca_params(params(name, validity)?, trust_domain)?;
+    let mut wanted = with_mesh_ca_params(base_certificate_params(name, validity)?, trust_domain)?;
     wanted.serial_number = Some(SerialNumber::from(serial));
     let certificate = wanted.self_signed(&key).map_err(IssueError::Rcgen)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
@@ -54,9 +55,9 @@ pub fn cross_sign_root(
     trust_domain: &str,
     validity: Validity,
 ) -> Result<String, IssueError> {
-    let next_certificate = certificate(&next.certificate)?;
+    let next_certificate = parse_first_certificate(&next.certificate)?;
     let known = Certificate::read(&next_certificate).ok_or(ParseError::MeshRoot)?;
-    let mut wanted = with_mesh_ca_params(params("", validity)?, trust_domain)?;
+    let mut wanted = with_mesh_ca_params(base_certificate_params("", validity)?, trust_domain)?;
     if let Some(id) = known.key_id {
         wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(id);
     }
@@ -84,14 +85,14 @@ fn with_mesh_ca_params(mut wanted: CertificateParams, trust_domain: &str) -> Res
 }
 
 fn read_key(pem: &str) -> Result<KeyPair, ParseError> {
-    key_pair(&PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(ParseError::MeshKeyPem)?)
+    parse_key_pair(&PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(ParseError::MeshKeyPem)?)
 }
 
-fn certificate(pem: &str) -> Result<CertificateDer<'static>, ParseError> {
+fn parse_first_certificate(pem: &str) -> Result<CertificateDer<'static>, ParseError> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(ParseError::MeshCertificatePem)
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn colon_separated_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }
 
@@ -100,15 +101,15 @@ fn hex(bytes: &[u8]) -> String {
 /// # Errors
 /// The string contains no certificate.
 pub fn certificate_ids(pem: &str) -> Result<CertificateIds, ParseError> {
-    let certificate = certificate(pem)?;
+    let certificate = parse_first_certificate(pem)?;
     let serial = || {
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).ok()?;
         let number = parsed.raw_serial();
-        Some(hex(number.strip_prefix(&[0]).unwrap_or(number)))
+        Some(colon_separated_hex(number.strip_prefix(&[0]).unwrap_or(number)))
     };
-    let key_id = Certificate::read(&certificate).and_then(|known| known.key_id).map(|id| hex(&id));
+    let key_id = Certificate::read(&certificate).and_then(|known| known.key_id).map(|id| colon_separated_hex(&id));
     Ok(CertificateIds {
-        id: hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &certificate).as_ref()),
+        id: colon_separated_hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &certificate).as_ref()),
         serial: serial().unwrap_or_default(),
         key_id: key_id.unwrap_or_default(),
     })
@@ -116,7 +117,7 @@ pub fn certificate_ids(pem: &str) -> Result<CertificateIds, ParseError> {
 
 /// The common name of the first certificate in a PEM string.
 pub fn common_name(pem: &str) -> Option<String> {
-    let der = certificate(pem).ok()?;
+    let der = parse_first_certificate(pem).ok()?;
     let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
     parsed.subject().iter_common_name().next()?.as_str().ok().map(str::to_owned)
 }
@@ -138,7 +139,7 @@ impl NewKey {
             der::encode(Tag::Integer, &[1]),
             secret,
             CURVE.to_vec(),
-            der::explicit(1, &der::encode(Tag::BitString, &point)),
+            der::wrap_in_explicit_tag(1, &der::encode(Tag::BitString, &point)),
         ];
         crate::pem::encode("EC PRIVATE KEY", &der::encode(Tag::Sequence, &content.concat()))
     }

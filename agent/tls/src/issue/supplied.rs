@@ -7,14 +7,14 @@ use rustls::pki_types::{PrivateKeyDer, alg_id};
 
 use super::der::{self, Tag};
 use super::{IssueError, Names, NewKey, ParseError, Validity, leaf_params};
-use crate::keys::key_pair;
+use crate::keys::parse_key_pair;
 
 /// Generates an Ed25519 key, as PEM. The encoding is PKCS#8 version 1, because OpenSSL cannot read version 2, which
 /// ring writes.
 ///
 /// # Errors
 /// The system random number generator failed.
-pub fn ed25519_key() -> Result<String, IssueError> {
+pub fn generate_ed25519_key() -> Result<String, IssueError> {
     let mut seed = [0; 32];
     SystemRandom::new().fill(&mut seed).map_err(|_| IssueError::Random)?;
     let fields = [
@@ -31,7 +31,7 @@ pub fn ed25519_key() -> Result<String, IssueError> {
 /// The text has no key of a supported type.
 pub fn read_key(pem: &str) -> Result<NewKey, ParseError> {
     let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| ParseError::SuppliedKeyPem)?;
-    let pair: KeyPair = key_pair(&der).map_err(|_| ParseError::SuppliedKeyType)?;
+    let pair: KeyPair = parse_key_pair(&der).map_err(|_| ParseError::SuppliedKeyType)?;
     Ok(NewKey(pair))
 }
 
@@ -39,7 +39,7 @@ pub fn read_key(pem: &str) -> Result<NewKey, ParseError> {
 ///
 /// # Errors
 /// A name or a date is invalid.
-pub fn self_signed(key: &NewKey, names: &Names, validity: Validity, is_ca: bool) -> Result<String, IssueError> {
+pub fn issue_self_signed(key: &NewKey, names: &Names, validity: Validity, is_ca: bool) -> Result<String, IssueError> {
     let mut wanted = leaf_params(names, validity)?;
     if is_ca {
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -15,7 +15,7 @@ use crate::test_files::Files;
 const REFUSAL: &str = "TLS only\n";
 
 /// Returns port settings that use these files.
-fn settings(files: &Files) -> PortTlsSettings {
+fn port_settings_for(files: &Files) -> PortTlsSettings {
     PortTlsSettings {
         cert_file: files.path("leaf.pem"),
         key_file: files.path("leaf.key"),
@@ -26,7 +26,7 @@ fn settings(files: &Files) -> PortTlsSettings {
 }
 
 /// Returns a client that trusts the test CA, optionally with a client certificate from that CA.
-fn client(files: &Files, with_certificate: bool) -> TlsConnector {
+fn client_trusting_test_ca(files: &Files, with_certificate: bool) -> TlsConnector {
     let roots = TrustedRoots::read(&files.path("ca.pem"), "").expect("a good file").expect("there is one");
     let connector = TlsConnector::trusting(roots);
     let own = || OwnCertificate::read(&files.path("leaf.pem"), &files.path("leaf.key")).expect("good files");
@@ -68,10 +68,10 @@ async fn echo(address: std::net::SocketAddr, client: &TlsConnector) -> Result<St
 #[tokio::test]
 async fn tls_clients_are_served_and_plaintext_clients_get_a_rejection_message() {
     let (files, tls) = (Files::new(), Arc::default());
-    let settings = settings(&files);
+    let settings = port_settings_for(&files);
     PortTls::load(&tls, &settings).await.expect("good files");
     let address = serve(&tls, &settings).await;
-    assert_eq!(echo(address, &client(&files, false)).await.as_deref(), Ok("hello"));
+    assert_eq!(echo(address, &client_trusting_test_ca(&files, false)).await.as_deref(), Ok("hello"));
 
     let mut plain = TcpStream::connect(address).await.expect("it listens");
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.expect("it reads");
@@ -83,21 +83,21 @@ async fn tls_clients_are_served_and_plaintext_clients_get_a_rejection_message() 
 #[tokio::test]
 async fn verify_incoming_requires_a_trusted_client_certificate() {
     let (files, tls) = (Files::new(), Arc::default());
-    let settings = PortTlsSettings { verify_incoming: true, ..settings(&files) };
+    let settings = PortTlsSettings { verify_incoming: true, ..port_settings_for(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");
     let address = serve(&tls, &settings).await;
-    assert_eq!(echo(address, &client(&files, true)).await.as_deref(), Ok("hello"));
-    let refused = echo(address, &client(&files, false)).await.expect_err("it has no certificate");
+    assert_eq!(echo(address, &client_trusting_test_ca(&files, true)).await.as_deref(), Ok("hello"));
+    let refused = echo(address, &client_trusting_test_ca(&files, false)).await.expect_err("it has no certificate");
     assert!(refused.contains("CertificateRequired"), "{refused}");
     let other = Files::new();
     fs::copy(files.path("ca.pem"), other.path("ca.pem")).expect("both are there");
-    assert!(echo(address, &client(&other, true)).await.is_err(), "another authority's");
+    assert!(echo(address, &client_trusting_test_ca(&other, true)).await.is_err(), "another authority's");
 }
 
 #[tokio::test]
 async fn an_idle_client_is_closed_after_the_handshake_timeout() {
     let (files, tls) = (Files::new(), Arc::default());
-    let settings = PortTlsSettings { handshake_timeout: Duration::from_millis(20), ..settings(&files) };
+    let settings = PortTlsSettings { handshake_timeout: Duration::from_millis(20), ..port_settings_for(&files) };
     PortTls::load(&tls, &settings).await.expect("good files");
     let mut silent = TcpStream::connect(serve(&tls, &settings).await).await.expect("it listens");
     assert_eq!(silent.read(&mut [0]).await.expect("it ends in order"), 0);
@@ -106,7 +106,7 @@ async fn an_idle_client_is_closed_after_the_handshake_timeout() {
 #[tokio::test]
 async fn a_failed_reload_names_the_file_and_keeps_the_old_configuration() {
     let (files, tls) = (Files::new(), Arc::default());
-    let settings = settings(&files);
+    let settings = port_settings_for(&files);
     PortTls::load(&tls, &settings).await.expect("good files");
     let address = serve(&tls, &settings).await;
     files.write("other.key", &files.issue("localhost").key);
@@ -130,7 +130,7 @@ async fn a_failed_reload_names_the_file_and_keeps_the_old_configuration() {
         ),
     ] {
         assert_eq!(PortTls::load(&tls, &settings).await.unwrap_err().to_string(), reason);
-        assert_eq!(echo(address, &client(&files, false)).await.as_deref(), Ok("hello"));
+        assert_eq!(echo(address, &client_trusting_test_ca(&files, false)).await.as_deref(), Ok("hello"));
     }
 }
 
@@ -151,7 +151,7 @@ async fn pem_files_are_read_with_any_encoding_and_line_ending() {
     ] {
         fs::write(files.path("leaf.pem"), &saved).expect("the folder is there");
         assert_eq!(
-            PortTls::default().load(&settings(&files)).await.map_err(|error| error.to_string()),
+            PortTls::default().load(&port_settings_for(&files)).await.map_err(|error| error.to_string()),
             Ok(()),
             "{:?}",
             String::from_utf8_lossy(&saved)

@@ -82,31 +82,34 @@ mod tests {
         Validity { from_ms: from * YEAR_MS, until_ms: (from + 2) * YEAR_MS }
     }
 
-    fn der(pem: &str) -> CertificateDer<'static> {
+    fn pem_to_der(pem: &str) -> CertificateDer<'static> {
         CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
     }
 
-    fn ca(name: &str, domains: &[String]) -> (CertificateDer<'static>, SigningCa) {
+    fn create_test_ca(name: &str, domains: &[String]) -> (CertificateDer<'static>, SigningCa) {
         let ca = create_ca(name, domains, two_years_from(0)).unwrap();
-        (der(&ca.certificate), SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes()).unwrap())
+        (pem_to_der(&ca.certificate), SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes()).unwrap())
     }
 
-    fn leaf(ca: &SigningCa, year: u64) -> CertificateDer<'static> {
+    fn issue_leaf_in_year(ca: &SigningCa, year: u64) -> CertificateDer<'static> {
         let names = Names { dns_names: vec![NAME.to_owned()], ..Names::default() };
-        der(&ca.issue(&names, two_years_from(year)).unwrap().certificate)
+        pem_to_der(&ca.issue(&names, two_years_from(year)).unwrap().certificate)
     }
 
     #[test]
     fn dates_do_not_matter_in_direct_or_cross_signed_chains() {
-        let [(root, first), (_, second), (own, third)] = ["a", "b", "c"].map(|name| ca(name, &[]));
-        let older = der(&first.cross_sign(&second, two_years_from(30)).unwrap());
-        let newer = der(&second.cross_sign(&third, two_years_from(56)).unwrap());
+        let [(root, first), (_, second), (own, third)] = ["a", "b", "c"].map(|name| create_test_ca(name, &[]));
+        let older = pem_to_der(&first.cross_sign(&second, two_years_from(30)).unwrap());
+        let newer = pem_to_der(&second.cross_sign(&third, two_years_from(56)).unwrap());
         for year in [0, 55, 56, 200] {
-            let chain = [leaf(&third, year), newer.clone(), older.clone(), own.clone()];
+            let chain = [issue_leaf_in_year(&third, year), newer.clone(), older.clone(), own.clone()];
             let expected = Ok((vec![NAME.to_owned()], two_years_from(year).from_ms..two_years_from(year).until_ms));
             assert_eq!(verify_ignoring_dates(&own, &chain), expected);
             assert_eq!(verify_ignoring_dates(&root, &chain), expected);
-            assert!(verify_ignoring_dates(&ca("a", &[]).0, &chain).is_err(), "the same name with another key");
+            assert!(
+                verify_ignoring_dates(&create_test_ca("a", &[]).0, &chain).is_err(),
+                "the same name with another key"
+            );
         }
         assert!(verify_ignoring_dates(&root, &[]).is_err());
     }
@@ -114,17 +117,20 @@ mod tests {
     #[test]
     fn name_constraints_apply_even_when_dates_are_ignored() {
         for (domain, is_valid) in [("consul", true), ("example", false)] {
-            let ((root, first), (_, second)) = (ca("a", &[domain.to_owned()]), ca("b", &[]));
-            let chain = [leaf(&second, 55), der(&first.cross_sign(&second, two_years_from(56)).unwrap())];
+            let ((root, first), (_, second)) = (create_test_ca("a", &[domain.to_owned()]), create_test_ca("b", &[]));
+            let chain =
+                [issue_leaf_in_year(&second, 55), pem_to_der(&first.cross_sign(&second, two_years_from(56)).unwrap())];
             assert_eq!(verify_ignoring_dates(&root, &chain).is_ok(), is_valid);
         }
     }
 
     #[test]
     fn a_leaf_cannot_act_as_a_ca() {
-        let (root, ca) = ca("a", &[]);
+        let (root, ca) = create_test_ca("a", &[]);
         let host = ca.issue(&Names { common_name: "host".to_owned(), ..Names::default() }, two_years_from(0)).unwrap();
         let signer = SigningCa::read(host.certificate.as_bytes(), host.key.as_bytes()).unwrap();
-        assert!(verify_ignoring_dates(&root, &[leaf(&signer, 0), der(&host.certificate)]).is_err());
+        assert!(
+            verify_ignoring_dates(&root, &[issue_leaf_in_year(&signer, 0), pem_to_der(&host.certificate)]).is_err()
+        );
     }
 }

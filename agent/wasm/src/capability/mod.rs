@@ -19,7 +19,7 @@ use wasmtime::component::{HasSelf, Linker, Resource};
 
 use crate::bindings::{self, device::Failure};
 use crate::lines::sanitize_line;
-use crate::sockets::{ADDRESSES_MAX, NAMES_MAX};
+use crate::sockets::{ADDRESSES_MAX, DNS_LOOKUPS_MAX};
 use crate::state::RunState;
 
 /// The result of a capability function. The outer error traps the guest, and the inner error is returned to the guest.
@@ -81,7 +81,7 @@ impl RunState {
             return Err(Failure::Failed("a host name must have 1 to 255 characters".to_owned()));
         }
         if !self.opened.take_name(&self.denials) {
-            return Err(Failure::Denied(format!("the plugin exceeded its limit of {NAMES_MAX} DNS lookups")));
+            return Err(Failure::Denied(format!("the plugin exceeded its limit of {DNS_LOOKUPS_MAX} DNS lookups")));
         }
         let mut addresses = self.lookup.lookup(host).await.map_err(os_failure(format!("could not resolve {host}")))?;
         addresses.truncate(ADDRESSES_MAX);

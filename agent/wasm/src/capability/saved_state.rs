@@ -20,7 +20,7 @@ const STATE_BYTES_MAX: usize = 8 << 10;
 /// evicted.
 const TOTAL_BYTES_MAX: usize = 4 << 20;
 /// The memory that an entry needs in addition to its state.
-const ENTRY_BYTES: usize = 128;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The key of a saved state. It identifies the check, notifier or discoverer that owns the state, and that owner's
 /// config.
@@ -58,7 +58,7 @@ impl SavedStates {
             return;
         }
         states.saves += 1;
-        states.bytes += ENTRY_BYTES + state.len();
+        states.bytes += ENTRY_OVERHEAD_BYTES + state.len();
         states.entries.insert(key, (states.saves, state));
         while states.bytes > TOTAL_BYTES_MAX
             && let Some((&oldest, _)) = states.entries.iter().min_by_key(|(_, (save, _))| *save)
@@ -71,7 +71,7 @@ impl SavedStates {
 impl States {
     fn remove(&mut self, key: &StateKey) {
         if let Some((_, state)) = self.entries.remove(key) {
-            self.bytes -= ENTRY_BYTES + state.len();
+            self.bytes -= ENTRY_OVERHEAD_BYTES + state.len();
         }
     }
 }

@@ -24,9 +24,9 @@ use crate::bindings::serial::{self, Parity, Settings};
 use crate::state::RunState;
 
 /// How often to check whether another process has released the port.
-const LOCK_RETRY: Duration = Duration::from_millis(20);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-static BUSES: Locks<u64> = Locks::new();
+static BUS_LOCKS: Locks<u64> = Locks::new();
 
 impl serial::Host for RunState {
     async fn open(&mut self, path: String, settings: Settings, timeout_ms: u32) -> Reply<Resource<Channel>> {
@@ -60,9 +60,9 @@ impl Port {
     async fn open(path: PathBuf, settings: Settings) -> io::Result<Port> {
         let metadata = tokio::fs::metadata(&path).await?;
         if !metadata.file_type().is_char_device() {
-            return Err(not_a_port());
+            return Err(not_a_serial_port_error());
         }
-        let mut guard = BUSES.lock(metadata.rdev()).await;
+        let mut guard = BUS_LOCKS.lock(metadata.rdev()).await;
         loop {
             // USB drivers block while they open a port. The bus lock's guard moves to the blocking thread, so that a
             // stuck driver holds at most one thread.
@@ -74,7 +74,7 @@ impl Port {
                 (Ok(None), returned) => guard = returned,
                 (Err(error), _) => return Err(error),
             }
-            tokio::time::sleep(LOCK_RETRY).await;
+            tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
         }
     }
 
@@ -120,7 +120,7 @@ fn open_locked(path: &Path, settings: Settings) -> io::Result<Option<OwnedFd>> {
         Err(Errno::BUSY) => return Ok(None),
         other => other?,
     };
-    let mut line = termios::tcgetattr(&fd).map_err(|_| not_a_port())?;
+    let mut line = termios::tcgetattr(&fd).map_err(|_| not_a_serial_port_error())?;
     match rustix::fs::flock(&fd, FlockOperation::NonBlockingLockExclusive) {
         Err(Errno::WOULDBLOCK) => return Ok(None),
         other => other?,
@@ -146,6 +146,6 @@ fn open_locked(path: &Path, settings: Settings) -> io::Result<Option<OwnedFd>> {
     Ok(Some(fd))
 }
 
-fn not_a_port() -> io::Error {
+fn not_a_serial_port_error() -> io::Error {
     io::Error::other("the file is not a serial port")
 }

@@ -13,7 +13,7 @@ use crate::state::RunState;
 
 /// One lock per path, which limits the stuck threads to one per path when an unresponsive network file system blocks
 /// `statvfs`.
-static DISKS: Locks<PathBuf> = Locks::new();
+static DISK_LOCKS: Locks<PathBuf> = Locks::new();
 
 impl system::Host for RunState {
     async fn memory(&mut self) -> Reply<MemoryUsage> {
@@ -29,7 +29,7 @@ impl system::Host for RunState {
             Ok(granted) => granted,
             Err(failure) => return Ok(Err(failure)),
         };
-        let guard = DISKS.lock(granted.clone()).await;
+        let guard = DISK_LOCKS.lock(granted.clone()).await;
         let measured = tokio::task::spawn_blocking(move || {
             let _guard = guard;
             rustix::fs::statvfs(granted)

@@ -66,21 +66,21 @@ async fn connect(run: &mut RunState, address: &str) -> Result<Socket, Failure> {
     connected.map_err(os_failure(format!("could not connect to {address}")))
 }
 
-fn socket(destination: SocketAddr) -> io::Result<OwnedFd> {
+fn create_udp_socket_for(destination: SocketAddr) -> io::Result<OwnedFd> {
     let family = if destination.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     Ok(rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
 }
 
 /// Opens a socket that is connected to `destination`, so that the kernel delivers only datagrams from that address.
 fn open_unicast_socket(destination: SocketAddr) -> io::Result<Socket> {
-    let fd = socket(destination)?;
+    let fd = create_udp_socket_for(destination)?;
     rustix::net::connect(&fd, &destination)?;
     Ok(Socket { socket: UdpSocket::from_std(fd.into())?, destination })
 }
 
 /// Opens a socket for a multicast group. The default hop limit of 1 keeps the datagrams on the local link.
 fn multicast(group: SocketAddr, interface: &str, join: bool) -> io::Result<Socket> {
-    let fd = socket(group)?;
+    let fd = create_udp_socket_for(group)?;
     let index = if interface.is_empty() { 0 } else { netdevice::name_to_index(&fd, interface)? };
     let (destination, any) = match group.ip() {
         IpAddr::V4(ip) => {

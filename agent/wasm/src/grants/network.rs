@@ -137,7 +137,7 @@ impl fmt::Display for NetworkGrant {
 }
 
 /// Parses an entry of `allow.multicast`, such as `224.0.0.251:5353`.
-pub fn multicast_group(text: &str) -> Result<SocketAddr, GrantError> {
+pub fn parse_multicast_grant(text: &str) -> Result<SocketAddr, GrantError> {
     text.parse().ok().filter(|group: &SocketAddr| group.ip().is_multicast() && group.port() != 0).ok_or_else(|| {
         GrantError(format!(
             "allow.multicast {text:?}: not a multicast address with a port; write a group such as \

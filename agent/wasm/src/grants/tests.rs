@@ -67,7 +67,7 @@ fn errors_for_invalid_capability_grants_name_the_allow_key() {
         assert!(Hosts::parse_icmp(wrong).unwrap_err().to_string().starts_with("allow.icmp"), "{wrong}");
     }
     for wrong in ["10.0.0.1:5353", "224.0.0.251", "224.0.0.251:0"] {
-        assert!(multicast_group(wrong).unwrap_err().to_string().starts_with("allow.multicast"), "{wrong}");
+        assert!(parse_multicast_grant(wrong).unwrap_err().to_string().starts_with("allow.multicast"), "{wrong}");
     }
     for wrong in ["ttyUSB0", "/dev/../etc/shadow", "/dev/ttyUSB*", ""] {
         assert!(
@@ -172,7 +172,7 @@ mod any_text {
             let _ = DirectoryGrant::parse(&text);
             let _ = parse_environment_grant(&text);
             let _ = Hosts::parse_icmp(&text);
-            let _ = multicast_group(&text);
+            let _ = parse_multicast_grant(&text);
         }
     }
 }

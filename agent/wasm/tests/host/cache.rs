@@ -9,7 +9,7 @@ fn fixture_with_cache(folder: &Path) -> Fixture {
     Fixture::with_settings(Some(folder.to_owned()), 64 << 20, rustls::RootCertStore::empty())
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
+fn cache_entry_paths(folder: &Path) -> Vec<PathBuf> {
     let files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let mut entries: Vec<PathBuf> = files.filter(|path| path.extension().is_some_and(|e| e == "cwasm")).collect();
     entries.sort();
@@ -21,7 +21,7 @@ async fn compiled_code_is_reused_from_the_cache() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path().join("plugins");
     fixture_with_cache(&cache).load("trivial").await;
-    let [entry] = &entries(&cache)[..] else { panic!("one entry") };
+    let [entry] = &cache_entry_paths(&cache)[..] else { panic!("one entry") };
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&cache), mode(entry), mode(&cache.join("key"))), (0o700, 0o600, 0o600));
     let made = fs::metadata(entry).unwrap().modified().unwrap();
@@ -36,7 +36,7 @@ async fn a_damaged_or_foreign_cache_entry_is_recompiled() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     fixture_with_cache(cache).load("trivial").await;
-    let entry = entries(cache).remove(0);
+    let entry = cache_entry_paths(cache).remove(0);
     let good = fs::read(&entry).unwrap();
     let mut flipped = good.clone();
     flipped[good.len() / 2] ^= 1;
@@ -63,7 +63,7 @@ async fn a_cache_entry_with_another_mac_key_or_file_name_is_not_trusted() {
     let fixture = fixture_with_cache(cache);
     fixture.load("trivial").await;
     fixture.load("hostile").await;
-    let [one, other] = &entries(cache)[..] else { panic!("two entries") };
+    let [one, other] = &cache_entry_paths(cache)[..] else { panic!("two entries") };
     let swapped = fs::read(one).unwrap();
     fs::copy(other, one).unwrap();
     fs::write(other, swapped).unwrap();
@@ -99,7 +99,7 @@ async fn unused_cache_entries_are_evicted_except_the_newest() {
     }
     fs::write(cache.join("left.1.new"), "by a writer that died").unwrap();
     fixture.load("hostile").await;
-    assert_eq!(entries(cache).len(), 64 + 2);
+    assert_eq!(cache_entry_paths(cache).len(), 64 + 2);
     assert!(!cache.join("left.1.new").exists());
-    assert!(entries(cache).iter().any(|path| path.display().to_string().contains(&kept.digest().hex())));
+    assert!(cache_entry_paths(cache).iter().any(|path| path.display().to_string().contains(&kept.digest().hex())));
 }

@@ -1,7 +1,7 @@
 //! Tests each capability with its grant, without a grant, with a grant for a similar resource, and in a plugin that
 //! hangs.
 
-use crate::fixture::{CheckReport, Fixture, assert_report_contains, network};
+use crate::fixture::{CheckReport, Fixture, assert_report_contains, network_grants};
 use agent_wasm::{DirectoryGrant, Grants, Hosts, Limits, Plugin};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket, UnixListener};
 
-struct Devices {
+struct DevicePluginFixture {
     fixture: Fixture,
     plugin: Plugin,
 }
@@ -21,7 +21,7 @@ fn generous_limits() -> Limits {
 }
 
 /// Counts this process's open file descriptors. This requires one process per test, as under nextest.
-fn open_descriptors() -> usize {
+fn count_open_descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
@@ -35,11 +35,11 @@ async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     polled.await.unwrap_or_else(|_| panic!("timed out until {what}"));
 }
 
-impl Devices {
-    async fn new() -> Devices {
+impl DevicePluginFixture {
+    async fn new() -> DevicePluginFixture {
         let fixture = Fixture::new();
         let plugin = fixture.load("devices").await;
-        Devices { fixture, plugin }
+        DevicePluginFixture { fixture, plugin }
     }
 
     async fn run(&self, grants: &Grants, config: Value) -> CheckReport {
@@ -57,7 +57,7 @@ impl Devices {
     /// Asserts that a run that sleeps or spins while it holds the resource is stopped, and that the resource is then
     /// usable again.
     async fn assert_released_after_hang(&self, grants: &Grants, capability: &str, with: &str) {
-        let descriptors = open_descriptors();
+        let descriptors = count_open_descriptors();
         let sleeping = Limits { wall: Duration::from_secs(2), ..generous_limits() };
         let spinning = Limits { cpu: Duration::from_millis(200), ..generous_limits() };
         for (then, limits, remedy) in [("hang", sleeping, "limits.wall"), ("spin", spinning, "limits.cpu")] {
@@ -65,34 +65,36 @@ impl Devices {
             let config = json!({"use": capability, "with": with, "then": then}).to_string();
             assert_report_contains(&self.plugin.check(grants, &limits, "check", &config).await, &[remedy]);
             assert_eq!(self.holding_log_count(), holders + 1, "the run got the resource");
-            wait_until("the run's descriptors are closed", || open_descriptors() <= descriptors).await;
+            wait_until("the run's descriptors are closed", || count_open_descriptors() <= descriptors).await;
             self.expect(grants, capability, with, &["Passing"]).await;
         }
         self.fixture.assert_host_unharmed().await;
     }
 }
 
-fn icmp(hosts: &str) -> Grants {
+fn icmp_grants(hosts: &str) -> Grants {
     Grants { icmp: vec![Hosts::parse_icmp(hosts).unwrap()], ..Grants::default() }
 }
 
 #[tokio::test]
 async fn icmp_reaches_only_granted_hosts() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let denied = ["Critical", "add \"127.0.0.1\" to allow.icmp"];
     devices.expect(&Grants::default(), "icmp", "127.0.0.1", &denied).await;
-    devices.expect(&network(&["127.0.0.1:*"]), "icmp", "127.0.0.1", &denied).await;
-    devices.expect(&icmp("127.0.0.2"), "icmp", "127.0.0.1", &denied).await;
-    devices.expect(&icmp("127.0.0.2"), "icmp", "::ffff:127.0.0.1", &["Critical", "allow.icmp"]).await;
-    devices.expect(&icmp("127.0.0.0/24"), "icmp", "127.0.0.1", &["Passing: reply from 127.0.0.1"]).await;
-    devices.expect(&icmp("127.0.0.1"), "icmp flood", "127.0.0.1", &["Critical", "limit of 100 pings"]).await;
+    devices.expect(&network_grants(&["127.0.0.1:*"]), "icmp", "127.0.0.1", &denied).await;
+    devices.expect(&icmp_grants("127.0.0.2"), "icmp", "127.0.0.1", &denied).await;
+    devices.expect(&icmp_grants("127.0.0.2"), "icmp", "::ffff:127.0.0.1", &["Critical", "allow.icmp"]).await;
+    devices.expect(&icmp_grants("127.0.0.0/24"), "icmp", "127.0.0.1", &["Passing: reply from 127.0.0.1"]).await;
+    devices.expect(&icmp_grants("127.0.0.1"), "icmp flood", "127.0.0.1", &["Critical", "limit of 100 pings"]).await;
 
     devices.fixture.names.set("localhost", "127.0.0.1");
     devices.fixture.names.set("router.example", "127.0.0.1");
-    devices.expect(&icmp("localhost"), "icmp", "localhost", &["Passing: reply from 127.0.0.1"]).await;
-    devices.expect(&icmp("localhost"), "icmp", "router.example", &["add \"router.example\" to allow.icmp"]).await;
-    devices.expect(&icmp("router.example"), "icmp", "router.example", &denied).await;
-    devices.assert_released_after_hang(&icmp("127.0.0.1"), "icmp", "127.0.0.1").await;
+    devices.expect(&icmp_grants("localhost"), "icmp", "localhost", &["Passing: reply from 127.0.0.1"]).await;
+    devices
+        .expect(&icmp_grants("localhost"), "icmp", "router.example", &["add \"router.example\" to allow.icmp"])
+        .await;
+    devices.expect(&icmp_grants("router.example"), "icmp", "router.example", &denied).await;
+    devices.assert_released_after_hang(&icmp_grants("127.0.0.1"), "icmp", "127.0.0.1").await;
 }
 
 /// A pseudo-terminal whose other end answers each write in upper case.
@@ -118,34 +120,34 @@ impl Drop for Terminal {
     }
 }
 
-fn serial(path: &str) -> Grants {
+fn serial_grants(path: &str) -> Grants {
     Grants { serial: vec![path.into()], ..Grants::default() }
 }
 
 #[tokio::test]
 async fn only_granted_serial_ports_are_opened() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let (port, neighbor) = (Terminal::new(), Terminal::new());
     let denied = format!("add {:?} to allow.serial", port.path);
     devices.expect(&Grants::default(), "serial", &port.path, &["Critical", &denied]).await;
-    devices.expect(&serial(&neighbor.path), "serial", &port.path, &["Critical", &denied]).await;
-    devices.expect(&serial("/dev/pts"), "serial", &port.path, &["Critical", &denied]).await;
-    devices.expect(&serial("/dev/null"), "serial", "/dev/null", &["Critical", "not a serial port"]).await;
-    devices.expect(&serial(&port.path), "serial", &port.path, &["Passing: HELLO"]).await;
+    devices.expect(&serial_grants(&neighbor.path), "serial", &port.path, &["Critical", &denied]).await;
+    devices.expect(&serial_grants("/dev/pts"), "serial", &port.path, &["Critical", &denied]).await;
+    devices.expect(&serial_grants("/dev/null"), "serial", "/dev/null", &["Critical", "not a serial port"]).await;
+    devices.expect(&serial_grants(&port.path), "serial", &port.path, &["Passing: HELLO"]).await;
     let settings = Command::new("stty").args(["-a", "-F", &port.path]).output().unwrap().stdout;
     let settings = String::from_utf8(settings).unwrap();
     assert!(["speed 19200", " cstopb", "-echo "].iter().all(|part| settings.contains(part)), "{settings}");
-    devices.assert_released_after_hang(&serial(&port.path), "serial", &port.path).await;
+    devices.assert_released_after_hang(&serial_grants(&port.path), "serial", &port.path).await;
 }
 
 #[tokio::test]
 async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let port = Terminal::new();
     let directory = tempfile::tempdir().unwrap();
     let alias = directory.path().join("by-id").display().to_string();
     std::os::unix::fs::symlink(&port.path, &alias).unwrap();
-    let (direct, aliased) = (serial(&port.path), serial(&alias));
+    let (direct, aliased) = (serial_grants(&port.path), serial_grants(&alias));
     let impatient = json!({"use": "serial", "with": alias, "timeout_ms": 200});
 
     let holder = devices.run(&direct, json!({"use": "serial", "with": port.path, "then": "hang"}));
@@ -175,7 +177,7 @@ async fn only_one_run_or_process_uses_a_serial_bus_at_a_time() {
 
 #[tokio::test]
 async fn a_plugin_connects_only_to_granted_unix_sockets() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
     let (listener, _silent) = (UnixListener::bind(path("a")).unwrap(), UnixListener::bind(path("ab")).unwrap());
@@ -208,24 +210,24 @@ fn answer_datagrams(socket: UdpSocket) {
 
 #[tokio::test]
 async fn udp_reaches_only_granted_ports_and_times_out() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let (server, silent) =
         (UdpSocket::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap());
     let (address, neighbor) = (server.local_addr().unwrap().to_string(), silent.local_addr().unwrap().to_string());
     answer_datagrams(server);
     let denied = format!("add {address:?} to allow.network");
     devices.expect(&Grants::default(), "udp", &address, &["Critical", &denied]).await;
-    devices.expect(&network(&[&neighbor]), "udp", &address, &["Critical", &denied]).await;
-    devices.expect(&network(&[&address]), "udp", &address, &["Passing: welcome"]).await;
+    devices.expect(&network_grants(&[&neighbor]), "udp", &address, &["Critical", &denied]).await;
+    devices.expect(&network_grants(&[&address]), "udp", &address, &["Passing: welcome"]).await;
     let unanswered = json!({"use": "udp", "with": neighbor, "timeout_ms": 50});
-    assert_report_contains(&devices.run(&network(&[&neighbor]), unanswered).await, &["TimedOut"]);
-    devices.assert_released_after_hang(&network(&[&address]), "udp", &address).await;
+    assert_report_contains(&devices.run(&network_grants(&[&neighbor]), unanswered).await, &["TimedOut"]);
+    devices.assert_released_after_hang(&network_grants(&[&address]), "udp", &address).await;
 }
 
 /// Checks multicast grants. All datagrams of this test stay on the loopback interface.
 #[tokio::test]
 async fn multicast_reaches_only_granted_groups() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let ip = Ipv4Addr::new(239, 255, 77, 1);
     let server = UdpSocket::bind((ip, 0)).await.unwrap();
     server.join_multicast_v4(ip, Ipv4Addr::LOCALHOST).unwrap();
@@ -234,7 +236,7 @@ async fn multicast_reaches_only_granted_groups() {
     let multicast = |group: SocketAddr| Grants { multicast: vec![group], ..Grants::default() };
     let (text, denied) = (group.to_string(), format!("add \"{group}\" to allow.multicast"));
     let neighbors = [(Ipv4Addr::new(239, 255, 77, 2), group.port()).into(), (ip, group.port() ^ 1).into()];
-    for grants in [Grants::default(), network(&[&text]), multicast(neighbors[0]), multicast(neighbors[1])] {
+    for grants in [Grants::default(), network_grants(&[&text]), multicast(neighbors[0]), multicast(neighbors[1])] {
         devices.expect(&grants, "multicast", &text, &["Critical", &denied]).await;
         devices.expect(&grants, "join", &text, &["Critical", &denied]).await;
     }
@@ -249,7 +251,7 @@ async fn multicast_reaches_only_granted_groups() {
 
 #[tokio::test]
 async fn a_host_name_grant_covers_only_that_name_and_port() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -260,7 +262,7 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
     devices.fixture.names.set("localhost", "127.0.0.1");
     devices.fixture.names.set("db.example", "127.0.0.1");
     let (granted, other) = (format!("localhost:{port}"), format!("db.example:{port}"));
-    let grants = network(&[&granted]);
+    let grants = network_grants(&[&granted]);
     let refused = ["Critical", "was not allowed to connect to 127.0.0.1", "allow.network"];
     devices.expect(&Grants::default(), "tcp", &granted, &["Critical", "allow.network is empty"]).await;
     devices.expect(&grants, "tcp", &granted, &["Passing: welcome"]).await;
@@ -268,14 +270,14 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
     devices.expect(&grants, "tcp", &format!("localhost:{}", port ^ 1), &refused).await;
     devices.expect(&grants, "tcp", &format!("127.0.0.1:{port}"), &refused).await;
     // A DNS server must not be able to direct a plugin to the agent's own host.
-    devices.expect(&network(&[&other]), "tcp", &other, &refused).await;
-    devices.expect(&network(&[&other]), "udp", &other, &["Critical", "to allow.network"]).await;
+    devices.expect(&network_grants(&[&other]), "tcp", &other, &refused).await;
+    devices.expect(&network_grants(&[&other]), "udp", &other, &["Critical", "to allow.network"]).await;
     devices.assert_released_after_hang(&grants, "tcp", &granted).await;
 }
 
 #[tokio::test]
 async fn symlinks_of_a_sysfs_device_list_lead_only_to_its_devices() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let directory = |path| Grants { directories: vec![DirectoryGrant::parse(path).unwrap()], ..Grants::default() };
     let (class, device, file) =
         (directory("/sys/class/mem"), directory("/sys/class/mem/null"), "/sys/class/mem/null/dev");
@@ -298,7 +300,7 @@ async fn symlinks_of_a_sysfs_device_list_lead_only_to_its_devices() {
 
 #[tokio::test]
 async fn saved_state_is_per_check_and_survives_a_run_that_hangs() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let grants = Grants { state: true, ..Grants::default() };
     let count = r#"{"use": "count"}"#;
     assert_report_contains(
@@ -329,7 +331,7 @@ async fn saved_state_is_per_check_and_survives_a_run_that_hangs() {
 
 #[tokio::test]
 async fn memory_load_and_disk_usage_need_their_grants() {
-    let devices = Devices::new().await;
+    let devices = DevicePluginFixture::new().await;
     let system = Grants { system: true, ..Grants::default() };
     let disk = Grants { disks: vec!["/".into()], ..Grants::default() };
     for grants in [&Grants::default(), &disk] {

@@ -1,7 +1,7 @@
 //! Test fixtures: guests that are built once, a host with a captured log and a fake resolver, and a host health check.
 
 use agent_wasm::{
-    Addresses, CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, Lookup, NetworkGrant,
+    CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, Lookup, LookupFuture, NetworkGrant,
     Plugin, PluginLog, RunReport, UrlGrant,
 };
 use real::guests::guest;
@@ -38,7 +38,7 @@ impl FakeResolver {
 }
 
 impl Lookup for FakeResolver {
-    fn lookup(&self, name: &str) -> Addresses {
+    fn lookup(&self, name: &str) -> LookupFuture {
         let found = self.0.lock().unwrap().get(name).cloned();
         Box::pin(async move { found.ok_or_else(|| std::io::Error::other("no such name")) })
     }
@@ -118,11 +118,11 @@ pub fn assert_report_contains(ran: &CheckReport, words: &[&str]) {
     }
 }
 
-pub fn network(grants: &[&str]) -> Grants {
+pub fn network_grants(grants: &[&str]) -> Grants {
     let network = grants.iter().map(|grant| NetworkGrant::parse(grant).unwrap()).collect();
     Grants { network, ..Grants::default() }
 }
 
-pub fn urls(grants: &[&str]) -> Grants {
+pub fn url_grants(grants: &[&str]) -> Grants {
     Grants { urls: grants.iter().map(|grant| UrlGrant::parse(grant).unwrap()).collect(), ..Grants::default() }
 }

@@ -1,13 +1,13 @@
 //! Tests that plugins can request only granted URLs, and only at the address that was checked.
 
-use crate::fixture::{Fixture, assert_report_contains, network, urls};
+use crate::fixture::{Fixture, assert_report_contains, network_grants, url_grants};
 use agent_wasm::{Grants, Limits};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+async fn answer_http_request(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
         let Ok(byte) = stream.read_u8().await else { return };
@@ -36,12 +36,12 @@ async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 }
 
 /// Starts an HTTP server on loopback and returns its port.
-async fn server() -> u16 {
+async fn start_http_server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(stream));
+            tokio::spawn(answer_http_request(stream));
         }
     });
     port
@@ -50,8 +50,8 @@ async fn server() -> u16 {
 #[tokio::test]
 async fn a_granted_url_is_allowed_and_similar_urls_are_denied() {
     let fixture = Fixture::new();
-    let at = format!("http://127.0.0.1:{}", server().await);
-    let grants = urls(&[&format!("{at}/api")]);
+    let at = format!("http://127.0.0.1:{}", start_http_server().await);
+    let grants = url_grants(&[&format!("{at}/api")]);
     let limits = Limits::default();
     let ran = fixture.attack("get", &format!("{at}/api/status?full=1"), &grants, &limits).await;
     assert_report_contains(&ran, &["Passing: 200", "you asked for /api/status?full=1"]);
@@ -71,20 +71,20 @@ async fn a_granted_url_is_allowed_and_similar_urls_are_denied() {
 #[tokio::test]
 async fn names_that_resolve_to_special_or_ungranted_addresses_are_denied() {
     let fixture = Fixture::new();
-    let port = server().await;
+    let port = start_http_server().await;
     let url = format!("http://api.example:{port}");
     let limits = Limits { wall: Duration::from_secs(2), ..Limits::default() };
     for special in ["127.0.0.1", "0.0.0.0", "::1", "::ffff:127.0.0.1"] {
         fixture.names.set("api.example", special);
-        let ran = fixture.attack("get", &url, &urls(&[&url]), &limits).await;
+        let ran = fixture.attack("get", &url, &url_grants(&[&url]), &limits).await;
         assert_report_contains(
             &ran,
             &["Critical", "was not allowed to connect to api.example: its address", "loopback, link-local"],
         );
     }
     fixture.names.set("api.example", "127.0.0.1");
-    let mut grants = urls(&[&url]);
-    grants.network = network(&["127.0.0.1:*"]).network;
+    let mut grants = url_grants(&[&url]);
+    grants.network = network_grants(&["127.0.0.1:*"]).network;
     assert_report_contains(&fixture.attack("get", &url, &grants, &limits).await, &["Passing: 200"]);
     fixture.names.set("api.example", "127.0.0.2");
     assert_report_contains(
@@ -93,17 +93,17 @@ async fn names_that_resolve_to_special_or_ungranted_addresses_are_denied() {
     );
     fixture.names.set("localhost", "127.0.0.1");
     let url = format!("http://localhost:{port}/");
-    assert_report_contains(&fixture.attack("get", &url, &urls(&[&url]), &limits).await, &["Passing: 200"]);
+    assert_report_contains(&fixture.attack("get", &url, &url_grants(&[&url]), &limits).await, &["Passing: 200"]);
 }
 
 #[tokio::test]
 async fn bodies_and_the_number_of_requests_are_bounded() {
     let fixture = Fixture::new();
-    let at = format!("http://127.0.0.1:{}", server().await);
+    let at = format!("http://127.0.0.1:{}", start_http_server().await);
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
-    let ran = fixture.attack("get", &format!("{at}/api/large"), &urls(&[&at]), &limits).await;
+    let ran = fixture.attack("get", &format!("{at}/api/large"), &url_grants(&[&at]), &limits).await;
     assert_report_contains(&ran, &["Critical: 200 after"]);
-    let ran = fixture.attack("gets", &format!("{at}/"), &urls(&[&at]), &limits).await;
+    let ran = fixture.attack("gets", &format!("{at}/"), &url_grants(&[&at]), &limits).await;
     assert_report_contains(&ran, &["Critical", "exceeded its limit of 8 sockets and requests"]);
 }
 
@@ -120,7 +120,7 @@ async fn https_uses_the_agents_trusted_roots() {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
-                answer(stream).await;
+                answer_http_request(stream).await;
             }
         }
     });
@@ -128,11 +128,11 @@ async fn https_uses_the_agents_trusted_roots() {
     roots.add(signed.cert.der().clone()).unwrap();
     let trusting = Fixture::with_settings(Some(crate::fixture::shared_cache()), 64 << 20, roots);
     trusting.names.set("localhost", "127.0.0.1");
-    let ran = trusting.attack("get", &url, &urls(&[&url]), &Limits::default()).await;
+    let ran = trusting.attack("get", &url, &url_grants(&[&url]), &Limits::default()).await;
     assert_report_contains(&ran, &["Passing: 200", "you asked for /"]);
 
     let other = Fixture::new();
     other.names.set("localhost", "127.0.0.1");
-    let ran = other.attack("get", &url, &urls(&[&url]), &Limits::default()).await;
+    let ran = other.attack("get", &url, &url_grants(&[&url]), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "Tls"]);
 }

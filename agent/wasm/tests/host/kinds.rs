@@ -1,6 +1,6 @@
 //! Tests notifiers, discoverers, components of several plugin kinds, and components built for lictor 0.6.
 
-use crate::fixture::{Fixture, assert_report_contains, network};
+use crate::fixture::{Fixture, assert_report_contains, network_grants};
 use agent_core::plugin::notification::Notification;
 use agent_wasm::{Grants, Host, Limits, Target, World};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -43,7 +43,7 @@ async fn a_component_built_for_0_6_runs_unchanged() {
         let plugin = fixture.host.load_trusted(file).await.unwrap();
         let config = serde_json::json!({"address": address}).to_string();
         assert_report_contains(
-            &plugin.check(&network(&[&address]), &Limits::default(), "", &config).await,
+            &plugin.check(&network_grants(&[&address]), &Limits::default(), "", &config).await,
             &["Passing"],
         );
     }

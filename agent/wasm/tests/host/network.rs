@@ -1,12 +1,12 @@
 //! Tests that sockets reach only granted destinations, by address or by name.
 
-use crate::fixture::{Fixture, assert_report_contains, network};
+use crate::fixture::{Fixture, assert_report_contains, network_grants};
 use agent_wasm::{Grants, Limits};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 /// Starts a server that replies "welcome" on each connection, and returns its port.
-async fn server() -> u16 {
+async fn start_welcome_server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -22,8 +22,8 @@ async fn server() -> u16 {
 #[tokio::test]
 async fn connecting_to_a_granted_address_succeeds() {
     let fixture = Fixture::new();
-    let port = server().await;
-    let grants = network(&[&format!("127.0.0.0/8:{port}")]);
+    let port = start_welcome_server().await;
+    let grants = network_grants(&[&format!("127.0.0.0/8:{port}")]);
     let ran = fixture.attack("connect", &format!("127.0.0.1:{port}"), &grants, &Limits::default()).await;
     assert_eq!(ran.result.unwrap().output, "welcome");
 }
@@ -31,9 +31,9 @@ async fn connecting_to_a_granted_address_succeeds() {
 #[tokio::test]
 async fn ungranted_addresses_and_ports_are_denied_and_reported() {
     let fixture = Fixture::new();
-    let port = server().await;
+    let port = start_welcome_server().await;
     let to = format!("127.0.0.1:{port}");
-    for grants in [network(&["127.0.0.1:1"]), network(&["10.0.0.0/8:*"])] {
+    for grants in [network_grants(&["127.0.0.1:1"]), network_grants(&["10.0.0.0/8:*"])] {
         let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
         assert_report_contains(
             &ran,
@@ -42,16 +42,16 @@ async fn ungranted_addresses_and_ports_are_denied_and_reported() {
     }
     let ran = fixture.attack("connect", &to, &Grants::default(), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "was not allowed to open a socket because allow.network is empty"]);
-    let ran = fixture.attack("send", "10.0.0.1:53", &network(&["127.0.0.1:*"]), &Limits::default()).await;
+    let ran = fixture.attack("send", "10.0.0.1:53", &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "was not allowed to send to 10.0.0.1:53"]);
-    let ran = fixture.attack("send", &to, &network(&["127.0.0.1:*"]), &Limits::default()).await;
+    let ran = fixture.attack("send", &to, &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
     assert_report_contains(&ran, &["Passing: 5"]);
 }
 
 #[tokio::test]
 async fn plugins_cannot_listen() {
     let fixture = Fixture::new();
-    let grants = network(&["0.0.0.0/0:*"]);
+    let grants = network_grants(&["0.0.0.0/0:*"]);
     let ran = fixture.attack("listen", "0.0.0.0:0", &grants, &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "was not allowed to listen on"]);
     let ran = fixture.attack("listen", "127.0.0.1:8500", &grants, &Limits::default()).await;
@@ -61,8 +61,8 @@ async fn plugins_cannot_listen() {
 #[tokio::test]
 async fn a_host_name_is_authorized_by_the_address_it_currently_resolves_to() {
     let fixture = Fixture::new();
-    let port = server().await;
-    let grants = network(&[&format!("127.0.0.1:{port}")]);
+    let port = start_welcome_server().await;
+    let grants = network_grants(&[&format!("127.0.0.1:{port}")]);
     let to = format!("db.example:{port}");
     fixture.names.set("db.example", "127.0.0.1");
     let ran = fixture.attack("connect", &to, &grants, &Limits::default()).await;
@@ -79,7 +79,7 @@ async fn a_host_name_is_authorized_by_the_address_it_currently_resolves_to() {
 #[tokio::test]
 async fn opening_sockets_stops_at_the_limit() {
     let fixture = Fixture::new();
-    let grants = network(&["127.0.0.1:*"]);
+    let grants = network_grants(&["127.0.0.1:*"]);
     for (kind, open) in [("tcp sockets", 8), ("udp sockets", 8)] {
         let ran = fixture.attack(kind, "10000", &grants, &Limits::default()).await;
         assert_report_contains(
@@ -93,6 +93,6 @@ async fn opening_sockets_stops_at_the_limit() {
 async fn dns_lookups_stop_at_the_limit() {
     let fixture = Fixture::new();
     fixture.names.set("many.example", "127.0.0.1");
-    let ran = fixture.attack("names", "10000", &network(&["127.0.0.1:*"]), &Limits::default()).await;
+    let ran = fixture.attack("names", "10000", &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;
     assert_report_contains(&ran, &["Critical", "16 found, then", "exceeded its limit of 16 DNS lookups"]);
 }

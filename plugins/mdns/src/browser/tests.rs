@@ -9,40 +9,40 @@ const DEVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 7));
 const INSTANCE: &str = "Lobby._ipp._tcp.local";
 
 fn browser(service_type: &str) -> Result<Browser> {
-    Browser::new(vec![Wanted { service_type: service_type.into(), name: None, tags: Vec::new(), txt: None }])
+    Browser::new(vec![WantedServiceType { service_type: service_type.into(), name: None, tags: Vec::new(), txt: None }])
 }
 
 fn record<'a>(name: &'a str, rdata: RData<'a>) -> ResourceRecord<'a> {
     ResourceRecord::new(Name::new_unchecked(name), CLASS::IN, 120, rdata)
 }
 
-fn pointer<'a>(name: &'a str, instance: &'a str) -> ResourceRecord<'a> {
+fn ptr_record<'a>(name: &'a str, instance: &'a str) -> ResourceRecord<'a> {
     record(name, RData::PTR(PTR(Name::new_unchecked(instance))))
 }
 
-fn address(ip: [u8; 4]) -> ResourceRecord<'static> {
+fn a_record(ip: [u8; 4]) -> ResourceRecord<'static> {
     record("LOBBY.local", RData::A(Ipv4Addr::from(ip).into()))
 }
 
 /// The PTR, SRV, TXT and A records of a printer.
-fn records() -> [ResourceRecord<'static>; 4] {
+fn printer_records() -> [ResourceRecord<'static>; 4] {
     let srv = SRV { priority: 0, weight: 0, port: 631, target: Name::new_unchecked("lobby.local") };
     let txt = TXT::new().with_string("Note=first").unwrap().with_string("note=second").unwrap();
     [
-        pointer("_ipp._tcp.local", INSTANCE),
+        ptr_record("_ipp._tcp.local", INSTANCE),
         record(INSTANCE, RData::SRV(srv)),
         record(INSTANCE, RData::TXT(txt)),
-        address([10, 0, 0, 7]),
+        a_record([10, 0, 0, 7]),
     ]
 }
 
-fn response(records: &[ResourceRecord<'_>]) -> Vec<u8> {
+fn encode_response(records: &[ResourceRecord<'_>]) -> Vec<u8> {
     let mut packet = Packet::new_reply(0);
     packet.answers = records.to_vec();
     packet.build_bytes_vec_compressed().unwrap()
 }
 
-fn missing(browser: &Browser) -> Vec<String> {
+fn questions_for_missing_records(browser: &Browser) -> Vec<String> {
     let queries = browser.queries(false).unwrap();
     let questions = queries.iter().flat_map(|query| Packet::parse(query).unwrap().questions);
     questions.map(|question| format!("{} {:?}", question.qname, question.qtype)).collect()
@@ -50,14 +50,17 @@ fn missing(browser: &Browser) -> Vec<String> {
 
 #[test]
 fn missing_records_are_requested() {
-    let (mut browser, [pointer, srv, txt, a]) = (browser("_IPP._tcp.local.").unwrap(), records());
-    browser.receive(&response(&[pointer]), DEVICE).unwrap();
-    assert_eq!(missing(&browser), ["lobby._ipp._tcp.local TYPE(SRV)", "lobby._ipp._tcp.local TYPE(TXT)"]);
-    browser.receive(&response(&[srv, txt]), DEVICE).unwrap();
-    assert_eq!(missing(&browser), ["lobby.local TYPE(A)", "lobby.local TYPE(AAAA)"]);
+    let (mut browser, [pointer, srv, txt, a]) = (browser("_IPP._tcp.local.").unwrap(), printer_records());
+    browser.receive(&encode_response(&[pointer]), DEVICE).unwrap();
+    assert_eq!(
+        questions_for_missing_records(&browser),
+        ["lobby._ipp._tcp.local TYPE(SRV)", "lobby._ipp._tcp.local TYPE(TXT)"]
+    );
+    browser.receive(&encode_response(&[srv, txt]), DEVICE).unwrap();
+    assert_eq!(questions_for_missing_records(&browser), ["lobby.local TYPE(A)", "lobby.local TYPE(AAAA)"]);
     assert!(browser.services().is_empty());
-    browser.receive(&response(&[address([10, 0, 0, 1]), a]), DEVICE).unwrap();
-    assert!(missing(&browser).is_empty());
+    browser.receive(&encode_response(&[a_record([10, 0, 0, 1]), a]), DEVICE).unwrap();
+    assert!(questions_for_missing_records(&browser).is_empty());
     let Service { id, name, address, port, meta, .. } = browser.services().remove(0);
     assert_eq!((&*id, &*name, &*address, port), ("lobby._ipp._tcp", "ipp", "10.0.0.7", 631));
     assert_eq!(meta[3..], [("txt-note".to_owned(), "first".to_owned())]);
@@ -67,9 +70,11 @@ fn missing_records_are_requested() {
 fn a_withdrawn_record_removes_the_service() {
     for withdrawn in [0, 1, 3] {
         let mut browser = browser("_ipp._tcp").unwrap();
-        browser.receive(&response(&records()), DEVICE).unwrap();
+        browser.receive(&encode_response(&printer_records()), DEVICE).unwrap();
         assert_eq!(browser.services().len(), 1);
-        browser.receive(&response(&[ResourceRecord { ttl: 0, ..records()[withdrawn].clone() }]), DEVICE).unwrap();
+        browser
+            .receive(&encode_response(&[ResourceRecord { ttl: 0, ..printer_records()[withdrawn].clone() }]), DEVICE)
+            .unwrap();
         assert!(browser.services().is_empty(), "record {withdrawn}");
     }
 }
@@ -77,9 +82,9 @@ fn a_withdrawn_record_removes_the_service() {
 #[test]
 fn only_the_wanted_type_or_subtype_is_returned() {
     let mut browser = browser("_color._sub._ipp._tcp").unwrap();
-    browser.receive(&response(&records()), DEVICE).unwrap();
+    browser.receive(&encode_response(&printer_records()), DEVICE).unwrap();
     assert!(browser.services().is_empty());
-    browser.receive(&response(&[pointer("_color._sub._ipp._tcp.local", INSTANCE)]), DEVICE).unwrap();
+    browser.receive(&encode_response(&[ptr_record("_color._sub._ipp._tcp.local", INSTANCE)]), DEVICE).unwrap();
     assert_eq!(browser.services()[0].name, "ipp");
 }
 
@@ -94,7 +99,8 @@ fn malformed_service_types_are_rejected() {
 fn too_many_instances_fail_the_run() {
     let mut browser = browser("_ipp._tcp").unwrap();
     let mut announce = |number: usize| {
-        browser.receive(&response(&[pointer("_ipp._tcp.local", &format!("{number}._ipp._tcp.local"))]), DEVICE)
+        browser
+            .receive(&encode_response(&[ptr_record("_ipp._tcp.local", &format!("{number}._ipp._tcp.local"))]), DEVICE)
     };
     (0..INSTANCES_MAX).for_each(|number| announce(number).unwrap());
     assert!(announce(INSTANCES_MAX).is_err());
@@ -103,7 +109,7 @@ fn too_many_instances_fail_the_run() {
 
 #[test]
 fn a_damaged_packet_never_fails_the_run() {
-    let intact = response(&records());
+    let intact = encode_response(&printer_records());
     for position in 0..intact.len() {
         for byte in 0..=u8::MAX {
             let (mut browser, mut damaged) = (browser("_ipp._tcp").unwrap(), intact.clone());

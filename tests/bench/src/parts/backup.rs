@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::{peak_resident, reset_peak};
-use crate::report::{Figure, Metric, RESIDENT, TIME, mib};
+use crate::report::{Figure, Metric, RESIDENT, TIME, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 use crate::wire;
 
@@ -26,7 +26,7 @@ const VALUE_BYTES: usize = 10_000;
 const CLIENTS: usize = 16;
 
 /// Measures the memory that a server needs for `snapshot save` and `snapshot restore`.
-pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_backup_memory(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let directory = tempfile::tempdir_in(data_folder()?)?;
     let mut figures = Vec::new();
     let mut measure = |line, subject: &ProcessUnderTest, verb, new_state_bytes| {
@@ -41,15 +41,15 @@ pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         }
         let time_ms = started.elapsed().as_secs_f64() * 1e3;
         subject.settle()?;
-        let overhead = mib(peak_resident(subject.id())?) - mib(before + new_state_bytes);
-        let values = [(TIME, time_ms), (OVERHEAD, overhead), (RESIDENT, mib(subject.usage()?.resident))];
+        let overhead = bytes_to_mib(peak_resident(subject.id())?) - bytes_to_mib(before + new_state_bytes);
+        let values = [(TIME, time_ms), (OVERHEAD, overhead), (RESIDENT, bytes_to_mib(subject.usage()?.resident))];
         figures.extend(values.map(|(metric, value)| Figure { line, metric, value }));
         Ok(())
     };
     let source = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let empty_bytes = source.usage()?.resident;
     send_each_once(&source, CLIENTS, KEYS, |key, request| {
-        wire::put(request, format_args!("/v1/kv/bench/{key:06}"), &value(key))
+        wire::encode_put(request, format_args!("/v1/kv/bench/{key:06}"), &incompressible_value(key))
     })?;
     source.settle()?;
     let state_bytes = source.usage()?.resident - empty_bytes;
@@ -58,13 +58,13 @@ pub fn backup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut target = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     measure(RESTORE, &target, "restore", state_bytes)?;
     measure(REPLACE, &target, "restore", state_bytes)?;
-    match target.caller.get(&format!("/v1/kv/bench/{:06}?raw", KEYS - 1))? == value(KEYS - 1) {
+    match target.caller.get(&format!("/v1/kv/bench/{:06}?raw", KEYS - 1))? == incompressible_value(KEYS - 1) {
         true => Ok(figures),
         false => Err(io::Error::other("the snapshot was not restored")),
     }
 }
 
-fn value(key: u64) -> Vec<u8> {
+fn incompressible_value(key: u64) -> Vec<u8> {
     let (mut value, mut state) = (Vec::with_capacity(VALUE_BYTES), key);
     while value.len() < VALUE_BYTES {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);

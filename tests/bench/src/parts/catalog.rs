@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::http::{load, send_each_once};
+use crate::http::{run_http_load, send_each_once};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
@@ -23,10 +23,12 @@ const INSTANCES_EACH: u64 = 10;
 /// # Errors
 /// A registration fails.
 pub fn register_instances(subject: &ProcessUnderTest, service: &'static str, count: u64) -> io::Result<()> {
-    send_each_once(subject, CLIENTS, count, move |number, request| instance(service, number, request))
+    send_each_once(subject, CLIENTS, count, move |number, request| {
+        encode_instance_registration(service, number, request)
+    })
 }
 
-fn instance(service: &str, number: u64, request: &mut Vec<u8>) {
+fn encode_instance_registration(service: &str, number: u64, request: &mut Vec<u8>) {
     let body = format!(
         r#"{{"Node":"{service}-{number:03}","Address":"10.0.{}.{}","NodeMeta":{{"rack":"r{}"}},
         "Service":{{"ID":"{service}-1","Service":"{service}","Tags":["v1","primary"],"Port":{},"Meta":{{"version":"1.2.3"}}}},
@@ -36,27 +38,31 @@ fn instance(service: &str, number: u64, request: &mut Vec<u8>) {
         number % 4,
         8000 + number,
     );
-    wire::put(request, format_args!("/v1/catalog/register"), body.as_bytes());
+    wire::encode_put(request, format_args!("/v1/catalog/register"), body.as_bytes());
 }
 
 /// Measures reads of one service's health.
-pub fn health(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_health_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     register_instances(&subject, "web", 50)?;
-    let outcome = load(Plan::of(options, CLIENTS), &subject, |_, request| {
-        wire::get(request, format_args!("/v1/health/service/web"));
+    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, |_, request| {
+        wire::encode_get(request, format_args!("/v1/health/service/web"));
     })?;
     Ok(outcome.without_errors()?.figures(HEALTH))
 }
 
 /// Measures reads of the service list.
-pub fn services(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_service_list_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, CLIENTS, 200 * INSTANCES_EACH, |number, request| {
-        instance(&format!("service-{:03}", number / INSTANCES_EACH), number % INSTANCES_EACH, request);
+        encode_instance_registration(
+            &format!("service-{:03}", number / INSTANCES_EACH),
+            number % INSTANCES_EACH,
+            request,
+        );
     })?;
-    let outcome = load(Plan::of(options, CLIENTS), &subject, |_, request| {
-        wire::get(request, format_args!("/v1/catalog/services"));
+    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, |_, request| {
+        wire::encode_get(request, format_args!("/v1/catalog/services"));
     })?;
     Ok(outcome.without_errors()?.figures(SERVICES))
 }

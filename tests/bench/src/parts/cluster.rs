@@ -6,7 +6,7 @@ use std::io;
 use super::key::{bytes_written_figure, fill, read_key, write_key};
 use crate::cluster::Cluster;
 use crate::etcd;
-use crate::http::{RequestSequence, load};
+use crate::http::{RequestSequence, run_http_load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
@@ -31,7 +31,7 @@ const CLIENTS: usize = 64;
 const KEYS_EACH: u64 = 1_000;
 
 /// Measures writes at the leader, from many clients and from a single client.
-pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_cluster_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let leader = cluster.leader()?;
     let target = cluster.via_member(&cluster.servers[leader]);
@@ -39,9 +39,9 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     for (line, clients) in [(PUT, CLIENTS), (LONE_PUT, 1)] {
         let plan = Plan::of(options, clients);
         let outcome = match kind {
-            Kind::Etcd => etcd::load(plan, &target, KEYS_EACH)?,
+            Kind::Etcd => etcd::run_etcd_write_load(plan, &target, KEYS_EACH)?,
             Kind::Lictor | Kind::Consul | Kind::Limit => {
-                load(plan, &target, |turn, request| write_key(turn, KEYS_EACH, request))?
+                run_http_load(plan, &target, |turn, request| write_key(turn, KEYS_EACH, request))?
             }
         };
         let outcome = outcome.without_errors()?;
@@ -52,11 +52,11 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 }
 
 fn read_consistently(turn: RequestSequence, request: &mut Vec<u8>) {
-    wire::get(request, format_args!("/v1/kv/bench/read/{:04}?consistent", turn.pick(1_000)));
+    wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?consistent", turn.pick(1_000)));
 }
 
 /// Measures reads through a follower and through a client agent.
-pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_cluster_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 1)?;
     let leader = cluster.leader()?;
     fill(&mut cluster.servers[leader])?;
@@ -68,8 +68,8 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         [(FOLLOWER, FOLLOWER_CONSISTENT, follower), (CLIENT, CLIENT_CONSISTENT, client)]
     {
         let target = cluster.via_member(asked);
-        figures.extend(load(plan, &target, read_key)?.without_errors()?.figures(line));
-        figures.extend(load(plan, &target, read_consistently)?.without_errors()?.figures(consistent_line));
+        figures.extend(run_http_load(plan, &target, read_key)?.without_errors()?.figures(line));
+        figures.extend(run_http_load(plan, &target, read_consistently)?.without_errors()?.figures(consistent_line));
     }
     Ok(figures)
 }

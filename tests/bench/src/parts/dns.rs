@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::dns::{A, SRV, load};
+use crate::dns::{A, SRV, run_dns_load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::parts::catalog::register_instances;
@@ -24,13 +24,13 @@ const LARGE: &str = "large.service.consul";
 const LINES: [(&str, &str, u16); 4] = [(A_3, SMALL, A), (SRV_3, SMALL, SRV), (A_50, LARGE, A), (SRV_50, LARGE, SRV)];
 
 /// Runs the four DNS loads in sequence on one process. The echo baseline is measured once for all four loads.
-pub fn dns(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_dns_queries(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     // Each run has four loads, so shorten them to keep the part under two minutes.
     let plan = Plan { clients: CLIENTS, warm_up: options.warm_up / 2, length: options.length * 2 / 3 };
     if kind == Kind::Limit {
         let mut subject = ProcessUnderTest::start(options, kind, Mode::Quick)?;
         subject.wait_until("/", |_| true)?;
-        let outcome = load(plan, &subject, SMALL, A)?.without_errors()?;
+        let outcome = run_dns_load(plan, &subject, SMALL, A)?.without_errors()?;
         return Ok(LINES.iter().flat_map(|(line, ..)| outcome.figures(line)).collect());
     }
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
@@ -38,7 +38,7 @@ pub fn dns(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     register_instances(&subject, "large", 50)?;
     let mut figures = Vec::new();
     for (line, name, kind) in LINES {
-        figures.extend(load(plan, &subject, name, kind)?.without_errors()?.figures(line));
+        figures.extend(run_dns_load(plan, &subject, name, kind)?.without_errors()?.figures(line));
     }
     Ok(figures)
 }

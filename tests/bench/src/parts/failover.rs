@@ -22,7 +22,7 @@ pub const HEALTH_QUICK: &str = "kill -9 of the leader to its serfHealth critical
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures failover with both timing settings, each on its own cluster.
-pub fn failover(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_failover(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = lose_leader(options, kind, Mode::Durable, WRITES, HEALTH)?;
     figures.extend(lose_leader(options, kind, Mode::Quick, WRITES_QUICK, HEALTH_QUICK)?);
     Ok(figures)
@@ -38,12 +38,12 @@ fn lose_leader(
     let mut cluster = Cluster::start_and_wait(options, kind, mode, 0)?;
     // Wait until all three nodes are passing in the catalog, so that the killed node can turn critical.
     for place in 0..cluster.servers.len() {
-        let path = node(&cluster.servers[place]);
+        let path = node_health_path(&cluster.servers[place]);
         cluster.servers[0].wait_until(&path, |body| body.windows(7).any(|part| part == b"passing"))?;
     }
     let leader = cluster.leader()?;
     let dead = cluster.servers.remove(leader);
-    let path = format!("{}?stale", node(&dead));
+    let path = format!("{}?stale", node_health_path(&dead));
     let survivor = &mut cluster.servers[0];
     survivor.caller.put("/v1/kv/before", b"x")?;
     let killed = Instant::now();
@@ -62,6 +62,6 @@ fn lose_leader(
     Ok(vec![figure(writes, wrote), figure(health, critical)])
 }
 
-fn node(server: &ProcessUnderTest) -> String {
+fn node_health_path(server: &ProcessUnderTest) -> String {
     format!("/v1/health/node/n-{}", server.address.to_string().replace('.', "-"))
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, RESIDENT, TOTAL_WRITTEN, mib};
+use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, RESIDENT, TOTAL_WRITTEN, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line.
@@ -13,7 +13,7 @@ pub const IDLE: &str = "idle for 60 s";
 const IDLE_DURATION: Duration = Duration::from_secs(60);
 
 /// Measures a server once it has settled. Idle processes do not affect each other, so all are measured concurrently.
-pub fn idle(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_idle_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.settle()?;
     let before = subject.usage()?;
@@ -21,8 +21,8 @@ pub fn idle(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let after = subject.usage()?;
     let figure = |metric, value| Figure { line: IDLE, metric, value };
     Ok(vec![
-        figure(RESIDENT, mib(after.resident)),
-        figure(ANONYMOUS, mib(after.anonymous)),
+        figure(RESIDENT, bytes_to_mib(after.resident)),
+        figure(ANONYMOUS, bytes_to_mib(after.anonymous)),
         figure(CPU_PERCENT, 100.0 * (after.cpu - before.cpu).as_secs_f64() / IDLE_DURATION.as_secs_f64()),
         figure(TOTAL_WRITTEN, (after.written - before.written) as f64 / 1024.0),
     ])

@@ -4,7 +4,7 @@ use std::io;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::http::{RequestSequence, load};
+use crate::http::{RequestSequence, run_http_load};
 use crate::limit::syncs_per_second;
 use crate::load::{Outcome, Plan};
 use crate::options::{Kind, Options};
@@ -27,7 +27,7 @@ pub const STALE: &str = "KV GET ?stale";
 
 const CLIENTS: usize = 64;
 /// The number of keys that each client cycles through, which bounds the data size.
-const KEYS_EACH: u64 = 1_000;
+const KEYS_PER_CLIENT: u64 = 1_000;
 /// The number of keys in the read benchmarks.
 pub const KEYS_READ: u64 = 1_000;
 
@@ -36,12 +36,12 @@ pub const KEYS_READ: u64 = 1_000;
 pub fn write_key(turn: RequestSequence, keys_each: u64, request: &mut Vec<u8>) {
     let (client, number) = (turn.client, turn.turn % keys_each);
     let value = format!("{:0>100}", turn.turn);
-    wire::put(request, format_args!("/v1/kv/bench/write/{client:03}/{number:04}"), value.as_bytes());
+    wire::encode_put(request, format_args!("/v1/kv/bench/write/{client:03}/{number:04}"), value.as_bytes());
 }
 
 /// Encodes a read of one of the keys that [`fill`] wrote.
 pub fn read_key(turn: RequestSequence, request: &mut Vec<u8>) {
-    wire::get(request, format_args!("/v1/kv/bench/read/{:04}", turn.pick(KEYS_READ)));
+    wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}", turn.pick(KEYS_READ)));
 }
 
 /// Writes the keys for the read benchmarks.
@@ -53,18 +53,18 @@ pub fn fill(subject: &mut ProcessUnderTest) -> io::Result<()> {
         .try_for_each(|number| subject.caller.put(&format!("/v1/kv/bench/read/{number:04}"), &[b'v'; 100]).map(drop))
 }
 
-fn write_in_turn(turn: RequestSequence, request: &mut Vec<u8>) {
-    write_key(turn, KEYS_EACH, request);
+fn encode_next_write(turn: RequestSequence, request: &mut Vec<u8>) {
+    write_key(turn, KEYS_PER_CLIENT, request);
 }
 
 /// Measures durable writes.
-pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_kv_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     if kind == Kind::Limit {
         let value = syncs_per_second(options.length)?;
         return Ok(vec![Figure { line: DISK_SYNCS, metric: RATE, value }]);
     }
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    let outcome = load(Plan::of(options, CLIENTS), &subject, write_in_turn)?.without_errors()?;
+    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, encode_next_write)?.without_errors()?;
     let mut figures = outcome.figures(PUT);
     figures.push(bytes_written_figure(PUT, &outcome));
     drop(subject);
@@ -75,7 +75,7 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 }
 
 /// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
-pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_single_client_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     // Take part in the interleaved time slices even after a failure, because the other runs wait for this run.
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
     let outcomes = [LONE_PUT, LONE_PUT_EDGE].map(|line| {
@@ -90,9 +90,12 @@ pub fn lone_put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
             let subject = subject.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
             // Offset the values, so that no key gets the value that it had in an earlier load.
             let render = move |turn: RequestSequence, request: &mut Vec<u8>| {
-                write_in_turn(RequestSequence { turn: number * 1_000 * KEYS_EACH + turn.turn, ..turn }, request);
+                encode_next_write(
+                    RequestSequence { turn: number * 1_000 * KEYS_PER_CLIENT + turn.turn, ..turn },
+                    request,
+                );
             };
-            load(plan, subject, render)?.without_errors()
+            run_http_load(plan, subject, render)?.without_errors()
         });
         (line, outcome)
     });
@@ -121,7 +124,7 @@ fn syncs_per_write(options: &Options, kind: Kind) -> io::Result<Option<f64>> {
     let mut subject = ProcessUnderTest::start_with_wrapper(&tracer, options, kind, Mode::Quick)?;
     subject.wait_for_leadership()?;
     let plan = Plan { clients: CLIENTS, warm_up: Duration::ZERO, length: Duration::from_secs(1) };
-    let outcome = load(plan, &subject, write_in_turn)?.without_errors()?;
+    let outcome = run_http_load(plan, &subject, encode_next_write)?.without_errors()?;
     let syncs = sum_strace_calls(&subject.kill()?);
     Ok(Some(syncs as f64 / outcome.exchanges()))
 }
@@ -139,14 +142,14 @@ fn sum_strace_calls(table: &str) -> u64 {
 }
 
 /// Measures default reads.
-pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_default_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     read(options, kind, GET, read_key)
 }
 
 /// Measures stale reads.
-pub fn stale(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_stale_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     read(options, kind, STALE, |turn, request| {
-        wire::get(request, format_args!("/v1/kv/bench/read/{:04}?stale", turn.pick(KEYS_READ)));
+        wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?stale", turn.pick(KEYS_READ)));
     })
 }
 
@@ -158,7 +161,7 @@ fn read(
 ) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     fill(&mut subject)?;
-    let outcome = load(Plan::of(options, CLIENTS), &subject, render)?.without_errors()?;
+    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, render)?.without_errors()?;
     Ok(outcome.figures(line))
 }
 

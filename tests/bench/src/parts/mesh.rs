@@ -31,14 +31,14 @@ const CLIENTS: usize = 16;
 const BLOCK_BYTES: usize = 16 << 10;
 
 /// The port of the first upstream. The others use the following ports.
-const UPSTREAMS: u16 = 9191;
+const FIRST_UPSTREAM_PORT: u16 = 9191;
 /// The port of the service behind all proxies.
-const SERVICE: u16 = 9000;
+const SERVICE_PORT: u16 = 9000;
 
 /// Starts an echo server on its own address.
-fn echo() -> io::Result<Ipv4Addr> {
+fn start_echo_server() -> io::Result<Ipv4Addr> {
     let address = unique_address();
-    let listener = TcpListener::bind((address, SERVICE))?;
+    let listener = TcpListener::bind((address, SERVICE_PORT))?;
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             thread::spawn(move || {
@@ -59,18 +59,18 @@ fn register(subject: &mut ProcessUnderTest, name: &str, service: Ipv4Addr, upstr
     let own = subject.address.to_string();
     let upstreams: Vec<Value> = upstream
         .iter()
-        .map(|number| json!({"DestinationName": "db", "LocalBindAddress": own, "LocalBindPort": UPSTREAMS + number}))
+        .map(|number| json!({"DestinationName": "db", "LocalBindAddress": own, "LocalBindPort": FIRST_UPSTREAM_PORT + number}))
         .collect();
     let proxy = json!({"LocalServiceAddress": service.to_string(), "Upstreams": upstreams});
     let sidecar = json!({"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}});
-    let body = json!({"Name": name, "Address": own, "Port": SERVICE, "Connect": {"SidecarService": sidecar}});
+    let body = json!({"Name": name, "Address": own, "Port": SERVICE_PORT, "Connect": {"SidecarService": sidecar}});
     subject.caller.put("/v1/agent/service/register", body.to_string().as_bytes())?;
     Ok(())
 }
 
 /// Waits until data makes a round trip through the upstream with this port offset.
 fn wait_for_upstream(subject: &ProcessUnderTest, number: u16) -> io::Result<()> {
-    let address = SocketAddr::from((subject.address, UPSTREAMS + number));
+    let address = SocketAddr::from((subject.address, FIRST_UPSTREAM_PORT + number));
     let deadline = Instant::now() + AGENT_TIMEOUT;
     let once = || -> io::Result<()> {
         let mut stream = std::net::TcpStream::connect(address)?;
@@ -96,7 +96,7 @@ struct Proxies {
 impl Proxies {
     fn start(options: &Options, kind: Kind) -> io::Result<Proxies> {
         let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Dev)?;
-        let service = echo()?;
+        let service = start_echo_server()?;
         register(&mut subject, "db", service, None)?;
         register(&mut subject, "web", service, Some(0))?;
         let binary = if kind == Kind::Consul { &options.consul } else { &options.lictor };
@@ -113,7 +113,7 @@ impl Proxies {
     }
 
     fn upstream(&self) -> SocketAddr {
-        (self.subject.address, UPSTREAMS).into()
+        (self.subject.address, FIRST_UPSTREAM_PORT).into()
     }
 }
 
@@ -172,7 +172,7 @@ impl Client for Sender {
 }
 
 /// Measures proxies that run as separate processes, as Consul's do.
-pub fn proxies(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_proxy_processes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let proxies = Proxies::start(options, kind)?;
     let address = proxies.upstream();
     let mut figures = Vec::new();
@@ -186,11 +186,11 @@ pub fn proxies(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 }
 
 /// Measures the memory of 10 sidecars that run inside the agent, after each has proxied traffic.
-pub fn sidecars(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_sidecar_memory(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     const COUNT: u16 = 10;
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
-    let service = echo()?;
+    let service = start_echo_server()?;
     subject.settle()?;
     let before = subject.usage()?;
     register(&mut subject, "db", service, None)?;

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::caller::AGENT_TIMEOUT;
-use crate::http::{RequestSequence, load};
+use crate::http::{RequestSequence, run_http_load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::process::{Usage, usage};
-use crate::report::{ANONYMOUS, Figure, MEMORY_PER_ITEM, mib};
+use crate::report::{ANONYMOUS, Figure, MEMORY_PER_ITEM, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for small requests through the agent's proxies.
@@ -32,12 +32,12 @@ const CLIENTS: usize = 32;
 const LARGE_BYTES: usize = 1 << 30;
 const IDLE_PROXIES: u16 = 20;
 
-const SERVICE: u16 = 9000;
+const SERVICE_PORT: u16 = 9000;
 /// The port of the agent's first upstream. The upstreams of the idle proxies use the following ports.
-const UPSTREAM: u16 = 9200;
+const FIRST_UPSTREAM_PORT: u16 = 9200;
 
-const HAPROXY_UPSTREAM: u16 = 9100;
-const HAPROXY_INBOUND: u16 = 9101;
+const HAPROXY_UPSTREAM_PORT: u16 = 9100;
+const HAPROXY_INBOUND_PORT: u16 = 9101;
 
 /// The entry port of the agent's proxies or of HAProxy, with the process that proxies the requests.
 struct ProxyChain<'a> {
@@ -79,18 +79,20 @@ pub fn measure_routed_http(options: &Options, kind: Kind) -> io::Result<Vec<Figu
     let folder = tempfile::tempdir()?;
     let haproxy = start_haproxy(&mut subject, folder.path())?;
     let mut figures = Vec::new();
-    for (line, port, process) in [(ROUTED, UPSTREAM, subject.id()), (HAPROXY, HAPROXY_UPSTREAM, haproxy.0.id())] {
+    for (line, port, process) in
+        [(ROUTED, FIRST_UPSTREAM_PORT, subject.id()), (HAPROXY, HAPROXY_UPSTREAM_PORT, haproxy.0.id())]
+    {
         wait_for_routes(&subject, port)?;
         let request = |turn: RequestSequence, request: &mut Vec<u8>| {
             let path = if turn.turn.is_multiple_of(2) { "/items" } else { "/v2/items" };
             request.extend_from_slice(format!("GET {path} HTTP/1.1\r\nHost: api\r\nAccept: */*\r\n\r\n").as_bytes());
         };
         let hops = ProxyChain { subject: &subject, port, process };
-        figures.extend(load(Plan::of(options, CLIENTS), &hops, request)?.without_errors()?.figures(line));
+        figures.extend(run_http_load(Plan::of(options, CLIENTS), &hops, request)?.without_errors()?.figures(line));
     }
     drop(haproxy);
-    figures.push(large_download(&subject)?);
-    figures.push(idle_proxies(&mut subject)?);
+    figures.push(measure_large_download(&subject)?);
+    figures.push(measure_idle_proxies(&mut subject)?);
     Ok(figures)
 }
 
@@ -109,7 +111,7 @@ fn configure(subject: &mut ProcessUnderTest) -> io::Result<()> {
         subject.caller.put("/v1/config", entry.to_string().as_bytes())?;
     }
     register(subject, "api", None)?;
-    register(subject, "web", Some(UPSTREAM))
+    register(subject, "web", Some(FIRST_UPSTREAM_PORT))
 }
 
 fn register(subject: &mut ProcessUnderTest, name: &str, upstream: Option<u16>) -> io::Result<()> {
@@ -118,7 +120,7 @@ fn register(subject: &mut ProcessUnderTest, name: &str, upstream: Option<u16>) -
         upstream.map(|port| json!({"DestinationName": "api", "LocalBindAddress": own, "LocalBindPort": port}));
     let proxy = json!({"LocalServiceAddress": own, "Upstreams": Vec::from_iter(upstream)});
     let sidecar = json!({"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}});
-    let body = json!({"Name": name, "Address": own, "Port": SERVICE, "Connect": {"SidecarService": sidecar}});
+    let body = json!({"Name": name, "Address": own, "Port": SERVICE_PORT, "Connect": {"SidecarService": sidecar}});
     subject.caller.put("/v1/agent/service/register", body.to_string().as_bytes()).map(drop)
 }
 
@@ -142,17 +144,17 @@ fn start_haproxy(subject: &mut ProcessUnderTest, folder: &std::path::Path) -> io
            timeout client 1m
            timeout server 1m
          listen upstream
-           bind {address}:{HAPROXY_UPSTREAM}
+           bind {address}:{HAPROXY_UPSTREAM_PORT}
            http-request set-header x-version 2 if {{ path_beg /v2/ }}
            http-request replace-path ^/v2/(.*) /\\1 if {{ path_beg /v2/ }}
-           server api {address}:{HAPROXY_INBOUND} ssl crt web.pem ca-file ca.pem verify required
+           server api {address}:{HAPROXY_INBOUND_PORT} ssl crt web.pem ca-file ca.pem verify required
          listen inbound
-           bind {address}:{HAPROXY_INBOUND} ssl crt api.pem ca-file ca.pem verify required
+           bind {address}:{HAPROXY_INBOUND_PORT} ssl crt api.pem ca-file ca.pem verify required
            http-request normalize-uri percent-decode-unreserved
            http-request normalize-uri path-strip-dotdot
            http-request deny if {{ path_beg /admin }} || !METH_GET
            http-request set-header x-forwarded-client-cert %[ssl_c_s_dn]
-           server local {address}:{SERVICE}\n"
+           server local {address}:{SERVICE_PORT}\n"
     );
     fs::write(folder.join("haproxy.cfg"), config)?;
     installed_command("haproxy")
@@ -197,9 +199,9 @@ fn wait_for_routes(subject: &ProcessUnderTest, port: u16) -> io::Result<()> {
     Ok(())
 }
 
-fn large_download(subject: &ProcessUnderTest) -> io::Result<Figure> {
+fn measure_large_download(subject: &ProcessUnderTest) -> io::Result<Figure> {
     let before = subject.usage()?.anonymous;
-    let (_, mut reader) = request((subject.address, UPSTREAM).into(), "/large")?;
+    let (_, mut reader) = request((subject.address, FIRST_UPSTREAM_PORT).into(), "/large")?;
     let (mut block, mut peak) = (vec![0; 1 << 20], before);
     for number in 0..LARGE_BYTES / block.len() {
         if number % 256 == 0 {
@@ -208,17 +210,17 @@ fn large_download(subject: &ProcessUnderTest) -> io::Result<Figure> {
         peak = peak.max(subject.usage()?.anonymous);
         reader.read_exact(&mut block)?;
     }
-    Ok(Figure { line: LARGE, metric: ANONYMOUS, value: mib(peak - before) })
+    Ok(Figure { line: LARGE, metric: ANONYMOUS, value: bytes_to_mib(peak - before) })
 }
 
 /// Measures the memory per idle proxy. Each proxy has forwarded requests and still has the pooled connection that they
 /// used.
-fn idle_proxies(subject: &mut ProcessUnderTest) -> io::Result<Figure> {
+fn measure_idle_proxies(subject: &mut ProcessUnderTest) -> io::Result<Figure> {
     subject.settle()?;
     let before = subject.usage()?.resident;
     for number in 1..=IDLE_PROXIES {
-        register(subject, &format!("web-{number}"), Some(UPSTREAM + number))?;
-        wait_for_routes(subject, UPSTREAM + number)?;
+        register(subject, &format!("web-{number}"), Some(FIRST_UPSTREAM_PORT + number))?;
+        wait_for_routes(subject, FIRST_UPSTREAM_PORT + number)?;
     }
     subject.settle()?;
     let added = subject.usage()?.resident.saturating_sub(before);
@@ -227,7 +229,7 @@ fn idle_proxies(subject: &mut ProcessUnderTest) -> io::Result<Figure> {
 
 /// Starts a service that responds to `/large` with [`LARGE_BYTES`] bytes, and to every other path with 100 bytes.
 fn start_service(address: Ipv4Addr) -> io::Result<()> {
-    let listener = TcpListener::bind((address, SERVICE))?;
+    let listener = TcpListener::bind((address, SERVICE_PORT))?;
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             thread::spawn(move || respond(stream));

@@ -63,62 +63,115 @@ const fn part(
 
 /// All parts, in the order in which they run.
 pub const PARTS: &[Part] = &[
-    part("put", "durable writes of 100 bytes, 64 clients", AGENTS_AND_BASELINE, key::put),
+    part("put", "durable writes of 100 bytes, 64 clients", AGENTS_AND_BASELINE, key::measure_kv_writes),
     Part {
         together: true,
         ..part(
             "lone-put",
             "durable writes of 100 bytes, one client; with the profile for small hosts, too",
             LICTOR_AND_CONSUL,
-            key::lone_put,
+            key::measure_single_client_writes,
         )
     },
-    part("get", "reads of 100 bytes, 64 clients", AGENTS_AND_BASELINE, key::get),
-    part("stale", "the same with ?stale", AGENTS_AND_BASELINE, key::stale),
-    part("token", "reads by 1 000 tokens, and without access control", LICTOR_AND_CONSUL, token::get),
-    part("health", "health/service of 50 instances, 64 clients", LICTOR_AND_CONSUL, catalog::health),
-    part("services", "catalog/services of 200 services, 64 clients", LICTOR_AND_CONSUL, catalog::services),
-    part("register", "catalog/register, 64 clients", LICTOR_AND_CONSUL, register::register),
-    part("dns", "A and SRV with 3 and 50 instances, 64 clients", AGENTS_AND_BASELINE, dns::dns),
-    part("start", "-dev to a leader; a new durable server to its first write", LICTOR_AND_CONSUL, start::start),
-    part("restart", "a durable server with 100 000 keys of 100 bytes", LICTOR_AND_CONSUL, restart::restart),
-    part("snapshot", "100 000 keys of 100 bytes saved and restored", LICTOR_AND_CONSUL, snapshot::snapshot),
-    Part { together: true, ..part("idle", "sixty seconds of nothing, all at once", LICTOR_AND_CONSUL, idle::idle) },
-    part("watch", "10 000 blocking queries, on one key and on as many keys", AGENTS_AND_BASELINE, watch::watch),
+    part("get", "reads of 100 bytes, 64 clients", AGENTS_AND_BASELINE, key::measure_default_reads),
+    part("stale", "the same with ?stale", AGENTS_AND_BASELINE, key::measure_stale_reads),
+    part(
+        "token",
+        "reads by 1 000 tokens, and without access control",
+        LICTOR_AND_CONSUL,
+        token::measure_reads_with_tokens,
+    ),
+    part("health", "health/service of 50 instances, 64 clients", LICTOR_AND_CONSUL, catalog::measure_health_reads),
+    part(
+        "services",
+        "catalog/services of 200 services, 64 clients",
+        LICTOR_AND_CONSUL,
+        catalog::measure_service_list_reads,
+    ),
+    part("register", "catalog/register, 64 clients", LICTOR_AND_CONSUL, register::measure_registrations),
+    part("dns", "A and SRV with 3 and 50 instances, 64 clients", AGENTS_AND_BASELINE, dns::measure_dns_queries),
+    part(
+        "start",
+        "-dev to a leader; a new durable server to its first write",
+        LICTOR_AND_CONSUL,
+        start::measure_startup,
+    ),
+    part("restart", "a durable server with 100 000 keys of 100 bytes", LICTOR_AND_CONSUL, restart::measure_restart),
+    part("snapshot", "100 000 keys of 100 bytes saved and restored", LICTOR_AND_CONSUL, snapshot::measure_snapshot),
+    Part {
+        together: true,
+        ..part("idle", "sixty seconds of nothing, all at once", LICTOR_AND_CONSUL, idle::measure_idle_server)
+    },
+    part(
+        "watch",
+        "10 000 blocking queries, on one key and on as many keys",
+        AGENTS_AND_BASELINE,
+        watch::measure_watchers,
+    ),
     part(
         "streams",
         "10 000 or --followers N of one prefix: events here, blocking queries in Consul",
         LICTOR_AND_CONSUL,
-        streams::streams,
+        streams::measure_subscribers,
     ),
-    part("cluster-put", "durable writes on three servers, 64 clients and one", AGENTS_AND_ETCD, cluster::put),
-    part("tls", "the same without TLS and with it, certificates on both sides", LICTOR_AND_CONSUL, tls::put),
+    part(
+        "cluster-put",
+        "durable writes on three servers, 64 clients and one",
+        AGENTS_AND_ETCD,
+        cluster::measure_cluster_writes,
+    ),
+    part(
+        "tls",
+        "the same without TLS and with it, certificates on both sides",
+        LICTOR_AND_CONSUL,
+        tls::measure_tls_writes,
+    ),
     part(
         "cluster-get",
         "reads through a follower and through a client agent, 64 clients",
         LICTOR_AND_CONSUL,
-        cluster::get,
+        cluster::measure_cluster_reads,
     ),
     part(
         "plugin",
         "checks that do nothing, 100 a second: plugins here, scripts in Consul",
         LICTOR_AND_CONSUL,
-        plugin::plugin,
+        plugin::measure_plugins,
     ),
-    part("ping", "500 ping checks every 10 s: the plugin here, check_ping in Consul", LICTOR_AND_CONSUL, ping::ping),
-    part("proxies", "16 clients through two proxies of the service mesh", LICTOR_AND_CONSUL, mesh::proxies),
-    part("sidecars", "ten proxies that the agent runs itself", &[Kind::Lictor], mesh::sidecars),
+    part(
+        "ping",
+        "500 ping checks every 10 s: the plugin here, check_ping in Consul",
+        LICTOR_AND_CONSUL,
+        ping::measure_ping_checks,
+    ),
+    part(
+        "proxies",
+        "16 clients through two proxies of the service mesh",
+        LICTOR_AND_CONSUL,
+        mesh::measure_proxy_processes,
+    ),
+    part("sidecars", "ten proxies that the agent runs itself", &[Kind::Lictor], mesh::measure_sidecar_memory),
     part(
         "mesh-http",
         "routed HTTP with mTLS, 32 clients, beside HAProxy",
         &[Kind::Lictor],
         mesh_http::measure_routed_http,
     ),
-    part("template", "1 000 templates over 10 000 keys, rendered by the agent", &[Kind::Lictor], template::template),
-    part("failover", "kill -9 of the leader of three servers", LICTOR_AND_CONSUL, failover::failover),
+    part(
+        "template",
+        "1 000 templates over 10 000 keys, rendered by the agent",
+        &[Kind::Lictor],
+        template::measure_templates,
+    ),
+    part("failover", "kill -9 of the leader of three servers", LICTOR_AND_CONSUL, failover::measure_failover),
     Part {
         long: true,
-        ..part("churn-reads", "reads that follow a write, at two catalog sizes", LICTOR_AND_CONSUL, churn::reads::reads)
+        ..part(
+            "churn-reads",
+            "reads that follow a write, at two catalog sizes",
+            LICTOR_AND_CONSUL,
+            churn::reads::measure_reads_after_writes,
+        )
     },
     Part {
         long: true,
@@ -126,19 +179,35 @@ pub const PARTS: &[Part] = &[
             "churn-deploy",
             "50 changes per second, watched through client agents",
             LICTOR_AND_CONSUL,
-            churn::deployment::deployment,
+            churn::deployment::measure_rolling_deployment,
         )
     },
     Part {
         long: true,
-        ..part("churn-edge", "DNS on one thread while the catalog is listed", &[Kind::Lictor], churn::edge::edge)
+        ..part(
+            "churn-edge",
+            "DNS on one thread while the catalog is listed",
+            &[Kind::Lictor],
+            churn::edge::measure_edge_dns_latency,
+        )
     },
-    Part { long: true, ..part("pool", "a pool of three servers and 97 clients, idle", LICTOR_AND_CONSUL, pool::pool) },
     Part {
         long: true,
-        ..part("sites", "reads from another datacenter over a lossy link; needs root", LICTOR_AND_CONSUL, sites::read)
+        ..part("pool", "a pool of three servers and 97 clients, idle", LICTOR_AND_CONSUL, pool::measure_idle_pool)
     },
-    Part { long: true, ..part("fleet", "a hub with 5,000 sites, or --sites N", &[Kind::Lictor], fleet::fleet) },
-    Part { long: true, ..part("backup", "the memory to save and restore 1 GB", &[Kind::Lictor], backup::backup) },
+    Part {
+        long: true,
+        ..part(
+            "sites",
+            "reads from another datacenter over a lossy link; needs root",
+            LICTOR_AND_CONSUL,
+            sites::measure_remote_reads,
+        )
+    },
+    Part { long: true, ..part("fleet", "a hub with 5,000 sites, or --sites N", &[Kind::Lictor], fleet::measure_fleet) },
+    Part {
+        long: true,
+        ..part("backup", "the memory to save and restore 1 GB", &[Kind::Lictor], backup::measure_backup_memory)
+    },
     Part { long: true, ..part("soak", "full load from 256 connections", &[Kind::Lictor], soak::soak) },
 ];

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use real::plugins::component;
-use real::tools::tool;
+use real::plugins::built_component_path;
+use real::tools::installed_tool_path;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS, CPU, CPU_PERCENT, Figure, RATE, RESIDENT, mib};
+use crate::report::{ANONYMOUS, CPU, CPU_PERCENT, Figure, RATE, RESIDENT, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for the ping checks.
@@ -34,14 +34,14 @@ const INTERVALS: u32 = 6;
 const RATE_SHARE_MIN: f64 = 0.75;
 
 /// Measures the whole agent and its child processes while all checks pass.
-pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_ping_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let directory = tempfile::tempdir()?;
     subject.configure(options, &configuration(options, kind, directory.path())?)?;
     wait_until_all_pass(&mut subject)?;
     subject.pause(INTERVAL);
 
-    let (started, before, replies_before) = (Instant::now(), subject.usage()?, echo_replies()?);
+    let (started, before, replies_before) = (Instant::now(), subject.usage()?, count_echo_replies()?);
     let (mut resident, mut anonymous) = (0, 0);
     for _ in 0..INTERVALS {
         subject.pause(INTERVAL);
@@ -51,7 +51,7 @@ pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         (resident, anonymous) = (resident.max(usage.resident), anonymous.max(usage.anonymous));
     }
     let (seconds, after) = (started.elapsed().as_secs_f64(), subject.usage()?);
-    let runs = (echo_replies()? - replies_before) as f64 / f64::from(PACKETS);
+    let runs = (count_echo_replies()? - replies_before) as f64 / f64::from(PACKETS);
 
     if let Some(check) = first_incomplete_check(&mut subject)? {
         return Err(io::Error::other(format!("a ping check does not pass: {check}")));
@@ -66,8 +66,8 @@ pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         figure(RATE, runs / seconds),
         figure(CPU_PERCENT, 100.0 * cpu / seconds),
         figure(CPU, cpu * 1e6 / runs),
-        figure(RESIDENT, mib(resident)),
-        figure(ANONYMOUS, mib(anonymous)),
+        figure(RESIDENT, bytes_to_mib(resident)),
+        figure(ANONYMOUS, bytes_to_mib(anonymous)),
     ])
 }
 
@@ -75,7 +75,10 @@ pub fn ping(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 fn precompile(options: &Options, directory: &Path) -> io::Result<PathBuf> {
     let file = directory.join("ping.cwasm");
     let mut command = Command::new(&options.lictor);
-    command.args(["plugin", "compile", "-target", std::env::consts::ARCH, "-out"]).arg(&file).arg(component("ping"));
+    command
+        .args(["plugin", "compile", "-target", std::env::consts::ARCH, "-out"])
+        .arg(&file)
+        .arg(built_component_path("ping"));
     let output = command.output()?;
     match output.status.success() {
         true => Ok(file),
@@ -85,7 +88,7 @@ fn precompile(options: &Options, directory: &Path) -> io::Result<PathBuf> {
 
 /// Returns the agent configuration. Both lictor and Consul warn at a round-trip time of 500 ms and at any packet loss.
 fn configuration(options: &Options, kind: Kind, directory: &Path) -> io::Result<String> {
-    let check_ping = tool("check_ping").display().to_string();
+    let check_ping = installed_tool_path("check_ping").display().to_string();
     let head = match kind {
         Kind::Consul if !Path::new(&check_ping).exists() => {
             return Err(io::Error::other(format!("{check_ping} is missing: run tests/setup")));
@@ -159,7 +162,7 @@ fn verify_none_fails(subject: &mut ProcessUnderTest) -> io::Result<()> {
 }
 
 /// The number of ICMP echo replies that this network namespace has received.
-fn echo_replies() -> io::Result<u64> {
+fn count_echo_replies() -> io::Result<u64> {
     let table = fs::read_to_string("/proc/net/snmp")?;
     let mut rows = table.lines().filter(|line| line.starts_with("Icmp:")).map(str::split_whitespace);
     let mut columns = rows.next().zip(rows.next()).into_iter().flat_map(|(names, values)| names.zip(values));

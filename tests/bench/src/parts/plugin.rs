@@ -34,7 +34,7 @@ pub const LOAD: &str = "load a plugin that was compiled before";
 pub const LOADED: &str = "a plugin that is loaded and idle";
 
 /// The number of checks. Each runs once per [`INTERVAL`].
-const COUNT: u32 = 100;
+const CHECK_COUNT: u32 = 100;
 /// The number of checks for [`WARM`].
 const WARM_COUNT: u32 = 1000;
 /// The number of native checks that run alongside.
@@ -54,8 +54,8 @@ fn figure(line: &'static str, metric: crate::report::Metric, value: f64) -> Figu
 }
 
 /// Measures checks on both agents. The 1,000-check load and plugin loading are measured only on lictor.
-pub fn plugin(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut figures = checks(options, kind)?;
+pub fn measure_plugins(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let mut figures = measure_no_op_checks(options, kind)?;
     if kind == Kind::Lictor {
         figures.push(measure_warm_agent(options)?);
         figures.extend(measure_plugin_loading(options)?);
@@ -64,7 +64,7 @@ pub fn plugin(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 }
 
 /// Measures an idle agent, and then the same agent with the checks running.
-fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_no_op_checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let (more, check) = match kind {
@@ -78,20 +78,21 @@ fn checks(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     subject.settle()?;
     let before = subject.usage()?;
     subject.pause(MEASUREMENT_DURATION);
-    let at_rest = cpu(before, subject.usage()?);
+    let at_rest = cpu_time_with_children(before, subject.usage()?);
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let servers = runtime.block_on(servers())?;
-    for number in 0..COUNT {
+    let servers = runtime.block_on(bind_check_listeners())?;
+    for number in 0..CHECK_COUNT {
         register(&mut subject, &format!("does-nothing-{number}"), &check)?;
     }
     for (number, server) in servers.iter().enumerate() {
         register(&mut subject, &format!("native-{number}"), &json!({"TCP": server.local_addr()?.to_string()}))?;
     }
-    let passing = |body: &[u8]| count(body, br#""Status":"passing""#) == (COUNT + NATIVE_COUNT) as usize;
+    let passing =
+        |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == (CHECK_COUNT + NATIVE_COUNT) as usize;
     subject.wait_until("/v1/agent/checks", passing)?;
     let watched = runtime.block_on(watch(servers, &subject))?;
     // This ignores the duration of each run, which is much shorter than the interval.
-    let runs = f64::from(COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
+    let runs = f64::from(CHECK_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
     let spent = watched.cpu.saturating_sub(at_rest).as_secs_f64();
     Ok(vec![
         figure(CHECKS, CPU, spent * 1e6 / runs),
@@ -109,22 +110,22 @@ fn measure_warm_agent(options: &Options) -> io::Result<Figure> {
     for number in 0..WARM_COUNT {
         register(&mut subject, &format!("does-nothing-{number}"), &json!({"Plugin": "trivial-0"}))?;
     }
-    let passing = |body: &[u8]| count(body, br#""Status":"passing""#) == WARM_COUNT as usize;
+    let passing = |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == WARM_COUNT as usize;
     subject.wait_until("/v1/agent/checks", passing)?;
     subject.pause(WARM_UP);
     let before = subject.usage()?;
     subject.pause(MEASUREMENT_DURATION);
-    let spent = cpu(before, subject.usage()?).as_secs_f64();
+    let spent = cpu_time_with_children(before, subject.usage()?).as_secs_f64();
     let runs = f64::from(WARM_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
     Ok(figure(WARM, CPU, spent * 1e6 / runs))
 }
 
 /// Returns the CPU time of the agent and the scripts that it started.
-fn cpu(before: Usage, after: Usage) -> Duration {
+fn cpu_time_with_children(before: Usage, after: Usage) -> Duration {
     after.cpu + after.children - before.cpu - before.children
 }
 
-fn count(body: &[u8], part: &[u8]) -> usize {
+fn count_occurrences(body: &[u8], part: &[u8]) -> usize {
     body.windows(part.len()).filter(|window| *window == part).count()
 }
 
@@ -136,7 +137,7 @@ fn register(subject: &mut ProcessUnderTest, name: &str, what: &Value) -> io::Res
 }
 
 /// Binds the listeners that the native checks connect to.
-async fn servers() -> io::Result<Vec<TcpListener>> {
+async fn bind_check_listeners() -> io::Result<Vec<TcpListener>> {
     let mut servers = Vec::new();
     for _ in 0..NATIVE_COUNT {
         servers.push(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?);
@@ -160,7 +161,7 @@ async fn watch(servers: Vec<TcpListener>, subject: &ProcessUnderTest) -> io::Res
     tokio::time::sleep_until(from).await;
     let before = subject.usage()?;
     tokio::time::sleep_until(from + MEASUREMENT_DURATION).await;
-    let cpu = cpu(before, subject.usage()?);
+    let cpu = cpu_time_with_children(before, subject.usage()?);
     let mut off = Duration::ZERO;
     while let Some(one) = seen.join_next().await {
         off = off.max(one.map_err(io::Error::other)??);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, SERVERS};
 use crate::options::{Kind, Options};
 use crate::process::Usage;
-use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, Metric, RESIDENT, TOTAL_WRITTEN, mib};
+use crate::report::{ANONYMOUS, CPU_PERCENT, Figure, Metric, RESIDENT, TOTAL_WRITTEN, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for servers.
@@ -16,33 +16,33 @@ pub const CLIENT: &str = "one of 97 clients, idle for 60 s";
 
 const MEMBERS: usize = 100;
 /// The delay after the last agent joins, for gossip to spread, the catalog to be written and logs to be compacted.
-const SETTLE: Duration = Duration::from_secs(45);
+const SETTLE_DELAY: Duration = Duration::from_secs(45);
 const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 
 /// Measures the mean resource usage of the servers and of the clients.
-pub fn pool(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_idle_pool(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Durable, MEMBERS - SERVERS)?;
     let all_passing = |body: &[u8]| body.windows(12).filter(|part| part == b"\"serfHealth\"").count() == MEMBERS;
     cluster.servers[0].wait_until("/v1/health/state/passing", all_passing)?;
-    cluster.servers[0].pause(SETTLE);
+    cluster.servers[0].pause(SETTLE_DELAY);
     let look =
         |agents: &[ProcessUnderTest]| agents.iter().map(ProcessUnderTest::usage).collect::<io::Result<Vec<Usage>>>();
     let before = (look(&cluster.servers)?, look(&cluster.clients)?);
     cluster.servers[0].pause(MEASUREMENT_DURATION);
     let after = (look(&cluster.servers)?, look(&cluster.clients)?);
-    let mut figures = means(SERVER, &before.0, &after.0);
-    figures.extend(means(CLIENT, &before.1, &after.1));
+    let mut figures = mean_usage_figures(SERVER, &before.0, &after.0);
+    figures.extend(mean_usage_figures(CLIENT, &before.1, &after.1));
     Ok(figures)
 }
 
-fn means(line: &'static str, before: &[Usage], after: &[Usage]) -> Vec<Figure> {
+fn mean_usage_figures(line: &'static str, before: &[Usage], after: &[Usage]) -> Vec<Figure> {
     let mean = |of: &dyn Fn(&Usage, &Usage) -> f64| {
         before.iter().zip(after).map(|(before, after)| of(before, after)).sum::<f64>() / before.len() as f64
     };
     let figure = |metric: Metric, value| Figure { line, metric, value };
     vec![
-        figure(RESIDENT, mean(&|_, after| mib(after.resident))),
-        figure(ANONYMOUS, mean(&|_, after| mib(after.anonymous))),
+        figure(RESIDENT, mean(&|_, after| bytes_to_mib(after.resident))),
+        figure(ANONYMOUS, mean(&|_, after| bytes_to_mib(after.anonymous))),
         figure(
             CPU_PERCENT,
             mean(&|before, after| 100.0 * (after.cpu - before.cpu).as_secs_f64() / MEASUREMENT_DURATION.as_secs_f64()),

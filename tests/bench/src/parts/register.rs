@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::http::{RequestSequence, load};
+use crate::http::{RequestSequence, run_http_load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::parts::key::bytes_written_figure;
@@ -18,7 +18,7 @@ const CLIENTS: usize = 64;
 const NODES_EACH: u64 = 20;
 
 /// Encodes the registration of a node with a service and a check. The port and output change in every round.
-fn registration(turn: RequestSequence, request: &mut Vec<u8>) {
+fn encode_registration(turn: RequestSequence, request: &mut Vec<u8>) {
     let (client, node, round) = (turn.client, turn.turn % NODES_EACH, turn.turn / NODES_EACH);
     let body = format!(
         r#"{{"Node":"node-{client:03}-{node:03}","Address":"10.1.{client}.{node}",
@@ -26,13 +26,13 @@ fn registration(turn: RequestSequence, request: &mut Vec<u8>) {
         "Check":{{"CheckID":"service:web-1","Name":"answers","Status":"passing","ServiceID":"web-1","Output":"round {round}"}}}}"#,
         port = 1024 + round % 60_000,
     );
-    wire::put(request, format_args!("/v1/catalog/register"), body.as_bytes());
+    wire::encode_put(request, format_args!("/v1/catalog/register"), body.as_bytes());
 }
 
 /// Measures registrations.
-pub fn register(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_registrations(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    let outcome = load(Plan::of(options, CLIENTS), &subject, registration)?.without_errors()?;
+    let outcome = run_http_load(Plan::of(options, CLIENTS), &subject, encode_registration)?.without_errors()?;
     let mut figures = outcome.figures(REGISTER);
     figures.push(bytes_written_figure(REGISTER, &outcome));
     Ok(figures)

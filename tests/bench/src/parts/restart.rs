@@ -4,7 +4,7 @@ use std::io;
 
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
-use crate::report::{ANONYMOUS, DISK, Figure, RESIDENT, TIME, mib};
+use crate::report::{ANONYMOUS, DISK, Figure, RESIDENT, TIME, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
@@ -15,10 +15,10 @@ const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
 
 /// Stops the server with a signal, restarts it, and polls until it serves the last key.
-pub fn restart(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_restart(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, CLIENTS, KEYS, |number, request| {
-        wire::put(request, format_args!("/v1/kv/bench/{number:06}"), &[b'v'; 100]);
+        wire::encode_put(request, format_args!("/v1/kv/bench/{number:06}"), &[b'v'; 100]);
     })?;
     subject.settle()?;
     subject.restart(options)?;
@@ -29,8 +29,8 @@ pub fn restart(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let figure = |metric, value| Figure { line: RESTART, metric, value };
     Ok(vec![
         figure(TIME, time.as_secs_f64() * 1e3),
-        figure(RESIDENT, mib(usage.resident)),
-        figure(ANONYMOUS, mib(usage.anonymous)),
-        figure(DISK, mib(subject.size_on_disk()?)),
+        figure(RESIDENT, bytes_to_mib(usage.resident)),
+        figure(ANONYMOUS, bytes_to_mib(usage.anonymous)),
+        figure(DISK, bytes_to_mib(subject.size_on_disk()?)),
     ])
 }

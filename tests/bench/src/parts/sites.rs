@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use real::namespaces::{Host, Network};
 
-use crate::http::load;
+use crate::http::run_http_load;
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
@@ -56,7 +56,7 @@ impl Drop for LossyLink {
 }
 
 /// Measures reads of a key in the remote datacenter.
-pub fn read(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_remote_reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let network = Network::of(2);
     let (near, away) = (network.host(0), network.host(1));
     let _weather = LossyLink::start_between(near, away)?;
@@ -83,7 +83,7 @@ fn read_from(near: &Host, away: &Host, options: &Options, kind: Kind) -> io::Res
     other.caller.put("/v1/kv/far", &[b'v'; 100])?;
     asked.wait_until("/v1/kv/far?dc=away", |_| true)?;
     let plan = Plan { clients: CONCURRENT_CLIENTS, warm_up: Duration::from_secs(5), length: Duration::from_secs(30) };
-    let read = load(plan, &asked, |_, request| wire::get(request, format_args!("/v1/kv/far?dc=away")))?;
+    let read = run_http_load(plan, &asked, |_, request| wire::encode_get(request, format_args!("/v1/kv/far?dc=away")))?;
     Ok(read.without_errors()?.figures(REMOTE_READ_LINE))
 }
 

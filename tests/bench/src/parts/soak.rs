@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use crate::http::{RequestSequence, load};
+use crate::http::{RequestSequence, run_http_load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::parts::catalog::register_instances;
@@ -28,18 +28,18 @@ fn encode_mixed_request(turn: RequestSequence, request: &mut Vec<u8>) {
     match turn.turn % 8 {
         0..4 => read_key(turn, request),
         4 | 5 => write_key(turn, KEYS_EACH, request),
-        6 => wire::get(request, format_args!("/v1/health/service/web?passing")),
-        _ => register(turn, request),
+        6 => wire::encode_get(request, format_args!("/v1/health/service/web?passing")),
+        _ => encode_registration(turn, request),
     }
 }
 
 /// Encodes the registration of this client's only instance, with a different port each time.
-fn register(turn: RequestSequence, request: &mut Vec<u8>) {
+fn encode_registration(turn: RequestSequence, request: &mut Vec<u8>) {
     let (client, port) = (turn.client, 1024 + turn.turn % 60_000);
     let body = format!(
         r#"{{"Node":"soak-{client:03}","Address":"10.2.0.1","Service":{{"ID":"api","Service":"api","Port":{port}}}}}"#
     );
-    wire::put(request, format_args!("/v1/catalog/register"), body.as_bytes());
+    wire::encode_put(request, format_args!("/v1/catalog/register"), body.as_bytes());
 }
 
 /// Samples the anonymous memory of a process, in bytes, every second while `act` runs.
@@ -61,7 +61,7 @@ fn with_memory_samples<T>(process: u32, act: impl FnOnce() -> T) -> (T, Vec<u64>
 
 /// Returns the growth in percent from the median of the first 20% of samples to that of the last 20%. Medians are used
 /// because writing a snapshot shifts individual samples by 25%.
-fn growth(samples: &[u64]) -> f64 {
+fn memory_growth_percent(samples: &[u64]) -> f64 {
     let fifth = samples.len() / 5;
     let median = |part: &[u64]| {
         let mut sorted = part.to_vec();
@@ -78,7 +78,7 @@ pub fn soak(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     fill(&mut subject)?;
     register_instances(&subject, "web", 50)?;
     let plan = Plan { clients: CLIENTS, warm_up: options.soak / 10, length: options.soak * 9 / 10 };
-    let (outcome, samples) = with_memory_samples(subject.id(), || load(plan, &subject, encode_mixed_request));
+    let (outcome, samples) = with_memory_samples(subject.id(), || run_http_load(plan, &subject, encode_mixed_request));
     let outcome = outcome?;
     if let Some(error) = &outcome.seen.first_error {
         eprintln!("the first error: {error}");
@@ -88,7 +88,7 @@ pub fn soak(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = outcome.figures(SOAK);
     figures.push(figure(ERRORS, outcome.seen.errors as f64));
     figures.push(figure(WORST_LATENCY, outcome.seen.latency.longest().as_secs_f64() * 1e3));
-    figures.push(figure(GROWTH, growth(after_warm_up)));
+    figures.push(figure(GROWTH, memory_growth_percent(after_warm_up)));
     Ok(figures)
 }
 
@@ -100,8 +100,8 @@ mod tests {
     fn memory_growth_ignores_an_outlier_and_detects_a_trend() {
         let mut level = vec![40; 50];
         level[0] = 20;
-        assert_eq!(growth(&level), 0.0);
+        assert_eq!(memory_growth_percent(&level), 0.0);
         let slope: Vec<u64> = (100..200).collect();
-        assert!(growth(&slope) > 50.0);
+        assert!(memory_growth_percent(&slope) > 50.0);
     }
 }

@@ -12,7 +12,7 @@ pub const DEV: &str = "start of -dev to a leader";
 pub const DURABLE: &str = "new server to its first PUT";
 
 /// Measures the startup of a development agent and of a durable server, with the default timing settings.
-pub fn start(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_startup(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let dev = ProcessUnderTest::start_and_wait(options, kind, Mode::Dev)?;
     let leads = dev.started.elapsed();
     drop(dev);

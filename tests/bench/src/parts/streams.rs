@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::watch::memory;
+use super::watch::memory_per_watcher;
 use crate::crowd::{WatchMethod, WatcherPool};
 use crate::options::{Kind, Options};
-use crate::report::{COUNT, CPU, Figure, TIME, median};
+use crate::report::{CONNECTION_COUNT, CPU, Figure, TIME, median};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for memory with all subscribers connected.
@@ -30,7 +30,7 @@ const WRITE_SETTLE_MAX: Duration = Duration::from_secs(1);
 const MEMORY_SETTLE_MAX: Duration = Duration::from_secs(3);
 
 /// Measures one set of subscribers on a fresh process.
-pub fn streams(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_subscribers(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let count = options.followers;
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     for key in 0..KEYS {
@@ -56,9 +56,9 @@ pub fn streams(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         subject.settle_within(WRITE_SETTLE_MAX)?;
     }
     let cpu = (subject.usage()?.cpu - gathered.cpu).as_secs_f64() * 1e6 / (WRITES * count) as f64;
-    let mut figures = memory(SUBSCRIBER_MEMORY_LINE, count, before, gathered).to_vec();
+    let mut figures = memory_per_watcher(SUBSCRIBER_MEMORY_LINE, count, before, gathered).to_vec();
     figures.extend([
-        Figure { line: SUBSCRIBER_MEMORY_LINE, metric: COUNT, value: count as f64 },
+        Figure { line: SUBSCRIBER_MEMORY_LINE, metric: CONNECTION_COUNT, value: count as f64 },
         Figure { line: LAST_NOTIFIED_LINE, metric: TIME, value: median(&times_ms) },
         Figure { line: LAST_NOTIFIED_LINE, metric: CPU, value: cpu },
     ]);

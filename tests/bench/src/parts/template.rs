@@ -32,11 +32,11 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The timeout for a file to be written.
 const FILE_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn key(template: usize, place: usize) -> String {
+fn template_key_name(template: usize, place: usize) -> String {
     format!("/v1/kv/template/{template:04}/{place}")
 }
 
-fn file(folder: &Path, template: usize) -> PathBuf {
+fn destination_path(folder: &Path, template: usize) -> PathBuf {
     folder.join(format!("{template:04}"))
 }
 
@@ -45,14 +45,14 @@ fn configuration(folder: &Path) -> String {
     let template = |template: usize| {
         let key = |place| format!("{{{{ key \\\"template/{template:04}/{place}\\\" }}}} ");
         let keys: String = (0..KEYS_EACH).map(key).collect();
-        format!("template {{\n  contents = \"{keys}\"\n  destination = {:?}\n}}\n", file(folder, template))
+        format!("template {{\n  contents = \"{keys}\"\n  destination = {:?}\n}}\n", destination_path(folder, template))
     };
     (0..TEMPLATES).map(template).collect()
 }
 
 /// Returns the inode number of each file. A changed number means that the file was rewritten.
-fn inodes(folder: &Path) -> io::Result<Vec<u64>> {
-    (0..TEMPLATES).map(|template| Ok(fs::metadata(file(folder, template))?.ino())).collect()
+fn destination_inodes(folder: &Path) -> io::Result<Vec<u64>> {
+    (0..TEMPLATES).map(|template| Ok(fs::metadata(destination_path(folder, template))?.ino())).collect()
 }
 
 /// Polls until `is_there` returns `true`.
@@ -68,13 +68,13 @@ fn wait_until(subject: &ProcessUnderTest, what: &str, is_there: impl Fn() -> boo
 }
 
 /// Configures the templates, then changes keys one at a time.
-pub fn template(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_templates(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let folder = tempfile::Builder::new().prefix("rendered-").tempdir_in(data_folder()?)?;
     let folder = folder.path();
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, 64, (TEMPLATES * KEYS_EACH) as u64, |number, request| {
         let number = number as usize;
-        wire::put(request, format_args!("{}", key(number / KEYS_EACH, number % KEYS_EACH)), b"0");
+        wire::encode_put(request, format_args!("{}", template_key_name(number / KEYS_EACH, number % KEYS_EACH)), b"0");
     })?;
     subject.configure(options, "")?;
     subject.settle_within(MEMORY_SETTLE_MAX)?;
@@ -90,17 +90,17 @@ pub fn template(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let gathered = subject.usage()?;
 
     let mut latency = Histogram::new();
-    let mut written = inodes(folder)?;
+    let mut written = destination_inodes(folder)?;
     for number in 0..WRITES {
         let template = number * 7 % TEMPLATES;
         let value = format!("value-{number}");
         let begun = tokio::time::Instant::now();
-        subject.caller.put(&key(template, 3), value.as_bytes())?;
-        let path = file(folder, template);
+        subject.caller.put(&template_key_name(template, 3), value.as_bytes())?;
+        let path = destination_path(folder, template);
         wait_until(&subject, "the changed file", || fs::read_to_string(&path).is_ok_and(|text| text.contains(&value)))?;
         latency.record(begun.elapsed());
         if number % 50 == 0 {
-            let now = inodes(folder)?;
+            let now = destination_inodes(folder)?;
             let others = (0..TEMPLATES).filter(|other| now[*other] != written[*other]).count();
             if number == 0 && others != 1 {
                 return Err(io::Error::other(format!("{others} files were written for one key")));

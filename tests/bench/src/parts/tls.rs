@@ -6,7 +6,7 @@ use std::process::Command;
 
 use super::key::write_key;
 use crate::cluster::{Cluster, SERVERS};
-use crate::http::load;
+use crate::http::run_http_load;
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
@@ -22,11 +22,11 @@ const CLIENTS: usize = 64;
 const KEYS_EACH: u64 = 1_000;
 
 /// Measures writes at the leader, first without TLS and then with it.
-pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_tls_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let mut figures = write(options, &mut cluster, PLAIN)?;
     let folder = tempfile::tempdir()?;
-    let settings = certificates(options, folder.path())?;
+    let settings = create_certificates(options, folder.path())?;
     for more in ["", "verify_incoming = true\n"] {
         for server in &mut cluster.servers {
             server.configure(options, &format!("{settings}{more}"))?;
@@ -41,12 +41,13 @@ pub fn put(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
 fn write(options: &Options, cluster: &mut Cluster, line: &'static str) -> io::Result<Vec<Figure>> {
     let leader = cluster.leader()?;
     let target = cluster.via_member(&cluster.servers[leader]);
-    let written = load(Plan::of(options, CLIENTS), &target, |turn, request| write_key(turn, KEYS_EACH, request))?;
+    let written =
+        run_http_load(Plan::of(options, CLIENTS), &target, |turn, request| write_key(turn, KEYS_EACH, request))?;
     Ok(written.without_errors()?.figures(line))
 }
 
 /// Creates a CA and one certificate for all servers. Returns the settings that use them.
-fn certificates(options: &Options, folder: &Path) -> io::Result<String> {
+fn create_certificates(options: &Options, folder: &Path) -> io::Result<String> {
     for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {
         let made = Command::new(&options.lictor).args(words).current_dir(folder).output()?;
         if !made.status.success() {

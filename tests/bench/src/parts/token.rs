@@ -3,7 +3,7 @@
 use std::io;
 
 use super::key::{KEYS_READ, read_key};
-use crate::http::{RequestSequence, load};
+use crate::http::{RequestSequence, run_http_load};
 use crate::load::Plan;
 use crate::options::{Kind, Options};
 use crate::report::Figure;
@@ -22,7 +22,7 @@ const TOKENS: u64 = 1_000;
 const BOOTSTRAP_TOKEN: &str = "5d1f6f60-0000-4000-8000-000000000000";
 
 /// Reads keys with authorized tokens, then restarts the agent with ACLs disabled and reads the same keys.
-pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_reads_with_tokens(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let settings = format!(
         "primary_datacenter = \"dc1\"\nacl {{\n enabled = true\n default_policy = \"deny\"\n tokens {{\n  master = \"{BOOTSTRAP_TOKEN}\"\n  agent = \"{BOOTSTRAP_TOKEN}\"\n }}\n}}\n"
@@ -37,13 +37,13 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let rules = r#"{"Name": "bench", "Rules": "key_prefix \"bench/\" { policy = \"read\" }"}"#;
     put("/v1/acl/policy".to_owned(), rules)?;
     for number in 0..TOKENS {
-        let secret = secret(number);
+        let secret = token_secret(number);
         put("/v1/acl/token".to_owned(), &format!(r#"{{"SecretID": "{secret}", "Policies": [{{"Name": "bench"}}]}}"#))?;
     }
     // Restart, so that both loads run on a freshly started agent.
     subject.configure(options, &settings)?;
     // Precompute the headers, because the load generator competes with the agent for CPU.
-    let headers = (0..TOKENS).map(|number| format!("X-Consul-Token: {}\r\n\r\n", secret(number)).into_bytes());
+    let headers = (0..TOKENS).map(|number| format!("X-Consul-Token: {}\r\n\r\n", token_secret(number)).into_bytes());
     let headers: &'static [Vec<u8>] = headers.collect::<Vec<_>>().leak();
     let by_token = |turn: RequestSequence, request: &mut Vec<u8>| {
         read_key(turn, request);
@@ -51,13 +51,15 @@ pub fn get(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
         request.truncate(request.len() - 2);
         request.extend_from_slice(&headers[turn.pick(TOKENS) as usize]);
     };
-    let mut figures = load(Plan::of(options, CLIENTS), &subject, by_token)?.without_errors()?.figures(TOKEN);
+    let mut figures = run_http_load(Plan::of(options, CLIENTS), &subject, by_token)?.without_errors()?.figures(TOKEN);
     subject.configure(options, "")?;
-    figures.extend(load(Plan::of(options, CLIENTS), &subject, read_key)?.without_errors()?.figures(ACLS_DISABLED_LINE));
+    figures.extend(
+        run_http_load(Plan::of(options, CLIENTS), &subject, read_key)?.without_errors()?.figures(ACLS_DISABLED_LINE),
+    );
     Ok(figures)
 }
 
 /// Returns a token's secret. The secrets have different prefixes, as random secrets would.
-fn secret(number: u64) -> String {
+fn token_secret(number: u64) -> String {
     format!("{:08x}-0000-4000-8000-000000000000", (number + 1).wrapping_mul(0x9e37_79b1) & 0xffff_ffff)
 }

@@ -38,16 +38,16 @@ fn figure(line: &'static str, metric: Metric, value: f64) -> Figure {
 }
 
 /// Runs both scenarios, each on a fresh process. The baseline runs only the single-key scenario.
-pub fn watch(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    let mut figures = one_key(options, kind)?;
+pub fn measure_watchers(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    let mut figures = measure_watchers_of_one_key(options, kind)?;
     if kind != Kind::Limit {
-        figures.extend(many_keys(options, kind)?);
+        figures.extend(measure_watchers_of_many_keys(options, kind)?);
     }
     Ok(figures)
 }
 
 /// Returns the resident and anonymous memory per watcher.
-pub fn memory(line: &'static str, count: usize, before: Usage, after: Usage) -> [Figure; 2] {
+pub fn memory_per_watcher(line: &'static str, count: usize, before: Usage, after: Usage) -> [Figure; 2] {
     let each = |after: u64, before: u64| (after as f64 - before as f64) / 1024.0 / count as f64;
     [
         figure(line, MEMORY_PER_ITEM, each(after.resident, before.resident)),
@@ -55,7 +55,7 @@ pub fn memory(line: &'static str, count: usize, before: Usage, after: Usage) -> 
     ]
 }
 
-fn one_key(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_watchers_of_one_key(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     subject.caller.put("/v1/kv/watched", b"before")?;
     subject.settle_within(WRITE_SETTLE_MAX)?;
@@ -73,36 +73,36 @@ fn one_key(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     }
     let woken = f64::from(BROADCASTS) * WATCHERS as f64;
     let cpu = (subject.usage()?.cpu - gathered.cpu).as_secs_f64() * 1e6 / woken;
-    let mut figures = memory(ONE_KEY, WATCHERS, before, gathered).to_vec();
+    let mut figures = memory_per_watcher(ONE_KEY, WATCHERS, before, gathered).to_vec();
     figures.extend([figure(ONE_KEY_AWAKE, TIME, slowest), figure(ONE_KEY_AWAKE, CPU, cpu)]);
     Ok(figures)
 }
 
-fn path(number: usize) -> String {
+fn watched_key_path(number: usize) -> String {
     format!("/v1/kv/watched/{number:05}")
 }
 
-fn many_keys(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_watchers_of_many_keys(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     send_each_once(&subject, 64, WATCHERS as u64, |number, request| {
-        wire::put(request, format_args!("{}", path(number as usize)), b"0");
+        wire::encode_put(request, format_args!("{}", watched_key_path(number as usize)), b"0");
     })?;
     subject.settle_within(WRITE_SETTLE_MAX)?;
     let before = subject.usage()?;
-    let mut crowd = WatcherPool::start_watchers(subject.api(), WatchMethod::Queries, WATCHERS, path)?;
+    let mut crowd = WatcherPool::start_watchers(subject.api(), WatchMethod::Queries, WATCHERS, watched_key_path)?;
     subject.settle_within(MEMORY_SETTLE_MAX)?;
     let gathered = subject.usage()?;
     let mut latency = Histogram::new();
     for number in (0..WATCHERS).step_by(WATCHERS / SINGLE_KEY_WRITES) {
         let begun = tokio::time::Instant::now();
-        subject.caller.put(&path(number), b"1")?;
+        subject.caller.put(&watched_key_path(number), b"1")?;
         latency.record(crowd.wait_for_responses(1)? - begun);
     }
     subject.settle_within(WRITE_SETTLE_MAX)?;
     let begun = tokio::time::Instant::now();
     subject.caller.delete("/v1/kv/watched/?recurse")?;
     let last = crowd.wait_for_all_responses()? - begun;
-    let mut figures = memory(MANY_KEYS, WATCHERS, before, gathered).to_vec();
+    let mut figures = memory_per_watcher(MANY_KEYS, WATCHERS, before, gathered).to_vec();
     figures.extend([
         figure(MANY_KEYS_AWAKE, TIME, latency.quantile(0.99).as_secs_f64() * 1e3),
         figure(ALL_KEYS_AWAKE, TIME, last.as_secs_f64() * 1e3),

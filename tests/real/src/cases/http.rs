@@ -29,7 +29,7 @@ pub async fn replay(file: &Path, mut send: impl AsyncFnMut(Request) -> Response)
     let mut kept = BTreeMap::new();
     let mut differences = Vec::new();
     for (number, step) in story["steps"].as_array().expect("a story has steps").iter().enumerate() {
-        let response = send(request(step, &kept)).await;
+        let response = send(build_step_request(step, &kept)).await;
         if let Err(difference) = compare(step, &response, &mut kept) {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
             differences.push(format!("{name}: step {number}: {step}\n  but {difference}"));
@@ -45,7 +45,7 @@ fn expand_captures(text: &str, kept: &Captures) -> String {
     kept.iter().fold(text.to_owned(), |text, (name, value)| text.replace(&format!("${{{name}}}"), value))
 }
 
-fn request(step: &Value, kept: &Captures) -> Request {
+fn build_step_request(step: &Value, kept: &Captures) -> Request {
     let (method, path) = step["do"].as_str().and_then(|act| act.split_once(' ')).expect("a method and a path");
     let body = match (step.get("body"), step.get("text")) {
         (Some(json), _) => json.to_string(),

@@ -6,10 +6,10 @@ use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use serde_json::json;
 
-use super::api::{Api, default_deny_flag, dig, eventually, server};
+use super::api::{Api, default_deny_flag, dig, eventually, start_default_deny_server};
 
 /// Starts the client agent `c1`, whose agent token has only its node identity.
-fn client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
+fn start_client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
     let own = root.token_from(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
     let acl = default_deny_flag(&format!("tokens {{ agent = {:?} }}", own.secret));
     let mut agent =
@@ -20,8 +20,8 @@ fn client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
 
 #[test]
 fn the_agent_token_deregisters_a_service_whose_token_is_gone() {
-    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
-    let client = client(directory.path(), &root, &[]);
+    let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
+    let client = start_client(directory.path(), &root, &[]);
     let web = root.token("web", r#"service "web" { policy = "write" }"#);
     web.for_agent(&client).call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
     eventually("registration", || root.list("catalog/service/web").len() == 1);
@@ -42,9 +42,10 @@ fn the_agent_token_deregisters_a_service_whose_token_is_gone() {
 #[test]
 fn cached_responses_follow_the_down_policy_and_token_deletion() {
     for (policy, serves_cached) in [("deny", false), ("extend-cache", true)] {
-        let (directory, (server, root)) = (tempfile::tempdir().unwrap(), server(Binary::Lictor, &[]));
+        let (directory, (server, root)) =
+            (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
         let settings = format!(r#"-hcl=acl {{ down_policy = {policy:?} }} performance {{ rpc_hold_timeout = "1s" }}"#);
-        let client = client(directory.path(), &root, &[&settings]);
+        let client = start_client(directory.path(), &root, &[&settings]);
         root.for_agent(&client).set_agent_token("dns", &root);
         root.call_ok("PUT kv/a 1");
         let [valid, deleted] =

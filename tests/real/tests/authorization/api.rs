@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Response, request};
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::installed_command;
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ pub fn root_token_flag() -> String {
 }
 
 /// Starts a development server named `agent` with default deny. Also returns its API with the management token.
-pub fn server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
+pub fn start_default_deny_server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
     let base = ["-dev", "-node=agent", "-log-level=info", r#"-hcl=primary_datacenter = "dc1" ports { grpc = -1 }"#];
     let mut agent = Agent::start(binary, &[&base[..], &[&default_deny_flag(""), &root_token_flag()], flags].concat());
     agent.wait_for_leadership();
@@ -33,7 +33,7 @@ pub fn server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
 }
 
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    until(AGENT_TIMEOUT, what, || holds().then_some(()));
+    poll_until(AGENT_TIMEOUT, what, || holds().then_some(()));
 }
 
 pub fn dig(agent: &Agent, name: &str) -> String {
@@ -41,7 +41,7 @@ pub fn dig(agent: &Agent, name: &str) -> String {
     String::from_utf8_lossy(&output.expect("tests/setup installs dig").stdout).trim().to_owned()
 }
 
-pub fn text(value: &Value) -> &str {
+pub fn json_str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -98,16 +98,26 @@ impl Api {
     }
 
     pub fn token_from(&self, body: &Value) -> Api {
-        Api { secret: text(&self.call_ok(&format!("PUT acl/token {body}"))["SecretID"]).to_owned(), ..*self }
+        Api {
+            secret: json_str_or_empty(&self.call_ok(&format!("PUT acl/token {body}"))["SecretID"]).to_owned(),
+            ..*self
+        }
     }
 
     pub fn set_rules(&self, policy: &str, rules: &str) {
         let found = self.call_ok(&format!("GET acl/policy/name/{policy}"));
-        self.call_ok(&format!("PUT acl/policy/{} {}", text(&found["ID"]), json!({"Name": policy, "Rules": rules})));
+        self.call_ok(&format!(
+            "PUT acl/policy/{} {}",
+            json_str_or_empty(&found["ID"]),
+            json!({"Name": policy, "Rules": rules})
+        ));
     }
 
     pub fn delete_token(&self, token: &Api) {
-        self.call_ok(&format!("DELETE acl/token/{}", text(&token.call_ok("GET acl/token/self")["AccessorID"])));
+        self.call_ok(&format!(
+            "DELETE acl/token/{}",
+            json_str_or_empty(&token.call_ok("GET acl/token/self")["AccessorID"])
+        ));
     }
 
     pub fn set_agent_token(&self, kind: &str, token: &Api) {

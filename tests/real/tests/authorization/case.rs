@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use real::agent::{Agent, Binary};
 use serde_json::{Value, json};
 
-use super::api::{Api, server, text};
+use super::api::{Api, json_str_or_empty, start_default_deny_server};
 use super::policy::{KEY_PREFIXES, KEYS, NODES, Policy, SERVICES, pick};
 
 const SERVICE_IDS: &[&str] = &["s1", "s2", "s3", "web"];
@@ -199,7 +199,7 @@ impl Case {
             body["Service"] = self.any_service("Service");
         }
         if self.random.random_bool(0.5) {
-            body["Check"] = self.any_check(text(&body["Node"]));
+            body["Check"] = self.any_check(json_str_or_empty(&body["Node"]));
         }
         format!("PUT catalog/register {body}")
     }
@@ -334,7 +334,8 @@ pub struct AgentPair([(Agent, Api, Api); 2]);
 impl AgentPair {
     pub fn start(binary: Binary) -> AgentPair {
         AgentPair(["deny", "allow"].map(|default| {
-            let (agent, root) = server(binary, &[&format!("-hcl=acl {{ default_policy = {default:?} }}")]);
+            let (agent, root) =
+                start_default_deny_server(binary, &[&format!("-hcl=acl {{ default_policy = {default:?} }}")]);
             let caller = root.token("case", "");
             (agent, root, caller)
         }))
@@ -346,14 +347,16 @@ impl AgentPair {
         root.set_rules("case", &case.policy.text);
         clear(root, case.family);
         let ids: Vec<Value> = case.state.iter().map(|line| root.call_ok(line)["ID"].clone()).collect();
-        (root, caller, case.request.replace("$ID", ids.last().map_or("", text)))
+        (root, caller, case.request.replace("$ID", ids.last().map_or("", json_str_or_empty)))
     }
 }
 
 /// Removes the records that earlier cases left in one part of the API.
 fn clear(root: &Api, family: ApiFamily) {
     let remove = |list: &str, field: &str, request: &str| {
-        root.list(list).iter().for_each(|record| drop(root.call_ok(&format!("{request}/{}", text(&record[field])))));
+        root.list(list)
+            .iter()
+            .for_each(|record| drop(root.call_ok(&format!("{request}/{}", json_str_or_empty(&record[field])))));
     };
     match family {
         ApiFamily::Catalog => ["n1", "n2", "n3"]

@@ -5,15 +5,17 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::guests::{guest, write};
 use real::http::Connection;
-use real::plugins::component;
-use real::pool::until;
+use real::plugins::built_component_path;
+use real::pool::poll_until;
 use real::servers::mock_server;
 use serde_json::{Value, json};
 
-use super::api::{Api, ROOT, default_deny_flag, eventually, root_token_flag, server, text};
+use super::api::{
+    Api, ROOT, default_deny_flag, eventually, json_str_or_empty, root_token_flag, start_default_deny_server,
+};
 
 const WEB: &str = r#"service "web" { policy = "write" } service "web-sidecar-proxy" { policy = "write" }"#;
 
@@ -31,18 +33,19 @@ fn start_fixed_response_server(status: &str, headers: &str, body: &str) -> Socke
 fn first_check_output(caller: &Api, id: &str, mut check: Value) -> String {
     (check["CheckID"], check["Interval"]) = (id.into(), "1s".into());
     caller.call_ok(&format!("PUT agent/service/register {}", json!({"Name": "web", "Check": check})));
-    until(AGENT_TIMEOUT, id, || {
-        Some(text(&caller.call_ok("GET agent/checks")[id]["Output"]).to_owned()).filter(|it| !it.is_empty())
+    poll_until(AGENT_TIMEOUT, id, || {
+        Some(json_str_or_empty(&caller.call_ok("GET agent/checks")[id]["Output"]).to_owned())
+            .filter(|it| !it.is_empty())
     })
 }
 
 fn reload(directory: &std::path::Path, root: &Api, config: &str) {
-    config_file(directory, "agent.hcl", config);
+    write_config_file(directory, "agent.hcl", config);
     root.call_ok("PUT agent/reload");
 }
 
 fn start(directory: &std::path::Path, config: &str) -> (Agent, Api) {
-    server(Binary::Lictor, &["-config-file", &config_file(directory, "agent.hcl", config)])
+    start_default_deny_server(Binary::Lictor, &["-config-file", &write_config_file(directory, "agent.hcl", config)])
 }
 
 #[test]
@@ -51,7 +54,7 @@ fn a_check_never_gets_the_default_token() {
     let config = format!(
         r#"plugin "http-json" {{ path = {:?} usable_by = ["api"] limits {{ cpu = "2s" }}
             allow {{ urls = ["http://localhost:8500/"] network = ["127.0.0.0/8:*"] }} }}"#,
-        component("http_json")
+        built_component_path("http_json")
     );
     let (mut agent, root) = start(directory.path(), &config);
     root.call_ok("PUT kv/pin 4711");
@@ -94,7 +97,7 @@ fn a_check_never_gets_the_default_token() {
         |id: &str, url: &str| format!("check {{ id = {id:?} name = {id:?} http = {url:?} interval = \"1s\" }}\n");
     reload(directory.path(), &root, &format!("{config}\n{}{}", check("own", &url), check("moved", &redirect)));
     for (id, expected) in [("own", "Output: 4711"), ("moved", "403 Forbidden")] {
-        eventually(id, || text(&root.call_ok("GET agent/checks")[id]["Output"]).contains(expected));
+        eventually(id, || json_str_or_empty(&root.call_ok("GET agent/checks")[id]["Output"]).contains(expected));
     }
 }
 
@@ -122,7 +125,7 @@ fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
 
     reload(directory.path(), &root, &config("usable_by = []"));
     eventually("a denied run", || {
-        text(&web.call_ok("GET agent/checks")["query"]["Output"]).contains("Permission denied")
+        json_str_or_empty(&web.call_ok("GET agent/checks")["query"]["Output"]).contains("Permission denied")
     });
     assert_eq!(root.status(register), 403);
 }
@@ -200,7 +203,7 @@ fn a_stored_registration_gets_the_permissions_of_its_token() {
             r#"data_dir = {:?} plugin "db" {{ path = {file:?} allow {{ environment = ["PGPASSWORD"] }} {more} }}"#,
             directory.path().join("data")
         );
-        let config = config_file(directory.path(), "agent.hcl", &config);
+        let config = write_config_file(directory.path(), "agent.hcl", &config);
         let flags = [
             "-server",
             "-bootstrap",
@@ -225,7 +228,7 @@ fn a_stored_registration_gets_the_permissions_of_its_token() {
     agent.kill();
 
     let (_agent, root) = start("");
-    let output = |id: &str| text(&root.call_ok("GET agent/checks")[id]["Output"]).to_owned();
+    let output = |id: &str| json_str_or_empty(&root.call_ok("GET agent/checks")[id]["Output"]).to_owned();
     eventually("a run of the administrator's check", || output("service:admin") == "ok");
     eventually("a denied run", || output("service:web").contains("Permission denied"));
 }
@@ -235,7 +238,7 @@ fn validate_rejects_an_unknown_secret_and_warns_about_a_shared_api_port() {
     let directory = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "/data" bind_addr = "127.0.0.1" shared_ports = ["8000-9000"]
         check { name = "meter" http = "http://h/?k=${secret:typo}" interval = "5s" }"#;
-    let file = config_file(directory.path(), "agent.hcl", config);
+    let file = write_config_file(directory.path(), "agent.hcl", config);
     let output = Command::new(Binary::Lictor.path()).args(["validate", &file]).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && errors.contains(r#"no secret block named "typo""#), "{errors}");

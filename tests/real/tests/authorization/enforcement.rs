@@ -9,7 +9,7 @@ use real::agent::Agent;
 use real::http::request;
 use tempfile::TempDir;
 
-use super::api::{Api, ROOT, default_deny_flag, eventually, root_token_flag, text};
+use super::api::{Api, ROOT, default_deny_flag, eventually, json_str_or_empty, root_token_flag};
 
 /// The data directory and address of a stopped server that has the key `a`.
 struct StoppedServer(TempDir, Ipv4Addr);
@@ -79,7 +79,7 @@ fn a_datacenter_with_unenforced_acls_logs_an_error_until_acl_bootstrap() {
         });
     }
     let (agent, anonymous) = stopped.start(&[&default_deny_flag("")]);
-    let root = Api::of(&agent, text(&anonymous.call_ok("PUT acl/bootstrap")["SecretID"]));
+    let root = Api::of(&agent, json_str_or_empty(&anonymous.call_ok("PUT acl/bootstrap")["SecretID"]));
     assert_eq!([anonymous.status("GET kv/a"), root.status("GET kv/a")], [403, 200]);
 }
 

@@ -5,13 +5,13 @@ use real::agent::{Agent, Binary};
 use real::tools::installed_command;
 use serde_json::json;
 
-use super::api::{Api, ROOT, default_deny_flag, dig, eventually, server};
+use super::api::{Api, ROOT, default_deny_flag, dig, eventually, start_default_deny_server};
 
 const READ_KEYS: &str = r#"key_prefix "" { policy = "read" }"#;
 
 /// Starts the server `s2` of `dc2`, connected to the primary. The server does not replicate tokens, and caches tokens
 /// for 1 ms.
-fn secondary(primary: &Agent, flags: &[&str]) -> Agent {
+fn start_secondary(primary: &Agent, flags: &[&str]) -> Agent {
     let (invited, output) = primary.command(&["invite", "-wan", &format!("-token={ROOT}")]);
     assert!(invited, "{output}");
     let invitation = output.lines().next().expect("the invitation");
@@ -34,8 +34,8 @@ fn secondary(primary: &Agent, flags: &[&str]) -> Agent {
 
 #[test]
 fn a_secondary_resolves_tokens_at_the_primary() {
-    let (primary, root) = server(Binary::Lictor, &[]);
-    let dc2 = secondary(&primary, &[]);
+    let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
+    let dc2 = start_secondary(&primary, &[]);
     let reader = root.for_agent(&dc2).token("reader", READ_KEYS);
     root.call_ok("GET acl/policy/name/reader");
     assert_eq!(["GET kv/a", "PUT kv/a", "GET acl/token/self"].map(|line| reader.status(line)), [200, 403, 200]);
@@ -67,9 +67,11 @@ fn a_secondary_resolves_tokens_at_the_primary() {
 fn without_the_primary_the_down_policy_applies_and_the_secondarys_tokens_work() {
     const OWN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a02";
     for (policy, expected) in [("extend-cache", [200, 403, 200]), ("deny", [403, 403, 200])] {
-        let (primary, root) = server(Binary::Lictor, &[]);
-        let dc2 =
-            secondary(&primary, &[&format!("-hcl=acl {{ down_policy = {policy:?} tokens {{ master = {OWN:?} }} }}")]);
+        let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
+        let dc2 = start_secondary(
+            &primary,
+            &[&format!("-hcl=acl {{ down_policy = {policy:?} tokens {{ master = {OWN:?} }} }}")],
+        );
         let [cached, unused] = ["cached", "unused"].map(|name| root.token(name, READ_KEYS).for_agent(&dc2));
         cached.call_ok("GET kv/a");
         let own = Api::of(&dc2, OWN).token("own", READ_KEYS);
@@ -80,8 +82,8 @@ fn without_the_primary_the_down_policy_applies_and_the_secondarys_tokens_work() 
 
 #[test]
 fn dns_uses_the_default_token_in_every_datacenter() {
-    let (primary, root) = server(Binary::Lictor, &[]);
-    let dc2 = secondary(&primary, &[]);
+    let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
+    let dc2 = start_secondary(&primary, &[]);
     let directory = tempfile::tempdir().unwrap();
     let mut client = Agent::start_member(
         directory.path(),
@@ -102,7 +104,7 @@ fn dns_uses_the_default_token_in_every_datacenter() {
 
 #[test]
 fn replication_catches_up_when_keys_become_readable() {
-    let (primary, root) = server(Binary::Lictor, &[]);
+    let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
     let narrow = r#"key "app/1" { policy = "read" }"#;
     let replicator = root.token("replicator", narrow);
     (1..=3).for_each(|number| drop(root.call_ok(&format!("PUT kv/app/{number}"))));
@@ -110,7 +112,7 @@ fn replication_catches_up_when_keys_become_readable() {
         r#"-hcl=replicate {{ datacenter = "dc1" source = "app/" }} acl {{ tokens {{ replication = {:?} }} }}"#,
         replicator.secret
     );
-    let dc2 = secondary(&primary, &[&config]);
+    let dc2 = start_secondary(&primary, &[&config]);
     let there = root.for_agent(&dc2);
     let has = |keys: usize, is_filtered: bool| {
         let status = there.list("operator/replication").pop().unwrap();
@@ -139,8 +141,8 @@ fn intentions_are_replicated_without_token_replication() {
     let exact = |service: &str| format!("connect/intentions/exact?source=web&destination={service}");
     let deny = |api: &Api, service| api.status(&format!(r#"PUT {} {{"Action": "deny"}}"#, exact(service)));
     let has = |api: &Api, service| api.status(&format!("GET {}", exact(service))) == 200;
-    let (primary, root) = server(Binary::Lictor, &[]);
-    let dc2 = secondary(&primary, &[&format!("-hcl=acl {{ tokens {{ master = {OWN:?} }} }}")]);
+    let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
+    let dc2 = start_secondary(&primary, &[&format!("-hcl=acl {{ tokens {{ master = {OWN:?} }} }}")]);
     let (there, own) = (root.for_agent(&dc2), Api::of(&dc2, OWN));
 
     assert_eq!([deny(&root, "db"), deny(&there, "early")], [200, 200]);

@@ -13,7 +13,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
-pub fn encode(bytes: impl AsRef<[u8]>) -> String {
+pub fn encode_base64_url(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
@@ -21,7 +21,7 @@ pub fn encode(bytes: impl AsRef<[u8]>) -> String {
 pub fn jwt_signing_input(header: &Value, claims: &Value) -> String {
     let mut claims = claims.clone();
     (claims["iat"], claims["exp"]) = (1.into(), 4_102_444_800_u64.into());
-    format!("{}.{}", encode(header.to_string()), encode(claims.to_string()))
+    format!("{}.{}", encode_base64_url(header.to_string()), encode_base64_url(claims.to_string()))
 }
 
 pub struct SigningKey {
@@ -39,12 +39,15 @@ impl SigningKey {
     /// Returns a JSON Web Key Set with only this key.
     pub fn key_set(&self) -> Value {
         let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
-        json!({"keys": [{"kty": "EC", "crv": "P-256", "kid": self.id, "x": encode(x), "y": encode(y)}]})
+        json!({"keys": [{"kty": "EC", "crv": "P-256", "kid": self.id, "x": encode_base64_url(x), "y": encode_base64_url(y)}]})
     }
 
     pub fn sign(&self, claims: &Value) -> String {
         let message = jwt_signing_input(&json!({"alg": "ES256", "kid": self.id}), claims);
-        format!("{message}.{}", encode(self.pair.sign(&SystemRandom::new(), message.as_bytes()).expect("a signature")))
+        format!(
+            "{message}.{}",
+            encode_base64_url(self.pair.sign(&SystemRandom::new(), message.as_bytes()).expect("a signature"))
+        )
     }
 }
 

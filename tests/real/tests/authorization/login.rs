@@ -6,13 +6,13 @@ use real::agent::Binary;
 use real::tools::{expect_success, installed_command};
 use serde_json::{Value, json};
 
-use super::api::{Api, ROOT, eventually, server, text};
-use super::issuer::{Provider, SigningKey, encode, jwt_signing_input};
+use super::api::{Api, ROOT, eventually, json_str_or_empty, start_default_deny_server};
+use super::issuer::{Provider, SigningKey, encode_base64_url, jwt_signing_input};
 
 const UNKNOWN_KEY: &str = "no known key successfully validated the token signature";
 const NO_KEYS: &str = "could not fetch the signing keys";
-const DISCOVERY: &str = "/.well-known/openid-configuration";
-const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
+const OIDC_DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+const TOKEN_REVIEWS_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 
 /// Creates a `jwt` auth method that grants the service identity `web`.
 fn create_jwt_method(root: &Api, name: &str, config: &Value) {
@@ -40,7 +40,7 @@ fn assert_rejected(result: Result<Value, String>, reason: &str) {
 
 #[test]
 fn signing_keys_are_cached_refetched_after_rotation_and_kept_during_an_outage() {
-    let (mut agent, root) = server(Binary::Lictor, &[]);
+    let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let issuer = Provider::start("http");
     let [old, new, unknown] = ["old", "new", "unknown"].map(SigningKey::new);
     let attempt = |key: &SigningKey| login(&root, "m", &key.sign(&json!({})));
@@ -74,9 +74,9 @@ fn signing_keys_are_cached_refetched_after_rotation_and_kept_during_an_outage() 
 
 #[test]
 fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (issuer, other, key) = (Provider::start("https"), Provider::start("https"), SigningKey::new("a"));
-    issuer.serve(DISCOVERY, &json!({"issuer": issuer.url, "jwks_uri": format!("{}/moved", issuer.url)}));
+    issuer.serve(OIDC_DISCOVERY_PATH, &json!({"issuer": issuer.url, "jwks_uri": format!("{}/moved", issuer.url)}));
     issuer.respond("/moved", "302 Found\r\nlocation: /keys", &json!({}));
     issuer.serve("/keys", &key.key_set());
     let jwt = key.sign(&json!({"iss": issuer.url}));
@@ -96,7 +96,7 @@ fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
 
 #[test]
 fn a_misbehaving_issuer_fails_the_login_and_the_log_has_the_cause() {
-    let (mut agent, root) = server(Binary::Lictor, &[]);
+    let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (issuer, plain, key) = (Provider::start("https"), Provider::start("http"), SigningKey::new("a"));
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let (url, plain_keys) = (&issuer.url, format!("{}/keys", plain.url));
@@ -105,8 +105,8 @@ fn a_misbehaving_issuer_fails_the_login_and_the_log_has_the_cause() {
     issuer.serve("/text", &json!("not a key set"));
     issuer.respond("/loop", "302 Found\r\nlocation: /loop", &json!({}));
     issuer.respond("/downgrade", &format!("302 Found\r\nlocation: {plain_keys}"), &json!({}));
-    issuer.serve(&format!("/a{DISCOVERY}"), &json!({"issuer": format!("{url}/a"), "jwks_uri": plain_keys}));
-    issuer.serve(&format!("/b{DISCOVERY}"), &json!({"issuer": url, "jwks_uri": plain_keys}));
+    issuer.serve(&format!("/a{OIDC_DISCOVERY_PATH}"), &json!({"issuer": format!("{url}/a"), "jwks_uri": plain_keys}));
+    issuer.serve(&format!("/b{OIDC_DISCOVERY_PATH}"), &json!({"issuer": url, "jwks_uri": plain_keys}));
     let jwks = |path: &str| json!({"JWKSURL": format!("{url}{path}"), "JWKSCACert": issuer.ca_pem});
     let oidc = |path: &str| json!({"OIDCDiscoveryURL": format!("{url}{path}"), "OIDCDiscoveryCACert": issuer.ca_pem});
 
@@ -129,7 +129,7 @@ fn a_misbehaving_issuer_fails_the_login_and_the_log_has_the_cause() {
 
 #[test]
 fn rsa_signatures_made_by_openssl_are_verified() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (issuer, directory) = (Provider::start("http"), tempfile::tempdir().unwrap());
     let openssl = |arguments: &str| {
         expect_success(
@@ -141,7 +141,7 @@ fn rsa_signatures_made_by_openssl_are_verified() {
     let hex = modulus.trim().trim_start_matches("Modulus=");
     let modulus: Vec<u8> =
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
-    issuer.serve("/", &json!({"keys": [{"kty": "RSA", "n": encode(modulus), "e": "AQAB"}]}));
+    issuer.serve("/", &json!({"keys": [{"kty": "RSA", "n": encode_base64_url(modulus), "e": "AQAB"}]}));
     create_jwt_method(&root, "remote", &json!({"JWKSURL": issuer.url}));
     create_jwt_method(&root, "static", &json!({"JWTValidationPubKeys": [openssl("rsa -in key.pem -pubout")]}));
     create_jwt_method(&root, "rs256-only", &json!({"JWKSURL": issuer.url, "JWTSupportedAlgs": ["RS256"]}));
@@ -152,7 +152,8 @@ fn rsa_signatures_made_by_openssl_are_verified() {
         let pss = "-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest";
         let padding = if algorithm.starts_with('P') { pss } else { "" };
         openssl(&format!("dgst -sha{} -sign key.pem {padding} -out signature message", &algorithm[2..]));
-        let jwt = format!("{message}.{}", encode(std::fs::read(directory.path().join("signature")).unwrap()));
+        let jwt =
+            format!("{message}.{}", encode_base64_url(std::fs::read(directory.path().join("signature")).unwrap()));
         let accepted = ["remote", "static", "rs256-only"].map(|method| login(&root, method, &jwt).is_ok());
         assert_eq!(accepted, [true, true, algorithm == "RS256"], "{algorithm}");
     }
@@ -160,7 +161,7 @@ fn rsa_signatures_made_by_openssl_are_verified() {
 
 #[test]
 fn unsafe_auth_method_settings_are_rejected_by_name() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (plain, jwt) = (Provider::start("http"), SigningKey::new("a").sign(&json!({})));
     let https = plain.url.replace("http", "https");
     for (kind, config, reason) in [
@@ -182,7 +183,7 @@ fn unsafe_auth_method_settings_are_rejected_by_name() {
 
 #[test]
 fn kubernetes_reviews_every_login_and_binding_rules_see_the_service_account() {
-    let (mut agent, root) = server(Binary::Lictor, &[]);
+    let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let (cluster, key) = (Provider::start("https"), SigningKey::new("a"));
     let [expired, reviewer, pod] = ["expired", "reviewer", "pod"].map(|subject| key.sign(&json!({"sub": subject})));
     let acl = |words: &[&str]| {
@@ -202,7 +203,7 @@ fn kubernetes_reviews_every_login_and_binding_rules_see_the_service_account() {
     assert!(root.call(&format!("PUT acl/binding-rule {of_jwt}")).text().contains("Selector is invalid"));
     let authenticate = |namespace: &str, annotations: Value| {
         let user = json!({"username": format!("system:serviceaccount:{namespace}:web"), "uid": "u1"});
-        cluster.respond(REVIEWS, "201 Created", &json!({"status": {"authenticated": true, "user": user}}));
+        cluster.respond(TOKEN_REVIEWS_PATH, "201 Created", &json!({"status": {"authenticated": true, "user": user}}));
         let object = json!({"metadata": {"uid": "u1", "annotations": annotations}});
         cluster.serve(&format!("/api/v1/namespaces/{namespace}/serviceaccounts/web"), &object);
         login(&root, "k8s", &pod)
@@ -210,7 +211,7 @@ fn kubernetes_reviews_every_login_and_binding_rules_see_the_service_account() {
 
     let token = authenticate("shop", json!(null)).unwrap();
     assert_eq!(token["ServiceIdentities"][0]["ServiceName"], "web");
-    let holder = Api::of(&agent, text(&token["SecretID"]));
+    let holder = Api::of(&agent, json_str_or_empty(&token["SecretID"]));
     assert_eq!(["PUT kv/shop/a v", "PUT kv/other v"].map(|line| holder.status(line)), [200, 403]);
     let requests = cluster.requests();
     assert!(requests[0].starts_with("POST") && requests[0].contains(&pod), "{requests:?}");
@@ -219,9 +220,9 @@ fn kubernetes_reviews_every_login_and_binding_rules_see_the_service_account() {
     assert_eq!(renamed["ServiceIdentities"][0]["ServiceName"], "front");
     assert_rejected(authenticate("other", json!(null)), "Permission denied");
 
-    cluster.respond(REVIEWS, "201 Created", &json!({"status": {"error": format!("{pod} was revoked")}}));
+    cluster.respond(TOKEN_REVIEWS_PATH, "201 Created", &json!({"status": {"error": format!("{pod} was revoked")}}));
     assert_eq!(login(&root, "k8s", &pod).unwrap_err().trim(), "lookup failed: service account jwt not valid");
-    cluster.respond(REVIEWS, "403 Forbidden", &json!({"message": reviewer}));
+    cluster.respond(TOKEN_REVIEWS_PATH, "403 Forbidden", &json!({"message": reviewer}));
     assert_rejected(login(&root, "k8s", &pod), "could not query the Kubernetes API server");
     agent.wait_for_line("to create tokenreviews");
     assert!(!agent.output_lines().iter().any(|line| line.contains(&reviewer) || line.contains(&pod)));

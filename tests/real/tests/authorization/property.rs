@@ -8,7 +8,7 @@ use real::agent::Binary;
 use real::http::Response;
 use serde_json::Value;
 
-use super::api::{Api, text};
+use super::api::{Api, json_str_or_empty};
 use super::case::{AgentPair, Case, seeds};
 
 #[derive(Debug, PartialEq)]
@@ -22,19 +22,19 @@ struct Record {
 
 /// Returns every record by identity. The agent's own node is read from the agent, because the node's catalog entry is
 /// updated asynchronously.
-fn records(root: &Api) -> BTreeMap<String, Record> {
+fn read_all_records(root: &Api) -> BTreeMap<String, Record> {
     let mut records = BTreeMap::new();
     let mut add = |table: &str, items: Vec<Value>, id: &str, (kind, name): (&'static str, &str), node: Option<&str>| {
         for content in items {
             let (kind, name) =
                 if table == "check" && content["ServiceID"] == "" { ("node", "Node") } else { (kind, name) };
             let (identity, owner) =
-                (format!("{table} {node:?} {}", content[id]), (kind, text(&content[name]).to_owned()));
+                (format!("{table} {node:?} {}", content[id]), (kind, json_str_or_empty(&content[name]).to_owned()));
             records.insert(identity, Record { owner, node: node.map(str::to_owned), content });
         }
     };
     for node in root.list("catalog/nodes").into_iter().filter(|node| node["Node"] != "agent") {
-        let name = &text(&node["Node"]).to_lowercase();
+        let name = &json_str_or_empty(&node["Node"]).to_lowercase();
         let services = root.call_ok(&format!("GET catalog/node-services/{name}"))["Services"].as_array().cloned();
         add("node", vec![node], "Node", ("node", "Node"), None);
         add("service", services.unwrap_or_default(), "ID", ("service", "Service"), Some(name));
@@ -60,7 +60,7 @@ fn forbidden_change(case: &Case, old: Option<&Record>, new: Option<&Record>) -> 
     if !owns(new) {
         return Some(format!("wrote a record of another {}", new.owner.0));
     }
-    let destination = text(&new.content["Proxy"]["DestinationServiceName"]);
+    let destination = json_str_or_empty(&new.content["Proxy"]["DestinationServiceName"]);
     (!destination.is_empty() && !may_write("service", destination))
         .then(|| "wrote a proxy for another service".to_owned())
 }
@@ -87,9 +87,9 @@ fn requests_change_and_return_only_what_the_token_allows() {
     let (mut violations, mut writes, mut reads) = (BTreeMap::new(), 0, 0);
     for case in seeds.clone().map(Case::new) {
         let (root, caller, request) = subject.prepare(&case);
-        let before = records(root);
+        let before = read_all_records(root);
         let response = caller.call(&request);
-        let after = records(root);
+        let after = read_all_records(root);
         let identities: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
         let changes = identities.into_iter().map(|id| (before.get(id), after.get(id))).filter(|(old, new)| old != new);
         for violation in

@@ -6,13 +6,13 @@ use real::agent::Binary;
 use real::http::Connection;
 use serde_json::json;
 
-use super::api::{eventually, server};
+use super::api::{eventually, start_default_deny_server};
 
 const READ_ALL: &str = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 #[test]
 fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.call_ok("PUT kv/open/secret 1");
     root.call_ok("PUT kv/closed/public 1");
     let node = json!({"Node": "n1", "Address": "10.0.0.1", "NodeMeta": {"rack": "7"}, "Service": {"Service": "db", "Tags": ["v1"]}});
@@ -37,7 +37,7 @@ fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
 
 #[test]
 fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let caller = root.token("reader", "");
     root.call_ok("PUT kv/app/hidden 1");
     for (path, expected) in [("kv/app/?recurse", "app/hidden"), ("catalog/services?stale", "consul")] {
@@ -58,7 +58,7 @@ fn a_blocking_query_returns_when_a_policy_makes_records_readable() {
 
 #[test]
 fn a_blocking_query_reports_that_its_result_is_filtered_by_acls() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let caller = root.token("reader", r#"key "app/open" { policy = "read" }"#);
     root.call_ok("PUT kv/app/open 1");
     root.call_ok("PUT kv/app/hidden 1");
@@ -70,7 +70,7 @@ fn a_blocking_query_reports_that_its_result_is_filtered_by_acls() {
 
 #[test]
 fn a_stream_delivers_keys_that_become_readable() {
-    let (agent, root) = server(Binary::Lictor, &[]);
+    let (agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let caller = root.token("reader", "");
     root.call_ok("PUT kv/app/hidden 1");
     let mut stream = Connection::open(agent.address).unwrap();
@@ -92,7 +92,7 @@ fn templates_and_watches_follow_the_default_token_and_its_policy() {
         watches = [{{ type = "keyprefix" prefix = "app/" args = ["tee", {:?}] }}]"#,
         files[0], files[1]
     );
-    let (_agent, root) = server(Binary::Lictor, &[&config]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[&config]);
     let reader = root.token("reader", r#"key "app/first" { policy = "read" }"#);
     root.call_ok("PUT kv/app/first 1");
     root.call_ok("PUT kv/app/second 1");

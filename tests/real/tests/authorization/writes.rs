@@ -4,7 +4,7 @@ use real::agent::Binary;
 use real::http::Connection;
 use serde_json::json;
 
-use super::api::{Api, server};
+use super::api::{Api, start_default_deny_server};
 
 const WEB: &str = r#"service "web" { policy = "write" }"#;
 const NODE_ID: &str = "11111111-2222-3333-4444-555555555555";
@@ -21,7 +21,7 @@ fn register_n1(root: &Api) {
 
 #[test]
 fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
-    let (agent, root) = server(Binary::Lictor, &[]);
+    let (agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     register_n1(&root);
     let (anonymous, n2) = (Api::of(&agent, ""), root.token("n2", r#"node "n2" { policy = "write" }"#));
     let register = |node: &str, id: &str| {
@@ -42,7 +42,7 @@ fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
 
 #[test]
 fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     register_n1(&root);
     let web = root.token("web", WEB);
     let proxy =
@@ -73,7 +73,7 @@ fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
 
 #[test]
 fn an_agent_registration_cannot_take_over_a_protected_service_or_check_by_id() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.call_ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
     let web = root.token("web", WEB);
     web.call_ok(r#"PUT agent/service/register {"Name": "web"}"#);
@@ -98,7 +98,7 @@ fn an_agent_registration_cannot_take_over_a_protected_service_or_check_by_id() {
 
 #[test]
 fn a_deny_rule_cannot_be_bypassed_by_changing_the_letter_case_of_a_name() {
-    let (_agent, root) = server(Binary::Lictor, &[]);
+    let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let rules = r#"service_prefix "" { policy = "write" intentions = "write" } service "db" { policy = "deny" }"#;
     let caller = root.token("not-db", rules);
     for request in [
@@ -121,7 +121,7 @@ fn send_upload_head(api: &Api, path: &str, bytes: usize) -> (u16, Connection) {
 
 #[test]
 fn a_large_body_is_read_only_after_its_token_is_checked() {
-    let (agent, root) = server(Binary::Lictor, &[]);
+    let (agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     let anonymous = Api::of(&agent, "");
     for (path, bytes) in [("snapshot", 60 << 20), ("kv/a", 500 << 10), ("acl/policy", 1 << 20)] {
         assert_eq!([&anonymous, &root].map(|api| send_upload_head(api, path, bytes).0), [403, 100], "{path}");

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use real::agent::{Agent, Binary, config_file};
+use real::agent::{Agent, Binary, write_config_file};
 use real::tools::tools_dir;
 
 const PODS: &str = r#"provider=k8s namespace=infra label_selector="app in (a, b)""#;
 const CA: &str = "consul-agent-ca.pem";
 
-fn python() -> PathBuf {
+fn python_path() -> PathBuf {
     tools_dir().join("python/bin/python")
 }
 
@@ -62,7 +62,7 @@ fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Agent::start(Binary::Lictor, &["-dev", "-node=server"]);
     server.wait_for_leadership();
-    let api = ApiServer::start(Command::new(python()), directory.path(), Ipv4Addr::LOCALHOST, server.address);
+    let api = ApiServer::start(Command::new(python_path()), directory.path(), Ipv4Addr::LOCALHOST, server.address);
     let write_kubeconfig = |cluster: &str, user: &str| {
         let text = format!(
             "current-context: b\ncontexts:\n- name: a\n- name: b\n  context: {{cluster: c, user: u}}\n\
@@ -70,7 +70,7 @@ fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
              users:\n- name: u\n  user: {{{user}}}\n",
             api.port
         );
-        fs::rename(config_file(directory.path(), "draft", &text), directory.path().join("kubeconfig")).unwrap();
+        fs::rename(write_config_file(directory.path(), "draft", &text), directory.path().join("kubeconfig")).unwrap();
     };
     let start = |name: &str| {
         let join = format!("-retry-join={PODS} kubeconfig={:?}", directory.path().join("kubeconfig"));
@@ -114,7 +114,7 @@ fn the_error_for_an_unsupported_provider_names_it_but_omits_its_credentials() {
     let config = r#"data_dir = "data" bind_addr = "127.0.0.1"
         retry_join = ["provider=aws secret_access_key=hunter2", "provider=mdns servce=a"]
         retry_join_wan = ["provider=azure secret_access_key=hunter2"]"#;
-    let file = config_file(directory.path(), "agent.hcl", config);
+    let file = write_config_file(directory.path(), "agent.hcl", config);
     let output = Command::new(Binary::Lictor.path()).args(["validate", &file]).output().unwrap();
     let warnings = String::from_utf8_lossy(&output.stderr);
     for expected in

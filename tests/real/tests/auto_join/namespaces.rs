@@ -6,7 +6,7 @@ use std::path::Path;
 use real::agent::Agent;
 use real::namespaces::{Host, Network};
 
-use super::{ApiServer, CA, PODS, python};
+use super::{ApiServer, CA, PODS, python_path};
 use crate::discovery::mdns::Responder;
 
 fn start_server(host: &Host) -> Agent {
@@ -44,7 +44,7 @@ fn a_pod_joins_with_its_service_account() {
     let (network, directory) = (Network::of(2), tempfile::tempdir().unwrap());
     let (pod, other) = (network.host(0), network.host(1));
     let mut server = start_server(other);
-    let api = ApiServer::start(other.command(&python()), directory.path(), other.address, other.address);
+    let api = ApiServer::start(other.command(&python_path()), directory.path(), other.address, other.address);
     fs::copy(directory.path().join(CA), directory.path().join("ca.crt")).unwrap();
     fs::write(directory.path().join("token"), "sesame\n").unwrap();
     let script = r#"d=/var/run/secrets/kubernetes.io; mount -t tmpfs none /var/run && mkdir -p $d &&

@@ -5,12 +5,12 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use real::agent::AGENT_TIMEOUT;
-use real::guests::{digest, write};
-use real::pool::until;
+use real::guests::{sha256_of_file, write};
+use real::pool::poll_until;
 use serde_json::json;
 
 use super::lab::Lab;
-use crate::authorization::api::{Api, default_deny_flag, eventually, root_token_flag, text};
+use crate::authorization::api::{Api, default_deny_flag, eventually, json_str_or_empty, root_token_flag};
 
 const GOSSIP: &str = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 const TLS: &str = "-hcl=verify_incoming = true verify_outgoing = true";
@@ -63,7 +63,7 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
     for (name, server) in SERVERS.iter().zip(&hub) {
         let id = server.call_ok("GET agent/self")["Config"]["NodeID"].take();
         wait_for_reconnection("new node ID", || {
-            root.call(&format!("GET catalog/node/{name}")).text().contains(text(&id))
+            root.call(&format!("GET catalog/node/{name}")).text().contains(json_str_or_empty(&id))
         });
     }
     // The invited servers still have a certificate of the replaced CA on disk.
@@ -129,8 +129,10 @@ fn a_bootstrap_token_survives_restoring_a_backup_from_before_acls() {
     lab.run(&anonymous, "snapshot save backup.snap");
     lab.destroy("server");
     lab.start("server", &["-server", "-bootstrap", &default_deny_flag("")]);
-    let root =
-        Api { secret: text(&anonymous.call_ok("PUT acl/bootstrap")["SecretID"]).to_owned(), ..anonymous.clone() };
+    let root = Api {
+        secret: json_str_or_empty(&anonymous.call_ok("PUT acl/bootstrap")["SecretID"]).to_owned(),
+        ..anonymous.clone()
+    };
 
     lab.run(&root, "snapshot restore backup.snap");
 
@@ -140,7 +142,7 @@ fn a_bootstrap_token_survives_restoring_a_backup_from_before_acls() {
 
 /// Polls until `holds` is true, allowing for the backoff of an agent that has lost its servers.
 fn wait_for_reconnection(what: &str, mut holds: impl FnMut() -> bool) {
-    until(3 * AGENT_TIMEOUT, what, || holds().then_some(()));
+    poll_until(3 * AGENT_TIMEOUT, what, || holds().then_some(()));
 }
 
 fn join_flag(lab: &Lab, inviter: &Api, command: &str) -> String {
@@ -168,7 +170,7 @@ fn start_hub(lab: &mut Lab) -> Vec<Api> {
 
 /// Publishes a plugin and returns its digest. Servers store a plugin without running it.
 fn publish_plugin(lab: &Lab, root: &Api) -> String {
-    let digest = digest(&write(lab.path("").as_ref(), "plugin.wasm", b"component"));
+    let digest = sha256_of_file(&write(lab.path("").as_ref(), "plugin.wasm", b"component"));
     root.call_ok(&format!("PUT plugin/chunk/{digest}?offset=0&size=9 component"));
     root.call_ok(&format!("PUT plugin/name/probe {}", json!({"Digest": digest})));
     digest

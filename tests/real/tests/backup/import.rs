@@ -5,15 +5,16 @@ use real::agent::Binary;
 use serde_json::json;
 
 use super::lab::Lab;
-use crate::authorization::api::{Api, eventually, server, text};
+use crate::authorization::api::{Api, eventually, json_str_or_empty, start_default_deny_server};
 
 const READ: &str = r#"key_prefix "" { policy = "read" }"#;
 const WRITE: &str = r#"key_prefix "" { policy = "write" }"#;
 
 #[test]
 fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
-    let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
-    let policy = |name| format!("acl/policy/{}", text(&old.call_ok(&format!("GET acl/policy/name/{name}"))["ID"]));
+    let (lab, (_consul, old)) = (Lab::new(), start_default_deny_server(Binary::Consul, &[]));
+    let policy =
+        |name| format!("acl/policy/{}", json_str_or_empty(&old.call_ok(&format!("GET acl/policy/name/{name}"))["ID"]));
     let [deleted, reused, renamed] = ["deleted", "reused", "renamed"].map(|name| old.token(name, READ));
     old.call_ok(&format!("DELETE {}", policy("deleted")));
     old.call_ok(&format!("DELETE {}", policy("reused")));
@@ -34,7 +35,7 @@ fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
     old.call_ok(&format!("PUT acl/auth-method {}", json!({"Name": "k8s", "Type": "kubernetes", "Config": config})));
     old.call_ok(r#"PUT acl/binding-rule {"AuthMethod": "k8s", "BindType": "role", "BindName": "staff"}"#);
     lab.run(&old, "snapshot save consul.snap");
-    let (lictor, new) = server(Binary::Lictor, &[]);
+    let (lictor, new) = start_default_deny_server(Binary::Lictor, &[]);
 
     for _ in 0..2 {
         let (succeeded, said) = lictor.command(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
@@ -57,11 +58,14 @@ fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
     let imported = new.call_ok("GET connect/ca/roots");
     assert_eq!(imported["TrustDomain"], roots["TrustDomain"]);
     assert_eq!(imported["Roots"][0]["RootCert"], roots["Roots"][0]["RootCert"]);
-    assert!(text(&new.call_ok("GET agent/connect/ca/leaf/web")["ServiceURI"]).contains(text(&roots["TrustDomain"])));
+    assert!(
+        json_str_or_empty(&new.call_ok("GET agent/connect/ca/leaf/web")["ServiceURI"])
+            .contains(json_str_or_empty(&roots["TrustDomain"]))
+    );
 
     let chosen = format!(
         r#"POST query?import-id={} {{"Name": "c", "Service": {{"Service": "c"}}}}"#,
-        text(&new.list("query")[0]["ID"])
+        json_str_or_empty(&new.list("query")[0]["ID"])
     );
     let author = new.token("author", r#"query_prefix "" { policy = "write" }"#);
     assert_eq!([author.status(&chosen), new.status(&chosen)], [403, 400]);
@@ -69,11 +73,11 @@ fn an_import_preserves_policy_links_ids_kv_flags_and_the_mesh_ca() {
 
 #[test]
 fn a_rejected_record_is_reported_and_the_others_are_imported() {
-    let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
+    let (lab, (_consul, old)) = (Lab::new(), start_default_deny_server(Binary::Consul, &[]));
     old.call_ok(&format!("PUT kv/large {}", "x".repeat(5_000)));
     old.call_ok("PUT kv/small v");
     lab.run(&old, "snapshot save consul.snap");
-    let (_lictor, new) = server(Binary::Lictor, &["-hcl=limits { kv_max_value_size = 1000 }"]);
+    let (_lictor, new) = start_default_deny_server(Binary::Lictor, &["-hcl=limits { kv_max_value_size = 1000 }"]);
 
     let error = lab.try_run(&new, "import-consul consul.snap").unwrap_err();
 
@@ -101,20 +105,24 @@ fn every_kind_of_config_entry_is_imported_and_an_unusable_secret_is_skipped() {
         {"Kind": "terminating-gateway", "Name": "out", "Services": [{"Name": "legacy", "CAFile": "/ca.pem", "SNI":
             "legacy.example"}]},
     ]);
-    let (lab, (_consul, old)) = (Lab::new(), server(Binary::Consul, &[]));
+    let (lab, (_consul, old)) = (Lab::new(), start_default_deny_server(Binary::Consul, &[]));
     for entry in entries.as_array().unwrap() {
         old.call_ok(&format!("PUT config {entry}"));
     }
     old.call_ok(r#"PUT acl/create {"Name": "legacy", "Type": "management", "ID": "not-a-uuid"}"#);
     lab.run(&old, "snapshot save consul.snap");
-    let (lictor, new) = server(Binary::Lictor, &[]);
+    let (lictor, new) = start_default_deny_server(Binary::Lictor, &[]);
 
     let (succeeded, output) = lictor.command(&["import-consul", "-token", &new.secret, &lab.path("consul.snap")]);
 
     assert!(succeeded && output.contains("secret is not a UUID") && !output.contains("not-a-uuid"), "{output}");
     for entry in entries.as_array().unwrap() {
         let [imported, original] = [&new, &old].map(|api| {
-            let mut stored = api.call_ok(&format!("GET config/{}/{}", text(&entry["Kind"]), text(&entry["Name"])));
+            let mut stored = api.call_ok(&format!(
+                "GET config/{}/{}",
+                json_str_or_empty(&entry["Kind"]),
+                json_str_or_empty(&entry["Name"])
+            ));
             stored.as_object_mut().unwrap().retain(|field, _| !field.ends_with("Index"));
             stored
         });

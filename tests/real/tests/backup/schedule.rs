@@ -9,7 +9,7 @@ use std::time::Duration;
 use real::pool::repeat_for;
 
 use super::lab::Lab;
-use crate::authorization::api::{Api, eventually, text};
+use crate::authorization::api::{Api, eventually, json_str_or_empty};
 
 #[test]
 fn changes_are_backed_up_and_only_this_clusters_files_are_rotated() {
@@ -17,13 +17,13 @@ fn changes_are_backed_up_and_only_this_clusters_files_are_rotated() {
     let block = format!(r#"-hcl=backup {{ interval = "1s" retain = 2 directory = {:?} }}"#, lab.path("backups"));
     let server = lab.bootstrap("server", &[&block]);
     ["1", "2", "3"].iter().for_each(|value| write_and_await_backup(&server, value));
-    let saved = archives(&lab, "backups");
+    let saved = list_archives(&lab, "backups");
     assert_eq!(saved.len(), 2);
     assert_eq!(fs::metadata(&saved[1]).unwrap().permissions().mode() & 0o777, 0o600);
 
     server.call_ok("PUT kv/k?cas=0 rejected");
-    repeat_for(Duration::from_secs(3), || assert_eq!(archives(&lab, "backups"), saved));
-    eventually("confirmation of the unchanged backup", || gauge(&server, "backup.age") < 2.0);
+    repeat_for(Duration::from_secs(3), || assert_eq!(list_archives(&lab, "backups"), saved));
+    eventually("confirmation of the unchanged backup", || read_gauge(&server, "backup.age") < 2.0);
 
     lab.destroy("server");
     lab.bootstrap("server", &[&block]);
@@ -38,22 +38,22 @@ fn a_failed_command_is_retried_and_a_damaged_backup_is_replaced_after_a_restart(
     let block =
         format!(r#"-hcl=backup {{ interval = "1s" command = "cp $LICTOR_BACKUP_FILE {}/" }}"#, lab.path("remote"));
     let server = lab.bootstrap("server", &[&block]);
-    eventually("failures", || gauge(&server, "backup.failures") >= 3.0);
-    assert!(gauge(&server, "backup.age") >= 2.0 && gauge(&server, "backup.index") < 1.0);
+    eventually("failures", || read_gauge(&server, "backup.failures") >= 3.0);
+    assert!(read_gauge(&server, "backup.age") >= 2.0 && read_gauge(&server, "backup.index") < 1.0);
 
     lab.kill("server");
     fs::create_dir(lab.path("remote")).unwrap();
     lab.bootstrap("server", &[&block]);
-    eventually("successful command", || gauge(&server, "backup.index") > 0.0);
-    lab.run(&server, &format!("snapshot inspect {}", archives(&lab, "remote")[0].display()));
+    eventually("successful command", || read_gauge(&server, "backup.index") > 0.0);
+    lab.run(&server, &format!("snapshot inspect {}", list_archives(&lab, "remote")[0].display()));
 
     lab.kill("server");
-    let damaged = archives(&lab, "server/backups").pop().unwrap();
+    let damaged = list_archives(&lab, "server/backups").pop().unwrap();
     fs::write(&damaged, "damaged").unwrap();
     lab.bootstrap("server", &[&block]);
-    eventually("replacement", || gauge(&server, "backup.index") > 0.0);
+    eventually("replacement", || read_gauge(&server, "backup.index") > 0.0);
     assert!(damaged.with_added_extension("damaged").exists());
-    for archive in archives(&lab, "server/backups") {
+    for archive in list_archives(&lab, "server/backups") {
         lab.run(&server, &format!("snapshot inspect {}", archive.display()));
         assert!(!archive.to_string_lossy().contains("-000000000000-"), "{archive:?} is empty");
     }
@@ -70,11 +70,11 @@ fn backups_continue_after_the_raft_index_goes_back() {
     (0..50).for_each(|value| _ = server.call_ok(&format!("PUT kv/k {value}")));
     write_and_await_backup(&server, "lost");
     lab.destroy("server");
-    let lost = archives(&lab, "backups").pop().unwrap().with_added_extension("before-rollback");
+    let lost = list_archives(&lab, "backups").pop().unwrap().with_added_extension("before-rollback");
 
     fs::rename(lab.path("old"), lab.path("server")).unwrap();
     lab.bootstrap("server", &[&block]);
-    eventually("backup of the older state", || (1.0..50.0).contains(&gauge(&server, "backup.index")));
+    eventually("backup of the older state", || (1.0..50.0).contains(&read_gauge(&server, "backup.index")));
     write_and_await_backup(&server, "new");
     lab.run(&server, &format!("snapshot restore {}", lost.display()));
     assert_eq!(server.call("GET kv/k?raw").text(), "lost");
@@ -92,16 +92,20 @@ fn invalid_backup_settings_are_rejected() {
 fn write_and_await_backup(server: &Api, value: &str) {
     server.call_ok(&format!("PUT kv/k {value}"));
     let index = server.call_ok("GET kv/k")[0]["ModifyIndex"].as_f64().expect("an index");
-    eventually("backup", || gauge(server, "backup.index") >= index);
+    eventually("backup", || read_gauge(server, "backup.index") >= index);
 }
 
-fn gauge(server: &Api, name: &str) -> f64 {
+fn read_gauge(server: &Api, name: &str) -> f64 {
     let metrics = server.call_ok("GET agent/metrics");
-    let found = metrics["Gauges"].as_array().into_iter().flatten().find(|gauge| text(&gauge["Name"]).ends_with(name));
+    let found = metrics["Gauges"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|gauge| json_str_or_empty(&gauge["Name"]).ends_with(name));
     found.and_then(|gauge| gauge["Value"].as_f64()).expect("the gauge exists")
 }
 
-fn archives(lab: &Lab, directory: &str) -> Vec<PathBuf> {
+fn list_archives(lab: &Lab, directory: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(lab.path(directory)).expect("the directory exists").flatten().map(|entry| entry.path());
     let mut archives: Vec<_> = files.filter(|path| path.extension().is_some_and(|suffix| suffix == "snap")).collect();
     archives.sort();

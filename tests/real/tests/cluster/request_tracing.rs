@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
 use real::http::request;
-use real::pool::until;
+use real::pool::poll_until;
 use real::tools::installed_command;
 
 const HEADER: &str = "x-lictor-request-id";
@@ -17,27 +17,27 @@ fn one_request_id_links_the_logs_from_a_client_agent_to_the_leader() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     // The second server stays a non-voter, so the leader cannot change.
-    let settings = config_file(root, "server.hcl", r#"autopilot { server_stabilization_time = "1h" }"#);
+    let settings = write_config_file(root, "server.hcl", r#"autopilot { server_stabilization_time = "1h" }"#);
     let mut leader = start(root, "leader", &["-server", "-bootstrap", DEBUG, "-config-file", &settings]);
     let join = format!("-retry-join={}", leader.address);
     let mut client = start(root, "client", &[&join, DEBUG]);
 
     let id = send(&client, "PUT", &format!("/v1/kv/a?token={SECRET}")).unwrap();
-    expect(&mut client, &id, &["forwarding to a server", "Request finished"]);
-    expect(&mut leader, &id, &["applied a log entry", "Forwarded request finished"]);
+    wait_for_logged_steps(&mut client, &id, &["forwarding to a server", "Request finished"]);
+    wait_for_logged_steps(&mut leader, &id, &["applied a log entry", "Forwarded request finished"]);
 
     let id = dig(&mut client, &format!("{SECRET}.query.consul"));
-    expect(&mut client, &id, &["forwarding to a server"]);
-    expect(&mut leader, &id, &["Forwarded DNS query finished"]);
+    wait_for_logged_steps(&mut client, &id, &["forwarding to a server"]);
+    wait_for_logged_steps(&mut leader, &id, &["Forwarded DNS query finished"]);
 
     let mut follower = start(root, "follower", &["-server", &join, DEBUG]);
     let id = send(&follower, "PUT", "/v1/kv/b").unwrap();
-    expect(&mut follower, &id, &["forwarding to the leader", "applied a log entry"]);
-    expect(&mut leader, &id, &["received a write forwarded by another server", "applied a log entry"]);
+    wait_for_logged_steps(&mut follower, &id, &["forwarding to the leader", "applied a log entry"]);
+    wait_for_logged_steps(&mut leader, &id, &["received a write forwarded by another server", "applied a log entry"]);
     let id = send(&follower, "GET", "/v1/kv/b").unwrap();
-    expect(&mut follower, &id, &["finished the Raft consistency check for a read"]);
+    wait_for_logged_steps(&mut follower, &id, &["finished the Raft consistency check for a read"]);
     let id = send(&follower, "GET", "/v1/operator/replication").unwrap();
-    expect(&mut leader, &id, &["Forwarded request finished"]);
+    wait_for_logged_steps(&mut leader, &id, &["Forwarded request finished"]);
 
     for agent in [&mut client, &mut leader, &mut follower] {
         assert_eq!(agent.output_lines().iter().find(|line| line.contains(SECRET)), None);
@@ -50,15 +50,15 @@ fn a_request_id_reaches_another_datacenter_through_a_server_without_debug_logs()
     let root = directory.path();
     let mut hub = start(root, "hub", &["-server", "-bootstrap"]);
     let invitation =
-        until(AGENT_TIMEOUT, "an invitation", || Some(hub.command(&["invite", "-wan"])).filter(|(ok, _)| *ok)).1;
+        poll_until(AGENT_TIMEOUT, "an invitation", || Some(hub.command(&["invite", "-wan"])).filter(|(ok, _)| *ok)).1;
     let join = format!("-retry-join-wan={}", invitation.lines().next().unwrap());
     let mut remote = start(root, "remote", &["-server", "-bootstrap", "-datacenter=dc2", &join, DEBUG]);
     let mut client = start(root, "client", &[&format!("-retry-join={}", hub.address), DEBUG]);
 
     let id = send(&client, "PUT", "/v1/kv/a?dc=dc2").unwrap();
-    expect(&mut remote, &id, &["applied a log entry", "Forwarded request finished"]);
+    wait_for_logged_steps(&mut remote, &id, &["applied a log entry", "Forwarded request finished"]);
     let id = dig(&mut client, "consul.service.dc2.consul");
-    expect(&mut remote, &id, &["Forwarded DNS query finished"]);
+    wait_for_logged_steps(&mut remote, &id, &["Forwarded DNS query finished"]);
 
     assert_eq!(send(&hub, "GET", "/v1/kv/a?dc=dc2"), None);
     assert_eq!(hub.output_lines().iter().find(|line| line.contains("request_id")), None);
@@ -74,7 +74,7 @@ fn start(root: &Path, name: &str, flags: &[&str]) -> Agent {
 fn send(agent: &Agent, method: &str, path: &str) -> Option<String> {
     let body = if method == "PUT" { SECRET } else { "" };
     let attempt = || Some(request(agent.address, method, path, body.as_bytes())).filter(|reply| reply.status == 200);
-    until(AGENT_TIMEOUT, path, attempt).header(HEADER).map(str::to_owned)
+    poll_until(AGENT_TIMEOUT, path, attempt).header(HEADER).map(str::to_owned)
 }
 
 /// Sends the first DNS query that the agent receives, and returns the request ID from the agent's log.
@@ -85,10 +85,10 @@ fn dig(agent: &mut Agent, name: &str) -> String {
     line.split_once("request_id=").expect("the line has an ID").1[..16].to_owned()
 }
 
-fn expect(agent: &mut Agent, id: &str, steps: &[&str]) {
+fn wait_for_logged_steps(agent: &mut Agent, id: &str, steps: &[&str]) {
     let field = format!("request_id={id}");
     for step in steps {
-        until(AGENT_TIMEOUT, step, || {
+        poll_until(AGENT_TIMEOUT, step, || {
             agent.output_lines().iter().find(|line| line.contains(step) && line.contains(&field)).map(drop)
         });
     }

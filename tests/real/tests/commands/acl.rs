@@ -1,7 +1,7 @@
 //! ACL commands, and the built-in read-only policy.
 
 use real::agent::AGENT_TIMEOUT;
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 
 use super::Shell;
@@ -12,12 +12,12 @@ const SECRET: &str = "3f6f1f0c-6a5d-4c1e-9d55-0d1b7c1f5a10";
 fn shell_with_bootstrapped_acls() -> Shell {
     let shell = Shell::with_agent(r#"acl { enabled = true default_policy = "deny" }"#);
     shell.write("secret", &format!("{SECRET}\n"));
-    let output = until(AGENT_TIMEOUT, "ACL bootstrap", || shell.run("acl bootstrap secret").ok());
+    let output = poll_until(AGENT_TIMEOUT, "ACL bootstrap", || shell.run("acl bootstrap secret").ok());
     assert!(output.contains(SECRET), "{output}");
     Shell { token: SECRET.to_owned(), ..shell }
 }
 
-fn names(links: &Value) -> Vec<&str> {
+fn sorted_link_names(links: &Value) -> Vec<&str> {
     let mut names: Vec<&str> =
         links.as_array().into_iter().flatten().filter_map(|link| link["Name"].as_str()).collect();
     names.sort_unstable();
@@ -35,9 +35,12 @@ fn appending_to_a_token_keeps_its_other_links() {
     let id = token["AccessorID"].as_str().unwrap();
 
     let token = shell.json(&format!("acl token update -id={id} -append-policy-name=q -format=json"));
-    assert_eq!((names(&token["Policies"]), names(&token["Roles"])), (vec!["p", "q"], vec!["r"]));
+    assert_eq!(
+        (sorted_link_names(&token["Policies"]), sorted_link_names(&token["Roles"])),
+        (vec!["p", "q"], vec!["r"])
+    );
     let token = shell.json(&format!("acl token update -accessor-id={id} -policy-name=q -format=json"));
-    assert_eq!((names(&token["Policies"]), names(&token["Roles"])), (vec!["q"], vec!["r"]));
+    assert_eq!((sorted_link_names(&token["Policies"]), sorted_link_names(&token["Roles"])), (vec!["q"], vec!["r"]));
     shell.assert_fails(
         &format!("acl token update -id={id} -policy-name=p -append-policy-name=q"),
         "Cannot both replace",

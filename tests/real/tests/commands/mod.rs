@@ -6,7 +6,7 @@ mod reference;
 
 use std::process::Command;
 
-use real::agent::{Agent, Binary, config_file};
+use real::agent::{Agent, Binary, write_config_file};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -29,7 +29,7 @@ impl Shell {
     }
 
     fn write(&self, name: &str, text: &str) {
-        config_file(self.directory.path(), name, text);
+        write_config_file(self.directory.path(), name, text);
     }
 
     /// Runs a command. Returns its output if it succeeds, or its error output if it fails.

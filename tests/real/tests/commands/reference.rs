@@ -1,18 +1,18 @@
 //! Every command, flag and setting in Consul's reference is accepted or rejected by name.
 
-use real::plugins::component;
+use real::plugins::built_component_path;
 use serde_json::{Value, json};
 
 use super::Shell;
 
-fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
+fn parse_table_rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
     table.lines().filter(|line| !line.starts_with('#')).map(|line| line.split_once(':').expect("a row has a colon"))
 }
 
 #[test]
 fn every_command_and_flag_is_known_or_rejected_by_name() {
     let shell = Shell::without_agent();
-    for (command, flags) in rows(include_str!("../../../cases/reference/commands.txt")) {
+    for (command, flags) in parse_table_rows(include_str!("../../../cases/reference/commands.txt")) {
         if flags == " !" {
             shell.assert_fails(command, &format!("`{command}` is not supported"));
             continue;
@@ -32,7 +32,7 @@ fn every_command_and_flag_is_known_or_rejected_by_name() {
 #[test]
 fn every_setting_in_consuls_reference_is_recognized() {
     let mut config = json!({});
-    for (block, keys) in rows(include_str!("../../../cases/reference/settings.txt")) {
+    for (block, keys) in parse_table_rows(include_str!("../../../cases/reference/settings.txt")) {
         let block = block.split('.').filter(|name| !name.is_empty()).fold(&mut config, |block, name| &mut block[name]);
         keys.split_whitespace().for_each(|key| block[key] = Value::Null);
     }
@@ -50,7 +50,7 @@ fn validate_checks_the_config_of_a_plugin_check() {
             r#"data_dir = "data" bind_addr = "127.0.0.1"
             plugin "redis" {{ path = {:?} }}
             check {{ name = "cache" plugin = "redis" interval = "1s" config = {{ address = "db:1" {field} = "a" }} }}"#,
-            component("redis")
+            built_component_path("redis")
         );
         shell.write("agent.hcl", &config);
     };

@@ -34,7 +34,7 @@ fn till_assignment(currency: &str) -> String {
 
 fn put(agent: &Agent, path: &str, body: &Value) {
     let send = || request(agent.address, "PUT", &format!("{path}?token={ROOT}"), body.to_string().as_bytes());
-    until(WAIT_TIMEOUT, path, || (send().status == 200).then_some(()));
+    poll_until(WAIT_TIMEOUT, path, || (send().status == 200).then_some(()));
 }
 
 fn problem_details(report: &Value) -> String {
@@ -74,11 +74,11 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     // The hourly check runs again after the template is rendered, and the token stays linked to the changed policy.
     lab.apply(&hub, &till_assignment("CHF"));
     until_converged(&hub, 2);
-    assert_eq!(json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
+    assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
     assert_eq!(fs::read_to_string(lab.path("out/till.conf")).expect("it is rendered"), "CHF");
     lab.until_file("commands", "ran\n");
     run(&client, &["reload", "-token", ROOT]);
-    assert_eq!(json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
+    assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
 
     [hub, server, client].into_iter().for_each(Agent::kill);
     let client = start_client();
@@ -96,7 +96,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
 
     run(&server, &["site", "remove", "-token", ROOT, "hub"]);
     until_json(&client, "/v1/agent/services", |services| *services == json!({}));
-    assert_eq!(key(&server, "config/currency", AGENT_TOKEN), "CHF");
+    assert_eq!(read_key(&server, "config/currency", AGENT_TOKEN), "CHF");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_client_agent_runs_its_definitions_without_a_server() {
 
     [hub, server, client].into_iter().for_each(Agent::kill);
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
-    let checks = json(&client, "/v1/agent/checks");
+    let checks = get_json(&client, "/v1/agent/checks");
     assert!(checks["service:till"].is_object() && checks["_service_maintenance:till"].is_object(), "{checks}");
 }
 
@@ -125,7 +125,10 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
     lab.apply(&hub, &till_assignment("EUR"));
     let rejected = until_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
     assert!(rejected["Report"]["Rejected"]["Error"].to_string().contains("fleet.commands"), "{rejected}");
-    assert_eq!((key(&site, "config/currency", ""), json(&site, "/v1/agent/services")), (String::new(), json!({})));
+    assert_eq!(
+        (read_key(&site, "config/currency", ""), get_json(&site, "/v1/agent/services")),
+        (String::new(), json!({}))
+    );
 
     lab.write("site.hcl", &format!("{config} {LIMITS}"));
     run(&site, &["reload"]);
@@ -141,7 +144,7 @@ fn a_site_rejects_a_whole_revision_while_it_exceeds_the_sites_limits() {
     let problems = problem_details(&until_converged(&hub, 2));
     assert!(problems.contains("leads out of") && problems.contains("its own definition"), "{problems}");
     assert_eq!(fs::read_dir(lab.path("private")).expect("it exists").count(), 0);
-    assert_eq!(json(&site, "/v1/agent/services")["till"]["Port"], 81);
+    assert_eq!(get_json(&site, "/v1/agent/services")["till"]["Port"], 81);
 }
 
 #[test]
@@ -185,7 +188,7 @@ fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current()
     assert_eq!(until_converged(&hub, 7)["ProblemCount"], 1);
 
     let receipts = || fs::read_to_string(lab.path("site/hub-template-receipts.json")).ok();
-    until(WAIT_TIMEOUT, "stored receipt", || receipts().filter(|text| text.contains("steady")));
+    poll_until(WAIT_TIMEOUT, "stored receipt", || receipts().filter(|text| text.contains("steady")));
     site.kill();
     let mut site = lab.start("site", address, &[], &config);
     site.wait_for_line("failed to execute command");
@@ -208,6 +211,6 @@ fn a_template_command_that_succeeds_on_retry_is_recorded_and_clears_its_problem(
         || fs::read_to_string(lab.path("site/hub-template-receipts.json")).is_ok_and(|text| text.contains("late"));
     assert!(!has_receipt());
     lab.write("flag", "");
-    until(WAIT_TIMEOUT * 3, "the receipt", || has_receipt().then_some(()));
+    poll_until(WAIT_TIMEOUT * 3, "the receipt", || has_receipt().then_some(()));
     until_json(&hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
 }

@@ -33,13 +33,13 @@ fn an_interrupted_transfer_resumes_and_crosses_the_uplink_once() {
           check { nodes = { name = "client" } id = "big" plugin = "big" interval = "1s" }
         }"#,
     );
-    until(WAIT_TIMEOUT, "interruption", || relay.is_cut().then_some(()));
-    assert_eq!(key(&servers[0], "config/a", ""), "", "nothing is applied before everything is there");
+    poll_until(WAIT_TIMEOUT, "interruption", || relay.is_cut().then_some(()));
+    assert_eq!(read_key(&servers[0], "config/a", ""), "", "nothing is applied before everything is there");
     servers.into_iter().for_each(Agent::kill);
     relay.restore();
     let servers = [0, 1, 2].map(start);
     assert_eq!(until_converged(&hub, 1)["ProblemCount"], 0);
-    assert_eq!(json(&client, "/v1/agent/checks")["big"]["Status"], "passing");
+    assert_eq!(get_json(&client, "/v1/agent/checks")["big"]["Status"], "passing");
     let transferred = relay.bytes() - before;
     eprintln!("5 MB took {transferred} bytes");
     // A transfer that restarted from the beginning would take over 8 MB.
@@ -85,7 +85,10 @@ fn a_small_change_takes_few_bytes_and_a_returning_site_gets_only_the_last_revisi
     );
     let mut site = lab.start("site", address, &[], &config);
     assert!(site.wait_for_line("applied the desired state").contains("revision=6"));
-    assert_eq!([key(&site, "config/a", ""), key(&site, "others/key1", ""), key(&site, "ring/a", "")], ["last", "", ""]);
+    assert_eq!(
+        [read_key(&site, "config/a", ""), read_key(&site, "others/key1", ""), read_key(&site, "ring/a", "")],
+        ["last", "", ""]
+    );
     run(&hub, &["site", "label", "shop", "ring=2"]);
     until_key(&site, "ring/a", "", "2");
 }

@@ -11,7 +11,7 @@ fn a_check_from_the_hub_reaches_the_api_only_if_the_site_allows_it() {
     let config = site_config(&[&hub], 1);
     let site = lab.start("site", unique_address(), &[], &config);
     let client = lab.start("client", unique_address(), &[site.address], "datacenter = \"shop\"");
-    until(WAIT_TIMEOUT, "a leader", || site.command(&["kv", "put", "pin", "4711"]).0.then_some(()));
+    poll_until(WAIT_TIMEOUT, "a leader", || site.command(&["kv", "put", "pin", "4711"]).0.then_some(()));
     let check = |id: &str, agent: &Agent, path: &str| {
         let url = format!("http://{}:8500/v1/{path}", agent.address);
         format!(
@@ -42,7 +42,7 @@ fn the_hub_replaces_only_the_plugins_that_the_site_lists() {
     let hub = lab.hub("hub", "");
     let config = site_config(&[&hub], 1) + r#"fleet { replaceable_plugins = ["listed"] }"#;
     let site = lab.start("site", unique_address(), &[], &config);
-    until(WAIT_TIMEOUT, "the site", || hub.command(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
+    poll_until(WAIT_TIMEOUT, "the site", || hub.command(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
     let file = write(&lab.path("fleet"), "trivial.wasm", &guest("trivial"));
     let push = |name: &str| hub.command(&["plugin", "push", "-datacenter=shop", "-name", name, &file]);
 
@@ -92,8 +92,8 @@ fn the_cli_escapes_control_characters_in_names_from_a_site() {
         {"Service": {"Verb": "set", "Node": name, "Service": {"ID": "a", "Service": name, "Tags": [name]}}},
     ]);
     let write = || request(site.address, "PUT", "/v1/txn", operations.to_string().as_bytes());
-    until(WAIT_TIMEOUT, "the records", || (write().status == 200).then_some(()));
-    until(WAIT_TIMEOUT, "the site", || hub.command(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
+    poll_until(WAIT_TIMEOUT, "the records", || (write().status == 200).then_some(()));
+    poll_until(WAIT_TIMEOUT, "the site", || hub.command(&["kv", "put", "-datacenter=shop", "ready"]).0.then_some(()));
 
     for command in ["catalog services", "catalog services -tags", "catalog nodes", "kv get -keys"] {
         let output = run(&hub, &[&command.split(' ').collect::<Vec<_>>()[..], &["-datacenter=shop"]].concat());

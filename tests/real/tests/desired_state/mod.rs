@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use real::address::unique_address;
-use real::agent::{Agent, config_file};
+use real::agent::{Agent, write_config_file};
 use real::http::request;
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -41,7 +41,7 @@ impl Lab {
 
     /// Writes a text file. `$LAB` in the text stands for the test's directory.
     fn write(&self, name: &str, text: &str) -> String {
-        config_file(self.0.path(), name, &text.replace("$LAB", &self.0.path().display().to_string()))
+        write_config_file(self.0.path(), name, &text.replace("$LAB", &self.0.path().display().to_string()))
     }
 
     fn start(&self, node: &str, address: Ipv4Addr, seeds: &[Ipv4Addr], config: &str) -> Agent {
@@ -58,7 +58,7 @@ impl Lab {
             &[],
             &format!("server = true bootstrap = true datacenter = {name:?} {config}"),
         );
-        until(WAIT_TIMEOUT, "hub leader", || hub.command(&["kv", "put", "ready"]).0.then_some(()));
+        poll_until(WAIT_TIMEOUT, "hub leader", || hub.command(&["kv", "put", "ready"]).0.then_some(()));
         hub
     }
 
@@ -69,7 +69,7 @@ impl Lab {
     }
 
     fn until_file(&self, name: &str, expected: &str) {
-        until(WAIT_TIMEOUT, expected, || fs::read_to_string(self.path(name)).ok().filter(|text| text == expected));
+        poll_until(WAIT_TIMEOUT, expected, || fs::read_to_string(self.path(name)).ok().filter(|text| text == expected));
     }
 }
 
@@ -89,14 +89,14 @@ fn site_config(hubs: &[&Agent], servers: usize) -> String {
     )
 }
 
-fn json(agent: &Agent, path: &str) -> Value {
+fn get_json(agent: &Agent, path: &str) -> Value {
     serde_json::from_slice(&request(agent.address, "GET", path, b"").body).unwrap_or_default()
 }
 
 fn until_json(agent: &Agent, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
-    until(WAIT_TIMEOUT, &format!("expected response of {path}"), || {
-        let response = json(agent, path);
+    poll_until(WAIT_TIMEOUT, &format!("expected response of {path}"), || {
+        let response = get_json(agent, path);
         if std::mem::replace(&mut last, response.clone()) != response {
             eprintln!("{path}: {response}");
         }
@@ -112,11 +112,13 @@ fn until_converged(hub: &Agent, revision: u64) -> Value {
 }
 
 /// Returns the value of a key, or the empty string if the key cannot be read.
-fn key(agent: &Agent, name: &str, token: &str) -> String {
+fn read_key(agent: &Agent, name: &str, token: &str) -> String {
     let response = request(agent.address, "GET", &format!("/v1/kv/{name}?raw&token={token}"), b"");
     if response.status == 200 { response.text() } else { String::new() }
 }
 
 fn until_key(agent: &Agent, name: &str, token: &str, expected: &str) {
-    until(WAIT_TIMEOUT, &format!("{name} = {expected:.20}"), || (key(agent, name, token) == expected).then_some(()));
+    poll_until(WAIT_TIMEOUT, &format!("{name} = {expected:.20}"), || {
+        (read_key(agent, name, token) == expected).then_some(())
+    });
 }

@@ -1,6 +1,6 @@
 //! Plugins that reach a site in a revision, or through a `replicate` block.
 
-use real::guests::{another_version, digest, guest, plugin, write};
+use real::guests::{another_version, guest, only_plugin_status, sha256_of_file, write};
 
 use super::*;
 
@@ -33,9 +33,9 @@ fn a_converged_revision_reports_the_check_results_of_its_own_plugin_version() {
     let apply = |component: &[u8]| {
         let file = write(&lab.path("fleet/files"), "trivial.wasm", component);
         lab.apply(&hub, FLEET);
-        digest(&file)
+        sha256_of_file(&file)
     };
-    let active = || plugin(site.address)["Serving"]["Digest"].take();
+    let active = || only_plugin_status(site.address)["Serving"]["Digest"].take();
     let first = apply(&broken_component());
     assert_eq!(until_converged(&hub, 1)["ChecksCritical"], 1);
     let good = apply(&guest("trivial"));

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use real::agent::Binary;
-use real::plugins::component;
+use real::plugins::built_component_path;
 use real::servers::mock_server;
 
 use super::*;
@@ -77,7 +77,7 @@ const ROUTES: &str = "agent/self agent/checks agent/services agent/service/meter
 type Requests = Arc<Mutex<String>>;
 
 /// Starts a server that records every request, and quotes the request in a response with this status.
-fn server(status: u16) -> (SocketAddr, Requests) {
+fn start_quoting_server(status: u16) -> (SocketAddr, Requests) {
     let requests = Requests::default();
     let recorded = Arc::clone(&requests);
     let address = mock_server(move |mut stream| {
@@ -94,7 +94,7 @@ fn server(status: u16) -> (SocketAddr, Requests) {
     (address, requests)
 }
 
-fn markers(text: &str) -> BTreeSet<String> {
+fn find_markers(text: &str) -> BTreeSet<String> {
     text.split(MARKER_PREFIX).skip(1).map(|rest| rest.chars().take_while(char::is_ascii_lowercase).collect()).collect()
 }
 
@@ -106,12 +106,13 @@ fn unpack_archive(archive: &PathBuf) -> String {
 
 #[test]
 fn a_secret_appears_only_where_a_token_may_read_it() {
-    let (lab, (target, received), (alerts, alerted)) = (Lab::new(), server(500), server(200));
+    let (lab, (target, received), (alerts, alerted)) =
+        (Lab::new(), start_quoting_server(500), start_quoting_server(200));
     let fill = |text: &str| {
         let files = [("$HTTP_JSON", "http_json"), ("$WEBHOOK", "webhook")];
-        let text = files
-            .iter()
-            .fold(text.to_owned(), |text, (name, file)| text.replace(name, component(file).to_str().unwrap()));
+        let text = files.iter().fold(text.to_owned(), |text, (name, file)| {
+            text.replace(name, built_component_path(file).to_str().unwrap())
+        });
         let closed = real::servers::free_address().to_string();
         text.replace("$TARGET", &target.to_string()).replace("$ALERTS", &alerts.to_string()).replace("$CLOSED", &closed)
     };
@@ -132,12 +133,14 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
     lab.apply(&hub, &fill(FLEET));
     let check = fill(r#"{"Name": "api", "HTTP": "http://$TARGET/?key=MARK7apiquery", "Interval": "1s"}"#);
     let register = || request(site.address, "PUT", "/v1/agent/check/register?token=MARK7root", check.as_bytes());
-    until(WAIT_TIMEOUT, "a registration", || (register().status == 200).then_some(()));
+    poll_until(WAIT_TIMEOUT, "a registration", || (register().status == 200).then_some(()));
     assert_eq!(request(site.address, "GET", "/v1/kv/x?token=MARK7unknown", b"").status, 403);
 
     let sent: BTreeSet<String> = MARKERS_SENT_TO_TARGET.split_whitespace().map(str::to_owned).collect();
-    until(WAIT_TIMEOUT, "every request", || sent.is_subset(&markers(&received.lock().unwrap())).then_some(()));
-    until(WAIT_TIMEOUT, "an alert", || alerted.lock().unwrap().contains("<hidden>").then_some(()));
+    poll_until(WAIT_TIMEOUT, "every request", || {
+        sent.is_subset(&find_markers(&received.lock().unwrap())).then_some(())
+    });
+    poll_until(WAIT_TIMEOUT, "an alert", || alerted.lock().unwrap().contains("<hidden>").then_some(()));
     until_json(&site, "/v1/agent/checks", |checks| CHECKS.iter().all(|id| checks[id]["Output"].as_str() > Some("")));
     until_json(&site, "/v1/notify/status", |status| status.to_string().contains("500"));
     until_json(&hub, "/v1/site/shop", |site| site.to_string().matches("error calling parseInt").count() == 2);
@@ -160,13 +163,13 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
     places.insert("logs".to_owned(), site.output_lines().join("\n") + &hub.output_lines().join("\n"));
     for (place, text) in &places {
         let lines: Vec<&str> = text.lines().filter(|line| line.contains(MARKER_PREFIX)).take(3).collect();
-        assert!(lines.is_empty(), "{place} has {:?}: {lines:#?}", markers(text));
+        assert!(lines.is_empty(), "{place} has {:?}: {lines:#?}", find_markers(text));
         assert!(!text.contains(&invitation[invitation.len() - 30..]), "{place} has the invitation");
     }
 
     // A snapshot needs `acl = "write"`. It has the tokens and the desired state, but nothing from the node's files.
     run(&site, &["snapshot", "save", snapshot.to_str().unwrap()]);
-    let found = markers(&unpack_archive(&snapshot));
+    let found = find_markers(&unpack_archive(&snapshot));
     // In binary data, the byte after a marker may be a letter.
     let is_one_of = |marker: &String, names: &[&str]| names.iter().any(|name| marker.starts_with(name));
     assert!(found.iter().any(|marker| is_one_of(marker, &["root"])), "{found:?}");

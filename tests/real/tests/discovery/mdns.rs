@@ -3,15 +3,15 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Stdio};
 
-use real::agent::{AGENT_TIMEOUT, Agent, Binary, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::get;
 use real::namespaces::{Host, Network};
-use real::plugins::component;
-use real::pool::until;
+use real::plugins::built_component_path;
+use real::pool::poll_until;
 use real::tools::tools_dir;
 use serde_json::{Value, json};
 
-use super::count;
+use super::json_array_len;
 
 /// A python-zeroconf responder. It exits when its standard input closes.
 pub struct Responder(Child);
@@ -64,15 +64,15 @@ fn devices_that_announce_themselves_become_services_until_they_leave() {
           }}
           check {{ tcp = "${{address}}:${{port}}" interval = "1s" }}
         }}"#,
-        component("mdns")
+        built_component_path("mdns")
     );
-    let config = format!("-config-file={}", config_file(folder.path(), "agent.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(folder.path(), "agent.hcl", &config));
     let mut agent = Agent::start_on_host(host, &[], &["-dev".to_owned(), config]);
     agent.wait_for_leadership();
     host.enter();
     let wait = |path: &str, instances: usize| -> Value {
-        until(2 * AGENT_TIMEOUT, &format!("{instances} results from {path}"), || {
-            Some(get(host.address, path)).filter(|found| count(found) == instances)
+        poll_until(2 * AGENT_TIMEOUT, &format!("{instances} results from {path}"), || {
+            Some(get(host.address, path)).filter(|found| json_array_len(found) == instances)
         })
     };
 
@@ -85,7 +85,7 @@ fn devices_that_announce_themselves_become_services_until_they_leave() {
         "mdns-instance": "Büro 1", "mdns-type": "_ipp._tcp", "mdns-host": "host-10-77-0-2.local", "txt-note": "2nd floor",
     });
     assert_eq!(printer["Meta"], meta);
-    assert_eq!(count(&get(host.address, "/v1/catalog/service/ssh")), 0);
+    assert_eq!(json_array_len(&get(host.address, "/v1/catalog/service/ssh")), 0);
 
     responder.toggle("Gate", "_rtsp._tcp", 554);
     wait("/v1/catalog/service/rtsp", 0);
@@ -101,7 +101,7 @@ fn a_missing_grant_or_interface_is_named_in_the_error() {
     ] {
         let mut command = network.host(0).command(&Binary::Lictor.path());
         command.args(["plugin", "run", "-cpu=2s", r#"-config={"services": [{"type": "_ipp._tcp"}]}"#]).args(flags);
-        let done = command.arg(component("mdns")).output().unwrap();
+        let done = command.arg(built_component_path("mdns")).output().unwrap();
         assert!(!done.status.success() && String::from_utf8_lossy(&done.stderr).contains(expected), "{done:?}");
     }
 }

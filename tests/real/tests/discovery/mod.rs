@@ -7,12 +7,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 
 use real::address::unique_address;
-use real::agent::{AGENT_TIMEOUT, Agent, config_file};
+use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
 use real::guests::{guest, write};
 use real::http::{Connection, get, request};
-use real::plugins::component;
-use real::pool::until;
-use real::servers::http;
+use real::plugins::built_component_path;
+use real::pool::poll_until;
+use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -45,14 +45,14 @@ impl Lab {
               limits {{ cpu = "2s" }}
             }}"#
         );
-        config_file(self.folder.path(), "agent.hcl", &format!("{plugin}\n{}\n{more}", block.unwrap_or_default()));
+        write_config_file(self.folder.path(), "agent.hcl", &format!("{plugin}\n{}\n{more}", block.unwrap_or_default()));
     }
 
     fn start(&self) -> Agent {
         let config = format!("-config-file={}/agent.hcl", self.folder.path().display());
         let agent =
             Agent::start_member(self.folder.path(), "n1", self.address, &[], &["-server", "-bootstrap", &config]);
-        until(AGENT_TIMEOUT, "HTTP listener", || Connection::open(self.address).ok());
+        poll_until(AGENT_TIMEOUT, "HTTP listener", || Connection::open(self.address).ok());
         agent
     }
 
@@ -68,7 +68,7 @@ impl Lab {
 
     /// Polls a route until the response satisfies `is_wanted`.
     fn wait(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
-        until(AGENT_TIMEOUT, &format!("expected response from {path}"), || {
+        poll_until(AGENT_TIMEOUT, &format!("expected response from {path}"), || {
             serde_json::from_str(&request(self.address, "GET", path, b"").text()).ok().filter(&is_wanted)
         })
     }
@@ -95,30 +95,31 @@ fn reload(agent: &Agent) {
     assert!(succeeded, "{output}");
 }
 
-fn camera(id: &str, at: SocketAddr) -> Value {
+fn camera_device(id: &str, at: SocketAddr) -> Value {
     json!([id, "camera", at.ip().to_string(), at.port()])
 }
 
-fn count(list: &Value) -> usize {
+fn json_array_len(list: &Value) -> usize {
     list.as_array().map_or(0, Vec::len)
 }
 
 #[test]
 fn devices_are_registered_checked_and_removed_after_the_grace_period() {
-    let (lab, device) = (Lab::new(), http("200 OK", r#"{"ok": 1}"#));
+    let (lab, device) = (Lab::new(), start_fixed_http_server("200 OK", r#"{"ok": 1}"#));
     let checks = r#"
         check { tcp = "${address}:${port}" interval = "1s" }
         check { http = "http://${address}:${port}/" interval = "1s" }
         check { plugin = "json" interval = "1s" config = { url = "http://${address}:${port}/" pointer = "/ok" } }"#;
-    let json = component("http-json");
+    let json = built_component_path("http-json");
     let plugin = format!(
         r#"plugin "json" {{ path = {json:?} allow {{ urls = ["http://{device}/"] }} limits {{ cpu = "2s" }} }}"#
     );
     lab.configure(Some(&format!(r#"{LOOPBACK} {checks} tags = ["lan"] grace_period = "1h""#)), &plugin);
-    lab.report(&json!([camera("a", device), camera("b", device)]));
+    lab.report(&json!([camera_device("a", device), camera_device("b", device)]));
     let agent = lab.start();
-    let healthy =
-        lab.wait("/v1/health/service/camera?passing", |found| count(found) == 2 && count(&found[0]["Checks"]) == 4);
+    let healthy = lab.wait("/v1/health/service/camera?passing", |found| {
+        json_array_len(found) == 2 && json_array_len(&found[0]["Checks"]) == 4
+    });
     let service = &healthy[0]["Service"];
     assert_eq!([&service["ID"], &service["Tags"][0], &service["Meta"]["discoverer"]], ["discover:lan:a", "lan", "lan"]);
 
@@ -130,7 +131,7 @@ fn devices_are_registered_checked_and_removed_after_the_grace_period() {
         (files.map(|file| (file.ino(), file.modified().unwrap())).collect::<Vec<_>>(), index)
     };
     let before = written();
-    lab.report(&json!([camera("a", device)]));
+    lab.report(&json!([camera_device("a", device)]));
     lab.wait_for_run();
     reload(&agent);
     lab.wait_for_run();
@@ -139,7 +140,9 @@ fn devices_are_registered_checked_and_removed_after_the_grace_period() {
 
     lab.configure(Some(&format!(r#"{LOOPBACK} grace_period = "1s""#)), &plugin);
     reload(&agent);
-    lab.wait("/v1/health/service/camera", |found| count(found) == 1 && count(&found[0]["Checks"]) == 1);
+    lab.wait("/v1/health/service/camera", |found| {
+        json_array_len(found) == 1 && json_array_len(&found[0]["Checks"]) == 1
+    });
 
     lab.configure(None, "");
     reload(&agent);
@@ -232,7 +235,7 @@ fn services_are_registered_with_the_blocks_token_and_not_the_agents() {
     assert_eq!(request(lab.address, "PUT", "/v1/acl/token?token=root", token.as_bytes()).status, 200);
     lab.configure(Some(&format!(r#"{LOOPBACK} token = "{TOKEN}""#)), acl);
     assert!(agent.command(&["reload", "-token=root"]).0);
-    lab.wait("/v1/catalog/service/camera?token=root", |found| count(found) == 1);
+    lab.wait("/v1/catalog/service/camera?token=root", |found| json_array_len(found) == 1);
     wait_for_blocked(1);
     assert_eq!(services(), json!({"camera": [], "consul": []}));
 }

@@ -65,7 +65,7 @@ pages! {
 fn every_page_with_an_example_is_tested() {
     // The example of security.md spans four machines, so the `secure_example` module runs that example.
     for page in task_pages().iter().filter(|page| *page != "docs/security.md") {
-        assert_eq!(TESTED.contains(&page.as_str()), !examples(page).is_empty(), "update `pages!` for {page}");
+        assert_eq!(TESTED.contains(&page.as_str()), !extract_examples(page).is_empty(), "update `pages!` for {page}");
     }
 }
 
@@ -75,7 +75,7 @@ struct Example {
     expected: String,
 }
 
-fn examples(page: &str) -> Vec<Example> {
+fn extract_examples(page: &str) -> Vec<Example> {
     let mut blocks = blocks(&read(page)).into_iter().peekable();
     let mut examples = Vec::new();
     while let Some(block) = blocks.find(|block| block.language == "sh") {
@@ -86,7 +86,7 @@ fn examples(page: &str) -> Vec<Example> {
 }
 
 fn check(page: &str, fixture: &str) {
-    let examples = examples(page);
+    let examples = extract_examples(page);
     let steps: Vec<_> = examples.iter().map(|example| format!("echo '{SEPARATOR}'\n{}", example.commands)).collect();
     let output = run(&format!("{FIXTURES}\n{fixture}\n{}", steps.concat()));
     let outputs: Vec<_> = output.split(SEPARATOR).skip(1).collect();

@@ -5,10 +5,10 @@ use std::fs;
 
 use regex::Regex;
 
-use super::{markdown_files, read, root, task_pages};
+use super::{markdown_files, read, repository_root, task_pages};
 
 /// The lines outside fenced blocks.
-fn prose(text: &str) -> impl Iterator<Item = &str> {
+fn lines_outside_fences(text: &str) -> impl Iterator<Item = &str> {
     let mut in_block = false;
     text.lines().filter(move |line| {
         let is_fence = line.trim_start().starts_with("```");
@@ -21,14 +21,14 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
 fn links(text: &str) -> Vec<String> {
     // The first alternative of the pattern skips code spans.
     let link = Regex::new(r#"`[^`]*`|(?:\]\(|^\[[^\]]+\]: |(?:src|href)=")([^)" ]+)"#).expect("a valid pattern");
-    let targets = prose(text).flat_map(|line| link.captures_iter(line)).filter_map(|found| found.get(1));
+    let targets = lines_outside_fences(text).flat_map(|line| link.captures_iter(line)).filter_map(|found| found.get(1));
     targets.map(|target| target.as_str().to_owned()).filter(|target| !target.contains("://")).collect()
 }
 
 /// The anchors that GitHub generates for the headings. A repeated heading gets a numeric suffix.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
-    for heading in prose(text).filter(|line| line.starts_with('#')) {
+    for heading in lines_outside_fences(text).filter(|line| line.starts_with('#')) {
         let mut slug = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         slug.retain(|character| character.is_alphanumeric() || "-_".contains(character));
         let (mut anchor, mut repeats) = (slug.clone(), 0);
@@ -42,7 +42,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
 
 fn resolves(page: &str, link: &str) -> bool {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-    let page = root().join(page);
+    let page = repository_root().join(page);
     let target = if file.is_empty() { page } else { page.with_file_name(file) };
     match anchor {
         "" => target.exists(),

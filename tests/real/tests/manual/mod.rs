@@ -9,19 +9,19 @@ mod snippets;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 fn read(page: &str) -> String {
-    fs::read_to_string(root().join(page)).expect(page)
+    fs::read_to_string(repository_root().join(page)).expect(page)
 }
 
 /// All Markdown files of the repository, relative to its root.
 fn markdown_files() -> Vec<String> {
     let (mut files, mut directories) = (Vec::new(), vec![String::new()]);
     while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(root().join(&directory)).expect("the tree is readable").flatten() {
+        for entry in fs::read_dir(repository_root().join(&directory)).expect("the tree is readable").flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_ignored = name.starts_with('.') || ["target", "dist", "node_modules"].contains(&name.as_str());
             if name.ends_with(".md") {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use real::plugins::lictor;
+use real::plugins::lictor_command;
 use real::readme::blocks;
 use real::tools::expect_success;
 
@@ -32,7 +32,7 @@ fn configuration_snippets_are_valid() {
     for page in task_pages().into_iter().chain(plugin_pages) {
         for block in blocks(&read(&page)).iter().filter(|block| block.language == "hcl") {
             fs::write(directory.path().join("snippet.hcl"), &block.text).unwrap();
-            let done = lictor(&["validate", "."]).current_dir(&directory).output().unwrap();
+            let done = lictor_command(&["validate", "."]).current_dir(&directory).output().unwrap();
             if !done.status.success() {
                 errors.push(format!("{page}:\n{}{}", block.text, String::from_utf8_lossy(&done.stderr)));
             }

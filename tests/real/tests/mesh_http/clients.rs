@@ -8,7 +8,7 @@ use real::tools::{expect_success, tools_dir};
 
 use super::*;
 
-pub(super) fn python(arguments: &[&str]) -> Command {
+pub(super) fn mesh_script_command(arguments: &[&str]) -> Command {
     let mut command = Command::new(tools_dir().join("python/bin/python"));
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/mesh.py")).args(arguments);
     command
@@ -20,7 +20,7 @@ pub(super) struct Services(Child);
 impl Services {
     /// Starts the services, and also returns the gRPC port and the WebSocket port.
     pub(super) fn start(host: &str) -> (Services, Vec<u16>) {
-        let child = python(&["serve", host]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let child = mesh_script_command(&["serve", host]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let (mut services, mut ports) = (Services(child.expect("Python is installed")), String::new());
         BufReader::new(services.0.stdout.take().expect("a pipe")).read_line(&mut ports).expect("the services start");
         (services, ports.split_whitespace().map(|port| port.parse().expect("a port")).collect())
@@ -59,10 +59,10 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     for (name, .., client, port) in cases {
         // A service that does not understand this HTTP/1.1 probe causes a 502, which still shows that the service was
         // reached.
-        until(AGENT_TIMEOUT, name, || {
+        poll_until(AGENT_TIMEOUT, name, || {
             mesh.send_to(port, "GET /", "", "").ok().filter(|response| response.status != 503)
         });
-        expect_success(python(&[client, &format!("{host}:{port}")]).output().unwrap());
+        expect_success(mesh_script_command(&[client, &format!("{host}:{port}")]).output().unwrap());
     }
 }
 
@@ -119,7 +119,7 @@ fn a_large_body_and_a_slow_reader_do_not_grow_the_agents_memory() {
     let mut block = vec![0; 1 << 20];
 
     let mut download = open(format!("GET /bytes/{} HTTP/1.1\r\nHost: api\r\n\r\n", MIB << 20));
-    until(AGENT_TIMEOUT, "backpressure", || backend.state.has_stalled.load(Ordering::Relaxed).then_some(()));
+    poll_until(AGENT_TIMEOUT, "backpressure", || backend.state.has_stalled.load(Ordering::Relaxed).then_some(()));
     for _ in 0..MIB {
         assert_flat();
         download.read_exact(&mut block).unwrap();

@@ -16,26 +16,28 @@ use super::*;
 /// receives the client's bytes unchanged.
 const TCP_UPSTREAM_PORT: u16 = 9192;
 
-fn with_raw_upstream() -> (Mesh, Backend) {
+fn start_mesh_with_tcp_upstream() -> (Mesh, Backend) {
     let mesh = Mesh::start();
     let backend = mesh.add_instance("api", "api");
     let mut raw = mesh.upstream("api", TCP_UPSTREAM_PORT);
     raw["Config"] = json!({"protocol": "tcp"});
     mesh.register_caller(&[mesh.upstream("api", UPSTREAM_PORT), raw]);
     for port in [UPSTREAM_PORT, TCP_UPSTREAM_PORT] {
-        until(AGENT_TIMEOUT, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200));
+        poll_until(AGENT_TIMEOUT, "a response", || {
+            mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200)
+        });
     }
     (mesh, backend)
 }
 
-fn intentions(source: Value) -> Value {
+fn intentions_entry(source: Value) -> Value {
     json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]})
 }
 
 #[test]
 fn a_denied_path_never_reaches_the_service_however_it_is_spelled() {
-    let (mesh, backend) = with_raw_upstream();
-    mesh.config(&intentions(json!({"Name": "web", "Permissions": [
+    let (mesh, backend) = start_mesh_with_tcp_upstream();
+    mesh.config(&intentions_entry(json!({"Name": "web", "Permissions": [
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
         {"Action": "allow", "HTTP": {"Methods": ["GET"]}},
         {"Action": "allow", "HTTP": {"Header": [{"Name": "X-Writer", "Exact": "yes"}]}},
@@ -65,7 +67,7 @@ fn a_denied_path_never_reaches_the_service_however_it_is_spelled() {
 
 #[test]
 fn ambiguous_requests_are_rejected_and_chunks_keep_their_trailers() {
-    let (mesh, backend) = with_raw_upstream();
+    let (mesh, backend) = start_mesh_with_tcp_upstream();
     let send = |port, headers: &str, body: &str| {
         let mut connection = mesh.open(port).unwrap();
         connection.send(format!("POST /framed HTTP/1.1\r\nHost: api\r\n{headers}\r\n{body}").as_bytes()).unwrap();
@@ -97,12 +99,12 @@ fn a_deny_intention_aborts_a_request_in_flight_and_an_allow_applies_to_the_next(
     mesh.wait_for_instance("GET /", "api");
     let mut hanging = mesh.open(UPSTREAM_PORT).unwrap();
     hanging.send(b"POST /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
-    until(AGENT_TIMEOUT, "the hanging request", || (backend.count("POST /hang") == 1).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.count("POST /hang") == 1).then_some(()));
 
-    mesh.config(&intentions(json!({"Name": "web", "Action": "deny"})));
+    mesh.config(&intentions_entry(json!({"Name": "web", "Action": "deny"})));
     assert_eq!(hanging.response().unwrap().status, 502);
     mesh.wait_for("GET /", "", |response| response.status == 403);
-    mesh.config(&intentions(json!({"Name": "web", "Action": "allow"})));
+    mesh.config(&intentions_entry(json!({"Name": "web", "Action": "allow"})));
     mesh.wait_for_instance("GET /", "api");
 }
 
@@ -113,7 +115,9 @@ fn a_proxy_that_forwards_tcp_serves_http_callers_and_fails_closed_on_permissions
     mesh.register("api", "api", backend.port, json!({"Config": {"protocol": "tcp"}}));
     assert!(!mesh.wait_for_instance("GET /", "api").text().contains("client-cert"));
 
-    mesh.config(&intentions(json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]})));
+    mesh.config(&intentions_entry(
+        json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]}),
+    ));
     mesh.wait_for("GET /", "", |response| response.status >= 502);
     assert!(mesh.send("GET /denied", "").status >= 502);
     assert_eq!(backend.count("GET /denied"), 0);
@@ -148,7 +152,7 @@ fn a_jwt_is_verified_with_the_current_remote_keys() {
     let [old, new] = [old, new].map(|token| format!("Authorization: Bearer {token}\r\n"));
     let remote = json!({"URI": format!("http://{}:{}/keys", mesh.agent.address, provider.port), "CacheDuration": "1h"});
     mesh.config(&json!({"Kind": "jwt-provider", "Name": "idp", "Issuer": "idp", "JSONWebKeySet": {"Remote": remote}}));
-    let mut entry = intentions(json!({"Name": "web", "Action": "allow"}));
+    let mut entry = intentions_entry(json!({"Name": "web", "Action": "allow"}));
     entry["JWT"] = json!({"Providers": [{"Name": "idp"}]});
     mesh.config(&entry);
 
@@ -187,7 +191,7 @@ fn require_jwt(mesh: &Mesh, provider: SocketAddr, ca: &str) {
     mesh.config(
         &json!({"Kind": "jwt-provider", "Name": "idp", "JSONWebKeySet": keys, "Forwarding": {"HeaderName": "x-user"}}),
     );
-    let mut entry = intentions(json!({"Name": "web", "Action": "allow"}));
+    let mut entry = intentions_entry(json!({"Name": "web", "Action": "allow"}));
     entry["JWT"] = json!({"Providers": [{"Name": "idp"}]});
     mesh.config(&entry);
 }
@@ -208,7 +212,7 @@ fn jwt_keys_are_fetched_over_https_only_from_a_trusted_server() {
 
 #[test]
 fn a_caller_cannot_forge_an_identity_with_underscores_or_trailers() {
-    let ((mesh, _backend), (keys, token)) = (with_raw_upstream(), key_set_and_token());
+    let ((mesh, _backend), (keys, token)) = (start_mesh_with_tcp_upstream(), key_set_and_token());
     let (provider, ca) = https_provider(&keys);
     require_jwt(&mesh, provider, &ca);
     let headers = format!("Authorization: Bearer {token}\r\nX_User: forged\r\n");
@@ -226,10 +230,12 @@ fn a_caller_cannot_forge_an_identity_with_underscores_or_trailers() {
 
 #[test]
 fn a_repeated_header_or_another_spelling_of_the_host_does_not_evade_a_deny() {
-    let (mesh, _backend) = with_raw_upstream();
+    let (mesh, _backend) = start_mesh_with_tcp_upstream();
     let deny =
         |name: &str, value: &str| json!({"Action": "deny", "HTTP": {"Header": [{"Name": name, "Exact": value}]}});
-    mesh.config(&intentions(json!({"Name": "web", "Permissions": [deny("x-debug", "1"), deny("Host", "internal")]})));
+    mesh.config(&intentions_entry(
+        json!({"Name": "web", "Permissions": [deny("x-debug", "1"), deny("Host", "internal")]}),
+    ));
     mesh.wait_for("GET /", "X-Debug: 1\r\n", |response| response.status == 403);
     for (target, headers, status) in [
         ("GET /", "X-Debug: 1\r\nX-Debug: 1\r\n", 403),
@@ -245,7 +251,7 @@ fn a_repeated_header_or_another_spelling_of_the_host_does_not_evade_a_deny() {
 
 #[test]
 fn an_http2_request_with_two_content_lengths_does_not_reach_an_http1_service() {
-    let (mesh, backend) = with_raw_upstream();
+    let (mesh, backend) = start_mesh_with_tcp_upstream();
     for (path, more, expected) in [("one", "X-Other: 1", 1), ("two", "Content-Length: 1", 0)] {
         let mut curl = Command::new("curl");
         curl.args(["-sf", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge", "-d", "abc"]);

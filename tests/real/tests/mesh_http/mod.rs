@@ -15,7 +15,7 @@ use std::net::TcpStream;
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, Response, request};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::{Value, json};
 
 use self::backend::Backend;
@@ -61,7 +61,11 @@ impl Mesh {
     }
 
     fn register(&self, service: &str, id: &str, port: u16, proxy: Value) {
-        self.write("PUT", "/v1/agent/service/register", &definition(&self.agent, service, id, port, proxy));
+        self.write(
+            "PUT",
+            "/v1/agent/service/register",
+            &service_definition_with_sidecar(&self.agent, service, id, port, proxy),
+        );
     }
 
     /// Starts and registers an instance.
@@ -90,17 +94,17 @@ impl Mesh {
     /// Repeats a request until the response satisfies a condition.
     fn wait_for(&self, target: &str, headers: &str, is_expected: impl Fn(&Response) -> bool) -> Response {
         let send = || self.send_to(UPSTREAM_PORT, target, headers, "").ok().filter(&is_expected);
-        until(AGENT_TIMEOUT, &format!("the expected response to {target}"), send)
+        poll_until(AGENT_TIMEOUT, &format!("the expected response to {target}"), send)
     }
 
     fn wait_for_instance(&self, target: &str, id: &str) -> Response {
-        self.wait_for(target, "", |response| instance(response) == id)
+        self.wait_for(target, "", |response| responding_instance_id(response) == id)
     }
 }
 
 /// Returns the definition of a service with a sidecar that is healthy from the start. The service's version is the part
 /// of its ID before the hyphen.
-fn definition(agent: &Agent, service: &str, id: &str, port: u16, mut proxy: Value) -> Value {
+fn service_definition_with_sidecar(agent: &Agent, service: &str, id: &str, port: u16, mut proxy: Value) -> Value {
     let address = agent.address.to_string();
     proxy["LocalServiceAddress"] = address.as_str().into();
     let sidecar = json!({"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}});
@@ -111,6 +115,6 @@ fn definition(agent: &Agent, service: &str, id: &str, port: u16, mut proxy: Valu
 }
 
 /// Returns the ID of the instance that sent a response, or an empty string if a proxy generated the response.
-fn instance(response: &Response) -> &str {
+fn responding_instance_id(response: &Response) -> &str {
     response.header("x-instance").unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! Proxies during reloads and outages.
 
 use real::address::unique_address;
-use real::agent::config_file;
+use real::agent::write_config_file;
 use real::http::get;
 
 use super::*;
@@ -9,17 +9,17 @@ use super::*;
 #[test]
 fn an_open_connection_outlives_new_upstreams_and_a_misspelled_sidecar() {
     let folder = tempfile::tempdir().unwrap();
-    let file = config_file(folder.path(), "services.json", "{}");
+    let file = write_config_file(folder.path(), "services.json", "{}");
     let arguments = ["-dev", "-hcl=connect { sidecars = true }", &format!("-config-file={file}")];
     let mut mesh = Mesh { agent: Agent::start(Binary::Lictor, &arguments) };
     mesh.agent.wait_for_leadership();
     let backend = Backend::start(mesh.agent.address, "api");
     let reload = |api: Value, web: Value| {
         let services = [
-            definition(&mesh.agent, "api", "api", backend.port, api),
-            definition(&mesh.agent, "web", "web", 9001, web),
+            service_definition_with_sidecar(&mesh.agent, "api", "api", backend.port, api),
+            service_definition_with_sidecar(&mesh.agent, "web", "web", 9001, web),
         ];
-        config_file(folder.path(), "services.json", &json!({"services": services}).to_string());
+        write_config_file(folder.path(), "services.json", &json!({"services": services}).to_string());
         mesh.agent.command(&["reload"])
     };
     let upstreams =
@@ -32,7 +32,7 @@ fn an_open_connection_outlives_new_upstreams_and_a_misspelled_sidecar() {
 
     assert!(reload(upstreams(&[9193]), upstreams(&[UPSTREAM_PORT, 9192])).0);
     for port in [9192, 9193] {
-        until(AGENT_TIMEOUT, "the new upstream", || mesh.send_to(port, "GET /", "", "").ok());
+        poll_until(AGENT_TIMEOUT, "the new upstream", || mesh.send_to(port, "GET /", "", "").ok());
     }
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 
@@ -52,7 +52,7 @@ fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
     let mesh = Mesh { agent: start("client", addresses[1], &[sidecars]) };
     let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}).to_string();
     let write_defaults = || Connection::open(addresses[1])?.request("PUT", "/v1/config", defaults.as_bytes());
-    until(AGENT_TIMEOUT, "the client to join", || write_defaults().ok().filter(|response| response.status == 200));
+    poll_until(AGENT_TIMEOUT, "the client to join", || write_defaults().ok().filter(|response| response.status == 200));
     let permissions =
         json!([{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
     let sources = json!([{"Name": "web", "Permissions": permissions}, {"Name": "other", "Action": "allow"}, {"Name": "*", "Action": "deny"}]);
@@ -63,7 +63,9 @@ fn without_servers_a_client_agent_authorizes_callers_that_it_has_never_seen() {
     let _backends = [mesh.add_instance("api", "api"), mesh.add_instance("ping", "ping")];
     for (caller, port) in [("other", UPSTREAM_PORT), ("web", 9192), ("stranger", 9193)] {
         mesh.register(caller, caller, 9001, json!({"Upstreams": [mesh.upstream("api", port)]}));
-        until(AGENT_TIMEOUT, "a ping", || mesh.send_to(port, "GET /ping", "", "").ok().filter(|one| one.status == 200));
+        poll_until(AGENT_TIMEOUT, "a ping", || {
+            mesh.send_to(port, "GET /ping", "", "").ok().filter(|one| one.status == 200)
+        });
         mesh.wait_for_instance("GET /", "api");
     }
 

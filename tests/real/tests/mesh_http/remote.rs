@@ -20,7 +20,7 @@ fn allow_reads(mesh: &Mesh, peer: &str) {
 fn requests_fail_over_to_another_datacenter_and_obey_its_intentions() {
     let west = Mesh::start_with(&["-datacenter=west"]);
     let east = Mesh::start_with(&["-datacenter=east", "-retry-join-wan", &run(&west, &["invite", "-wan"])]);
-    until(AGENT_TIMEOUT, "the federation", || {
+    poll_until(AGENT_TIMEOUT, "the federation", || {
         (real::http::get(east.agent.address, "/v1/catalog/datacenters")[1] == "west").then_some(())
     });
     allow_reads(&west, "");
@@ -45,13 +45,13 @@ fn a_peer_is_authorized_per_request_until_its_peering_is_deleted() {
     (upstream["DestinationPeer"], upstream["Config"]) = ("west".into(), json!({"protocol": "http"}));
     east.register_caller(&[upstream]);
     let status = |target: &str| east.send_to(9192, target, "", "").map_or(0, |response| response.status);
-    until(AGENT_TIMEOUT, "a response from the peer", || (status("GET /") == 200).then_some(()));
+    poll_until(AGENT_TIMEOUT, "a response from the peer", || (status("GET /") == 200).then_some(()));
     assert_eq!(status("POST /"), 403);
 
     // After the deletion, the caller still knows the service's address, and the service's proxy still has the peer's
     // roots.
     run(&west, &["peering", "delete", "-name=east"]);
-    until(AGENT_TIMEOUT, "a denied request", || (status("GET /") != 200).then_some(()));
+    poll_until(AGENT_TIMEOUT, "a denied request", || (status("GET /") != 200).then_some(()));
     assert!((0..5).all(|_| status("GET /deleted") != 200));
     assert_eq!(backend.count("GET /deleted"), 0);
 }

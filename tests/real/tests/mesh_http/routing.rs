@@ -9,7 +9,7 @@ use real::http::get;
 
 use super::*;
 
-fn router(routes: &[(Value, Value)]) -> Value {
+fn service_router_entry(routes: &[(Value, Value)]) -> Value {
     let route = |(http, destination): &(Value, Value)| json!({"Match": {"HTTP": http}, "Destination": destination});
     json!({"Kind": "service-router", "Name": "api", "Routes": routes.iter().map(route).collect::<Vec<_>>()})
 }
@@ -19,7 +19,7 @@ fn upstream_defaults(defaults: &Value) -> Value {
 }
 
 /// Starts a mesh with two instances of `api` that both receive requests.
-fn two_instances() -> (Mesh, [Backend; 2]) {
+fn start_mesh_with_two_instances() -> (Mesh, [Backend; 2]) {
     let mesh = Mesh::start();
     let backends = ["a", "b"].map(|id| mesh.add_instance("api", id));
     mesh.wait_for_instance("GET /", "a");
@@ -35,7 +35,7 @@ fn a_router_matches_rewrites_and_times_out_requests() {
         "Service": "admin", "PrefixRewrite": "/v2/", "ResponseHeaders": {"Add": {"X-Route": "admin"}},
         "RequestHeaders": {"Set": {"X-Team": "ops"}, "Remove": ["X-Secret"]},
     });
-    mesh.config(&router(&[
+    mesh.config(&service_router_entry(&[
         (json!({"PathPrefix": "/admin/", "Methods": ["GET"]}), admin),
         (
             json!({"PathExact": "/hang", "Header": [{"Name": "X-Idle", "Present": true}]}),
@@ -51,7 +51,7 @@ fn a_router_matches_rewrites_and_times_out_requests() {
     assert!(echo.starts_with("GET /v2/users?page=2 HTTP/1.1\r\n") && echo.contains("X-MiXed: case"), "{echo}");
     assert!(echo.contains(": ops\r\n") && !echo.contains("X-Secret") && !echo.contains(": dev\r\n"), "{echo}");
     assert_eq!(response.header("x-route"), Some("admin"));
-    assert_eq!(instance(&mesh.send("GET /admin/../other", "")), "api");
+    assert_eq!(responding_instance_id(&mesh.send("GET /admin/../other", "")), "api");
     assert_eq!(["GET /admin/..%2fother", "GET /admin/..;/other"].map(|target| mesh.send(target, "").status), [400; 2]);
     assert_eq!(["", "X-Idle: 1\r\n"].map(|headers| mesh.send("GET /hang", headers).status), [504, 504]);
 
@@ -65,7 +65,7 @@ fn a_router_matches_rewrites_and_times_out_requests() {
     mesh.config(
         &json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}, "AccessLogs": logs}),
     );
-    let line = until(AGENT_TIMEOUT, "an access log entry", || {
+    let line = poll_until(AGENT_TIMEOUT, "an access log entry", || {
         mesh.send("GET /logged?secret=1", "");
         mesh.agent.output_lines().iter().find(|line| line.contains("/logged")).cloned()
     });
@@ -80,7 +80,7 @@ fn one_request_id_links_the_debug_log_lines_of_a_proxied_request() {
 
     let selected = mesh.agent.wait_for_line("selected an instance: upstream=api");
     let id = selected.split_once("request_id=").expect("the line has a request ID").1[..16].to_owned();
-    until(AGENT_TIMEOUT, "the request's last line", || {
+    poll_until(AGENT_TIMEOUT, "the request's last line", || {
         let is_last = |line: &&String| line.contains("Proxied request finished") && line.contains(&id);
         mesh.agent.output_lines().iter().find(is_last).map(drop)
     });
@@ -88,7 +88,7 @@ fn one_request_id_links_the_debug_log_lines_of_a_proxied_request() {
 
 #[test]
 fn a_post_is_retried_only_if_the_route_enables_retries() {
-    let (mesh, backends) = two_instances();
+    let (mesh, backends) = start_mesh_with_two_instances();
     let received = |prefix: &str| backends.iter().map(|backend| backend.count(prefix)).sum::<usize>();
     assert_eq!(mesh.send_to(UPSTREAM_PORT, "POST /drop", "", "order").unwrap().status, 502);
     assert_eq!(received("POST /drop"), 1);
@@ -98,21 +98,27 @@ fn a_post_is_retried_only_if_the_route_enables_retries() {
     assert_eq!((statuses, received("POST /once")), ([200, 500].into(), 4));
 
     let retry = json!({"RetryOnStatusCodes": [500], "ResponseHeaders": {"Set": {"X-Route": "retry"}}});
-    mesh.config(&router(&[(json!({"PathPrefix": "/"}), retry)]));
+    mesh.config(&service_router_entry(&[(json!({"PathPrefix": "/"}), retry)]));
     mesh.wait_for("GET /", "", |response| response.header("x-route").is_some());
     for _ in 0..4 {
         let response = mesh.send_to(UPSTREAM_PORT, "POST /retried", "", "order").unwrap();
-        assert!(instance(&response) == "b" && response.text().ends_with("\r\n\r\norder"), "{}", response.text());
+        assert!(
+            responding_instance_id(&response) == "b" && response.text().ends_with("\r\n\r\norder"),
+            "{}",
+            response.text()
+        );
     }
     assert_eq!(backends.each_ref().map(|backend| backend.count("POST /retried")), [2, 4]);
 }
 
 #[test]
 fn a_request_that_an_instance_did_not_receive_is_sent_to_another_instance() {
-    let (mesh, backends) = two_instances();
+    let (mesh, backends) = start_mesh_with_two_instances();
     // No service listens on the discard port.
     mesh.register("api", "a", 9, json!({}));
-    until(AGENT_TIMEOUT, "the new port", || (0..2).all(|_| instance(&mesh.send("GET /", "")) == "b").then_some(()));
+    poll_until(AGENT_TIMEOUT, "the new port", || {
+        (0..2).all(|_| responding_instance_id(&mesh.send("GET /", "")) == "b").then_some(())
+    });
     for _ in 0..4 {
         assert!(mesh.send_to(UPSTREAM_PORT, "POST /order", "", "body").unwrap().text().ends_with("\r\n\r\nbody"));
     }
@@ -121,7 +127,7 @@ fn a_request_that_an_instance_did_not_receive_is_sent_to_another_instance() {
 
 #[test]
 fn a_hash_policy_keeps_a_user_on_one_instance() {
-    let (mesh, _backends) = two_instances();
+    let (mesh, _backends) = start_mesh_with_two_instances();
     let cookie = json!({"Field": "cookie", "FieldValue": "id", "CookieConfig": {"Session": true}});
     let policies = json!([{"Field": "header", "FieldValue": "X-User", "Terminal": true}, cookie]);
     let balancer = json!({"Policy": "maglev", "HashPolicies": policies});
@@ -129,24 +135,24 @@ fn a_hash_policy_keeps_a_user_on_one_instance() {
     let first = mesh.wait_for("GET /", "", |response| response.header("set-cookie").is_some());
 
     let instances = |headers: &str| -> BTreeSet<String> {
-        (0..3).map(|_| instance(&mesh.send("GET /", headers)).to_owned()).collect()
+        (0..3).map(|_| responding_instance_id(&mesh.send("GET /", headers)).to_owned()).collect()
     };
     let cookie = first.header("set-cookie").unwrap().split(';').next().unwrap();
-    assert_eq!(instances(&format!("Cookie: {cookie}\r\n")), [instance(&first).to_owned()].into());
+    assert_eq!(instances(&format!("Cookie: {cookie}\r\n")), [responding_instance_id(&first).to_owned()].into());
     let by_user: BTreeSet<_> = (0..40).map(|user| instances(&format!("X-User: {user}\r\n"))).collect();
     assert_eq!(by_user, [["a".to_owned()].into(), ["b".to_owned()].into()].into());
 }
 
 #[test]
 fn a_passive_health_check_ejects_a_failing_instance_but_not_the_last_one() {
-    let (mesh, backends) = two_instances();
+    let (mesh, backends) = start_mesh_with_two_instances();
     backends[0].state.is_failing.store(true, Ordering::Relaxed);
     let check = json!({"MaxFailures": 2, "BaseEjectionTime": "1h", "MaxEjectionPercent": 100});
     mesh.config(&upstream_defaults(&json!({"PassiveHealthCheck": check})));
-    until(AGENT_TIMEOUT, "an ejection", || (0..6).all(|_| mesh.send("GET /", "").status == 200).then_some(()));
+    poll_until(AGENT_TIMEOUT, "an ejection", || (0..6).all(|_| mesh.send("GET /", "").status == 200).then_some(()));
 
     backends[1].state.is_failing.store(true, Ordering::Relaxed);
-    assert!((0..6).all(|_| !instance(&mesh.send("GET /", "")).is_empty()));
+    assert!((0..6).all(|_| !responding_instance_id(&mesh.send("GET /", "")).is_empty()));
 }
 
 #[test]
@@ -159,7 +165,7 @@ fn requests_share_connections_and_wait_or_fail_at_the_limits() {
 
     let mut hanging = mesh.open(UPSTREAM_PORT).unwrap();
     hanging.send(b"GET /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
-    until(AGENT_TIMEOUT, "the hanging request", || (backend.count("GET /hang") == 1).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.count("GET /hang") == 1).then_some(()));
     mesh.config(&upstream_defaults(&json!({"Limits": {"MaxConcurrentRequests": 1}})));
     mesh.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("MaxConcurrentRequests"));
 
@@ -173,7 +179,7 @@ fn requests_share_connections_and_wait_or_fail_at_the_limits() {
                 let send =
                     || Connection::from_stream(TcpStream::connect((address, UPSTREAM_PORT))?)?.request("GET", "/", b"");
                 let is_new = |response: &Response| !response.text().contains("MaxConcurrentRequests");
-                tx.send(until(AGENT_TIMEOUT, "the new limits", || send().ok().filter(is_new))).unwrap();
+                tx.send(poll_until(AGENT_TIMEOUT, "the new limits", || send().ok().filter(is_new))).unwrap();
             });
         }
         assert!(responses.recv().unwrap().text().contains("MaxPendingRequests"));
@@ -194,12 +200,12 @@ fn a_service_is_reachable_through_a_prepared_query_upstream_and_an_exposed_path(
     upstream["DestinationType"] = "prepared_query".into();
     mesh.register_caller(&[upstream]);
 
-    let through_query = until(AGENT_TIMEOUT, "the query's instance", || {
+    let through_query = poll_until(AGENT_TIMEOUT, "the query's instance", || {
         mesh.send_to(9192, "GET /", "", "").ok().filter(|one| one.status == 200)
     });
     assert!(through_query.text().contains("/svc/web"), "{}", through_query.text());
     let forged = "X-Forwarded-Client-Cert: forged\r\n";
-    let exposed = until(AGENT_TIMEOUT, "the exposed path", || mesh.send_to(9300, "GET /health", forged, "").ok());
+    let exposed = poll_until(AGENT_TIMEOUT, "the exposed path", || mesh.send_to(9300, "GET /health", forged, "").ok());
     assert!(exposed.status == 200 && !exposed.text().contains("forged"), "{}", exposed.text());
     for other in ["GET /", "GET /health/../admin", "GET /healthz"] {
         assert_eq!(mesh.send_to(9300, other, "", "").unwrap().status, 404, "{other}");
@@ -261,7 +267,7 @@ fn a_canary_takes_over_under_load_while_the_root_rotates_and_instances_are_drain
             let target = load.posts.load(Ordering::Relaxed) + 60;
             let is_done =
                 || clients.iter().any(|client| client.is_finished()) || load.posts.load(Ordering::Relaxed) > target;
-            until(AGENT_TIMEOUT, "more requests", || is_done().then_some(()));
+            poll_until(AGENT_TIMEOUT, "more requests", || is_done().then_some(()));
         };
         continue_load();
         assert_eq!(backends[2].count("POST"), 0);
@@ -277,7 +283,7 @@ fn a_canary_takes_over_under_load_while_the_root_rotates_and_instances_are_drain
         split(100);
         mesh.write("PUT", "/v1/agent/service/deregister/v1-b", &Value::Null);
         continue_load();
-        assert!((0..20).all(|_| instance(&mesh.send("GET /", "")).starts_with("v2")));
+        assert!((0..20).all(|_| responding_instance_id(&mesh.send("GET /", "")).starts_with("v2")));
     });
     let received = backends.iter().map(|backend| backend.count("POST /load"));
     assert_eq!(received.sum::<usize>(), load.posts.into_inner(), "each POST arrives exactly once");
@@ -290,7 +296,9 @@ fn an_occupied_port_affects_no_other_upstream_and_is_retried() {
     let occupied = TcpListener::bind((mesh.agent.address, 9192)).unwrap();
     mesh.register_caller(&[mesh.upstream("api", 9192), mesh.upstream("api", 9193)]);
     let reach = |port| {
-        until(AGENT_TIMEOUT, "a response", || mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200))
+        poll_until(AGENT_TIMEOUT, "a response", || {
+            mesh.send_to(port, "GET /", "", "").ok().filter(|one| one.status == 200)
+        })
     };
     reach(9193);
     drop(occupied);

@@ -32,6 +32,6 @@ fn the_local_connect_timeout_ends_a_connection_attempt() {
     let mut raw = mesh.upstream("api", 9192);
     raw["Config"] = json!({"protocol": "tcp"});
     mesh.register_caller(&[raw]);
-    let response = until(AGENT_TIMEOUT, "the inbound proxy", || mesh.send_to(9192, "GET /", "", "").ok());
+    let response = poll_until(AGENT_TIMEOUT, "the inbound proxy", || mesh.send_to(9192, "GET /", "", "").ok());
     assert_eq!((response.status, response.text().trim()), (503, "no instance of the service is reachable"));
 }

@@ -30,7 +30,8 @@ fn start_connection_login_service(name: &'static str) -> u16 {
 fn a_connection_that_a_client_has_authenticated_stays_with_that_client() {
     let mesh = Mesh::start();
     for id in ["a", "b"] {
-        let mut service = definition(&mesh.agent, "api", id, start_connection_login_service(id), json!({}));
+        let mut service =
+            service_definition_with_sidecar(&mesh.agent, "api", id, start_connection_login_service(id), json!({}));
         service["Connect"]["SidecarService"]["Proxy"]["LocalServiceAddress"] = "127.0.0.1".into();
         mesh.write("PUT", "/v1/agent/service/register", &service);
         mesh.wait_for_instance("GET /", id);

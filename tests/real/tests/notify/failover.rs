@@ -1,19 +1,19 @@
 //! Three servers: an uplink outage, the loss of the leader, and a flapping check.
 
 use real::address::unique_address;
-use real::agent::{Agent, config_file};
+use real::agent::{Agent, write_config_file};
 use real::http::request;
-use real::pool::until;
+use real::pool::poll_until;
 
 use super::receiver::Receiver;
-use super::{TIMEOUT, plugin_block, status, try_set_check_status};
+use super::{TIMEOUT, notifier_status, plugin_block, try_set_check_status};
 
 fn set_check_status(agent: &Agent, status: &str) {
-    until(TIMEOUT, "accepted registration", || try_set_check_status(agent, "pressure", status, "").then_some(()));
+    poll_until(TIMEOUT, "accepted registration", || try_set_check_status(agent, "pressure", status, "").then_some(()));
 }
 
-fn leader(servers: &[Agent]) -> usize {
-    until(TIMEOUT, "leader", || {
+fn wait_for_leader_index(servers: &[Agent]) -> usize {
+    poll_until(TIMEOUT, "leader", || {
         let leader = request(servers[0].address, "GET", "/v1/status/leader", b"").text();
         servers.iter().position(|server| leader.contains(&format!("\"{}:", server.address)))
     })
@@ -31,7 +31,7 @@ fn notifications_survive_an_outage_and_leader_loss_and_flapping_is_suppressed() 
     };
     let plugin = plugin_block("webhook", &format!("urls = [{url:?}]"));
     let config = [plugin, block("ops", "ServiceName == pump"), block("nodes", "Node != device")].concat();
-    let config = format!("-config-file={}", config_file(directory.path(), "notify.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(directory.path(), "notify.hcl", &config));
     let addresses = [(); 3].map(|()| unique_address());
     let start = |number: usize| {
         let flags = ["-server", "-bootstrap-expect=3", &config];
@@ -39,19 +39,21 @@ fn notifications_survive_an_outage_and_leader_loss_and_flapping_is_suppressed() 
     };
     let mut servers: Vec<Agent> = (0..3).map(start).collect();
     for server in &mut servers {
-        until(TIMEOUT, "loaded plugin", || {
+        poll_until(TIMEOUT, "loaded plugin", || {
             server.output_lines().iter().any(|line| line.contains("activated a plugin")).then_some(())
         });
     }
 
     receiver.set_offline(true);
     set_check_status(&servers[0], "critical");
-    until(TIMEOUT, "failed delivery", || (status(&servers[0], "ops")["FailedAttempts"].as_u64()? > 0).then_some(()));
-    let killed = servers.remove(leader(&servers));
+    poll_until(TIMEOUT, "failed delivery", || {
+        (notifier_status(&servers[0], "ops")["FailedAttempts"].as_u64()? > 0).then_some(())
+    });
+    let killed = servers.remove(wait_for_leader_index(&servers));
     let killed_name = format!("s{}", addresses.iter().position(|address| *address == killed.address).unwrap());
     killed.kill();
     set_check_status(&servers[0], "passing");
-    until(TIMEOUT, "queued recovery", || (status(&servers[0], "ops")["Queued"] == 2).then_some(()));
+    poll_until(TIMEOUT, "queued recovery", || (notifier_status(&servers[0], "ops")["Queued"] == 2).then_some(()));
     assert!(receiver.requests("/hook/ops").is_empty());
     receiver.set_offline(false);
     let delivered: Vec<_> = receiver.wait_for("/hook/ops", 2).iter().map(|posted| posted.json()).collect();
@@ -63,8 +65,8 @@ fn notifications_survive_an_outage_and_leader_loss_and_flapping_is_suppressed() 
         set_check_status(&servers[0], "passing");
     }
     receiver.wait_for("/hook/ops", 4);
-    until(TIMEOUT, "closed alert", || {
-        let status = status(&servers[0], "ops");
+    poll_until(TIMEOUT, "closed alert", || {
+        let status = notifier_status(&servers[0], "ops");
         (status["OpenAlerts"] == 0 && status["Queued"] == 0).then_some(())
     });
     let events: Vec<_> =
@@ -72,7 +74,7 @@ fn notifications_survive_an_outage_and_leader_loss_and_flapping_is_suppressed() 
     assert_eq!(events, ["failure", "recovery"]);
 
     let title = format!("CRITICAL: node {killed_name} is unreachable");
-    until(TIMEOUT, "alert for the killed server", || {
+    poll_until(TIMEOUT, "alert for the killed server", || {
         receiver.requests("/hook/nodes").iter().find(|posted| posted.json()["title"] == title).map(drop)
     });
 }

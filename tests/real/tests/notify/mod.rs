@@ -9,9 +9,9 @@ mod sites;
 use std::fmt::Display;
 use std::time::Duration;
 
-use real::agent::{Agent, Binary, config_file};
+use real::agent::{Agent, Binary, write_config_file};
 use real::http::request;
-use real::plugins::component;
+use real::plugins::built_component_path;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -22,7 +22,10 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const MARKUP: &str = "<!channel> <https://example.com|link> &amp; \"quoted\" {{ .X }}\r\nX-Injected: 1\n\u{1b}[2J é";
 
 fn plugin_block(name: &str, allow: &str) -> String {
-    format!("plugin {name:?} {{ path = {:?} allow {{ {allow} }} limits {{ cpu = \"2s\" }} }}\n", component(name))
+    format!(
+        "plugin {name:?} {{ path = {:?} allow {{ {allow} }} limits {{ cpu = \"2s\" }} }}\n",
+        built_component_path(name)
+    )
 }
 
 /// Returns a `notify` block without delays that selects the checks of the node `device`.
@@ -45,7 +48,7 @@ fn set_check_status(agent: &Agent, status: &str, output: &str) {
 }
 
 /// Returns the status of one notifier, or null while there is no leader.
-fn status(agent: &Agent, name: &str) -> Value {
+fn notifier_status(agent: &Agent, name: &str) -> Value {
     let response = request(agent.address, "GET", "/v1/notify/status", b"");
     let all: Vec<Value> = serde_json::from_str(&response.text()).unwrap_or_default();
     all.into_iter().find(|status| status["Name"] == name).unwrap_or_default()
@@ -60,16 +63,16 @@ struct Server {
 impl Server {
     fn start(config: &str, environment: &[(&str, String)]) -> Server {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let file = config_file(directory.path(), "notify.hcl", config);
+        let file = write_config_file(directory.path(), "notify.hcl", config);
         let mut agent = Agent::start_with_env(Binary::Lictor, environment, &["-dev", &format!("-config-file={file}")]);
-        real::pool::until(TIMEOUT, "loaded plugin", || {
+        real::pool::poll_until(TIMEOUT, "loaded plugin", || {
             agent.output_lines().iter().any(|line| line.contains("activated a plugin version")).then_some(())
         });
         Server { agent, directory }
     }
 
     fn reload(&self, config: &str) {
-        config_file(self.directory.path(), "notify.hcl", config);
+        write_config_file(self.directory.path(), "notify.hcl", config);
         let (is_ok, output) = self.agent.command(&["reload"]);
         assert!(is_ok, "{output}");
     }

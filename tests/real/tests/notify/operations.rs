@@ -3,11 +3,13 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use real::http::request;
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::{Value, json};
 
 use super::receiver::Receiver;
-use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set_check_status, status, try_set_check_status};
+use super::{
+    MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status, try_set_check_status,
+};
 
 #[test]
 fn markup_in_check_output_is_escaped_in_every_webhook_format() {
@@ -64,8 +66,8 @@ fn failing_notifiers_are_reported_without_secrets_and_block_no_other_notifier() 
     set_check_status(agent, "critical", "");
     receiver.wait_for("/ok", 1);
     let error = |name| {
-        until(TIMEOUT, "error", || {
-            Some(status(agent, name)["LastError"].as_str()?.to_owned()).filter(|text| !text.is_empty())
+        poll_until(TIMEOUT, "error", || {
+            Some(notifier_status(agent, name)["LastError"].as_str()?.to_owned()).filter(|text| !text.is_empty())
         })
     };
     assert!(error("rejected").contains("status 404") && error("denied").contains("allow.urls"));
@@ -92,7 +94,7 @@ fn failing_notifiers_are_reported_without_secrets_and_block_no_other_notifier() 
     // A corrected notifier delivers its queued messages, and a removed notifier loses its state.
     server.reload(&[plugin, block("rejected", "/ok/fixed")].concat());
     assert_eq!(receiver.wait_for("/ok/fixed", 1)[0].json()["event"], "failure");
-    until(TIMEOUT, "deleted state", || (status(&server.agent, "denied") == Value::Null).then_some(()));
+    poll_until(TIMEOUT, "deleted state", || (notifier_status(&server.agent, "denied") == Value::Null).then_some(()));
 }
 
 #[test]
@@ -129,7 +131,7 @@ fn alerts_are_sent_with_default_deny_acls_and_listed_only_for_readable_services(
     ];
     let server = Server::start(&config.concat(), &[]);
     let call = |method: &str, path: &str, token: &str, body: Value| -> Value {
-        until(TIMEOUT, path, || {
+        poll_until(TIMEOUT, path, || {
             let response =
                 request(server.agent.address, method, &format!("{path}?token={token}"), body.to_string().as_bytes());
             (response.status == 200).then(|| serde_json::from_str(&response.text()).unwrap())
@@ -153,8 +155,8 @@ fn alerts_are_sent_with_default_deny_acls_and_listed_only_for_readable_services(
 fn a_notifier_that_cannot_work_is_reported_before_any_check_fails() {
     let config = plugin_block("ping", "") + &notify_block("ops", "ping", r#"host = "127.0.0.1""#);
     let server = Server::start(&config, &[]);
-    let error = until(TIMEOUT, "error of the notifier", || {
-        status(&server.agent, "ops")["LastError"]
+    let error = poll_until(TIMEOUT, "error of the notifier", || {
+        notifier_status(&server.agent, "ops")["LastError"]
             .as_str()
             .filter(|error| error.contains("not a notifier"))
             .map(String::from)

@@ -5,15 +5,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Output;
 
 use real::http::Connection;
-use real::pool::until;
+use real::pool::poll_until;
 use real::servers::{self, Server as Peer};
 use real::tools::{expect_success, faketime_library, installed_command};
 use serde_json::{Value, json};
 
-use super::{MARKUP, Server, TIMEOUT, notify_block, plugin_block, set_check_status, status};
+use super::{MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status};
 
 /// Starts an Alertmanager without clustering, in which an alert without an end time expires after 2 seconds.
-fn alertmanager() -> Peer {
+fn start_alertmanager() -> Peer {
     Peer::start(|directory, address| {
         let config = directory.join("alertmanager.yml");
         fs::write(&config, "global: {resolve_timeout: 2s}\nroute: {receiver: none}\nreceivers: [{name: none}]\n")
@@ -27,7 +27,7 @@ fn alertmanager() -> Peer {
 
 /// Waits until exactly the alerts with these values of `alertname` and `severity` are firing.
 fn wait_for_firing(address: SocketAddr, expected: &[[&str; 2]]) -> Vec<Value> {
-    until(TIMEOUT, &format!("firing alerts {expected:?}"), || {
+    poll_until(TIMEOUT, &format!("firing alerts {expected:?}"), || {
         let mut connection = Connection::from_stream(TcpStream::connect(address).ok()?).ok()?;
         let alerts: Vec<Value> =
             serde_json::from_str(&connection.request("GET", "/api/v2/alerts", b"").ok()?.text()).ok()?;
@@ -45,7 +45,7 @@ fn alertmanager_config(peer: &Peer) -> String {
 
 #[test]
 fn an_alertmanager_alert_fires_until_its_recovery() {
-    let peer = alertmanager();
+    let peer = start_alertmanager();
     let server = Server::start(&alertmanager_config(&peer), &[]);
     set_check_status(&server.agent, "warning", "low");
     wait_for_firing(peer.address, &[["LictorAlert", "warning"]]);
@@ -55,7 +55,7 @@ fn an_alertmanager_alert_fires_until_its_recovery() {
 
     // The sample alert from `notify test` is newer than the real alert. Once the sample has expired, the real alert has
     // also outlived `resolve_timeout`.
-    until(TIMEOUT, "empty queue", || (status(&server.agent, "am")["Queued"] == 0).then_some(()));
+    poll_until(TIMEOUT, "empty queue", || (notifier_status(&server.agent, "am")["Queued"] == 0).then_some(()));
     let (is_ok, output) = server.agent.command(&["notify", "test"]);
     assert!(is_ok, "{output}");
     let later = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
@@ -67,7 +67,7 @@ fn an_alertmanager_alert_fires_until_its_recovery() {
 
 #[test]
 fn an_alertmanager_alert_is_resolved_although_the_agents_clock_is_ahead() {
-    let peer = alertmanager();
+    let peer = start_alertmanager();
     let environment = [
         ("LD_PRELOAD", faketime_library()),
         ("FAKETIME", "+1h".to_owned()),
@@ -91,7 +91,7 @@ fn subscribe(broker: &Peer, arguments: &[&str]) -> Output {
 
 #[test]
 fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
-    let broker = servers::mosquitto();
+    let broker = servers::start_mosquitto();
     expect_success(subscribe(&broker, &["-E"]));
     let login = format!("address = \"{}\" username = \"edge\"", broker.address);
     let config = [
@@ -103,8 +103,8 @@ fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
     let server = Server::start(&config.concat(), &[("MQTT_PASSWORD", "secret".to_owned())]);
     for (status_now, open_alerts) in [("critical", 1), ("passing", 0)] {
         set_check_status(&server.agent, status_now, MARKUP);
-        until(TIMEOUT, "delivery", || {
-            let status = status(&server.agent, "bus");
+        poll_until(TIMEOUT, "delivery", || {
+            let status = notifier_status(&server.agent, "bus");
             (status["OpenAlerts"] == open_alerts && status["Queued"] == 0).then_some(())
         });
     }

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use real::pool::until;
+use real::pool::poll_until;
 use real::servers;
 use serde_json::Value;
 
@@ -67,7 +67,7 @@ impl Receiver {
     }
 
     pub fn wait_for(&self, path: &str, count: usize) -> Vec<ReceivedRequest> {
-        until(TIMEOUT, &format!("{count} requests for {path}"), || {
+        poll_until(TIMEOUT, &format!("{count} requests for {path}"), || {
             Some(self.requests(path)).filter(|all| all.len() >= count)
         })
     }

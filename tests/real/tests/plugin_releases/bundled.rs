@@ -56,7 +56,7 @@ fn a_first_start_without_servers_uses_the_bundled_plugin_until_the_servers_respo
     wait_for(&edge, "/SourceError", "set `bundled = true`");
 
     let _server = site.start_server(&[]);
-    wait_for(&edge, "/Serving/Digest", &digest(&published));
+    wait_for(&edge, "/Serving/Digest", &sha256_of_file(&published));
 }
 
 #[test]

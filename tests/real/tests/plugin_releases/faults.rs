@@ -32,7 +32,7 @@ fn the_agent_starts_without_a_plugin_that_crashes_it() {
     fs::create_dir(site.path("server")).expect("the directory is writable");
     for _ in 0..3 {
         let mut agent = Agent::start_at(site.server, Binary::Peer, &["-server", "-bootstrap", "-config-file", &config]);
-        until(WAIT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
+        poll_until(WAIT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
     }
 
     let server = site.start_server(&[&crashing, CHECK]);
@@ -60,7 +60,7 @@ fn a_plugin_check_keeps_its_status_while_memory_allocation_fails() {
     limit(None);
     let late = br#"{"Name": "late", "Plugin": "trivial", "Interval": "1s"}"#;
     assert_eq!(real::http::request(server.address, "PUT", "/v1/agent/check/register", late).status, 200);
-    until(WAIT_TIMEOUT, "a result", || {
+    poll_until(WAIT_TIMEOUT, "a result", || {
         (get(server.address, "/v1/agent/checks")["late"]["Status"] == "passing").then_some(())
     });
 }

@@ -26,7 +26,11 @@ fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
     }
     let shown = site.run(&["plugin", "show", "trivial"]);
     assert!(["x86_64/", "aarch64/", "portable/"].iter().all(|variant| shown.contains(variant)), "{shown}");
-    assert_eq!(site.run(&["kv", "get", "lictor/plugins/trivial"]).trim(), digest(&good), "as agents of 0.6 expect");
+    assert_eq!(
+        site.run(&["kv", "get", "lictor/plugins/trivial"]).trim(),
+        sha256_of_file(&good),
+        "as agents of 0.6 expect"
+    );
 
     site.push(&broken);
     wait_until_rejected(&mut server, &broken, &good);
@@ -38,7 +42,7 @@ fn one_push_reaches_both_agents_and_a_broken_push_changes_nothing() {
     wait_until_rejected(&mut edge, &broken, &good);
     let mut server = site.start_server(&config);
     for (name, agent) in [("server", &mut server), ("edge", &mut edge)] {
-        site.wait_for_row(name, &[" rejected ", &digest(&good)[7..19], "a trial run of check"]);
+        site.wait_for_row(name, &[" rejected ", &sha256_of_file(&good)[7..19], "a trial run of check"]);
         assert_eq!(wait_until_rejected(agent, &broken, &good)["Refusals"], 0, "{name} did not test the version again");
         assert!(
             !agent.output_lines().iter().any(|line| line.contains("Check is now critical")),
@@ -92,7 +96,7 @@ fn a_saved_variant_does_not_run_after_its_key_is_revoked() {
     }
     let mut edge = site.start_edge(&[&new_trust, PUBLISHED_PLUGIN_BLOCK, CHECK]);
     let is_distrust = |line: &String| line.contains("which is not one of the keys of plugin_trust");
-    until(WAIT_TIMEOUT, "warning about the key", || edge.output_lines().iter().any(is_distrust).then_some(()));
+    poll_until(WAIT_TIMEOUT, "warning about the key", || edge.output_lines().iter().any(is_distrust).then_some(()));
     let _server = site.start_server(&[]);
     assert!(wait_for(&edge, "/SourceError", "must be signed by a key in plugin_trust")["Serving"].is_null());
 
@@ -106,7 +110,7 @@ fn a_rollback_keeps_its_variants_through_later_pushes() {
     let _server = site.start_server(&[]);
     let versions = [1, 2, 3, 4].map(|number| site.write_working_version(number));
     versions[..3].iter().for_each(|file| site.push(file));
-    let roll_back = || site.run(&["kv", "put", "lictor/plugins/trivial", &digest(&versions[0])]);
+    let roll_back = || site.run(&["kv", "put", "lictor/plugins/trivial", &sha256_of_file(&versions[0])]);
     roll_back();
     site.push(&versions[3]);
     roll_back();
@@ -169,7 +173,7 @@ fn variants_for_the_next_engine_are_downloaded_without_disturbing_the_agent() {
 
     let saved = site.path("edge/plugins/active/trivial");
     let is_next = |path: &PathBuf| std::fs::read(path).is_ok_and(|code| code == b"code for another engine");
-    until(WAIT_TIMEOUT, "saved variant", || files_in(&saved).iter().any(is_next).then_some(()));
+    poll_until(WAIT_TIMEOUT, "saved variant", || files_in(&saved).iter().any(is_next).then_some(()));
     assert_eq!(wait_until_running(&edge, &good), before);
     assert_eq!(edge.output_lines().iter().filter(|line| line.contains("activated a plugin version")).count(), 1);
     site.push(&good);
@@ -190,7 +194,8 @@ fn validate_reports_code_that_this_binary_cannot_load() {
     wait_for(&edge, "/SourceError", "has no precompiled variant");
 
     let warnings = validate(&config);
-    let expected = format!("version {} has no precompiled variant for {ARCH} and WebAssembly engine", digest(&good));
+    let expected =
+        format!("version {} has no precompiled variant for {ARCH} and WebAssembly engine", sha256_of_file(&good));
     assert!(warnings.contains(&expected) && warnings.contains("plugin push -variants-only"), "{warnings}");
     site.push(&good);
     wait_until_running(&edge, &good);

@@ -15,10 +15,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use real::address::unique_address;
-use real::agent::{Agent, Binary, config_file};
-use real::guests::{another_version, digest, guest, write};
+use real::agent::{Agent, Binary, write_config_file};
+use real::guests::{another_version, guest, sha256_of_file, write};
 use real::http::{Connection, get};
-use real::pool::until;
+use real::pool::poll_until;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -85,7 +85,7 @@ impl Site {
             name != "edge" || is_edge_build,
             lines.join("\n")
         );
-        config_file(self.directory.path(), &format!("{name}.hcl"), &text)
+        write_config_file(self.directory.path(), &format!("{name}.hcl"), &text)
     }
 
     fn start_server(&self, lines: &[&str]) -> Agent {
@@ -125,7 +125,7 @@ impl Site {
     /// Waits until `plugin show` has a line for the node with all of these parts.
     fn wait_for_row(&self, node: &str, parts: &[&str]) {
         let is_row = |line: &str| line.starts_with(&format!("{node} ")) && parts.iter().all(|part| line.contains(part));
-        until(WAIT_TIMEOUT, &format!("row of {node} with {parts:?}"), || {
+        poll_until(WAIT_TIMEOUT, &format!("row of {node} with {parts:?}"), || {
             self.try_run(&["plugin", "show", "trivial"]).ok()?.lines().any(is_row).then_some(())
         });
     }
@@ -133,7 +133,7 @@ impl Site {
 
 /// Waits until the field at `pointer` in the status of the agent's only plugin contains `part`. Returns the status.
 fn wait_for(agent: &Agent, pointer: &str, part: &str) -> Value {
-    until(WAIT_TIMEOUT, &format!("plugin status with {part:?} in {pointer}"), || {
+    poll_until(WAIT_TIMEOUT, &format!("plugin status with {part:?} in {pointer}"), || {
         let response = Connection::open(agent.address).ok()?.request("GET", "/v1/agent/plugins", b"").ok()?;
         let status = serde_json::from_slice::<Value>(&response.body).ok()?[0].take();
         status.pointer(pointer)?.as_str()?.contains(part).then_some(status)
@@ -142,8 +142,8 @@ fn wait_for(agent: &Agent, pointer: &str, part: &str) -> Value {
 
 /// Waits until the agent runs the plugin in `file` and the plugin's check passes.
 fn wait_until_running(agent: &Agent, file: &str) -> Value {
-    let status = wait_for(agent, "/Serving/Digest", &digest(file));
-    until(WAIT_TIMEOUT, "passing check", || {
+    let status = wait_for(agent, "/Serving/Digest", &sha256_of_file(file));
+    poll_until(WAIT_TIMEOUT, "passing check", || {
         (get(agent.address, "/v1/agent/checks")["service:web"]["Status"] == "passing").then_some(())
     });
     status
@@ -151,7 +151,7 @@ fn wait_until_running(agent: &Agent, file: &str) -> Value {
 
 /// Waits until the agent has rejected `broken` and runs `good`. Asserts that `broken` was never active.
 fn wait_until_rejected(agent: &mut Agent, broken: &str, good: &str) -> Value {
-    let broken = digest(broken);
+    let broken = sha256_of_file(broken);
     wait_for(agent, "/Refused/Digest", &broken);
     let status = wait_until_running(agent, good);
     let is_activation = |line: &&String| line.contains("activated a plugin version") && line.contains(&broken);

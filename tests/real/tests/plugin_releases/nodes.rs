@@ -12,7 +12,7 @@ fn reports_use_the_agent_token_and_are_filtered_by_the_reader_token() {
     let token = |name: &str, rules: &str| {
         let rules = format!(r#"key_prefix "lictor/plugins/" {{ policy = "read" }} {rules}"#);
         let create = ["acl", "policy", "create", "-token=root", "-name", name, "-rules", &rules];
-        until(WAIT_TIMEOUT, "the initial management token", || site.try_run(&create).ok());
+        poll_until(WAIT_TIMEOUT, "the initial management token", || site.try_run(&create).ok());
         let created = site.run(&["acl", "token", "create", "-token=root", "-format=json", "-policy-name", name]);
         serde_json::from_str::<Value>(&created).unwrap()["SecretID"].as_str().unwrap().to_owned()
     };
@@ -23,7 +23,7 @@ fn reports_use_the_agent_token_and_are_filtered_by_the_reader_token() {
 
     let complete =
         |shown: &String| shown.contains("Nodes: 1 failed, 1 active") && shown.contains("no precompiled variant");
-    until(WAIT_TIMEOUT, "both reports", || show("root").ok().filter(complete));
+    poll_until(WAIT_TIMEOUT, "both reports", || show("root").ok().filter(complete));
 
     let limited = show(&agent_token).unwrap();
     assert!(limited.contains("lacks agent:read") && limited.contains("Nodes: 1 failed\n"), "{limited}");
@@ -39,7 +39,8 @@ fn reports_use_the_agent_token_and_are_filtered_by_the_reader_token() {
 #[test]
 fn a_new_leader_receives_all_reports_and_shows_the_failed_node() {
     let site = Site::new();
-    let config = format!("-config-file={}", config_file(site.directory.path(), "plugin.hcl", PUBLISHED_PLUGIN_BLOCK));
+    let config =
+        format!("-config-file={}", write_config_file(site.directory.path(), "plugin.hcl", PUBLISHED_PLUGIN_BLOCK));
     let (names, addresses) = (["s1", "s2", "s3"], [unique_address(), unique_address(), unique_address()]);
     let start = |place: usize| {
         let arguments = ["-server", "-bootstrap-expect=3", &config];
@@ -51,13 +52,13 @@ fn a_new_leader_receives_all_reports_and_shows_the_failed_node() {
     client.wait_for_line("Adding server");
     site.run(&["plugin", "push", &site.write_working_version(1)]);
     let counts = |expected: &str| {
-        until(WAIT_TIMEOUT, expected, || {
+        poll_until(WAIT_TIMEOUT, expected, || {
             site.try_run(&["plugin", "show", "trivial"]).ok()?.contains(expected).then_some(())
         });
     };
     counts("Nodes: 3 active, 1 not-reported");
 
-    let leader = until(WAIT_TIMEOUT, "leader", || {
+    let leader = poll_until(WAIT_TIMEOUT, "leader", || {
         let leader = get(client.address, "/v1/status/leader");
         addresses.iter().position(|address| leader == format!("{address}:8300"))
     });

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use real::plugins::component;
+use real::plugins::built_component_path;
 use rustix::process::Signal;
 
 use super::*;
@@ -44,7 +44,7 @@ fn a_rejected_file_stays_rejected_until_the_operator_retries() {
     server.wait_for_line("refused a new version of a plugin");
     wait_until_rejected(&mut server, &broken, &good);
     site.run(&["plugin", "retry", "trivial", "-force"]);
-    wait_for(&server, "/Serving/Digest", &digest(&broken));
+    wait_for(&server, "/Serving/Digest", &sha256_of_file(&broken));
     assert!(site.try_run(&["plugin", "retry", "trivial"]).unwrap_err().contains("has no rejected version"));
 }
 
@@ -76,13 +76,13 @@ fn changed_settings_retest_a_rejected_version_and_a_new_path_resets_the_state() 
     server.kill();
 
     let server = site.start_server(&[&format!("plugin \"trivial\" {{ path = {broken:?} }}"), CHECK]);
-    assert_eq!(wait_for(&server, "/Serving/Digest", &digest(&broken))["Swapped"], 0);
+    assert_eq!(wait_for(&server, "/Serving/Digest", &sha256_of_file(&broken))["Swapped"], 0);
 
     site.config("server", &[]);
     server.signal(Signal::HUP);
     let saved =
         || [files_in(&site.path("server/plugins/state")), files_in(&site.path("server/plugins/active"))].concat();
-    until(WAIT_TIMEOUT, "deletion of the saved files", || saved().is_empty().then_some(()));
+    poll_until(WAIT_TIMEOUT, "deletion of the saved files", || saved().is_empty().then_some(()));
 }
 
 #[test]
@@ -140,13 +140,13 @@ fn a_version_that_drops_a_plugin_kind_is_rejected_even_without_checks_or_trials(
     let good = site.write_working_version(1);
     install(&site, &good);
     let server = site.start_server(&[&local_block(&site, "trials = 0")]);
-    wait_for(&server, "/Serving/Digest", &digest(&good));
+    wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
 
-    install(&site, component("nginx-upstreams"));
+    install(&site, built_component_path("nginx-upstreams"));
 
     let status =
         wait_for(&server, "/Refused/Reason", "the active version is a health check, but the new version is not");
-    assert_eq!(status["Serving"]["Digest"], digest(&good));
+    assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
 }
 
 /// Writes a copy of `component` whose schema requires a field that no config has.
@@ -167,12 +167,12 @@ fn a_broken_discoverer_is_rejected() {
     let plugin = local_block(&site, &format!("allow {{ directories = [{:?}] }}", site.directory.path()));
     let block = format!(r#"discover "lan" {{ plugin = "trivial" config = {{ file = {file:?} }} }}"#);
     let server = site.start_server(&[&plugin, &block]);
-    wait_for(&server, "/Serving/Digest", &digest(&good));
+    wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
 
     install(&site, write_with_extra_required_field(&site, &guest("inventory"), "file"));
 
     let status = wait_for(&server, "/Refused/Reason", "a trial run of the discover block \"lan\" failed");
-    assert_eq!(status["Serving"]["Digest"], digest(&good));
+    assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
 }
 
 #[test]
@@ -180,8 +180,8 @@ fn notifier_trials_send_nothing_and_reject_a_broken_version() {
     let site = Site::new();
     let receiver = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = receiver.local_addr().expect("its address");
-    let mqtt = fs::read(component("mqtt")).expect("the plugin is built");
-    install(&site, component("mqtt"));
+    let mqtt = fs::read(built_component_path("mqtt")).expect("the plugin is built");
+    install(&site, built_component_path("mqtt"));
     let plugin = local_block(&site, &format!(r#"allow {{ network = ["{address}"] }} limits {{ cpu = "2s" }}"#));
     let block = format!(r#"notify "ops" {{ plugin = "trivial" config = {{ address = "{address}" topic = "a" }} }}"#);
     let server = site.start_server(&[&plugin, &block]);
@@ -189,11 +189,11 @@ fn notifier_trials_send_nothing_and_reject_a_broken_version() {
 
     let good = write(site.directory.path(), "good.wasm", &another_version(&mqtt, 1));
     install(&site, &good);
-    wait_for(&server, "/Serving/Digest", &digest(&good));
+    wait_for(&server, "/Serving/Digest", &sha256_of_file(&good));
     install(&site, write_with_extra_required_field(&site, &mqtt, "address"));
 
     let status = wait_for(&server, "/Refused/Reason", "a trial run of the notify block \"ops\" failed");
-    assert_eq!(status["Serving"]["Digest"], digest(&good));
+    assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
     receiver.set_nonblocking(true).expect("a valid socket");
     assert!(receiver.accept().is_err(), "a trial run connected to the receiver");
 }

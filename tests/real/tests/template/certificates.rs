@@ -24,8 +24,8 @@ fn generated_certificates_match_their_keys_names_and_issuers() {
         expect_success(Command::new("openssl").args(line.split(' ')).current_dir(folder).output().unwrap())
     };
     openssl("genrsa -traditional -out rsa.key 2048");
-    config_file(folder, "t", TEMPLATE);
-    expect_success(template(folder, unique_address(), &["-once", "-template=t:out"]).output().unwrap());
+    write_config_file(folder, "t", TEMPLATE);
+    expect_success(template_command(folder, unique_address(), &["-once", "-template=t:out"]).output().unwrap());
     for (name, issuer) in [("signed", "ca"), ("ed25519", "rsa-ca"), ("self", "self"), ("ecdsa", "ecdsa")] {
         openssl(&format!("verify -CAfile {issuer} -verify_hostname web.test -verify_ip 10.0.0.1 {name}"));
         assert_eq!(openssl(&format!("x509 -in {name} -noout -pubkey")), openssl(&format!("pkey -in {name} -pubout")));

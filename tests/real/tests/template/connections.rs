@@ -9,11 +9,12 @@ use super::*;
 fn render_and_change_keys(agent: &Agent, folder: &Path, count: usize) -> RunningCommand {
     let mut text = r#"{{ range ls "tree" }}{{ .Value }}{{ end }}"#.to_owned();
     text.extend((0..count).map(|number| format!(r#"{{{{ keyOrDefault "a b/{number}" "" }}}}"#)));
-    config_file(folder, "t", &text);
+    write_config_file(folder, "t", &text);
     // Use a long wait time, so that a change cannot be picked up merely because a blocking query timed out.
-    config_file(folder, "config.hcl", "block_query_wait = \"10m\"");
+    write_config_file(folder, "config.hcl", "block_query_wait = \"10m\"");
     put(agent.address, "/v1/kv/tree/first", "-");
-    let running = RunningCommand::start(template(folder, agent.address, &["-config=config.hcl", "-template=t:out"]));
+    let running =
+        RunningCommand::start(template_command(folder, agent.address, &["-config=config.hcl", "-template=t:out"]));
     wait_for(&folder.join("out"), "-");
     let last = format!("a%20b/{}", count - 1);
     for (key, value, expected) in

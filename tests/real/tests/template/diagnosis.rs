@@ -10,12 +10,12 @@ use super::vault::MockVault;
 use super::*;
 
 /// Starts an agent whose templates have these contents.
-fn agent_with(folder: &Path, config: &str, templates: &[&str]) -> Agent {
+fn start_agent_with_templates(folder: &Path, config: &str, templates: &[&str]) -> Agent {
     let block = |(place, text)| {
         format!("\ntemplate {{ contents = {text:?} destination = \"{}/out{place}\" }}", folder.display())
     };
     let config = config.to_owned() + &templates.iter().enumerate().map(block).collect::<String>();
-    let config = format!("-config-file={}", config_file(folder, "agent.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(folder, "agent.hcl", &config));
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
     agent.wait_for_leadership();
     agent
@@ -24,7 +24,7 @@ fn agent_with(folder: &Path, config: &str, templates: &[&str]) -> Agent {
 /// Waits until the first template's error contains `text`. An empty `text` waits until there is no error. Returns the
 /// states of all templates.
 fn wait_for_error(agent: &Agent, text: &str) -> Value {
-    until(AGENT_TIMEOUT, &format!("the error {text:?}"), || {
+    poll_until(AGENT_TIMEOUT, &format!("the error {text:?}"), || {
         let states = get(agent.address, "/v1/agent/templates");
         let error = states[0]["Error"].as_str()?;
         let is_expected = error.contains(text) && error.is_empty() == text.is_empty();
@@ -40,7 +40,7 @@ fn failing_count(agent: &Agent) -> f64 {
 }
 
 /// Returns the finding of `lictor doctor` about the first template.
-fn diagnosis(agent: &Agent) -> String {
+fn doctor_finding(agent: &Agent) -> String {
     let mut command = Command::new(Binary::Lictor.path());
     command.args(["doctor", "-format=json"]).env("CONSUL_HTTP_ADDR", format!("{}:8500", agent.address));
     let report: Value = serde_json::from_slice(&command.output().expect("the binary starts").stdout).expect("JSON");
@@ -61,14 +61,18 @@ fn a_sealed_vault_is_an_error_until_it_recovers() {
         retry {{ max_backoff = "250ms" }} }}"#,
         vault.url
     );
-    let agent = agent_with(directory.path(), &config, &[r#"{{ (secret "app").Data.password }}"#, r#"{{ key "k" }}"#]);
+    let agent = start_agent_with_templates(
+        directory.path(),
+        &config,
+        &[r#"{{ (secret "app").Data.password }}"#, r#"{{ key "k" }}"#],
+    );
     wait_for(&directory.path().join("out0"), "hunter2");
 
     is_sealed.store(true, Ordering::SeqCst);
     let states = wait_for_error(&agent, "vault.read(app): Vault responded with status 503: Vault is sealed");
     assert_eq!(states[1]["Error"], "", "a missing key is no error");
     assert_eq!(failing_count(&agent), 1.0);
-    let report = diagnosis(&agent);
+    let report = doctor_finding(&agent);
     assert!(report.contains("Vault is sealed") && report.contains("Vault token"), "{report}");
     for unwanted in ["acl.tokens.default", "t0ken", "hunter2"] {
         assert!(!format!("{report}{states}").contains(unwanted), "{report}{states}");
@@ -76,16 +80,20 @@ fn a_sealed_vault_is_an_error_until_it_recovers() {
 
     is_sealed.store(false, Ordering::SeqCst);
     wait_for_error(&agent, "");
-    assert_eq!((failing_count(&agent), diagnosis(&agent)), (0.0, String::new()));
+    assert_eq!((failing_count(&agent), doctor_finding(&agent)), (0.0, String::new()));
 }
 
 #[test]
 fn a_denied_key_is_an_error_until_the_token_may_read_it() {
     let directory = tempfile::tempdir().unwrap();
     let config = r#"acl { enabled = true default_policy = "allow" tokens { initial_management = "root" } }"#;
-    let agent = agent_with(directory.path(), config, &[r#"{{ if keyExists "on" }}{{ key "private" }}{{ end }}"#]);
+    let agent = start_agent_with_templates(
+        directory.path(),
+        config,
+        &[r#"{{ if keyExists "on" }}{{ key "private" }}{{ end }}"#],
+    );
     let as_root = |path: &str, body: Value| {
-        until(AGENT_TIMEOUT, path, || {
+        poll_until(AGENT_TIMEOUT, path, || {
             let path = format!("{path}?token=root");
             let response = real::http::request(agent.address, "PUT", &path, body.to_string().as_bytes());
             (response.status == 200).then_some(())
@@ -97,7 +105,7 @@ fn a_denied_key_is_an_error_until_the_token_may_read_it() {
     put(agent.address, "/v1/kv/on", "1");
     wait_for_error(&agent, "kv.get(private): Unexpected response code: 403");
     assert_eq!(failing_count(&agent), 1.0);
-    assert!(diagnosis(&agent).contains("acl.tokens.default"));
+    assert!(doctor_finding(&agent).contains("acl.tokens.default"));
 
     as_root(anonymous, json!({"Policies": []}));
     assert_eq!(wait_for_error(&agent, "")[0]["WaitsFor"], json!(["kv.get(private)"]));
@@ -120,7 +128,11 @@ fn validate_warns_about_templates_and_addresses_that_cannot_work() {
         (template(r#"secret {{ key "secret" }}"#), ""),
         (r#"retry_join = ["a.b:1", "::1"] telemetry { statsd_address = "localhost:8125" }"#.to_owned(), ""),
     ] {
-        config_file(directory.path(), "agent.hcl", &format!("data_dir = \"d\"\nbind_addr = \"127.0.0.1\"\n{config}"));
+        write_config_file(
+            directory.path(),
+            "agent.hcl",
+            &format!("data_dir = \"d\"\nbind_addr = \"127.0.0.1\"\n{config}"),
+        );
         let mut command = Command::new(Binary::Lictor.path());
         let (code, text) =
             exit_code_and_stderr(&command.args(["validate", "agent.hcl"]).current_dir(&directory).output().unwrap());

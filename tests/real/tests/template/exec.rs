@@ -15,27 +15,28 @@ while :; do sleep 0.05; done
 
 /// Starts exec mode with a template of the file `input`, and waits for the program.
 fn supervise(folder: &Path, words: &[&str]) -> RunningCommand {
-    script(folder, "program", PROGRAM);
-    config_file(folder, "input", "1");
-    config_file(folder, "t", r#"{{ file "input" }}"#);
+    write_executable_script(folder, "program", PROGRAM);
+    write_config_file(folder, "input", "1");
+    write_config_file(folder, "t", r#"{{ file "input" }}"#);
     let running = start_logged(folder, words);
     wait_for(&folder.join("log"), "started\n");
     running
 }
 
-fn script(folder: &Path, name: &str, text: &str) {
-    fs::set_permissions(config_file(folder, name, text), fs::Permissions::from_mode(0o755)).expect("our own file");
+fn write_executable_script(folder: &Path, name: &str, text: &str) {
+    fs::set_permissions(write_config_file(folder, name, text), fs::Permissions::from_mode(0o755))
+        .expect("our own file");
 }
 
 /// Starts `lictor template` for the template file `t`, without a terminal and with its log in the file `stderr`.
 fn start_logged(folder: &Path, words: &[&str]) -> RunningCommand {
-    let mut command = template(folder, unique_address(), &[&["-template=t:out"], words].concat());
+    let mut command = template_command(folder, unique_address(), &[&["-template=t:out"], words].concat());
     command.stdin(Stdio::null()).stderr(fs::File::create(folder.join("stderr")).expect("our own file"));
     RunningCommand(command.spawn().expect("the binary can be started"))
 }
 
 fn wait_for_message(folder: &Path, text: &str) -> String {
-    until(AGENT_TIMEOUT, text, || fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.contains(text)))
+    poll_until(AGENT_TIMEOUT, text, || fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.contains(text)))
 }
 
 fn program_pid(folder: &Path) -> String {
@@ -44,11 +45,11 @@ fn program_pid(folder: &Path) -> String {
 
 fn wait_for_exit(id: &str) {
     let is_running = || fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
-    until(AGENT_TIMEOUT, "exit of the program", || (!is_running()).then_some(()));
+    poll_until(AGENT_TIMEOUT, "exit of the program", || (!is_running()).then_some(()));
 }
 
 fn change_input(folder: &Path, text: &str) {
-    fs::rename(config_file(folder, "next", text), folder.join("input")).expect("our own file");
+    fs::rename(write_config_file(folder, "next", text), folder.join("input")).expect("our own file");
 }
 
 #[test]
@@ -96,9 +97,9 @@ fn signals_are_forwarded_in_once_mode_and_during_the_splay() {
 fn without_exec_only_stop_signals_terminate_lictor_template() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
-    config_file(folder, "input", "1");
-    config_file(folder, "t", r#"{{ file "input" }}"#);
-    let mut running = RunningCommand::start(template(folder, unique_address(), &["-template=t:out"]));
+    write_config_file(folder, "input", "1");
+    write_config_file(folder, "t", r#"{{ file "input" }}"#);
+    let mut running = RunningCommand::start(template_command(folder, unique_address(), &["-template=t:out"]));
     wait_for(&folder.join("out"), "1");
     running.signal(Signal::WINCH);
     change_input(folder, "2");
@@ -111,9 +112,9 @@ fn without_exec_only_stop_signals_terminate_lictor_template() {
 fn all_template_commands_run_before_a_failed_command_ends_lictor_template() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
-    config_file(folder, "t", "x");
+    write_config_file(folder, "t", "x");
     let words = ["-once", "-template=t:a:false", "-template=t:b:touch ran"];
-    assert_eq!(exit_code_and_stderr(&template(folder, unique_address(), &words).output().unwrap()).0, Some(14));
+    assert_eq!(exit_code_and_stderr(&template_command(folder, unique_address(), &words).output().unwrap()).0, Some(14));
     assert!(folder.join("ran").exists());
 }
 
@@ -141,7 +142,7 @@ fn signals_reach_only_a_wrapper_script_but_stopping_it_also_ends_its_children() 
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     let wrapper = "#!/bin/sh\ntrap 'echo wrapper >>log' ALRM\n./program &\nwhile :; do sleep 0.05; done\n";
-    script(folder, "wrapper", wrapper);
+    write_executable_script(folder, "wrapper", wrapper);
     let mut running = supervise(folder, &["-exec=./wrapper", "-exec-kill-timeout=5s"]);
     let first = program_pid(folder);
     running.signal(Signal::ALARM);
@@ -159,8 +160,8 @@ fn a_child_that_exits_leaves_no_background_process() {
     for command in ["-exec=./wrapper", "-exec=./wrapper; exit 3"] {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
-        script(folder, "wrapper", "#!/bin/sh\nsleep 600 &\necho $! >pid\nexit 3\n");
-        config_file(folder, "t", "x");
+        write_executable_script(folder, "wrapper", "#!/bin/sh\nsleep 600 &\necho $! >pid\nexit 3\n");
+        write_config_file(folder, "t", "x");
         assert_eq!(start_logged(folder, &[command, "-exec-kill-timeout=5s"]).wait_for_exit_code(), Some(3));
         wait_for_exit(&program_pid(folder));
     }
@@ -170,22 +171,22 @@ fn a_child_that_exits_leaves_no_background_process() {
 fn a_failed_reload_keeps_the_child_running_and_missing_data_is_logged() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
-    config_file(folder, "c.hcl", "");
+    write_config_file(folder, "c.hcl", "");
     let mut running = supervise(folder, &["-exec=./program", "-config=c.hcl"]);
-    config_file(folder, "c.hcl", "exec {{");
+    write_config_file(folder, "c.hcl", "exec {{");
     running.signal(Signal::HUP);
     wait_for_message(folder, "keeping the current configuration: c.hcl");
-    config_file(folder, "c.hcl", "");
-    config_file(folder, "t", "{{ misspelled }}");
+    write_config_file(folder, "c.hcl", "");
+    write_config_file(folder, "t", "{{ misspelled }}");
     running.signal(Signal::HUP);
     wait_for_message(folder, "misspelled");
     running.signal(Signal::ALARM);
     wait_for(&log, "started\nALRM\n");
 
-    config_file(folder, "t", r#"{{ file "late" }}"#);
+    write_config_file(folder, "t", r#"{{ file "late" }}"#);
     running.signal(Signal::HUP);
     wait_for_message(folder, "the child process has not started: templates are waiting for file(late)");
-    config_file(folder, "late", "x");
+    write_config_file(folder, "late", "x");
     wait_for(&log, "started\nALRM\nINT\nstarted\n");
     running.signal(Signal::INT);
     assert_eq!(running.wait_for_exit_code(), Some(12));
@@ -218,11 +219,15 @@ fn killing_a_child_after_the_timeout_is_logged() {
 fn an_outage_logs_one_warning_for_all_keys() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
-    config_file(folder, "t", &(0..20).map(|key| format!(r#"{{{{ key "k{key}" }}}}"#)).collect::<Vec<_>>().concat());
+    write_config_file(
+        folder,
+        "t",
+        &(0..20).map(|key| format!(r#"{{{{ key "k{key}" }}}}"#)).collect::<Vec<_>>().concat(),
+    );
     // No agent listens at this test's address.
     let _running =
         start_logged(folder, &["-log-level=debug", "-consul-retry-backoff=1h", "-consul-retry-max-backoff=1h"]);
-    let log = until(AGENT_TIMEOUT, "a failure of each key", || {
+    let log = poll_until(AGENT_TIMEOUT, "a failure of each key", || {
         fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.matches("retrying in").count() == 20)
     });
     assert_eq!(log.matches("[WARN]").count(), 1, "{log}");

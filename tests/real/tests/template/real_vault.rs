@@ -23,7 +23,7 @@ impl Vault {
         let vault = Vault { _server: Some(RunningCommand::start(server)), ..vault };
         let is_ready =
             || vault.command("kv put secret/app password=one").output().expect("Vault can be started").status.success();
-        until(AGENT_TIMEOUT * 4, "Vault", || is_ready().then_some(()));
+        poll_until(AGENT_TIMEOUT * 4, "Vault", || is_ready().then_some(()));
         vault
     }
 
@@ -51,8 +51,9 @@ impl Vault {
     }
 
     fn template(&self, text: &str, words: &[&str]) -> Command {
-        config_file(self.directory.path(), "t", text);
-        let mut command = template(self.directory.path(), unique_address(), &[&["-template=t:out"], words].concat());
+        write_config_file(self.directory.path(), "t", text);
+        let mut command =
+            template_command(self.directory.path(), unique_address(), &[&["-template=t:out"], words].concat());
         self.connect(&mut command);
         command
     }
@@ -60,7 +61,7 @@ impl Vault {
     /// Waits until the rendered file differs from `previous`.
     fn next_output(&self, previous: &str) -> String {
         let read = || fs::read_to_string(self.directory.path().join("out")).ok();
-        until(AGENT_TIMEOUT * 2, "a new file", || read().filter(|text| text != previous))
+        poll_until(AGENT_TIMEOUT * 2, "a new file", || read().filter(|text| text != previous))
     }
 }
 
@@ -68,7 +69,7 @@ impl Vault {
 #[ignore = "needs Vault: run `just ecosystem`"]
 fn templates_follow_rotating_secrets() {
     let vault = Vault::start();
-    config_file(vault.directory.path(), "policy", r#"path "secret/*" { capabilities = ["read", "list"] }"#);
+    write_config_file(vault.directory.path(), "policy", r#"path "secret/*" { capabilities = ["read", "list"] }"#);
     vault.run("policy write reader policy");
     let wrapped = vault.run("token create -policy=reader -period=6s -wrap-ttl=5m -field=wrapping_token");
     let words = [&format!("-vault-token={wrapped}"), "-vault-unwrap-token", "-vault-default-lease-duration=1s"];
@@ -80,13 +81,13 @@ fn templates_follow_rotating_secrets() {
     // token.
     let text = r#"{{ with secret "auth/token/create" "policies=reader" "ttl=6s" "explicit_max_ttl=15s" }}{{ .Auth.ClientToken }}{{ end }}"#;
     let folder = vault.directory.path();
-    config_file(folder, "token.ctmpl", text);
-    let mut command = template(folder, unique_address(), &["-template=token.ctmpl:token:echo >>tokens"]);
+    write_config_file(folder, "token.ctmpl", text);
+    let mut command = template_command(folder, unique_address(), &["-template=token.ctmpl:token:echo >>tokens"]);
     vault.connect(&mut command);
     let _creator = RunningCommand::start(command);
     wait_for(&folder.join("tokens"), "\n");
     let lookup = format!("token lookup {}", fs::read_to_string(folder.join("token")).unwrap());
-    until(AGENT_TIMEOUT, "a renewal", || vault.run(&lookup).contains("last_renewal").then_some(()));
+    poll_until(AGENT_TIMEOUT, "a renewal", || vault.run(&lookup).contains("last_renewal").then_some(()));
     wait_for(&folder.join("tokens"), "\n\n");
 
     vault.run("kv put secret/app password=two");

@@ -9,20 +9,20 @@ fn a_restart_does_not_render_a_healthy_service_as_gone() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, address) = (directory.path(), unique_address());
     let service = std::net::TcpListener::bind((address, 0)).unwrap();
-    config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
+    write_config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
     let start = |interval: &str| {
         let (shown, target) = (folder.display(), service.local_addr().unwrap());
         let config = format!(
             r#"service {{ name = "web" check {{ tcp = "{target}" interval = "{interval}" }} }}
             template {{ source = "{shown}/t" destination = "{shown}/out" command = "cat {shown}/out >>{shown}/log" }}"#
         );
-        let config = format!("-config-file={}", config_file(folder, "agent.hcl", &config));
+        let config = format!("-config-file={}", write_config_file(folder, "agent.hcl", &config));
         let mut agent = Agent::start_member(folder, "n1", address, &[], &["-server", "-bootstrap", &config]);
         agent.wait_for_leadership();
         agent
     };
     let agent = start("1s");
-    until(AGENT_TIMEOUT, "the first reload", || {
+    poll_until(AGENT_TIMEOUT, "the first reload", || {
         fs::read_to_string(folder.join("log")).ok().filter(|log| log.ends_with("up;"))
     });
     agent.kill();
@@ -30,7 +30,7 @@ fn a_restart_does_not_render_a_healthy_service_as_gone() {
     let _agent = start("1000h");
     // Once the agent has synced another service, it has also compared its checks with the catalog.
     put(address, "/v1/agent/service/register", r#"{"Name": "marker"}"#);
-    until(AGENT_TIMEOUT, "the first sync", || get(address, "/v1/catalog/services").get("marker").map(drop));
+    poll_until(AGENT_TIMEOUT, "the first sync", || get(address, "/v1/catalog/services").get("marker").map(drop));
     put(address, "/v1/kv/k", "!");
     wait_for(&folder.join("log"), "up!;");
 }
@@ -40,11 +40,11 @@ fn a_failed_command_shows_in_a_metric_until_a_retry_succeeds() {
     let directory = tempfile::tempdir().unwrap();
     let shown = directory.path().display();
     let config = format!(r#"template {{ contents = "x" destination = "{shown}/out" command = "rm {shown}/flag" }}"#);
-    let config = format!("-config-file={}", config_file(directory.path(), "agent.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(directory.path(), "agent.hcl", &config));
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
     agent.wait_for_leadership();
     let wait_for_gauge = |value: f64| {
-        until(AGENT_TIMEOUT, "the gauge template.failing", || {
+        poll_until(AGENT_TIMEOUT, "the gauge template.failing", || {
             let gauges = get(agent.address, "/v1/agent/metrics")["Gauges"].as_array()?.clone();
             let is_ours = |gauge: &serde_json::Value| {
                 gauge["Name"].as_str().is_some_and(|name| name.ends_with("template.failing"))
@@ -53,7 +53,7 @@ fn a_failed_command_shows_in_a_metric_until_a_retry_succeeds() {
         })
     };
     assert_eq!(wait_for_gauge(1.0)["Labels"]["destination"], format!("{shown}/out"));
-    config_file(directory.path(), "flag", "");
+    write_config_file(directory.path(), "flag", "");
     wait_for_gauge(0.0);
     assert!(!directory.path().join("flag").exists());
 }
@@ -65,21 +65,23 @@ fn a_client_that_leaves_and_returns_does_not_render_its_healthy_service_as_gone(
     let mut server = Agent::start_member(folder, "s1", seed, &[], &["-server", "-bootstrap"]);
     server.wait_for_leadership();
     let service = std::net::TcpListener::bind((address, 0)).unwrap();
-    config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
+    write_config_file(folder, "t", r#"{{ range service "web" }}up{{ else }}gone{{ end }}{{ keyOrDefault "k" "" }};"#);
     let (shown, target) = (folder.display(), service.local_addr().unwrap());
     let config = format!(
         r#"service {{ name = "web" check {{ tcp = "{target}" interval = "1000h" }} }}
         template {{ source = "{shown}/t" destination = "{shown}/out" command = "cat {shown}/out >>{shown}/log" }}"#
     );
-    let config = format!("-config-file={}", config_file(folder, "agent.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(folder, "agent.hcl", &config));
     let client = Agent::start_member(folder, "c1", address, &[seed], &[&config]);
-    until(AGENT_TIMEOUT, "the first reload", || {
+    poll_until(AGENT_TIMEOUT, "the first reload", || {
         fs::read_to_string(folder.join("log")).ok().filter(|log| log.ends_with("up;"))
     });
     fs::remove_file(folder.join("log")).unwrap();
     client.signal(Signal::TERM);
     assert_eq!(client.wait().0, 0);
-    until(AGENT_TIMEOUT, "the deregistration", || get(seed, "/v1/catalog/services").get("web").is_none().then_some(()));
+    poll_until(AGENT_TIMEOUT, "the deregistration", || {
+        get(seed, "/v1/catalog/services").get("web").is_none().then_some(())
+    });
     put(seed, "/v1/kv/k", "!");
     let _client = Agent::start_member(folder, "c1", address, &[seed], &[&config]);
     wait_for(&folder.join("log"), "up!;");

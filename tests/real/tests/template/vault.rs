@@ -58,8 +58,8 @@ impl MockVault {
     }
 
     fn template(&self, folder: &Path, text: &str, words: &[&str]) -> Command {
-        config_file(folder, "t", text);
-        let mut command = template(folder, unique_address(), &[&["-template=t:out"], words].concat());
+        write_config_file(folder, "t", text);
+        let mut command = template_command(folder, unique_address(), &[&["-template=t:out"], words].concat());
         command.env("VAULT_ADDR", &self.url).env("VAULT_TOKEN", "t0ken");
         command
     }
@@ -104,7 +104,7 @@ fn the_token_and_leases_are_renewed_until_a_secret_must_be_replaced() {
     let _running = RunningCommand::start(vault.template(directory.path(), text, &[]));
     wait_for(&directory.path().join("out"), "u2");
     assert_eq!(vault.count(r#"PUT sys/leases/renew t0ken {"lease_id":"l1"}"#), 1);
-    until(AGENT_TIMEOUT, "renewals of the token", || {
+    poll_until(AGENT_TIMEOUT, "renewals of the token", || {
         (vault.count("PUT auth/token/renew-self t0ken") >= 3).then_some(())
     });
 }
@@ -117,14 +117,14 @@ fn a_wrapped_token_is_unwrapped_once_and_a_new_token_file_fetches_secrets_again(
     });
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
-    config_file(folder, "token", "outer0\n");
+    write_config_file(folder, "token", "outer0\n");
     let words = ["-vault-agent-token-file=token", "-vault-unwrap-token"];
     let running =
         RunningCommand::start(vault.template(folder, r#"{{ with secret "a" }}{{ .Data.count }}{{ end }}"#, &words));
     wait_for(&folder.join("out"), "0");
     running.signal(Signal::HUP);
     wait_for(&folder.join("out"), "1");
-    fs::rename(config_file(folder, "next", r#"{"token": "outer1"}"#), folder.join("token")).unwrap();
+    fs::rename(write_config_file(folder, "next", r#"{"token": "outer1"}"#), folder.join("token")).unwrap();
     wait_for(&folder.join("out"), "2");
     let requests = ["PUT sys/wrapping/unwrap outer0", "GET a inner0", "PUT sys/wrapping/unwrap outer1", "GET a inner1"];
     assert_eq!(requests.map(|request| vault.count(request)), [1, 2, 1, 1]);
@@ -177,10 +177,10 @@ fn secrets_reach_neither_the_log_nor_the_api() {
     for (number, action) in actions.iter().enumerate() {
         let text =
             format!(r#"{{{{ with secret "a" }}}}{{{{ with .Data.password }}}}{action}{{{{ end }}}}{{{{ end }}}}"#);
-        let source = config_file(folder, &format!("t{number}"), &text);
+        let source = write_config_file(folder, &format!("t{number}"), &text);
         config.push_str(&format!("template {{ source = \"{source}\" destination = \"{source}.out\" }}\n"));
     }
-    let config = format!("-config-file={}", config_file(folder, "agent.hcl", &config));
+    let config = format!("-config-file={}", write_config_file(folder, "agent.hcl", &config));
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-log-level=trace", &config]);
     agent.wait_for_line("vault.write(b): Vault responded with status 400: the value * is not allowed");
     let states = get(agent.address, "/v1/agent/templates").to_string();
@@ -217,10 +217,10 @@ fn one_redirect_from_a_standby_node_is_followed() {
 fn a_kubernetes_login_is_repeated_with_the_current_file_when_its_token_is_revoked() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path().to_owned();
-    config_file(&folder, "jwt", "first\n");
+    write_config_file(&folder, "jwt", "first\n");
     let vault = MockVault::start(move |path, count| match (path, count) {
         ("auth/pods/login", 0) => {
-            config_file(&folder, "jwt", "second");
+            write_config_file(&folder, "jwt", "second");
             (200, json!({"auth": {"client_token": "t0", "lease_duration": 4, "renewable": true}}))
         }
         ("auth/pods/login", _) => (200, json!({"auth": {"client_token": "t1"}})),
@@ -234,7 +234,7 @@ fn a_kubernetes_login_is_repeated_with_the_current_file_when_its_token_is_revoke
         ("VAULT_K8S_SERVICE_ACCOUNT_TOKEN_PATH", "jwt"),
     ]);
     let _running = RunningCommand::start(command);
-    until(AGENT_TIMEOUT, "a read with the second token", || (vault.count("GET a t1") > 0).then_some(()));
+    poll_until(AGENT_TIMEOUT, "a read with the second token", || (vault.count("GET a t1") > 0).then_some(()));
     let logins = ["first", "second"].map(|jwt| format!("PUT auth/pods/login  {}", json!({"role": "web", "jwt": jwt})));
     assert_eq!(logins.map(|login| vault.count(&login)), [1, 1]);
     assert_eq!(vault.count("PUT auth/token/renew-self t0"), 1);

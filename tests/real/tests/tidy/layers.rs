@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use super::{files, root};
+use super::{collect_files, repository_root};
 
 /// Returns the dependencies of a crate, including its transitive dependencies through other crates under `agent/`.
 fn dependencies(name: &str) -> BTreeSet<String> {
-    let manifest = fs::read_to_string(root().join(format!("agent/{name}/Cargo.toml"))).expect("the crate exists");
+    let manifest =
+        fs::read_to_string(repository_root().join(format!("agent/{name}/Cargo.toml"))).expect("the crate exists");
     let section = manifest.lines().skip_while(|line| *line != "[dependencies]").skip(1);
     let names = section.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split(['.', ' ']).next());
     let mut all = BTreeSet::new();
@@ -47,8 +48,8 @@ fn the_cluster_and_dns_crates_build_without_wasmtime() {
 
 #[test]
 fn the_wan_transport_imports_nothing_from_the_fleet_module() {
-    let (directory, mut sources) = (root().join("agent/cluster/src/wan"), Vec::new());
-    files(&directory, ".rs", &mut sources);
+    let (directory, mut sources) = (repository_root().join("agent/cluster/src/wan"), Vec::new());
+    collect_files(&directory, ".rs", &mut sources);
     sources.retain(|path| !path.starts_with(directory.join("fleet")));
     assert!(!sources.is_empty());
     for path in sources {

@@ -5,26 +5,26 @@ mod layers;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn root() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("the tree is there")
 }
 
-fn files(folder: &Path, ending: &str, found: &mut Vec<PathBuf>) {
+fn collect_files(folder: &Path, ending: &str, found: &mut Vec<PathBuf>) {
     let entries = fs::read_dir(folder).expect("the tree is readable");
     for path in entries.map(|entry| entry.expect("the tree is readable").path()) {
         let name = path.file_name().expect("entries have names").to_string_lossy().into_owned();
         if path.is_dir() && name != "target" && !name.starts_with('.') {
-            files(&path, ending, found);
+            collect_files(&path, ending, found);
         } else if name.ends_with(ending) {
             found.push(path);
         }
     }
 }
 
-fn all_files() -> Vec<PathBuf> {
+fn all_rust_files() -> Vec<PathBuf> {
     let mut found = Vec::new();
     for folder in ["agent", "plugins", "sdk", "tests"] {
-        files(&root().join(folder), ".rs", &mut found);
+        collect_files(&repository_root().join(folder), ".rs", &mut found);
     }
     assert!(found.len() > 50, "only {} files found: looking in the wrong place", found.len());
     found
@@ -32,7 +32,7 @@ fn all_files() -> Vec<PathBuf> {
 
 #[test]
 fn every_file_has_a_module_comment() {
-    let silent: Vec<_> = all_files()
+    let silent: Vec<_> = all_rust_files()
         .into_iter()
         .filter(|path| !fs::read_to_string(path).expect("source is text").trim_start().starts_with("//!"))
         .filter(|path| !path.to_string_lossy().contains("/fuzz/fuzz_targets/"))
@@ -42,7 +42,7 @@ fn every_file_has_a_module_comment() {
 
 #[test]
 fn no_file_has_a_vague_name() {
-    let vague: Vec<_> = all_files()
+    let vague: Vec<_> = all_rust_files()
         .into_iter()
         .filter(|path| {
             matches!(
@@ -57,7 +57,7 @@ fn no_file_has_a_vague_name() {
 #[test]
 fn cargo_can_read_every_manifest() {
     let mut manifests = Vec::new();
-    files(&root(), "Cargo.toml", &mut manifests);
+    collect_files(&repository_root(), "Cargo.toml", &mut manifests);
     // Cargo parses all manifests when it installs from a repository.
     let is_template = |path: &PathBuf| fs::read_to_string(path).expect("a manifest is text").contains("{{");
     let templates: Vec<_> = manifests.into_iter().filter(is_template).collect();
@@ -68,7 +68,7 @@ fn cargo_can_read_every_manifest() {
 fn the_compat_render_and_core_crates_do_no_io() {
     let mut rules = Vec::new();
     for name in ["compat", "render", "core"] {
-        files(&root().join("agent").join(name).join("src"), ".rs", &mut rules);
+        collect_files(&repository_root().join("agent").join(name).join("src"), ".rs", &mut rules);
     }
     for path in rules {
         let text = fs::read_to_string(&path).expect("source is text");
@@ -84,7 +84,7 @@ fn the_compat_render_and_core_crates_do_no_io() {
 #[test]
 fn every_test_file_is_part_of_the_suite() {
     let declared = include_str!("../main.rs");
-    for entry in fs::read_dir(root().join("tests/real/tests")).unwrap() {
+    for entry in fs::read_dir(repository_root().join("tests/real/tests")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_string_lossy();
         let is_module = path.is_dir() || path.extension().is_some_and(|extension| extension == "rs");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::acl::record::{MANAGEMENT_ID, Record};
+use agent_core::acl::record::{MANAGEMENT_POLICY_ID, Record};
 use agent_core::level::ACLS;
 use agent_core::state::tables::Collection;
 
@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to verify that no second management token appears.
 const SECOND_TOKEN_WATCH_TIME: Duration = Duration::from_secs(2);
 
-fn world(seed: u64) -> World {
+fn world_with_acls(seed: u64) -> World {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::of(seed) });
     world.hosts.iter_mut().for_each(Host::enable_acls);
@@ -31,7 +31,7 @@ fn world(seed: u64) -> World {
 /// # Panics
 /// When a client panics.
 pub fn bootstrap(seed: u64) -> Report {
-    let mut world = world(seed);
+    let mut world = world_with_acls(seed);
     if world.boot_cluster() {
         let verdict = world.bootstrap_while_the_leader_dies();
         world.scene.record_violation(verdict);
@@ -44,7 +44,7 @@ pub fn bootstrap(seed: u64) -> Report {
 /// # Panics
 /// When a client panics.
 pub fn upgrade(seed: u64) -> Report {
-    let mut world = world(seed);
+    let mut world = world_with_acls(seed);
     world.hosts[1].set_level(ACLS - 1);
     if world.boot_cluster() {
         let verdict = world.upgrade_and_bootstrap_acls();
@@ -57,7 +57,7 @@ pub fn upgrade(seed: u64) -> Report {
 fn management_token_count(host: &Host) -> Option<usize> {
     let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
     let tokens = Record::all(&state, Collection::AclToken);
-    Some(tokens.iter().filter(|token| token.texts("Policies").any(|id| id == MANAGEMENT_ID)).count())
+    Some(tokens.iter().filter(|token| token.texts("Policies").any(|id| id == MANAGEMENT_POLICY_ID)).count())
 }
 
 impl World {

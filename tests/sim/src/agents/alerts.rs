@@ -88,7 +88,7 @@ impl NotificationSender for Receiver {
     }
 }
 
-fn declarations() -> NotifierDeclarations {
+fn notifier_declarations() -> NotifierDeclarations {
     let settings = NotifierSettings {
         plugin: "simulated".to_owned(),
         config: SecretConfig::default(),
@@ -107,7 +107,7 @@ pub fn run(seed: u64) -> Report {
     agent_raft::runtime::seed(seed);
     let mut world = World::new(seed, Plan { servers: SERVERS, clients: 0, ..Plan::of(seed) });
     let receiver = Arc::new(Receiver { inbox: Mutex::default(), random: SimRandom::new(!seed) });
-    world.hosts.iter_mut().for_each(|host| host.set_notifiers(declarations(), receiver.clone()));
+    world.hosts.iter_mut().for_each(|host| host.set_notifiers(notifier_declarations(), receiver.clone()));
     if world.boot_cluster() {
         let verdict = Scenarios { world: &mut world, receiver }.run();
         world.scene.record_violation(verdict);

@@ -15,7 +15,7 @@ use super::observe::WAKE_DEADLINE_MS;
 use super::scene::ClientContext;
 use crate::client::{Client, Response};
 use crate::clients::kv::value;
-use linear::{Call, Key, KeyOperation, KeyResponse};
+use linear::{Call, KeyOperation, KeyResponse, KeyState};
 
 /// The keys shared by all KV clients.
 const KEYS: [&str; 3] = ["x", "y", "z"];
@@ -95,7 +95,7 @@ async fn write(client: &mut Client, method: &str, path: &str, body: String) -> O
 }
 
 /// Reads and writes the shared keys.
-pub async fn keys(scene: ClientContext, number: u64) {
+pub async fn run_kv_client(scene: ClientContext, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while scene.is_writing() {
         scene.pause(2, 80).await;
@@ -155,7 +155,7 @@ async fn write_and_record_outcome(
 }
 
 /// Performs a read that must be linearizable. Returns the key's state and its modify index.
-async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str) -> Option<(Key, u64)> {
+async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str) -> Option<(KeyState, u64)> {
     let believes_itself = scene.plan.bugs.stale_leader_reads && scene.believes_is_leader(door);
     let mode = match (believes_itself, scene.plan.freezes_clocks, scene.random_below(10)) {
         // A stale read here is the injected bug `stale_leader_reads`.
@@ -173,7 +173,7 @@ async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str)
     let verdict = scene.checks().index.check_response_index(&query, floor, response.index);
     scene.record_violation(verdict);
     if response.status == 404 {
-        return Some((Key::default(), 0));
+        return Some((KeyState::default(), 0));
     }
     let entry = &response.json()[0];
     let holder = entry["Session"].as_str().map(|id| {
@@ -181,11 +181,11 @@ async fn get(scene: &ClientContext, door: usize, client: &mut Client, key: &str)
         u8::try_from(place.expect("only our sessions lock")).expect("few sessions")
     });
     let value = value(entry).and_then(|value| value.parse().ok());
-    Some((Key { value, holder }, entry["ModifyIndex"].as_u64().unwrap_or(0)))
+    Some((KeyState { value, holder }, entry["ModifyIndex"].as_u64().unwrap_or(0)))
 }
 
 /// Runs a ledger writer, which writes each of its pages (KV keys) once and records which writes were acknowledged.
-pub async fn ledger(scene: ClientContext, number: u64) {
+pub async fn run_ledger_writer(scene: ClientContext, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 250).await;
         if !scene.is_writing() {
@@ -203,7 +203,7 @@ pub async fn ledger(scene: ClientContext, number: u64) {
 }
 
 /// Repeatedly registers an instance of `web` on the external node, with a random status.
-pub async fn registrar(scene: ClientContext) {
+pub async fn run_registrar(scene: ClientContext) {
     while scene.is_writing() {
         scene.pause(50, 600).await;
         let status = ["passing", "warning", "critical"][scene.random_below(3)];
@@ -222,7 +222,7 @@ pub async fn registrar(scene: ClientContext) {
 }
 
 /// Changes the watched key at random intervals.
-pub async fn changer(scene: ClientContext) {
+pub async fn change_watched_key(scene: ClientContext) {
     while scene.is_writing() {
         scene.pause(20, 700).await;
         let (_, mut client) = scene.random_client("changer");
@@ -233,7 +233,7 @@ pub async fn changer(scene: ClientContext) {
 
 /// Changes the watched key in consecutive log entries, and then leaves the key alone, so that no later change hides a
 /// lost wake-up. Runs after the other writers have stopped.
-pub async fn last_changes(scene: ClientContext) {
+pub async fn make_last_changes(scene: ClientContext) {
     let (_, mut client) = scene.random_client("changer");
     // The first pause lets the other writers finish. The last write moves the log index past the watched key's index.
     for (key, pause_ms) in [("unwatched", 800), (WATCHED_KEY, 50), (WATCHED_KEY, 0), ("unwatched", 0)] {
@@ -244,7 +244,7 @@ pub async fn last_changes(scene: ClientContext) {
 }
 
 /// Watches the watched key with blocking queries, switching agents periodically.
-pub async fn watcher(scene: ClientContext, number: u64) {
+pub async fn run_watcher(scene: ClientContext, number: u64) {
     while scene.running.load(Ordering::Relaxed) {
         // Query only servers: a client agent would forward the query to an arbitrary server.
         let door = scene.random_below(scene.plan.servers);

@@ -51,7 +51,7 @@ impl World {
         let pages = checks.durability.records_with_prefix("ledger/");
         let has = |page: &str| state.kv.contains_key(page).then_some("1");
         let page = pages.iter().find_map(|page| checks.durability.check_read(page, has(page)).err());
-        let status = statuses(state, "web1").remove("n").map(|status| status.as_str().to_owned());
+        let status = check_statuses_by_node(state, "web1").remove("n").map(|status| status.as_str().to_owned());
         page.or_else(|| checks.durability.check_read(SERVICE_STATUS_RECORD, status.as_deref()).err())
     }
 
@@ -78,7 +78,7 @@ impl World {
         if let Some(other) = states.iter().find(|state| state.index != first.index) {
             return Some(format!("one server is at {}, another at {}", first.index, other.index));
         }
-        let healths = statuses(first, SERF_HEALTH);
+        let healths = check_statuses_by_node(first, SERF_HEALTH);
         let wrong = self.hosts.iter().find(|host| healths.get(&host.name) != Some(&Status::Passing));
         wrong.map(|host| format!("serfHealth of {} is {:?}", host.name, healths.get(&host.name)))
     }
@@ -102,7 +102,7 @@ impl World {
         let name = self.hosts[place].name.clone();
         let is_noticed = self.run_until(DETECTION_TIMEOUT, |world| {
             world.hosts.iter().filter_map(|host| host.life.as_ref()?.store()).all(|store| {
-                let healths = statuses(&store.snapshot(), SERF_HEALTH);
+                let healths = check_statuses_by_node(&store.snapshot(), SERF_HEALTH);
                 // A node that was cleaned up is no longer listed.
                 healths.get(&name).is_none_or(|status| *status == Status::Critical)
             })
@@ -112,7 +112,7 @@ impl World {
         }
         for host in self.hosts.iter().filter(|host| host.name != name) {
             let Some(store) = host.life.as_ref().and_then(AgentProcess::store) else { continue };
-            let healths = statuses(&store.snapshot(), SERF_HEALTH);
+            let healths = check_statuses_by_node(&store.snapshot(), SERF_HEALTH);
             let wrong = self.hosts.iter().map(|host| &host.name).filter(|other| **other != name);
             let wrong: Vec<&String> = wrong.filter(|other| healths.get(*other) != Some(&Status::Passing)).collect();
             if !wrong.is_empty() {
@@ -124,7 +124,7 @@ impl World {
 }
 
 /// Returns the status of the check `id` on every node that has this check.
-fn statuses(state: &State, id: &str) -> BTreeMap<String, Status> {
+fn check_statuses_by_node(state: &State, id: &str) -> BTreeMap<String, Status> {
     let of_id = state.checks.iter().filter(|check| check.id.eq_ignore_ascii_case(id));
     of_id.map(|check| (check.node.to_ascii_lowercase(), check.status)).collect()
 }

@@ -74,7 +74,7 @@ impl Host {
     /// Creates host `number`, stopped and with an empty disk. The first `servers` hosts are servers.
     pub fn new(seed: u64, number: usize, servers: usize, ground: &SharedEnvironment) -> Host {
         let random = SimRandom::new(seed.wrapping_mul(1_000).wrapping_add(number as u64));
-        let ip = address(number);
+        let ip = host_ip(number);
         let is_server = number < servers;
         let name = if is_server { format!("s{number}") } else { format!("c{}", number - servers) };
         let wall = WallClock::new(&ground.clock, 0);
@@ -90,7 +90,7 @@ impl Host {
             life: None,
             notification_sender: None,
             random,
-            peers: others.map(|other| address(other).to_string()).collect(),
+            peers: others.map(|other| host_ip(other).to_string()).collect(),
             stopped: None,
             stopped_until: 0,
             owed_us: 0,
@@ -186,13 +186,13 @@ impl Host {
     }
 }
 
-fn address(number: usize) -> IpAddr {
+fn host_ip(number: usize) -> IpAddr {
     IpAddr::from([10, 0, 0, u8::try_from(number + 1).expect("few hosts")])
 }
 
 /// Returns the settings of a server with this `bootstrap_expect`, or of a client if `expect` is `None`.
 fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Settings {
-    let ip = address(number);
+    let ip = host_ip(number);
     let id = format!("7a1a6d5e-0000-4000-8000-{:012}", number + 1);
     let mut settings = Settings::single_server(name, &id, SocketAddr::new(ip, 8500), seed);
     (settings.identity.bootstrap, settings.identity.server) = (false, expect.is_some());

@@ -36,10 +36,10 @@ const CALLER_HOST: usize = SERVERS;
 const SERVICE_HOST: usize = SERVERS + 1;
 
 /// The ports on [`CALLER_HOST`] through which each caller reaches `api`.
-const EDGE: u16 = 8080;
-const SHOP: u16 = 9191;
-const BATCH: u16 = 9192;
-const STRANGER: u16 = 9193;
+const EDGE_PORT: u16 = 8080;
+const SHOP_PORT: u16 = 9191;
+const BATCH_PORT: u16 = 9192;
+const STRANGER_PORT: u16 = 9193;
 
 /// The versions of `api`, with their ports.
 const VERSIONS: [(&str, u16); 2] = [("v1", 9001), ("v2", 9002)];
@@ -50,10 +50,10 @@ const REGISTER: &str = "/v1/agent/service/register";
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The time limit for each request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+const REQUEST_TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// The time in which a proxy must reject a request that it cannot deliver.
-const REJECTION_LIMIT: Duration = Duration::from_secs(30);
+const REJECTION_TIME_LIMIT: Duration = Duration::from_secs(30);
 
 /// The path of the requests that the intentions deny. The service must never receive such a request.
 const DENIED_PATH: &str = "/denied";
@@ -88,12 +88,12 @@ impl World {
     fn mesh_scenario(&mut self, old: usize, bug: Option<Bug>) -> Result<(), String> {
         self.upgrade_for_gateways(old)?;
         self.deploy()?;
-        for port in [SHOP, EDGE] {
+        for port in [SHOP_PORT, EDGE_PORT] {
             self.until_response(port, "/", "v1")?;
         }
 
         let is_running = Arc::new(AtomicBool::new(true));
-        let load = [SHOP, EDGE].map(|port| {
+        let load = [SHOP_PORT, EDGE_PORT].map(|port| {
             let address = SocketAddr::new(self.hosts[CALLER_HOST].ip, port);
             self.people.spawn(send_load(self.scene.clone(), address, Arc::clone(&is_running)))
         });
@@ -105,8 +105,8 @@ impl World {
             self.people.block_on(task).expect("clients do not panic")?;
         }
 
-        self.put(CALLER_HOST, "/v1/config", &intentions("deny"))?;
-        self.until_response(SHOP, "/", "RBAC: access denied\n")?;
+        self.put(CALLER_HOST, "/v1/config", &intentions_entry("deny"))?;
+        self.until_response(SHOP_PORT, "/", "RBAC: access denied\n")?;
         self.restart_without_servers(bug)
     }
 
@@ -115,7 +115,7 @@ impl World {
     fn upgrade_for_gateways(&mut self, old: usize) -> Result<(), String> {
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
         self.put(CALLER_HOST, "/v1/config", &defaults)?;
-        let listener = json!({"Name": "http", "Port": EDGE, "Protocol": "http"});
+        let listener = json!({"Name": "http", "Port": EDGE_PORT, "Protocol": "http"});
         let gateway = json!({"Kind": "api-gateway", "Name": "edge", "Listeners": [listener]});
         let names_old_server = format!("s{old}");
         self.request_until(self.hosts[CALLER_HOST].http(), "PUT", "/v1/config", &gateway, |response| {
@@ -135,16 +135,16 @@ impl World {
         for entry in [
             json!({"Kind": "service-resolver", "Name": "api", "Subsets": subsets}),
             json!({"Kind": "http-route", "Name": "all", "Parents": [{"Name": "edge"}], "Rules": rules}),
-            splitter(0),
-            intentions("allow"),
+            splitter_entry(0),
+            intentions_entry("allow"),
         ] {
             self.put(CALLER_HOST, "/v1/config", &entry)?;
         }
         self.start_services()?;
         let front = self.hosts[CALLER_HOST].ip;
-        for (name, port) in [("shop", SHOP), ("batch", BATCH), ("stranger", STRANGER)] {
+        for (name, port) in [("shop", SHOP_PORT), ("batch", BATCH_PORT), ("stranger", STRANGER_PORT)] {
             let upstream = json!({"DestinationName": "api", "LocalBindAddress": front, "LocalBindPort": port});
-            let connect = sidecar(&json!({"Upstreams": [upstream]}));
+            let connect = sidecar_definition(&json!({"Upstreams": [upstream]}));
             self.put(CALLER_HOST, REGISTER, &json!({"Name": name, "Port": 1, "Connect": connect}))?;
         }
         self.put(CALLER_HOST, REGISTER, &json!({"Name": "edge", "Kind": "api-gateway"}))
@@ -154,7 +154,7 @@ impl World {
     fn canary_without_a_leader(&mut self) -> Result<(), String> {
         let crash_at = self.scene.random_below(4);
         for (step, percent) in [10, 50, 90, 100].into_iter().enumerate() {
-            self.put(CALLER_HOST, "/v1/config", &splitter(percent))?;
+            self.put(CALLER_HOST, "/v1/config", &splitter_entry(percent))?;
             if step == crash_at {
                 let leader = (0..SERVERS).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
                 self.crash(leader, true);
@@ -163,7 +163,7 @@ impl World {
             self.run_for(pause);
         }
         self.heal();
-        self.until_response(EDGE, "/", "v2")?;
+        self.until_response(EDGE_PORT, "/", "v2")?;
         self.run_for(Duration::from_secs(10));
         Ok(())
     }
@@ -175,7 +175,9 @@ impl World {
         (0..SERVERS).for_each(|place| self.crash(place, power_failed));
         let outage = Duration::from_millis(self.random.below(20_000));
         self.run_for(outage);
-        for (port, path, status) in [(BATCH, "/", 200), (STRANGER, DENIED_PATH, 403), (EDGE, "/a/../admin", 403)] {
+        for (port, path, status) in
+            [(BATCH_PORT, "/", 200), (STRANGER_PORT, DENIED_PATH, 403), (EDGE_PORT, "/a/../admin", 403)]
+        {
             let address = SocketAddr::new(self.hosts[CALLER_HOST].ip, port);
             let response = self.request(address, "GET", path, &Value::Null);
             if response.as_ref().is_none_or(|response| response.status != status) {
@@ -194,19 +196,19 @@ impl World {
         self.boot(SERVICE_HOST);
         self.start_services()?;
         self.run_for(Duration::from_secs(2));
-        let mut address = SocketAddr::new(self.hosts[CALLER_HOST].ip, STRANGER);
+        let mut address = SocketAddr::new(self.hosts[CALLER_HOST].ip, STRANGER_PORT);
         match bug {
             Some(Bug::FrozenProxy) => self.hosts[CALLER_HOST].stop(&self.ground, STEP_TIMEOUT, true),
             Some(Bug::ProxyBypass) => address = SocketAddr::new(self.hosts[SERVICE_HOST].ip, VERSIONS[0].1),
             None => {}
         }
-        let response = self.request_within(REJECTION_LIMIT, address, "GET", DENIED_PATH, &Value::Null);
+        let response = self.request_within(REJECTION_TIME_LIMIT, address, "GET", DENIED_PATH, &Value::Null);
         if response.as_ref().is_none_or(|response| response.status != 503) {
             return Err(format!("after a restart without servers, a caller gets {response:?} instead of a rejection"));
         }
         self.heal();
-        self.until_response(EDGE, "/", "v2")?;
-        self.until_response(STRANGER, DENIED_PATH, "RBAC: access denied\n")
+        self.until_response(EDGE_PORT, "/", "v2")?;
+        self.until_response(STRANGER_PORT, DENIED_PATH, "RBAC: access denied\n")
     }
 
     /// Starts and registers the instances of `api`. A simulated agent does not store its registrations.
@@ -216,7 +218,8 @@ impl World {
             let network = HostNetwork { net: self.ground.net.clone(), host: ip.into() };
             let service = respond_with(version, self.scene.clone(), network, port);
             self.hosts[SERVICE_HOST].life.as_ref().ok_or("the agent is down")?.spawn(service);
-            let (connect, meta) = (sidecar(&json!({"LocalServiceAddress": ip})), json!({"version": version}));
+            let (connect, meta) =
+                (sidecar_definition(&json!({"LocalServiceAddress": ip})), json!({"version": version}));
             let service = json!({"Name": "api", "ID": version, "Port": port, "Meta": meta, "Connect": connect});
             self.put(SERVICE_HOST, REGISTER, &service)?;
         }
@@ -224,7 +227,7 @@ impl World {
     }
 
     fn request(&mut self, address: SocketAddr, method: &'static str, path: &str, body: &Value) -> Option<Response> {
-        self.request_within(REQUEST_LIMIT, address, method, path, body)
+        self.request_within(REQUEST_TIME_LIMIT, address, method, path, body)
     }
 
     fn request_within(
@@ -274,17 +277,17 @@ impl World {
     }
 }
 
-fn sidecar(proxy: &Value) -> Value {
+fn sidecar_definition(proxy: &Value) -> Value {
     json!({"SidecarService": {"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}}})
 }
 
-fn splitter(percent_v2: u32) -> Value {
+fn splitter_entry(percent_v2: u32) -> Value {
     let splits =
         json!([{"ServiceSubset": "v1", "Weight": 100 - percent_v2}, {"ServiceSubset": "v2", "Weight": percent_v2}]);
     json!({"Kind": "service-splitter", "Name": "api", "Splits": splits})
 }
 
-fn intentions(action_for_shop: &str) -> Value {
+fn intentions_entry(action_for_shop: &str) -> Value {
     let permissions = json!([
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
         {"Action": "allow", "HTTP": {"PathPrefix": "/"}},
@@ -301,7 +304,7 @@ fn intentions(action_for_shop: &str) -> Value {
 async fn send_load(scene: ClientContext, address: SocketAddr, is_running: Arc<AtomicBool>) -> Result<(), String> {
     let mut client = scene.client_for_address("load", address);
     while is_running.load(Ordering::Relaxed) {
-        let response = request_with_timeout(&mut client, "POST", "/orders", "", REQUEST_LIMIT).await;
+        let response = request_with_timeout(&mut client, "POST", "/orders", "", REQUEST_TIME_LIMIT).await;
         if response.as_ref().is_none_or(|response| response.status != 200) {
             return Err(format!("a request to {address} got {response:?}"));
         }

@@ -236,11 +236,11 @@ impl World {
     fn clients(&self) -> JoinSet<()> {
         let _inside = self.people.enter();
         let (mut clients, scene) = (JoinSet::new(), || self.scene.clone());
-        (0..4).for_each(|number| drop(clients.spawn(clients::keys(scene(), number))));
-        (0..2).for_each(|number| drop(clients.spawn(clients::ledger(scene(), number))));
-        (0..3).for_each(|number| drop(clients.spawn(clients::watcher(scene(), number))));
-        clients.spawn(clients::changer(scene()));
-        clients.spawn(clients::registrar(scene()));
+        (0..4).for_each(|number| drop(clients.spawn(clients::run_kv_client(scene(), number))));
+        (0..2).for_each(|number| drop(clients.spawn(clients::run_ledger_writer(scene(), number))));
+        (0..3).for_each(|number| drop(clients.spawn(clients::run_watcher(scene(), number))));
+        clients.spawn(clients::change_watched_key(scene()));
+        clients.spawn(clients::run_registrar(scene()));
         clients
     }
 
@@ -260,7 +260,7 @@ impl World {
     fn finish(&mut self, clients: &mut JoinSet<()>) {
         self.run_for(Duration::from_millis(1_000));
         self.scene.writing.store(false, Ordering::Relaxed);
-        let last_changes = self.people.spawn(clients::last_changes(self.scene.clone()));
+        let last_changes = self.people.spawn(clients::make_last_changes(self.scene.clone()));
         self.run_until(DRAIN_TIMEOUT, |_| last_changes.is_finished());
         last_changes.abort();
         self.scene.running.store(false, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use super::net::Net;
 use super::scene::CLIENT_IP;
 
 /// The time after the last outbound datagram at which a UDP mapping expires, in microseconds.
-const MAPPING_US: u64 = 30_000_000;
+const MAPPING_LIFETIME_US: u64 = 30_000_000;
 
 /// The sizes of the UDP and TCP headers, each including the IPv4 header.
 const UDP_HEADER_BYTES: usize = 28;
@@ -64,7 +64,7 @@ impl Nats {
             if nat.blocks_udp {
                 return None;
             }
-            nat.mappings.insert((from.port(), to), now_us + MAPPING_US);
+            nat.mappings.insert((from.port(), to), now_us + MAPPING_LIFETIME_US);
             from.set_ip(nat.public);
         }
         let host = self.host_at(to.ip());

@@ -31,7 +31,7 @@ struct Socket {
     first_contact_us: Mutex<BTreeMap<SocketAddr, u64>>,
 }
 
-pub(super) fn socket(net: Net, address: SocketAddr, rx: mpsc::Receiver<Datagram>) -> QuicSocket {
+pub(super) fn new_quic_socket(net: Net, address: SocketAddr, rx: mpsc::Receiver<Datagram>) -> QuicSocket {
     let socket = Socket { net, address, rx: Mutex::new(rx), first_contact_us: Mutex::default() };
     QuicSocket { socket: Arc::new(socket), path_mtu: Some(MTU) }
 }

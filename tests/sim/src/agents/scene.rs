@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::invariants::durability::Durability;
 use crate::invariants::index::IndexOrder;
 use crate::invariants::leader::Leaders;
-use crate::invariants::prefix::Prefixes;
+use crate::invariants::prefix::AppliedPrefixChecker;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 use linear::Histories;
@@ -44,7 +44,7 @@ pub struct Checks {
     /// The checker that each term has at most one leader.
     pub leaders: Leaders,
     /// The checker that all servers apply the same log prefix.
-    pub prefixes: Prefixes,
+    pub prefixes: AppliedPrefixChecker,
     /// The checker that acknowledged writes survive.
     pub durability: Durability,
     /// The checker that indexes never decrease on one agent.

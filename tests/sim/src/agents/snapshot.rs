@@ -35,13 +35,15 @@ pub fn restore(seed: u64) -> Report {
 /// Returns the first letters of a server's KV values, with consecutive duplicates removed.
 fn value_initials(host: &Host) -> Option<String> {
     let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
-    let value = |number| state.kv.get(&key(number)).and_then(|entry| entry.value.first().copied().map(char::from));
+    let value = |number| {
+        state.kv.get(&snapshot_key_name(number)).and_then(|entry| entry.value.first().copied().map(char::from))
+    };
     let mut found: Vec<char> = (0..KEYS).map(|number| value(number).unwrap_or('-')).collect();
     found.dedup();
     Some(found.into_iter().collect())
 }
 
-fn key(number: usize) -> String {
+fn snapshot_key_name(number: usize) -> String {
     format!("snapshot/{number:02}")
 }
 
@@ -74,7 +76,7 @@ impl World {
     fn fill(&mut self, letter: &str) -> Result<(), String> {
         for number in 0..KEYS {
             let value = letter.repeat(VALUE_BYTES).into();
-            self.request_until_ok("PUT", format!("/v1/kv/{}", key(number)), value)?;
+            self.request_until_ok("PUT", format!("/v1/kv/{}", snapshot_key_name(number)), value)?;
         }
         Ok(())
     }

@@ -100,7 +100,11 @@ impl Network for HostNetwork {
     }
 
     fn quic_socket(&self, address: SocketAddr) -> io::Result<QuicSocket> {
-        Ok(super::quic::socket(self.net.clone(), self.host.reachable_address(address)?, self.bind_udp(address)?))
+        Ok(super::quic::new_quic_socket(
+            self.net.clone(),
+            self.host.reachable_address(address)?,
+            self.bind_udp(address)?,
+        ))
     }
 
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {

@@ -36,14 +36,14 @@ pub fn run(seed: u64) -> Report {
 impl World {
     fn upgrade(&mut self, seed: u64) -> Result<(), String> {
         for place in 0..3 {
-            let refused = self.submit_command(place, document("early"))?;
+            let refused = self.submit_command(place, put_document_command("early"))?;
             if !refused
                 .as_ref()
                 .is_err_and(|why| why.contains("requires lictor 0.2 or later on every agent") && why.contains("s1"))
             {
                 return Err(format!("level: s{place} answers {refused:?} while s1 is old"));
             }
-            self.submit_command(place, key("early"))??;
+            self.submit_command(place, set_key_command("early"))??;
         }
 
         self.crash(1, false);
@@ -56,7 +56,7 @@ impl World {
             return Err("level: it does not rise although all understand it".to_owned());
         }
         for place in 0..3 {
-            self.submit_command(place, document(&format!("late{place}")))??;
+            self.submit_command(place, put_document_command(&format!("late{place}")))??;
         }
 
         // An outdated server that joins later is not added until it is upgraded.
@@ -97,11 +97,11 @@ impl World {
     }
 }
 
-fn document(id: &str) -> Command {
+fn put_document_command(id: &str) -> Command {
     let document = Box::new(Document::new(Collection::Setting, id, "{}".into()));
     Command::Documents(vec![DocumentOp::Put { document, cas: None }])
 }
 
-fn key(key: &str) -> Command {
+fn set_key_command(key: &str) -> Command {
     Command::Kv(KvOp::Set(KvWrite { key: key.to_owned(), value: b"value".as_slice().into(), flags: 0 }))
 }

@@ -22,7 +22,7 @@ const SERVERS: usize = 3;
 const CHANGES: usize = 14;
 
 /// The time limit for each phase.
-const LIMIT: Duration = Duration::from_secs(90);
+const PHASE_TIMEOUT: Duration = Duration::from_secs(90);
 
 const ROOT: &str = "00000000-0000-4000-8000-00000000000a";
 const READER: &str = "00000000-0000-4000-8000-00000000000b";
@@ -77,9 +77,9 @@ impl World {
         let workload = Workload { scene: self.scene.clone(), observations: Arc::default() };
         let operator = self.people.spawn(workload.clone().operate());
         let fault_after = 2 + self.scene.random_below(CHANGES - 4);
-        self.run_until(LIMIT, |_| workload.observations().changes >= fault_after);
+        self.run_until(PHASE_TIMEOUT, |_| workload.observations().changes >= fault_after);
         self.replace_leader();
-        if !self.run_until(LIMIT, |_| operator.is_finished()) {
+        if !self.run_until(PHASE_TIMEOUT, |_| operator.is_finished()) {
             let observations = workload.observations();
             return Err(format!(
                 "views: after {} changes, a watcher lags: {:?}",
@@ -110,7 +110,7 @@ impl World {
             self.boot(follower);
         }
         match self.random.below(3) {
-            0 => self.hosts[leader].stop(&self.ground, LIMIT, true),
+            0 => self.hosts[leader].stop(&self.ground, PHASE_TIMEOUT, true),
             _ => self.crash(leader, false),
         }
         let has_successor =
@@ -151,7 +151,7 @@ impl Observations {
     }
 }
 
-fn policy(hidden: &str) -> Value {
+fn reader_policy(hidden: &str) -> Value {
     let rules = format!(r#"node_prefix "" {{ policy = "read" }} service_prefix "" {{ policy = "read" }} {hidden}"#);
     json!({"Name": "reader", "Rules": rules})
 }
@@ -188,7 +188,7 @@ impl Workload {
 
     async fn operate(self) {
         self.send("", "PUT", "/v1/acl/bootstrap", json!({"BootstrapSecret": ROOT}).to_string()).await;
-        self.put("/v1/acl/policy", policy("")).await;
+        self.put("/v1/acl/policy", reader_policy("")).await;
         let found = self.send(ROOT, "GET", "/v1/acl/policy/name/reader", "").await.json();
         let policy_path = format!("/v1/acl/policy/{}", found["ID"].as_str().unwrap_or_default());
         self.create_reader().await;
@@ -229,7 +229,7 @@ impl Workload {
 
     async fn restrict(&self, policy_path: &str) {
         let hidden = self.pick(&[r#"node "n0""#, r#"node "n1""#, r#"service "api""#, r#"service "proxy""#]);
-        self.put(policy_path, policy(&format!(r#"{hidden} {{ policy = "deny" }}"#))).await;
+        self.put(policy_path, reader_policy(&format!(r#"{hidden} {{ policy = "deny" }}"#))).await;
     }
 
     async fn register(&self) {
@@ -266,8 +266,14 @@ impl Workload {
         let (token, path) = QUERIES[query];
         let (mut client, mut index) = (self.scene.client("watcher", SERVERS).with_token(token), 1);
         loop {
-            match request_with_timeout(&mut client, "GET", &format!("{path}{mode}&index={index}&wait=3s"), "", LIMIT)
-                .await
+            match request_with_timeout(
+                &mut client,
+                "GET",
+                &format!("{path}{mode}&index={index}&wait=3s"),
+                "",
+                PHASE_TIMEOUT,
+            )
+            .await
             {
                 Some(response) if response.status == 200 => {
                     let next = response.index.unwrap_or_default();

@@ -15,7 +15,7 @@ const KEYS: u64 = 5;
 
 /// Runs a KV client until `writes_end`.
 pub async fn run(scene: ClientContext, number: u64) {
-    let mut user = User { client: scene.client(&format!("kv{number}")), scene, number, generation: 0, values: 0 };
+    let mut user = KvClient { client: scene.client(&format!("kv{number}")), scene, number, generation: 0, values: 0 };
     while tokio::time::Instant::now() < user.scene.writes_end {
         let known = match user.scene.random.below(10) {
             0..=3 => user.put().await,
@@ -32,7 +32,7 @@ pub async fn run(scene: ClientContext, number: u64) {
     }
 }
 
-struct User {
+struct KvClient {
     client: Client,
     scene: ClientContext,
     number: u64,
@@ -40,7 +40,7 @@ struct User {
     values: u64,
 }
 
-impl User {
+impl KvClient {
     fn prefix(&self) -> String {
         format!("kv/{}/{}/", self.number, self.generation)
     }
@@ -70,7 +70,7 @@ impl User {
     async fn put(&mut self) -> Option<()> {
         let (key, value) = (self.key(), self.value());
         let written = self.write(&key, "", &value).await?;
-        self.scene.oracle.record_violation(expect(written, || format!("kv: a put of {key} was refused")));
+        self.scene.oracle.record_violation(ensure_holds(written, || format!("kv: a put of {key} was refused")));
         Some(())
     }
 
@@ -81,9 +81,9 @@ impl User {
         let right = self.scene.random.happens(600);
         let index = if right { index } else { index + 1_000_000 };
         let written = self.write(&key, &format!("?cas={index}"), &value).await?;
-        self.scene
-            .oracle
-            .record_violation(expect(written == right, || format!("kv: cas={index} of {key} answered {written}")));
+        self.scene.oracle.record_violation(ensure_holds(written == right, || {
+            format!("kv: cas={index} of {key} answered {written}")
+        }));
         Some(())
     }
 
@@ -154,6 +154,6 @@ pub(crate) fn value(entry: &Value) -> Option<String> {
     String::from_utf8(decoded).ok()
 }
 
-fn expect(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> {
+fn ensure_holds(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(what()) }
 }

@@ -10,7 +10,7 @@ use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, Reply, State};
 use agent_core::watch::Topic;
 use agent_raft::{Change, ReadMode, WriteError};
-use linear::{Call, Key, KeyOperation, KeyResponse};
+use linear::{Call, KeyOperation, KeyResponse, KeyState};
 use tokio::time::{Instant, timeout};
 
 use super::ClientContext;
@@ -26,7 +26,7 @@ pub const SESSIONS: u8 = 3;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Returns the ID of a session.
-pub fn session(number: u8) -> String {
+pub fn session_id(number: u8) -> String {
     format!("00000000-0000-0000-0000-{number:012}")
 }
 
@@ -35,13 +35,13 @@ fn session_number(id: &str) -> Option<u8> {
 }
 
 /// Returns a key's state and its modify index.
-fn key_state(state: &State, key: &str) -> (Key, u64) {
+fn key_state(state: &State, key: &str) -> (KeyState, u64) {
     match state.kv.get(key) {
         Some(entry) => {
             let value = std::str::from_utf8(&entry.value).ok().and_then(|value| value.parse().ok());
-            (Key { value, holder: session_number(&entry.session) }, entry.modify_index)
+            (KeyState { value, holder: session_number(&entry.session) }, entry.modify_index)
         }
-        None => (Key::default(), 0),
+        None => (KeyState::default(), 0),
     }
 }
 
@@ -50,7 +50,7 @@ fn kv_write(key: &str, value: u64) -> KvWrite {
 }
 
 /// Reads and writes the shared keys.
-pub async fn keys(scene: ClientContext, number: u64) {
+pub async fn run_kv_client(scene: ClientContext, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while Instant::now() < scene.writes_end {
         scene.pause(2, 60).await;
@@ -67,9 +67,11 @@ pub async fn keys(scene: ClientContext, number: u64) {
                 let (expected, index) = seen[place];
                 (KeyOperation::Cas(expected, value), Some(KvOp::Cas { write, index }))
             }
-            84..91 => (KeyOperation::Lock(session_of, value), Some(KvOp::Lock { write, session: session(session_of) })),
+            84..91 => {
+                (KeyOperation::Lock(session_of, value), Some(KvOp::Lock { write, session: session_id(session_of) }))
+            }
             91..97 => {
-                (KeyOperation::Unlock(session_of, value), Some(KvOp::Unlock { write, session: session(session_of) }))
+                (KeyOperation::Unlock(session_of, value), Some(KvOp::Unlock { write, session: session_id(session_of) }))
             }
             _ => (KeyOperation::Delete, Some(KvOp::Delete { key: key.to_owned() })),
         };
@@ -88,7 +90,7 @@ pub async fn keys(scene: ClientContext, number: u64) {
 }
 
 /// Performs a linearizable read of a key.
-async fn get(scene: &ClientContext, id: &str, life: &ServerProcess, key: &str) -> Option<(Key, u64)> {
+async fn get(scene: &ClientContext, id: &str, life: &ServerProcess, key: &str) -> Option<(KeyState, u64)> {
     let mode = if scene.random.happens(300) { ReadMode::Quorum } else { ReadMode::Lease };
     let floor = scene.checks().index.floor(id);
     let believes_itself = scene.plan.bugs.stale_leader_reads && life.consensus.leadership().is_self;
@@ -117,7 +119,7 @@ async fn put(scene: &ClientContext, life: &ServerProcess, op: KvOp, call: &Call,
 }
 
 /// Runs a ledger writer, which writes each of its records once and tracks which writes were acknowledged.
-pub async fn ledger(scene: ClientContext, number: u64) {
+pub async fn run_ledger_writer(scene: ClientContext, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 200).await;
         if Instant::now() > scene.writes_end {
@@ -138,7 +140,7 @@ pub async fn ledger(scene: ClientContext, number: u64) {
 }
 
 /// Watches a key on a random server, as a blocking query does, and switches servers on a crash or timeout.
-pub async fn watcher(scene: ClientContext, key: &'static str) {
+pub async fn run_watcher(scene: ClientContext, key: &'static str) {
     while Instant::now() < scene.ends {
         let Some((id, life)) = scene.servers.random_running_server() else {
             scene.pause(50, 50).await;
@@ -202,7 +204,7 @@ impl PendingQuery {
 }
 
 /// Transfers leadership and changes the membership at random.
-pub async fn operator(scene: ClientContext) {
+pub async fn run_operator(scene: ClientContext) {
     let ids = scene.servers.ids();
     while Instant::now() < scene.writes_end {
         scene.pause(300, 2_000).await;

@@ -27,7 +27,7 @@ use crate::disk::Speed;
 use crate::invariants::durability::Durability;
 use crate::invariants::index::IndexOrder;
 use crate::invariants::leader::Leaders;
-use crate::invariants::prefix::{Prefixes, digest};
+use crate::invariants::prefix::{AppliedPrefixChecker, digest};
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
@@ -91,7 +91,7 @@ pub struct Checks {
     /// The checker that each term has at most one leader.
     pub leaders: Leaders,
     /// The checker that all servers apply the same log prefix.
-    pub prefixes: Prefixes,
+    pub prefixes: AppliedPrefixChecker,
     /// The checker that acknowledged writes survive.
     pub durability: Durability,
     /// The checker that indexes never decrease on one agent.
@@ -167,10 +167,10 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     scene.writes_end = Instant::now() + plan.chaos;
     scene.ends = scene.writes_end + Duration::from_secs(1);
     let mut clients = JoinSet::new();
-    (0..4).for_each(|number| drop(clients.spawn(clients::keys(scene.clone(), number))));
-    (0..2).for_each(|number| drop(clients.spawn(clients::ledger(scene.clone(), number))));
-    KEYS.iter().for_each(|key| drop(clients.spawn(clients::watcher(scene.clone(), key))));
-    clients.spawn(clients::operator(scene.clone()));
+    (0..4).for_each(|number| drop(clients.spawn(clients::run_kv_client(scene.clone(), number))));
+    (0..2).for_each(|number| drop(clients.spawn(clients::run_ledger_writer(scene.clone(), number))));
+    KEYS.iter().for_each(|key| drop(clients.spawn(clients::run_watcher(scene.clone(), key))));
+    clients.spawn(clients::run_operator(scene.clone()));
     clients.spawn(observe(scene.clone()));
     inject_faults(&scene).await;
     heal(&scene).await;
@@ -206,7 +206,7 @@ async fn form_cluster(scene: &ClientContext) {
     let register = Register { node, ..Register::default() };
     let mut commands = vec![Command::Register(Box::new(register))];
     for number in 0..SESSIONS {
-        let session = Session { id: clients::session(number), node: "n".to_owned(), ..Session::default() };
+        let session = Session { id: clients::session_id(number), node: "n".to_owned(), ..Session::default() };
         commands.push(Command::SessionCreate(Box::new(session)));
     }
     for command in commands {
@@ -229,7 +229,7 @@ async fn inject_faults(scene: &ClientContext) {
         if random.happens(450) {
             wires.heal();
         }
-        let id = leader_or(scene, any());
+        let id = pick_leader_or(scene, any());
         let what = random.below(20);
         scene.trace.note(format_args!("chaos {what} {id}"));
         match what {
@@ -263,7 +263,7 @@ async fn inject_faults(scene: &ClientContext) {
 }
 
 /// Returns the leader 50% of the time, and otherwise `other`.
-fn leader_or(scene: &ClientContext, other: String) -> String {
+fn pick_leader_or(scene: &ClientContext, other: String) -> String {
     let up = scene.servers.running_servers();
     let leader = up.into_iter().find(|(_, life)| life.consensus.leadership().is_self);
     leader.filter(|_| scene.random.happens(500)).map_or(other, |(id, _)| id)

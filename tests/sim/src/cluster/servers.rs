@@ -65,7 +65,7 @@ impl Servers {
             if disks_lie {
                 disks.acknowledge_before_flush();
             }
-            let timing = timing(90 + u32::try_from(random.below(21)).expect("below 21"));
+            let timing = scaled_timing(90 + u32::try_from(random.below(21)).expect("below 21"));
             (format!("s{number}"), Host { disks, timing, standing: ServerStatus::Down })
         });
         let hosts = Arc::new(Mutex::new(hosts.collect()));
@@ -204,7 +204,7 @@ async fn crash_when_stopped(servers: Servers, id: String, consensus: Consensus, 
 }
 
 /// Returns the default timing scaled to `percent`, to simulate a fast or slow clock.
-fn timing(percent: u32) -> Timing {
+fn scaled_timing(percent: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
     let scaled = |time: Duration| Duration::from_millis(u64::from((time * percent / 100).subsec_millis()));
     Timing { heartbeat: scaled(heartbeat), election_min: scaled(election_min), election_max: scaled(election_max) }

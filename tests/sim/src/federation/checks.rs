@@ -55,7 +55,8 @@ impl Checks {
         let valid = 1.0..=self.plan.certificate_lifetime.as_secs_f64() + CERTIFICATE_BACKDATING_SECONDS;
         for node in self.nodes(datacenters) {
             let gauges = self.api.list(node, "agent/metrics", "/Gauges").await?;
-            let gauge = gauges.iter().find(|gauge| text(&gauge["Name"]).ends_with("agent.tls.cert.expiry"));
+            let gauge =
+                gauges.iter().find(|gauge| json_to_plain_string(&gauge["Name"]).ends_with("agent.tls.cert.expiry"));
             let seconds = gauge.and_then(|gauge| gauge["Value"].as_f64());
             if !seconds.is_some_and(|seconds| valid.contains(&seconds)) {
                 return Err(format!("the certificate of {} expires in {seconds:?} seconds", node.name()));
@@ -71,7 +72,10 @@ impl Checks {
             servers.iter().map(|node| format!("{}.{}", node.name(), node.datacenter.name())).collect();
         for node in servers {
             let members = self.api.list(node, "agent/members?wan=1", "").await?;
-            let alive = members.iter().filter(|member| member["Status"] == 1).map(|member| text(&member["Name"]));
+            let alive = members
+                .iter()
+                .filter(|member| member["Status"] == 1)
+                .map(|member| json_to_plain_string(&member["Name"]));
             check_equal(node, "WAN members", &alive.collect(), &expected)?;
             check_equal(node, "number of WAN members", &members.len(), &expected.len())?;
         }
@@ -107,7 +111,12 @@ impl Checks {
             (Replica, "config/service-defaults", ["Name", "Meta"]),
         ] {
             let contents = |records: Vec<Value>| -> Vec<String> {
-                records.iter().map(|record| format!("{}={}", text(&record[name]), text(&record[value]))).collect()
+                records
+                    .iter()
+                    .map(|record| {
+                        format!("{}={}", json_to_plain_string(&record[name]), json_to_plain_string(&record[value]))
+                    })
+                    .collect()
             };
             let expected = contents(self.api.list(Hub.first_server(), path, "").await?);
             let node = replica.first_server();
@@ -152,7 +161,8 @@ impl Checks {
     async fn ledger(&self) -> Result<(), String> {
         for datacenter in Datacenter::FEDERATED {
             let (node, prefix) = (datacenter.first_server(), format!("ledger/{}/", datacenter.name()));
-            let keys: BTreeSet<_> = self.api.list(node, "kv/ledger/?keys", "").await?.iter().map(text).collect();
+            let keys: BTreeSet<_> =
+                self.api.list(node, "kv/ledger/?keys", "").await?.iter().map(json_to_plain_string).collect();
             check_equal(node, "misrouted write", &keys.iter().find(|key| !key.starts_with(&prefix)), &None)?;
             let ledger = self.workload.ledger();
             let lost = ledger.acknowledged.iter().find(|(target, key)| *target == datacenter && !keys.contains(key));
@@ -162,7 +172,7 @@ impl Checks {
     }
 }
 
-pub(crate) fn text(value: &Value) -> String {
+pub(crate) fn json_to_plain_string(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 

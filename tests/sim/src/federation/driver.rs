@@ -22,7 +22,7 @@ use crate::trace::Trace;
 pub(crate) const STEP_MS: u64 = 10;
 
 /// Creates an empty network, the run's random number generator, and the runtime for the simulated users.
-pub(crate) fn environment(seed: u64) -> (SharedEnvironment, SimRandom, Runtime) {
+pub(crate) fn create_environment(seed: u64) -> (SharedEnvironment, SimRandom, Runtime) {
     agent_raft::runtime::seed(seed);
     let (clock, random) = (Clock::default(), SimRandom::new(seed));
     let trace = Trace::with_clock(&clock);

@@ -22,7 +22,7 @@ use self::api::Api;
 use self::checks::Checks;
 use self::driver::{Driver, STEP_MS};
 use self::host::Host;
-pub use self::plan::{Bug, DAY, Datacenter, Fault, Node, Plan, Scope};
+pub use self::plan::{Bug, Datacenter, Fault, Node, Plan, SECONDS_PER_DAY, Scope};
 use self::workload::Workload;
 use crate::agents::hosts::SharedEnvironment;
 use crate::outside::SimRandom;
@@ -53,7 +53,7 @@ pub fn run(seed: u64, plan: Plan) -> Report {
 
 impl Federation {
     fn new(seed: u64, plan: Plan) -> Federation {
-        let (ground, random, users) = driver::environment(seed);
+        let (ground, random, users) = driver::create_environment(seed);
         if plan.bug == Some(Bug::NoReconnect) {
             ground.net.forbid_reconnects();
         }

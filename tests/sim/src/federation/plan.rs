@@ -7,10 +7,10 @@ use super::host::Address;
 use crate::outside::SimRandom;
 
 /// The number of faults in a seeded run.
-const FAULTS: usize = 3;
+const FAULTS_PER_RUN: usize = 3;
 
 /// A day, in seconds.
-pub const DAY: i64 = 24 * 3600;
+pub const SECONDS_PER_DAY: i64 = 24 * 3600;
 
 /// A cluster, named after its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,7 +140,7 @@ impl Plan {
         let (nodes, random) = (nodes.collect::<Vec<_>>(), SimRandom::new(!seed));
         Plan {
             certificate_lifetime: Duration::from_secs(if seed % 2 == 1 { 60 } else { 72 * 3600 }),
-            faults: (0..FAULTS).map(|_| random_fault(&random, &nodes)).collect(),
+            faults: (0..FAULTS_PER_RUN).map(|_| random_fault(&random, &nodes)).collect(),
             nodes,
             bug: None,
         }
@@ -157,7 +157,11 @@ fn random_fault(random: &SimRandom, nodes: &[Node]) -> Fault {
         0..3 => Fault::PowerCut(scope, time),
         3..5 => Fault::BootIn1970(scope, time),
         5 => Fault::LongOutage,
-        6..9 => Fault::ClockStep(scope, random.pick(&[-1, 1]) * random.pick(&[600, 7200, 2 * DAY, 30 * DAY]), time),
+        6..9 => Fault::ClockStep(
+            scope,
+            random.pick(&[-1, 1]) * random.pick(&[600, 7200, 2 * SECONDS_PER_DAY, 30 * SECONDS_PER_DAY]),
+            time,
+        ),
         9..11 => Fault::Partition(scope, time),
         11 => Fault::PacketLoss(time),
         12..14 => Fault::Restore(node.datacenter),

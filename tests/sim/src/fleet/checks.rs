@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::model::{DEPOT, Device, Node, site_name};
 use super::{Episode, Fault};
 use crate::federation::api::{Api, ROOT_TOKEN, retry};
-use crate::federation::checks::{check_equal, text};
+use crate::federation::checks::{check_equal, json_to_plain_string};
 
 /// The time in which a site must reconnect. It allows for the idle timeout of 80 seconds, restarted once by a
 /// keepalive, and then for a retry that may fall back to TCP.
@@ -84,7 +84,8 @@ impl Checks {
 
     /// Returns all keys of a datacenter. Fails if a forbidden write has taken effect, even without an acknowledgment.
     async fn keys(&self, node: Node, token: &str) -> Result<BTreeSet<String>, String> {
-        let keys: BTreeSet<_> = self.api.with_token(token).list(node, "kv/?keys", "").await?.iter().map(text).collect();
+        let keys: BTreeSet<_> =
+            self.api.with_token(token).list(node, "kv/?keys", "").await?.iter().map(json_to_plain_string).collect();
         check_equal(node, "forbidden write", &keys.iter().find(|key| key.ends_with("forbidden")), &None)?;
         Ok(keys)
     }
@@ -94,8 +95,9 @@ impl Checks {
         let expected: BTreeSet<_> = self.devices.iter().map(|device| site_name(device.site) + " online []").collect();
         for node in self.hub.iter().copied() {
             let sites = self.api.list(node, "sites", "").await?;
-            let found =
-                sites.iter().map(|site| ["Name", "Status", "Pending"].map(|field| text(&site[field])).join(" "));
+            let found = sites
+                .iter()
+                .map(|site| ["Name", "Status", "Pending"].map(|field| json_to_plain_string(&site[field])).join(" "));
             check_equal(node, "sites", &found.collect(), &expected)?;
         }
         Ok(())

@@ -9,7 +9,7 @@ use super::model::{Node, site_name};
 use super::{Fault, Fleet, Outage, SiteClock};
 use crate::agents::clock::WallClock;
 use crate::agents::net::NetworkConditions;
-use crate::federation::DAY;
+use crate::federation::SECONDS_PER_DAY;
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
@@ -37,7 +37,7 @@ impl SiteClock {
         wall.set(match self {
             SiteClock::Correct => 0,
             SiteClock::In1970 => -wall.wall_ms().cast_signed(),
-            SiteClock::Ahead(days) => days * DAY * 1_000,
+            SiteClock::Ahead(days) => days * SECONDS_PER_DAY * 1_000,
         });
     }
 }
@@ -105,7 +105,7 @@ impl Fleet {
     fn skip_week(&mut self) -> Result<(), String> {
         self.run_for(OUTAGE_ONSET)?;
         (0..7).try_for_each(|_| {
-            let day = Duration::from_secs(DAY.cast_unsigned());
+            let day = Duration::from_secs(SECONDS_PER_DAY.cast_unsigned());
             self.ground.clock.advance(day.as_secs() * 1_000);
             self.hosts.iter().filter_map(|host| host.life.as_ref()).for_each(|life| life.advance_clock(day));
             self.run_for(DAILY_SAMPLE)

@@ -10,9 +10,9 @@ use agent_runtime::env::Clock;
 use super::checks::Checks;
 use super::model::{Device, Node, site_name};
 use super::{Fleet, Outage};
-use crate::federation::DAY;
+use crate::federation::SECONDS_PER_DAY;
 use crate::federation::api::ROOT_TOKEN;
-use crate::federation::checks::{check_equal, text};
+use crate::federation::checks::{check_equal, json_to_plain_string};
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
@@ -21,10 +21,11 @@ use crate::federation::host::Address;
 const OFFLINE_AFTER: Duration = Duration::from_secs(85);
 
 /// The length of the idle period. The hub must store within this time that a site is offline.
-const PERIOD: Duration = Duration::from_secs(600);
+const IDLE_PERIOD: Duration = Duration::from_secs(600);
 
-/// The traffic limit of an idle site for one `PERIOD`, which corresponds to 20 MB in 30 days.
-const BYTES_MAX: usize = (20_000_000 * PERIOD.as_secs() / (30 * DAY.cast_unsigned())) as usize;
+/// The traffic limit of an idle site for one `IDLE_PERIOD`, which corresponds to 20 MB in 30 days.
+const IDLE_TRAFFIC_BYTES_MAX: usize =
+    (20_000_000 * IDLE_PERIOD.as_secs() / (30 * SECONDS_PER_DAY.cast_unsigned())) as usize;
 
 /// The time in which an idle site must be reachable at a new address: the keepalive interval, with a margin for
 /// validating the new path.
@@ -58,8 +59,13 @@ impl Fleet {
         self.hub().into_iter().try_for_each(|node| {
             let sites = self.request(node, ROOT_TOKEN, "GET sites", "")?.json();
             let view = sites.as_array().into_iter().flatten().find(|view| view["Name"] == site_name(site));
-            check_equal(node, &site_name(site), &view.map(|view| text(&view["Status"])).as_deref(), &Some("offline"))
-                .map_err(|error| format!("offline: {error}"))
+            check_equal(
+                node,
+                &site_name(site),
+                &view.map(|view| json_to_plain_string(&view["Status"])).as_deref(),
+                &Some("offline"),
+            )
+            .map_err(|error| format!("offline: {error}"))
         })
     }
 
@@ -72,12 +78,15 @@ impl Fleet {
         let (nodes, bytes_before) = (self.nodes(|_| true), online.iter().map(bytes).collect::<Vec<_>>());
         let indexes: Vec<_> = nodes.iter().map(|node| self.read_state(*node, |state| state.index)).collect();
         self.step_ms_max = METERED_STEP_MS;
-        self.run_for(PERIOD)?;
+        self.run_for(IDLE_PERIOD)?;
         for (device, before) in online.iter().zip(bytes_before) {
             let used = bytes(device) - before;
             self.ground.trace.note(format_args!("idle device {} used {used} bytes", device.id));
-            if !(1..=BYTES_MAX).contains(&used) {
-                return Err(format!("traffic: idle device {} used {used} of {BYTES_MAX} bytes", device.id));
+            if !(1..=IDLE_TRAFFIC_BYTES_MAX).contains(&used) {
+                return Err(format!(
+                    "traffic: idle device {} used {used} of {IDLE_TRAFFIC_BYTES_MAX} bytes",
+                    device.id
+                ));
             }
         }
         for (node, before) in nodes.into_iter().zip(indexes) {

@@ -58,7 +58,7 @@ pub fn run(seed: u64, plan: Plan) -> Report {
 }
 
 fn simulate(seed: u64, plan: Plan, story: impl FnOnce(&mut Fleet) -> Result<(), String>) -> Report {
-    let (ground, random, users) = driver::environment(seed);
+    let (ground, random, users) = driver::create_environment(seed);
     let (api, (hosts, model, invitation, fault)) = (Api::new(&ground), Default::default());
     let mut fleet =
         Fleet { plan, ground, random, hosts, users, api, model, invitation, fault, step_ms_max: STEP_MS_MAX };

@@ -8,7 +8,7 @@ use crate::federation::host::Address;
 
 /// If the hub switches between two devices of one site name again within this many microseconds, the devices count as
 /// competing for that name. The competition must end within `CONTEST_US_MAX`.
-const TURN_US: u64 = 10_000_000;
+const COMPETING_SWITCH_GAP_US: u64 = 10_000_000;
 const CONTEST_US_MAX: u64 = 30_000_000;
 
 /// The site that other sites may query.
@@ -78,7 +78,7 @@ pub(super) struct Device {
 }
 
 /// The device that was last served under a site name.
-struct Turn {
+struct LastServedDevice {
     device: usize,
     since_us: u64,
     contested_since_us: u64,
@@ -90,7 +90,7 @@ pub(super) struct Model {
     pub devices: Vec<Device>,
     /// The first violation that the workload has observed.
     pub violation: Option<String>,
-    turns: BTreeMap<usize, Turn>,
+    turns: BTreeMap<usize, LastServedDevice>,
 }
 
 impl Model {
@@ -121,10 +121,10 @@ impl Model {
         }
         let contested_since_us = match self.turns.get(&site) {
             Some(turn) if turn.device == device => return,
-            Some(turn) if started_us < turn.since_us + TURN_US => turn.contested_since_us,
+            Some(turn) if started_us < turn.since_us + COMPETING_SWITCH_GAP_US => turn.contested_since_us,
             _ => started_us,
         };
-        self.turns.insert(site, Turn { device, since_us: started_us, contested_since_us });
+        self.turns.insert(site, LastServedDevice { device, since_us: started_us, contested_since_us });
         if started_us > contested_since_us + CONTEST_US_MAX {
             self.record_violation(format!("uniqueness: two devices have been served as {} for 30 s", site_name(site)));
         }

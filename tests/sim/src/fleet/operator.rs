@@ -11,7 +11,7 @@ use super::model::{AdmissionStatus, DEPOT, Device, site_name};
 use super::{Bug, Change, Episode, Fault, Fleet, Outage, Restore};
 use crate::client::Response;
 use crate::federation::api::{RECOVERY_TIMEOUT, retry};
-use crate::federation::checks::text;
+use crate::federation::checks::json_to_plain_string;
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
@@ -86,7 +86,8 @@ impl Fleet {
             self.run_for(Duration::from_secs(2))?;
             if let Some(pending) = view["Pending"].as_array().into_iter().flatten().find(|view| is_device(view)) {
                 let action = if view["Device"].is_null() { "approve" } else { "replace" };
-                let request = format!("PUT sites/{action}/{name}?fingerprint={}", text(&pending["Fingerprint"]));
+                let request =
+                    format!("PUT sites/{action}/{name}?fingerprint={}", json_to_plain_string(&pending["Fingerprint"]));
                 let (api, server) = (self.api.clone(), self.random.pick(&self.hub()));
                 self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted;
                 // The request is not idempotent, so the operator reads the site again after a failure.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::idle::METERED_STEP_MS;
 use super::model::{Device, Node, site_name};
 use super::{Fleet, Plan, Site, simulate};
-use crate::federation::DAY;
+use crate::federation::SECONDS_PER_DAY;
 use crate::federation::api::ROOT_TOKEN;
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
@@ -28,12 +28,12 @@ const PERIOD: Duration = Duration::from_secs(1200);
 const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Measures the monthly traffic of an idle site and of a site with a flapping check. The trace has the figures.
-pub fn traffic(seed: u64) -> Report {
+pub fn measure_report_traffic(seed: u64) -> Report {
     simulate(seed, Plan::default(), Fleet::measure_traffic)
 }
 
 /// Restarts servers of a site and of the hub, and removes a site.
-pub fn failures(seed: u64) -> Report {
+pub fn run_report_failures(seed: u64) -> Report {
     let mut plan = Plan { hub_is_cluster: true, hub_has_acls: true, ..Plan::default() };
     plan.sites[0] = Site { is_cluster: true, has_acls: true, ..Site::default() };
     simulate(seed, plan, Fleet::survive_failures)
@@ -99,7 +99,7 @@ impl Fleet {
         let (before, saved_before, started_us) = (bytes(), self.read_state(hub, saved), self.ground.clock.us());
         self.step_ms_max = METERED_STEP_MS;
         self.flap(&devices[1], PERIOD)?;
-        let months = (self.ground.clock.us() - started_us) as f64 / 1e6 / (30 * DAY) as f64;
+        let months = (self.ground.clock.us() - started_us) as f64 / 1e6 / (30 * SECONDS_PER_DAY) as f64;
         let [idle, flapping] = [0, 1].map(|site| (bytes()[site] - before[site]) as f64 / 1e6 / months);
         self.ground.trace.note(format_args!("MB per month: {idle:.1} idle, {flapping:.1} with a flapping check"));
         if idle >= 20.0 || flapping >= 40.0 || flapping <= idle {

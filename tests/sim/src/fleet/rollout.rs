@@ -29,7 +29,7 @@ const SITES: usize = 4;
 const STAGE_WAIT: Duration = Duration::from_secs(4);
 
 /// The approximate number of Raft writes in a rollout without faults.
-const WRITES: u64 = 16;
+const ROLLOUT_RAFT_WRITES: u64 = 16;
 
 /// The time limit for a rollout. It allows for twice the time that a rollout waits for a silent site.
 const DURATION_MAX: Duration = Duration::from_secs(400);
@@ -85,10 +85,14 @@ impl RolloutPlan {
             length: (victim == Victim::HubLeader || random.happens(850))
                 .then(|| Duration::from_millis(500 + random.below(random.pick(&[3_000, 15_000])))),
         };
-        let first = if (seed / WRITES).is_multiple_of(2) { Victim::HubLeader } else { Victim::Site(site()) };
-        let mut cuts = vec![cut(first, 1 + seed % WRITES)];
+        let first =
+            if (seed / ROLLOUT_RAFT_WRITES).is_multiple_of(2) { Victim::HubLeader } else { Victim::Site(site()) };
+        let mut cuts = vec![cut(first, 1 + seed % ROLLOUT_RAFT_WRITES)];
         if random.happens(300) {
-            cuts.push(cut(random.pick(&[Victim::HubLeader, Victim::Site(site())]), 1 + random.below(WRITES)));
+            cuts.push(cut(
+                random.pick(&[Victim::HubLeader, Victim::Site(site())]),
+                1 + random.below(ROLLOUT_RAFT_WRITES),
+            ));
         }
         RolloutPlan {
             hub_is_cluster: random.happens(500),

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_gossip::{
-    ANSWER_BYTES_MAX, Config, Event, FRAME_HEADER_BYTES, Gossip, Input, NodeId, Note, Output, Profile, RequestId,
-    Status, StreamId, Tags, frame_length,
+    Config, Event, FRAME_HEADER_BYTES, Gossip, Input, NodeId, Note, Output, Profile, RESPONSE_FRAME_BYTES_MAX,
+    RequestId, Status, StreamId, Tags, frame_length,
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -49,15 +49,15 @@ pub struct World {
 }
 
 /// The address of a member.
-pub fn address(number: usize) -> SocketAddr {
+pub fn member_address(number: usize) -> SocketAddr {
     let [_, _, high, low] = (number as u32).to_be_bytes();
     ([10, 0, high, low], 8301).into()
 }
 
 /// The configuration of a member.
-pub fn config(number: usize) -> Config {
+pub fn member_config(number: usize) -> Config {
     let id = NodeId(1 + number as u128);
-    Config::lan(&format!("m{number:05}"), id, address(number), "lan.dc1")
+    Config::lan(&format!("m{number:05}"), id, member_address(number), "lan.dc1")
 }
 
 impl World {
@@ -83,7 +83,7 @@ impl World {
 
     /// Creates a pool of `count` members that already know each other.
     pub fn new_converged(count: usize, weather: NetworkConditions) -> World {
-        World::new_converged_with_config(count, weather, config)
+        World::new_converged_with_config(count, weather, member_config)
     }
 
     /// Creates a pool of `count` members that already know each other, with a custom configuration for each member.
@@ -218,7 +218,7 @@ impl World {
             Arrival::Request { from, stream, bytes } => {
                 let request = RequestId(id);
                 self.requests.insert(request, (from, stream));
-                let from = SocketAddr::new(address(from).ip(), 40_000);
+                let from = SocketAddr::new(member_address(from).ip(), 40_000);
                 self.step(member, Input::StreamRequest { request, from, bytes });
             }
             Arrival::Answer { stream, bytes } => self.step(member, Input::StreamReply { stream, bytes }),
@@ -337,6 +337,6 @@ pub fn build_tags(value: &str) -> Tags {
 /// Returns the body of a frame, as the I/O loop would read it.
 fn body_of(frame: &[u8]) -> Vec<u8> {
     let (header, body) = frame.split_first_chunk::<FRAME_HEADER_BYTES>().expect("every frame has a header");
-    assert_eq!(frame_length(*header, ANSWER_BYTES_MAX), Ok(body.len()));
+    assert_eq!(frame_length(*header, RESPONSE_FRAME_BYTES_MAX), Ok(body.len()));
     body.to_vec()
 }

@@ -28,11 +28,11 @@ pub struct Checks {
     /// The checker that indexes never decrease.
     pub index: index::IndexOrder,
     /// The checker that blocking queries wake only for relevant changes, and miss no change.
-    pub wake: wake::Wake,
+    pub wake: wake::WakeupChecker,
     /// The checker that a lock has at most one holder.
     pub lock: lock::Locks,
     /// The checker that sessions live for their TTL, and not much longer.
-    pub ttl: ttl::Ttl,
+    pub ttl: ttl::SessionTtlChecker,
     /// The time of the agent's last start.
     pub booted: Instant,
     broken: Vec<String>,
@@ -44,9 +44,9 @@ impl Oracle {
         let checks = Checks {
             durability: durability::Durability::default(),
             index: index::IndexOrder::default(),
-            wake: wake::Wake::default(),
+            wake: wake::WakeupChecker::default(),
             lock: lock::Locks::default(),
-            ttl: ttl::Ttl,
+            ttl: ttl::SessionTtlChecker,
             booted: Instant::now(),
             broken: Vec::new(),
         };

@@ -13,11 +13,11 @@ pub fn digest(state: &State) -> u64 {
 
 /// The first state digest observed at each index, and the server that the digest came from.
 #[derive(Default)]
-pub struct Prefixes {
+pub struct AppliedPrefixChecker {
     states: BTreeMap<u64, (String, u64)>,
 }
 
-impl Prefixes {
+impl AppliedPrefixChecker {
     /// Records the digest of a server's state at `index`.
     ///
     /// # Errors
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn different_states_at_one_index_are_detected() {
-        let mut prefixes = Prefixes::default();
+        let mut prefixes = AppliedPrefixChecker::default();
         assert!(
             prefixes.record_digest("a", 5, 1).is_ok()
                 && prefixes.record_digest("b", 5, 1).is_ok()

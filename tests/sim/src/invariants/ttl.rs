@@ -8,7 +8,7 @@ use tokio::time::Instant;
 const SLACK: Duration = Duration::from_secs(4);
 
 /// The TTL checker, which is stateless.
-pub struct Ttl;
+pub struct SessionTtlChecker;
 
 /// A session that is left to expire.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct TrackedSession {
     pub renewed_by: Instant,
 }
 
-impl Ttl {
+impl SessionTtlChecker {
     /// Checks the result of a session lookup sent at `sent_at`. `booted` is the agent's last start, which restarted the
     /// TTL.
     ///
@@ -59,8 +59,9 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let ttl = Duration::from_secs(10);
         let left = TrackedSession { session: "s".into(), ttl, renewed_from: start, renewed_by: at(1) };
-        let looked =
-            |booted_s, now_s, exists| Ttl.check_lookup(&left, at(booted_s), at(now_s), at(now_s), exists).is_ok();
+        let looked = |booted_s, now_s, exists| {
+            SessionTtlChecker.check_lookup(&left, at(booted_s), at(now_s), at(now_s), exists).is_ok()
+        };
 
         assert!(looked(0, 9, true) && !looked(0, 9, false), "before its TTL");
         assert!(looked(0, 15, true) && looked(0, 15, false), "between");

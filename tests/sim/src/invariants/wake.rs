@@ -10,7 +10,7 @@ const WAKE_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// The send and acknowledgment times of the changes to each subject.
 #[derive(Default)]
-pub struct Wake {
+pub struct WakeupChecker {
     changes: BTreeMap<String, Vec<(Instant, Instant)>>,
 }
 
@@ -26,7 +26,7 @@ pub struct BlockingQuery<'a> {
     pub wait: Duration,
 }
 
-impl Wake {
+impl WakeupChecker {
     /// Records an acknowledged write that changed `subject`.
     pub fn record_change(&mut self, subject: &str, sent_at: Instant, acknowledged_at: Instant) {
         self.changes.entry(subject.to_owned()).or_default().push((sent_at, acknowledged_at));
@@ -75,7 +75,7 @@ mod tests {
     fn a_missed_wakeup_is_detected() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut wake = Wake::default();
+        let mut wake = WakeupChecker::default();
         wake.record_change("k", at(5), at(6));
 
         assert!(wake.check_timely_wakeup(&query(start, 1, 2), at(7)).is_ok(), "woken in time");
@@ -89,7 +89,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
 
-        assert!(Wake::default().check_no_spurious_wakeup(&query(start, 0, 0), at(9)).is_err());
-        assert!(Wake::default().check_no_spurious_wakeup(&query(start, 0, 0), at(10)).is_ok());
+        assert!(WakeupChecker::default().check_no_spurious_wakeup(&query(start, 0, 0), at(9)).is_err());
+        assert!(WakeupChecker::default().check_no_spurious_wakeup(&query(start, 0, 0), at(10)).is_ok());
     }
 }

@@ -25,13 +25,13 @@ use crate::outside::SimRandom;
 pub const SERVERS: usize = 3;
 
 /// The port of the HTTP API.
-pub const HTTP: u16 = 8500;
+pub const HTTP_PORT: u16 = 8500;
 
 /// The port of a server's RPC.
-const RPC: u16 = 8300;
+const RPC_PORT: u16 = 8300;
 
 /// The gossip port.
-const GOSSIP: u16 = 8301;
+const GOSSIP_PORT: u16 = 8301;
 
 /// A host.
 pub struct Host {
@@ -94,7 +94,7 @@ impl Host {
 
     /// Returns the expected Raft membership entry of this host's server.
     pub fn server(&self) -> Server {
-        let address = SocketAddr::new(self.ip(), RPC);
+        let address = SocketAddr::new(self.ip(), RPC_PORT);
         Server { id: self.id.clone(), node: self.name.clone(), address, voter: true }
     }
 
@@ -142,10 +142,10 @@ impl Host {
     fn settings(&self) -> Settings {
         let (ip, seed) = (self.ip(), self.random.u64());
         let everywhere = |port| SocketAddr::new(WILDCARD_IP, port);
-        let mut settings = Settings::single_server(&self.name, &self.id, SocketAddr::new(ip, HTTP), seed);
+        let mut settings = Settings::single_server(&self.name, &self.id, SocketAddr::new(ip, HTTP_PORT), seed);
         (settings.identity.bootstrap, settings.identity.server) = (false, self.is_server);
-        settings.config.network.http = vec![ListenAddress::Tcp(everywhere(HTTP))];
-        (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, RPC), everywhere(RPC));
+        settings.config.network.http = vec![ListenAddress::Tcp(everywhere(HTTP_PORT))];
+        (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, RPC_PORT), everywhere(RPC_PORT));
         (settings.expect, settings.elects_itself) = (if self.is_server { SERVERS } else { 0 }, false);
         let Timing { heartbeat, election_min, election_max } = Timing::default();
         // Use the Raft timing of `raft_multiplier = 10`, which is meant for small hosts.
@@ -154,12 +154,12 @@ impl Host {
         let who = gossip::MemberIdentity {
             bootstrap: false,
             expect: u32::try_from(settings.expect).expect("few servers"),
-            server_port: self.is_server.then_some(RPC),
+            server_port: self.is_server.then_some(RPC_PORT),
             ..settings.gossip.identity
         };
         settings.gossip = gossip::PoolSettings {
-            bind: everywhere(GOSSIP),
-            ..gossip::PoolSettings::lan(who, SocketAddr::new(ip, GOSSIP))
+            bind: everywhere(GOSSIP_PORT),
+            ..gossip::PoolSettings::lan(who, SocketAddr::new(ip, GOSSIP_PORT))
         };
         settings.definitions = definitions(&self.services);
         let node = Node { address: ip.to_string(), ..settings.local.node };

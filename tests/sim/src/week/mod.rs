@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 
 use self::event::{Event, EventGenerator};
-use self::host::{HTTP, Host, SERVERS};
+use self::host::{HTTP_PORT, Host, SERVERS};
 use self::ledger::Users;
 use self::truth::CONVERGENCE_TIMEOUT;
 use crate::agents::clock::Clock;
@@ -29,7 +29,7 @@ use crate::agents::hosts::SharedEnvironment;
 use crate::agents::net::Net;
 use crate::agents::scene::CLIENT_IP;
 use crate::invariants::leader::Leaders;
-use crate::invariants::prefix::Prefixes;
+use crate::invariants::prefix::AppliedPrefixChecker;
 use crate::log;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
@@ -65,7 +65,7 @@ pub struct Week {
     people: Runtime,
     users: Users,
     leaders: Leaders,
-    prefixes: Prefixes,
+    prefixes: AppliedPrefixChecker,
     /// The number of agent starts so far.
     lives: u64,
     /// The number of renames so far.
@@ -124,7 +124,7 @@ impl Week {
             people,
             users,
             leaders: Leaders::default(),
-            prefixes: Prefixes::default(),
+            prefixes: AppliedPrefixChecker::default(),
             lives: 0,
             names: 0,
             due: 0,
@@ -203,7 +203,7 @@ impl Week {
                 host.boots_at = Some(self.ground.clock.after(Duration::from_secs(1)));
             }
         }
-        let doors = self.hosts.iter().map(|host| SocketAddr::new(host.ip(), HTTP)).collect();
+        let doors = self.hosts.iter().map(|host| SocketAddr::new(host.ip(), HTTP_PORT)).collect();
         self.users.set_agent_addresses(doors);
         let mut verdicts = Vec::new();
         for host in &self.hosts {

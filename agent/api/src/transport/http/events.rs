@@ -38,7 +38,7 @@ impl Events {
     /// The agent aborted the stream, or an event is too large.
     pub async fn next(&mut self) -> Result<Option<Event>, Error> {
         while let Some(block) = self.next_block().await? {
-            if let Some(event) = event(&block).map_err(Error::Transport)? {
+            if let Some(event) = parse_event(&block).map_err(Error::Transport)? {
                 return Ok(Some(event));
             }
         }
@@ -79,7 +79,7 @@ impl Events {
 }
 
 /// Parses one event; `None` for a keepalive.
-fn event(block: &str) -> Result<Option<Event>, String> {
+fn parse_event(block: &str) -> Result<Option<Event>, String> {
     let (mut index, mut data, mut is_refusal) = (0, Vec::new(), false);
     for line in block.lines() {
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
@@ -105,9 +105,9 @@ mod tests {
     #[test]
     fn parses_a_block_of_lines_as_an_event() {
         let told = |index, data: &str| Ok(Some(Event { index, data: data.to_owned() }));
-        assert_eq!(event("id: 7\ndata: {\"a\":\ndata:  1}\n\n"), told(7, "{\"a\":\n 1}"));
-        assert_eq!(event(":\n\n"), Ok(None));
-        assert_eq!(event("id: 8\n\n"), Ok(None));
-        assert_eq!(event("event: error\ndata: ACL not found\n\n"), Err("ACL not found".to_owned()));
+        assert_eq!(parse_event("id: 7\ndata: {\"a\":\ndata:  1}\n\n"), told(7, "{\"a\":\n 1}"));
+        assert_eq!(parse_event(":\n\n"), Ok(None));
+        assert_eq!(parse_event("id: 8\n\n"), Ok(None));
+        assert_eq!(parse_event("event: error\ndata: ACL not found\n\n"), Err("ACL not found".to_owned()));
     }
 }

@@ -88,7 +88,7 @@ impl HttpTransport {
     /// # Errors
     /// The request failed, or the status is not 200.
     pub async fn stream(&self, call: Call) -> Result<ResponseStream, Error> {
-        self.open(call).await?.ok().await
+        self.open(call).await?.require_status_200().await
     }
 
     /// Subscribes to a read as server-sent events. Returns `None` if the agent does not support server-sent events, as
@@ -101,7 +101,7 @@ impl HttpTransport {
         match response.head.headers.get(CONTENT_TYPE) {
             Some(kind) if kind.as_bytes().starts_with(b"text/event-stream") => Ok(Some(Events::new(response.body))),
             _ if response.head.status == 404 => Ok(None),
-            _ => response.ok().await.map(|_| None),
+            _ => response.require_status_200().await.map(|_| None),
         }
     }
 
@@ -139,7 +139,7 @@ impl HttpTransport {
         let call = self.with_defaults(call);
         let url = format!("{}{}", self.config.address.url_root(), call.target());
         let context = format!("{} \"{url}\"", title_case(call.method));
-        let request = self.head(&call, length).body(body);
+        let request = self.request_builder(&call, length).body(body);
         let request = request.map_err(|error| Error::Config(format!("{context}: {error}")))?;
         let stream = timeout(CONNECT_TIMEOUT, self.connect(&context)).await;
         let stream = stream.map_err(|_| Error::Connect(format!("{context}: dial tcp: i/o timeout")))??;
@@ -149,7 +149,7 @@ impl HttpTransport {
         Ok(ResponseStream { url, head, body })
     }
 
-    fn head(&self, call: &Call, length: Option<u64>) -> hyper::http::request::Builder {
+    fn request_builder(&self, call: &Call, length: Option<u64>) -> hyper::http::request::Builder {
         let mut head = hyper::Request::builder()
             .method(call.method)
             .uri(call.target())
@@ -253,7 +253,7 @@ impl ResponseStream {
         Ok(RawResponse { body: body.map_err(|error| read_error(&self.url, &error))?.to_bytes(), ..self.head })
     }
 
-    async fn ok(self) -> Result<Self, Error> {
+    async fn require_status_200(self) -> Result<Self, Error> {
         match self.head.status {
             200 => Ok(self),
             status => Err(Error::from_status(status, &self.collect().await?.body)),

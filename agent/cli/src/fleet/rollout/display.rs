@@ -2,19 +2,19 @@
 
 use agent_api::rollout::{Activity, Phase, RolloutStatus, RolloutView, StageView};
 
-use crate::table::{columns, pairs};
+use crate::table::{format_columns, format_pairs};
 
 /// The maximum number of failed sites that are listed. `-format=json` lists more.
 const FAILED_SITES_SHOWN_MAX: usize = 10;
 
 /// Summarizes the rollout in one sentence.
-pub(super) fn headline(status: &RolloutStatus) -> String {
+pub(super) fn format_headline(status: &RolloutStatus) -> String {
     let Some(rollout) = &status.rollout else { return "No revision has been rolled out".to_owned() };
     let RolloutView { from, to, .. } = rollout;
     let stage = rollout.stages.get(rollout.stage).map_or("", |stage| &stage.name);
     let position = format!("stage {} of {} ({stage})", rollout.stage + 1, rollout.stages.len());
     match rollout.phase {
-        Phase::Running => format!("Revision {to}, {position}: {}", activity(rollout)),
+        Phase::Running => format!("Revision {to}, {position}: {}", describe_activity(rollout)),
         Phase::Paused => format!("Revision {to} is paused in {position}"),
         Phase::Halted => format!("Revision {to} halted in {position}"),
         Phase::Complete => format!("Revision {to} is the stable revision. Offline sites get it when they reconnect."),
@@ -23,7 +23,7 @@ pub(super) fn headline(status: &RolloutStatus) -> String {
     }
 }
 
-fn activity(rollout: &RolloutView) -> String {
+fn describe_activity(rollout: &RolloutView) -> String {
     match (rollout.activity, &rollout.wait_until) {
         (None, _) => "starting".to_owned(),
         (Some(Activity::Sites), _) => {
@@ -36,7 +36,7 @@ fn activity(rollout: &RolloutView) -> String {
 }
 
 /// The table of stages. Its lines are short, so that a terminal can redraw them.
-pub(super) fn stages(rollout: &RolloutView) -> String {
+pub(super) fn format_stage_table(rollout: &RolloutView) -> String {
     let header = ["Stage", "Status", "Sites", "Updating", "Healthy", "Unhealthy", "Silent", "Failed"];
     let row = |(position, StageView { name, sites, counts }): (usize, &StageView)| {
         let status = match (position.cmp(&rollout.stage), rollout.phase) {
@@ -49,11 +49,11 @@ pub(super) fn stages(rollout: &RolloutView) -> String {
         [name.clone(), status.to_owned()].into_iter().chain(numbers.map(|number| number.to_string())).collect()
     };
     let rows = rollout.stages.iter().enumerate().map(row);
-    columns(&[header.map(String::from).to_vec()].into_iter().chain(rows).collect::<Vec<Vec<String>>>())
+    format_columns(&[header.map(String::from).to_vec()].into_iter().chain(rows).collect::<Vec<Vec<String>>>())
 }
 
 /// Returns lines with the reason why the rollout stopped, and with the failed sites. Empty if nothing has failed.
-pub(super) fn failures(rollout: &RolloutView) -> Vec<String> {
+pub(super) fn format_failure_lines(rollout: &RolloutView) -> Vec<String> {
     let sites = rollout
         .failed_sites
         .iter()
@@ -71,8 +71,8 @@ pub(super) fn failures(rollout: &RolloutView) -> Vec<String> {
 }
 
 /// The output of `rollout status`.
-pub(super) fn details(status: &RolloutStatus) -> String {
-    let Some(rollout) = &status.rollout else { return headline(status) };
+pub(super) fn format_status_details(status: &RolloutStatus) -> String {
+    let Some(rollout) = &status.rollout else { return format_headline(status) };
     let mut rows = vec![
         ("Stable revision:", status.stable.to_string()),
         ("Rollout:", format!("{} (revision {} to {})", rollout.id, rollout.from, rollout.to)),
@@ -87,9 +87,9 @@ pub(super) fn details(status: &RolloutStatus) -> String {
             "Options:",
             format!("-wait={wait} -timeout={timeout} -failures={failures} -on-failure={on_failure}"),
         ));
-        sections.extend([stages(rollout), self::failures(rollout).join("\n")]);
+        sections.extend([format_stage_table(rollout), self::format_failure_lines(rollout).join("\n")]);
     }
-    let summary = pairs(&rows.into_iter().map(|(key, value)| (key.to_owned(), value)).collect::<Vec<_>>());
-    let sections = [headline(status), summary].into_iter().chain(sections);
+    let summary = format_pairs(&rows.into_iter().map(|(key, value)| (key.to_owned(), value)).collect::<Vec<_>>());
+    let sections = [format_headline(status), summary].into_iter().chain(sections);
     sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
 }

@@ -11,10 +11,10 @@ use agent_core::fleet::rollout::operations::RolloutError;
 use serde_json::json;
 
 use crate::client::Call;
-use crate::command::{BASE, Command, Failure, GROUP, Invocation};
-use crate::fleet::site::{FORMAT, argument, print, request};
+use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use crate::fleet::site::{FORMAT, only_positional_argument, print, request_json};
 
-const PATH: &str = "/v1/fleet/rollout";
+const ROLLOUT_PATH: &str = "/v1/fleet/rollout";
 
 /// The `-stages` flag.
 pub const STAGES: FlagSpec = FlagSpec::value(
@@ -64,7 +64,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Roll out a fleet revision in stages",
         about: "A rollout gives a revision of the desired state to a hub's sites in stages, and checks the health of\n\
             the sites after each stage. `lictor fleet apply` stores a revision and starts its rollout.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "rollout start",
@@ -84,7 +84,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::uint("base", "Start only if this revision is the stable one."),
         ],
         run: Some(start_stored_revision),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "rollout status",
@@ -99,7 +99,7 @@ pub const COMMANDS: &[Command] = &[
             FORMAT,
         ],
         run: Some(status),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "rollout pause",
@@ -107,7 +107,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Stops the rollout from updating more sites. The updated sites keep the new revision.",
         examples: &["rollout pause"],
         run: Some(|run| send_rollout_action(run, "pause", "pausing the rollout")),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "rollout resume",
@@ -116,7 +116,7 @@ pub const COMMANDS: &[Command] = &[
             rollout no longer count against -failures.",
         examples: &["rollout resume"],
         run: Some(|run| send_rollout_action(run, "resume", "resuming the rollout")),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "rollout undo",
@@ -125,7 +125,7 @@ pub const COMMANDS: &[Command] = &[
             rollout is complete. After an automatic undo, this command only resolves the rollout's alert.",
         examples: &["rollout undo"],
         run: Some(|run| send_rollout_action(run, "undo", "undoing the rollout")),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
@@ -133,7 +133,7 @@ pub const COMMANDS: &[Command] = &[
 ///
 /// # Errors
 /// A flag is invalid, or a stage matches no site.
-pub fn options(run: &Invocation) -> Result<RolloutRequest, Failure> {
+pub fn rollout_request_from_flags(run: &Invocation) -> Result<RolloutRequest, Failure> {
     let text = |flag: &str| run.flags.last(flag).unwrap_or_default().to_owned();
     let options = RolloutRequest {
         stages: run.flags.all("stages").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
@@ -148,7 +148,7 @@ pub fn options(run: &Invocation) -> Result<RolloutRequest, Failure> {
         let Scope::Labels(selector) = &scope else { continue };
         let label = |call: Call, (key, value)| call.with("label", format!("{key}={value}"));
         let call = selector.iter().fold(Call::get("/v1/sites").with("limit", "1"), label);
-        if request::<Vec<SiteView>>(run, "listing sites", call)?.is_empty() {
+        if request_json::<Vec<SiteView>>(run, "listing sites", call)?.is_empty() {
             return Err(invalid(RolloutError::EmptyStage(scope).to_string()));
         }
     }
@@ -160,7 +160,7 @@ pub fn options(run: &Invocation) -> Result<RolloutRequest, Failure> {
 /// # Errors
 /// The request failed.
 pub fn fetch_rollout_status(run: &Invocation) -> Result<RolloutStatus, Failure> {
-    request(run, "reading the rollout", Call::get(PATH))
+    request_json(run, "reading the rollout", Call::get(ROLLOUT_PATH))
 }
 
 /// Starts a rollout, and shows its progress unless `-detach` is set.
@@ -168,7 +168,8 @@ pub fn fetch_rollout_status(run: &Invocation) -> Result<RolloutStatus, Failure> 
 /// # Errors
 /// The hub rejected the rollout. The exit code is 2 if the rollout started and then failed.
 pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failure> {
-    let status: RolloutStatus = request(run, "starting the rollout", Call::new("PUT", PATH).json(&json!(options)))?;
+    let status: RolloutStatus =
+        request_json(run, "starting the rollout", Call::new("PUT", ROLLOUT_PATH).json(&json!(options)))?;
     if run.flags.bool("detach") && !options.stages.is_empty() {
         run.line(&format!(
             "Started the rollout of revision {}. Watch it with `lictor rollout status -watch`.",
@@ -180,14 +181,14 @@ pub fn start(run: &mut Invocation, options: &RolloutRequest) -> Result<(), Failu
 }
 
 fn start_stored_revision(run: &mut Invocation) -> Result<(), Failure> {
-    let text = argument(run, "revision")?;
+    let text = only_positional_argument(run, "revision")?;
     let revision: RevisionId = text.parse().map_err(|_| {
         Failure::new(format!(
             "Invalid revision {text:?}: use a number that `lictor fleet revisions` lists. To roll out a directory, run \
             `lictor fleet apply`."
         ))
     })?;
-    let options = options(run)?;
+    let options = rollout_request_from_flags(run)?;
     let base = if run.flags.is_set("base") { run.flags.uint("base") } else { fetch_rollout_status(run)?.stable };
     start(run, &RolloutRequest { revision, base, ..options })
 }
@@ -198,13 +199,13 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
     match (run.flags.bool("watch"), run.flags.last("format")) {
         (true, None | Some("pretty")) => watch::watch_until_end(run, status),
         (true, Some(_)) => Err(Failure::new("-watch cannot be combined with -format")),
-        (false, _) => print(run, &status, display::details),
+        (false, _) => print(run, &status, display::format_status_details),
     }
 }
 
 fn send_rollout_action(run: &mut Invocation, action: &str, description: &str) -> Result<(), Failure> {
     run.no_args()?;
-    let status: RolloutStatus = request(run, description, Call::new("PUT", format!("{PATH}/{action}")))?;
-    run.line(&display::headline(&status));
+    let status: RolloutStatus = request_json(run, description, Call::new("PUT", format!("{ROLLOUT_PATH}/{action}")))?;
+    run.line(&display::format_headline(&status));
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent_api::rollout::{Phase, RolloutStatus};
 
-use super::{PATH, display};
+use super::{ROLLOUT_PATH, display};
 use crate::client::{Call, Client};
 use crate::command::{Failure, Invocation};
 
@@ -25,12 +25,12 @@ const QUERY_WAIT: &str = "30s";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The progress display, which remembers the text that it last printed.
-struct Screen {
+struct ProgressDisplay {
     is_terminal: bool,
     shown: String,
 }
 
-impl Screen {
+impl ProgressDisplay {
     fn show(&mut self, run: &mut Invocation, text: String) {
         if text == self.shown {
             return;
@@ -49,11 +49,12 @@ impl Screen {
 
 pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -> Result<(), Failure> {
     let (client, id) = (run.client()?, status.rollout.as_ref().map(|rollout| rollout.id));
-    let (mut screen, mut index) = (Screen { is_terminal: io::stdout().is_terminal(), shown: String::new() }, 0);
+    let (mut screen, mut index) =
+        (ProgressDisplay { is_terminal: io::stdout().is_terminal(), shown: String::new() }, 0);
     loop {
         let Some(rollout) = status.rollout.as_ref().filter(|rollout| Some(rollout.id) == id) else {
             return Err(Failure::new(match id {
-                None => display::headline(&status),
+                None => display::format_headline(&status),
                 Some(id) => format!("Rollout {id} is no longer the latest rollout: run `lictor rollout status`"),
             }));
         };
@@ -62,14 +63,14 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -
             // The headline is split, because a terminal cuts off long lines here.
             true => format!(
                 "{}\n{}",
-                display::stages(rollout).trim_end(),
-                display::headline(&status).replace("): ", "):\n  ")
+                display::format_stage_table(rollout).trim_end(),
+                display::format_headline(&status).replace("): ", "):\n  ")
             ),
-            false => display::headline(&status),
+            false => display::format_headline(&status),
         };
         screen.show(run, text);
         if has_ended {
-            display::failures(rollout).iter().for_each(|line| run.line(line));
+            display::format_failure_lines(rollout).iter().for_each(|line| run.line(line));
             let is_complete = rollout.phase == Phase::Complete;
             return if is_complete {
                 Ok(())
@@ -85,7 +86,7 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: RolloutStatus) -
 fn wait_for_status_change(client: &Client, index: u64) -> Result<(RolloutStatus, u64), Failure> {
     let mut error = String::new();
     for _ in 0..RETRIES_MAX {
-        let call = Call::get(PATH).with("index", index.to_string()).with("wait", QUERY_WAIT);
+        let call = Call::get(ROLLOUT_PATH).with("index", index.to_string()).with("wait", QUERY_WAIT);
         match client.wait_for(async { tokio::time::timeout(QUERY_TIMEOUT, client.api().send(call)).await }) {
             Ok(Ok(response)) => {
                 let (index, is_final) = (response.index(), response.status == 403);

@@ -48,7 +48,7 @@ impl ServerHealth {
     }
 
     /// Publishes autopilot's health assessment.
-    pub fn publish_health(&self, health: &BTreeMap<String, Health>) {
+    pub(crate) fn publish_health(&self, health: &BTreeMap<String, Health>) {
         let mut noted = self.health.lock();
         if *noted != *health {
             noted.clone_from(health);
@@ -64,7 +64,7 @@ impl ServerHealth {
         own_id: &str,
         known: &[GossipServer],
     ) -> Report {
-        let peers = peers(consensus);
+        let peers = raft_peers(consensus);
         let view = View { own_id, known, peers: &peers };
         let noted = self.health.lock();
         autopilot::report(now, &self.settings(state), view, &noted)
@@ -72,7 +72,7 @@ impl ServerHealth {
 }
 
 /// The recorded Raft membership, including this server, with each server's last contact and log lag.
-pub(super) fn peers(consensus: &Consensus) -> Vec<Peer> {
+pub(super) fn raft_peers(consensus: &Consensus) -> Vec<Peer> {
     let last = consensus.stats().last_log_index;
     let followers = consensus.followers();
     let peer = |server: Server| {

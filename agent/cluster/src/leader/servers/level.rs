@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use agent_core::leader::autopilot::{Candidate, outdated_servers};
-use agent_core::level::{View, release};
+use agent_core::level::{View, first_release_with_level};
 
 use super::Deps;
 use crate::gossip::{Roster, roster};
@@ -13,18 +13,18 @@ use crate::leader::propose;
 /// blocks it.
 pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bool) {
     let wish = deps.levels.pending_level();
-    if wish == 0 && !roster::wants_level(roster) {
+    if wish == 0 && !roster::any_member_wants_level(roster) {
         return;
     }
     let now = deps.levels.current_level();
     let servers = deps.consensus.servers().into_iter().map(|server| (server.id, server.node)).collect();
-    let view = View { agents: roster::levels(roster, &deps.identity.datacenter), servers };
+    let view = View { agents: roster::agent_feature_levels(roster, &deps.identity.datacenter), servers };
     if let Some(level) = view.next_level(now).filter(|_| leads) {
         tracing::info!(
             level,
             "all agents run lictor {} or later, so the features of that version are now enabled in this \
              datacenter",
-            release(level)
+            first_release_with_level(level)
         );
         if let Err(error) = propose::raise_feature_level(&deps.consensus, &deps.store, &deps.metrics, level).await {
             tracing::warn!(
@@ -43,7 +43,7 @@ pub(super) fn warn_about_outdated_servers(deps: &Deps, candidates: &[Candidate],
         if warned.insert(server.id.clone()) {
             tracing::warn!(
                 node = %server.name,
-                "not adding an outdated server to the Raft cluster: the server must run lictor {} or later", release(level)
+                "not adding an outdated server to the Raft cluster: the server must run lictor {} or later", first_release_with_level(level)
             );
         }
     }

@@ -7,7 +7,7 @@ use agent_tls::{AgentTls, AgentTlsSettings};
 use super::*;
 
 /// The TLS settings of an agent that uses the certificate `name` from these files.
-fn settings(files: &Files, name: &str) -> AgentTlsSettings {
+fn tls_settings(files: &Files, name: &str) -> AgentTlsSettings {
     AgentTlsSettings {
         cert_file: files.path(&format!("{name}.pem")),
         key_file: files.path(&format!("{name}.key")),
@@ -19,34 +19,34 @@ fn settings(files: &Files, name: &str) -> AgentTlsSettings {
     }
 }
 
-async fn tls(settings: &AgentTlsSettings) -> Arc<AgentTls> {
+async fn load_agent_tls(settings: &AgentTlsSettings) -> Arc<AgentTls> {
     Arc::new(AgentTls::open(settings.clone(), None).await.expect("good files"))
 }
 
-fn agent(tls: &Arc<AgentTls>) -> PeerIdentity {
-    PeerIdentity { tls: Arc::clone(tls), ..identity("dc1", Some(7)) }
+fn identity_with_tls(tls: &Arc<AgentTls>) -> PeerIdentity {
+    PeerIdentity { tls: Arc::clone(tls), ..peer_identity("dc1", Some(7)) }
 }
 
-async fn ask(pool: &Pool, server: std::net::SocketAddr) -> Result<Bytes, CallError> {
-    pool.call_unary(server, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await
+async fn send_test_request(pool: &Pool, server: std::net::SocketAddr) -> Result<Bytes, CallError> {
+    pool.call_unary(server, Lane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await
 }
 
 #[tokio::test]
 async fn agents_without_a_certificate_are_served_until_verify_incoming_is_set() {
     let files = Files::new();
-    let with = settings(&files, "leaf");
-    let server = tls(&with).await;
-    let (address, _) = start_with_identity(agent(&server)).await;
-    let plain = pool();
-    let with_client_certificate = Pool::new(Env::real(), agent(&tls(&with).await));
+    let with = tls_settings(&files, "leaf");
+    let server = load_agent_tls(&with).await;
+    let (address, _) = start_with_identity(identity_with_tls(&server)).await;
+    let plain = client_pool();
+    let with_client_certificate = Pool::new(Env::real(), identity_with_tls(&load_agent_tls(&with).await));
     for pool in [&plain, &with_client_certificate] {
-        assert!(ask(pool, address).await.is_ok());
+        assert!(send_test_request(pool, address).await.is_ok());
     }
 
     server.load(&AgentTlsSettings { verify_incoming: true, ..with }).await.expect("good files");
 
-    assert!(ask(&with_client_certificate, address).await.is_ok());
-    let refused = ask(&plain, address).await.unwrap_err().to_string();
+    assert!(send_test_request(&with_client_certificate, address).await.is_ok());
+    let refused = send_test_request(&plain, address).await.unwrap_err().to_string();
     assert!(refused.contains("agent n presented no certificate"), "{refused}");
 }
 
@@ -54,17 +54,23 @@ async fn agents_without_a_certificate_are_served_until_verify_incoming_is_set() 
 async fn clients_verify_server_certificates() {
     let (files, others) = (Files::new(), Files::new());
     files.write_certificate("server", &files.issue("server.dc1.consul"));
-    let by_name = AgentTlsSettings { verify_server_name: true, ..settings(&files, "leaf") };
+    let by_name = AgentTlsSettings { verify_server_name: true, ..tls_settings(&files, "leaf") };
     let cases = [
-        (settings(&files, "leaf"), settings(&files, "leaf"), None),
-        (settings(&files, "server"), by_name.clone(), None),
-        (settings(&files, "leaf"), by_name, Some("x509: certificate is not valid for server.dc1.consul")),
-        (settings(&files, "leaf"), settings(&others, "leaf"), Some("x509: certificate signed by unknown authority")),
-        (AgentTlsSettings::default(), settings(&files, "leaf"), Some("the server does not have TLS enabled")),
+        (tls_settings(&files, "leaf"), tls_settings(&files, "leaf"), None),
+        (tls_settings(&files, "server"), by_name.clone(), None),
+        (tls_settings(&files, "leaf"), by_name, Some("x509: certificate is not valid for server.dc1.consul")),
+        (
+            tls_settings(&files, "leaf"),
+            tls_settings(&others, "leaf"),
+            Some("x509: certificate signed by unknown authority"),
+        ),
+        (AgentTlsSettings::default(), tls_settings(&files, "leaf"), Some("the server does not have TLS enabled")),
     ];
     for (server, client, reason) in cases {
-        let (address, _) = start_with_identity(agent(&tls(&server).await)).await;
-        let answer = ask(&Pool::new(Env::real(), agent(&tls(&client).await)), address).await;
+        let (address, _) = start_with_identity(identity_with_tls(&load_agent_tls(&server).await)).await;
+        let answer =
+            send_test_request(&Pool::new(Env::real(), identity_with_tls(&load_agent_tls(&client).await)), address)
+                .await;
         match reason {
             None => assert!(answer.is_ok(), "{answer:?}"),
             Some(reason) => assert!(answer.unwrap_err().to_string().contains(reason), "{reason}"),
@@ -77,13 +83,13 @@ async fn clients_verify_server_certificates() {
 #[tokio::test]
 async fn the_ca_is_rotated_without_interrupting_requests() {
     let (old, new) = (Files::new(), Files::new());
-    let mutual = |files: &Files| AgentTlsSettings { verify_incoming: true, ..settings(files, "leaf") };
-    let (server, client) = (tls(&mutual(&old)).await, tls(&mutual(&old)).await);
-    let (address, counts) = start_with_identity(agent(&server)).await;
-    let pool = Pool::new(Env::real(), agent(&client));
+    let mutual = |files: &Files| AgentTlsSettings { verify_incoming: true, ..tls_settings(files, "leaf") };
+    let (server, client) = (load_agent_tls(&mutual(&old)).await, load_agent_tls(&mutual(&old)).await);
+    let (address, counts) = start_with_identity(identity_with_tls(&server)).await;
+    let pool = Pool::new(Env::real(), identity_with_tls(&client));
     let waits = tokio::spawn({
         let pool = pool.clone();
-        async move { pool.call(address, Lane::Requests, &get("/blocks"), Bytes::new()).await }
+        async move { pool.call(address, Lane::Requests, &http_get_head("/blocks"), Bytes::new()).await }
     });
 
     while counts.served.load(Ordering::Relaxed) == 0 {
@@ -99,7 +105,7 @@ async fn the_ca_is_rotated_without_interrupting_requests() {
         step();
         for agent in [&server, &client] {
             agent.load(&mutual(&old)).await.expect("good files");
-            assert!(ask(&pool, address).await.is_ok());
+            assert!(send_test_request(&pool, address).await.is_ok());
         }
     }
     assert!(!waits.is_finished(), "what was asked before goes on");
@@ -110,24 +116,34 @@ async fn the_ca_is_rotated_without_interrupting_requests() {
 async fn a_server_waiting_for_the_built_in_ca_uses_no_plaintext_connections() {
     let waiting =
         AgentTlsSettings { is_server: true, verify_incoming: true, verify_outgoing: true, ..Default::default() };
-    let waiting = agent(&tls(&waiting).await);
+    let waiting = identity_with_tls(&load_agent_tls(&waiting).await);
     let ((strict, _), (plain, _)) =
-        (start_with_identity(waiting.clone()).await, start_with_identity(identity("dc1", Some(7))).await);
-    assert!(ask(&pool(), strict).await.unwrap_err().to_string().contains("presented no certificate"));
-    assert!(ask(&Pool::new(Env::real(), waiting), plain).await.unwrap_err().to_string().contains("verify_outgoing"));
+        (start_with_identity(waiting.clone()).await, start_with_identity(peer_identity("dc1", Some(7))).await);
+    assert!(
+        send_test_request(&client_pool(), strict).await.unwrap_err().to_string().contains("presented no certificate")
+    );
+    assert!(
+        send_test_request(&Pool::new(Env::real(), waiting), plain)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("verify_outgoing")
+    );
 }
 
 #[tokio::test]
 async fn a_client_certificate_cannot_act_as_a_server_without_verify_server_hostname() {
     let files = Files::new();
     files.write_certificate("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
-    let server = agent(&tls(&AgentTlsSettings { verify_incoming: true, ..settings(&files, "leaf") }).await);
-    let client = agent(&tls(&settings(&files, "client")).await);
+    let server = identity_with_tls(
+        &load_agent_tls(&AgentTlsSettings { verify_incoming: true, ..tls_settings(&files, "leaf") }).await,
+    );
+    let client = identity_with_tls(&load_agent_tls(&tls_settings(&files, "client")).await);
     for (from, to, reason) in
         [(&client, &server, "does not permit this request"), (&server, &client, "issued to a client")]
     {
         let (address, _) = start_with_identity(to.clone()).await;
-        let refused = ask(&Pool::new(Env::real(), from.clone()), address).await.unwrap_err().to_string();
+        let refused = send_test_request(&Pool::new(Env::real(), from.clone()), address).await.unwrap_err().to_string();
         assert!(refused.contains(reason), "{refused}");
     }
 }
@@ -136,10 +152,10 @@ async fn a_client_certificate_cannot_act_as_a_server_without_verify_server_hostn
 async fn reloading_invalid_files_keeps_the_current_certificates() {
     let files = Files::new();
     files.write_certificate("old", &files.issue_until("localhost", 1000));
-    let good = settings(&files, "leaf");
-    let server = tls(&good).await;
-    let (address, _) = start_with_identity(agent(&server)).await;
-    let pool = Pool::new(Env::real(), agent(&tls(&good).await));
+    let good = tls_settings(&files, "leaf");
+    let server = load_agent_tls(&good).await;
+    let (address, _) = start_with_identity(identity_with_tls(&server)).await;
+    let pool = Pool::new(Env::real(), identity_with_tls(&load_agent_tls(&good).await));
     let cases = [
         (AgentTlsSettings { cert_file: String::new(), ..good.clone() }, "key_file is set, but cert_file is not"),
         (AgentTlsSettings { key_file: files.path("ca.pem"), ..good.clone() }, "could not read the key in"),
@@ -148,7 +164,7 @@ async fn reloading_invalid_files_keeps_the_current_certificates() {
             AgentTlsSettings { ca_file: files.path("leaf.pem"), ..good.clone() },
             "leaf.pem contains only host certificates",
         ),
-        (settings(&files, "old"), "old.pem has expired"),
+        (tls_settings(&files, "old"), "old.pem has expired"),
         (
             AgentTlsSettings { ca_file: String::new(), verify_incoming: true, verify_outgoing: false, ..good.clone() },
             "verify_incoming needs ca_file (or ca_path), cert_file and key_file",
@@ -157,6 +173,6 @@ async fn reloading_invalid_files_keeps_the_current_certificates() {
     for (settings, reason) in cases {
         let refused = server.load(&settings).await.expect_err(reason).to_string();
         assert!(refused.contains(reason), "{refused}");
-        assert!(ask(&pool, address).await.is_ok());
+        assert!(send_test_request(&pool, address).await.is_ok());
     }
 }

@@ -4,11 +4,11 @@ use super::*;
 
 #[tokio::test]
 async fn other_datacenters_and_clusters_are_rejected_at_the_handshake() {
-    let (address, counts) = start(Echo::default()).await;
+    let (address, counts) = start(EchoHandlers::default()).await;
     let cases = [
-        (identity("dc2", None), "agent n belongs to datacenter dc2, but this server belongs to dc1"),
+        (peer_identity("dc2", None), "agent n belongs to datacenter dc2, but this server belongs to dc1"),
         (
-            identity("dc1", Some(8)),
+            peer_identity("dc1", Some(8)),
             "server n belongs to another cluster: to add it to this cluster, restart that server with an \
              empty -data-dir",
         ),
@@ -16,54 +16,54 @@ async fn other_datacenters_and_clusters_are_rejected_at_the_handshake() {
 
     for (identity, why) in cases {
         let pool = Pool::new(Env::real(), identity);
-        let refused = pool.call_unary(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await;
+        let refused = pool.call_unary(address, Lane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await;
         assert_eq!(refused, Err(CallError::NotSent(why.to_owned())));
     }
-    let ours = Pool::new(Env::real(), identity("DC1", Some(7)));
-    assert!(ours.call_unary(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await.is_ok());
+    let ours = Pool::new(Env::real(), peer_identity("DC1", Some(7)));
+    assert!(ours.call_unary(address, Lane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await.is_ok());
     assert_eq!((counts.served.load(Ordering::Relaxed), counts.refused.load(Ordering::Relaxed)), (1, 2));
 }
 
 #[tokio::test]
 async fn malformed_requests_are_rejected_without_closing_the_connection() {
-    let (address, counts) = start(Echo::default()).await;
-    let raft = encode(&Head::Raft(Rpc::Append));
+    let (address, counts) = start(EchoHandlers::default()).await;
+    let raft = encode(&RequestHead::Raft(Rpc::Append));
     let cases = [
         (Vec::new(), "RPC message cannot be decoded: "),
         (vec![99, 0], "RPC message cannot be decoded: "),
-        (hello("x"), "the calling agent sent a second handshake on the same RPC connection"),
+        (encode_hello("x"), "the calling agent sent a second handshake on the same RPC connection"),
         (
-            [encode(&get(&"a".repeat(HEAD_BYTES_MAX - 100))), vec![7; 50]].concat()[..20].to_vec(),
+            [encode(&http_get_head(&"a".repeat(HEAD_BYTES_MAX - 100))), vec![7; 50]].concat()[..20].to_vec(),
             "RPC message cannot be decoded: ",
         ),
     ];
     let mut raw = RawConnection::open_with_handshake(address).await;
 
     for (body, why) in &cases {
-        raw.send(Kind::Whole, 2, body).await;
+        raw.send(FrameKind::Whole, 2, body).await;
         let refused = raw.answer().await.unwrap_err();
         assert!(refused.starts_with(why), "{refused}");
     }
     assert_eq!(counts.refused.load(Ordering::Relaxed), cases.len() as u64);
-    raw.send(Kind::Whole, 3, &raft).await;
+    raw.send(FrameKind::Whole, 3, &raft).await;
     assert_eq!(raw.answer().await, Ok(3));
 }
 
 #[tokio::test]
 async fn invalid_frames_close_the_connection() {
-    let (address, counts) = start(Echo::default()).await;
+    let (address, counts) = start(EchoHandlers::default()).await;
     let long = u32::try_from(HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX + 1).unwrap().to_be_bytes();
-    let blocks = encode(&get("/blocks"));
-    let cases: [&[(Kind, &[u8])]; 9] = [
-        &[(Kind::Whole, &[0; wire::BODY_BYTES_MAX + 1])],
-        &[(Kind::Begin, &[1, 2, 3])],
-        &[(Kind::Begin, &long)],
-        &[(Kind::Begin, &[0, 0, 0, 2, 1])],
-        &[(Kind::Begin, &[0, 1, 0, 1, 1]), (Kind::More, &[0]), (Kind::More, &[0; wire::BODY_BYTES_MAX])],
-        &[(Kind::Begin, &[0, 1, 0, 1, 1]), (Kind::Begin, &[0, 1, 0, 1, 1])],
-        &[(Kind::Whole, &blocks), (Kind::Whole, &blocks)],
-        &[(Kind::Chunk, &[])],
-        &[(Kind::Closing, &[])],
+    let blocks = encode(&http_get_head("/blocks"));
+    let cases: [&[(FrameKind, &[u8])]; 9] = [
+        &[(FrameKind::Whole, &[0; wire::BODY_BYTES_MAX + 1])],
+        &[(FrameKind::Begin, &[1, 2, 3])],
+        &[(FrameKind::Begin, &long)],
+        &[(FrameKind::Begin, &[0, 0, 0, 2, 1])],
+        &[(FrameKind::Begin, &[0, 1, 0, 1, 1]), (FrameKind::More, &[0]), (FrameKind::More, &[0; wire::BODY_BYTES_MAX])],
+        &[(FrameKind::Begin, &[0, 1, 0, 1, 1]), (FrameKind::Begin, &[0, 1, 0, 1, 1])],
+        &[(FrameKind::Whole, &blocks), (FrameKind::Whole, &blocks)],
+        &[(FrameKind::Chunk, &[])],
+        &[(FrameKind::Closing, &[])],
     ];
 
     for (case, frames) in cases.into_iter().enumerate() {
@@ -78,7 +78,7 @@ async fn invalid_frames_close_the_connection() {
 
 #[tokio::test]
 async fn a_peer_with_another_protocol_version_receives_the_preamble() {
-    let (address, counts) = start(Echo::default()).await;
+    let (address, counts) = start(EchoHandlers::default()).await;
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"lictor\n\x03").await.unwrap();
     let mut answer = Vec::new();
@@ -99,7 +99,7 @@ async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
         std::future::pending::<()>().await;
     });
 
-    let refused = pool().call_unary(address, Lane::Urgent, &Head::Raft(Rpc::Append), Bytes::new()).await;
+    let refused = client_pool().call_unary(address, Lane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await;
 
     let why = "the peer uses RPC protocol version 3, but this agent uses version 2: upgrade the older agent";
     assert!(matches!(&refused, Err(CallError::NotSent(text)) if text.ends_with(why)), "{refused:?}");
@@ -107,7 +107,7 @@ async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
 
 #[tokio::test]
 async fn bytes_of_another_protocol_close_the_connection() {
-    let (address, counts) = start(Echo::default()).await;
+    let (address, counts) = start(EchoHandlers::default()).await;
     // A port probe does not count as a rejection.
     drop(tokio::net::TcpStream::connect(address).await.unwrap());
     for garbage in [b"GET / HTTP/1.1\r\n\r\n".as_slice(), &[0xff; 4096]] {
@@ -120,16 +120,16 @@ async fn bytes_of_another_protocol_close_the_connection() {
     while counts.refused.load(Ordering::Relaxed) < 2 {
         tokio::task::yield_now().await;
     }
-    assert!(pool().call_unary(address, Lane::Bulk, &Head::Raft(Rpc::Append), Bytes::new()).await.is_ok());
+    assert!(client_pool().call_unary(address, Lane::Bulk, &RequestHead::Raft(Rpc::Append), Bytes::new()).await.is_ok());
     assert_eq!(counts.refused.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test]
 async fn a_request_that_is_too_large_is_not_sent() {
-    let (address, counts) = start(Echo::default()).await;
+    let (address, counts) = start(EchoHandlers::default()).await;
     let large = Bytes::from(vec![0; PAYLOAD_BYTES_MAX + 1]);
 
-    let refused = pool().call_unary(address, Lane::Bulk, &Head::Raft(Rpc::Append), large).await;
+    let refused = client_pool().call_unary(address, Lane::Bulk, &RequestHead::Raft(Rpc::Append), large).await;
 
     assert!(matches!(refused, Err(CallError::NotSent(_))));
     assert_eq!(counts.served.load(Ordering::Relaxed), 0);
@@ -139,8 +139,8 @@ async fn a_request_that_is_too_large_is_not_sent() {
 async fn a_refused_connection_fails_immediately_and_backs_off() {
     // A port that the OS never assigns.
     let closed = "127.0.0.1:1".parse().unwrap();
-    let pool = pool();
-    let ask = || pool.call_unary(closed, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new());
+    let pool = client_pool();
+    let ask = || pool.call_unary(closed, Lane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new());
 
     let (first, second) = (ask().await, ask().await);
 
@@ -158,11 +158,11 @@ async fn a_peer_that_accepts_but_never_responds_times_out() {
             kept.push(listener.accept().await);
         }
     });
-    let pool = pool();
+    let pool = client_pool();
     let began = tokio::time::Instant::now();
     tokio::time::pause();
 
-    let answer = pool.call_unary(address, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new()).await;
+    let answer = pool.call_unary(address, Lane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new()).await;
 
     assert!(matches!(answer, Err(CallError::NotSent(_))), "{answer:?}");
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
@@ -171,7 +171,7 @@ async fn a_peer_that_accepts_but_never_responds_times_out() {
 
 #[tokio::test]
 async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
-    let (address, _) = start(Echo::default()).await;
+    let (address, _) = start(EchoHandlers::default()).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let between = listener.local_addr().unwrap();
     let (silence, mut silenced) = tokio::sync::watch::channel(false);
@@ -185,8 +185,8 @@ async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
         // The connection stays open, but no more data is forwarded.
         std::future::pending::<()>().await;
     });
-    let pool = pool();
-    let ask = || pool.call_unary(between, Lane::Urgent, &Head::Raft(Rpc::Heartbeat), Bytes::new());
+    let pool = client_pool();
+    let ask = || pool.call_unary(between, Lane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new());
     assert!(ask().await.is_ok());
     silence.send(true).unwrap();
     tokio::time::pause();
@@ -201,9 +201,12 @@ async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
 /// Before the handshake, a peer may send only one small request.
 #[tokio::test]
 async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
-    let (address, counts) = start(Echo::default()).await;
-    let cases =
-        [(Kind::Whole, vec![9; 100]), (Kind::Whole, encode(&Head::Raft(Rpc::Append))), (Kind::Begin, vec![0; 9])];
+    let (address, counts) = start(EchoHandlers::default()).await;
+    let cases = [
+        (FrameKind::Whole, vec![9; 100]),
+        (FrameKind::Whole, encode(&RequestHead::Raft(Rpc::Append))),
+        (FrameKind::Begin, vec![0; 9]),
+    ];
 
     for (kind, body) in cases {
         let mut raw = RawConnection::open(address).await;
@@ -212,14 +215,14 @@ async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
         assert_eq!(raw.next().await, None);
     }
     let mut raw = RawConnection::open(address).await;
-    raw.send(Kind::Whole, 1, &hello(&"n".repeat(5000))).await;
+    raw.send(FrameKind::Whole, 1, &encode_hello(&"n".repeat(5000))).await;
     assert_eq!(raw.next().await, None);
     assert_eq!(counts.refused.load(Ordering::Relaxed), 4);
 }
 
 #[tokio::test]
 async fn a_peer_that_sends_no_handshake_is_disconnected() {
-    let (address, counts) = start(Echo::default()).await;
+    let (address, counts) = start(EchoHandlers::default()).await;
     let mut silent = tokio::net::TcpStream::connect(address).await.unwrap();
     silent.write_all(&PREAMBLE[..7]).await.unwrap();
     tokio::time::pause();

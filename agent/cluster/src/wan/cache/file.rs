@@ -11,12 +11,12 @@ use agent_core::wan::cache::CacheImage;
 use agent_runtime::durable_file::{checksum, read_bounded, replace_secret, with_file_name};
 use tokio::task::spawn_blocking;
 
-const NAME: &str = "wan/cache";
+const CACHE_FILE_PATH: &str = "wan/cache";
 const VERSION: u8 = 1;
 
 /// Reads the cache file. A missing file yields an empty cache.
 pub(super) async fn load(data_dir: &Path) -> io::Result<CacheImage> {
-    let path = data_dir.join(NAME);
+    let path = data_dir.join(CACHE_FILE_PATH);
     spawn_blocking(move || match read_bounded(&path).and_then(|bytes| decode(&bytes)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(CacheImage::default()),
         result => result.map_err(|error| with_file_name(&path, &error)),
@@ -26,7 +26,7 @@ pub(super) async fn load(data_dir: &Path) -> io::Result<CacheImage> {
 
 /// Replaces the file atomically.
 pub(super) async fn store(data_dir: &Path, image: CacheImage) -> io::Result<()> {
-    let path = data_dir.join(NAME);
+    let path = data_dir.join(CACHE_FILE_PATH);
     spawn_blocking(move || replace_secret(&path, &encode(&image)?).map_err(|error| with_file_name(&path, &error)))
         .await?
 }

@@ -12,7 +12,7 @@ use crate::client::CachedResponse;
 use crate::wan::{RemoteError, Wan};
 
 /// The routes whose responses may be written to disk. Other routes may return tokens or private keys.
-const STORED_ROUTES: [&str; 9] = [
+const PERSISTED_ROUTES: [&str; 9] = [
     "/v1/catalog/",
     "/v1/config/",
     "/v1/connect/ca/roots",
@@ -87,7 +87,7 @@ fn lacks_leader(response: &Response) -> bool {
 fn fingerprint(request: &Request, response: &Response) -> Option<[u8; 32]> {
     let (path, token, body) = (&request.path, request.authorizer.token(), response.whole());
     let is_query_result = path.starts_with("/v1/query/") && path.ends_with("/execute");
-    let is_storable = (is_query_result || STORED_ROUTES.iter().any(|prefix| path.starts_with(prefix)))
+    let is_storable = (is_query_result || PERSISTED_ROUTES.iter().any(|prefix| path.starts_with(prefix)))
         // After a reboot, the clock may be too wrong to enforce the token's expiry.
         && !response.headers.contains_key(&names::TOKEN_EXPIRES)
         && (token.is_empty() || !String::from_utf8_lossy(body).contains(token));

@@ -19,7 +19,7 @@ use super::Wan;
 pub use dns::RemoteDnsQuery;
 
 /// The limit on DNS queries that continue after their caller has received a cached answer.
-const REFRESHES_MAX: usize = 64;
+const BACKGROUND_REFRESHES_MAX: usize = 64;
 
 /// The cache of one server.
 pub(super) struct SharedRemoteCache {
@@ -37,7 +37,7 @@ impl SharedRemoteCache {
             env,
             cache,
             rescheduled: Notify::new(),
-            refreshes: Arc::new(Semaphore::new(REFRESHES_MAX)),
+            refreshes: Arc::new(Semaphore::new(BACKGROUND_REFRESHES_MAX)),
         })
     }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use agent_core::digest::Digest;
 use agent_core::fleet::admission::{Applicant, Decision, Rejection, decide};
-use agent_core::fleet::report::Presence;
+use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::{Hello, Verdict, Welcome};
-use agent_core::fleet::{PinnedCa, is_name};
+use agent_core::fleet::{PinnedCa, is_valid_name};
 use agent_core::wan::pool::Status;
 use agent_tls::WanTls;
 use agent_uplink::Uplink;
@@ -40,7 +40,7 @@ pub(super) struct AcceptedSite {
     name: String,
     ca: PinnedCa,
     /// The details of the connection; `None` while the device waits for approval.
-    presence: Option<Presence>,
+    presence: Option<ConnectionDetails>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +72,7 @@ pub(super) async fn handshake(
     let admitted = admitted.map_err(|_| "timed out registering the site")?;
     let verdict = match &admitted {
         Ok(AcceptedSite { presence: None, .. }) => Verdict::Pending,
-        Ok(site) => Verdict::Accepted(Box::new(welcome(fleet, links, tls, site))),
+        Ok(site) => Verdict::Accepted(Box::new(build_welcome(fleet, links, tls, site))),
         Err(AdmitError::Rejected(reason)) => Verdict::Rejected(*reason),
         Err(AdmitError::Unavailable(_)) => Verdict::Unavailable,
     };
@@ -90,7 +90,7 @@ pub(super) async fn handshake(
 
 async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> Result<AcceptedSite, AdmitError> {
     let name = &hello.site;
-    if !is_name(name) || !hello.server.is_valid() {
+    if !is_valid_name(name) || !hello.server.is_valid() {
         return Err(Rejection::Malformed.into());
     }
     // A lagging server may not know about a removal.
@@ -102,7 +102,7 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
         return Ok(AcceptedSite { name: name.clone(), ca, presence: None });
     }
     let presence =
-        Presence { instance: hello.instance, ..presence(fleet, uplink, hello.server.clone(), hello.wall_ms) };
+        ConnectionDetails { instance: hello.instance, ..presence(fleet, uplink, hello.server.clone(), hello.wall_ms) };
     for route in fleet.connections.routes(name) {
         if fleet.challenge(&route, Challenge::new(name, &presence)).await {
             return Err(Rejection::Duplicate.into());
@@ -111,7 +111,7 @@ async fn admit(fleet: &Fleet, links: &Links, uplink: &Uplink, hello: &Hello) -> 
     Ok(AcceptedSite { name: name.clone(), ca, presence: Some(presence) })
 }
 
-fn welcome(fleet: &Fleet, links: &Links, tls: &WanTls, site: &AcceptedSite) -> Welcome {
+fn build_welcome(fleet: &Fleet, links: &Links, tls: &WanTls, site: &AcceptedSite) -> Welcome {
     let servers = links.members().into_iter();
     let servers =
         servers.filter(|(server, status)| *status == Status::Alive && *server.datacenter == fleet.identity.datacenter);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use agent_core::fleet::report::Presence;
+use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
@@ -14,12 +14,17 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::quota::FORWARDED_TO_MAX;
-use crate::wan::links::Name;
+use crate::wan::links::ServerName;
 
 /// Builds the description of a new site connection. `wall_ms` is the wall clock time that the other end reported.
-pub(super) fn presence(fleet: &super::Fleet, uplink: &Uplink, server: ServerInfo, wall_ms: UnixMs) -> Presence {
+pub(super) fn presence(
+    fleet: &super::Fleet,
+    uplink: &Uplink,
+    server: ServerInfo,
+    wall_ms: UnixMs,
+) -> ConnectionDetails {
     let since_ms = fleet.env.clock.wall_ms();
-    Presence {
+    ConnectionDetails {
         holder: fleet.identity.node.clone(),
         server,
         instance: 0,
@@ -41,7 +46,7 @@ pub(super) struct Route {
     pub uplink: Uplink,
     pub is_local: bool,
     pub since: Instant,
-    pub presence: Arc<Presence>,
+    pub presence: Arc<ConnectionDetails>,
     /// The permits that limit the requests of other sites on this route.
     pub forwarding: Arc<Semaphore>,
 }
@@ -50,19 +55,19 @@ pub(super) struct Route {
 /// reports on this server have changed since that server was last notified.
 #[derive(Default)]
 pub(super) struct Subscription {
-    names: Mutex<BTreeSet<Name>>,
+    names: Mutex<BTreeSet<ServerName>>,
     wake: Notify,
 }
 
 impl Subscription {
     /// Records a change.
-    pub fn add(&self, name: &Name) {
+    pub fn add(&self, name: &ServerName) {
         self.names.lock().insert(Arc::clone(name));
         self.wake.notify_one();
     }
 
     /// Waits for a changed name.
-    pub async fn next(&self) -> Name {
+    pub async fn next(&self) -> ServerName {
         loop {
             if let Some(name) = self.names.lock().pop_first() {
                 return name;
@@ -73,19 +78,19 @@ impl Subscription {
 }
 
 #[derive(Default)]
-struct Table {
+struct RouteTable {
     /// The routes to each site or hub, newest first. A site has several routes only while it moves between servers.
-    routes: BTreeMap<Name, Vec<Route>>,
+    routes: BTreeMap<ServerName, Vec<Route>>,
     /// When the last route to each site or hub was lost.
-    lost_ms: BTreeMap<Name, UnixMs>,
+    lost_ms: BTreeMap<ServerName, UnixMs>,
     /// The connections of devices that wait for approval, by name and fingerprint.
     waiting: BTreeMap<(String, String), Uplink>,
     subscriptions: Vec<Weak<Subscription>>,
     owners: u64,
 }
 
-impl Table {
-    fn notify_subscribers(&mut self, name: &Name) {
+impl RouteTable {
+    fn notify_subscribers(&mut self, name: &ServerName) {
         self.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(name)).is_some());
     }
 }
@@ -93,7 +98,7 @@ impl Table {
 pub(super) struct Connections {
     env: Env,
     started: Instant,
-    table: Mutex<Table>,
+    table: Mutex<RouteTable>,
     /// A counter that grows with each change of a connection or a report. The counter follows the wall clock, so it
     /// also grows across restarts.
     pub changes: watch::Sender<u64>,
@@ -106,13 +111,13 @@ impl Connections {
     }
 
     /// Signals a change of a connection or a report.
-    pub fn note_change(&self) {
+    pub(crate) fn note_change(&self) {
         self.changes.send_modify(|count| *count = self.env.clock.wall_ms().max(*count + 1));
     }
 
     /// Adds a connection of this server, and closes this server's older connections to the same site or hub. Dropping
     /// the result closes the new connection.
-    pub fn add_local(&self, name: &str, uplink: &Uplink, presence: Presence) -> Registration<'_> {
+    pub(crate) fn add_local(&self, name: &str, uplink: &Uplink, presence: ConnectionDetails) -> Registration<'_> {
         let mut registration = self.register(uplink, true);
         registration.set(name.into(), Some(presence));
         for older in self.routes(name).iter().filter(|route| route.is_local).skip(1) {
@@ -122,7 +127,7 @@ impl Connections {
     }
 
     /// Starts to track the connections of the local server at the other end of `uplink`.
-    pub fn add_sibling(&self, uplink: &Uplink) -> Registration<'_> {
+    pub(crate) fn add_sibling(&self, uplink: &Uplink) -> Registration<'_> {
         self.register(uplink, false)
     }
 
@@ -139,14 +144,14 @@ impl Connections {
     }
 
     /// Tracks the connection of a pending device, and closes the device's previous connection.
-    pub fn add_waiting(&self, device: (String, String), uplink: &Uplink) {
+    pub(crate) fn add_waiting(&self, device: (String, String), uplink: &Uplink) {
         if let Some(older) = self.table.lock().waiting.insert(device, uplink.clone()) {
             older.close("this connection was closed because the device opened a newer connection");
         }
     }
 
     /// Stops tracking the connection of a pending device, if the connection is closed.
-    pub fn remove_waiting(&self, device: &(String, String)) {
+    pub(crate) fn remove_waiting(&self, device: &(String, String)) {
         let waiting = &mut self.table.lock().waiting;
         if waiting.get(device).is_some_and(Uplink::has_ended) {
             waiting.remove(device);
@@ -159,19 +164,19 @@ impl Connections {
     }
 
     /// This server's own connection to the named site or hub.
-    pub fn local_route(&self, name: &str) -> Option<Route> {
+    pub(crate) fn local_route(&self, name: &str) -> Option<Route> {
         self.table.lock().routes.get(name)?.iter().find(|route| route.is_local).cloned()
     }
 
     /// All connections of this server.
-    pub fn all_local_routes(&self) -> Vec<(Name, Route)> {
+    pub(crate) fn all_local_routes(&self) -> Vec<(ServerName, Route)> {
         let table = self.table.lock();
         let routes = table.routes.iter().flat_map(|(name, routes)| routes.iter().map(move |route| (name, route)));
         routes.filter(|(_, route)| route.is_local).map(|(name, route)| (Arc::clone(name), route.clone())).collect()
     }
 
     /// The newest connection to the named site or hub, on any server of this datacenter.
-    pub fn presence(&self, name: &str) -> Option<Arc<Presence>> {
+    pub fn presence(&self, name: &str) -> Option<Arc<ConnectionDetails>> {
         Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
     }
 
@@ -184,7 +189,7 @@ impl Connections {
     }
 
     /// Records that another device has presented the key of a site that is connected to this server.
-    pub fn note_duplicate(&self, name: &str, address: SocketAddr) {
+    pub(crate) fn note_duplicate(&self, name: &str, address: SocketAddr) {
         let mut table = self.table.lock();
         for route in table.routes.get_mut(name).into_iter().flatten().filter(|route| route.is_local) {
             Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
@@ -211,12 +216,12 @@ pub(super) struct Registration<'a> {
     owner: u64,
     uplink: Uplink,
     is_local: bool,
-    names: BTreeSet<Name>,
+    names: BTreeSet<ServerName>,
 }
 
 impl Registration<'_> {
     /// Adds, updates or removes the route to the named site or hub.
-    pub fn set(&mut self, name: Name, presence: Option<Presence>) {
+    pub fn set(&mut self, name: ServerName, presence: Option<ConnectionDetails>) {
         let (owner, is_local) = (self.owner, self.is_local);
         let mut table = self.connections.table.lock();
         let mut routes = table.routes.remove(&name).unwrap_or_default();

@@ -9,7 +9,7 @@ use agent_core::ca::invitation::{Invitation, check_site_of};
 use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
-use agent_core::fleet::dial::{HubSchedule, Outcome, other_port};
+use agent_core::fleet::dial::{HubSchedule, Outcome, find_same_host_other_port};
 use agent_core::fleet::hub::{self, Hub, Stage};
 use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
 use agent_core::state::tables::Collection;
@@ -33,7 +33,7 @@ const VERDICT_BYTES_MAX: usize = 32 << 10;
 
 /// How long a site keeps preferring TCP. After a TCP connection has lasted this long, the next attempt starts with QUIC
 /// again.
-const TCP_PREFERENCE: Duration = Duration::from_secs(3600);
+const TCP_PREFERENCE_DURATION: Duration = Duration::from_secs(3600);
 
 /// How long a site that has connected over TCP tries QUIC on another port.
 const OTHER_PORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,7 +43,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The results of this server's attempts to connect to its hubs.
 #[derive(Default)]
-pub(super) struct Attempts {
+pub(super) struct HubConnectionAttempts {
     /// Why each disconnected hub is not connected, by hub name.
     pub failures: BTreeMap<String, FailureView>,
     /// The addresses at which a hub has authenticated itself.
@@ -149,7 +149,7 @@ impl HubConnection {
         let mut uplink = dialer.dial_hub(address, &options).await.map_err(attempt_error)?;
         // The hub's `wan.extra_tcp_port` does not accept QUIC, but another port of the same host may accept it.
         if (self.prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
-            && let Some(other) = other_port(address, &fleet.hub_addresses(&self.name, hub))
+            && let Some(other) = find_same_host_other_port(address, &fleet.hub_addresses(&self.name, hub))
             && let Ok(Ok(better)) = timeout(OTHER_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
             && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
         {
@@ -169,7 +169,7 @@ impl HubConnection {
             ticket: hub.ticket.clone(),
             wall_ms: fleet.env.clock.wall_ms(),
         };
-        let verdict = timeout(DECISION_TIMEOUT, exchange(&uplink, &hello)).await;
+        let verdict = timeout(DECISION_TIMEOUT, send_hello(&uplink, &hello)).await;
         let connected = Instant::now();
         match verdict.map_err(|_| attempt_error("the hub did not complete the handshake in time"))?? {
             Verdict::Accepted(welcome) => self.serve_hub_connection(&uplink, *welcome, ca).await?,
@@ -184,7 +184,7 @@ impl HubConnection {
             Verdict::Unavailable => return Err(attempt_error("the hub has no leader")),
             Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
         }
-        if connected.elapsed() >= TCP_PREFERENCE {
+        if connected.elapsed() >= TCP_PREFERENCE_DURATION {
             self.prefer = Transport::Quic;
         }
         Ok(connected.elapsed())
@@ -242,7 +242,7 @@ impl HubConnection {
     }
 }
 
-async fn exchange(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptError> {
+async fn send_hello(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptError> {
     let mut stream = uplink.open().await.map_err(attempt_error)?;
     write(&mut stream, hello, &[]).await.map_err(attempt_error)?;
     let message = read_up_to(&mut stream, VERDICT_BYTES_MAX).await.map_err(attempt_error)?;

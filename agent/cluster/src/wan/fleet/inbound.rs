@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use super::Fleet;
-use super::quota::{self, Allowance, with_transfer_timeout};
+use super::quota::{self, ByteAllowance, with_transfer_timeout};
 use super::reply::{BODY_BYTES_MAX, Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS, write_response};
 use super::reports::StreamEnd;
 use crate::rpc::HttpHead;
@@ -41,7 +41,7 @@ const SPARE_STREAMS: u32 = 64;
 
 /// The cost of a subscription against the request rate, as the size of an equivalent transfer. A subscription is costly
 /// because it may decode an old revision.
-const FOLLOW_COST_BYTES: usize = 512 << 10;
+const SUBSCRIPTION_COST_BYTES: usize = 512 << 10;
 
 /// The other end of a connection.
 pub(super) enum RemoteEnd {
@@ -65,7 +65,7 @@ struct Connection {
     fleet: Arc<Fleet>,
     handlers: Arc<dyn RpcHandlers>,
     remote: RemoteEnd,
-    buffers: Allowance,
+    buffers: ByteAllowance,
     /// The bytes that have yet to be counted against the request rate.
     transferred: AtomicUsize,
     forwarding: Semaphore,
@@ -88,7 +88,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         fleet: Arc::clone(fleet),
         handlers: Arc::clone(&links.deps.serve),
         remote,
-        buffers: Allowance::of_site(),
+        buffers: ByteAllowance::of_site(),
         transferred: AtomicUsize::new(0),
         forwarding: Semaphore::new(quota::FORWARDED_FROM_MAX),
         reports: Mutex::default(),
@@ -166,7 +166,7 @@ impl Connection {
             (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
             (SiteRequest::Follow(from), _) => {
                 drop((message, _reserved));
-                self.transferred.fetch_add(FOLLOW_COST_BYTES, Ordering::Relaxed);
+                self.transferred.fetch_add(SUBSCRIPTION_COST_BYTES, Ordering::Relaxed);
                 let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
                     return Ok(());
                 };
@@ -287,7 +287,7 @@ impl Connection {
             let forwarded = Box::pin(fleet.send(&call.to, &call, body, None)).await;
             return forwarded.unwrap_or_else(|error| error_reply(StatusCode::BAD_GATEWAY, error.to_string()));
         }
-        let index = if let RemoteEnd::Site(name) = &self.remote { fleet.grant_index(name) } else { 0 };
+        let index = if let RemoteEnd::Site(name) = &self.remote { fleet.site_permissions_index(name) } else { 0 };
         let delegation = fleet.deps.access.delegate(call.caller, index);
         let token = delegation.secret();
         match call.operation {

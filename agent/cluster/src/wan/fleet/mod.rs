@@ -128,13 +128,13 @@ pub struct Fleet {
     reports: reports::Reports,
     statuses: reporting::ReceivedStatuses,
     views: status::ViewCache,
-    buffers: quota::Allowance,
+    buffers: quota::ByteAllowance,
     delivery: delivery::Delivery,
     /// The lock that serializes admissions, which would otherwise compete for their invitation's record.
     admissions: tokio::sync::Mutex<()>,
     /// The endpoint and the current certificate, once the WAN port is open.
     endpoint: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
-    attempts: watch::Sender<dial::Attempts>,
+    attempts: watch::Sender<dial::HubConnectionAttempts>,
     /// The signal that ends the backoff after `join -wan`.
     redial: Notify,
 }
@@ -154,7 +154,7 @@ impl Fleet {
             reports: reports::Reports::default(),
             statuses: reporting::ReceivedStatuses::default(),
             views: status::ViewCache::default(),
-            buffers: quota::Allowance::shared(),
+            buffers: quota::ByteAllowance::shared(),
             delivery: delivery::Delivery::default(),
             admissions: tokio::sync::Mutex::default(),
             endpoint: watch::Sender::default(),

@@ -41,7 +41,7 @@ fn unreachable_error(cause: impl ToString) -> RemoteError {
 }
 
 /// The start of an error response, made safe to log.
-fn excerpt(response: &Response) -> String {
+fn error_body_excerpt(response: &Response) -> String {
     response.whole()[..response.whole().len().min(200)].escape_ascii().to_string()
 }
 
@@ -113,7 +113,7 @@ impl Destination<'_> {
         let operation = Operation::Tunnel { service: to.service.to_string(), host: to.host.to_string(), port: to.port };
         match self.call(caller, operation, &Bytes::new(), Some(TUNNEL_TIMEOUT)).await? {
             Reply::Tunnel(stream) => Ok(stream),
-            Reply::Http(response) => Err(unreachable_error(excerpt(&response))),
+            Reply::Http(response) => Err(unreachable_error(error_body_excerpt(&response))),
         }
     }
 
@@ -144,7 +144,10 @@ impl Destination<'_> {
                 Ok(Reply::Http(response))
                     if response.status == StatusCode::BAD_GATEWAY && is_relayed && is_read(&call) =>
                 {
-                    failure = unreachable_error(format!("{hop} could not forward the request: {}", excerpt(&response)));
+                    failure = unreachable_error(format!(
+                        "{hop} could not forward the request: {}",
+                        error_body_excerpt(&response)
+                    ));
                 }
                 Err(error @ RemoteError::NoResponse(ForwardError::Unreachable(_))) => failure = error,
                 result => return result,

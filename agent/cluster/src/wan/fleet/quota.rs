@@ -15,7 +15,7 @@ pub(super) const STREAMS_MAX: u32 = 256;
 /// The maximum size of a site's request, in bytes.
 pub(super) const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-const RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
+const SITE_REQUEST_RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
 
 /// The number of request or response bytes that count as one additional request against the rate limit.
 const BYTES_PER_REQUEST: usize = 32 << 10;
@@ -26,10 +26,10 @@ const BYTES_PER_REQUEST: usize = 32 << 10;
 pub(super) const FORWARDED_FROM_MAX: usize = 64;
 pub(super) const FORWARDED_TO_MAX: usize = 512;
 
-/// The maximum total size of the requests and responses in flight for one site. `SHARED_BYTES` is the limit for all
+/// The maximum total size of the requests and responses in flight for one site. `ALL_SITES_BUFFERED_BYTES_MAX` is the limit for all
 /// sites together.
-const SITE_BYTES: usize = 4 << 20;
-const SHARED_BYTES: usize = 128 << 20;
+const SITE_BUFFERED_BYTES_MAX: usize = 4 << 20;
+const ALL_SITES_BUFFERED_BYTES_MAX: usize = 128 << 20;
 
 /// The size up to which a message is not counted, so that small messages pass even if other sites have used up the
 /// shared allowance.
@@ -40,15 +40,15 @@ const TRANSFER_RATE_MIN: u64 = 2 << 10;
 const TRANSFER_GRACE: Duration = Duration::from_secs(30);
 
 /// A budget of bytes that may be buffered at the same time.
-pub(super) struct Allowance(Arc<Semaphore>, usize);
+pub(super) struct ByteAllowance(Arc<Semaphore>, usize);
 
-impl Allowance {
-    pub fn shared() -> Allowance {
-        Allowance(Arc::new(Semaphore::new(SHARED_BYTES)), SHARED_BYTES)
+impl ByteAllowance {
+    pub fn shared() -> ByteAllowance {
+        ByteAllowance(Arc::new(Semaphore::new(ALL_SITES_BUFFERED_BYTES_MAX)), ALL_SITES_BUFFERED_BYTES_MAX)
     }
 
-    pub fn of_site() -> Allowance {
-        Allowance(Arc::new(Semaphore::new(SITE_BYTES)), SITE_BYTES)
+    pub fn of_site() -> ByteAllowance {
+        ByteAllowance(Arc::new(Semaphore::new(SITE_BUFFERED_BYTES_MAX)), SITE_BUFFERED_BYTES_MAX)
     }
 
     /// Reserves capacity for a message until the result is dropped. A message that exceeds the whole allowance passes
@@ -63,8 +63,8 @@ impl Allowance {
 /// Meanwhile flow control holds the site back.
 pub(super) async fn throttle(bucket: &mut TokenBucket, bytes: usize, env: &Env) {
     for _ in 0..=bytes / BYTES_PER_REQUEST {
-        while !bucket.try_take(RATE, env.now()) {
-            tokio::time::sleep(Duration::from_secs_f64(1.0 / RATE.per_second)).await;
+        while !bucket.try_take(SITE_REQUEST_RATE, env.now()) {
+            tokio::time::sleep(Duration::from_secs_f64(1.0 / SITE_REQUEST_RATE.per_second)).await;
         }
     }
 }
@@ -89,7 +89,7 @@ mod tests {
         started.elapsed()
     }
 
-    fn assert_about(time: Duration, seconds: u64) {
+    fn assert_about_seconds(time: Duration, seconds: u64) {
         assert!(time.abs_diff(Duration::from_secs(seconds)) <= Duration::from_millis(20), "{time:?}");
     }
 
@@ -97,19 +97,19 @@ mod tests {
     async fn a_burst_of_250_requests_is_followed_by_50_per_second() {
         assert_eq!(total_throttle_delay([0; 250]).await, Duration::ZERO);
         assert_eq!(total_throttle_delay([0; 251]).await, Duration::from_millis(20));
-        assert_about(total_throttle_delay([0; 750]).await, 10);
+        assert_about_seconds(total_throttle_delay([0; 750]).await, 10);
     }
 
     #[tokio::test(start_paused = true)]
     async fn every_32_kib_transferred_counts_as_one_more_request_against_the_rate() {
         assert_eq!(total_throttle_delay([(32 << 10) - 1; 250]).await, Duration::ZERO);
-        assert_about(total_throttle_delay([32 << 10; 250]).await, 5);
-        assert_about(total_throttle_delay([349 * (32 << 10)]).await, 2);
+        assert_about_seconds(total_throttle_delay([32 << 10; 250]).await, 5);
+        assert_about_seconds(total_throttle_delay([349 * (32 << 10)]).await, 2);
     }
 
     #[test]
     fn a_full_allowance_admits_only_small_messages_until_capacity_is_released() {
-        for (allowance, bytes) in [(Allowance::of_site(), 4 << 20), (Allowance::shared(), 128 << 20)] {
+        for (allowance, bytes) in [(ByteAllowance::of_site(), 4 << 20), (ByteAllowance::shared(), 128 << 20)] {
             let first = allowance.reserve(bytes / 2).unwrap();
             assert!(allowance.reserve(bytes / 2 + 1).is_none());
             let _second = allowance.reserve(bytes / 2).unwrap();
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_message_larger_than_the_allowance_passes_only_if_nothing_else_is_reserved() {
-        let allowance = Allowance::of_site();
+        let allowance = ByteAllowance::of_site();
         let other = allowance.reserve(9 << 10).unwrap();
         assert!(allowance.reserve(16 << 20).is_none());
         drop(other);

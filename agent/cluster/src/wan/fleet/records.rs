@@ -68,7 +68,7 @@ impl Fleet {
     }
 
     /// The last index at which a site's permissions at the hub may have changed.
-    pub(super) fn grant_index(&self, site: &str) -> Index {
+    pub(super) fn site_permissions_index(&self, site: &str) -> Index {
         let state = self.deps.store.snapshot();
         policy::index(&state).max(state.site_document(site).map_or(0, |document| document.modify_index))
     }

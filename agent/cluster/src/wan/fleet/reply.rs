@@ -29,7 +29,7 @@ pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum size of a site's response that the hub forwards or may parse. The limit applies to all responses except
 /// those to the hub's own KV reads.
-const SITE_BYTES_MAX: usize = 2 << 20;
+const SITE_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum size of a streamed site log, in bytes. The size and duration are limited because a forgotten client
 /// would use up a metered uplink.
@@ -40,7 +40,7 @@ const LOG_DURATION_MAX: Duration = Duration::from_secs(3600);
 pub(super) const START_BYTES_MAX: usize = 4 << 10;
 
 /// The content types that a browser does not execute.
-const CONTENT_TYPES: [&str; 6] = [
+const SAFE_CONTENT_TYPES: [&str; 6] = [
     "application/json",
     "text/plain; charset=utf-8",
     "text/plain",
@@ -109,7 +109,7 @@ impl Reply {
         };
         let is_forwarded = call.caller.site.is_some();
         let is_own_kv = !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/kv/"));
-        let bytes_max = if is_from_site && !is_own_kv { SITE_BYTES_MAX } else { BODY_BYTES_MAX };
+        let bytes_max = if is_from_site && !is_own_kv { SITE_RESPONSE_BYTES_MAX } else { BODY_BYTES_MAX };
         let body = match length {
             Some(length) if length <= bytes_max => {
                 Content::Whole(with_transfer_timeout(length, read_exactly(&mut stream, length)).await?)
@@ -145,7 +145,7 @@ fn safe_headers(received: &HeaderMap) -> HeaderMap {
     let kept = received.iter().filter(|(name, _)| is_api_header(name.as_str()) && **name != names::TOKEN_EXPIRES);
     let mut headers: HeaderMap = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
     let content_type =
-        CONTENT_TYPES.into_iter().find(|known| received.get(CONTENT_TYPE).is_some_and(|sent| sent == known));
+        SAFE_CONTENT_TYPES.into_iter().find(|known| received.get(CONTENT_TYPE).is_some_and(|sent| sent == known));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type.unwrap_or("text/plain")));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers

@@ -37,7 +37,7 @@ const STATUS_HOLD_TIME: Duration = Duration::from_secs(600);
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 /// How often the report is rebuilt while the status of a node is overdue.
-const TIMER_INTERVAL: Duration = Duration::from_secs(1);
+const OVERDUE_REBUILD_INTERVAL: Duration = Duration::from_secs(1);
 
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
@@ -90,7 +90,7 @@ fn agents_unknown_to_gossip(state: &State, roster: &Roster) -> Vec<String> {
 }
 
 /// A report, with the flags that determine when the report is sent and rebuilt.
-struct Snapshot {
+struct ReportSnapshot {
     report: Report,
     /// Whether a node's status may still be in flight.
     is_incomplete: bool,
@@ -136,7 +136,7 @@ impl Fleet {
         })
     }
 
-    fn build_report(&self, hub: &str, roster: &Roster) -> Option<Snapshot> {
+    fn build_report(&self, hub: &str, roster: &Roster) -> Option<ReportSnapshot> {
         let (nodes, has_timers) = self.node_states(roster)?;
         let state = self.deps.store.snapshot();
         let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
@@ -156,7 +156,7 @@ impl Fleet {
             has_definitions: &|node| definitions.iter().any(|named| named.may_select(node)),
             hub_policy: policy.as_ref(),
         };
-        Some(Snapshot { report: build(&state, &facts), is_incomplete: facts.awaits_statuses(), has_timers })
+        Some(ReportSnapshot { report: build(&state, &facts), is_incomplete: facts.awaits_statuses(), has_timers })
     }
 }
 
@@ -223,7 +223,7 @@ async fn send_reports(
             Step::Wait(due) => Some(due),
             Step::Idle => None,
         };
-        let due = due.into_iter().chain(snapshot.has_timers.then(|| now + TIMER_INTERVAL)).min();
+        let due = due.into_iter().chain(snapshot.has_timers.then(|| now + OVERDUE_REBUILD_INTERVAL)).min();
         tokio::select! {
             biased;
             _ = requests.changed() => {}

@@ -23,7 +23,7 @@ use super::Fleet;
 use super::connections::Subscription;
 use super::siblings::send_sibling_request;
 use crate::wan::exchange::{SiblingRequest, read_exactly, read_up_to, split_message, write};
-use crate::wan::links::Name;
+use crate::wan::links::ServerName;
 
 /// The rate limit on the reports of one site, except for reports that the hub requests. A well-behaved site stays below
 /// this limit.
@@ -35,7 +35,7 @@ const UPDATE_BYTES_MAX: usize = 2 * REPORT_BYTES_MAX;
 
 /// The size limit of a stored report that hub servers share, in bytes. The limit is larger than the limit for a
 /// received report, because a stored report also lists its failure causes.
-const SHARED_BYTES_MAX: usize = 8 * REPORT_BYTES_MAX;
+const SHARED_REPORT_BYTES_MAX: usize = 8 * REPORT_BYTES_MAX;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -67,11 +67,11 @@ struct ReportRequestCounters {
 #[derive(Default)]
 struct ReportTable {
     /// The reports that a hub server has received since it started.
-    received: BTreeMap<Name, StoredReport>,
+    received: BTreeMap<ServerName, StoredReport>,
     /// The reports saved in Raft, decoded, each with the modify index of its document.
-    saved: BTreeMap<Name, (Index, SavedReport)>,
+    saved: BTreeMap<ServerName, (Index, SavedReport)>,
     /// The report streams that this server holds.
-    streams: BTreeMap<Name, Weak<ReportRequestCounters>>,
+    streams: BTreeMap<ServerName, Weak<ReportRequestCounters>>,
     subscriptions: Vec<Weak<Subscription>>,
 }
 
@@ -139,7 +139,7 @@ impl Fleet {
             }
             let mut stream =
                 send_sibling_request(&route.uplink, SiblingRequest::RefreshReport(site.to_owned())).await.ok()?;
-            let message = read_up_to(&mut stream, SHARED_BYTES_MAX).await.ok()?;
+            let message = read_up_to(&mut stream, SHARED_REPORT_BYTES_MAX).await.ok()?;
             let stored = split_message::<Option<StoredReport>>(&message).ok()?.0?;
             self.store_shared(site.into(), stored.clone());
             Some(stored)
@@ -232,7 +232,7 @@ impl Fleet {
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
             return None;
         }
-        let name = Name::from(name);
+        let name = ServerName::from(name);
         table.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(&name)).is_some());
         table.received.insert(name, stored);
         self.connections.note_change();
@@ -241,7 +241,7 @@ impl Fleet {
 
     /// Stores a report shared by another hub server. The site's record may not have reached this server yet, so the
     /// device is checked when the report is read.
-    fn store_shared(&self, name: Name, stored: StoredReport) {
+    fn store_shared(&self, name: ServerName, stored: StoredReport) {
         let current_ms = self.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
         let received = &mut self.reports.0.lock().received;
         let is_newer = |known: &StoredReport| {
@@ -277,7 +277,7 @@ impl Fleet {
         let mut stream = send_sibling_request(sibling, SiblingRequest::Reports).await?;
         loop {
             let (name, stored) =
-                split_message(&read_up_to(&mut stream, SHARED_BYTES_MAX).await?).map_err(io::Error::other)?.0;
+                split_message(&read_up_to(&mut stream, SHARED_REPORT_BYTES_MAX).await?).map_err(io::Error::other)?.0;
             self.store_shared(name, stored);
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::fleet::admission::Rejection;
-use agent_core::fleet::report::Presence;
+use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::Fleet;
 use super::connections::Route;
 use crate::wan::exchange::{Challenge, Envelope, SiblingRequest, WanRequest, read_up_to, split_message, write};
-use crate::wan::links::Name;
+use crate::wan::links::ServerName;
 
 /// The time limit for a connected site to respond to a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,7 +30,7 @@ const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 impl Challenge {
-    pub(super) fn new(site: &str, presence: &Presence) -> Challenge {
+    pub(super) fn new(site: &str, presence: &ConnectionDetails) -> Challenge {
         Challenge { site: site.to_owned(), instance: presence.instance, address: presence.address }
     }
 }
@@ -73,7 +73,7 @@ impl Fleet {
     async fn follow_connections(self: &Arc<Self>, sibling: &Uplink) {
         let Ok(mut stream) = send_sibling_request(sibling, SiblingRequest::Subscribe).await else { return };
         let (mut registration, mut conflicts) = (self.connections.add_sibling(sibling), JoinSet::new());
-        while let Ok((name, presence)) = receive::<(Name, Option<Presence>)>(&mut stream).await {
+        while let Ok((name, presence)) = receive::<(ServerName, Option<ConnectionDetails>)>(&mut stream).await {
             let is_conflict = presence.is_some() && self.connections.local_route(&name).is_some();
             registration.set(Arc::clone(&name), presence);
             while conflicts.try_join_next().is_some() {}
@@ -85,7 +85,7 @@ impl Fleet {
 
     /// Resolves the conflict that arises when two servers have accepted the same site, at the same moment or during a
     /// partition.
-    async fn resolve_conflict(self: Arc<Self>, name: Name) {
+    async fn resolve_conflict(self: Arc<Self>, name: ServerName) {
         if let Some(own) = self.connections.local_route(&name)
             && ping(&own.uplink).await
         {

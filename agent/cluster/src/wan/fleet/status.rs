@@ -20,7 +20,7 @@ use super::Fleet;
 use crate::wan::LinkView;
 
 /// How long a duplicate device stays listed. A rejected device retries within 15 minutes.
-const DUPLICATE_MS: u64 = 20 * 60 * 1000;
+const DUPLICATE_LISTED_MS: u64 = 20 * 60 * 1000;
 
 /// How far the clock of another hub server may be ahead.
 const SKEW_MS_MAX: u64 = 60 * 60 * 1000;
@@ -73,7 +73,7 @@ fn device_view(device: &Device) -> DeviceView {
     }
 }
 
-fn member(datacenter: &str, server: &ServerInfo, address: SocketAddr) -> Server {
+fn wan_pool_member(datacenter: &str, server: &ServerInfo, address: SocketAddr) -> Server {
     let tags = [
         ("role", "consul"),
         ("dc", datacenter),
@@ -174,7 +174,7 @@ impl Fleet {
         let ServerInfo { node, version, .. } = presence.server.clone();
         let address = self.connections.local_route(&view.name).map_or(presence.address, |route| route.uplink.address());
         (device.node, device.version, device.address) = (node, version, address);
-        let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_MS);
+        let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_LISTED_MS);
         SiteView {
             since: Some(timestamp(presence.since_ms)),
             hub_server: Some(presence.holder.clone()),
@@ -209,12 +209,12 @@ impl Fleet {
     /// One server of each site and of each connected hub, in the form of a WAN pool member.
     pub fn members(&self) -> Vec<(Server, Status)> {
         let listed = |name: String| match self.connections.presence(&name) {
-            Some(presence) => Some((member(&name, &presence.server, presence.address), Status::Alive)),
+            Some(presence) => Some((wan_pool_member(&name, &presence.server, presence.address), Status::Alive)),
             None => self
                 .site(&name)?
                 .device
                 .as_ref()
-                .map(|device| (member(&name, &device.server, device.address), Status::Failed)),
+                .map(|device| (wan_pool_member(&name, &device.server, device.address), Status::Failed)),
         };
         self.hubs().into_iter().chain(self.sites()).filter_map(listed).collect()
     }

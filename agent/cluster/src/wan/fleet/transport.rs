@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::ca::invitation::Invitation;
-use agent_core::fleet::is_name;
+use agent_core::fleet::is_valid_name;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_tls::WanTls;
@@ -97,7 +97,7 @@ impl SiteConnections for Fleet {
             return vec![datacenter.to_owned()];
         }
         let is_local = datacenter == self.identity.datacenter;
-        if hubs.is_empty() || is_local || !is_name(datacenter) || is_in_pool() { Vec::new() } else { hubs }
+        if hubs.is_empty() || is_local || !is_valid_name(datacenter) || is_in_pool() { Vec::new() } else { hubs }
     }
 
     fn http<'a>(

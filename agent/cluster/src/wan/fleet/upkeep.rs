@@ -18,7 +18,7 @@ const RECORDS_PER_ENTRY_MAX: usize = 16;
 /// removed site is served, so it does not scale with `raft_multiplier`.
 const ISOLATION_LIMIT: Duration = Duration::from_secs(20);
 
-const ISOLATION_CHECK_MIN: Duration = Duration::from_secs(1);
+const ISOLATION_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 impl Fleet {
     /// Resolves once this datacenter is a hub.
@@ -73,7 +73,7 @@ impl Fleet {
                         .close("the hub server closed the connection because it lost contact with its Raft leader")
                 });
             }
-            sleep(remaining.max(ISOLATION_CHECK_MIN)).await;
+            sleep(remaining.max(ISOLATION_CHECK_INTERVAL_MIN)).await;
         }
     }
 }

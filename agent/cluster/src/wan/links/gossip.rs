@@ -10,7 +10,7 @@ use agent_uplink::Uplink;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep_until, timeout};
 
-use super::{Links, Name, OpenError, Path};
+use super::{Links, OpenError, Path, ServerName};
 use crate::rpc::frame::{FrameError, ReplyHead};
 use crate::wan::exchange::{WanRequest, read, split_message};
 
@@ -96,7 +96,7 @@ impl Links {
     }
 
     /// Runs the pool's timers.
-    pub async fn run_timers(self: Arc<Self>) {
+    pub(crate) async fn run_timers(self: Arc<Self>) {
         let mut deadline = self.deadline.subscribe();
         loop {
             let at = *deadline.borrow_and_update();
@@ -112,7 +112,7 @@ impl Links {
     }
 
     /// Polls a neighbor that runs version 0.6 until its connection closes. See [`Input::Poll`].
-    pub async fn poll_legacy(self: Arc<Self>, name: Name, uplink: Uplink) {
+    pub(crate) async fn poll_legacy(self: Arc<Self>, name: ServerName, uplink: Uplink) {
         while timeout(LEGACY_POLL_INTERVAL, uplink.closed()).await.is_err() {
             self.step(Input::Poll(Arc::clone(&name)));
         }
@@ -145,7 +145,7 @@ impl Links {
     }
 
     /// Responds to a state sync. The response is empty if the digests match.
-    pub fn respond_to_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
+    pub(crate) fn respond_to_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
         let (remote_digest, view) = (self.merge(request)?, self.view());
         let response = if remote_digest == Some(view.digest()) { Exchange::default() } else { view };
         Ok(response.encode(None))
@@ -153,7 +153,7 @@ impl Links {
 
     /// Compares digests with a neighbor, and exchanges views of the pool if the digests differ. A neighbor that runs
     /// version 0.6 always sends its view.
-    pub async fn sync(self: Arc<Self>, name: Name) {
+    pub async fn sync(self: Arc<Self>, name: ServerName) {
         let syncing = async {
             if self.request_sync(&name, Exchange::default()).await? {
                 self.request_sync(&name, self.view()).await?;

@@ -18,25 +18,25 @@ use crate::state::tables::{Session, Status};
 
 #[test]
 fn a_catalog_registration_requires_write_access_to_the_old_and_new_owner() {
-    let on_n1 = |service, checks| Register { node: node("n1", "id-1"), service, checks, skip_node_update: false };
+    let on_n1 = |service, checks| Register { node: test_node("n1", "id-1"), service, checks, skip_node_update: false };
     let of_node = |node| Register { node, ..Register::default() };
     let of_service = |service| on_n1(Some(service), vec![]);
-    let of_check = |id, service_id| on_n1(None, vec![check(id, service_id)]);
-    let api = || Some(service("api-1", "api"));
-    let moved = || Node { address: "192.0.2.9".into(), ..node("n1", "id-1") };
-    let state = catalog();
+    let of_check = |id, service_id| on_n1(None, vec![test_check(id, service_id)]);
+    let api = || Some(test_service("api-1", "api"));
+    let moved = || Node { address: "192.0.2.9".into(), ..test_node("n1", "id-1") };
+    let state = sample_catalog();
     for (register, required) in [
-        (of_node(node("n3", "id-3")), "node:n3"),
-        (of_node(node("n1", "id-1")), "node:n1"),
-        (of_node(node("n3", "id-2")), "node:n3 node:n2"),
-        (of_service(service("api-1", "api")), "service:api"),
-        (of_service(service("db-1", "api")), "service:api service:db"),
-        (of_service(service("", "db-1")), "service:db-1 service:db"),
-        (of_service(service("consul", "api")), "service:api service:consul"),
-        (of_service(proxy("api-1", "db")), "service:proxy service:db"),
+        (of_node(test_node("n3", "id-3")), "node:n3"),
+        (of_node(test_node("n1", "id-1")), "node:n1"),
+        (of_node(test_node("n3", "id-2")), "node:n3 node:n2"),
+        (of_service(test_service("api-1", "api")), "service:api"),
+        (of_service(test_service("db-1", "api")), "service:api service:db"),
+        (of_service(test_service("", "db-1")), "service:db-1 service:db"),
+        (of_service(test_service("consul", "api")), "service:api service:consul"),
+        (of_service(sidecar_proxy("api-1", "db")), "service:proxy service:db"),
         (Register { node: moved(), ..on_n1(api(), vec![]) }, "node:n1 service:api"),
         (Register { node: moved(), skip_node_update: true, ..on_n1(api(), vec![]) }, "service:api"),
-        (Register { node: node("n3", ""), skip_node_update: true, ..on_n1(api(), vec![]) }, "node:n3 service:api"),
+        (Register { node: test_node("n3", ""), skip_node_update: true, ..on_n1(api(), vec![]) }, "node:n3 service:api"),
         (of_check("new", ""), "node:n1"),
         (of_check("new", "web-1"), "service:web"),
         (of_check("db-check", "web-1"), "service:web service:db"),
@@ -44,9 +44,12 @@ fn a_catalog_registration_requires_write_access_to_the_old_and_new_owner() {
         (of_check("serfHealth", "web-1"), "service:web node:n1"),
         (of_check("_node_maintenance", "web-1"), "service:web node:n1"),
         (of_check("_service_maintenance:db-1", "web-1"), "service:web service:db"),
-        (on_n1(None, vec![Check { name: "db-check".into(), ..check("", "web-1") }]), "service:web service:db"),
-        (on_n1(api(), vec![check("new", "api-1"), check("_service_maintenance:api-1", "api-1")]), "service:api"),
-        (on_n1(api(), vec![check("new", "db-1")]), "service:api service:db"),
+        (on_n1(None, vec![Check { name: "db-check".into(), ..test_check("", "web-1") }]), "service:web service:db"),
+        (
+            on_n1(api(), vec![test_check("new", "api-1"), test_check("_service_maintenance:api-1", "api-1")]),
+            "service:api",
+        ),
+        (on_n1(api(), vec![test_check("new", "db-1")]), "service:api service:db"),
     ] {
         let command = Command::Register(Box::new(register));
         assert_requires(required, &command, |writer| writer.command(&state, &command));
@@ -60,7 +63,7 @@ fn a_command_requires_write_access_to_the_owner_of_the_record_it_changes() {
         service_id: service_id.map(String::from),
         check_id: check_id.map(String::from),
     };
-    let state = catalog();
+    let state = sample_catalog();
     for (command, required) in [
         (deregister(None, None), "node:n1"),
         (deregister(Some("db-1"), None), "node:n1|service:db"),
@@ -68,7 +71,7 @@ fn a_command_requires_write_access_to_the_owner_of_the_record_it_changes() {
         (deregister(None, Some("db-check")), "node:n1|service:db"),
         (deregister(None, Some("disk")), "node:n1"),
         (deregister(None, Some("unknown")), "node:n1"),
-        (Command::Kv(set_key("a")), "key:a"),
+        (Command::Kv(kv_set_op("a")), "key:a"),
         (Command::Kv(KvOp::Delete { key: "a".into() }), "key:a"),
         (Command::SessionCreate(Box::new(Session { node: "n2".into(), ..Session::default() })), "session:n2"),
         (Command::SessionDestroy { id: SESSION_ID.into() }, "session:n1"),
@@ -91,18 +94,18 @@ fn deleting_a_kv_tree_requires_write_access_to_every_key_in_it() {
 #[test]
 fn each_transaction_operation_is_authorized_against_the_preceding_operations_result() {
     use CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
-    let of_service = |verb, id, name| TxnOp::Service { verb, service: service(id, name) };
-    let of_check = |verb, id, service_id| TxnOp::Check { verb, check: check(id, service_id) };
+    let of_service = |verb, id, name| TxnOp::Service { verb, service: test_service(id, name) };
+    let of_check = |verb, id, service_id| TxnOp::Check { verb, check: test_check(id, service_id) };
     let claiming = |name: &str, service_id| TxnOp::Check {
         verb: Set,
-        check: Check { service_name: name.into(), ..check("new", service_id) },
+        check: Check { service_name: name.into(), ..test_check("new", service_id) },
     };
-    let state = catalog();
+    let state = sample_catalog();
     for (ops, required) in [
         (vec![TxnOp::KvGet { key: "a".into() }, of_service(Get, "db-1", "db"), of_check(Get, "disk", "")], ""),
-        (vec![TxnOp::KvCheckNotExists { key: "a".into() }, TxnOp::Kv(set_key("b"))], "key:a:read key:b"),
+        (vec![TxnOp::KvCheckNotExists { key: "a".into() }, TxnOp::Kv(kv_set_op("b"))], "key:a:read key:b"),
         (vec![TxnOp::SessionDelete { id: SESSION_ID.into() }], "session:n1"),
-        (vec![TxnOp::Node { verb: Set, node: node("n3", "id-2") }], "node:n3 node:n2"),
+        (vec![TxnOp::Node { verb: Set, node: test_node("n3", "id-2") }], "node:n3 node:n2"),
         (vec![of_service(Delete, "db-1", "web")], "service:web service:db"),
         (vec![of_check(Set, "db-check", "web-1")], "service:web service:db"),
         (vec![claiming("api", "web-1")], "service:web service:api"),
@@ -131,10 +134,10 @@ fn a_change_at_an_agent_requires_write_access_to_the_old_and_new_owner() {
     let token = Arc::new(ResolvedToken::by_down_policy(ByDefault::Allow));
     let view = local_view();
     for (input, required) in [
-        (add_service(service("api-1", "api"), vec![ttl("new", "api-1")]), "service:api"),
-        (add_service(service("db-1", "api"), vec![]), "service:api service:db"),
-        (add_service(service("api-1", "api"), vec![ttl("db-check", "api-1")]), "service:api service:db"),
-        (add_service(proxy("api-1", "db"), vec![]), "service:proxy service:db"),
+        (add_service(test_service("api-1", "api"), vec![ttl("new", "api-1")]), "service:api"),
+        (add_service(test_service("db-1", "api"), vec![]), "service:api service:db"),
+        (add_service(test_service("api-1", "api"), vec![ttl("db-check", "api-1")]), "service:api service:db"),
+        (add_service(sidecar_proxy("api-1", "db"), vec![]), "service:proxy service:db"),
         (add_check(ttl("new", "")), "node:n1"),
         (add_check(ttl("new", "web-1")), "service:web"),
         (add_check(ttl("disk", "web-1")), "service:web node:n1"),
@@ -160,7 +163,7 @@ fn a_certificate_grants_write_access_only_to_its_own_node() {
     let db = Service { name: "db".to_owned(), ..Service::default() };
     let mut state = State::default();
     for (index, name) in [(1, "n1"), (2, "n2")] {
-        let command = register(node(name, &format!("id-{name}")), Some(db.clone()));
+        let command = register(test_node(name, &format!("id-{name}")), Some(db.clone()));
         apply(&mut state, index, &Proposal { id: 0, now_ms: 0, command });
     }
     let remove_db =
@@ -168,10 +171,10 @@ fn a_certificate_grants_write_access_only_to_its_own_node() {
     let rights = Permissions::new([], ByDefault::Deny);
     let writer = Writer { rights: &rights, own_node: Some("n1") };
     for (command, missing) in [
-        (register(node("n1", "new"), None), None),
+        (register(test_node("n1", "new"), None), None),
         (remove_db("n1"), None),
-        (register(node("n1", "ID-N2"), None), Some("node:write on n2")),
-        (register(node("n1", "id-n1"), Some(db.clone())), Some("service:write on db")),
+        (register(test_node("n1", "ID-N2"), None), Some("node:write on n2")),
+        (register(test_node("n1", "id-n1"), Some(db.clone())), Some("service:write on db")),
         (remove_db("n2"), Some("service:write on db")),
     ] {
         let found = writer.command(&state, &command).err().map(|error| error.to_string());
@@ -184,8 +187,10 @@ const SESSION_ID: &str = "00000000-0000-0000-0000-000000000001";
 /// Asserts that a write requires exactly the permissions in `required`. Spaces separate the requirements, and `|`
 /// separates the alternatives within a requirement. A permission is `kind:name` for write access, or `kind:name:read`.
 fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(Writer<'_>) -> Decision) {
-    let requirements: Vec<Vec<Rule>> =
-        required.split_whitespace().map(|alternatives| alternatives.split('|').map(rule).collect()).collect();
+    let requirements: Vec<Vec<Rule>> = required
+        .split_whitespace()
+        .map(|alternatives| alternatives.split('|').map(parse_permission_rule).collect())
+        .collect();
     for choose in [<[Rule]>::first, <[Rule]>::last] {
         let granted = requirements.iter().filter_map(|alternatives| choose(alternatives).cloned());
         let rights = Permissions::new(granted, ByDefault::Deny);
@@ -205,7 +210,7 @@ fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(Writer<'_
     }
 }
 
-fn rule(permission: &str) -> Rule {
+fn parse_permission_rule(permission: &str) -> Rule {
     let (word, name) = permission.split_once(':').unwrap();
     let kinds = [Kind::Acl, Kind::Agent, Kind::Key, Kind::Node, Kind::Service, Kind::Session];
     let kind = kinds.into_iter().find(|kind| kind.word() == word).unwrap();
@@ -216,16 +221,16 @@ fn rule(permission: &str) -> Rule {
 }
 
 /// Returns a catalog with the nodes `n1` and `n2`. Node `n1` has two services, two checks and a session.
-fn catalog() -> State {
+fn sample_catalog() -> State {
     let register = |node, service, checks| {
         Command::Register(Box::new(Register { node, service, checks, skip_node_update: false }))
     };
     let session = Session { id: SESSION_ID.into(), node: "n1".into(), ..Session::default() };
     let mut state = State::default();
     for (index, command) in (1..).zip([
-        register(node("n1", "id-1"), Some(service("web-1", "web")), vec![check("disk", "")]),
-        register(node("n1", "id-1"), Some(service("db-1", "db")), vec![check("db-check", "db-1")]),
-        register(node("n2", "id-2"), None, vec![]),
+        register(test_node("n1", "id-1"), Some(test_service("web-1", "web")), vec![test_check("disk", "")]),
+        register(test_node("n1", "id-1"), Some(test_service("db-1", "db")), vec![test_check("db-check", "db-1")]),
+        register(test_node("n2", "id-2"), None, vec![]),
         Command::SessionCreate(Box::new(session)),
     ]) {
         assert_eq!(apply(&mut state, index, &Proposal { id: index.into(), now_ms: 0, command }).reply, Reply::Done);
@@ -237,37 +242,37 @@ fn catalog() -> State {
 /// whose destination is another service.
 fn local_view() -> LocalView {
     let mut view = LocalView::default();
-    let services = [service("web-1", "web"), service("db-1", "db"), service("cache-1", "cache")];
-    for service in services.into_iter().chain([proxy("web-1", "web"), proxy("cache-1", "db")]) {
+    let services = [test_service("web-1", "web"), test_service("db-1", "db"), test_service("cache-1", "cache")];
+    for service in services.into_iter().chain([sidecar_proxy("web-1", "web"), sidecar_proxy("cache-1", "db")]) {
         let local = LocalService { service, token: String::new(), source: Source::Api, origin: Default::default() };
         view.services.insert(local.service.id.clone(), Arc::new(local));
     }
-    for check in [check("disk", ""), check("db-check", "db-1")] {
+    for check in [test_check("disk", ""), test_check("db-check", "db-1")] {
         let local = LocalCheck { spec: Arc::default(), check, source: Source::Api };
         view.checks.insert(local.check.id.clone(), Arc::new(local));
     }
     view
 }
 
-fn node(name: &str, id: &str) -> Node {
+fn test_node(name: &str, id: &str) -> Node {
     Node { name: name.into(), id: id.into(), ..Node::default() }
 }
 
-fn service(id: &str, name: &str) -> Service {
+fn test_service(id: &str, name: &str) -> Service {
     Service { node: "n1".into(), id: id.into(), name: name.into(), ..Service::default() }
 }
 
 /// Returns the sidecar proxy of an instance. The sidecar's own service name is `proxy`.
-fn proxy(parent_id: &str, destination: &str) -> Service {
+fn sidecar_proxy(parent_id: &str, destination: &str) -> Service {
     let proxy = serde_json::json!({"DestinationServiceID": parent_id, "DestinationServiceName": destination});
-    let sidecar = service(&format!("{parent_id}-sidecar-proxy"), "proxy");
+    let sidecar = test_service(&format!("{parent_id}-sidecar-proxy"), "proxy");
     Service { kind: "connect-proxy".into(), proxy_json: proxy.to_string(), ..sidecar }
 }
 
-fn check(id: &str, service_id: &str) -> Check {
+fn test_check(id: &str, service_id: &str) -> Check {
     Check { node: "n1".into(), id: id.into(), service_id: service_id.into(), ..Check::default() }
 }
 
-fn set_key(key: &str) -> KvOp {
+fn kv_set_op(key: &str) -> KvOp {
     KvOp::Set(KvWrite { key: key.into(), ..KvWrite::default() })
 }

@@ -4,14 +4,14 @@ use agent_compat::duration::{HOUR, MILLISECOND, MINUTE};
 
 use super::TokenError::*;
 use super::*;
-use crate::acl::record::MANAGEMENT_ID;
+use crate::acl::record::MANAGEMENT_POLICY_ID;
 use crate::state::Command;
-use crate::state::trial::{StateHarness, id};
+use crate::state::trial::{StateHarness, uuid_from_letter};
 
 const NOW_MS: UnixMs = 1_000_000;
 const EXPIRES_MS: UnixMs = NOW_MS + 3_600_000;
 
-fn request(edit: impl FnOnce(&mut TokenRequest)) -> TokenRequest {
+fn token_request(edit: impl FnOnce(&mut TokenRequest)) -> TokenRequest {
     let mut request = TokenRequest::default();
     edit(&mut request);
     request
@@ -19,13 +19,13 @@ fn request(edit: impl FnOnce(&mut TokenRequest)) -> TokenRequest {
 
 fn id_generator(first: char) -> impl FnMut() -> String {
     let mut letters = first..;
-    move || id(letters.next().unwrap())
+    move || uuid_from_letter(letters.next().unwrap())
 }
 
 /// A state with one token: accessor `a`, secret `b`, valid until [`EXPIRES_MS`].
 fn state_with_token(fields: &[(&str, &str)]) -> State {
     let mut trial = StateHarness::new();
-    let mut token = create(&trial.state, &request(|new| new.ttl_ns = HOUR), NOW_MS, id_generator('a')).unwrap();
+    let mut token = create(&trial.state, &token_request(|new| new.ttl_ns = HOUR), NOW_MS, id_generator('a')).unwrap();
     fields.iter().for_each(|(name, value)| token.set(name, (*value).into()));
     trial.apply(Command::Documents(vec![token.put()]));
     trial.state
@@ -35,19 +35,20 @@ fn state_with_token(fields: &[(&str, &str)]) -> State {
 fn a_new_token_needs_valid_unused_ids() {
     let state = state_with_token(&[]);
     let cases = [
-        (request(|new| new.accessor = "short".into()), AccessorLength),
-        (request(|new| new.secret = "short".into()), InvalidId("SecretID")),
-        (request(|new| new.accessor = MANAGEMENT_ID.into()), ReservedId),
-        (request(|new| new.accessor = id('b')), IdInUse("AccessorID")),
-        (request(|new| new.secret = id('a')), IdInUse("SecretID")),
-        (request(|new| new.auth_method = "jwt".into()), AuthMethodSet),
-        (request(|new| new.rules = "acl = \"write\"".into()), RulesSet),
+        (token_request(|new| new.accessor = "short".into()), AccessorLength),
+        (token_request(|new| new.secret = "short".into()), InvalidId("SecretID")),
+        (token_request(|new| new.accessor = MANAGEMENT_POLICY_ID.into()), ReservedId),
+        (token_request(|new| new.accessor = uuid_from_letter('b')), IdInUse("AccessorID")),
+        (token_request(|new| new.secret = uuid_from_letter('a')), IdInUse("SecretID")),
+        (token_request(|new| new.auth_method = "jwt".into()), AuthMethodSet),
+        (token_request(|new| new.rules = "acl = \"write\"".into()), RulesSet),
     ];
     for (request, expected) in cases {
         assert_eq!(create(&state, &request, NOW_MS, id_generator('c')).err(), Some(expected));
     }
-    let token = create(&state, &request(|new| new.secret = id('f')), NOW_MS, id_generator('c')).unwrap();
-    assert_eq!((token.id, token.name, token.expires_ms), (id('c'), id('f'), 0));
+    let token =
+        create(&state, &token_request(|new| new.secret = uuid_from_letter('f')), NOW_MS, id_generator('c')).unwrap();
+    assert_eq!((token.id, token.name, token.expires_ms), (uuid_from_letter('c'), uuid_from_letter('f'), 0));
 }
 
 #[test]
@@ -65,7 +66,10 @@ fn a_token_lifetime_must_be_between_a_minute_and_a_day() {
         (HOUR, Some(2_000_000), Err(AmbiguousExpiration)),
     ];
     for (ttl_ns, expires_ms, expected) in cases {
-        assert_eq!(expiration(&TokenRequest { ttl_ns, expires_ms, ..TokenRequest::default() }, NOW_MS), expected);
+        assert_eq!(
+            requested_expiration_ms(&TokenRequest { ttl_ns, expires_ms, ..TokenRequest::default() }, NOW_MS),
+            expected
+        );
     }
 }
 
@@ -73,38 +77,49 @@ fn a_token_lifetime_must_be_between_a_minute_and_a_day() {
 fn an_update_can_repeat_immutable_fields_but_not_change_them() {
     let state = state_with_token(&[]);
     let cases = [
-        (request(|new| new.secret = id('b')), None),
-        (request(|new| new.expires_ms = Some(EXPIRES_MS.cast_signed())), None),
-        (request(|new| new.secret = id('c')), Some(SecretChanged)),
-        (request(|new| new.local = true), Some(LocalChanged(id('a')))),
-        (request(|new| new.auth_method = "jwt".into()), Some(AuthMethodChanged(id('a')))),
-        (request(|new| new.ttl_ns = HOUR), Some(ExpirationChanged(id('a')))),
-        (request(|new| new.expires_ms = Some(2_000_000)), Some(ExpirationChanged(id('a')))),
+        (token_request(|new| new.secret = uuid_from_letter('b')), None),
+        (token_request(|new| new.expires_ms = Some(EXPIRES_MS.cast_signed())), None),
+        (token_request(|new| new.secret = uuid_from_letter('c')), Some(SecretChanged)),
+        (token_request(|new| new.local = true), Some(LocalChanged(uuid_from_letter('a')))),
+        (token_request(|new| new.auth_method = "jwt".into()), Some(AuthMethodChanged(uuid_from_letter('a')))),
+        (token_request(|new| new.ttl_ns = HOUR), Some(ExpirationChanged(uuid_from_letter('a')))),
+        (token_request(|new| new.expires_ms = Some(2_000_000)), Some(ExpirationChanged(uuid_from_letter('a')))),
     ];
     for (request, expected) in cases {
-        assert_eq!(update(&state, &id('a'), &request, NOW_MS).err(), expected);
+        assert_eq!(update(&state, &uuid_from_letter('a'), &request, NOW_MS).err(), expected);
     }
-    assert_eq!(update(&state, &id('a'), &TokenRequest::default(), EXPIRES_MS).err(), Some(NotFound(id('a'))));
+    assert_eq!(
+        update(&state, &uuid_from_letter('a'), &TokenRequest::default(), EXPIRES_MS).err(),
+        Some(NotFound(uuid_from_letter('a')))
+    );
 }
 
 #[test]
 fn a_cloned_token_expires_at_the_same_time_as_the_original() {
-    let original = find(&state_with_token(&[("Description", "first")]), &id('a'), NOW_MS).unwrap();
+    let original = find(&state_with_token(&[("Description", "first")]), &uuid_from_letter('a'), NOW_MS).unwrap();
     let token = clone(original, "", NOW_MS + 1, id_generator('c')).unwrap();
     assert_eq!(token.text("Description"), "first");
-    assert_eq!((token.id, token.name, token.expires_ms, token.modify_index), (id('c'), id('d'), EXPIRES_MS, 0));
+    assert_eq!(
+        (token.id, token.name, token.expires_ms, token.modify_index),
+        (uuid_from_letter('c'), uuid_from_letter('d'), EXPIRES_MS, 0)
+    );
 }
 
 #[test]
 fn a_legacy_token_can_be_upgraded_but_not_cloned() {
     let state = state_with_token(&[("Type", "management"), ("Rules", "x"), ("Future", "preserved")]);
-    assert_eq!(clone(find(&state, &id('a'), NOW_MS).unwrap(), "", NOW_MS, id_generator('c')).err(), Some(LegacyClone));
-    let token = update(&state, &id('a'), &TokenRequest::default(), NOW_MS).unwrap();
+    assert_eq!(
+        clone(find(&state, &uuid_from_letter('a'), NOW_MS).unwrap(), "", NOW_MS, id_generator('c')).err(),
+        Some(LegacyClone)
+    );
+    let token = update(&state, &uuid_from_letter('a'), &TokenRequest::default(), NOW_MS).unwrap();
     assert_eq!(["Type", "Rules", "Future"].map(|field| token.text(field)), ["", "", "preserved"]);
 }
 
 #[test]
 fn a_token_cannot_delete_itself() {
-    let results = ['b', 'c'].map(|caller| check_deletion(&state_with_token(&[]), &id('a'), &id(caller), NOW_MS));
+    let results = ['b', 'c'].map(|caller| {
+        check_deletion(&state_with_token(&[]), &uuid_from_letter('a'), &uuid_from_letter(caller), NOW_MS)
+    });
     assert_eq!(results, [Err(SelfDeletion), Ok(())]);
 }

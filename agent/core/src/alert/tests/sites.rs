@@ -3,7 +3,7 @@
 use super::*;
 use crate::fleet::PinnedCa;
 use crate::fleet::registry::{Device, Site};
-use crate::fleet::report::{Presence, Report, StoredReport};
+use crate::fleet::report::{ConnectionDetails, Report, StoredReport};
 
 /// The seconds until an offline site is reported: the sum of the `offline_after` and `for` settings.
 const OFFLINE_S: u64 = 120 + DELAY_S;
@@ -15,7 +15,7 @@ enum SiteCondition {
     Offline,
 }
 
-fn sites(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<SiteState> {
+fn site_states(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<SiteState> {
     let (server, address) = (crate::fleet::wire::ServerInfo::default(), ([192, 0, 2, 1], 1).into());
     let device = Device {
         ca: PinnedCa::new(b""),
@@ -27,7 +27,7 @@ fn sites(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<SiteSt
     };
     let record = Arc::new(Site { device: Some(device), ..Site::default() });
     let holder = String::new();
-    let presence = Presence {
+    let presence = ConnectionDetails {
         holder,
         server,
         instance: 0,
@@ -51,21 +51,21 @@ fn sites(count: usize, condition: impl Fn(usize) -> SiteCondition) -> Vec<SiteSt
     (0..count).map(site).collect()
 }
 
-impl World {
-    fn hub(count: usize) -> World {
-        let mut world = World::with_default_settings();
+impl NotifierHarness {
+    fn hub(count: usize) -> NotifierHarness {
+        let mut world = NotifierHarness::with_default_settings();
         world.settings.sources = Sources { checks: false, offline_sites: true, unhealthy_sites: true, rollouts: true };
         world.elect_with(count, |_| SiteCondition::Healthy);
         world
     }
 
     fn elect_with(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition) {
-        self.notifier = Notifier::new(NAME, "hub", &self.settings, self.trial.index << 32);
+        self.notifier = Notifier::new(NOTIFIER_NAME, "hub", &self.settings, self.trial.index << 32);
         self.observe(count, condition, 0);
     }
 
     fn observe(&mut self, count: usize, condition: impl Fn(usize) -> SiteCondition, seconds: u64) {
-        self.notifier.set_sites(sites(count, condition));
+        self.notifier.set_sites(site_states(count, condition));
         self.settle();
         self.wait(seconds);
     }
@@ -77,7 +77,7 @@ impl World {
 
 #[test]
 fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
-    let mut world = World::hub(3);
+    let mut world = NotifierHarness::hub(3);
     world.set("web", Critical);
     let broken = |number| [SiteCondition::Healthy, SiteCondition::Unhealthy, SiteCondition::Offline][number];
     world.observe(3, broken, OFFLINE_S - 1);
@@ -90,7 +90,7 @@ fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
     world.observe(3, broken, 3600);
     assert_eq!(world.new_titles(), [""; 0]);
 
-    world.observe(2, |_| SiteCondition::Healthy, WINDOW_S);
+    world.observe(2, |_| SiteCondition::Healthy, FLAP_WINDOW_S);
     assert_eq!(
         world.new_titles(),
         ["RESOLVED: site s2 is offline (no longer monitored)", "RESOLVED: site s1 is unhealthy"]
@@ -99,7 +99,7 @@ fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
 
 #[test]
 fn a_report_from_an_earlier_connection_does_not_alert() {
-    let (mut world, mut sites) = (World::hub(1), sites(1, |_| SiteCondition::Unhealthy));
+    let (mut world, mut sites) = (NotifierHarness::hub(1), site_states(1, |_| SiteCondition::Unhealthy));
     Arc::make_mut(sites[0].connection.as_mut().unwrap()).since_ms = 1;
     world.notifier.set_sites(sites);
     world.settle();
@@ -109,7 +109,7 @@ fn a_report_from_an_earlier_connection_does_not_alert() {
 
 #[test]
 fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
-    let mut world = World::hub(5000);
+    let mut world = NotifierHarness::hub(5000);
     for step in 1..=10 {
         world.observe(
             5000,
@@ -139,7 +139,7 @@ fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
 
 #[test]
 fn sites_that_fail_one_after_another_send_few_messages() {
-    let mut world = World::hub(300);
+    let mut world = NotifierHarness::hub(300);
     for step in 1..=300 {
         world.observe(300, |number| if number < step { SiteCondition::Unhealthy } else { SiteCondition::Healthy }, 1);
     }
@@ -149,13 +149,13 @@ fn sites_that_fail_one_after_another_send_few_messages() {
 
 #[test]
 fn a_stopped_rollout_keeps_its_alert_open_until_an_operator_acts() {
-    let mut world = World::hub(0);
+    let mut world = NotifierHarness::hub(0);
     let mut set = |id: u64, failure: Option<&str>| {
         let text = serde_json::json!({"Rollout": {"ID": id, "To": 40 + id, "Failure": failure}}).to_string();
         let document = Box::new(Document::new(Collection::Rollout, "head", text.into()));
         world.write(vec![DocumentOp::Put { document, cas: None }]);
         world.settle();
-        world.wait(WINDOW_S);
+        world.wait(FLAP_WINDOW_S);
         world.elect_with(0, |_| SiteCondition::Healthy);
         world.new_titles().join("; ")
     };

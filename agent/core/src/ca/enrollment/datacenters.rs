@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Record, Refusal, SITE_PREFIX, invite, text};
+use super::{DATACENTER_CA_ID_PREFIX, Record, Refusal, encode_content, store_invitation_op};
 use crate::digest::Digest;
 use crate::fleet::{Exclusion, registry};
 use crate::state::State;
@@ -61,19 +61,20 @@ pub enum AdmissionError {
 impl State {
     /// The stored CA of another datacenter.
     pub fn datacenter_ca(&self, datacenter: &str) -> Option<Record<DatacenterCa>> {
-        let document = self.document(Collection::Authority, &format!("{SITE_PREFIX}{datacenter}")).value?;
+        let document = self.document(Collection::Authority, &format!("{DATACENTER_CA_ID_PREFIX}{datacenter}")).value?;
         Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
     }
 }
 
-fn put(datacenter: &str, ca: &Content<DatacenterCa>, index: Index) -> DocumentOp {
-    let document = Document::new(Collection::Authority, &format!("{SITE_PREFIX}{datacenter}"), text(ca));
+fn put_datacenter_ca(datacenter: &str, ca: &Content<DatacenterCa>, index: Index) -> DocumentOp {
+    let document =
+        Document::new(Collection::Authority, &format!("{DATACENTER_CA_ID_PREFIX}{datacenter}"), encode_content(ca));
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
 /// Trusts a CA for one datacenter's name. The write fails if the name already has a CA.
 pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
-    put(datacenter, &Content::new(DatacenterCa { authority, inviter: false }), 0)
+    put_datacenter_ca(datacenter, &Content::new(DatacenterCa { authority, inviter: false }), 0)
 }
 
 /// Trusts the CA in an invitation that this datacenter has accepted. `None` if there is nothing to write.
@@ -82,8 +83,8 @@ pub fn trust_inviter(state: &State, datacenter: &str, authority: &str) -> Option
     match state.datacenter_ca(datacenter) {
         _ if state.pool_exclusion(datacenter).is_some() => None,
         Some(Record { content, .. }) if !content.known.inviter || content.known == known => None,
-        Some(Record { content, index }) => Some(put(datacenter, &Content { known, ..content }, index)),
-        None => Some(put(datacenter, &Content::new(known), 0)),
+        Some(Record { content, index }) => Some(put_datacenter_ca(datacenter, &Content { known, ..content }, index)),
+        None => Some(put_datacenter_ca(datacenter, &Content::new(known), 0)),
     }
 }
 
@@ -117,7 +118,7 @@ pub fn admit_datacenter(
     if !is_trusted && (stored.is_some() || (applicant.is_name_in_use && exclusion.is_none())) {
         return Err(AdmissionError::NameTaken(name.to_owned()));
     }
-    let mut ops = vec![invite(invitation, &Content { known, ..record.content }, record.index)];
+    let mut ops = vec![store_invitation_op(invitation, &Content { known, ..record.content }, record.index)];
     ops.extend((!is_trusted).then(|| trust_datacenter(name, applicant.ca.clone())));
     ops.extend(registry::readmit(state, name));
     Ok(ops)

@@ -4,11 +4,11 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn client(datacenter: &str, node: Option<&str>) -> Principal {
+fn client_principal(datacenter: &str, node: Option<&str>) -> Principal {
     Principal::Client { datacenter: datacenter.to_owned(), node: node.map(str::to_owned) }
 }
 
-fn server(datacenter: &str, node: Option<&str>) -> Principal {
+fn server_principal(datacenter: &str, node: Option<&str>) -> Principal {
     Principal::Server { datacenter: datacenter.to_owned(), node: node.map(str::to_owned) }
 }
 
@@ -19,14 +19,14 @@ fn principal_of(names: &[Name<'_>]) -> Principal {
 #[test]
 fn parses_names_in_consul_and_lictor_certificates() {
     let cases = [
-        (Name::Dns("server.dc1.consul"), server("dc1", None)),
-        (Name::Dns("*.dc1.consul"), server("dc1", None)),
-        (Name::Dns("*.client.dc1.consul"), client("dc1", None)),
-        (Name::Dns("client.dc1.consul"), client("dc1", None)),
-        (Name::Dns("n1.server.dc1.consul"), server("dc1", Some("n1"))),
-        (Name::Dns("N1.example.Client.DC2.Consul."), client("dc2", Some("N1.example"))),
-        (Name::Uri("spiffe://consul/agent/client/dc/dc1/id/n1"), client("dc1", Some("n1"))),
-        (Name::Uri("spiffe://1234.consul/agent/server/dc/dc1/id/a%20b"), server("dc1", Some("a b"))),
+        (Name::Dns("server.dc1.consul"), server_principal("dc1", None)),
+        (Name::Dns("*.dc1.consul"), server_principal("dc1", None)),
+        (Name::Dns("*.client.dc1.consul"), client_principal("dc1", None)),
+        (Name::Dns("client.dc1.consul"), client_principal("dc1", None)),
+        (Name::Dns("n1.server.dc1.consul"), server_principal("dc1", Some("n1"))),
+        (Name::Dns("N1.example.Client.DC2.Consul."), client_principal("dc2", Some("N1.example"))),
+        (Name::Uri("spiffe://consul/agent/client/dc/dc1/id/n1"), client_principal("dc1", Some("n1"))),
+        (Name::Uri("spiffe://1234.consul/agent/server/dc/dc1/id/a%20b"), server_principal("dc1", Some("a b"))),
     ];
     for (name, expected) in cases {
         assert_eq!(principal_of(&[name]), expected, "{name:?}");
@@ -61,8 +61,8 @@ fn certificate_names_that_identify_no_agent_are_anonymous() {
 #[test]
 fn a_hostname_certificate_is_a_client_and_no_client_or_mesh_certificate_is_a_server() {
     let cases: [(&[&str], _); 4] = [
-        (&["web1.example.test"], client("dc1", None)),
-        (&["client.dc2.consul"], client("dc2", None)),
+        (&["web1.example.test"], client_principal("dc1", None)),
+        (&["client.dc2.consul"], client_principal("dc2", None)),
         (&["spiffe://1234.consul/ns/default/dc/dc1/svc/web"], Principal::Anonymous),
         (&["server.dc1.consul", "spiffe://consul/agent/client/dc/dc1/id/n1"], Principal::Anonymous),
     ];
@@ -75,7 +75,7 @@ fn a_hostname_certificate_is_a_client_and_no_client_or_mesh_certificate_is_a_ser
 fn a_custom_domain_is_supported() {
     let names = [Name::Dns("server.dc1.edge.example.com"), Name::Dns("server.dc1.consul")];
     let of = |name, domain| Principal::of([name], domain, "dc1");
-    assert_eq!(of(names[0], "edge.example.com."), server("dc1", None));
+    assert_eq!(of(names[0], "edge.example.com."), server_principal("dc1", None));
     assert_eq!(of(names[1], "edge.example.com."), Principal::Anonymous);
 }
 
@@ -85,12 +85,12 @@ fn the_highest_ranking_name_in_a_certificate_determines_its_identity() {
     let [a, b] = [Name::Dns("a.client.dc1.consul"), Name::Dns("b.client.dc1.consul")];
     let [node, any] = [Name::Dns("n1.server.dc1.consul"), Name::Dns("client.dc1.consul")];
     let cases = [
-        (vec![theirs, ours], server("dc1", None)),
-        (vec![theirs, any], client("dc1", None)),
-        (vec![any, ours, Name::Dns("localhost")], server("dc1", None)),
-        (vec![ours, node], server("dc1", Some("n1"))),
-        (vec![node, ours], server("dc1", Some("n1"))),
-        (vec![any, a, b], client("dc1", Some("a"))),
+        (vec![theirs, ours], server_principal("dc1", None)),
+        (vec![theirs, any], client_principal("dc1", None)),
+        (vec![any, ours, Name::Dns("localhost")], server_principal("dc1", None)),
+        (vec![ours, node], server_principal("dc1", Some("n1"))),
+        (vec![node, ours], server_principal("dc1", Some("n1"))),
+        (vec![any, a, b], client_principal("dc1", Some("a"))),
     ];
     for (names, expected) in cases {
         assert_eq!(principal_of(&names), expected, "{names:?}");
@@ -104,12 +104,12 @@ fn authorization_matches_the_permission_table() {
     let asks = [RpcOperation::Query, own, other, RpcOperation::Raft];
     let table = [
         (Principal::Anonymous, [false, false, false, false]),
-        (client("dc1", None), [true, true, true, false]),
-        (client("dc1", Some("n1")), [true, true, false, false]),
-        (client("dc2", Some("n1")), [false; 4]),
-        (server("dc1", None), [true, true, true, true]),
-        (server("dc1", Some("n1")), [true, true, true, true]),
-        (server("dc2", Some("n1")), [false; 4]),
+        (client_principal("dc1", None), [true, true, true, false]),
+        (client_principal("dc1", Some("n1")), [true, true, false, false]),
+        (client_principal("dc2", Some("n1")), [false; 4]),
+        (server_principal("dc1", None), [true, true, true, true]),
+        (server_principal("dc1", Some("n1")), [true, true, true, true]),
+        (server_principal("dc2", Some("n1")), [false; 4]),
     ];
     for (who, expected) in table {
         assert_eq!(asks.map(|asks| is_rpc_authorized(&who, asks, "dc1")), expected, "{who:?}: {asks:?}");
@@ -128,7 +128,7 @@ proptest! {
 
     #[test]
     fn a_uri_round_trips(node in r"\PC{1,20}", is_server in any::<bool>()) {
-        let who = if is_server { server("dc1", Some(&node)) } else { client("dc1", Some(&node)) };
+        let who = if is_server { server_principal("dc1", Some(&node)) } else { client_principal("dc1", Some(&node)) };
         let uri = who.uri("consul").expect("it has a node");
         prop_assert_eq!(principal_of(&[Name::Uri(&uri)]), who, "{}", uri);
     }

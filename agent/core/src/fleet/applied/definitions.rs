@@ -11,7 +11,8 @@ use crate::fleet::desired::{Definition, Item, ItemKind, RevisionId};
 use crate::state::State;
 
 /// The kinds of items whose content is a [`Definition`].
-pub(super) const KINDS: [ItemKind; 4] = [ItemKind::Plugin, ItemKind::Service, ItemKind::Check, ItemKind::Template];
+pub(super) const DEFINITION_KINDS: [ItemKind; 4] =
+    [ItemKind::Plugin, ItemKind::Service, ItemKind::Check, ItemKind::Template];
 
 /// One block of configuration from the hub.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +61,7 @@ impl State {
         NodeDefinitions {
             revision: applied.revision,
             is_undo: applied.is_undo,
-            definitions: KINDS.into_iter().flat_map(items).map(decode).collect(),
+            definitions: DEFINITION_KINDS.into_iter().flat_map(items).map(decode).collect(),
             plugin_files: items(ItemKind::PluginFile).map(|item| (item.name, item.content)).collect(),
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
-use super::definitions::KINDS;
+use super::definitions::DEFINITION_KINDS;
 use super::{NamedDefinition, plan};
 use crate::acl::record::Record;
 use crate::acl::rules::{Notation, Rule, RulesError, validate};
@@ -15,7 +15,7 @@ use crate::fleet::desired::{Bundle, ItemKind, Items, PolicyItem};
 use crate::plugin::release;
 use crate::plugin::signature::{self, PublicKey, Signature, SignatureError};
 use crate::state::State;
-use crate::state::plugin::key as plugin_key;
+use crate::state::plugin::plugin_version_key as plugin_key;
 use crate::state::tables::Collection;
 
 /// A function that validates a definition against the `fleet` block and the hub's permissions. The agent's
@@ -141,7 +141,7 @@ pub struct SiteLimits {
 /// Whether [`SiteLimits::check`] reads the content of items of this kind. The content of other items can be transferred
 /// after the validation.
 pub fn is_content_validated(kind: ItemKind) -> bool {
-    KINDS.contains(&kind) || matches!(kind, ItemKind::Policy | ItemKind::PluginSignature)
+    DEFINITION_KINDS.contains(&kind) || matches!(kind, ItemKind::Policy | ItemKind::PluginSignature)
 }
 
 impl SiteLimits {
@@ -175,14 +175,15 @@ impl SiteLimits {
                 Err(RejectionCause::ValueTooLarge { max: self.kv_value_bytes_max })
             }
             ItemKind::Prefix | ItemKind::Key | ItemKind::PluginSignature => Ok(()),
-            ItemKind::Policy => check_policy(state, name, &decode(state, content)?),
+            ItemKind::Policy => check_policy(state, name, &decode_item_content(state, content)?),
             ItemKind::PluginFile => {
                 let signature = signature_of(state, items, name)?;
                 signature::check(&content.digest, signature.as_ref(), &self.plugin_trust)
                     .map_err(RejectionCause::UntrustedPlugin)
             }
             ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => {
-                let named = NamedDefinition { kind, name: name.to_owned(), definition: decode(state, content)? };
+                let named =
+                    NamedDefinition { kind, name: name.to_owned(), definition: decode_item_content(state, content)? };
                 (self.definitions)(&named, &self.permissions).map_err(RejectionCause::Definition)
             }
         }
@@ -220,7 +221,7 @@ pub enum ContentError {
 }
 
 /// Decodes the content of an item.
-pub(super) fn decode<T: DeserializeOwned>(state: &State, content: &BlobRef) -> Result<T, ContentError> {
+pub(super) fn decode_item_content<T: DeserializeOwned>(state: &State, content: &BlobRef) -> Result<T, ContentError> {
     let bytes = state.blob(content).ok_or(ContentError::Missing)?;
     serde_json::from_slice(&bytes).map_err(ContentError::Malformed)
 }

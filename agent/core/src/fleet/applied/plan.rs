@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::limits::{ContentError, HubPermissions, decode, signature_of};
+use super::limits::{ContentError, HubPermissions, decode_item_content, signature_of};
 use super::{AppliedBundleRecord, HEAD_ID, ITEM_PREFIX, PREVIOUS_ID, PreviousBlobs, item_id, plugin_store_name};
 use crate::acl::record::Record;
 use crate::digest::Digest;
@@ -22,7 +22,7 @@ use crate::watch::Topic;
 
 /// Returns the ID of a policy from a hub. The ID depends only on the name, so tokens stay linked even if the policy is
 /// removed and added again.
-pub fn policy_id(name: &str) -> String {
+pub(crate) fn policy_id(name: &str) -> String {
     let hex = Digest::of(format!("lictor fleet policy\n{name}").as_bytes()).hex();
     format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
 }
@@ -40,28 +40,31 @@ pub fn apply(
     let before = state.applied_bundle();
     let mut ops = Vec::new();
     for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
-        ops.push(delete(Collection::Applied, item_id(*kind, name)));
+        ops.push(delete_record_op(Collection::Applied, item_id(*kind, name)));
         // An item that the hub may no longer write is not deleted, and now belongs to the site.
         match (kind, allowed.require_item(*kind, name)) {
             (ItemKind::Key, Ok(())) => ops.push(BundleOp::DeleteKey(name.clone())),
-            (ItemKind::Policy, Ok(())) => ops.push(delete(Collection::AclPolicy, policy_id(name))),
+            (ItemKind::Policy, Ok(())) => ops.push(delete_record_op(Collection::AclPolicy, policy_id(name))),
             _ => {}
         }
     }
     for ((kind, name), content) in &bundle.items {
         if before.items.get(&(*kind, name.clone())) != Some(content) {
-            ops.push(put(&item_id(*kind, name), &Item { kind: *kind, name: name.clone(), content: *content }));
+            ops.push(put_record_op(
+                &item_id(*kind, name),
+                &Item { kind: *kind, name: name.clone(), content: *content },
+            ));
         }
         match kind {
             ItemKind::Key if !has_key(state, name, content) => ops.push(BundleOp::PutKey(name.clone(), *content)),
-            ItemKind::Policy => ops.extend(put_policy(state, name, decode(state, content)?)),
+            ItemKind::Policy => ops.extend(put_policy(state, name, decode_item_content(state, content)?)),
             _ => {}
         }
     }
     ops.extend(prune_prefixes(state, &bundle.items));
     ops.extend(change_plugins(state, &before.items, &bundle.items)?);
     ops.extend(move_head(state, hub, &before, bundle));
-    Ok(command(state, ops))
+    Ok(guarded_bundle_command(state, ops))
 }
 
 /// Returns the command that stops managing the items from a hub that the site has left. Keys, policies and plugin files
@@ -73,12 +76,12 @@ pub fn release(state: &State) -> Option<Command> {
     }
     let items = state.documents_below(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
     let ids = items.chain([HEAD_ID, PREVIOUS_ID].map(str::to_owned));
-    command(state, ids.map(|id| delete(Collection::Applied, id)).collect())
+    guarded_bundle_command(state, ids.map(|id| delete_record_op(Collection::Applied, id)).collect())
 }
 
 /// The topics that signal a local change to the items of a bundle.
 pub fn managed_topics(bundle: &Bundle) -> Vec<Topic> {
-    let prefixes: Vec<&String> = names(&bundle.items, ItemKind::Prefix).map(|(name, _)| name).collect();
+    let prefixes: Vec<&String> = items_of_kind(&bundle.items, ItemKind::Prefix).map(|(name, _)| name).collect();
     let topics = bundle.items.keys().filter_map(|(kind, name)| match kind {
         ItemKind::Prefix => Some(Topic::KvPrefix(name.clone())),
         ItemKind::Key if !prefixes.iter().any(|prefix| name.starts_with(*prefix)) => Some(Topic::KvKey(name.clone())),
@@ -91,28 +94,28 @@ pub fn managed_topics(bundle: &Bundle) -> Vec<Topic> {
 
 /// Returns the operation that makes a command conditional on the currently applied bundle, so that a former leader
 /// changes nothing.
-pub(super) fn expect_head(state: &State) -> DocumentOp {
+pub(super) fn expect_current_bundle_op(state: &State) -> DocumentOp {
     let index = state.document(Collection::Applied, HEAD_ID).value.map_or(0, |head| head.modify_index);
     DocumentOp::Expect { collection: Collection::Applied, id: HEAD_ID.to_owned(), index }
 }
 
-fn command(state: &State, ops: Vec<BundleOp>) -> Option<Command> {
-    let condition = BundleOp::Document(expect_head(state));
+fn guarded_bundle_command(state: &State, ops: Vec<BundleOp>) -> Option<Command> {
+    let condition = BundleOp::Document(expect_current_bundle_op(state));
     (!ops.is_empty()).then(|| Command::ApplyBundle([condition].into_iter().chain(ops).collect()))
 }
 
-fn names(items: &Items, kind: ItemKind) -> impl Iterator<Item = (&String, &BlobRef)> {
+fn items_of_kind(items: &Items, kind: ItemKind) -> impl Iterator<Item = (&String, &BlobRef)> {
     let from = items.range((kind, String::new())..);
     from.map_while(move |((of, name), content)| (*of == kind).then_some((name, content)))
 }
 
-fn put(id: &str, value: &impl Serialize) -> BundleOp {
+fn put_record_op(id: &str, value: &impl Serialize) -> BundleOp {
     let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
     let document = Box::new(Document::new(Collection::Applied, id, text.into()));
     BundleOp::Document(DocumentOp::Put { document, cas: None })
 }
 
-fn delete(collection: Collection, id: String) -> BundleOp {
+fn delete_record_op(collection: Collection, id: String) -> BundleOp {
     BundleOp::Document(DocumentOp::Delete { collection, id, cas: None })
 }
 
@@ -131,7 +134,7 @@ fn put_policy(state: &State, name: &str, PolicyItem { description, rules }: Poli
 
 fn prune_prefixes<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item = BundleOp> + 'a {
     let is_extra = |key: &str| !items.contains_key(&(ItemKind::Key, key.to_owned()));
-    let prefixes = names(items, ItemKind::Prefix).map(|(prefix, _)| prefix);
+    let prefixes = items_of_kind(items, ItemKind::Prefix).map(|(prefix, _)| prefix);
     let with_extra_keys =
         prefixes.filter(move |prefix| state.kv.entries_with_prefix(prefix).any(|entry| is_extra(&entry.key)));
     with_extra_keys.map(|prefix| BundleOp::PrunePrefix(prefix.clone()))
@@ -140,7 +143,7 @@ fn prune_prefixes<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item 
 /// Returns the plugin files by their names in the site's store, each with its item name and its version string. The
 /// version of a release is the digest of its component, as in [`crate::plugin::release`].
 fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
-    let files = || names(items, ItemKind::PluginFile);
+    let files = || items_of_kind(items, ItemKind::PluginFile);
     let components: BTreeMap<String, _> = files().map(|file| (release::store_name(file.0), file)).collect();
     let stored = files().map(|(name, content)| match components.get(name) {
         Some((plugin, component)) => {
@@ -177,10 +180,10 @@ fn move_head(state: &State, hub: &str, before: &Bundle, bundle: &Bundle) -> Vec<
     if !is_same_revision {
         let kept: BTreeSet<Digest> = bundle.items.values().map(|content| content.digest).collect();
         let replaced = before.items.values().map(|content| content.digest).filter(|digest| !kept.contains(digest));
-        ops.push(put(PREVIOUS_ID, &PreviousBlobs { digests: replaced.map(|digest| digest.hex()).collect() }));
+        ops.push(put_record_op(PREVIOUS_ID, &PreviousBlobs { digests: replaced.map(|digest| digest.hex()).collect() }));
     }
     if applied.as_ref() != Some(&head) {
-        ops.push(put(HEAD_ID, &head));
+        ops.push(put_record_op(HEAD_ID, &head));
     }
     ops
 }

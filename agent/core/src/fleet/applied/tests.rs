@@ -21,15 +21,15 @@ use ItemKind::{Key, PluginFile, Policy, Prefix};
 
 type Contents<'a> = [(ItemKind, &'a str, &'a [u8])];
 
-const READER: &[u8] = br#"{"Rules": "key_prefix \"a/\" { policy = \"read\" }"}"#;
-const WRITER: &[u8] = br#"{"Rules": "key_prefix \"a/\" { policy = \"write\" }"}"#;
+const READ_POLICY_JSON: &[u8] = br#"{"Rules": "key_prefix \"a/\" { policy = \"read\" }"}"#;
+const WRITE_POLICY_JSON: &[u8] = br#"{"Rules": "key_prefix \"a/\" { policy = \"write\" }"}"#;
 
-fn bundle(revision: u64, contents: &Contents<'_>) -> Bundle {
+fn build_bundle(revision: u64, contents: &Contents<'_>) -> Bundle {
     let items = contents.iter().map(|(kind, name, content)| ((*kind, (*name).to_owned()), BlobRef::of(content)));
     Bundle { revision, items: items.collect() }
 }
 
-fn limits(hub_policy: Option<&str>) -> SiteLimits {
+fn site_limits(hub_policy: Option<&str>) -> SiteLimits {
     let rules = hub_policy.map(|text| parse(text, Notation::Current).unwrap());
     SiteLimits {
         replaceable_plugins: Default::default(),
@@ -41,7 +41,7 @@ fn limits(hub_policy: Option<&str>) -> SiteLimits {
     }
 }
 
-fn site() -> StateHarness {
+fn new_site_state() -> StateHarness {
     let mut site = StateHarness::new();
     join(&mut site, "hub");
     site
@@ -56,30 +56,30 @@ fn store(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bun
     for (_, _, content) in contents {
         site.apply(Command::Documents(blob::put_single_chunk_blob(content, 1)));
     }
-    bundle(revision, contents)
+    build_bundle(revision, contents)
 }
 
-fn command(site: &StateHarness, bundle: &Bundle) -> Option<Command> {
+fn plan_apply_command(site: &StateHarness, bundle: &Bundle) -> Option<Command> {
     plan::apply(&site.state, "hub", bundle, &HubPermissions::default()).unwrap()
 }
 
 fn apply(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
     let bundle = store(site, revision, contents);
-    limits(None).check(&site.state, &bundle).unwrap();
-    assert_eq!(site.apply(command(site, &bundle).unwrap()), Reply::Bool(true));
-    assert_eq!((site.state.applied_bundle(), command(site, &bundle)), (bundle.clone(), None));
+    site_limits(None).check(&site.state, &bundle).unwrap();
+    assert_eq!(site.apply(plan_apply_command(site, &bundle).unwrap()), Reply::Bool(true));
+    assert_eq!((site.state.applied_bundle(), plan_apply_command(site, &bundle)), (bundle.clone(), None));
     for ops in transfer::delete_unused_blobs(&site.state, &bundle) {
         assert_eq!(site.apply(Command::Documents(ops)), Reply::Bool(true));
     }
     bundle
 }
 
-fn keys(site: &StateHarness) -> Vec<String> {
+fn stored_keys(site: &StateHarness) -> Vec<String> {
     let entries = site.state.kv_list("").value.into_iter().filter(|entry| !entry.key.starts_with("lictor/"));
     entries.map(|entry| format!("{}={}", entry.key, String::from_utf8_lossy(&entry.value))).collect()
 }
 
-fn policy(site: &StateHarness, name: &str) -> Option<Record> {
+fn stored_policy(site: &StateHarness, name: &str) -> Option<Record> {
     Record::named(&site.state, Collection::AclPolicy, name)
 }
 
@@ -87,17 +87,17 @@ fn policy(site: &StateHarness, name: &str) -> Option<Record> {
 fn a_bundle_update_contains_only_the_changed_items_and_is_verified() {
     let (value, names) = ([7; 1024], (0..1000).map(|number| format!("config/{number}")).collect::<Vec<_>>());
     let mut contents: Vec<_> = names.iter().map(|name| (Key, name.as_str(), &b"old"[..])).collect();
-    let old = bundle(1, &contents);
+    let old = build_bundle(1, &contents);
     contents[5].2 = &value;
     contents.pop();
-    let new = bundle(2, &contents);
+    let new = build_bundle(2, &contents);
     let update = Update::between(Some(&old.items), &new, |_| Some(value.to_vec()));
     assert!(postcard::to_allocvec(&update).unwrap().len() < 1024 + 100);
 
     let mut at_site = old.clone();
     assert_eq!(update.clone().apply_to(&mut at_site), Ok([(Digest::of(&value), value.to_vec())].into()));
     assert_eq!(at_site, new);
-    let mut other = bundle(1, &[(Key, "other", b"")]);
+    let mut other = build_bundle(1, &[(Key, "other", b"")]);
     assert_eq!(update.apply_to(&mut other.clone()), Err(UpdateMismatch));
     let inline = Update::between(None, &new, |_| Some(value.to_vec())).apply_to(&mut other).unwrap();
     assert_eq!((other, inline.len()), (new, 0));
@@ -105,71 +105,75 @@ fn a_bundle_update_contains_only_the_changed_items_and_is_verified() {
 
 #[test]
 fn a_revision_replaces_the_previous_revision_in_a_single_command() {
-    let mut site = site();
+    let mut site = new_site_state();
     ["a/local", "b/local"].iter().for_each(|key| site.set(key, "own"));
-    let first = [(Prefix, "a/", &b""[..]), (Key, "a/1", b"1"), (Key, "c", b"1"), (Policy, "till", READER)];
+    let first = [(Prefix, "a/", &b""[..]), (Key, "a/1", b"1"), (Key, "c", b"1"), (Policy, "till", READ_POLICY_JSON)];
     apply(&mut site, 1, &[&first[..], &[(PluginFile, "ping", b"v1"), (PluginFile, "ping--release", b"r1")]].concat());
-    assert_eq!(keys(&site), ["a/1=1", "b/local=own", "c=1"]);
+    assert_eq!(stored_keys(&site), ["a/1=1", "b/local=own", "c=1"]);
     assert_eq!(site.state.plugins.keys().collect::<Vec<_>>(), ["ping--hub", "ping--hub--release"]);
     assert_eq!(site.state.plugins["ping--hub--release"].versions[0].version, Digest::of(b"v1").hex());
-    let id = policy(&site, "till").unwrap().id;
+    let id = stored_policy(&site, "till").unwrap().id;
 
-    apply(&mut site, 2, &[(Key, "a/2", b"2"), (Policy, "till", WRITER), (PluginFile, "ping", b"v2")]);
-    assert_eq!(keys(&site), ["a/2=2", "b/local=own"]);
+    apply(&mut site, 2, &[(Key, "a/2", b"2"), (Policy, "till", WRITE_POLICY_JSON), (PluginFile, "ping", b"v2")]);
+    assert_eq!(stored_keys(&site), ["a/2=2", "b/local=own"]);
     assert_eq!(site.state.plugin("ping--hub").value.unwrap().version().unwrap().digest, Digest::of(b"v2"));
     assert_eq!(
-        policy(&site, "till").map(|policy| (policy.text("Rules").contains("write"), policy.id)),
+        stored_policy(&site, "till").map(|policy| (policy.text("Rules").contains("write"), policy.id)),
         Some((true, id))
     );
 
     apply(&mut site, 3, &[]);
-    assert_eq!((keys(&site), site.state.plugins.len()), (vec!["b/local=own".to_owned()], 0));
-    assert!(policy(&site, "till").is_none());
+    assert_eq!((stored_keys(&site), site.state.plugins.len()), (vec!["b/local=own".to_owned()], 0));
+    assert!(stored_policy(&site, "till").is_none());
 }
 
 #[test]
 fn a_command_that_fails_or_is_outdated_changes_nothing() {
-    let mut site = site();
+    let mut site = new_site_state();
     let stored = store(&mut site, 1, &[(Key, "a", b"1")]);
-    let outdated = command(&site, &stored).unwrap();
-    let incomplete = bundle(1, &[(Key, "a", b"1"), (PluginFile, "ping", b"missing")]);
-    assert_eq!(site.apply(command(&site, &incomplete).unwrap()), Reply::Bool(false));
-    assert_eq!((keys(&site).len(), site.state.applied()), (0, None));
+    let outdated = plan_apply_command(&site, &stored).unwrap();
+    let incomplete = build_bundle(1, &[(Key, "a", b"1"), (PluginFile, "ping", b"missing")]);
+    assert_eq!(site.apply(plan_apply_command(&site, &incomplete).unwrap()), Reply::Bool(false));
+    assert_eq!((stored_keys(&site).len(), site.state.applied()), (0, None));
     apply(&mut site, 2, &[(Key, "a", b"2")]);
-    assert_eq!((site.apply(outdated), keys(&site)), (Reply::Bool(false), vec!["a=2".to_owned()]));
+    assert_eq!((site.apply(outdated), stored_keys(&site)), (Reply::Bool(false), vec!["a=2".to_owned()]));
 }
 
 #[test]
 fn local_changes_to_managed_items_are_detected_and_reverted() {
-    let mut site = site();
+    let mut site = new_site_state();
     let applied = apply(&mut site, 1, &[(Prefix, "a/", b""), (Key, "a/1", b"1"), (Key, "b", b"1")]);
     let index = site.state.applied_index();
     for (key, is_managed) in [("a/1", true), ("a/new", true), ("b", true), ("c", false)] {
         site.set(key, "local");
         assert_eq!(plan::managed_topics(&applied).iter().any(|topic| site.touched(topic)), is_managed, "{key}");
     }
-    site.apply(command(&site, &applied).unwrap());
-    assert_eq!(keys(&site), ["a/1=1", "b=1", "c=local"]);
+    site.apply(plan_apply_command(&site, &applied).unwrap());
+    assert_eq!(stored_keys(&site), ["a/1=1", "b=1", "c=local"]);
     assert_eq!(site.state.applied_index(), index);
 }
 
 #[test]
 fn the_blobs_of_the_previous_revision_are_kept_for_an_undo() {
-    let mut site = site();
+    let mut site = new_site_state();
     for (revision, value) in [(1, b"1"), (2, b"2"), (3, b"3")] {
         apply(&mut site, revision, &[(Key, "a", value)]);
     }
     assert_eq!(site.state.blob_digests(), [Digest::of(b"2"), Digest::of(b"3")].into());
     assert!(!site.state.applied().unwrap().is_undo);
-    assert_eq!(site.apply(command(&site, &bundle(2, &[(Key, "a", b"2")])).unwrap()), Reply::Bool(true));
+    assert_eq!(
+        site.apply(plan_apply_command(&site, &build_bundle(2, &[(Key, "a", b"2")])).unwrap()),
+        Reply::Bool(true)
+    );
     assert!(site.state.node_definitions().is_undo);
 }
 
 #[test]
 fn a_transfer_continues_at_the_first_missing_chunk() {
-    let (mut site, content) = (site(), (0..9 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect::<Vec<_>>());
+    let (mut site, content) =
+        (new_site_state(), (0..9 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect::<Vec<_>>());
     let (blob, mut offset) = (BlobRef::of(&content), 0);
-    while let Some(batch) = transfer::batches(&site.state, [&blob]).first() {
+    while let Some(batch) = transfer::missing_chunk_batches(&site.state, [&blob]).first() {
         assert_eq!(batch.chunks()[0].number as usize * CHUNK_BYTES, offset);
         assert_eq!(batch.store(&content[offset + 1..offset + batch.size()], 1), None);
         let ops = batch.store(&content[offset..offset + batch.size()], 1).unwrap();
@@ -178,24 +182,24 @@ fn a_transfer_continues_at_the_first_missing_chunk() {
     }
     site.apply(Command::Documents(vec![blob::seal(&site.state, &blob, 1).unwrap()]));
     assert_eq!(site.state.blob(&blob), Some(content));
-    assert_eq!(transfer::batches(&site.state, [&BlobRef::of(b"a")])[0].store(b"b", 1), None);
+    assert_eq!(transfer::missing_chunk_batches(&site.state, [&BlobRef::of(b"a")])[0].store(b"b", 1), None);
 }
 
 #[test]
 fn a_bundle_that_violates_the_site_limits_is_rejected() {
-    let mut site = site();
+    let mut site = new_site_state();
     site.apply(Command::Documents(vec![Record::new(Collection::AclPolicy, "local-id", "own").put()]));
     let keys_only = Some(r#"key_prefix "a/" { policy = "write" } key "a/x/secret" { policy = "deny" }"#);
-    let trusting = SiteLimits { plugin_trust: vec![SigningKey::from_seed(&[1; 32]).0.public()], ..limits(None) };
+    let trusting = SiteLimits { plugin_trust: vec![SigningKey::from_seed(&[1; 32]).0.public()], ..site_limits(None) };
     let cases: [(SiteLimits, (ItemKind, &str, &[u8]), &str); 9] = [
-        (limits(None), (Policy, "own", READER), "has its own ACL policy"),
-        (limits(None), (Policy, "global-management", READER), "has its own ACL policy"),
-        (limits(None), (Policy, "till", br#"{"Rules": "key {"}"#), "policy \"till\""),
-        (limits(None), (Key, "a", &[0; 17]), "kv_max_value_size"),
-        (limits(keys_only), (Key, "b", b""), "wan.hub_policy"),
-        (limits(keys_only), (Prefix, "a/x/", b""), "wan.hub_policy"),
-        (limits(keys_only), (Policy, "till", READER), "wan.hub_policy"),
-        (limits(keys_only), (PluginFile, "ping", b"v1"), "lictor/plugins/ping"),
+        (site_limits(None), (Policy, "own", READ_POLICY_JSON), "has its own ACL policy"),
+        (site_limits(None), (Policy, "global-management", READ_POLICY_JSON), "has its own ACL policy"),
+        (site_limits(None), (Policy, "till", br#"{"Rules": "key {"}"#), "policy \"till\""),
+        (site_limits(None), (Key, "a", &[0; 17]), "kv_max_value_size"),
+        (site_limits(keys_only), (Key, "b", b""), "wan.hub_policy"),
+        (site_limits(keys_only), (Prefix, "a/x/", b""), "wan.hub_policy"),
+        (site_limits(keys_only), (Policy, "till", READ_POLICY_JSON), "wan.hub_policy"),
+        (site_limits(keys_only), (PluginFile, "ping", b"v1"), "lictor/plugins/ping"),
         (trusting, (PluginFile, "ping", b"v1"), "not signed"),
     ];
     for (limits, item, expected) in cases {
@@ -204,7 +208,7 @@ fn a_bundle_that_violates_the_site_limits_is_rejected() {
         assert!(error.to_string().contains(expected), "{error}");
     }
     let allowed = store(&mut site, 1, &[(Prefix, "a/y/", b""), (Key, "a/1", b"1")]);
-    limits(keys_only).check(&site.state, &allowed).unwrap();
+    site_limits(keys_only).check(&site.state, &allowed).unwrap();
 }
 
 #[test]
@@ -216,26 +220,30 @@ fn requiring_a_permission_for_all_names_fails_if_a_rule_excludes_a_name() {
         (format!(r#"{all} node "vault" {{ policy = "deny" }}"#), false),
         (format!(r#"{all} node_prefix "v" {{ policy = "deny" }} node "v" {{ policy = "read" }}"#), false),
     ] {
-        let result = limits(Some(&rules)).permissions.require_all(Access::Read, |name| Resource::Node(name), "");
+        let result = site_limits(Some(&rules)).permissions.require_all(Access::Read, |name| Resource::Node(name), "");
         assert_eq!(result.is_ok(), is_allowed, "{rules}");
     }
 }
 
 #[test]
 fn one_hub_provides_the_desired_state_until_the_site_leaves_that_hub() {
-    let mut site = site();
+    let mut site = new_site_state();
     join(&mut site, "backup");
     let provider = |site: &StateHarness, configured| site.state.desired_state_hub(configured);
     assert_eq!(provider(&site, None).as_deref(), Some("hub"));
     assert_eq!((provider(&site, Some("backup")).as_deref(), provider(&site, Some("other"))), (Some("backup"), None));
-    apply(&mut site, 1, &[(Key, "a", b"1"), (Policy, "till", READER), (ItemKind::Check, "c", br#"{"Body": {}}"#)]);
+    apply(
+        &mut site,
+        1,
+        &[(Key, "a", b"1"), (Policy, "till", READ_POLICY_JSON), (ItemKind::Check, "c", br#"{"Body": {}}"#)],
+    );
     assert_eq!((plan::release(&site.state), site.state.node_definitions().definitions.len()), (None, 1));
 
     site.apply(Command::Documents(hub::leave(&site.state, "hub")));
     site.apply(plan::release(&site.state).unwrap());
-    assert_eq!((site.state.node_definitions(), keys(&site)), (Default::default(), vec!["a=1".to_owned()]));
-    assert!(policy(&site, "till").is_some() && !transfer::has_leftovers(&site.state));
+    assert_eq!((site.state.node_definitions(), stored_keys(&site)), (Default::default(), vec!["a=1".to_owned()]));
+    assert!(stored_policy(&site, "till").is_some() && !transfer::has_blobs_of_former_hub(&site.state));
     assert_eq!(provider(&site, None).as_deref(), Some("backup"));
     site.apply(Command::Documents(hub::leave(&site.state, "backup")));
-    assert!(transfer::has_leftovers(&site.state));
+    assert!(transfer::has_blobs_of_former_hub(&site.state));
 }

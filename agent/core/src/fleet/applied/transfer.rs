@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::plan::expect_head;
+use super::plan::expect_current_bundle_op;
 use crate::fleet::blob::{self, BlobRef, CHUNK_BYTES};
 use crate::fleet::delivery::{ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX};
 use crate::fleet::desired::Bundle;
@@ -22,7 +22,7 @@ fn chunk_size(blob: &BlobRef, number: u32) -> usize {
 
 /// Returns the batches of chunks that are still missing from these blobs. A blob of several chunks must be sealed
 /// afterward.
-pub fn batches<'a>(state: &State, blobs: impl IntoIterator<Item = &'a BlobRef>) -> Vec<Batch> {
+pub fn missing_chunk_batches<'a>(state: &State, blobs: impl IntoIterator<Item = &'a BlobRef>) -> Vec<Batch> {
     let mut batches = Vec::<Batch>::new();
     for blob in blobs.into_iter().filter(|blob| !state.has_blob(blob)) {
         let missing = match blob.chunks() {
@@ -69,7 +69,7 @@ impl Batch {
 }
 
 /// Whether blobs remain from a hub that this site has left.
-pub fn has_leftovers(state: &State) -> bool {
+pub fn has_blobs_of_former_hub(state: &State) -> bool {
     let has_blobs = state.documents_below(Collection::Blob, "").next().is_some();
     has_blobs && state.has_left_all_hubs() && !state.is_hub()
 }
@@ -81,5 +81,5 @@ pub fn delete_unused_blobs(state: &State, target: &Bundle) -> Vec<Vec<DocumentOp
     kept.extend(state.revision_blobs());
     kept.extend(target.items.values().map(|content| content.digest));
     let ops: Vec<_> = state.blob_digests().difference(&kept).flat_map(|digest| blob::delete(state, digest)).collect();
-    ops.chunks(OPS_MAX - 1).map(|ops| [&[expect_head(state)], ops].concat()).collect()
+    ops.chunks(OPS_MAX - 1).map(|ops| [&[expect_current_bundle_op(state)], ops].concat()).collect()
 }

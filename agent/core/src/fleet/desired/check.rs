@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::limits::{ASSIGNMENTS_MAX, MANIFEST_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX, Usage, check_item, cost};
+use super::limits::{
+    ASSIGNMENTS_MAX, BundleUsage, MANIFEST_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX, blob_storage_bytes, check_item,
+};
 use super::{Assignment, ItemKind, Revision, Tier};
 use crate::fleet::blob::BlobRef;
-use crate::fleet::{LabelError, Labels, check_selector, is_name};
+use crate::fleet::{LabelError, Labels, check_selector, is_valid_name};
 
 /// The labels of each site, by name.
 pub type Sites = BTreeMap<String, Labels>;
@@ -42,8 +44,8 @@ pub fn check(revision: &Revision, sites: &Sites) -> Vec<Violation> {
     }
     if violations.is_empty() {
         let mut reported = BTreeSet::new();
-        for (selection, group) in groups(revision, sites) {
-            let found = conflicts(revision, &selection, &group.example).into_iter();
+        for (selection, group) in group_sites_by_assignments(revision, sites) {
+            let found = find_conflicts(revision, &selection, &group.example).into_iter();
             let found = found.chain(check_usage(revision, &selection, &group));
             violations.extend(found.filter(|one| reported.insert((one.assignment, one.other, one.item.clone()))));
         }
@@ -52,13 +54,16 @@ pub fn check(revision: &Revision, sites: &Sites) -> Vec<Violation> {
 }
 
 /// The distinct blobs of a revision, without its manifest.
-pub fn blobs(revision: &Revision) -> BTreeSet<BlobRef> {
+pub fn distinct_blobs(revision: &Revision) -> BTreeSet<BlobRef> {
     revision.items().map(|item| item.content).collect()
 }
 
 fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
     let manifest = BlobRef::of(&revision.manifest());
-    let bytes = blobs(revision).iter().map(cost).fold(cost(&manifest), u64::saturating_add);
+    let bytes = distinct_blobs(revision)
+        .iter()
+        .map(blob_storage_bytes)
+        .fold(blob_storage_bytes(&manifest), u64::saturating_add);
     let totals = [
         (revision.shared().len() as u64, ASSIGNMENTS_MAX as u64, "assignment blocks: use site blocks for single sites"),
         (manifest.size, MANIFEST_BYTES_MAX, "bytes for the list of its items: remove some items"),
@@ -93,7 +98,7 @@ pub enum AssignmentError {
 /// # Errors
 /// The name or the selector is invalid.
 pub fn check_name_and_selector(assignment: &Assignment) -> Result<(), AssignmentError> {
-    if !is_name(&assignment.name) {
+    if !is_valid_name(&assignment.name) {
         return Err(AssignmentError::InvalidName);
     }
     if assignment.tier == Tier::Site && !assignment.sites.is_empty() {
@@ -142,17 +147,17 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
 }
 
 /// Sites that the same shared assignments select.
-struct Group {
+struct SiteGroup {
     /// A description of one site in the group, for error messages.
     example: String,
     /// The positions of the `site` blocks of the group's sites.
     site_blocks: Vec<usize>,
 }
 
-fn groups(revision: &Revision, sites: &Sites) -> BTreeMap<Vec<usize>, Group> {
+fn group_sites_by_assignments(revision: &Revision, sites: &Sites) -> BTreeMap<Vec<usize>, SiteGroup> {
     let mut groups = BTreeMap::new();
     let mut add = |selection: Vec<usize>, example: String, site_block: Option<usize>| {
-        let group = groups.entry(selection).or_insert(Group { example, site_blocks: Vec::new() });
+        let group = groups.entry(selection).or_insert(SiteGroup { example, site_blocks: Vec::new() });
         group.site_blocks.extend(site_block);
     };
     let shared = revision.shared();
@@ -173,7 +178,7 @@ fn groups(revision: &Revision, sites: &Sites) -> BTreeMap<Vec<usize>, Group> {
 
 /// Returns a violation for each item to which two selected assignments of the same tier give different content. In such
 /// a conflict, the later assignment wins.
-pub fn conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<Violation> {
+pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<Violation> {
     let (mut earlier, mut violations) = (BTreeMap::new(), Vec::new());
     for &position in selection {
         let assignment = &revision.assignments[position];
@@ -204,9 +209,9 @@ pub fn conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<V
 
 /// Checks the bundle limits for a group of sites. Merges the shared assignments once, so the cost of checking a `site`
 /// block depends only on the block's own items.
-fn check_usage(revision: &Revision, selection: &[usize], group: &Group) -> Vec<Violation> {
+fn check_usage(revision: &Revision, selection: &[usize], group: &SiteGroup) -> Vec<Violation> {
     let items = revision.merge(selection);
-    let shared = Usage::of(&items);
+    let shared = BundleUsage::of(&items);
     if let Err(reason) = shared.check() {
         return vec![Violation::new(selection.last().copied(), format!("{}: {reason}", group.example))];
     }

@@ -5,7 +5,7 @@
 
 use super::{ItemKind, Items};
 use crate::fleet::blob::{BLOB_BYTES_MAX, BlobRef};
-use crate::fleet::is_name;
+use crate::fleet::is_valid_name;
 use crate::state::kv::VALUE_BYTES_MAX;
 use crate::state::plugin::{InvalidPluginName, check_name};
 
@@ -16,17 +16,17 @@ pub const RESERVED_PREFIX: &str = "lictor/";
 pub const NAME_BYTES_MAX: usize = 480;
 
 /// The maximum number of items in one site's bundle.
-pub const BUNDLE_ITEMS_MAX: u64 = 10_000;
+pub(crate) const BUNDLE_ITEMS_MAX: u64 = 10_000;
 
 /// The maximum total size of one site's items, except plugin files.
-pub const BUNDLE_BYTES_MAX: u64 = 8 << 20;
+pub(crate) const BUNDLE_BYTES_MAX: u64 = 8 << 20;
 
 /// The maximum total size of one site's plugin files.
-pub const BUNDLE_PLUGIN_BYTES_MAX: u64 = 24 << 20;
+pub(crate) const BUNDLE_PLUGIN_BYTES_MAX: u64 = 24 << 20;
 
 /// The maximum number of assignments in a revision, except `site` blocks. Each assignment is matched against every
 /// site.
-pub const ASSIGNMENTS_MAX: usize = 500;
+pub(crate) const ASSIGNMENTS_MAX: usize = 500;
 
 /// The maximum number of plugin declarations in one assignment.
 pub const PLUGINS_MAX: usize = 64;
@@ -34,19 +34,19 @@ pub const PLUGINS_MAX: usize = 64;
 /// The maximum size of a manifest, which allows about 50,000 items.
 pub const MANIFEST_BYTES_MAX: u64 = 8 << 20;
 
-/// The maximum storage of one revision, as [`cost`] counts it.
+/// The maximum storage of one revision, as [`blob_storage_bytes`] counts it.
 pub const REVISION_BYTES_MAX: u64 = 48 << 20;
 
 /// The overhead of one document of a blob, in bytes.
-pub(super) const DOCUMENT_BYTES: u64 = 256;
+pub(super) const DOCUMENT_OVERHEAD_BYTES: u64 = 256;
 
 /// The storage that a blob takes: its content, and the overhead of its chunks and its seal.
-pub fn cost(blob: &BlobRef) -> u64 {
-    blob.size.saturating_add((u64::from(blob.chunks()) + 1) * DOCUMENT_BYTES)
+pub fn blob_storage_bytes(blob: &BlobRef) -> u64 {
+    blob.size.saturating_add((u64::from(blob.chunks()) + 1) * DOCUMENT_OVERHEAD_BYTES)
 }
 
 /// The size limit of an item's content.
-pub fn bytes_max(kind: ItemKind) -> u64 {
+pub fn item_bytes_max(kind: ItemKind) -> u64 {
     match kind {
         ItemKind::Prefix => 0,
         ItemKind::PluginSignature => 1 << 10,
@@ -93,7 +93,7 @@ pub fn check_item(kind: ItemKind, name: &str, size: u64) -> Result<(), ItemError
         ItemKind::Policy if name == "global-management" => {
             return Err(ItemError::InvalidName { rule: "the built-in policy cannot be changed: choose another name" });
         }
-        ItemKind::Policy if !is_name(name) => {
+        ItemKind::Policy if !is_valid_name(name) => {
             return Err(ItemError::InvalidName {
                 rule: "the name must have 1 to 63 lowercase letters, digits, dashes or underscores",
             });
@@ -104,7 +104,7 @@ pub fn check_item(kind: ItemKind, name: &str, size: u64) -> Result<(), ItemError
         }
         ItemKind::Policy | ItemKind::Service | ItemKind::Check | ItemKind::Template => {}
     }
-    match bytes_max(kind) {
+    match item_bytes_max(kind) {
         max if size > max => Err(ItemError::TooLarge { size, max }),
         _ => Ok(()),
     }
@@ -146,20 +146,20 @@ pub fn check_bundle(items: &Items) -> Result<(), BundleError> {
             cause,
         })?;
     }
-    Usage::of(items).check()
+    BundleUsage::of(items).check()
 }
 
 /// The item count and total sizes of a bundle.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct BundleUsage {
     items: u64,
     bytes: u64,
     plugin_bytes: u64,
 }
 
-impl Usage {
-    pub(super) fn of(items: &Items) -> Usage {
-        let mut usage = Usage::default();
+impl BundleUsage {
+    pub(super) fn of(items: &Items) -> BundleUsage {
+        let mut usage = BundleUsage::default();
         items.iter().for_each(|((kind, _), content)| usage.replace(*kind, None, Some(content)));
         usage
     }

@@ -30,14 +30,14 @@ impl Change {
 
 /// The sites that a change affects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Audience {
+pub struct AffectedSites {
     /// The number of sites.
     pub count: usize,
     /// One of the sites, if there are any.
     pub example: String,
 }
 
-impl Audience {
+impl AffectedSites {
     fn add(&mut self, count: usize, example: &str) {
         self.count += count;
         if self.example.is_empty() {
@@ -51,7 +51,7 @@ impl Audience {
 pub struct Plan {
     /// The changes. An item appears several times if its change differs between sites. A change of an assignment that
     /// reaches no site has an empty audience.
-    pub changes: BTreeMap<Change, Audience>,
+    pub changes: BTreeMap<Change, AffectedSites>,
     /// The number of sites whose bundle changes.
     pub sites: usize,
     /// Whether at least one site has items in the old revision, and no site has any items in the new revision.
@@ -59,14 +59,14 @@ pub struct Plan {
 }
 
 /// A site, and the effects of its `site` block in the old and the new revision.
-type Member<'a> = (&'a str, [Effects; 2]);
+type SiteEffects<'a> = (&'a str, [Effects; 2]);
 
 impl Plan {
     /// Compares the bundles of all sites. Sites that the same shared assignments select are compared together.
     pub fn new(old: &Revision, new: &Revision, sites: &Sites) -> Plan {
-        let mut groups: BTreeMap<[Vec<usize>; 2], Vec<Member>> = BTreeMap::new();
+        let mut groups: BTreeMap<[Vec<usize>; 2], Vec<SiteEffects>> = BTreeMap::new();
         for (name, labels) in sites {
-            let own = |revision: &Revision| find(revision, Tier::Site, name).map(Assignment::effects);
+            let own = |revision: &Revision| find_assignment(revision, Tier::Site, name).map(Assignment::effects);
             let selections = [old, new].map(|revision| revision.shared_selection(name, labels));
             groups.entry(selections).or_default().push((name, [old, new].map(|one| own(one).unwrap_or_default())));
         }
@@ -83,7 +83,7 @@ impl Plan {
         plan
     }
 
-    fn add_group(&mut self, shared: &[Items; 2], members: &[Member]) {
+    fn add_group(&mut self, shared: &[Items; 2], members: &[SiteEffects]) {
         let shared_change = |key| Change::between(key, shared[0].get(key).copied(), shared[1].get(key).copied());
         let keys = shared.iter().flat_map(Items::keys);
         let common: BTreeMap<&ItemKey, Change> = keys.filter_map(|key| Some((key, shared_change(key)?))).collect();
@@ -111,7 +111,7 @@ impl Plan {
 
     /// Adds the changes that no current site receives, because they matter to future sites.
     fn add_unused(&mut self, old: &Revision, new: &Revision) {
-        let content = |change: &Change| [(true, change.new), (false, change.old)].map(|side| (key(change), side));
+        let content = |change: &Change| [(true, change.new), (false, change.old)].map(|side| (item_key(change), side));
         let reached: BTreeSet<_> = self.changes.keys().flat_map(content).collect();
         for pair in changed_assignments(old, new) {
             let [before, after] = pair.map(|assignment| assignment.map(Assignment::effects).unwrap_or_default());
@@ -126,11 +126,11 @@ impl Plan {
     }
 }
 
-fn key(change: &Change) -> ItemKey {
+fn item_key(change: &Change) -> ItemKey {
     (change.kind, change.name.clone())
 }
 
-fn find<'a>(revision: &'a Revision, tier: Tier, name: &str) -> Option<&'a Assignment> {
+fn find_assignment<'a>(revision: &'a Revision, tier: Tier, name: &str) -> Option<&'a Assignment> {
     revision.position(tier, name).map(|position| &revision.assignments[position])
 }
 

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::check::blobs;
-use super::limits::{DOCUMENT_BYTES, REVISION_BYTES_MAX, cost};
+use super::check::distinct_blobs;
+use super::limits::{DOCUMENT_OVERHEAD_BYTES, REVISION_BYTES_MAX, blob_storage_bytes};
 use super::{Revision, RevisionHeader, RevisionId};
 use crate::digest::Digest;
 use crate::fleet::blob::{self, BlobRef, CHUNK_BYTES, SealError};
@@ -50,10 +50,13 @@ pub fn newest_revision_id(state: &State) -> RevisionId {
     state.revision_headers().last().map_or(0, |header| header.id)
 }
 
-/// The storage that all blobs take, in the unit of [`cost`].
+/// The storage that all blobs take, in the unit of [`blob_storage_bytes`].
 pub fn stored_bytes(state: &State) -> u64 {
     let content = |text: &str| text.len().saturating_sub(64) as u64 * 3 / 4;
-    state.documents_below(Collection::Blob, "").map(|(_, document)| content(&document.text) + DOCUMENT_BYTES).sum()
+    state
+        .documents_below(Collection::Blob, "")
+        .map(|(_, document)| content(&document.text) + DOCUMENT_OVERHEAD_BYTES)
+        .sum()
 }
 
 /// Stores a revision whose blobs all exist in `state`.
@@ -99,7 +102,7 @@ pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<Vec<Documen
 
 /// The blobs of a stored revision, with its manifest. `None` if the manifest cannot be decoded.
 fn blobs_of(state: &State, header: &RevisionHeader) -> Option<BTreeSet<BlobRef>> {
-    let mut all = blobs(&state.revision(header.id)?);
+    let mut all = distinct_blobs(&state.revision(header.id)?);
     all.insert(header.manifest);
     Some(all)
 }
@@ -156,7 +159,7 @@ impl Sweep {
             // A revision in a newer format may use any blob.
             let Some(mut own) = blobs_of(state, &header) else { return sweep };
             own.retain(|blob| !used.contains(&blob.digest));
-            let with_own = bytes + own.iter().map(cost).sum::<u64>();
+            let with_own = bytes + own.iter().map(blob_storage_bytes).sum::<u64>();
             if is_pinned(header.id) || age < REVISIONS_MAX && with_own <= RETAINED_BYTES_MAX {
                 used.extend(own.iter().map(|blob| blob.digest));
                 bytes = with_own;
@@ -165,7 +168,7 @@ impl Sweep {
             }
         }
         sweep.revisions = expired;
-        let unused = last_writes(state).into_iter().filter(|(digest, _)| !used.contains(digest));
+        let unused = last_write_index_by_blob(state).into_iter().filter(|(digest, _)| !used.contains(digest));
         sweep.blobs = unused.filter(|(digest, index)| !is_spared(digest, *index)).map(|(digest, _)| digest).collect();
         sweep
     }
@@ -205,7 +208,7 @@ impl Sweep {
 }
 
 /// The index of the last write to each complete or incomplete blob.
-fn last_writes(state: &State) -> BTreeMap<Digest, Index> {
+fn last_write_index_by_blob(state: &State) -> BTreeMap<Digest, Index> {
     let mut writes = BTreeMap::new();
     for (id, document) in state.documents_below(Collection::Blob, "") {
         if let Ok(digest) = Digest::parse(id.split('/').next().unwrap_or(id)) {

@@ -13,7 +13,7 @@ use crate::fleet::blob::{BlobRef, CHUNK_BYTES, SealError};
 use crate::state::tables::{Collection, Document, DocumentOp};
 use crate::state::{Command, Proposal, Reply, State, apply};
 
-fn labels(pairs: &str) -> Labels {
+fn parse_labels(pairs: &str) -> Labels {
     pairs.split(' ').filter_map(|pair| pair.split_once('=')).map(|(key, value)| (key.into(), value.into())).collect()
 }
 
@@ -22,13 +22,13 @@ fn item(kind: ItemKind, name: &str, content: &str) -> Item {
 }
 
 /// An assignment of `KEY=VALUE` pairs below `c/`.
-fn keys(tier: Tier, name: &str, sites: &str, pairs: &str) -> Assignment {
-    let keys = labels(pairs).into_iter().map(|(key, value)| item(ItemKind::Key, &format!("c/{key}"), &value));
+fn key_assignment(tier: Tier, name: &str, sites: &str, pairs: &str) -> Assignment {
+    let keys = parse_labels(pairs).into_iter().map(|(key, value)| item(ItemKind::Key, &format!("c/{key}"), &value));
     let items = [item(ItemKind::Prefix, "c/", "")].into_iter().chain(keys).collect();
-    Assignment { name: name.to_owned(), tier, sites: labels(sites), items, ..Assignment::default() }
+    Assignment { name: name.to_owned(), tier, sites: parse_labels(sites), items, ..Assignment::default() }
 }
 
-fn messages(revision: &Revision, sites: &Sites) -> String {
+fn violation_messages(revision: &Revision, sites: &Sites) -> String {
     check(revision, sites).iter().map(|violation| format!("{violation}\n")).collect()
 }
 
@@ -37,15 +37,16 @@ fn the_highest_tier_assignment_wins_and_within_a_tier_the_last_by_name_wins() {
     let revision = Revision::new(
         1,
         vec![
-            keys(Tier::Site, "shop", "", "a=site"),
-            keys(Tier::Override, "a", "ring=1", "a=override b=override"),
-            keys(Tier::Ordinary, "z", "ring=*", "c=z"),
-            keys(Tier::Ordinary, "y", "", "a=y b=y c=y"),
+            key_assignment(Tier::Site, "shop", "", "a=site"),
+            key_assignment(Tier::Override, "a", "ring=1", "a=override b=override"),
+            key_assignment(Tier::Ordinary, "z", "ring=*", "c=z"),
+            key_assignment(Tier::Ordinary, "y", "", "a=y b=y c=y"),
         ],
     );
-    let expected = |pairs| Revision::new(1, vec![keys(Tier::Ordinary, "x", "", pairs)]).bundle("x", &Labels::new());
-    assert_eq!(revision.bundle("shop", &labels("ring=1")), expected("a=site b=override c=z"));
-    assert_eq!(revision.bundle("shop2", &labels("")), expected("a=y b=y c=y"));
+    let expected =
+        |pairs| Revision::new(1, vec![key_assignment(Tier::Ordinary, "x", "", pairs)]).bundle("x", &Labels::new());
+    assert_eq!(revision.bundle("shop", &parse_labels("ring=1")), expected("a=site b=override c=z"));
+    assert_eq!(revision.bundle("shop2", &parse_labels("")), expected("a=y b=y c=y"));
 }
 
 #[test]
@@ -61,22 +62,30 @@ fn a_replaced_plugin_file_loses_its_signature_and_release() {
 #[test]
 fn assignments_conflict_if_a_site_matches_both_or_one_selector_implies_the_other() {
     let pair = |tier, sites, pairs| {
-        Revision::new(1, vec![keys(Tier::Ordinary, "one", "ring=1", "a=1"), keys(tier, "two", sites, pairs)])
+        Revision::new(
+            1,
+            vec![key_assignment(Tier::Ordinary, "one", "ring=1", "a=1"), key_assignment(tier, "two", sites, pairs)],
+        )
     };
-    let (none, both) = (Sites::new(), Sites::from([("shop".to_owned(), labels("ring=1 land=ch"))]));
-    assert_eq!(messages(&pair(Tier::Ordinary, "land=ch", "a=2"), &none), "");
-    assert!(messages(&pair(Tier::Ordinary, "land=ch", "a=2"), &both).contains("give site shop different content"));
-    assert!(messages(&pair(Tier::Ordinary, "", "a=2"), &none).contains("for key \"c/a\""));
-    assert_eq!(messages(&pair(Tier::Ordinary, "land=ch", "a=1"), &both), "");
-    assert_eq!(messages(&pair(Tier::Override, "land=ch", "a=2"), &both), "");
+    let (none, both) = (Sites::new(), Sites::from([("shop".to_owned(), parse_labels("ring=1 land=ch"))]));
+    assert_eq!(violation_messages(&pair(Tier::Ordinary, "land=ch", "a=2"), &none), "");
+    assert!(
+        violation_messages(&pair(Tier::Ordinary, "land=ch", "a=2"), &both).contains("give site shop different content")
+    );
+    assert!(violation_messages(&pair(Tier::Ordinary, "", "a=2"), &none).contains("for key \"c/a\""));
+    assert_eq!(violation_messages(&pair(Tier::Ordinary, "land=ch", "a=1"), &both), "");
+    assert_eq!(violation_messages(&pair(Tier::Override, "land=ch", "a=2"), &both), "");
 }
 
 #[test]
 fn the_names_order_and_sizes_in_a_revision_are_validated() {
     let with = |extra: Vec<Item>| {
-        let mut own = keys(Tier::Site, "shop", "", "");
+        let mut own = key_assignment(Tier::Site, "shop", "", "");
         own.items.extend(extra);
-        messages(&Revision::new(1, vec![keys(Tier::Ordinary, "all", "", "a=1"), own]), &Sites::new())
+        violation_messages(
+            &Revision::new(1, vec![key_assignment(Tier::Ordinary, "all", "", "a=1"), own]),
+            &Sites::new(),
+        )
     };
     let large = |name: &str| Item {
         content: BlobRef { size: 13 << 20, ..BlobRef::of(b"") },
@@ -96,17 +105,19 @@ fn the_names_order_and_sizes_in_a_revision_are_validated() {
         let found = with(items);
         assert!(found.contains(expected), "{expected}: {found}");
     }
-    let assignments = vec![keys(Tier::Site, "b", "", ""), keys(Tier::Site, "a", "", "")];
-    assert!(messages(&Revision { assignments, ..Revision::default() }, &Sites::new()).contains("sorted"));
+    let assignments = vec![key_assignment(Tier::Site, "b", "", ""), key_assignment(Tier::Site, "a", "", "")];
+    assert!(violation_messages(&Revision { assignments, ..Revision::default() }, &Sites::new()).contains("sorted"));
 }
 
 #[test]
 fn a_revision_with_thousands_of_site_blocks_and_keys_is_within_the_limits() {
     let pairs: String = (0..3000).map(|key| format!("settings/group/key-{key}={key} ")).collect();
-    let sites: Sites = (0..5000).map(|site| (format!("shop-{site}"), labels(&format!("ring={}", site % 4)))).collect();
-    let own = sites.keys().map(|site| keys(Tier::Site, site, "", &format!("name={site} settings/group/key-1=own")));
-    let revision = Revision::new(1, own.chain([keys(Tier::Ordinary, "all", "", &pairs)]).collect());
-    assert_eq!(messages(&revision, &sites), "");
+    let sites: Sites =
+        (0..5000).map(|site| (format!("shop-{site}"), parse_labels(&format!("ring={}", site % 4)))).collect();
+    let own =
+        sites.keys().map(|site| key_assignment(Tier::Site, site, "", &format!("name={site} settings/group/key-1=own")));
+    let revision = Revision::new(1, own.chain([key_assignment(Tier::Ordinary, "all", "", &pairs)]).collect());
+    assert_eq!(violation_messages(&revision, &sites), "");
     assert_eq!(Plan::new(&Revision::default(), &revision, &sites).sites, 5000);
     let mut state = State::default();
     for document in revision.documents() {
@@ -118,10 +129,9 @@ fn a_revision_with_thousands_of_site_blocks_and_keys_is_within_the_limits() {
 fn any_revision() -> impl Strategy<Value = Revision> {
     let blocks = [(Tier::Ordinary, "x"), (Tier::Override, "y"), (Tier::Site, "a"), (Tier::Site, "b")];
     let block = |(tier, name): (Tier, &'static str)| {
-        prop::option::of(
-            ("(ring=[12])?", "([kl]=[12] ){0,2}")
-                .prop_map(move |(sites, pairs)| keys(tier, name, if tier == Tier::Site { "" } else { &sites }, &pairs)),
-        )
+        prop::option::of(("(ring=[12])?", "([kl]=[12] ){0,2}").prop_map(move |(sites, pairs)| {
+            key_assignment(tier, name, if tier == Tier::Site { "" } else { &sites }, &pairs)
+        }))
     };
     blocks.map(block).prop_map(|blocks| Revision::new(1, blocks.into_iter().flatten().collect()))
 }
@@ -130,7 +140,7 @@ proptest! {
     #[test]
     fn a_plan_matches_a_site_by_site_comparison_of_the_bundles(old in any_revision(), new in any_revision()) {
         let sites = [("a", "ring=1"), ("b", "ring=1"), ("c", "ring=1"), ("d", "ring=2")];
-        let sites: Sites = sites.into_iter().map(|(name, pairs)| (name.to_owned(), labels(pairs))).collect();
+        let sites: Sites = sites.into_iter().map(|(name, pairs)| (name.to_owned(), parse_labels(pairs))).collect();
         let (mut expected, mut changed) = (BTreeMap::new(), BTreeSet::new());
         for (site, labels) in &sites {
             let [before, after] = [&old, &new].map(|revision| revision.bundle(site, labels).items);
@@ -159,7 +169,7 @@ fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
 
 /// Uploads the blobs of a revision with one value, and returns the command that stores the revision.
 fn upload(state: &mut State, value: &str) -> Vec<DocumentOp> {
-    let manifest = Revision::new(0, vec![keys(Tier::Ordinary, "all", "", &format!("a={value}"))]).manifest();
+    let manifest = Revision::new(0, vec![key_assignment(Tier::Ordinary, "all", "", &format!("a={value}"))]).manifest();
     for ops in store::put_single_chunk_blobs(state, &[manifest.clone(), value.into(), Vec::new()], 1) {
         assert!(write(state, ops));
     }
@@ -169,7 +179,7 @@ fn upload(state: &mut State, value: &str) -> Vec<DocumentOp> {
 }
 
 /// A hub whose revision N has the value N.
-fn hub(revisions: usize) -> State {
+fn hub_with_revisions(revisions: usize) -> State {
     let mut state = State::default();
     for number in 1..=revisions {
         let ops = upload(&mut state, &number.to_string());
@@ -199,7 +209,7 @@ fn has_blob_with_content(state: &State, value: &str) -> bool {
 
 #[test]
 fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
-    let mut state = hub(REVISIONS_MAX + 40);
+    let mut state = hub_with_revisions(REVISIONS_MAX + 40);
     make_stable(&mut state, 2);
     upload(&mut state, "in progress");
     let sweep = Sweep::after_new_revision(&state);
@@ -218,7 +228,7 @@ fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
 
 #[test]
 fn a_sweep_does_not_delete_a_revision_that_a_concurrent_rollout_pins() {
-    let mut state = hub(REVISIONS_MAX + 1);
+    let mut state = hub_with_revisions(REVISIONS_MAX + 1);
     let mut sweep = Sweep::after_new_revision(&state);
     let ops = sweep.next(&state);
     make_stable(&mut state, 1);
@@ -229,7 +239,7 @@ fn a_sweep_does_not_delete_a_revision_that_a_concurrent_rollout_pins() {
 
 #[test]
 fn storing_a_revision_and_sweeping_its_blobs_cannot_both_succeed() {
-    let mut state = hub(1);
+    let mut state = hub_with_revisions(1);
     let revision = upload(&mut state, "new");
     let mut sweep = Sweep::for_full_store(&state, &BTreeSet::new());
     let deletion = sweep.next(&state);
@@ -256,7 +266,7 @@ fn a_damaged_upload_is_discarded_and_cannot_be_sealed_after_a_sweep() {
 
     let ops = store::put_chunks(&state, &blob.digest, 0, &content);
     assert!(write(&mut state, ops));
-    assert!(store::stored_bytes(&state) <= limits::cost(&blob));
+    assert!(store::stored_bytes(&state) <= limits::blob_storage_bytes(&blob));
     let seal = store::seal(&state, &blob, 1).unwrap();
     let sweep = Sweep::for_full_store(&state, &BTreeSet::new());
     run_sweep_to_completion(&mut state, sweep);

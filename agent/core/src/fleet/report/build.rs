@@ -85,7 +85,7 @@ fn node_problem(kind: ProblemKind, node: &str, detail: String) -> Problem {
     Problem { kind, node: node.to_owned(), service: String::new(), name: String::new(), detail }
 }
 
-fn failed_node(node: &str) -> Problem {
+fn failed_node_problem(node: &str) -> Problem {
     node_problem(ProblemKind::Node, node, "the node does not respond".to_owned())
 }
 
@@ -97,7 +97,7 @@ impl Findings {
     fn add_member(&mut self, facts: &SiteFacts<'_>, name: &str, node: &NodeState) {
         let definition = |detail| node_problem(ProblemKind::Definition, name, detail);
         match node {
-            NodeState::Failed => self.problems.push(failed_node(name)),
+            NodeState::Failed => self.problems.push(failed_node_problem(name)),
             NodeState::TooOld if (facts.has_definitions)(name) => {
                 self.problems.push(definition("the node cannot run definitions: upgrade it to lictor 0.7".to_owned()));
             }
@@ -133,7 +133,7 @@ impl Findings {
         let has_failed = has_failed_in_gossip
             || of_node.iter().any(|check| check.id == SERF_HEALTH && check.status == Status::Critical);
         if !is_paused {
-            self.problems.extend((has_failed && !has_failed_in_gossip).then(|| failed_node(name)));
+            self.problems.extend((has_failed && !has_failed_in_gossip).then(|| failed_node_problem(name)));
             self.add_checks(&of_node, has_failed);
         }
         for service in state.services_of(folded).filter(|service| service.name != SERVER_SERVICE) {

@@ -30,7 +30,7 @@ pub enum CauseKind {
     Revision,
 }
 
-const KINDS: [(CauseKind, &str); 7] = [
+const CAUSE_KIND_NAMES: [(CauseKind, &str); 7] = [
     (CauseKind::Service, "service"),
     (CauseKind::Check, "check"),
     (CauseKind::Node, "node"),
@@ -53,7 +53,7 @@ pub struct Cause {
 
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", KINDS[self.kind as usize].1, self.name)
+        write!(f, "{}:{}", CAUSE_KIND_NAMES[self.kind as usize].1, self.name)
     }
 }
 
@@ -61,7 +61,7 @@ impl Cause {
     /// Parses `KIND:NAME`.
     pub fn parse(text: &str) -> Option<Cause> {
         let (kind, name) = text.split_once(':')?;
-        Some(Cause { kind: KINDS.iter().find(|(_, known)| *known == kind)?.0, name: name.to_owned() })
+        Some(Cause { kind: CAUSE_KIND_NAMES.iter().find(|(_, known)| *known == kind)?.0, name: name.to_owned() })
     }
 
     /// The cause of a problem.

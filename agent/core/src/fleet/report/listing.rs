@@ -45,7 +45,7 @@ impl SiteStatus {
 
 /// The details of a site connection, shared among all local servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Presence {
+pub struct ConnectionDetails {
     /// The local server that holds the connection.
     pub holder: String,
     /// The server at the other end.
@@ -64,10 +64,10 @@ pub struct Presence {
     pub duplicate: Option<(SocketAddr, UnixMs)>,
 }
 
-impl Presence {
+impl ConnectionDetails {
     /// Whether this connection must close if `other` is a working connection from the same site. Both servers reach the
     /// same decision: the server whose name sorts earlier keeps its connection.
-    pub fn yields_to(&self, other: &Presence) -> bool {
+    pub fn yields_to(&self, other: &ConnectionDetails) -> bool {
         other.holder < self.holder
     }
 }
@@ -80,7 +80,7 @@ pub struct SiteState {
     /// The registry record.
     pub record: Arc<Site>,
     /// The connection of an admitted site, on any hub server.
-    pub connection: Option<Arc<Presence>>,
+    pub connection: Option<Arc<ConnectionDetails>>,
     /// The revision that an admitted site should run, if the hub has a desired state.
     pub desired: Option<RevisionId>,
     /// The last report of the current device.
@@ -190,7 +190,7 @@ impl SiteQuery {
     }
 }
 
-fn int<'a>(number: u64) -> Value<'a> {
+fn int_value<'a>(number: u64) -> Value<'a> {
     Value::Int(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
@@ -203,7 +203,7 @@ impl Selectable for SiteState {
             ["Status"] => Some(self.status().name().into()),
             ["Health"] => Some(self.health().name().into()),
             ["Behind"] => Some(Value::Bool(self.is_behind())),
-            ["DesiredRevision"] => self.desired.map(int),
+            ["DesiredRevision"] => self.desired.map(int_value),
             ["Labels"] => Some(Value::TextMap(&self.record.labels)),
             ["Labels", key] => Some(self.record.labels.get(key).map_or(Value::Missing, |value| value.as_str().into())),
             ["HubServer"] => connection.map(|connection| connection.holder.as_str().into()),
@@ -220,13 +220,13 @@ impl Selectable for SiteState {
 
 fn select_report<'a>(report: &'a Report, path: &[&str]) -> Option<Value<'a>> {
     Some(match *path {
-        ["AppliedRevision"] => int(report.applied),
+        ["AppliedRevision"] => int_value(report.applied),
         ["Converged"] => Value::Bool(report.converged),
-        ["Rejected", "Revision"] => int(report.rejected.as_ref()?.revision),
+        ["Rejected", "Revision"] => int_value(report.rejected.as_ref()?.revision),
         ["Rejected", "Error"] => report.rejected.as_ref()?.error.as_str().into(),
-        ["ChecksCritical"] => int(report.checks_critical.into()),
-        ["ServiceCount"] => int(report.service_count.into()),
-        ["ProblemCount"] => int(report.problem_count.into()),
+        ["ChecksCritical"] => int_value(report.checks_critical.into()),
+        ["ServiceCount"] => int_value(report.service_count.into()),
+        ["ProblemCount"] => int_value(report.problem_count.into()),
         ["Services"] => Value::Count(report.services.len()),
         ["Problems"] => Value::Count(report.problems.len()),
         ["Services", field] => Value::Each(report.services.iter().map(|one| select_service(one, field)).collect()),
@@ -238,9 +238,9 @@ fn select_report<'a>(report: &'a Report, path: &[&str]) -> Option<Value<'a>> {
 fn select_service<'a>(service: &'a ServiceHealth, field: &str) -> Value<'a> {
     match field {
         "Name" => service.name.as_str().into(),
-        "Passing" => int(service.passing.into()),
-        "Warning" => int(service.warning.into()),
-        "Critical" => int(service.critical.into()),
+        "Passing" => int_value(service.passing.into()),
+        "Warning" => int_value(service.warning.into()),
+        "Critical" => int_value(service.critical.into()),
         _ => Value::Unset,
     }
 }

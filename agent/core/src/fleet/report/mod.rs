@@ -30,7 +30,7 @@ pub use build::{SiteFacts, build};
 pub use cause::{Cause, CauseGroup, CauseKind, group_by_cause};
 pub use delta::{Delta, ReportUpdate};
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
-pub use listing::{Presence, SiteQuery, SiteState, SiteStatus};
+pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};
 pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};
 pub use pacing::{Pacer, Step};
 pub use stored::{Onset, SavedReport, StoredReport};

@@ -20,7 +20,7 @@ const DEBT_PER_REPORT: Duration = Duration::from_secs(600);
 
 /// The debt, counted in reports, above which the interval doubles with each report. `DEBT_REPORTS_MAX` is the maximum
 /// debt, also counted in reports.
-const FREE_REPORTS: u32 = 2;
+const DEBT_REPORTS_BEFORE_BACKOFF: u32 = 2;
 const DEBT_REPORTS_MAX: u32 = 8;
 
 /// The rate limit on reports that skip the backoff, except reports of a new revision. A node in a crash loop, or checks
@@ -28,7 +28,7 @@ const DEBT_REPORTS_MAX: u32 = 8;
 const BACKOFF_EXCEPTION_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
 
 /// The maximum number of problems that are remembered as recently sent.
-const RECENT_MAX: usize = 256;
+const RECENT_PROBLEMS_MAX: usize = 256;
 
 /// The pacer's decision about the current report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl Pacer {
         self.awaits_first_problem = is_progress && report.applied > 0
             || self.awaits_first_problem && !(report.converged && self.has_new_problem(&report));
         (self.debt, self.sent_at) = (self.debt_at(now), now);
-        if is_progress || self.debt <= DEBT_PER_REPORT || self.recent.len() > RECENT_MAX {
+        if is_progress || self.debt <= DEBT_PER_REPORT || self.recent.len() > RECENT_PROBLEMS_MAX {
             (self.recent, self.recent_count) = Default::default();
         }
         self.recent.extend(report.problems.iter().map(without_detail));
@@ -141,6 +141,6 @@ impl Pacer {
 
     fn interval(&self) -> Duration {
         let reports = (self.debt.as_secs() / DEBT_PER_REPORT.as_secs()) as u32;
-        Backoff::new(INTERVAL_MIN, INTERVAL_MAX).doubled(reports.saturating_sub(FREE_REPORTS))
+        Backoff::new(INTERVAL_MIN, INTERVAL_MAX).doubled(reports.saturating_sub(DEBT_REPORTS_BEFORE_BACKOFF))
     }
 }

@@ -16,15 +16,15 @@ use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 const PREFIX: &str = "report/";
 
 /// The time after a revision is applied during which a new failure is attributed to that revision.
-const ATTRIBUTION_MS: u64 = 10 * 60 * 1000;
+const REVISION_ATTRIBUTION_WINDOW_MS: u64 = 10 * 60 * 1000;
 
 /// The minimum times between two writes of one site's report: while the site is online, and while it is offline.
-const ONLINE_INTERVAL_MS: u64 = 60 * 60 * 1000;
-const OFFLINE_INTERVAL_MS: u64 = 10 * 60 * 1000;
+const ONLINE_WRITE_INTERVAL_MS: u64 = 60 * 60 * 1000;
+const OFFLINE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
 /// The number of consecutive prompt writes after which the next write waits for `BACKOFF`.
 const PROMPT_WRITES: u32 = 3;
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_INTERVAL_MS));
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_WRITE_INTERVAL_MS));
 
 /// When a cause first appeared in the reports of a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,8 @@ impl StoredReport {
         let applied_ms = previous.and_then(|previous| {
             if previous.report.applied == report.applied { previous.applied_ms } else { Some(now_ms) }
         });
-        let is_recent = applied_ms.is_some_and(|applied_ms| now_ms.saturating_sub(applied_ms) < ATTRIBUTION_MS);
+        let is_recent =
+            applied_ms.is_some_and(|applied_ms| now_ms.saturating_sub(applied_ms) < REVISION_ATTRIBUTION_WINDOW_MS);
         let revision = (is_recent && report.applied > 0).then_some(report.applied);
         let onset = |cause: Cause| {
             let known = previous.and_then(|previous| previous.onsets.iter().find(|onset| onset.cause == cause));
@@ -116,9 +117,9 @@ impl SavedReport {
             return Some(0);
         }
         let interval_ms = match (is_online, self.was_online) {
-            (true, _) => ONLINE_INTERVAL_MS,
+            (true, _) => ONLINE_WRITE_INTERVAL_MS,
             (false, true) => 0,
-            (false, false) => OFFLINE_INTERVAL_MS,
+            (false, false) => OFFLINE_WRITE_INTERVAL_MS,
         };
         // A time in the future comes from a clock that was wrong.
         let due_ms = if self.written_ms > now_ms { 0 } else { self.written_ms + interval_ms };
@@ -140,7 +141,7 @@ impl SavedReport {
 
     /// Returns the value of `streak`, the count of recent writes, after `current` is written in place of this report.
     pub fn next_streak(&self, current: &StoredReport, desired: Option<RevisionId>, now_ms: UnixMs) -> u32 {
-        let was_quiet = now_ms.saturating_sub(self.written_ms) >= 2 * ONLINE_INTERVAL_MS;
+        let was_quiet = now_ms.saturating_sub(self.written_ms) >= 2 * ONLINE_WRITE_INTERVAL_MS;
         if was_quiet || self.reaches_desired_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
     }
 

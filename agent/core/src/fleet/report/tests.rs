@@ -15,11 +15,11 @@ use crate::state::tables::Check;
 use crate::state::tables::Status::{self, Critical, Passing, Warning};
 use crate::state::trial::{StateHarness, check, node, registration, service};
 
-fn at(seconds: u64) -> Instant {
+fn instant_at_seconds(seconds: u64) -> Instant {
     Instant::from_start(Duration::from_secs(seconds))
 }
 
-fn add(trial: &mut StateHarness, on: &str, name: &str, status: Status) {
+fn add_service_with_check(trial: &mut StateHarness, on: &str, name: &str, status: Status) {
     let result = Check { output: "x".repeat(4000), ..check(name, name, status) };
     trial.add(registration(node(on), Some(service(name, name)), vec![result]));
 }
@@ -57,7 +57,7 @@ fn problem(name: &str, detail: &str) -> Problem {
 }
 
 /// Returns the report of a converged site with 50 healthy services, and the `failing` services.
-fn report(applied: u64, failing: &[&str]) -> Report {
+fn converged_report(applied: u64, failing: &[&str]) -> Report {
     let health = |name: String, critical| ServiceHealth { name, passing: 1 - critical, warning: 0, critical };
     let healthy = (0..50).map(|number| health(format!("service-{number:02}"), 0));
     Report {
@@ -71,7 +71,7 @@ fn report(applied: u64, failing: &[&str]) -> Report {
     }
 }
 
-fn size(value: &impl serde::Serialize) -> usize {
+fn encoded_size(value: &impl serde::Serialize) -> usize {
     postcard::to_allocvec(value).unwrap().len()
 }
 
@@ -104,26 +104,29 @@ fn a_node_status_lasts_while_its_request_is_open_and_older_messages_are_ignored(
         status: NodeStatus { revision, settled: true, ..NodeStatus::default() },
     };
     let mut statuses = NodeStatuses::default();
-    assert_eq!(statuses.state("n1", at(5)), silent_node(0));
-    statuses.request_started("n1", message(1, 2, 8), at(6));
-    statuses.request_started("n1", message(1, 1, 7), at(6));
-    statuses.request_ended("n1", at(7));
-    assert_eq!(statuses.state("n1", at(500)), reported_node(8, true));
-    statuses.request_ended("n1", at(500));
-    assert_eq!([519, 520].map(|now| statuses.state("n1", at(now))), [reported_node(8, true), silent_node(20)]);
-    statuses.request_started("n1", message(2, 1, 3), at(530));
-    assert_eq!(statuses.state("n1", at(530)), reported_node(3, true));
+    assert_eq!(statuses.state("n1", instant_at_seconds(5)), silent_node(0));
+    statuses.request_started("n1", message(1, 2, 8), instant_at_seconds(6));
+    statuses.request_started("n1", message(1, 1, 7), instant_at_seconds(6));
+    statuses.request_ended("n1", instant_at_seconds(7));
+    assert_eq!(statuses.state("n1", instant_at_seconds(500)), reported_node(8, true));
+    statuses.request_ended("n1", instant_at_seconds(500));
+    assert_eq!(
+        [519, 520].map(|now| statuses.state("n1", instant_at_seconds(now))),
+        [reported_node(8, true), silent_node(20)]
+    );
+    statuses.request_started("n1", message(2, 1, 3), instant_at_seconds(530));
+    assert_eq!(statuses.state("n1", instant_at_seconds(530)), reported_node(3, true));
 }
 
 #[test]
 fn maintenance_mode_is_not_a_problem_and_a_failed_node_counts_as_one_problem() {
     let mut trial = StateHarness::new();
     for (on, name, status) in [("n1", "till", Critical), ("n1", "scale", Warning), ("n1", "door", Critical)] {
-        add(&mut trial, on, name, status);
+        add_service_with_check(&mut trial, on, name, status);
     }
     add_check(&mut trial, "n1", &format!("{SERVICE_MAINTENANCE_PREFIX}door"), "door");
     for (on, id) in [("n2", NODE_MAINTENANCE_ID), ("n3", SERF_HEALTH)] {
-        add(&mut trial, on, "till", Critical);
+        add_service_with_check(&mut trial, on, "till", Critical);
         add_check(&mut trial, on, id, "");
     }
 
@@ -139,15 +142,16 @@ fn maintenance_mode_is_not_a_problem_and_a_failed_node_counts_as_one_problem() {
 #[test]
 fn truncation_keeps_the_counts_and_every_cause() {
     let mut trial = StateHarness::new();
-    (0..60).for_each(|number| add(&mut trial, &format!("a{number}"), "till", Critical));
-    (0..200).for_each(|number| add(&mut trial, "n1", &format!("a-long-service-name-{number}"), Passing));
-    add(&mut trial, "z", "scale", Critical);
+    (0..60).for_each(|number| add_service_with_check(&mut trial, &format!("a{number}"), "till", Critical));
+    (0..200)
+        .for_each(|number| add_service_with_check(&mut trial, "n1", &format!("a-long-service-name-{number}"), Passing));
+    add_service_with_check(&mut trial, "z", "scale", Critical);
     let templates = (0..40).map(|number| Problem { kind: ProblemKind::Template, ..problem("", &number.to_string()) });
     let status = NodeStatus::new("n1", NodeProgress::default(), templates.collect());
 
     let report = build_report(&trial, 0, &[NodeState::Reported(status)], None);
 
-    assert!(size(&report) <= REPORT_BYTES_MAX);
+    assert!(encoded_size(&report) <= REPORT_BYTES_MAX);
     assert_eq!((report.problem_count, report.service_count), (101, 202));
     let causes: Vec<String> = report.problems.iter().take(3).map(|it| Cause::of(it).to_string()).collect();
     assert_eq!(causes, ["service:till", "service:scale", "template:"]);
@@ -157,7 +161,7 @@ fn truncation_keeps_the_counts_and_every_cause() {
 #[test]
 fn the_hub_policy_hides_names_and_errors_but_not_counts() {
     let mut trial = StateHarness::new();
-    ["till", "secret"].into_iter().for_each(|name| add(&mut trial, "n1", name, Critical));
+    ["till", "secret"].into_iter().for_each(|name| add_service_with_check(&mut trial, "n1", name, Critical));
     let template = Problem { kind: ProblemKind::Template, ..problem("", "password") };
     let nodes = [NodeState::Reported(NodeStatus::new("n1", NodeProgress::default(), vec![template]))];
     let rules =
@@ -180,14 +184,17 @@ fn the_hub_sanitizes_reports_and_rejects_oversized_reports_and_mismatched_deltas
     for problems in [vec![problem("a", &"x".repeat(REPORT_BYTES_MAX))], vec![problem("", ""); 33]] {
         assert_eq!(receive(&Report { problems, ..empty.clone() }), Err(InvalidReport::TooLarge));
     }
-    assert_eq!(Delta::between(&report(1, &[]), &report(2, &[])).apply(&empty), Err(InvalidReport::Mismatch));
+    assert_eq!(
+        Delta::between(&converged_report(1, &[]), &converged_report(2, &[])).apply(&empty),
+        Err(InvalidReport::Mismatch)
+    );
 }
 
 #[test]
 fn a_delta_does_not_repeat_unchanged_services() {
-    assert!(size(&report(1, &[])) > 700);
-    assert!(size(&Delta::between(&report(1, &[]), &report(2, &[]))) < 16);
-    assert!(size(&Delta::between(&report(2, &[]), &report(2, &["till"]))) < 64);
+    assert!(encoded_size(&converged_report(1, &[])) > 700);
+    assert!(encoded_size(&Delta::between(&converged_report(1, &[]), &converged_report(2, &[]))) < 16);
+    assert!(encoded_size(&Delta::between(&converged_report(2, &[]), &converged_report(2, &["till"]))) < 64);
 }
 
 proptest! {
@@ -195,7 +202,7 @@ proptest! {
     fn the_hub_reconstructs_every_report_from_its_delta(history in prop::collection::vec(prop::collection::vec("[a-f]", 0..8), 1..8)) {
         let mut at_hub = Report::default();
         for failing in history {
-            let next = report(1, &failing.iter().map(String::as_str).collect::<Vec<_>>());
+            let next = converged_report(1, &failing.iter().map(String::as_str).collect::<Vec<_>>());
             at_hub = Delta::between(&at_hub, &next).apply(&at_hub).unwrap();
             prop_assert_eq!(&at_hub, &next);
         }
@@ -208,9 +215,9 @@ fn seconds_with_sent_reports(
     seconds: std::ops::Range<u64>,
     current: impl Fn(u64) -> Report,
 ) -> Vec<u64> {
-    let is_sent = |second: &u64| match pacer.plan(at(*second), current(*second)) {
+    let is_sent = |second: &u64| match pacer.plan(instant_at_seconds(*second), current(*second)) {
         Step::Wait(due) => {
-            assert!(due > at(*second), "the sender would spin");
+            assert!(due > instant_at_seconds(*second), "the sender would spin");
             false
         }
         step => step != Step::Idle,
@@ -219,14 +226,14 @@ fn seconds_with_sent_reports(
 }
 
 fn flapping_report(second: u64, period: u64) -> Report {
-    report(1, if (second / period).is_multiple_of(2) { &[] } else { &["link"] })
+    converged_report(1, if (second / period).is_multiple_of(2) { &[] } else { &["link"] })
 }
 
 #[test]
 fn no_report_is_sent_if_only_check_output_changes() {
     let current = |second: u64| {
         let detail = if second < 3 { String::new() } else { second.to_string() };
-        Report { problems: vec![problem("till", &detail)], ..report(1, &["till"]) }
+        Report { problems: vec![problem("till", &detail)], ..converged_report(1, &["till"]) }
     };
     assert_eq!(seconds_with_sent_reports(&mut Pacer::default(), 0..3600, current), [0, 10]);
 }
@@ -240,7 +247,7 @@ fn reports_of_a_flapping_check_back_off_until_the_flapping_stops() {
         let late = times.iter().filter(|second| **second >= 3600).count();
         assert!((6..=12).contains(&late), "{period}: {times:?}");
         assert!(
-            seconds_with_sent_reports(&mut pacer, 7200..12_000, |_| report(1, &[]))
+            seconds_with_sent_reports(&mut pacer, 7200..12_000, |_| converged_report(1, &[]))
                 .iter()
                 .all(|second| *second <= 7500)
         );
@@ -256,21 +263,24 @@ fn reports_of_a_new_revision_or_new_problems_do_not_wait_for_the_backoff() {
     let mut pacer = Pacer::default();
     seconds_with_sent_reports(&mut pacer, 0..3600, |second| flapping_report(second, 1));
     let current = |second| match second {
-        ..3602 => Report { converged: false, ..report(2, &[]) },
-        3602..3604 => report(2, &[]),
-        3604 => report(2, &["till"]),
-        3605..3620 => report(2, &["till", "scale"]),
-        _ => Report { rejected: Some(RejectedRevision { revision: 3, error: "no".into() }), ..report(2, &[]) },
+        ..3602 => Report { converged: false, ..converged_report(2, &[]) },
+        3602..3604 => converged_report(2, &[]),
+        3604 => converged_report(2, &["till"]),
+        3605..3620 => converged_report(2, &["till", "scale"]),
+        _ => {
+            Report { rejected: Some(RejectedRevision { revision: 3, error: "no".into() }), ..converged_report(2, &[]) }
+        }
     };
     assert_eq!(seconds_with_sent_reports(&mut pacer, 3600..3700, current), [3600, 3602, 3604, 3614, 3620]);
 }
 
 #[test]
 fn a_crash_loop_or_constantly_changing_check_ids_do_not_defeat_the_report_backoff() {
-    let restarting = |second: u64| Report { converged: second.is_multiple_of(2), ..report(1, &[]) };
+    let restarting = |second: u64| Report { converged: second.is_multiple_of(2), ..converged_report(1, &[]) };
     assert!(seconds_with_sent_reports(&mut Pacer::default(), 0..3600, restarting).len() < 30);
     assert!(
-        seconds_with_sent_reports(&mut Pacer::default(), 0..3600, |second| report(1, &[&second.to_string()])).len()
+        seconds_with_sent_reports(&mut Pacer::default(), 0..3600, |second| converged_report(1, &[&second.to_string()]))
+            .len()
             < 30
     );
 }
@@ -281,8 +291,8 @@ fn stored_report(history: &[(u64, Report)]) -> Option<StoredReport> {
     })
 }
 
-fn connection_held_by(server_name: &str) -> Presence {
-    Presence {
+fn connection_held_by(server_name: &str) -> ConnectionDetails {
+    ConnectionDetails {
         holder: server_name.to_owned(),
         server: Default::default(),
         instance: 0,
@@ -308,8 +318,12 @@ fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
         report: stored_report(history),
         ..SiteState::default()
     };
-    let broken = [(0, report(41, &["door"])), (5, report(42, &["door"])), (6, report(42, &["door", "till"]))];
-    let later = [(0, report(41, &[])), (5, report(42, &[])), (30, report(42, &["till"]))];
+    let broken = [
+        (0, converged_report(41, &["door"])),
+        (5, converged_report(42, &["door"])),
+        (6, converged_report(42, &["door", "till"])),
+    ];
+    let later = [(0, converged_report(41, &[])), (5, converged_report(42, &[])), (30, converged_report(42, &["till"]))];
     let texts = |sites: &[SiteState]| group_by_cause(sites).iter().map(CauseGroup::text).collect::<Vec<_>>();
 
     let mut sites = vec![site(true, &broken), site(true, &broken), site(false, &broken)];
@@ -320,7 +334,7 @@ fn problems_are_grouped_by_cause_with_the_revision_that_preceded_them() {
 
 #[test]
 fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
-    let at_hub = |applied, failing: &[&str]| stored_report(&[(0, report(applied, failing))]).unwrap();
+    let at_hub = |applied, failing: &[&str]| stored_report(&[(0, converged_report(applied, failing))]).unwrap();
     let saved = |streak| SavedReport { stored: at_hub(1, &["till"]), written_ms: 0, was_online: true, streak };
     assert_eq!(saved(0).prompt_write_due_ms(&at_hub(1, &["scale"]), Some(1)), None);
     let minutes =
@@ -334,7 +348,7 @@ fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
 #[test]
 fn a_check_without_a_result_is_not_reported_until_its_node_has_settled() {
     let mut trial = StateHarness::new();
-    add(&mut trial, "n1", "till", Critical);
+    add_service_with_check(&mut trial, "n1", "till", Critical);
     add_check(&mut trial, "n1", "new", "");
     let [starting, settled] = [false, true].map(|settled| build_report(&trial, 7, &[reported_node(7, settled)], None));
     assert_eq!((starting.problem_count, settled.problem_count), (1, 2));
@@ -343,14 +357,14 @@ fn a_check_without_a_result_is_not_reported_until_its_node_has_settled() {
 
 #[test]
 fn a_report_is_saved_at_long_intervals_and_only_when_it_has_changed() {
-    let (old, same) = ([(0, report(1, &[]))], [(0, report(1, &[])), (9, report(1, &[]))]);
-    let changed = stored_report(&[(0, report(1, &[])), (1, report(1, &["till"]))]).unwrap();
+    let (old, same) = ([(0, converged_report(1, &[]))], [(0, converged_report(1, &[])), (9, converged_report(1, &[]))]);
+    let changed = stored_report(&[(0, converged_report(1, &[])), (1, converged_report(1, &["till"]))]).unwrap();
     let expected = BTreeMap::from([((true, true), 60), ((true, false), 0), ((false, false), 10), ((false, true), 60)]);
     for ((was_online, is_online), minutes) in expected {
         let saved = SavedReport { stored: stored_report(&old).unwrap(), written_ms: 0, was_online, streak: 0 };
         assert_eq!(saved.routine_write_due_ms(&stored_report(&same).unwrap(), is_online, 1), None);
         assert_eq!(saved.routine_write_due_ms(&changed, is_online, 1), Some(minutes * 60_000));
     }
-    let after_clock_step = stored_report(&[(9, report(1, &[])), (0, report(2, &[]))]).unwrap();
+    let after_clock_step = stored_report(&[(9, converged_report(1, &[])), (0, converged_report(2, &[]))]).unwrap();
     assert!(after_clock_step.supersedes(&stored_report(&same).unwrap()));
 }

@@ -9,14 +9,14 @@ use std::time::Duration;
 use super::gate::{Gate, Probe};
 use super::health::{Baseline, Condition};
 use super::policy::{OnFailure, Scope};
-use super::record::{Activity, Batch, Counts, Head, Member, Phase, Rollout, put_batch};
+use super::record::{Activity, Counts, Member, MemberBatch, Phase, Rollout, RolloutHead, put_batch};
 use super::selection::{Candidates, Sites};
 use crate::Instant;
 use crate::fleet::report::Report;
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 
-const BATCH_MEMBERS: usize = 64;
+const MEMBERS_PER_BATCH: usize = 64;
 
 /// The maximum number of member batches in one write. This many batches stay below the size limit of a command, even if
 /// every member has a long failure message.
@@ -104,13 +104,13 @@ impl Controller {
 impl Progress {
     /// Returns the write operations that the rollout needs. If the result is empty, this method has changed only the
     /// displayed progress in `head`.
-    fn decide(&mut self, inputs: &Inputs<'_>, head: &mut Head, probes: &mut Vec<Probe>) -> Vec<DocumentOp> {
+    fn decide(&mut self, inputs: &Inputs<'_>, head: &mut RolloutHead, probes: &mut Vec<Probe>) -> Vec<DocumentOp> {
         let mut batches = inputs.state.rollout_batches(head.rollout.id);
         self.observe(inputs, &mut head.rollout, &batches);
         if !self.unsaved.is_empty() {
             return [head.store(), self.save_failures(&head.rollout, &mut batches)].concat();
         }
-        if let Some(failure) = excess_failures(&head.rollout, &batches) {
+        if let Some(failure) = reason_to_stop(&head.rollout, &batches) {
             let undo = head.rollout.policy.on_failure == OnFailure::Undo;
             head.rollout.enter(if undo { Phase::Undone } else { Phase::Halted }, inputs.wall_ms);
             head.rollout.failure = Some(failure);
@@ -130,7 +130,7 @@ impl Progress {
     }
 
     /// Checks the members of all stages, because a revision can break a site long after that site's own gate.
-    fn observe(&mut self, inputs: &Inputs<'_>, rollout: &mut Rollout, batches: &[Batch]) {
+    fn observe(&mut self, inputs: &Inputs<'_>, rollout: &mut Rollout, batches: &[MemberBatch]) {
         rollout.stages.iter_mut().for_each(|stage| stage.counts = Counts::default());
         for (site, member) in batches.iter().flatten() {
             let Some(counts) = rollout.stages.get_mut(member.stage).map(|stage| &mut stage.counts) else { continue };
@@ -156,7 +156,7 @@ impl Progress {
         }
     }
 
-    fn save_failures(&mut self, rollout: &Rollout, batches: &mut [Batch]) -> Vec<DocumentOp> {
+    fn save_failures(&mut self, rollout: &Rollout, batches: &mut [MemberBatch]) -> Vec<DocumentOp> {
         // A restore can remove members.
         self.unsaved.retain(|site, _| batches.iter().any(|batch| batch.contains_key(site)));
         let changed = batches.iter_mut().enumerate().filter_map(|(position, batch)| {
@@ -171,21 +171,21 @@ impl Progress {
     }
 
     /// Adds members to the current stage, or marks it as filled.
-    fn fill_stage(&mut self, inputs: &Inputs<'_>, head: &mut Head, batches: &[Batch]) -> Vec<DocumentOp> {
+    fn fill_stage(&mut self, inputs: &Inputs<'_>, head: &mut RolloutHead, batches: &[MemberBatch]) -> Vec<DocumentOp> {
         let is_late = inputs.now >= self.gate.fill_deadline();
         let Some(candidates) = self.candidates(inputs, &head.rollout) else {
             head.rollout.activity = Some(Activity::Sites);
             return Vec::new();
         };
-        let members: BTreeSet<&str> = batches.iter().flat_map(Batch::keys).map(String::as_str).collect();
+        let members: BTreeSet<&str> = batches.iter().flat_map(MemberBatch::keys).map(String::as_str).collect();
         let (position, id) = (head.rollout.stage, head.rollout.id);
         let stage = &mut head.rollout.stages[position];
         let mut taken = candidates.take(&stage.scope, &members, inputs.sites);
-        taken.truncate(BATCH_MEMBERS * BATCHES_PER_WRITE);
+        taken.truncate(MEMBERS_PER_BATCH * BATCHES_PER_WRITE);
         if !taken.is_empty() {
             let member =
                 |report: &Report| Member { stage: position, baseline: Baseline::of(report), ..Member::default() };
-            let added = taken.chunks(BATCH_MEMBERS).zip(batches.len()..).map(|(sites, number)| {
+            let added = taken.chunks(MEMBERS_PER_BATCH).zip(batches.len()..).map(|(sites, number)| {
                 put_batch(
                     id,
                     number,
@@ -227,7 +227,7 @@ impl Progress {
 
 /// Returns the reason why the rollout must stop, or `None` if it may continue. A stage in which every site failed stops
 /// the rollout regardless of the failure limit.
-fn excess_failures(rollout: &Rollout, batches: &[Batch]) -> Option<String> {
+fn reason_to_stop(rollout: &Rollout, batches: &[MemberBatch]) -> Option<String> {
     let members = || batches.iter().flatten();
     let failed: Vec<(&String, &Member)> =
         members().filter(|(_, member)| member.failure.is_some() && member.attempt == rollout.attempt).collect();
@@ -241,7 +241,7 @@ fn excess_failures(rollout: &Rollout, batches: &[Batch]) -> Option<String> {
     })
 }
 
-fn pass_gate(head: &mut Head, wall_ms: UnixMs) -> Vec<DocumentOp> {
+fn pass_gate(head: &mut RolloutHead, wall_ms: UnixMs) -> Vec<DocumentOp> {
     let rollout = &mut head.rollout;
     if rollout.stage + 1 < rollout.stages.len() {
         (rollout.stage, rollout.is_filled) = (rollout.stage + 1, false);

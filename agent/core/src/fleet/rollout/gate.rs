@@ -24,7 +24,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(120);
 const RECOVERY_TIME: Duration = Duration::from_secs(60);
 
 /// The delay before a member is asked for its report again.
-const PROBE_RETRY: Duration = Duration::from_secs(5);
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A request for a new report from a site. Pass the probe back to the controller together with its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Gate {
             watch.confirmation = match member.baseline.condition(self.revision, Some(report)) {
                 Condition::Unhealthy(reason) | Condition::Rejected(reason) => return Err(reason),
                 Condition::Healthy => Confirmation::Confirmed,
-                Condition::Updating | Condition::Silent => Confirmation::RetryAt(now + PROBE_RETRY),
+                Condition::Updating | Condition::Silent => Confirmation::RetryAt(now + PROBE_RETRY_DELAY),
             };
         }
         if watch.is_unresponsive {
@@ -128,7 +128,7 @@ impl Gate {
         watch.is_unresponsive = report.is_none();
         watch.confirmation = match report {
             Some(report) => Confirmation::Received(Box::new(report.clone())),
-            None => Confirmation::RetryAt(now + PROBE_RETRY),
+            None => Confirmation::RetryAt(now + PROBE_RETRY_DELAY),
         };
     }
 

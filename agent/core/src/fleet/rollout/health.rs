@@ -54,7 +54,7 @@ impl Baseline {
         }
         let is_complete = self.known.len() >= self.count as usize;
         match report.problems.iter().find(|problem| is_complete && !self.known.contains(&fingerprint(problem))) {
-            Some(problem) => Condition::Unhealthy(truncate_reason(describe(problem))),
+            Some(problem) => Condition::Unhealthy(truncate_reason(describe_problem(problem))),
             None if report.problem_count > self.count => Condition::Unhealthy(format!(
                 "the number of problems rose from {} to {}",
                 self.count, report.problem_count
@@ -71,7 +71,7 @@ fn fingerprint(problem: &Problem) -> u32 {
     u32::from_be_bytes([a, b, c, d])
 }
 
-fn describe(Problem { kind, node, name, detail, .. }: &Problem) -> String {
+fn describe_problem(Problem { kind, node, name, detail, .. }: &Problem) -> String {
     let subject = match kind {
         ProblemKind::Node => format!("node {node} has failed"),
         ProblemKind::Check => format!("check {name} is critical on node {node}"),
@@ -96,21 +96,28 @@ mod tests {
 
     #[test]
     fn a_site_with_many_problems_is_compared_with_its_baseline_by_problem_count() {
-        let baseline = Baseline::of(&report(0..20));
+        let baseline = Baseline::of(&report_with_critical_checks(0..20));
         let rose = Condition::Unhealthy("the number of problems rose from 20 to 21".into());
         for (checks, expected) in [(0..19, Condition::Healthy), (5..25, Condition::Healthy), (0..21, rose)] {
-            assert_eq!(baseline.condition(2, Some(&report(checks.clone()))), expected, "{checks:?}");
+            assert_eq!(
+                baseline.condition(2, Some(&report_with_critical_checks(checks.clone()))),
+                expected,
+                "{checks:?}"
+            );
         }
     }
 
     #[test]
     fn the_rejection_of_another_revision_is_not_a_failure() {
         let rejected = Some(RejectedRevision { revision: 1, error: "no command".into() });
-        assert_eq!(Baseline::default().condition(2, Some(&Report { rejected, ..report(0..0) })), Condition::Healthy);
+        assert_eq!(
+            Baseline::default().condition(2, Some(&Report { rejected, ..report_with_critical_checks(0..0) })),
+            Condition::Healthy
+        );
     }
 
     /// The report of a site that runs revision 2, and whose checks with these numbers are critical.
-    fn report(checks: Range<u32>) -> Report {
+    fn report_with_critical_checks(checks: Range<u32>) -> Report {
         let problem = |number| Problem {
             kind: ProblemKind::Check,
             node: "box".into(),

@@ -31,6 +31,6 @@ mod tests;
 pub use controller::{Controller, Step};
 pub use gate::Probe;
 pub use policy::{Amount, OnFailure, Policy, PolicyText, Scope};
-pub use record::{Activity, Counts, Head, Member, Phase, Rollout, Stage};
+pub use record::{Activity, Counts, Member, Phase, Rollout, RolloutHead, Stage};
 pub use selection::{SiteFacts, Sites};
 pub use targets::Targets;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::policy::{Amount, Policy, Scope};
-use super::record::{Counts, Head, Phase, Rollout, Stage};
+use super::record::{Counts, Phase, Rollout, RolloutHead, Stage};
 use super::selection::{Candidates, Sites};
 use crate::fleet::desired::{Revision, RevisionId};
 use crate::fleet::selects;
@@ -109,7 +109,7 @@ pub fn start(
     sites: &Sites,
     wall_ms: UnixMs,
 ) -> Result<Vec<DocumentOp>, RolloutError> {
-    let Head { stable, rollout: latest, index } = state.rollout_head().unwrap_or_default();
+    let RolloutHead { stable, rollout: latest, index } = state.rollout_head().unwrap_or_default();
     if latest.phase.is_active() {
         return Err(RolloutError::Active { to: latest.to, phase: latest.phase });
     }
@@ -132,24 +132,24 @@ pub fn start(
         to: request.revision,
         phase: if is_staged { Phase::Running } else { Phase::Complete },
         policy: request.policy,
-        stages: plan_stages(&with_canary(&request.stages, &candidates, sites), &candidates, sites)?,
-        affected: count(candidates.len()),
+        stages: plan_stages(&add_canary_stage_if_needed(&request.stages, &candidates, sites), &candidates, sites)?,
+        affected: saturating_site_count(candidates.len()),
         started_ms: wall_ms,
         changed_ms: wall_ms,
         ..Rollout::default()
     };
-    let head = Head { stable: if is_staged { stable } else { request.revision }, rollout, index };
+    let head = RolloutHead { stable: if is_staged { stable } else { request.revision }, rollout, index };
     let is_retained = DocumentOp::Expect { collection: Collection::Revision, id, index: stored.modify_index };
     Ok(head.store_targets().into_iter().chain([is_retained]).collect())
 }
 
-fn count(sites: usize) -> u32 {
+fn saturating_site_count(sites: usize) -> u32 {
     u32::try_from(sites).unwrap_or(u32::MAX)
 }
 
 /// Adds a canary stage of one site if the revision affects no site of the early stages, and would otherwise reach all
 /// remaining sites untested.
-fn with_canary(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Vec<Scope> {
+fn add_canary_stage_if_needed(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Vec<Scope> {
     let is_empty = |scope: &Scope| candidates.remaining(scope, &BTreeSet::new(), sites).next().is_none();
     match scopes {
         [early @ .., last] if !early.is_empty() && early.iter().all(is_empty) && candidates.len() > 1 => {
@@ -169,7 +169,7 @@ fn plan_stages(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Resu
         }
         let taken = candidates.take(scope, &members, sites);
         members.extend(taken.iter().map(|(name, _)| *name));
-        Ok(Stage { scope: scope.clone(), expected: count(taken.len()), counts: Counts::default() })
+        Ok(Stage { scope: scope.clone(), expected: saturating_site_count(taken.len()), counts: Counts::default() })
     };
     scopes.iter().map(plan).collect()
 }

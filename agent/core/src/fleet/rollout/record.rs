@@ -1,6 +1,6 @@
 //! The replicated records of rollouts.
 //!
-//! Every write replaces the [`Head`] with a check-and-set, which orders the leader's and the operators' changes.
+//! Every write replaces the [`RolloutHead`] with a check-and-set, which orders the leader's and the operators' changes.
 //! Members are stored in batches, because the full list would not fit into one command.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub(super) const TARGETS_ID: &str = "targets";
 /// The stable revision and the latest rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Head {
+pub struct RolloutHead {
     /// The revision of every site that is not a member of an active rollout.
     pub stable: RevisionId,
     /// The latest rollout.
@@ -177,9 +177,9 @@ pub struct Member {
 }
 
 /// The members in one document, by site name.
-pub(super) type Batch = BTreeMap<String, Member>;
+pub(super) type MemberBatch = BTreeMap<String, Member>;
 
-fn put(id: &str, value: &impl Serialize, cas: Option<Index>) -> DocumentOp {
+fn put_document_op(id: &str, value: &impl Serialize, cas: Option<Index>) -> DocumentOp {
     let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
     DocumentOp::Put { document: Box::new(Document::new(Collection::Rollout, id, text.into())), cas }
 }
@@ -188,11 +188,11 @@ fn members_prefix(rollout: u64) -> String {
     format!("{MEMBERS_PREFIX}{rollout}/")
 }
 
-pub(super) fn put_batch(rollout: u64, position: usize, batch: &Batch) -> DocumentOp {
-    put(&format!("{}{position:06}", members_prefix(rollout)), batch, None)
+pub(super) fn put_batch(rollout: u64, position: usize, batch: &MemberBatch) -> DocumentOp {
+    put_document_op(&format!("{}{position:06}", members_prefix(rollout)), batch, None)
 }
 
-impl Head {
+impl RolloutHead {
     /// The revisions that must not be deleted.
     pub fn pinned_revisions(&self) -> [RevisionId; 3] {
         [self.stable, self.rollout.from, self.rollout.to]
@@ -205,13 +205,13 @@ impl Head {
 
     /// Writes the head, unless it has changed since it was read.
     pub(super) fn store(&self) -> Vec<DocumentOp> {
-        vec![put(HEAD_ID, self, Some(self.index))]
+        vec![put_document_op(HEAD_ID, self, Some(self.index))]
     }
 
-    /// Writes the head as [`Head::store`] does, and also signals that at least one site has a different target
+    /// Writes the head as [`RolloutHead::store`] does, and also signals that at least one site has a different target
     /// revision.
     pub(super) fn store_targets(&self) -> Vec<DocumentOp> {
-        let marker = put(TARGETS_ID, &BTreeMap::from([("After", self.index)]), None);
+        let marker = put_document_op(TARGETS_ID, &BTreeMap::from([("After", self.index)]), None);
         self.store().into_iter().chain([marker]).collect()
     }
 
@@ -232,9 +232,9 @@ impl Head {
 impl State {
     /// Returns the stable revision and the latest rollout, or `None` until the first rollout. Topic: `documents` of
     /// [`Collection::Rollout`].
-    pub fn rollout_head(&self) -> Option<Head> {
+    pub fn rollout_head(&self) -> Option<RolloutHead> {
         let document = self.document(Collection::Rollout, HEAD_ID).value?;
-        Some(Head { index: document.modify_index, ..serde_json::from_str(&document.text).ok()? })
+        Some(RolloutHead { index: document.modify_index, ..serde_json::from_str(&document.text).ok()? })
     }
 
     /// The members of a rollout, by site name.
@@ -242,7 +242,7 @@ impl State {
         self.rollout_batches(rollout).into_iter().flatten().collect()
     }
 
-    pub(super) fn rollout_batches(&self, rollout: u64) -> Vec<Batch> {
+    pub(super) fn rollout_batches(&self, rollout: u64) -> Vec<MemberBatch> {
         let batches = self.documents_below(Collection::Rollout, members_prefix(rollout));
         batches.map(|(_, batch)| serde_json::from_str(&batch.text).unwrap_or_default()).collect()
     }

@@ -17,7 +17,7 @@ use crate::state::{Command, Proposal, Reply, State, apply};
 
 /// A simulated site. It applies its target within a second.
 #[derive(Default)]
-struct Device {
+struct SimulatedSite {
     labels: Labels,
     applied: RevisionId,
     is_offline: bool,
@@ -31,7 +31,7 @@ struct Device {
     history: BTreeSet<RevisionId>,
 }
 
-impl Device {
+impl SimulatedSite {
     fn report(&self) -> Report {
         let broken = (self.breaks_on == Some(self.applied)).then_some("till");
         let problem = |name: &str| Problem {
@@ -53,22 +53,24 @@ impl Device {
     }
 }
 
-struct Hub {
+struct SimulatedHub {
     state: State,
     controller: Controller,
     now: Instant,
-    devices: BTreeMap<String, Device>,
+    devices: BTreeMap<String, SimulatedSite>,
     reports: BTreeMap<String, Arc<Report>>,
 }
 
-impl Hub {
+impl SimulatedHub {
     /// Creates a hub with `sites` sites. Sites `s0` and `s1` have the label `ring=0`, and the others `ring=1`. Revision
     /// 1 changes all sites, and revision 2 changes the sites with `ring=1`.
-    fn new(sites: usize) -> Hub {
+    fn new(sites: usize) -> SimulatedHub {
         let ring = |ring: u8| Labels::from([("ring".into(), ring.to_string())]);
-        let device = |number| (format!("s{number}"), Device { labels: ring((number > 1).into()), ..Device::default() });
+        let device = |number| {
+            (format!("s{number}"), SimulatedSite { labels: ring((number > 1).into()), ..SimulatedSite::default() })
+        };
         let (state, controller, now, reports) = Default::default();
-        let mut hub = Hub { state, controller, now, reports, devices: (0..sites).map(device).collect() };
+        let mut hub = SimulatedHub { state, controller, now, reports, devices: (0..sites).map(device).collect() };
         for (id, sites) in [(1, Labels::new()), (2, ring(1))] {
             let items = vec![Item { kind: ItemKind::Key, name: "k".into(), content: BlobRef::of(b"v") }];
             let documents = Revision::new(id, vec![Assignment { sites, items, ..Assignment::default() }]).documents();
@@ -89,12 +91,12 @@ impl Hub {
         }
     }
 
-    fn site(&mut self, name: &str) -> &mut Device {
+    fn site(&mut self, name: &str) -> &mut SimulatedSite {
         self.devices.get_mut(name).unwrap()
     }
 
     fn sites(&self) -> Sites {
-        let facts = |(name, device): (&String, &Device)| {
+        let facts = |(name, device): (&String, &SimulatedSite)| {
             let record = Arc::new(Site { labels: device.labels.clone(), ..Site::default() });
             (name.clone(), SiteFacts { record, report: self.reports.get(name).filter(|_| !device.is_offline).cloned() })
         };
@@ -137,7 +139,7 @@ impl Hub {
         assert!(step.deadline.is_none_or(|at| at > self.now), "a deadline that has passed makes the leader spin");
         for probe in &step.probes {
             let device = Some(&self.devices[&probe.site]).filter(|device| !device.is_offline && !device.is_frozen);
-            self.controller.record_probe_result(self.now, probe, device.map(Device::report).as_ref());
+            self.controller.record_probe_result(self.now, probe, device.map(SimulatedSite::report).as_ref());
         }
         !step.ops.is_empty() && self.write(step.ops)
     }
@@ -161,7 +163,7 @@ const SHORT_WAIT_POLICY: PolicyText<'static> = PolicyText { wait: "10s", ..DEFAU
 
 #[test]
 fn stages_run_in_order_and_offline_sites_get_the_revision_only_once_it_is_stable() {
-    let mut hub = Hub::new(20);
+    let mut hub = SimulatedHub::new(20);
     hub.site("s19").is_offline = true;
     hub.start(1, "ring=0,50%", SHORT_WAIT_POLICY);
     for (seconds, reached) in [(11, 2), (11, 10), (11, 19)] {
@@ -182,7 +184,7 @@ fn stages_run_in_order_and_offline_sites_get_the_revision_only_once_it_is_stable
 
 #[test]
 fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
-    type Fault = fn(&mut Device);
+    type Fault = fn(&mut SimulatedSite);
     let faults: [(Fault, &str); 5] = [
         (|site| site.breaks_on = Some(1), "s1: check till is critical on node box: \"refused\""),
         (|site| site.rejects = Some(1), "s1: rejected the revision: no command"),
@@ -191,7 +193,7 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
         (|site| site.never_converges = true, "s1: did not run the revision on all nodes within 10m"),
     ];
     for (fault, reason) in faults {
-        let mut hub = Hub::new(10);
+        let mut hub = SimulatedHub::new(10);
         hub.start(1, "ring=0", SHORT_WAIT_POLICY);
         hub.run(3);
         fault(hub.site("s1"));
@@ -206,7 +208,7 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
 
 #[test]
 fn a_site_fails_exactly_at_the_time_limit_of_its_condition() {
-    type Fault = fn(&mut Device);
+    type Fault = fn(&mut SimulatedSite);
     let faults: [(Fault, &str, u64); 5] = [
         (|site| site.rejects = Some(1), "", 0),
         (|site| site.breaks_on = Some(1), "", 60),
@@ -215,7 +217,7 @@ fn a_site_fails_exactly_at_the_time_limit_of_its_condition() {
         (|site| site.never_converges = true, "", 600),
     ];
     for (fault, timeout, limit_seconds) in faults {
-        let mut hub = Hub::new(3);
+        let mut hub = SimulatedHub::new(3);
         hub.start(1, "ring=0", PolicyText { wait: "1h", timeout, ..DEFAULTS });
         hub.run(40);
         fault(hub.site("s1"));
@@ -229,7 +231,7 @@ fn a_site_fails_exactly_at_the_time_limit_of_its_condition() {
 
 #[test]
 fn a_site_that_goes_offline_before_it_updates_is_not_reported_as_updated() {
-    let mut hub = Hub::new(3);
+    let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(1);
     hub.site("s1").is_offline = true;
@@ -249,7 +251,7 @@ fn a_rollout_stops_only_when_the_failures_exceed_the_limit() {
         ("100%", 19, Phase::Complete),
         ("100%", 20, Phase::Undone),
     ] {
-        let mut hub = Hub::new(20);
+        let mut hub = SimulatedHub::new(20);
         hub.devices.values_mut().take(broken).for_each(|device| device.breaks_on = Some(1));
         hub.start(1, "100%", PolicyText { failures, ..SHORT_WAIT_POLICY });
         hub.run(20);
@@ -259,7 +261,7 @@ fn a_rollout_stops_only_when_the_failures_exceed_the_limit() {
 
 #[test]
 fn the_wait_time_starts_when_the_last_site_has_updated() {
-    let mut hub = Hub::new(3);
+    let mut hub = SimulatedHub::new(3);
     hub.site("s1").never_converges = true;
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(30);
@@ -273,7 +275,7 @@ fn the_wait_time_starts_when_the_last_site_has_updated() {
 
 #[test]
 fn the_leader_wakes_for_the_end_of_the_wait_time_and_for_the_retry_of_a_probe() {
-    let mut hub = Hub::new(3);
+    let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(2);
     hub.site("s1").is_frozen = true;
@@ -288,7 +290,7 @@ fn the_leader_wakes_for_the_end_of_the_wait_time_and_for_the_retry_of_a_probe() 
 
 #[test]
 fn a_site_fails_a_rollout_only_for_a_new_and_lasting_problem() {
-    let mut hub = Hub::new(4);
+    let mut hub = SimulatedHub::new(4);
     hub.site("s0").old_problems = vec!["printer"];
     hub.site("s1").breaks_on = Some(1);
     hub.run(1);
@@ -305,7 +307,7 @@ fn a_site_fails_a_rollout_only_for_a_new_and_lasting_problem() {
 
 #[test]
 fn a_new_leader_or_a_pause_restarts_the_wait_time() {
-    let mut hub = Hub::new(4);
+    let mut hub = SimulatedHub::new(4);
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run(9);
     hub.controller = Controller::default();
@@ -321,7 +323,7 @@ fn a_new_leader_or_a_pause_restarts_the_wait_time() {
 
 #[test]
 fn a_failure_that_the_previous_leader_stored_does_not_block_the_gate() {
-    let mut hub = Hub::new(3);
+    let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", PolicyText { failures: "1", ..SHORT_WAIT_POLICY });
     hub.run(1);
     hub.site("s1").is_offline = true;
@@ -337,9 +339,10 @@ fn a_failure_that_the_previous_leader_stored_does_not_block_the_gate() {
 
 #[test]
 fn a_stage_waits_for_sites_that_are_reconnecting() {
-    let mut hub = Hub::new(6);
+    let mut hub = SimulatedHub::new(6);
     hub.start(1, "ring=0,50%", SHORT_WAIT_POLICY);
-    let others = |hub: &mut Hub, is_offline| (2..6).for_each(|at| hub.site(&format!("s{at}")).is_offline = is_offline);
+    let others =
+        |hub: &mut SimulatedHub, is_offline| (2..6).for_each(|at| hub.site(&format!("s{at}")).is_offline = is_offline);
     others(&mut hub, true);
     hub.run(100);
     assert_eq!((hub.position(), hub.rollout().activity), ((Phase::Running, 1), Some(Activity::Sites)));
@@ -350,13 +353,13 @@ fn a_stage_waits_for_sites_that_are_reconnecting() {
 
 #[test]
 fn no_gate_passes_without_a_site_that_tested_the_revision() {
-    let mut hub = Hub::new(4);
+    let mut hub = SimulatedHub::new(4);
     ["s0", "s1"].into_iter().for_each(|name| hub.site(name).is_offline = true);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run(1000);
     assert_eq!((hub.position(), hub.sites_that_ran(1)), ((Phase::Running, 0), 0));
 
-    let mut hub = Hub::new(4);
+    let mut hub = SimulatedHub::new(4);
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(2));
     hub.start(2, "ring=0", PolicyText { failures: "5", ..SHORT_WAIT_POLICY });
     hub.run(100);
@@ -367,7 +370,7 @@ fn no_gate_passes_without_a_site_that_tested_the_revision() {
 
 #[test]
 fn a_halted_rollout_can_be_resumed_and_then_undone() {
-    let mut hub = Hub::new(10);
+    let mut hub = SimulatedHub::new(10);
     hub.site("s0").breaks_on = Some(1);
     hub.site("s5").breaks_on = Some(1);
     hub.start(1, "ring=0", PolicyText { failures: "10%", on_failure: "halt", ..SHORT_WAIT_POLICY });
@@ -385,7 +388,7 @@ fn a_halted_rollout_can_be_resumed_and_then_undone() {
 
 #[test]
 fn concurrent_rollout_changes_cannot_overwrite_each_other() {
-    let mut hub = Hub::new(4);
+    let mut hub = SimulatedHub::new(4);
     let (first, second) = (hub.plan(1, "", DEFAULTS).unwrap(), hub.plan(2, "", DEFAULTS).unwrap());
     assert_eq!((hub.write(first), hub.write(second)), (true, false));
     assert_eq!(hub.plan(2, "", DEFAULTS), Err(RolloutError::BaseChanged { base: 0, stable: 1 }));
@@ -402,7 +405,7 @@ fn concurrent_rollout_changes_cannot_overwrite_each_other() {
 
 #[test]
 fn records_of_thousands_of_failed_sites_fit_into_raft_commands_and_are_deleted() {
-    let mut hub = Hub::new(1500);
+    let mut hub = SimulatedHub::new(1500);
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(1));
     hub.start(1, "100%", PolicyText { wait: "1s", ..DEFAULTS });
     hub.run(4);

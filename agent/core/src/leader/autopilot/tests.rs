@@ -2,20 +2,20 @@
 
 use super::*;
 
-fn address(number: u8) -> SocketAddr {
+fn server_address(number: u8) -> SocketAddr {
     ([10, 0, 0, number], 8300).into()
 }
 
-fn id(number: u8) -> String {
+fn server_id(number: u8) -> String {
     format!("id-{number}")
 }
 
 fn gossip_server(number: u8, presence: Presence) -> GossipServer {
-    GossipServer { id: id(number), name: format!("s{number}"), address: address(number), presence }
+    GossipServer { id: server_id(number), name: format!("s{number}"), address: server_address(number), presence }
 }
 
 fn peer(number: u8, voter: bool) -> Peer {
-    let (id, name, address) = (id(number), format!("s{number}"), address(number));
+    let (id, name, address) = (server_id(number), format!("s{number}"), server_address(number));
     Peer { id, name, address, voter, silence: Some(Duration::ZERO), behind: 0 }
 }
 
@@ -38,7 +38,7 @@ fn a_new_server_is_added_as_a_non_voter_and_promoted_once_stable() {
     let peers = [peer(1, true), peer(2, false)];
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(1), &pool, &peers), None);
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(10), &pool, &peers), None);
-    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(11), &pool, &peers), Some(Step::Promote(id(2))));
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(11), &pool, &peers), Some(Step::Promote(server_id(2))));
 }
 
 #[test]
@@ -55,13 +55,13 @@ fn lag_or_lost_contact_restarts_the_stabilization_period() {
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(16), &pool, &[peer(1, true), peer(2, false)]), None);
     assert_eq!(
         evaluate_as_leader(&mut autopilot, instant_at(17), &pool, &[peer(1, true), peer(2, false)]),
-        Some(Step::Promote(id(2)))
+        Some(Step::Promote(server_id(2)))
     );
 }
 
 #[test]
 fn a_server_with_a_new_address_is_added_to_raft_again() {
-    let moved = GossipServer { address: address(9), ..gossip_server(2, Presence::Alive) };
+    let moved = GossipServer { address: server_address(9), ..gossip_server(2, Presence::Alive) };
     let pool = [gossip_server(1, Presence::Alive), moved.clone()];
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(Step::Add(moved)));
@@ -77,7 +77,7 @@ fn a_renamed_server_is_added_to_raft_again() {
 
 #[test]
 fn a_leader_updates_its_raft_address_unless_it_is_the_only_server() {
-    let elsewhere = GossipServer { address: address(9), ..gossip_server(1, Presence::Alive) };
+    let elsewhere = GossipServer { address: server_address(9), ..gossip_server(1, Presence::Alive) };
     let pool = [elsewhere.clone(), gossip_server(2, Presence::Alive)];
     assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool[..1], &[peer(1, true)]), None);
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
@@ -87,11 +87,11 @@ fn a_leader_updates_its_raft_address_unless_it_is_the_only_server() {
 /// The second of 3 servers lost its disk and returns with the same name and a new ID.
 #[test]
 fn a_server_that_lost_its_disk_replaces_its_old_entry() {
-    let back = GossipServer { id: id(12), ..gossip_server(2, Presence::Alive) };
+    let back = GossipServer { id: server_id(12), ..gossip_server(2, Presence::Alive) };
     let pool = [gossip_server(1, Presence::Alive), back.clone(), gossip_server(3, Presence::Alive)];
     let mut autopilot = Autopilot::default();
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
-    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &peers), Some(Step::Remove(id(2))));
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &peers), Some(Step::Remove(server_id(2))));
     assert_eq!(
         evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true), peer(3, true)]),
         Some(Step::Add(back))
@@ -120,7 +120,7 @@ fn a_server_long_missing_from_gossip_and_raft_counts_as_dead() {
     let mut autopilot = Autopilot::default();
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &silent), None);
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(119), &pool, &silent), None);
-    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &silent), Some(Step::Remove(id(4))));
+    assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &silent), Some(Step::Remove(server_id(4))));
     // The server is reachable over Raft, and only its gossip is cut off.
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &peers), None);
 }
@@ -129,7 +129,10 @@ fn a_server_long_missing_from_gossip_and_raft_counts_as_dead() {
 fn a_server_that_left_is_removed_but_a_server_unknown_to_gossip_is_kept() {
     let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Gone)];
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
-    assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &peers), Some(Step::Remove(id(2))));
+    assert_eq!(
+        evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &peers),
+        Some(Step::Remove(server_id(2)))
+    );
     assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool[..1], &peers), None);
 }
 
@@ -160,7 +163,7 @@ fn dead_voters_are_removed_only_if_a_majority_remains() {
 fn a_dead_non_voter_is_removed_regardless_of_quorum() {
     let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Failed)];
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, false)]);
-    assert_eq!(step, Some(Step::Remove(id(2))));
+    assert_eq!(step, Some(Step::Remove(server_id(2))));
 }
 
 #[test]

@@ -48,7 +48,7 @@ fn template(kind: CheckKind) -> CheckTemplate {
     CheckTemplate::new(CheckSpec { kind, interval_ms: 10_000, ..CheckSpec::default() }).unwrap()
 }
 
-fn device(id: &str) -> DiscoveredService {
+fn discovered_printer(id: &str) -> DiscoveredService {
     DiscoveredService {
         id: id.into(),
         name: "printer".into(),
@@ -71,15 +71,15 @@ fn service_ids(world: &World) -> Vec<&str> {
 #[test]
 fn unchanged_discovery_results_cause_no_writes() {
     let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
-    let tagged = |tags: [&str; 2]| DiscoveredService { tags: tags.map(String::from).into(), ..device("a") };
-    lan.run(&mut world, &[tagged(["x", "y"]), device("b")]);
+    let tagged = |tags: [&str; 2]| DiscoveredService { tags: tags.map(String::from).into(), ..discovered_printer("a") };
+    lan.run(&mut world, &[tagged(["x", "y"]), discovered_printer("b")]);
     world.advance_time(10 * SECOND);
     assert_eq!(world.catalog_services(), ["discover:lan:a", "discover:lan:b"]);
     assert_eq!(world.local.view().checks["discover:lan:a:check:1"].spec.kind, tcp_check_kind("10.0.0.7:631"));
     assert_eq!(world.local.view().services["discover:lan:a"].token, "token");
     let before = (world.persisted.len(), world.writes.len());
-    lan.run(&mut world, &[device("b"), tagged(["y", "x"])]);
-    lan.run(&mut world, &[device("b")]);
+    lan.run(&mut world, &[discovered_printer("b"), tagged(["y", "x"])]);
+    lan.run(&mut world, &[discovered_printer("b")]);
     lan.configure(&mut world);
     world.advance_time(10 * SECOND);
     assert_eq!((world.persisted.len(), world.writes.len()), before);
@@ -88,12 +88,12 @@ fn unchanged_discovery_results_cause_no_writes() {
 #[test]
 fn a_missing_device_stays_registered_for_the_grace_period() {
     let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
-    lan.run(&mut world, &[device("a"), device("b")]);
+    lan.run(&mut world, &[discovered_printer("a"), discovered_printer("b")]);
     // Failed runs do not start the grace period.
     world.advance_time(600 * SECOND);
     lan.run(&mut world, &[]);
     world.advance_time(59 * SECOND);
-    lan.run(&mut world, &[device("b")]);
+    lan.run(&mut world, &[discovered_printer("b")]);
     assert_eq!((service_ids(&world).len(), lan.reconciler.missing_count()), (2, 1));
     world.advance_time(SECOND);
     lan.run(&mut world, &[]);
@@ -106,8 +106,11 @@ fn a_missing_device_stays_registered_for_the_grace_period() {
 #[test]
 fn new_devices_do_not_displace_registered_services_at_the_service_limit() {
     let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
-    lan.run(&mut world, &[device("y"), device("z")]);
-    let reasons = lan.run(&mut world, &[device("a"), device("a"), device("b"), device("z")]);
+    lan.run(&mut world, &[discovered_printer("y"), discovered_printer("z")]);
+    let reasons = lan.run(
+        &mut world,
+        &[discovered_printer("a"), discovered_printer("a"), discovered_printer("b"), discovered_printer("z")],
+    );
     assert_eq!(service_ids(&world), ["discover:lan:a", "discover:lan:y", "discover:lan:z"]);
     assert_eq!(reasons, [Rejection::Duplicate.to_string(), Rejection::TooMany(3).to_string()]);
 }
@@ -115,11 +118,11 @@ fn new_devices_do_not_displace_registered_services_at_the_service_limit() {
 #[test]
 fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() {
     let (mut world, mut lan, mut lab) = (started_world(), Discoverer::new("lan"), Discoverer::new("lab"));
-    lab.run(&mut world, &[device("a")]);
+    lab.run(&mut world, &[discovered_printer("a")]);
     world.add_service("discover:lan:A", Vec::new());
     world.add_service("web", vec![ttl("discover:lan:b:check:1", 9)]);
-    let web = DiscoveredService { name: "WEB".into(), ..device("c") };
-    let reasons = lan.run(&mut world, &[device("a"), device("b"), web.clone()]);
+    let web = DiscoveredService { name: "WEB".into(), ..discovered_printer("c") };
+    let reasons = lan.run(&mut world, &[discovered_printer("a"), discovered_printer("b"), web.clone()]);
     assert_eq!(service_ids(&world), ["discover:lab:a", "discover:lan:A", "web"]);
     assert_eq!(reasons.len(), 3, "{reasons:?}");
 
@@ -136,7 +139,10 @@ fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() 
 #[test]
 fn a_new_discovery_policy_applies_at_once_and_keeps_the_operators_checks() {
     let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
-    lan.run(&mut world, &[device("a"), DiscoveredService { address: "10.1.0.7".into(), ..device("b") }]);
+    lan.run(
+        &mut world,
+        &[discovered_printer("a"), DiscoveredService { address: "10.1.0.7".into(), ..discovered_printer("b") }],
+    );
     world.add_check(CheckSpec { service_id: "discover:lan:a".into(), ..ttl("toner", 9) });
     lan.policy.addresses = Some(vec![AddressRule::parse("10.0.0.0/24").unwrap()]);
     lan.policy.checks.clear();
@@ -151,7 +157,7 @@ fn check_templates_are_filled_with_the_address_and_port_of_the_device() {
     let plugin = |config: &str| CheckKind::Plugin { plugin: "probe".into(), config: config.into() };
     let config = r#"{"a":"${address}","b":["http://${address}/","http://${address}:${port}"],"c":"${port}"}"#;
     lan.policy.checks = vec![template(plugin(config))];
-    lan.run(&mut world, &[DiscoveredService { address: "FD00:0::7".into(), ..device("a") }]);
+    lan.run(&mut world, &[DiscoveredService { address: "FD00:0::7".into(), ..discovered_printer("a") }]);
     let expected = r#"{"a":"fd00::7","b":["http://[fd00::7]/","http://[fd00::7]:631"],"c":631}"#;
     assert_eq!(world.local.view().checks["discover:lan:a:check:1"].spec.kind, plugin(expected));
     for kind in
@@ -165,7 +171,9 @@ fn check_templates_are_filled_with_the_address_and_port_of_the_device() {
 fn the_policy_restricts_the_names_and_addresses_of_discovered_services() {
     let mut policy = Discoverer::new("lan").policy;
     let admits = |policy: &Policy, name: &str, address: &str| {
-        policy.admit(&DiscoveredService { name: name.into(), address: address.into(), ..device("a") }).is_ok()
+        policy
+            .admit(&DiscoveredService { name: name.into(), address: address.into(), ..discovered_printer("a") })
+            .is_ok()
     };
     for name in ["", "consul", "Consul", "a.b", "a b", "-a", &"a".repeat(64)] {
         assert!(!admits(&policy, name, "10.0.0.7"), "{name}");
@@ -190,7 +198,8 @@ fn invalid_tags_and_metadata_are_dropped_and_the_owner_cannot_be_forged() {
     let mut meta: Vec<(String, String)> = pairs.map(|(key, value)| (key.into(), value.into())).into();
     meta.extend((0..100).map(|number| (format!("key{number}"), "x".into())));
     let tags = vec!["ok".into(), "a\nb".into(), "x".repeat(257)];
-    let service = Discoverer::new("lan").policy.admit(&DiscoveredService { meta, tags, ..device("Büro 1") }).unwrap();
+    let service =
+        Discoverer::new("lan").policy.admit(&DiscoveredService { meta, tags, ..discovered_printer("Büro 1") }).unwrap();
     assert_eq!(ExternalSource::DISCOVERERS.owner(&service), Some("lan"));
     assert_eq!((service.tags.to_vec(), service.meta.len()), (vec!["ok".to_owned()], 62));
     assert!(["a b", "consul-x", "n"].iter().all(|key| !service.meta.contains_key(*key)));
@@ -216,7 +225,7 @@ proptest! {
             let view = world.local.view();
             prop_assert!(view.services["web"] == web && view.services.len() <= 4);
             prop_assert_eq!(view.checks.len(), view.services.len());
-            prop_assert!(discovery::services(view, "lan").all(|local| !["web", "consul"].contains(&&*local.service.name)));
+            prop_assert!(discovery::services_of_discoverer(view, "lan").all(|local| !["web", "consul"].contains(&&*local.service.name)));
             prop_assert!(lan.reconciler.process_results(world.now, &lan.policy, "token", view, &results).changes.is_empty());
         }
     }

@@ -22,7 +22,7 @@ fn is_settled(world: &World) -> bool {
 #[test]
 fn a_hub_revision_is_settled_only_when_the_catalog_has_a_new_check_result() {
     let mut world = World::new();
-    let check = CheckSpec { failures_before_warning: 1, failures_before_critical: 2, ..tcp("port") };
+    let check = CheckSpec { failures_before_warning: 1, failures_before_critical: 2, ..tcp_check_spec("port") };
     world.step(Input::Hub(hub_definitions(vec![check.clone()])));
     recheck(&mut world);
     assert!(!is_settled(&world));

@@ -23,7 +23,7 @@ fn each_synced_change_is_logged_once() {
 #[test]
 fn a_probe_is_logged_only_when_its_status_changes() {
     let mut world = World::new();
-    world.add_check(tcp("db"));
+    world.add_check(tcp_check_spec("db"));
     world.take_log();
     let mut lines = Vec::new();
     for status in [Critical, Critical, Passing, Critical, Warning] {

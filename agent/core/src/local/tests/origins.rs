@@ -11,13 +11,13 @@ fn plugin_check() -> CheckSpec {
     CheckSpec { interval_ms: 1_000, initial_status: Some(Passing), ..CheckSpec::new("query", kind) }
 }
 
-fn world(is_api_open: bool) -> World {
+fn world_with_db_plugin(is_api_open: bool) -> World {
     World::with_settings(|settings| {
-        (settings.policy, settings.plugins) = (policy(is_api_open), [("db".to_owned(), None)].into())
+        (settings.policy, settings.plugins) = (policy_with_db_plugin(is_api_open), [("db".to_owned(), None)].into())
     })
 }
 
-fn policy(is_api_open: bool) -> Arc<Policy> {
+fn policy_with_db_plugin(is_api_open: bool) -> Arc<Policy> {
     let plugins = [("db".to_owned(), PluginAccess { has_grants: true, ..PluginAccess::default() })].into();
     Arc::new(Policy { is_api_open, plugins, ..Policy::default() })
 }
@@ -30,19 +30,19 @@ fn assert_fails_without_running(world: &mut World) {
 
 #[test]
 fn a_check_stops_running_when_its_permission_is_withdrawn() {
-    let mut world = world(true);
+    let mut world = world_with_db_plugin(true);
     assert_eq!(world.add_check(plugin_check()), Some(Ok(())));
-    world.step(Input::Policy(policy(false)));
+    world.step(Input::Policy(policy_with_db_plugin(false)));
     assert_fails_without_running(&mut world);
 
-    world.step(Input::Policy(policy(true)));
+    world.step(Input::Policy(policy_with_db_plugin(true)));
     world.advance_time(Duration::from_secs(1));
     assert_eq!(world.runs.len(), 1);
 }
 
 #[test]
 fn a_stored_check_that_is_no_longer_permitted_stays_registered_and_fails() {
-    let mut world = world(false);
+    let mut world = world_with_db_plugin(false);
     assert!(matches!(world.add_check(plugin_check()), Some(Err(Refusal::NotPermitted(_)))));
     let persisted = PersistedState { checks: vec![plugin_check()], ..PersistedState::default() };
     world.step(Input::Load { config: Definitions::default(), persisted });

@@ -52,7 +52,7 @@ fn error_messages_match_consul() {
         ),
     ];
     let mut world = World::new();
-    world.add_check(tcp("tcp"));
+    world.add_check(tcp_check_spec("tcp"));
     for (input, text) in cases {
         let reply = world.step(input).expect("it replies");
         assert_eq!(reply.unwrap_err().to_string(), text);
@@ -105,9 +105,9 @@ fn config_files_override_persisted_definitions_and_ttl_state_is_restored() {
     let persisted = PersistedState {
         services: vec![spec("db", "api"), spec("web", "api")],
         checks: vec![
-            CheckSpec { initial_status: Some(Passing), ..of("db", tcp("d")) },
-            of("web", tcp("w")),
-            of("gone", tcp("orphan")),
+            CheckSpec { initial_status: Some(Passing), ..of("db", tcp_check_spec("d")) },
+            of("web", tcp_check_spec("w")),
+            of("gone", tcp_check_spec("orphan")),
         ],
         ttl: BTreeMap::from([("w".to_owned(), state)]),
     };

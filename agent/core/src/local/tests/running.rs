@@ -38,7 +38,7 @@ fn a_long_note_in_a_ttl_update_is_truncated() {
 #[test]
 fn a_check_first_runs_at_a_random_time_and_then_one_interval_after_each_run() {
     let mut world = World::new();
-    world.add_check(tcp("c"));
+    world.add_check(tcp_check_spec("c"));
     world.advance_time(10 * SECOND);
     assert_eq!(world.runs.len(), 1, "the first run was spread over the interval");
     world.advance_time(30 * SECOND);
@@ -54,7 +54,7 @@ fn a_check_first_runs_at_a_random_time_and_then_one_interval_after_each_run() {
 #[test]
 fn the_cause_of_a_first_failure_reaches_the_catalog_at_once() {
     let mut world = World::new();
-    world.add_check(tcp("c"));
+    world.add_check(tcp_check_spec("c"));
     world.advance_time(10 * SECOND);
     world.finish_run(Critical, "connection refused");
     assert_eq!(world.catalog_check("c"), Some((Critical, "connection refused".into())));
@@ -66,10 +66,10 @@ fn the_cause_of_a_first_failure_reaches_the_catalog_at_once() {
 #[test]
 fn redefining_a_check_cancels_its_running_probe() {
     let mut world = World::new();
-    world.add_check(tcp("c"));
+    world.add_check(tcp_check_spec("c"));
     world.advance_time(10 * SECOND);
     let (_, run) = world.runs[0].clone();
-    world.add_check(CheckSpec { notes: "changed".into(), ..tcp("c") });
+    world.add_check(CheckSpec { notes: "changed".into(), ..tcp_check_spec("c") });
     assert_eq!(world.cancelled, [run]);
     world.finish_run(Passing, "late");
     assert_eq!(world.check("c"), (Critical, String::new()));
@@ -79,7 +79,7 @@ fn redefining_a_check_cancels_its_running_probe() {
 fn reregistering_an_unchanged_check_keeps_its_schedule() {
     let mut world = World::new();
     for _ in 0..20 {
-        world.add_check(tcp("c"));
+        world.add_check(tcp_check_spec("c"));
         world.advance_time(SECOND);
     }
     assert_eq!((world.runs.len(), world.cancelled.len()), (1, 0));
@@ -168,8 +168,8 @@ fn world_without_acls() -> World {
 fn an_alias_tracks_its_target_through_another_alias() {
     let mut world = world_without_acls();
     world.add_service("web", vec![ttl("w", 1000)]);
-    world.add_service("side", vec![alias("s", "", "web")]);
-    world.add_service("car", vec![alias("a", "", "side")]);
+    world.add_service("side", vec![alias_check_spec("s", "", "web")]);
+    world.add_service("car", vec![alias_check_spec("a", "", "side")]);
     assert_eq!(world.check("s"), (Critical, "Aliased check \"w\" failing: ".into()));
     world.ttl("w", Passing, "");
     assert_eq!(world.check("s"), (Passing, "All checks passing.".into()));
@@ -183,8 +183,8 @@ fn an_alias_cycle_terminates_with_bounded_output() {
     let mut world = World::new();
     world.add_service("a", vec![]);
     world.add_service("b", vec![]);
-    world.add_check(CheckSpec { service_id: "a".into(), ..alias("ca", "", "b") });
-    world.add_check(CheckSpec { service_id: "b".into(), ..alias("cb", "", "a") });
+    world.add_check(CheckSpec { service_id: "a".into(), ..alias_check_spec("ca", "", "b") });
+    world.add_check(CheckSpec { service_id: "b".into(), ..alias_check_spec("cb", "", "a") });
     for round in 0..200 {
         world.step(Input::NodeMaintenance { enable: round % 2 == 0, reason: String::new() });
     }
@@ -194,11 +194,11 @@ fn an_alias_cycle_terminates_with_bounded_output() {
 #[test]
 fn an_alias_of_another_node_is_evaluated_once_its_catalog_records_arrive() {
     let mut world = world_without_acls();
-    world.add_check(alias("a", "n2", "db"));
+    world.add_check(alias_check_spec("a", "n2", "db"));
     assert_eq!(world.watched, ["n2"]);
     assert_eq!(world.check("a"), (Critical, String::new()));
     let db = Check { id: "d".into(), name: "d".into(), service_id: "db".into(), status: Warning, ..Check::default() };
-    let remote = Remote {
+    let remote = CatalogNodeRecords {
         node: None,
         services: BTreeMap::from([("db".into(), service("db", &[]).into())]),
         checks: BTreeMap::from([("d".into(), db.into())]),

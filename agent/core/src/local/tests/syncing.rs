@@ -176,7 +176,7 @@ impl World {
     /// Changes the catalog externally and notifies the agent.
     fn change_externally(&mut self, command: Command) {
         self.apply(command);
-        let remote = Box::new(Remote::of(&self.catalog, "n1"));
+        let remote = Box::new(CatalogNodeRecords::of(&self.catalog, "n1"));
         self.step(Input::RemoteChanged(remote));
     }
 }
@@ -214,7 +214,7 @@ fn a_catalog_update_that_matches_the_local_state_triggers_no_full_sync() {
     let mut world = World::new();
     world.add_service("web", vec![ttl("w", 10_000)]);
     let before = world.local.deadline();
-    let remote = Box::new(Remote::of(&world.catalog, "n1"));
+    let remote = Box::new(CatalogNodeRecords::of(&world.catalog, "n1"));
     world.step(Input::RemoteChanged(remote));
     assert_eq!(world.local.deadline(), before);
 }
@@ -241,7 +241,7 @@ fn a_rejected_write_is_retried_if_the_catalog_changed_meanwhile() {
     assert!(outputs.contains(&Output::ReadRemote), "{outputs:?}");
     let outputs = world.local.step(world.now, Input::RemoteView(world.read()));
     let Some(Output::Sync { id, commands, .. }) = outputs.last().cloned() else { panic!("no write: {outputs:?}") };
-    let remote = Box::new(Remote::of(&world.catalog, "n1"));
+    let remote = Box::new(CatalogNodeRecords::of(&world.catalog, "n1"));
     world.step(Input::RemoteChanged(remote));
     let refused = || SyncResult::Failed("the name is taken".to_owned());
     world.step(Input::SyncDone { id, results: commands.iter().map(|_| refused()).collect() });
@@ -269,8 +269,12 @@ fn syncs_back_off_when_the_catalog_records_keep_being_changed_externally() {
 fn a_restart_keeps_a_passing_check_in_the_catalog_until_its_first_probe() {
     let start = |catalog: State| {
         let mut world = World { catalog, ..World::new() };
-        let check =
-            CheckSpec { service_id: "web".into(), interval_ms: 600_000, failures_before_critical: 3, ..tcp("c") };
+        let check = CheckSpec {
+            service_id: "web".into(),
+            interval_ms: 600_000,
+            failures_before_critical: 3,
+            ..tcp_check_spec("c")
+        };
         let web = ServiceSpec::new(service("web", &[]), vec![check]);
         let config = Definitions { services: vec![web], checks: Vec::new() };
         world.step(Input::Load { config, persisted: PersistedState::default() });

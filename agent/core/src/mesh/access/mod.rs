@@ -170,14 +170,14 @@ impl EntryRules {
 impl Source {
     fn read(entry: &Entry, fields: &IntentionSource<'_>) -> Source {
         let intention = Intention::of(entry, fields);
-        let rule = match (unsupported::foreign_source(fields), Permission::of_source(fields)) {
+        let rule = match (unsupported::unsupported_source_field(fields), Permission::of_source(fields)) {
             (Some(field), _) => {
                 Rule::Deny(format!("Denied because the intention uses {field}, which is not supported"))
             }
             (None, Err(why)) => Rule::Deny(format!("Denied because the intention is invalid: {why}")),
             (None, Ok(permissions)) if !permissions.is_empty() => Rule::Permissions(permissions.into()),
             (None, Ok(_)) if fields.action == "allow" => Rule::Allow,
-            (None, Ok(_)) => Rule::Deny(format!("Matched intention: {}", intention.line())),
+            (None, Ok(_)) => Rule::Deny(format!("Matched intention: {}", intention.format_one_line())),
         };
         Source { intention, matches_any_peer: !fields.sameness_group.is_empty(), rule }
     }

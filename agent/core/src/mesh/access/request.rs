@@ -11,7 +11,7 @@ use crate::mesh::block::{Field, Texts, WithJson, blocks};
 use crate::mesh::entry::Entry;
 use crate::mesh::jwt_provider::{KeyLookup, TokenRejection, VerifiedToken, claim_includes};
 use crate::mesh::kinds::{HeaderCondition, IntentionSource};
-use crate::mesh::normalization::{decode_path, lenient_reading};
+use crate::mesh::normalization::{decode_path, leniently_decoded_path};
 use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch, TextMatch};
 use crate::mesh::shape;
 use crate::mesh::validation::{ValidationError, Within, invalid};
@@ -188,7 +188,7 @@ impl RequestRules {
         self.check_permissions(&|one| one.http.matches(request), &mut tokens)?;
         // Many servers interpret `//admin` and `/public/..%2Fadmin` as `/admin`, and `/%40me` as `/@me`, so the
         // permissions must also allow the path in that interpretation.
-        let lenient = lenient_reading(request.path());
+        let lenient = leniently_decoded_path(request.path());
         if lenient.is_some() || request.path().contains('%') || self.permissions.iter().any(|one| one.decoded.is_some())
         {
             let path = lenient.as_deref().unwrap_or(request.path());

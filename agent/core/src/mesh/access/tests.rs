@@ -43,13 +43,13 @@ fn state_with_entries(entries: &[Value]) -> State {
     trial.state
 }
 
-fn access(state: &State, source: &str, default: bool) -> Access {
+fn connection_access(state: &State, source: &str, default: bool) -> Access {
     let intentions = ServiceIntentions::read(&|kind, name| Entry::find(state, kind, name), "db");
     intentions.access(source, "", &Decision { allowed: default, reason: String::new() })
 }
 
 fn authorize(state: &State, source: &str, default: bool, request: &Request<'_>) -> Result<HeaderChanges, u16> {
-    match access(state, source, default) {
+    match connection_access(state, source, default) {
         Access::Allow => Ok(HeaderChanges::default()),
         Access::Deny(_) => Err(0),
         Access::PerRequest(rules) => rules.authorize(request, &|_| None, NOW_S * 1000).map_err(|denial| denial.status),
@@ -57,32 +57,33 @@ fn authorize(state: &State, source: &str, default: bool, request: &Request<'_>) 
 }
 
 /// Returns the HTTP status of a request from `web`: 200 if it is allowed, and 0 if the whole connection is denied.
-fn status(state: &State, default: bool, request: &Request<'_>) -> u16 {
+fn request_status(state: &State, default: bool, request: &Request<'_>) -> u16 {
     authorize(state, "web", default, request).err().unwrap_or(200)
 }
 
-fn intentions(name: &str, sources: Value) -> Value {
+fn intentions_entry(name: &str, sources: Value) -> Value {
     json!({"Kind": Kind::ServiceIntentions, "Name": name, "Sources": sources})
 }
 
-fn key(seed: u8) -> Ed25519KeyPair {
+fn key_pair_from_seed(seed: u8) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("any seed is a key")
 }
 
-fn provider(mut fields: Value) -> Value {
-    let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key(1).public_key())}]});
+fn jwt_provider_entry(mut fields: Value) -> Value {
+    let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key_pair_from_seed(1).public_key())}]});
     (fields["Kind"], fields["Name"]) = (Kind::JwtProvider.name().into(), "idp".into());
     fields["JSONWebKeySet"] = json!({"Local": {"JWKS": STANDARD.encode(keys.to_string())}});
     fields
 }
 
-fn token(seed: u8, claims: &Value) -> String {
+fn signed_jwt(seed: u8, claims: &Value) -> String {
     let message = [&json!({"alg": "EdDSA"}), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-    format!("{message}.{}", URL_SAFE_NO_PAD.encode(key(seed).sign(message.as_bytes())))
+    format!("{message}.{}", URL_SAFE_NO_PAD.encode(key_pair_from_seed(seed).sign(message.as_bytes())))
 }
 
 fn intentions_requiring_jwt(claims: Value) -> Value {
-    let mut entry = intentions("db", json!([{"Name": "web", "Action": "allow"}, {"Name": "bad", "Action": "deny"}]));
+    let mut entry =
+        intentions_entry("db", json!([{"Name": "web", "Action": "allow"}, {"Name": "bad", "Action": "deny"}]));
     entry["JWT"] = json!({"Providers": [{"Name": "IdP", "VerifyClaims": claims}]});
     entry
 }
@@ -94,7 +95,7 @@ fn the_first_matching_permission_decides_or_else_the_default_policy() {
         {"Action": "allow", "HTTP": {"PathRegex": "/items/[0-9]+", "Methods": ["GET"]}},
         {"Action": "allow", "HTTP": {"PathPrefix": "/public", "Header": {"Name": "X-Role", "Exact": "staff"}}},
     ]);
-    let state = state_with_entries(&[intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
+    let state = state_with_entries(&[intentions_entry("db", json!({"Name": "web", "Permissions": permissions}))]);
     let staff = &[("x-role", "staff")][..];
     for (line, headers, expected) in [
         ("GET /items/7", &[][..], [200, 200]),
@@ -107,7 +108,11 @@ fn the_first_matching_permission_decides_or_else_the_default_policy() {
         ("GET /public/..%2Fadmin", staff, [403, 403]),
         ("GET /public/..;/admin", staff, [403, 403]),
     ] {
-        assert_eq!([false, true].map(|default| status(&state, default, &Request(line, headers))), expected, "{line}");
+        assert_eq!(
+            [false, true].map(|default| request_status(&state, default, &Request(line, headers))),
+            expected,
+            "{line}"
+        );
     }
 }
 
@@ -125,10 +130,14 @@ fn a_deny_matches_every_spelling_of_its_path() {
     ] {
         let permissions =
             json!([{"Action": "deny", "HTTP": {field: rule}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
-        let state = state_with_entries(&[intentions("db", json!({"Name": "web", "Permissions": permissions}))]);
+        let state = state_with_entries(&[intentions_entry("db", json!({"Name": "web", "Permissions": permissions}))]);
         for (paths, expected) in [(denied, 403), (allowed, 200)] {
             for path in paths.split(' ') {
-                assert_eq!(status(&state, false, &Request(&format!("GET {path}"), &[])), expected, "{rule}: {path}");
+                assert_eq!(
+                    request_status(&state, false, &Request(&format!("GET {path}"), &[])),
+                    expected,
+                    "{rule}: {path}"
+                );
             }
         }
     }
@@ -137,8 +146,8 @@ fn a_deny_matches_every_spelling_of_its_path() {
 #[test]
 fn a_deny_permission_with_a_query_in_its_path_denies_the_whole_connection() {
     let permission = json!({"Action": "deny", "HTTP": {"PathExact": "/admin?x=1"}});
-    let state = state_with_entries(&[intentions("db", json!({"Name": "web", "Permissions": permission}))]);
-    assert_eq!(status(&state, true, &Request("GET /admin?x=1", &[])), 0);
+    let state = state_with_entries(&[intentions_entry("db", json!({"Name": "web", "Permissions": permission}))]);
+    assert_eq!(request_status(&state, true, &Request("GET /admin?x=1", &[])), 0);
 }
 
 #[test]
@@ -150,13 +159,13 @@ fn percent_encoding_neither_evades_a_jwt_requirement_nor_widens_an_allow_rule() 
         {"Action": "allow", "HTTP": {"PathExact": "/job:run"}},
     ]);
     let state = state_with_entries(&[
-        provider(json!({})),
-        intentions("db", json!({"Name": "web", "Permissions": permissions})),
+        jwt_provider_entry(json!({})),
+        intentions_entry("db", json!({"Name": "web", "Permissions": permissions})),
     ]);
     for (line, default, expected) in
         [("GET /%40me", true, 401), ("GET /files/a%20b", false, 200), ("GET /job%3Arun", false, 403)]
     {
-        assert_eq!(status(&state, default, &Request(line, &[])), expected, "{line}");
+        assert_eq!(request_status(&state, default, &Request(line, &[])), expected, "{line}");
     }
 }
 
@@ -179,13 +188,13 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
     };
     for (exact, wildcard) in rules.iter().flat_map(|one| rules.iter().map(move |other| (one, other))) {
         let state = state_with_entries(&[
-            intentions("db", json!([named(exact, "web")])),
-            intentions("*", json!([named(wildcard, "*"), named(exact, "api")])),
+            intentions_entry("db", json!([named(exact, "web")])),
+            intentions_entry("*", json!([named(wildcard, "*"), named(exact, "api")])),
         ]);
         for (source, rule) in [("WEB", exact), ("api", exact), ("other", wildcard)] {
             let decision =
                 intention::decide(&state, &NamespacedName::new("", source), "", &NamespacedName::new("", "db"), true);
-            let access = access(&state, source, true);
+            let access = connection_access(&state, source, true);
             assert_eq!(matches!(access, Access::Allow), decision.allowed, "{source}: {rule}");
             assert_eq!(matches!(access, Access::PerRequest(_)), *rule == rules[2], "{source}: {rule}");
         }
@@ -195,17 +204,17 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
 #[test]
 fn a_jwt_must_be_signed_unexpired_and_have_the_required_claims() {
     let entries = [
-        provider(json!({"Issuer": "us", "Audiences": ["db"]})),
+        jwt_provider_entry(json!({"Issuer": "us", "Audiences": ["db"]})),
         intentions_requiring_jwt(json!([{"Path": ["perms", "roles"], "Value": "admin"}])),
     ];
     let state = state_with_entries(&entries);
     let valid = json!({"iss": "us", "aud": ["x", "db"], "exp": NOW_S - 20, "perms": {"roles": ["admin"]}});
     let with = |state: &State, token: String| {
-        status(state, true, &Request("GET /", &[("authorization", &format!("bearer {token}"))]))
+        request_status(state, true, &Request("GET /", &[("authorization", &format!("bearer {token}"))]))
     };
-    assert_eq!(with(&state, token(1, &valid)), 200);
-    assert_eq!(with(&state, token(2, &valid)), 401);
-    assert_eq!(with(&state_with_entries(&entries[1..]), token(1, &valid)), 401, "the provider does not exist");
+    assert_eq!(with(&state, signed_jwt(1, &valid)), 200);
+    assert_eq!(with(&state, signed_jwt(2, &valid)), 401);
+    assert_eq!(with(&state_with_entries(&entries[1..]), signed_jwt(1, &valid)), 401, "the provider does not exist");
     for (claim, value, expected) in [
         ("iss", json!("them"), 401),
         ("aud", json!("x"), 401),
@@ -217,11 +226,11 @@ fn a_jwt_must_be_signed_unexpired_and_have_the_required_claims() {
     ] {
         let mut claims = valid.clone();
         claims[claim] = value;
-        assert_eq!(with(&state, token(1, &claims)), expected, "{claims}");
+        assert_eq!(with(&state, signed_jwt(1, &claims)), expected, "{claims}");
     }
-    let query = format!("GET /?access_token={}", token(1, &valid));
-    assert_eq!(status(&state, true, &Request(&query, &[])), 200);
-    assert_eq!(status(&state, true, &Request(&query, &[("authorization", "Bearer other")])), 401);
+    let query = format!("GET /?access_token={}", signed_jwt(1, &valid));
+    assert_eq!(request_status(&state, true, &Request(&query, &[])), 200);
+    assert_eq!(request_status(&state, true, &Request(&query, &[("authorization", "Bearer other")])), 401);
     let without = ["web", "unlisted", "bad"].map(|source| authorize(&state, source, true, &Request("GET /", &[])));
     assert_eq!(without, [Err(401), Err(401), Err(0)]);
 }
@@ -231,24 +240,25 @@ fn the_default_policy_does_not_bypass_the_jwt_requirement_of_a_permission() {
     let permission =
         json!({"Action": "allow", "HTTP": {"PathPrefix": "/admin"}, "JWT": {"Providers": {"Name": "idp"}}});
     let state = state_with_entries(&[
-        provider(json!({"Locations": {"Cookie": {"Name": "id"}}})),
-        intentions("db", json!({"Name": "web", "Permissions": permission})),
+        jwt_provider_entry(json!({"Locations": {"Cookie": {"Name": "id"}}})),
+        intentions_entry("db", json!({"Name": "web", "Permissions": permission})),
     ]);
-    let cookie = format!("a=b; id={}", token(1, &json!({})));
-    assert_eq!(status(&state, true, &Request("GET /admin", &[])), 401);
-    assert_eq!(status(&state, true, &Request("GET /admin", &[("cookie", &cookie)])), 200);
-    assert_eq!(status(&state, true, &Request("GET /", &[])), 200);
+    let cookie = format!("a=b; id={}", signed_jwt(1, &json!({})));
+    assert_eq!(request_status(&state, true, &Request("GET /admin", &[])), 401);
+    assert_eq!(request_status(&state, true, &Request("GET /admin", &[("cookie", &cookie)])), 200);
+    assert_eq!(request_status(&state, true, &Request("GET /", &[])), 200);
 }
 
 #[test]
 fn only_a_verified_jwt_payload_is_forwarded_to_the_service() {
-    let forwarding = provider(json!({"Forwarding": {"HeaderName": "X-Payload", "PadForwardPayloadHeader": true}}));
+    let forwarding =
+        jwt_provider_entry(json!({"Forwarding": {"HeaderName": "X-Payload", "PadForwardPayloadHeader": true}}));
     let sources = json!([
         {"Name": "web", "Permissions": {"Action": "allow", "JWT": {"Providers": {"Name": "idp"}}}},
         {"Name": "api", "Action": "allow"},
     ]);
-    let state = state_with_entries(&[forwarding, intentions("db", sources)]);
-    let bearer = format!("Bearer {}", token(1, &json!({})));
+    let state = state_with_entries(&[forwarding, intentions_entry("db", sources)]);
+    let bearer = format!("Bearer {}", signed_jwt(1, &json!({})));
     let request = Request("GET /", &[("authorization", &bearer), ("x-payload", "forged")]);
     let [verified, unverified] = ["web", "api"].map(|source| authorize(&state, source, false, &request).unwrap());
     assert_eq!(verified.set, [("x-payload".to_owned(), "e30=".to_owned())]);

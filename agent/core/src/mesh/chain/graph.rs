@@ -89,7 +89,7 @@ pub struct Split {
     #[serde(skip_serializing_if = "Value::is_null")]
     pub definition: Value,
     /// The percentage of requests.
-    #[serde(serialize_with = "go_float")]
+    #[serde(serialize_with = "serialize_go_float")]
     pub weight: f64,
     /// The ID of the next node.
     pub next_node: String,
@@ -177,6 +177,6 @@ pub struct Subset {
 }
 
 /// Serializes a float as Go does, which prints whole numbers without a fraction.
-fn go_float<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_go_float<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     compact_number(*number).serialize(serializer)
 }

@@ -4,7 +4,7 @@ use super::*;
 
 const DOMAIN: &str = "11111111-2222-3333-4444-555555555555.consul";
 
-fn entries(written: &[Value]) -> Vec<Entry> {
+fn validated_entries(written: &[Value]) -> Vec<Entry> {
     let entry = |written| {
         let mut entry = Entry::read(written).expect("it is one");
         crate::mesh::check(&mut entry).expect("it is right");
@@ -13,7 +13,7 @@ fn entries(written: &[Value]) -> Vec<Entry> {
     written.iter().map(entry).collect()
 }
 
-fn chain(entries: &[Entry], service: &str) -> Result<Chain, String> {
+fn compile_chain_in_dc1(entries: &[Entry], service: &str) -> Result<Chain, String> {
     let find = |kind: Kind, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
     compile(
         &find,
@@ -22,13 +22,13 @@ fn chain(entries: &[Entry], service: &str) -> Result<Chain, String> {
     .map_err(|error| error.to_string())
 }
 
-fn defaults(name: &str, protocol: &str) -> Value {
+fn service_defaults_entry(name: &str, protocol: &str) -> Value {
     json!({"Kind": "service-defaults", "Name": name, "Protocol": protocol})
 }
 
 #[test]
 fn a_service_without_entries_resolves_to_itself() {
-    let found = chain(&[], "web").expect("there is nothing to fit");
+    let found = compile_chain_in_dc1(&[], "web").expect("there is nothing to fit");
     assert_eq!((&*found.protocol, &*found.start_node), ("tcp", "resolver:web.default.dc1"));
     let resolver = json!({"ConnectTimeout": "5s", "Default": true, "Target": "web.default.dc1"});
     assert_eq!(
@@ -49,8 +49,8 @@ fn nested_splitters_are_flattened() {
     let http = json!({"Kind": "proxy-defaults", "Config": {"protocol": "http"}});
     let s1 = splits("s1", json!([{"Weight": 50, "Service": "s2"}, {"Weight": 50}]));
     let s2 = splits("s2", json!([{"Weight": 30, "Service": "s3"}, {"Weight": 70}]));
-    let all = entries(&[http.clone(), s1.clone(), s2]);
-    let found = chain(&all, "s1").expect("they fit");
+    let all = validated_entries(&[http.clone(), s1.clone(), s2]);
+    let found = compile_chain_in_dc1(&all, "s1").expect("they fit");
     let shares = json!([
         {"Weight": 15, "NextNode": "resolver:s3.default.dc1"},
         {"Weight": 35, "NextNode": "resolver:s2.default.dc1"},
@@ -59,7 +59,7 @@ fn nested_splitters_are_flattened() {
     assert_eq!((json!(found.nodes[&found.start_node])["Splits"].clone(), found.nodes.len()), (shares, 4));
 
     let circle = splits("s2", json!([{"Weight": 100, "Service": "s1"}]));
-    let why = chain(&entries(&[http, s1, circle]), "s1").expect_err("it never ends");
+    let why = compile_chain_in_dc1(&validated_entries(&[http, s1, circle]), "s1").expect_err("it never ends");
     assert_eq!(why, "detected circular reference: [s1 -> s2 -> s1]");
 }
 
@@ -70,7 +70,7 @@ fn resolvers_support_subsets_redirects_and_failover() {
         members["Name"] = name.into();
         members
     };
-    let all = entries(&[
+    let all = validated_entries(&[
         resolver(
             "db",
             json!({"DefaultSubset": "v1", "Subsets": {"v1": {"Filter": "Service.Meta.v == 1"}}, "ConnectTimeout": "15s"}),
@@ -88,20 +88,22 @@ fn resolvers_support_subsets_redirects_and_failover() {
         ("far", "resolver:db2.default.dc2"),
         ("self", "resolver:self.default.dc1"),
     ] {
-        assert_eq!(chain(&all, service).map(|chain| chain.start_node), Ok(start.to_owned()));
+        assert_eq!(compile_chain_in_dc1(&all, service).map(|chain| chain.start_node), Ok(start.to_owned()));
     }
-    let safe = chain(&all, "safe").expect("it fits");
+    let safe = compile_chain_in_dc1(&all, "safe").expect("it fits");
     let spare = json!({"Targets": ["safe.default.dc2", "safe.default.dc3"]});
     assert_eq!((json!(safe.nodes[&safe.start_node])["Resolver"]["Failover"].clone(), safe.targets.len()), (spare, 3));
     let circle = "detected circular resolver redirect: [loop.default.dc1 -> loop2.default.dc1 -> loop.default.dc1]";
-    assert_eq!(chain(&all, "loop"), Err(circle.to_owned()));
+    assert_eq!(compile_chain_in_dc1(&all, "loop"), Err(circle.to_owned()));
 }
 
 #[test]
 fn a_change_must_not_break_a_valid_chain() {
     let splitter = json!({"Kind": "service-splitter", "Name": "db", "Splits": [{"Weight": 100}]});
-    let (tcp, http) =
-        (entries(&[defaults("db", "tcp"), splitter.clone()]), entries(&[defaults("db", "http"), splitter]));
+    let (tcp, http) = (
+        validated_entries(&[service_defaults_entry("db", "tcp"), splitter.clone()]),
+        validated_entries(&[service_defaults_entry("db", "http"), splitter]),
+    );
     let why =
         "discovery chain \"db\" uses a protocol \"tcp\" that does not permit advanced routing or splitting behavior";
     assert_eq!(check_change(&http, &tcp, "db", "dc1").map_err(|error| error.to_string()), Err(why.to_owned()));
@@ -113,14 +115,14 @@ fn a_change_must_not_break_a_valid_chain() {
 #[test]
 fn a_service_can_redirect_or_fail_over_to_a_peer() {
     let resolver = |name: &str, member: &str, to: Value| json!({"Kind": "service-resolver", "Name": name, member: to});
-    let all = entries(&[
+    let all = validated_entries(&[
         resolver("web", "Redirect", json!({"Peer": "east"})),
         resolver("db", "Failover", json!({"*": {"Targets": [{"Peer": "east", "Service": "pg"}]}})),
     ]);
-    let web = chain(&all, "web").expect("it fits");
+    let web = compile_chain_in_dc1(&all, "web").expect("it fits");
     let target = &json!(web.targets["web.default.default.external.east"]);
     assert_eq!((&target["Peer"], &target["Datacenter"]), (&json!("east"), &json!("")));
-    let db = chain(&all, "db").expect("it fits");
+    let db = compile_chain_in_dc1(&all, "db").expect("it fits");
     assert_eq!(
         json!(db.nodes[&db.start_node])["Resolver"]["Failover"]["Targets"],
         json!(["pg.default.default.external.east"])

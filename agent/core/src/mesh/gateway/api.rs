@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::http_route::{self, NO_JWT, service_name};
+use super::http_route::{self, JWT_UNSUPPORTED_MESSAGE, service_name};
 use super::route::Route;
 use super::shapes::{ApiGateway, ApiListener, ApiTls, CertificateEntry, Reference, TcpService};
 use super::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
-use super::{check_tenancy, normalize_protocol, port, protocol};
+use super::{check_tenancy, normalize_protocol, parse_listener_port, protocol};
 use crate::mesh::Kind;
 use crate::mesh::block::Field;
 use crate::mesh::chain::EntryLookup;
@@ -34,7 +34,7 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
         if !names.insert(listener.name) {
             return Err(invalid!("Listeners[{place}].Name is already used by another listener"));
         }
-        if !ports.insert(port(listener.port).within(format_args!("Listeners[{place}]."))?) {
+        if !ports.insert(parse_listener_port(listener.port).within(format_args!("Listeners[{place}]."))?) {
             return Err(invalid!("Listeners[{place}].Port is already used by another listener"));
         }
     }
@@ -55,7 +55,7 @@ fn check_listener(listener: &ApiListener<'_>) -> Result<(), ValidationError> {
     }
     for (field, policy) in [("Default", listener.default_policy), ("Override", listener.override_policy)] {
         if !select(policy, "*.*").is_empty() {
-            return Err(invalid!("{field}.{NO_JWT}"));
+            return Err(invalid!("{field}.{JWT_UNSUPPORTED_MESSAGE}"));
         }
     }
     check_references(&listener.tls.certificates, &[Kind::InlineCertificate, Kind::FileSystemCertificate])
@@ -106,7 +106,7 @@ pub(super) fn check_route(entry: &mut Entry) -> Result<(), ValidationError> {
     check_references(&route.parents, &[Kind::ApiGateway]).within("Parents")?;
     route.hostnames.into_iter().flatten().try_for_each(check_host).within("Hostnames: ")?;
     match &route.tcp_services[..] {
-        [] => http_route::rules(&route.rules).map(drop),
+        [] => http_route::compile_route_rules(&route.rules).map(drop),
         [service] => tcp_backend(service).map(drop).within("Services[0]."),
         _ => Err(invalid!("Services must name only one service: use a service-resolver for failover")),
     }
@@ -117,7 +117,7 @@ fn tcp_backend(service: &TcpService<'_>) -> Result<Backend, ValidationError> {
 }
 
 /// Reads a certificate entry. An error never contains the private key.
-pub(super) fn certificate(entry: &Value) -> Result<Certificate, ValidationError> {
+pub(super) fn read_certificate_entry(entry: &Value) -> Result<Certificate, ValidationError> {
     let CertificateEntry { chain, key } = CertificateEntry::decode(entry);
     let (chain, key) = (chain.to_owned(), key.to_owned());
     if entry["Kind"] == Kind::FileSystemCertificate.name() {
@@ -145,12 +145,12 @@ fn tls_parameters(tls: &ApiTls<'_>) -> Result<TlsParameters, ValidationError> {
 
 /// Returns the TLS settings of a listener. A missing certificate is an error, so that the listener stays closed instead
 /// of falling back to plaintext.
-fn tls(
+fn read_listener_tls(
     listener: &ApiListener<'_>,
     find: &dyn Fn(&str, &str) -> Option<Value>,
 ) -> Result<Option<ListenerTls>, ValidationError> {
     let load = |&Reference { kind, name, .. }: &Reference<'_>| {
-        certificate(&find(kind, name).ok_or_else(|| invalid!("the {kind} entry {name:?} does not exist"))?)
+        read_certificate_entry(&find(kind, name).ok_or_else(|| invalid!("the {kind} entry {name:?} does not exist"))?)
     };
     let certificates: Vec<_> = listener.tls.certificates.iter().map(load).collect::<Result<_, _>>()?;
     let parameters = tls_parameters(&listener.tls)?;
@@ -170,13 +170,17 @@ pub(super) fn listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listen
     let (name, all_routes) = (text_in(gateway, "Name"), Vec::from_iter(entries.iter().map(Route::of)));
     let compile = |fields: &ApiListener<'_>| -> Result<Listener, ValidationError> {
         let bound: Vec<&Route<'_>> = all_routes.iter().filter(|route| route.is_bound(name, fields)).collect();
-        Ok(Listener { port: port(fields.port)?, tls: tls(fields, &find)?, routes: routes(fields, &bound)? })
+        Ok(Listener {
+            port: parse_listener_port(fields.port)?,
+            tls: read_listener_tls(fields, &find)?,
+            routes: compile_listener_routes(fields, &bound)?,
+        })
     };
     let listeners = ApiGateway::decode(gateway).listeners;
     listeners.iter().map(|fields| compile(fields).map_err(|why| listener_error(fields, why))).collect()
 }
 
-fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, ValidationError> {
+fn compile_listener_routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, ValidationError> {
     if listener.protocol != "http" {
         // If several TCP routes name the same listener, the oldest route applies.
         let oldest = bound.iter().min_by_key(|route| route.create_index);
@@ -187,7 +191,7 @@ fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, Va
     let mut virtual_hosts = VirtualHosts::default();
     for route in bound {
         let name = Value::from(route.name);
-        let rules = http_route::rules(&route.rules).within(format_args!("http-route {name}: "))?;
+        let rules = http_route::compile_route_rules(&route.rules).within(format_args!("http-route {name}: "))?;
         for host in route.hosts(listener) {
             rules.iter().for_each(|rule| virtual_hosts.add(&host, rule.clone()));
         }
@@ -197,7 +201,8 @@ fn routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> Result<Routes, Va
 
 pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let find = |kind: &str, name: &str| find(kind.parse().ok()?, name).as_ref().map(Entry::view);
-    let problem = |one: &ApiListener<'_>| tls(one, &find).err().map(|why| listener_error(one, why).to_string());
+    let problem =
+        |one: &ApiListener<'_>| read_listener_tls(one, &find).err().map(|why| listener_error(one, why).to_string());
     ApiGateway::of(&entry.members).listeners.iter().filter_map(problem).collect()
 }
 

@@ -11,22 +11,23 @@ use crate::mesh::validation::{ValidationError, Within, invalid};
 
 const METHODS: [&str; 9] = ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "TRACE"];
 
-pub(super) const NO_JWT: &str = "JWT is not supported at a gateway: require the JWT in the service's intentions";
+pub(super) const JWT_UNSUPPORTED_MESSAGE: &str =
+    "JWT is not supported at a gateway: require the JWT in the service's intentions";
 
 /// Compiles an `http-route` entry. Each item of a rule's `Matches` becomes one `Rule`, as does a rule without
 /// `Matches`.
-pub(super) fn rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>, ValidationError> {
+pub(super) fn compile_route_rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>, ValidationError> {
     let mut rules = Vec::new();
     for (place, fields) in written.iter().enumerate() {
         // Validate the rule's filters here, because the rule may have no services.
-        policy(fields, &HttpService::default()).within(format_args!("Rules[{place}]: "))?;
+        build_route_policy(fields, &HttpService::default()).within(format_args!("Rules[{place}]: "))?;
         let services = fields.services.iter().enumerate();
         let backends = services
             .map(|(index, one)| backend(fields, one).within(format_args!("Rules[{place}].Services[{index}]: ")));
         let backends: Vec<Backend> = backends.collect::<Result<_, _>>()?;
         let (matches, any_request) = (&fields.matches, RuleMatch::default());
         for (index, one) in matches.iter().chain(matches.is_empty().then_some(&any_request)).enumerate() {
-            let conditions = conditions(one).within(format_args!("Rules[{place}].Matches[{index}]: "))?;
+            let conditions = parse_request_match(one).within(format_args!("Rules[{place}].Matches[{index}]: "))?;
             rules.push(Rule { conditions, backends: backends.clone() });
         }
     }
@@ -45,17 +46,17 @@ fn backend(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<Backend, Va
     let weight = u32::try_from(service.weight.unwrap_or(1)).ok();
     Ok(Backend {
         service: service_name(service.name, service.namespace, service.partition)?,
-        policy: policy(rule, service)?,
+        policy: build_route_policy(rule, service)?,
         weight: weight.ok_or_else(|| invalid!("Weight must be a positive 32-bit number"))?,
         ..Backend::default()
     })
 }
 
 /// Builds the route policy for one service of a rule. The service's filters override the rule's filters.
-fn policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy, ValidationError> {
+fn build_route_policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<RoutePolicy, ValidationError> {
     let (inner, outer) = (&service.filters, &rule.filters);
     if [outer, inner].iter().any(|filters| !select(filters.jwt, "*").is_empty()) {
-        return Err(invalid!("Filters.{NO_JWT}"));
+        return Err(invalid!("Filters.{JWT_UNSUPPORTED_MESSAGE}"));
     }
     let (no_retry, no_timeout) = (RetryFilter::default(), TimeoutFilter::default());
     let retry = inner.retry.as_ref().or(outer.retry.as_ref()).unwrap_or(&no_retry);
@@ -91,7 +92,7 @@ fn merge_headers(
     })
 }
 
-fn conditions(fields: &RuleMatch<'_>) -> Result<RequestMatch, ValidationError> {
+fn parse_request_match(fields: &RuleMatch<'_>) -> Result<RequestMatch, ValidationError> {
     let method = fields.method.to_uppercase();
     if !method.is_empty() && !METHODS.contains(&method.as_str()) {
         return Err(invalid!("Method must be one of {}", METHODS.join(", ")));
@@ -99,7 +100,7 @@ fn conditions(fields: &RuleMatch<'_>) -> Result<RequestMatch, ValidationError> {
     let named =
         |field: &str, list: &[NamedCondition<'_>], allowed: &[&str]| -> Result<Vec<HeaderMatch>, ValidationError> {
             let read = |one: &NamedCondition<'_>| {
-                let (name, value) = (one.name.to_owned(), text_match(field, one.comparison, one.value, allowed)?);
+                let (name, value) = (one.name.to_owned(), parse_text_match(field, one.comparison, one.value, allowed)?);
                 match name.is_empty() {
                     true => Err(invalid!("{field}.Name is required")),
                     false => Ok(HeaderMatch { name, value, ignore_case: false, invert: false }),
@@ -111,7 +112,7 @@ fn conditions(fields: &RuleMatch<'_>) -> Result<RequestMatch, ValidationError> {
     headers.iter_mut().for_each(|header| header.name.make_ascii_lowercase());
     let path = match (fields.path.comparison, fields.path.value) {
         ("", "") => None,
-        (comparison, value) => Some(text_match("Path", comparison, value, &["exact", "prefix", "regex"])?),
+        (comparison, value) => Some(parse_text_match("Path", comparison, value, &["exact", "prefix", "regex"])?),
     };
     if matches!(&path, Some(TextMatch::Exact(path) | TextMatch::Prefix(path)) if !path.starts_with('/')) {
         return Err(invalid!("Path.Value must start with a slash"));
@@ -125,7 +126,12 @@ fn conditions(fields: &RuleMatch<'_>) -> Result<RequestMatch, ValidationError> {
     })
 }
 
-fn text_match(field: &str, comparison: &str, value: &str, allowed: &[&str]) -> Result<TextMatch, ValidationError> {
+fn parse_text_match(
+    field: &str,
+    comparison: &str,
+    value: &str,
+    allowed: &[&str],
+) -> Result<TextMatch, ValidationError> {
     let (kind, value) = (comparison.to_lowercase(), value.to_owned());
     match kind.as_str() {
         kind if !allowed.contains(&kind) => Err(invalid!("{field}.Match must be one of {}", allowed.join(", "))),

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::listener::Rule;
 use super::shapes::{IngressGateway, IngressListener, IngressService, IngressTls};
 use super::{Backend, Certificate, Link, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
-use super::{check_tenancy, port, protocol};
+use super::{check_tenancy, parse_listener_port, protocol};
 use crate::mesh::block::WithJson;
 use crate::mesh::chain::EntryLookup;
 use crate::mesh::entry::Entry;
@@ -25,24 +25,25 @@ const SDS_REMEDY: &str = "use an api-gateway entry with your own certificate";
 /// Compiles the listeners of an ingress gateway. An `Err` item says why that listener stays closed. `links` has the
 /// services that the wildcards stand for.
 pub(super) fn listeners(gateway: &IngressGateway<'_>, links: &[Link]) -> Vec<Result<Listener, ListenerError>> {
-    let compiled = gateway.listeners.iter().map(|fields| listener(gateway, fields, links)).enumerate();
+    let compiled = gateway.listeners.iter().map(|fields| compile_ingress_listener(gateway, fields, links)).enumerate();
     compiled.map(|(index, one)| one.map_err(|cause| ListenerError::Ingress { index, cause })).collect()
 }
 
-fn listener(
+fn compile_ingress_listener(
     gateway: &IngressGateway<'_>,
     fields: &IngressListener<'_>,
     links: &[Link],
 ) -> Result<Listener, ValidationError> {
-    let (port, tls, services) = (port(fields.port)?, tls(gateway, fields)?, &fields.services);
+    let (port, tls, services) =
+        (parse_listener_port(fields.port)?, read_ingress_tls(gateway, fields)?, &fields.services);
     if matches!(fields.protocol, "" | "tcp") {
         let service = services.first().ok_or_else(|| invalid!("Services is empty"))?;
-        return Ok(Listener { port, tls, routes: Routes::Tcp(Box::new(backend(gateway, service)?)) });
+        return Ok(Listener { port, tls, routes: Routes::Tcp(Box::new(compile_ingress_backend(gateway, service)?)) });
     }
     let mut hosts = VirtualHosts::default();
     let mut add = |host: &str, backend: Backend| hosts.add(host, Rule { backends: vec![backend], ..Rule::default() });
     for service in services {
-        let backend = backend(gateway, service)?;
+        let backend = compile_ingress_backend(gateway, service)?;
         if backend.service == ALL {
             for link in links.iter().filter(|link| link.from_wildcard && link.port == port) {
                 let backend = Backend { service: link.service.clone(), from_wildcard: true, ..backend.clone() };
@@ -61,7 +62,7 @@ fn default_host(service: &str) -> String {
     format!("{service}.ingress.*")
 }
 
-fn backend(
+fn compile_ingress_backend(
     gateway: &IngressGateway<'_>,
     service: &WithJson<'_, IngressService<'_>>,
 ) -> Result<Backend, ValidationError> {
@@ -88,7 +89,10 @@ fn backend(
 }
 
 /// Returns the TLS settings of a listener. They override the gateway's settings, but cannot disable TLS.
-fn tls(gateway: &IngressGateway<'_>, listener: &IngressListener<'_>) -> Result<Option<ListenerTls>, ValidationError> {
+fn read_ingress_tls(
+    gateway: &IngressGateway<'_>,
+    listener: &IngressListener<'_>,
+) -> Result<Option<ListenerTls>, ValidationError> {
     let read = |tls| shape::read(tls, IngressTls::FIELDS).within("TLS: ");
     let mut fields = read(gateway.tls)?;
     fields.extend(read(listener.tls)?);
@@ -106,7 +110,7 @@ fn tls(gateway: &IngressGateway<'_>, listener: &IngressListener<'_>) -> Result<O
 
 pub(super) fn certificate_names(gateway: &IngressGateway<'_>, datacenter: &str) -> Vec<String> {
     let mut names = BTreeSet::new();
-    for listener in gateway.listeners.iter().filter(|one| matches!(tls(gateway, one), Ok(Some(_)))) {
+    for listener in gateway.listeners.iter().filter(|one| matches!(read_ingress_tls(gateway, one), Ok(Some(_)))) {
         names.extend(["*.ingress.consul".to_owned(), format!("*.ingress.{datacenter}.consul")]);
         names.extend(
             listener.services.iter().flat_map(|service| service.hosts.iter().flatten().copied()).map(host_name),
@@ -125,7 +129,7 @@ pub(super) fn problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     for (place, listener) in gateway.listeners.iter().enumerate() {
         let (at, wanted) = (format!("Listeners[{place}]"), listener.protocol);
         let has_tls_settings = [gateway.tls, listener.tls].iter().any(|tls| !select(tls, "*").is_empty());
-        if has_tls_settings && matches!(tls(&gateway, listener), Ok(None)) {
+        if has_tls_settings && matches!(read_ingress_tls(&gateway, listener), Ok(None)) {
             problems.push(format!("TLS has no effect on {at}: set TLS.Enabled"));
         }
         for service in &listener.services {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::route::Route;
 use super::shapes::{ApiGateway, IngressGateway, IngressListener, LinkedService, TerminatingGateway};
-use super::{check_tenancy, port, protocol};
+use super::{check_tenancy, parse_listener_port, protocol};
 use crate::mesh::Kind;
 use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, text_in};
@@ -93,7 +93,7 @@ impl ListedService {
         let services = listener.services.iter().map(|service| {
             let link = Link {
                 service: service.name.to_owned(),
-                port: port(listener.port).unwrap_or(0),
+                port: parse_listener_port(listener.port).unwrap_or(0),
                 protocol: listener.protocol.to_owned(),
                 hosts: service.hosts.iter().flatten().copied().map(str::to_owned).collect(),
                 ..Link::default()
@@ -165,7 +165,7 @@ impl State {
             for listener in listeners.iter().filter(|listener| route.is_bound(name, listener)) {
                 links.extend(route.services().map(|service| Link {
                     service: service.to_owned(),
-                    port: port(listener.port).unwrap_or(0),
+                    port: parse_listener_port(listener.port).unwrap_or(0),
                     protocol: listener.protocol.to_owned(),
                     hosts: route.hosts(listener),
                     ..Link::default()

@@ -28,7 +28,7 @@ pub use listener::{Backend, Certificate, Listener, ListenerError, ListenerTls, R
 pub use snapshot::Snapshot;
 
 /// The service kind of an ingress gateway.
-pub const INGRESS: &str = Kind::IngressGateway.name();
+pub(crate) const INGRESS: &str = Kind::IngressGateway.name();
 /// The service kind of a terminating gateway.
 pub const TERMINATING: &str = Kind::TerminatingGateway.name();
 /// The service kinds of gateways.
@@ -39,7 +39,7 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
     match entry.kind {
         Kind::ApiGateway => api::check(entry),
         Kind::HttpRoute | Kind::TcpRoute => api::check_route(entry),
-        _ => api::certificate(&entry.view()).map(drop),
+        _ => api::read_certificate_entry(&entry.view()).map(drop),
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) fn normalize_protocol(listener: &mut Value) {
     };
 }
 
-fn port(number: i64) -> Result<u16, ValidationError> {
+fn parse_listener_port(number: i64) -> Result<u16, ValidationError> {
     let port = u16::try_from(number).ok();
     port.filter(|port| *port > 0).ok_or_else(|| invalid!("Port must be between 1 and 65535"))
 }

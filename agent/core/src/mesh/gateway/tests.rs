@@ -17,7 +17,7 @@ fn validated_entry(written: &Value) -> Result<Entry, String> {
     crate::mesh::check(&mut entry).map(|()| entry).map_err(|error| error.to_string())
 }
 
-fn state(entries: &[Value]) -> State {
+fn state_with_gateway_entries(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
     for entry in entries {
         trial.apply(Command::Documents(vec![validated_entry(entry).expect("a valid entry").put(None)]));
@@ -28,7 +28,8 @@ fn state(entries: &[Value]) -> State {
 /// Returns the listeners of the gateway `gw`, after serializing and parsing its snapshot as if it were sent to an
 /// agent.
 fn listeners(kind: Kind, entries: &[Value]) -> Vec<Result<Listener, ListenerError>> {
-    let sent = serde_json::to_vec(&state(entries).gateway_snapshot(kind, "gw").value).expect("plain data");
+    let sent = serde_json::to_vec(&state_with_gateway_entries(entries).gateway_snapshot(kind, "gw").value)
+        .expect("plain data");
     serde_json::from_slice::<Snapshot>(&sent).expect("the same data").listeners()
 }
 
@@ -177,7 +178,7 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
         json!({"Name": "a", "Port": 443, "Protocol": "http", "TLS": {"Certificates": {"Name": "c"}}}),
     );
     assert!(listeners(Kind::ApiGateway, std::slice::from_ref(&secured))[0].is_err(), "the certificate is missing");
-    let state = state(&[certificate.clone(), secured]);
+    let state = state_with_gateway_entries(&[certificate.clone(), secured]);
     let has_key = |name| json!(state.gateway_snapshot(Kind::ApiGateway, name).value).to_string().contains(KEY);
     assert_eq!([has_key("gw"), has_key("other")], [true, false]);
     assert!(!validated_entry(&certificate).unwrap().redacted_view().to_string().contains(KEY));

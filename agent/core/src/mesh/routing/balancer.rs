@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{RequestHead, duration_at, flag, number, text};
+use super::{RequestHead, duration_at, flag_at, positive_number_at, text_at};
 use crate::mesh::shape::select;
 
 /// 2^64 divided by the golden ratio. Its multiples spread evenly over all `u64` values.
@@ -80,11 +80,11 @@ impl LoadBalancer {
     /// Reads a `LoadBalancer` block, with field names in any spelling.
     #[must_use]
     pub fn read(block: &Value) -> LoadBalancer {
-        let policy = match text(block, "Policy") {
+        let policy = match text_at(block, "Policy") {
             "random" => Policy::Random,
-            "least_request" => {
-                Policy::LeastRequest(number(block, "LeastRequestConfig.ChoiceCount").unwrap_or(2).clamp(2, 64))
-            }
+            "least_request" => Policy::LeastRequest(
+                positive_number_at(block, "LeastRequestConfig.ChoiceCount").unwrap_or(2).clamp(2, 64),
+            ),
             "ring_hash" | "maglev" => {
                 Policy::Hash(select(block, "HashPolicies").into_iter().filter_map(HashPolicy::read).collect())
             }
@@ -104,10 +104,12 @@ impl LoadBalancer {
                 (_, None) => None,
                 (HashInput::Header(name), Some(request)) => request.header(name).map(String::from),
                 (HashInput::Parameter(name), Some(request)) => request.parameter(name).map(str::to_owned),
-                (HashInput::Cookie(name, attributes), Some(request)) => cookie(request, name).or_else(|| {
-                    affinity.cookies.push(format!("{name}={random:016x}{}", attributes.as_ref()?));
-                    Some(format!("{random:016x}"))
-                }),
+                (HashInput::Cookie(name, attributes), Some(request)) => {
+                    request_cookie_value(request, name).or_else(|| {
+                        affinity.cookies.push(format!("{name}={random:016x}{}", attributes.as_ref()?));
+                        Some(format!("{random:016x}"))
+                    })
+                }
             };
             let Some(value) = value else { continue };
             affinity.hash = Some(mix(affinity.hash.unwrap_or(0)) ^ stable_hash(&value));
@@ -134,10 +136,12 @@ impl LoadBalancer {
                 let offset = mix(draw.random) as usize % others.max(1);
                 let rest = (0..others.min(choices - 1)).map(|step| start + 1 + (offset + step) % others);
                 let drawn = std::iter::once(start).chain(rest).map(|index| index % candidates.len());
-                drawn.min_by_key(|index| (candidates[*index].active << 16) / weight(&candidates[*index]) as usize)
+                drawn.min_by_key(|index| {
+                    (candidates[*index].active << 16) / effective_weight(&candidates[*index]) as usize
+                })
             }
             (Policy::Hash(_), Some(hash)) => {
-                let score = |one: &Candidate| weight(one) as f64 / -fraction(mix(hash ^ one.id)).ln();
+                let score = |one: &Candidate| effective_weight(one) as f64 / -to_unit_fraction(mix(hash ^ one.id)).ln();
                 let scores = candidates.iter().map(score).enumerate();
                 scores.max_by(|one, other| one.1.total_cmp(&other.1)).map(|(index, _)| index)
             }
@@ -148,53 +152,53 @@ impl LoadBalancer {
 
 impl HashPolicy {
     fn read(block: &Value) -> Option<HashPolicy> {
-        let name = text(block, "FieldValue");
-        let input = match text(block, "Field") {
-            _ if flag(block, "SourceIP") => HashInput::SourceAddress,
+        let name = text_at(block, "FieldValue");
+        let input = match text_at(block, "Field") {
+            _ if flag_at(block, "SourceIP") => HashInput::SourceAddress,
             "header" => HashInput::Header(name.to_ascii_lowercase()),
             "query_parameter" => HashInput::Parameter(name.to_owned()),
             "cookie" => HashInput::Cookie(name.to_owned(), cookie_attributes(block)),
             _ => return None,
         };
-        Some(HashPolicy { input, terminal: flag(block, "Terminal") })
+        Some(HashPolicy { input, terminal: flag_at(block, "Terminal") })
     }
 }
 
 fn cookie_attributes(policy: &Value) -> Option<String> {
     let max_age = |ttl: Duration| format!("; Max-Age={}", ttl.as_secs().max(1));
-    let lifetime = match flag(policy, "CookieConfig.Session") {
+    let lifetime = match flag_at(policy, "CookieConfig.Session") {
         true => String::new(),
         false => duration_at(policy, "CookieConfig.TTL").map(max_age)?,
     };
-    Some(match text(policy, "CookieConfig.Path") {
+    Some(match text_at(policy, "CookieConfig.Path") {
         "" => format!("{lifetime}; HttpOnly"),
         path => format!("{lifetime}; Path={path}; HttpOnly"),
     })
 }
 
-fn cookie(request: &dyn RequestHead, name: &str) -> Option<String> {
+fn request_cookie_value(request: &dyn RequestHead, name: &str) -> Option<String> {
     let cookies = request.header("cookie")?;
     let mut pairs = cookies.split([';', ',']).filter_map(|pair| pair.trim().split_once('='));
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
 }
 
-fn weight(candidate: &Candidate) -> u64 {
+fn effective_weight(candidate: &Candidate) -> u64 {
     candidate.weight.max(1).into()
 }
 
 /// Returns the index of the candidate whose range contains `point`, where the `u64` values are divided among the
 /// candidates by weight.
 fn pick_candidate_by_weight(candidates: &[Candidate], point: u64) -> Option<usize> {
-    let total: u64 = candidates.iter().map(weight).sum();
+    let total: u64 = candidates.iter().map(effective_weight).sum();
     let (target, mut sum) = (((u128::from(point) * u128::from(total)) >> 64) as u64, 0);
     candidates.iter().position(|one| {
-        sum += weight(one);
+        sum += effective_weight(one);
         target < sum
     })
 }
 
 /// Maps a `u64` to a fraction strictly between 0 and 1.
-pub(super) fn fraction(number: u64) -> f64 {
+pub(super) fn to_unit_fraction(number: u64) -> f64 {
     ((number >> 12) as f64 + 0.5) / (1_u64 << 52) as f64
 }
 

@@ -31,9 +31,14 @@ impl HeaderChanges {
         let fields = shape::read(block, HeaderModifiers::FIELDS)?;
         let HeaderModifiers { add, set, remove } = HeaderModifiers::of(&fields);
         let pairs = |pairs: BTreeMap<&str, &str>| -> Result<Vec<(String, String)>, ValidationError> {
-            pairs.into_iter().map(|(name, value)| Ok((header_name(name)?, header_value(name, value)?))).collect()
+            pairs
+                .into_iter()
+                .map(|(name, value)| {
+                    Ok((parse_changeable_header_name(name)?, parse_changed_header_value(name, value)?))
+                })
+                .collect()
         };
-        let remove = remove.into_iter().flatten().map(header_name).collect::<Result<_, _>>()?;
+        let remove = remove.into_iter().flatten().map(parse_changeable_header_name).collect::<Result<_, _>>()?;
         Ok(HeaderChanges { add: pairs(add)?, set: pairs(set)?, remove })
     }
 
@@ -64,7 +69,7 @@ impl HeaderChanges {
     }
 }
 
-fn header_name(name: &str) -> Result<String, ValidationError> {
+fn parse_changeable_header_name(name: &str) -> Result<String, ValidationError> {
     let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     let lowercase = name.to_ascii_lowercase();
     if name.is_empty() || name.len() > 256 || !name.bytes().all(is_token) {
@@ -76,7 +81,7 @@ fn header_name(name: &str) -> Result<String, ValidationError> {
     }
 }
 
-fn header_value(name: &str, value: &str) -> Result<String, ValidationError> {
+fn parse_changed_header_value(name: &str, value: &str) -> Result<String, ValidationError> {
     match value.contains(|one: char| one.is_control() && one != '\t') {
         true => Err(invalid!("the value of header {name:?} must not contain control characters")),
         false => Ok(value.to_owned()),

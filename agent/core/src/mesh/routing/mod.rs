@@ -57,17 +57,17 @@ impl Protocol {
 }
 
 /// Returns the string at a dotted field path; empty if there is no string.
-pub(super) fn text<'a>(value: &'a Value, path: &str) -> &'a str {
+pub(super) fn text_at<'a>(value: &'a Value, path: &str) -> &'a str {
     select(value, path).into_iter().find_map(Value::as_str).unwrap_or_default()
 }
 
 /// Whether the flag at a dotted field path is set.
-pub(super) fn flag(value: &Value, path: &str) -> bool {
+pub(super) fn flag_at(value: &Value, path: &str) -> bool {
     select(value, path).into_iter().any(|flag| *flag == true || *flag == "true")
 }
 
 /// Returns the positive number at a dotted field path.
-pub(super) fn number(value: &Value, path: &str) -> Option<usize> {
+pub(super) fn positive_number_at(value: &Value, path: &str) -> Option<usize> {
     select(value, path).into_iter().find_map(super::proxy_policy::parse_count).filter(|number| *number > 0)
 }
 
@@ -85,8 +85,8 @@ fn parse_duration(text: &str) -> Option<Duration> {
 }
 
 /// Returns the duration at a dotted field path, written as a positive number of milliseconds.
-pub(super) fn milliseconds(value: &Value, path: &str) -> Option<Duration> {
-    number(value, path).map(|ms| Duration::from_millis(ms as u64).min(DURATION_MAX))
+pub(super) fn duration_from_millis_at(value: &Value, path: &str) -> Option<Duration> {
+    positive_number_at(value, path).map(|ms| Duration::from_millis(ms as u64).min(DURATION_MAX))
 }
 
 const DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{duration_at, number};
+use super::{duration_at, positive_number_at};
 use crate::Instant;
 use crate::mesh::proxy_policy::parse_count;
 use crate::mesh::shape::select;
@@ -37,7 +37,7 @@ impl PassiveHealthCheck {
         };
         PassiveHealthCheck {
             interval: duration_at(block, "Interval").unwrap_or(Duration::from_secs(10)),
-            max_failures: number(block, "MaxFailures").unwrap_or(5),
+            max_failures: positive_number_at(block, "MaxFailures").unwrap_or(5),
             enforcing: percent("EnforcingConsecutive5xx", 100),
             max_ejection_percent: percent("MaxEjectionPercent", 10),
             base_ejection: duration_at(block, "BaseEjectionTime").unwrap_or(Duration::from_secs(30)),

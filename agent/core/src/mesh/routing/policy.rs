@@ -131,7 +131,7 @@ impl RetryPolicy {
     pub fn allows(&self, outcome: Outcome, retried: usize) -> bool {
         let is_listed = matches!(outcome, Outcome::Response { status, .. } if self.statuses.contains(&status));
         retried < self.retries.min(RETRIES_MAX)
-            && (is_listed || self.conditions.iter().any(|condition| is_met(condition, outcome)))
+            && (is_listed || self.conditions.iter().any(|condition| matches_retry_condition(condition, outcome)))
     }
 
     /// Returns the delay before a retry: a random time up to a limit. The limit starts at 25 ms and doubles with each
@@ -144,7 +144,7 @@ impl RetryPolicy {
     }
 }
 
-fn is_met(condition: &str, outcome: Outcome) -> bool {
+fn matches_retry_condition(condition: &str, outcome: Outcome) -> bool {
     let Outcome::Response { status, grpc_status, rate_limited } = outcome else {
         return matches!(
             (condition, outcome),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{PassiveHealthCheck, Protocol, milliseconds, number, text};
-use crate::mesh::proxy_policy::limit;
+use super::{PassiveHealthCheck, Protocol, duration_from_millis_at, positive_number_at, text_at};
+use crate::mesh::proxy_policy::read_limit_field;
 use crate::mesh::shape::select;
 
 /// The settings for traffic to one upstream.
@@ -31,11 +31,11 @@ impl UpstreamSettings {
     #[must_use]
     pub fn read(block: &Value) -> UpstreamSettings {
         UpstreamSettings {
-            protocol: Protocol::parse(text(block, "Protocol")),
-            connect_timeout: milliseconds(block, "ConnectTimeoutMs"),
-            max_connections: limit(block, "Limits.MaxConnections"),
-            max_pending_requests: limit(block, "Limits.MaxPendingRequests"),
-            max_concurrent_requests: limit(block, "Limits.MaxConcurrentRequests"),
+            protocol: Protocol::parse(text_at(block, "Protocol")),
+            connect_timeout: duration_from_millis_at(block, "ConnectTimeoutMs"),
+            max_connections: read_limit_field(block, "Limits.MaxConnections"),
+            max_pending_requests: read_limit_field(block, "Limits.MaxPendingRequests"),
+            max_concurrent_requests: read_limit_field(block, "Limits.MaxConcurrentRequests"),
             passive_health_check: PassiveHealthCheck::of(block),
         }
     }
@@ -76,12 +76,12 @@ impl InboundSettings {
     #[must_use]
     pub fn read(block: &Value) -> InboundSettings {
         InboundSettings {
-            protocol: Protocol::parse(text(block, "Protocol")),
-            max_connections: limit(block, "MaxInboundConnections"),
-            handshake_timeout: milliseconds(block, "HandshakeTimeoutMs"),
-            connect_timeout: milliseconds(block, "LocalConnectTimeoutMs"),
-            request_timeout: milliseconds(block, "LocalRequestTimeoutMs"),
-            idle_timeout: milliseconds(block, "LocalIdleTimeoutMs"),
+            protocol: Protocol::parse(text_at(block, "Protocol")),
+            max_connections: read_limit_field(block, "MaxInboundConnections"),
+            handshake_timeout: duration_from_millis_at(block, "HandshakeTimeoutMs"),
+            connect_timeout: duration_from_millis_at(block, "LocalConnectTimeoutMs"),
+            request_timeout: duration_from_millis_at(block, "LocalRequestTimeoutMs"),
+            idle_timeout: duration_from_millis_at(block, "LocalIdleTimeoutMs"),
         }
     }
 
@@ -120,12 +120,12 @@ impl ExposedPath {
     }
 
     pub(in crate::mesh) fn read(block: &Value) -> Option<ExposedPath> {
-        let port = |field: &str| u16::try_from(number(block, field)?).ok();
+        let port = |field: &str| u16::try_from(positive_number_at(block, field)?).ok();
         Some(ExposedPath {
             listener_port: port("ListenerPort")?,
-            path: Some(text(block, "Path")).filter(|path| path.starts_with('/'))?.to_owned(),
+            path: Some(text_at(block, "Path")).filter(|path| path.starts_with('/'))?.to_owned(),
             local_port: port("LocalPathPort")?,
-            protocol: Protocol::parse(text(block, "Protocol")).unwrap_or(Protocol::Http),
+            protocol: Protocol::parse(text_at(block, "Protocol")).unwrap_or(Protocol::Http),
         })
     }
 }

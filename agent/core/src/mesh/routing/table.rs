@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::balancer::fraction;
+use super::balancer::to_unit_fraction;
 use super::{HeaderChanges, LoadBalancer, Protocol, RequestHead, RequestMatch, RoutePolicy, parse_duration};
 use crate::mesh::block::Field;
 use crate::mesh::chain::{Chain, Destination, Node, Split};
@@ -180,7 +180,7 @@ fn resolution(chain: &Chain, id: &str) -> Option<Resolution> {
 
 /// Selects a share at random, by weight. A share with weight 0 is never selected.
 fn pick_share_by_weight(shares: &[Share], random: u64) -> Option<&Share> {
-    let mut remaining = fraction(random) * shares.iter().map(|share| share.weight).sum::<f64>();
+    let mut remaining = to_unit_fraction(random) * shares.iter().map(|share| share.weight).sum::<f64>();
     let selected = shares.iter().find(|share| {
         remaining -= share.weight;
         remaining < 0.0

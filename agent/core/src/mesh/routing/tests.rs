@@ -30,7 +30,7 @@ impl RequestHead for Request {
     }
 }
 
-fn table(entries: &[Value]) -> RouteTable {
+fn compile_route_table(entries: &[Value]) -> RouteTable {
     let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
     let entries: Vec<Entry> =
         entries.iter().chain([&defaults]).map(|one| Entry::read(one).expect("an entry")).collect();
@@ -41,7 +41,7 @@ fn table(entries: &[Value]) -> RouteTable {
     RouteTable::compile(&serde_json::from_value(json!(chain)).expect("a chain"))
 }
 
-fn targets(table: &RouteTable, resolution: &Resolution) -> Vec<String> {
+fn destination_names(table: &RouteTable, resolution: &Resolution) -> Vec<String> {
     let destinations = resolution.destinations.iter().map(|index| &table.destinations[*index]);
     destinations.map(|to| format!("{}.{}", to.service, to.datacenter)).collect()
 }
@@ -77,7 +77,7 @@ fn every_condition_of_a_match_must_hold() {
 #[test]
 fn a_request_is_routed_through_the_router_the_splitters_and_the_resolver() {
     let set = |name: &str| json!({"set": {name: "1"}});
-    let table = table(&[
+    let table = compile_route_table(&[
         json!({"Kind": "service-router", "Name": "web", "Routes": [{
             "Match": {"HTTP": {"PathPrefix": "/admin/"}},
             "Destination": {"Service": "admin", "PrefixRewrite": "/", "RequestTimeout": "2s"},
@@ -91,22 +91,22 @@ fn a_request_is_routed_through_the_router_the_splitters_and_the_resolver() {
         json!({"Kind": "service-resolver", "Name": "web", "RequestTimeout": "3s", "Failover": {"*": {"Datacenters": "dc2"}}}),
     ]);
     let admin = table.route_request(&Request("GET", "/admin/users", &[]), 0).unwrap();
-    assert_eq!(targets(&table, admin.resolution), ["admin.dc1"]);
+    assert_eq!(destination_names(&table, admin.resolution), ["admin.dc1"]);
     assert_eq!((admin.path.as_deref(), admin.policy.request_timeout), (Some("/users"), Some(Duration::from_secs(2))));
 
     let canary = table.route_request(&Request("GET", "/", &[]), 0).unwrap();
-    assert_eq!(targets(&table, canary.resolution), ["new.dc1"]);
+    assert_eq!(destination_names(&table, canary.resolution), ["new.dc1"]);
     assert_eq!(canary.request_headers[0].view()["Set"], json!({"x-inner": "1", "x-outer": "1"}));
 
     let stable = table.route_connection(u64::MAX).unwrap();
-    assert_eq!(targets(&table, stable), ["web.dc1", "web.dc2"]);
+    assert_eq!(destination_names(&table, stable), ["web.dc1", "web.dc2"]);
     assert_eq!(stable.request_timeout, Some(Duration::from_secs(3)));
 }
 
 #[test]
 fn an_invalid_stored_route_fails_the_requests_that_reach_it() {
     let routes = [json!({"PathExact": "/ok"}), json!({"PathRegex": "("})].map(|http| json!({"Match": {"HTTP": http}}));
-    let table = table(&[json!({"Kind": "service-router", "Name": "web", "Routes": routes})]);
+    let table = compile_route_table(&[json!({"Kind": "service-router", "Name": "web", "Routes": routes})]);
     assert!(table.route_request(&Request("GET", "/ok", &[]), 0).is_ok());
     assert!(table.route_request(&Request("GET", "/", &[]), 0).unwrap_err().to_string().contains("Routes[1]"));
     assert!(HeaderChanges::read(&json!({"Set": {"Content-Length": "0"}})).is_err());
@@ -136,7 +136,7 @@ fn candidates(weights: &[u32]) -> Vec<Candidate> {
     weights.iter().enumerate().map(candidate).collect()
 }
 
-fn draw(turn: u64) -> SelectionInput {
+fn selection_input_for_turn(turn: u64) -> SelectionInput {
     SelectionInput {
         turn,
         random: stable_hash(&format!("random {turn}")),
@@ -148,9 +148,10 @@ fn draw(turn: u64) -> SelectionInput {
 fn every_load_balancing_policy_respects_instance_weights() {
     for policy in ["round_robin", "random", "least_request", "maglev"] {
         let (balancer, candidates) = (LoadBalancer::read(&json!({"Policy": policy})), candidates(&[1, 3]));
-        let light = (0..4000).filter(|turn| balancer.pick(&candidates, draw(*turn)) == Some(0)).count();
+        let light =
+            (0..4000).filter(|turn| balancer.pick(&candidates, selection_input_for_turn(*turn)) == Some(0)).count();
         assert!((900..1100).contains(&light), "{policy}: {light}");
-        assert_eq!(balancer.pick(&[], draw(0)), None);
+        assert_eq!(balancer.pick(&[], selection_input_for_turn(0)), None);
     }
 }
 
@@ -160,9 +161,9 @@ fn least_request_avoids_busy_instances_and_hashing_remaps_only_removed_instances
     all[2].active = 9;
     let [least, hash] = ["least_request", "ring_hash"].map(|policy| LoadBalancer::read(&json!({"Policy": policy})));
     for turn in 0..500 {
-        assert_ne!(least.pick(&all, draw(turn)), Some(2));
-        let before = hash.pick(&all, draw(turn));
-        assert!(before == Some(3) || hash.pick(&all[..3], draw(turn)) == before);
+        assert_ne!(least.pick(&all, selection_input_for_turn(turn)), Some(2));
+        let before = hash.pick(&all, selection_input_for_turn(turn));
+        assert!(before == Some(3) || hash.pick(&all[..3], selection_input_for_turn(turn)) == before);
     }
 }
 

@@ -39,7 +39,7 @@ const OTHER_KINDS: &str =
 fn every_field_is_classified() {
     let mut fields = BTreeSet::new();
     for kind in Kind::ALL.iter().filter(|kind| !OTHER_KINDS.split_whitespace().any(|other| other == kind.name())) {
-        collect(&Shape::Object(kind.fields()), &mut fields);
+        collect_field_names(&Shape::Object(kind.fields()), &mut fields);
     }
     let classified = [IMPLEMENTED_FIELDS, INSPECTED_FIELDS, RELAXING_FIELDS, UNRESTRICTIVE_FIELDS]
         .into_iter()
@@ -85,15 +85,15 @@ fn entry(kind: &str, field: &str, value: &Value) -> Entry {
     Entry::read(&json!({"Kind": kind, "Name": "web", field: value})).expect("a well-formed entry")
 }
 
-fn collect(shape: &Shape, fields: &mut BTreeSet<&'static str>) {
+fn collect_field_names(shape: &Shape, fields: &mut BTreeSet<&'static str>) {
     match shape {
         Shape::Object(members) => {
             for FieldShape { name, shape, .. } in *members {
                 fields.insert(name);
-                collect(shape, fields);
+                collect_field_names(shape, fields);
             }
         }
-        Shape::List(item) | Shape::Map(item) => collect(item, fields),
+        Shape::List(item) | Shape::Map(item) => collect_field_names(item, fields),
         Shape::Text | Shape::Flag | Shape::Integer | Shape::Number | Shape::Duration | Shape::Any => {}
     }
 }

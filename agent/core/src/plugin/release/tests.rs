@@ -3,7 +3,7 @@
 use super::*;
 use crate::state::plugin::check_name;
 
-fn key(seed: u8) -> SigningKey {
+fn signing_key_from_seed(seed: u8) -> SigningKey {
     SigningKey::from_seed(&[seed; 32]).0
 }
 
@@ -11,7 +11,7 @@ fn engine(wasmtime: u32) -> EngineVersion {
     EngineVersion { wasmtime, revision: 1 }
 }
 
-fn release(variants: &[(u32, &str)], key: &SigningKey) -> Release {
+fn release_with_variants(variants: &[(u32, &str)], key: &SigningKey) -> Release {
     let mut release = Release::new(Digest::of(b"component"), "ping", "1.0.0", "Sends pings.");
     for (wasmtime, target) in variants {
         release.add(engine(*wasmtime), target, format!("code for {target} on {wasmtime}").into_bytes(), key);
@@ -27,7 +27,7 @@ fn selected_variants(release: &Release, wasmtime: u32, trusted: &[PublicKey]) ->
 
 #[test]
 fn the_manifest_locates_each_variant_in_the_file() {
-    let release = release(&[(48, "x86_64"), (48, "aarch64")], &key(1));
+    let release = release_with_variants(&[(48, "x86_64"), (48, "aarch64")], &signing_key_from_seed(1));
     let file = release.encode().unwrap();
     let (manifest, ranges) = Manifest::decode(&file[..file.len() - 20]).unwrap();
     assert_eq!(manifest, release.manifest);
@@ -37,13 +37,13 @@ fn the_manifest_locates_each_variant_in_the_file() {
 
 #[test]
 fn the_release_file_encoding_never_changes() {
-    let file = release(&[(48, "aarch64")], &key(1)).encode().unwrap();
+    let file = release_with_variants(&[(48, "aarch64")], &signing_key_from_seed(1)).encode().unwrap();
     assert_eq!(Digest::of(&file).hex(), "b2f1a9904f8a2ee23f7066cce5f55248a53c48455b28c55b41e0c0bfe032f210");
 }
 
 #[test]
 fn a_truncated_or_modified_file_is_rejected() {
-    let mut file = release(&[(48, "aarch64")], &key(1)).encode().unwrap();
+    let mut file = release_with_variants(&[(48, "aarch64")], &signing_key_from_seed(1)).encode().unwrap();
     assert!((0..file.len()).all(|length| Release::decode(&file[..length]).is_err()));
     *file.last_mut().unwrap() ^= 1;
     assert_eq!(Release::decode(&file).unwrap_err().to_string(), "the variant aarch64/48.1 in the release is damaged");
@@ -55,17 +55,18 @@ fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
     let mut release = Release::new(Digest::of(b"component"), &name, &version, &summary);
     for number in 0..VARIANTS_MAX {
         let engine = EngineVersion { wasmtime: u32::MAX, revision: u32::MAX };
-        release.add(engine, &format!("{number:032}"), vec![0; 20_000], &key(1));
+        release.add(engine, &format!("{number:032}"), vec![0; 20_000], &signing_key_from_seed(1));
     }
     assert_eq!(Release::decode(&release.encode().unwrap()), Ok(release.clone()));
-    release.add(engine(1), "large", vec![0; FILE_BYTES_MAX as usize], &key(1));
+    release.add(engine(1), "large", vec![0; FILE_BYTES_MAX as usize], &signing_key_from_seed(1));
     assert!(release.encode().unwrap_err().to_string().contains("select fewer variants with -target"));
 }
 
 #[test]
 fn an_agent_selects_native_code_for_its_engine_and_for_newer_engines() {
     let all = [(47, "aarch64"), (48, PORTABLE), (48, "aarch64"), (48, "x86_64"), (49, PORTABLE), (50, "x86_64")];
-    let (release, trusted) = (release(&all, &key(1)), [key(1).public()]);
+    let (release, trusted) =
+        (release_with_variants(&all, &signing_key_from_seed(1)), [signing_key_from_seed(1).public()]);
     assert_eq!(selected_variants(&release, 48, &trusted).unwrap(), ["aarch64/48.1", "portable/49.1"]);
     assert_eq!(selected_variants(&release, 49, &trusted).unwrap(), ["portable/49.1"]);
     assert_eq!(selected_variants(&release, 50, &trusted), Err(VariantError::Missing));
@@ -73,10 +74,10 @@ fn an_agent_selects_native_code_for_its_engine_and_for_newer_engines() {
 
 #[test]
 fn every_variant_needs_a_trusted_signature() {
-    let portable = release(&[(48, PORTABLE)], &key(1));
-    let unknown = Err(VariantError::Untrusted(SignatureError::Unknown(key(1).public())));
+    let portable = release_with_variants(&[(48, PORTABLE)], &signing_key_from_seed(1));
+    let unknown = Err(VariantError::Untrusted(SignatureError::Unknown(signing_key_from_seed(1).public())));
     assert_eq!(selected_variants(&portable, 48, &[]), unknown);
-    assert_eq!(selected_variants(&portable, 48, &[key(2).public()]), unknown);
+    assert_eq!(selected_variants(&portable, 48, &[signing_key_from_seed(2).public()]), unknown);
 }
 
 #[test]
@@ -88,28 +89,37 @@ fn a_signature_covers_the_component_engine_target_and_code() {
         |manifest| manifest.variants[0].digest = Digest::of(b"other code"),
     ];
     for change in changes {
-        let mut manifest = release(&[(48, "aarch64")], &key(1)).manifest;
+        let mut manifest = release_with_variants(&[(48, "aarch64")], &signing_key_from_seed(1)).manifest;
         change(&mut manifest);
-        let verified = manifest.variants[0].verify(&manifest.component, &[key(1).public()]);
+        let verified = manifest.variants[0].verify(&manifest.component, &[signing_key_from_seed(1).public()]);
         assert_eq!(verified, Err(SignatureError::Forged));
     }
 }
 
 #[test]
 fn inherited_variants_keep_their_own_signatures() {
-    let mut next = release(&[(49, "aarch64")], &key(2));
-    next.inherit(release(&[(45, "aarch64"), (46, "aarch64"), (47, "aarch64"), (48, "aarch64")], &key(1)));
-    assert_eq!(selected_variants(&next, 48, &[key(1).public()]).unwrap(), ["aarch64/48.1"]);
-    assert!(matches!(selected_variants(&next, 48, &[key(2).public()]), Err(VariantError::Untrusted(_))));
+    let mut next = release_with_variants(&[(49, "aarch64")], &signing_key_from_seed(2));
+    next.inherit(release_with_variants(
+        &[(45, "aarch64"), (46, "aarch64"), (47, "aarch64"), (48, "aarch64")],
+        &signing_key_from_seed(1),
+    ));
+    assert_eq!(selected_variants(&next, 48, &[signing_key_from_seed(1).public()]).unwrap(), ["aarch64/48.1"]);
+    assert!(matches!(
+        selected_variants(&next, 48, &[signing_key_from_seed(2).public()]),
+        Err(VariantError::Untrusted(_))
+    ));
     assert_eq!(
-        selected_variants(&next, 45, &[key(1).public()]),
+        selected_variants(&next, 45, &[signing_key_from_seed(1).public()]),
         Err(VariantError::Missing),
         "only 4 engines are retained"
     );
 
-    let mut resigned = release(&[(48, "aarch64")], &key(2));
+    let mut resigned = release_with_variants(&[(48, "aarch64")], &signing_key_from_seed(2));
     resigned.inherit(next);
-    assert_eq!(selected_variants(&resigned, 48, &[key(2).public()]).unwrap(), ["aarch64/48.1", "aarch64/49.1"]);
+    assert_eq!(
+        selected_variants(&resigned, 48, &[signing_key_from_seed(2).public()]).unwrap(),
+        ["aarch64/48.1", "aarch64/49.1"]
+    );
 }
 
 #[test]

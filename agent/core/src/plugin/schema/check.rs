@@ -36,7 +36,7 @@ fn check_rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) 
         }
     }
     if let Some(values) = &rule.one_of_values
-        && !values.iter().any(|v| equal(v, value))
+        && !values.iter().any(|v| json_values_equal(v, value))
     {
         let allowed: Vec<String> = values.iter().map(Value::to_string).collect();
         let allowed = match allowed.as_slice() {
@@ -64,7 +64,7 @@ fn check_number(rule: &Rule, at: &str, n: &Number, messages: &mut Vec<String>) {
     ];
     for (bound, words, allowed) in bounds {
         if let Some(bound) = bound
-            && !allowed.contains(&compare(n, bound))
+            && !allowed.contains(&compare_numbers(n, bound))
         {
             push_violation(messages, at, format!("must be {words} {bound}, not {n}"));
         }
@@ -148,19 +148,21 @@ fn check_any_of(rule_: &Rule, at: &str, value: &Value, messages: &mut Vec<String
 }
 
 /// Whether two values are equal by the rules of JSON Schema, under which 1 equals 1.0.
-pub(super) fn equal(a: &Value, b: &Value) -> bool {
+pub(super) fn json_values_equal(a: &Value, b: &Value) -> bool {
     match (a, b) {
-        (Value::Number(a), Value::Number(b)) => compare(a, b) == Ordering::Equal,
-        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| equal(a, b)),
+        (Value::Number(a), Value::Number(b)) => compare_numbers(a, b) == Ordering::Equal,
+        (Value::Array(a), Value::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| json_values_equal(a, b))
+        }
         (Value::Object(a), Value::Object(b)) => {
-            a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| equal(a, b)))
+            a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| json_values_equal(a, b)))
         }
         (a, b) => a == b,
     }
 }
 
 /// Compares two numbers. Integers are compared exactly, because `f64` loses precision above 2^53.
-fn compare(a: &Number, b: &Number) -> Ordering {
+fn compare_numbers(a: &Number, b: &Number) -> Ordering {
     match (a.as_i128(), b.as_i128()) {
         (Some(a), Some(b)) => a.cmp(&b),
         _ => a.as_f64().partial_cmp(&b.as_f64()).unwrap_or(Ordering::Equal),

@@ -70,23 +70,23 @@ impl Parser {
             let at = &child_pointer(at, keyword);
             match keyword.as_str() {
                 "title" | "description" | "default" | "examples" | "$schema" => {}
-                "type" => rule.types = Some(types(at, value)?),
+                "type" => rule.types = Some(parse_types(at, value)?),
                 "properties" => rule.properties = self.properties(at, value, depth)?,
                 "required" => rule.required = self.names(at, value)?,
                 "additionalProperties" => rule.additional = Some(Box::new(self.rule(at, value, depth + 1)?)),
                 "items" => rule.items = Some(Box::new(self.rule(at, value, depth + 1)?)),
-                "minItems" => rule.min_items = Some(count(at, value)?),
-                "maxItems" => rule.max_items = Some(count(at, value)?),
+                "minItems" => rule.min_items = Some(parse_non_negative_integer(at, value)?),
+                "maxItems" => rule.max_items = Some(parse_non_negative_integer(at, value)?),
                 "enum" => {
                     rule.one_of_values = Some(intersect_values(rule.one_of_values.take(), self.values(at, value)?))
                 }
                 "const" => rule.one_of_values = Some(intersect_values(rule.one_of_values.take(), vec![value.clone()])),
-                "minimum" => rule.minimum = Some(number(at, value)?),
-                "maximum" => rule.maximum = Some(number(at, value)?),
-                "exclusiveMinimum" => rule.exclusive_minimum = Some(number(at, value)?),
-                "exclusiveMaximum" => rule.exclusive_maximum = Some(number(at, value)?),
-                "minLength" => rule.min_length = Some(count(at, value)?),
-                "maxLength" => rule.max_length = Some(count(at, value)?),
+                "minimum" => rule.minimum = Some(parse_bound(at, value)?),
+                "maximum" => rule.maximum = Some(parse_bound(at, value)?),
+                "exclusiveMinimum" => rule.exclusive_minimum = Some(parse_bound(at, value)?),
+                "exclusiveMaximum" => rule.exclusive_maximum = Some(parse_bound(at, value)?),
+                "minLength" => rule.min_length = Some(parse_non_negative_integer(at, value)?),
+                "maxLength" => rule.max_length = Some(parse_non_negative_integer(at, value)?),
                 "pattern" => rule.pattern = Some(self.pattern(at, value)?),
                 "anyOf" => rule.any_of = self.any_of(at, value, depth)?,
                 _ => {
@@ -111,12 +111,12 @@ impl Parser {
     }
 
     fn any_of(&mut self, at: &str, value: &Value, depth: usize) -> Result<Vec<Rule>, SchemaError> {
-        let schemas = list(at, value)?.iter().enumerate();
+        let schemas = parse_list(at, value)?.iter().enumerate();
         schemas.map(|(i, value)| self.rule(&child_pointer(at, &i.to_string()), value, depth + 1)).collect()
     }
 
     fn values(&mut self, at: &str, value: &Value) -> Result<Vec<Value>, SchemaError> {
-        let values = list(at, value)?;
+        let values = parse_list(at, value)?;
         self.add_weight(at, values.len())?;
         Ok(values.clone())
     }
@@ -140,11 +140,13 @@ impl Parser {
 fn intersect_values(before: Option<Vec<Value>>, now: Vec<Value>) -> Vec<Value> {
     match before {
         None => now,
-        Some(before) => before.into_iter().filter(|v| now.iter().any(|n| super::check::equal(v, n))).collect(),
+        Some(before) => {
+            before.into_iter().filter(|v| now.iter().any(|n| super::check::json_values_equal(v, n))).collect()
+        }
     }
 }
 
-fn types(at: &str, value: &Value) -> Result<BTreeSet<Type>, SchemaError> {
+fn parse_types(at: &str, value: &Value) -> Result<BTreeSet<Type>, SchemaError> {
     let one = |value: &Value| {
         value.as_str().and_then(Type::parse).ok_or_else(|| {
             let words: Vec<&str> = Type::ALL.iter().map(|(_, word, _)| *word).collect();
@@ -157,18 +159,18 @@ fn types(at: &str, value: &Value) -> Result<BTreeSet<Type>, SchemaError> {
     }
 }
 
-fn list<'a>(at: &str, value: &'a Value) -> Result<&'a Vec<Value>, SchemaError> {
+fn parse_list<'a>(at: &str, value: &'a Value) -> Result<&'a Vec<Value>, SchemaError> {
     match value {
         Value::Array(values) if !values.is_empty() => Ok(values),
         _ => Err(error(at, "must be a list with at least one element".to_owned())),
     }
 }
 
-fn count(at: &str, value: &Value) -> Result<u64, SchemaError> {
+fn parse_non_negative_integer(at: &str, value: &Value) -> Result<u64, SchemaError> {
     value.as_u64().ok_or_else(|| error(at, "must be a non-negative integer".to_owned()))
 }
 
-fn number(at: &str, value: &Value) -> Result<Bound, SchemaError> {
+fn parse_bound(at: &str, value: &Value) -> Result<Bound, SchemaError> {
     match value {
         Value::Number(number) => Ok(number.clone()),
         _ => Err(error(at, "must be a number".to_owned())),

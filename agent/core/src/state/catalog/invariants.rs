@@ -4,25 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{CheckState, HealthInstance, NodeRecord, NodeTable, fold_name as fold};
-use crate::state::invariants::{InvariantViolation, ensure, indexes_in_order};
+use crate::state::invariants::{InvariantViolation, check_index_order, ensure};
 use crate::state::tables::{Service, State, Status};
 
 /// Checks the tables of the catalog.
 pub fn check(state: &State) -> Result<(), InvariantViolation> {
-    nodes(state)?;
-    services(state)?;
-    checks(state)?;
-    derived_indexes(state)?;
+    check_node_invariants(state)?;
+    check_service_invariants(state)?;
+    check_health_check_invariants(state)?;
+    check_derived_indexes(state)?;
     let tables = &state.indexes;
     let nodes = state.nodes.values().map(|node| (node.create_index, node.modify_index));
     let services = state.services.values().map(|service| (service.create_index, service.modify_index));
     let checks = state.checks.values().map(|check| (check.create_index, check.modify_index));
-    indexes_in_order("nodes", nodes, tables.nodes)?;
-    indexes_in_order("services", services, tables.services)?;
-    indexes_in_order("checks", checks, tables.checks)
+    check_index_order("nodes", nodes, tables.nodes)?;
+    check_index_order("services", services, tables.services)?;
+    check_index_order("checks", checks, tables.checks)
 }
 
-fn nodes(state: &State) -> Result<(), InvariantViolation> {
+fn check_node_invariants(state: &State) -> Result<(), InvariantViolation> {
     for (name, node) in &state.nodes {
         ensure(*name == fold(&node.name), || format!("node {:?} is stored as {name:?}", node.name))?;
         ensure(state.node_indexes.contains_key(name), || format!("node {name:?} has no index"))?;
@@ -39,7 +39,7 @@ fn check_table_order<T: NodeRecord>(name: &str, table: &NodeTable<T>) -> Result<
     ensure(keys.is_sorted_by(|a, b| a < b), || format!("the {name} are not ordered by folded node name and ID"))
 }
 
-fn services(state: &State) -> Result<(), InvariantViolation> {
+fn check_service_invariants(state: &State) -> Result<(), InvariantViolation> {
     check_table_order("services", &state.services)?;
     for service in state.services.values() {
         let key = service.key();
@@ -54,7 +54,7 @@ fn services(state: &State) -> Result<(), InvariantViolation> {
     ensure(state.service_indexes.keys().eq(&names), || "service_indexes does not match the services".to_string())
 }
 
-fn checks(state: &State) -> Result<(), InvariantViolation> {
+fn check_health_check_invariants(state: &State) -> Result<(), InvariantViolation> {
     check_table_order("checks", &state.checks)?;
     for check in state.checks.values() {
         let key = check.key();
@@ -73,7 +73,7 @@ fn checks(state: &State) -> Result<(), InvariantViolation> {
 }
 
 /// Checks that each derived index equals the result of scanning the tables. Assumes that every instance has a node.
-fn derived_indexes(state: &State) -> Result<(), InvariantViolation> {
+fn check_derived_indexes(state: &State) -> Result<(), InvariantViolation> {
     let mut instances: BTreeMap<String, Vec<HealthInstance>> = BTreeMap::new();
     let mut tags: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for service in state.services.values() {

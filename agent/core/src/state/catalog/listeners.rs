@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use super::Service;
 
 /// The key in [`Service::proxy_json`] under which the listeners are stored.
-const KEY: &str = "Listeners";
+const LISTENERS_JSON_KEY: &str = "Listeners";
 
 /// One port of a multi-port service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ struct StoredListeners {
 impl Service {
     /// The named ports and the socket path.
     pub fn listeners(&self) -> Listeners {
-        if !self.proxy_json.contains(KEY) {
+        if !self.proxy_json.contains(LISTENERS_JSON_KEY) {
             return Listeners::default();
         }
         serde_json::from_str::<StoredListeners>(&self.proxy_json).unwrap_or_default().listeners
@@ -59,7 +59,7 @@ impl Service {
             self.port = default.port;
         }
         let mut stored: Map<String, Value> = serde_json::from_str(&self.proxy_json).unwrap_or_default();
-        stored.insert(KEY.to_owned(), serde_json::json!(listeners));
+        stored.insert(LISTENERS_JSON_KEY.to_owned(), serde_json::json!(listeners));
         self.proxy_json = Value::Object(stored).to_string();
     }
 

@@ -6,7 +6,7 @@ use super::CheckState;
 use crate::state::command::{Register, Reply};
 use crate::state::tables::Status::{Critical, Passing};
 use crate::state::tables::{Check, Node, Service};
-use crate::state::trial::{StateHarness, check, id, node, node_with_id, registration, service};
+use crate::state::trial::{StateHarness, check, node, node_with_id, registration, service, uuid_from_letter};
 use crate::watch::Topic;
 
 fn no_node_meta() -> BTreeMap<String, String> {
@@ -27,7 +27,7 @@ fn two_node_catalog() -> StateHarness {
     trial
 }
 
-fn refusal(reply: Reply) -> String {
+fn refusal_text(reply: Reply) -> String {
     let Reply::Refused(refusal) = reply else { panic!("{reply:?}") };
     refusal.to_string()
 }
@@ -77,7 +77,7 @@ fn a_rejected_registration_changes_nothing() {
     ];
     for (check, expected) in cases {
         let reply = trial.register(registration(node("n3"), Some(service("w", "web")), vec![check]));
-        assert_eq!((refusal(reply).as_str(), &trial.state.nodes), (expected, &before));
+        assert_eq!((refusal_text(reply).as_str(), &trial.state.nodes), (expected, &before));
     }
 }
 
@@ -98,17 +98,20 @@ fn nodes_with_ids() -> StateHarness {
 fn a_node_with_another_id_cannot_take_the_name_of_a_live_node() {
     let reserved = "reserved by node aaaaaaaa-0000-0000-0000-000000000000 with name alive (10.0.0.1)";
     let cases = [
-        ("alive", 'c', format!("ID: \"{}\": Node name alive is {reserved}", id('c'))),
-        ("alive", 'b', format!("ID: \"{}\" (10.0.0.1): Node name alive is {reserved}", id('b'))),
+        ("alive", 'c', format!("ID: \"{}\": Node name alive is {reserved}", uuid_from_letter('c'))),
+        ("alive", 'b', format!("ID: \"{}\" (10.0.0.1): Node name alive is {reserved}", uuid_from_letter('b'))),
         (
             "plain",
             'b',
-            format!("ID: \"{}\" (10.0.0.1): Node name plain is reserved by node  with name plain (10.0.0.1)", id('b')),
+            format!(
+                "ID: \"{}\" (10.0.0.1): Node name plain is reserved by node  with name plain (10.0.0.1)",
+                uuid_from_letter('b')
+            ),
         ),
     ];
     for (name, letter, expected) in cases {
         let reply = nodes_with_ids().register(registration(node_with_id(name, letter), None, vec![]));
-        assert_eq!(refusal(reply), format!("failed inserting node: Error while renaming Node {expected}"));
+        assert_eq!(refusal_text(reply), format!("failed inserting node: Error while renaming Node {expected}"));
     }
 }
 
@@ -117,7 +120,7 @@ fn the_name_of_a_dead_node_or_of_a_node_without_an_id_can_be_taken_over() {
     for (name, letter) in [("dead", 'c'), ("plain", 'c'), ("ALIVE", 'a')] {
         let mut trial = nodes_with_ids();
         trial.add(registration(node_with_id(name, letter), None, vec![]));
-        assert_eq!(trial.state.node(&id(letter)).value.unwrap().name, name);
+        assert_eq!(trial.state.node(&uuid_from_letter(letter)).value.unwrap().name, name);
     }
 }
 
@@ -128,7 +131,7 @@ fn a_rename_removes_the_records_of_the_old_name() {
     assert_eq!(trial.state.node("alive").value, None);
     assert_eq!(trial.state.service_instances("web", &[]).value, []);
     assert_eq!(trial.state.node("renamed").value.unwrap().create_index, 10);
-    assert!(trial.touched(&Topic::node("alive")) && trial.touched(&Topic::node(&id('a'))));
+    assert!(trial.touched(&Topic::node("alive")) && trial.touched(&Topic::node(&uuid_from_letter('a'))));
 }
 
 #[test]
@@ -145,8 +148,8 @@ fn a_service_check_carries_its_services_name_and_tags() {
 
 #[test]
 fn deregistration_cascades_to_dependent_records() {
-    type Gone<'a> = (&'a str, Option<&'a str>, Option<&'a str>, [usize; 3]);
-    let cases: [Gone<'_>; 6] = [
+    type DeregistrationCase<'a> = (&'a str, Option<&'a str>, Option<&'a str>, [usize; 3]);
+    let cases: [DeregistrationCase<'_>; 6] = [
         ("N1", None, None, [1, 1, 0]),
         ("n1", Some("w1"), None, [2, 1, 1]),
         ("n1", Some("w1"), Some("serfHealth"), [2, 1, 1]),
@@ -178,27 +181,27 @@ fn health_lists_node_checks_before_service_checks() {
 
 #[test]
 fn a_query_index_advances_only_when_its_result_may_change() {
-    type Act = fn(&mut StateHarness);
-    type Ask = fn(&StateHarness) -> u64;
-    let web: Ask = |t| t.state.health_instances("web", &[]).index;
-    let db: Ask = |t| t.state.health_instances("db", &[]).index;
-    let names: Ask = |t| t.state.service_list(&no_node_meta()).index;
-    let nodes: Ask = |t| t.state.node_list(&no_node_meta()).index;
-    let n1: Ask = |t| t.state.node_checks("n1").index;
-    let absent: Ask = |t| t.state.service_instances("absent", &[]).index;
-    let node_check: Act = |t| t.add(registration(node("n1"), None, vec![check("serfHealth", "", Critical)]));
-    let service_check: Act = |t| t.add(registration(node("n1"), None, vec![check("wc", "w1", Critical)]));
-    let port: Act = |t| {
+    type StateChange = fn(&mut StateHarness);
+    type QueryIndexFn = fn(&StateHarness) -> u64;
+    let web: QueryIndexFn = |t| t.state.health_instances("web", &[]).index;
+    let db: QueryIndexFn = |t| t.state.health_instances("db", &[]).index;
+    let names: QueryIndexFn = |t| t.state.service_list(&no_node_meta()).index;
+    let nodes: QueryIndexFn = |t| t.state.node_list(&no_node_meta()).index;
+    let n1: QueryIndexFn = |t| t.state.node_checks("n1").index;
+    let absent: QueryIndexFn = |t| t.state.service_instances("absent", &[]).index;
+    let node_check: StateChange = |t| t.add(registration(node("n1"), None, vec![check("serfHealth", "", Critical)]));
+    let service_check: StateChange = |t| t.add(registration(node("n1"), None, vec![check("wc", "w1", Critical)]));
+    let port: StateChange = |t| {
         t.add(registration(
             node("n1"),
             Some(Service { port: 1, ..service_with_tags("w1", "web", &["A", "b"]) }),
             vec![],
         ))
     };
-    let tags: Act = |t| t.add(registration(node("n1"), Some(service("w1", "web")), vec![]));
-    let address: Act = |t| t.add(registration(Node { address: "1.1.1.1".into(), ..node("n1") }, None, vec![]));
-    let gone: Act = |t| t.deregister("n1", Some("w1"), None);
-    let cases: [(&str, Act, [bool; 6]); 6] = [
+    let tags: StateChange = |t| t.add(registration(node("n1"), Some(service("w1", "web")), vec![]));
+    let address: StateChange = |t| t.add(registration(Node { address: "1.1.1.1".into(), ..node("n1") }, None, vec![]));
+    let gone: StateChange = |t| t.deregister("n1", Some("w1"), None);
+    let cases: [(&str, StateChange, [bool; 6]); 6] = [
         ("a node's check", node_check, [true, false, false, false, true, false]),
         ("a service's check", service_check, [true, false, false, false, true, false]),
         ("a port", port, [true, false, false, false, true, false]),

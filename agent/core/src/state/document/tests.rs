@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::state::properties::{
-    self, Query, check_no_change_is_missed, damage, decode_corrupted, index, observe_result, one_of,
+    self, Query, any_byte_corruption, check_no_change_is_missed, decode_corrupted, likely_modify_index, observe_result,
+    one_of,
 };
 use crate::state::trial::StateHarness;
 use crate::state::{Command, snapshot};
@@ -118,7 +119,7 @@ fn debug_output_omits_bodies_and_names() {
 }
 
 /// Generates document operations from a small set of IDs, names and times, so that operations collide.
-fn op() -> impl Strategy<Value = DocumentOp> {
+fn any_document_op() -> impl Strategy<Value = DocumentOp> {
     let collection = || prop::sample::select(vec![Collection::Setting, Collection::Authority]);
     let names = prop::collection::vec(one_of(&["x", "y", "z"]), 0..2);
     let put = (collection(), one_of(&["a", "b"]), names, 0..3u8, 0..3u64).prop_map(
@@ -128,21 +129,21 @@ fn op() -> impl Strategy<Value = DocumentOp> {
             ..Document::new(collection, &id, text.to_string().into())
         },
     );
-    let cas = || prop::option::weighted(0.2, index());
+    let cas = || prop::option::weighted(0.2, likely_modify_index());
     prop_oneof![
         6 => (put, cas()).prop_map(|(document, cas)| DocumentOp::Put { document: Box::new(document), cas }),
         3 => (collection(), one_of(&["a", "b"]), cas())
             .prop_map(|(collection, id, cas)| DocumentOp::Delete { collection, id, cas }),
-        1 => (collection(), one_of(&["a", "b"]), index())
+        1 => (collection(), one_of(&["a", "b"]), likely_modify_index())
             .prop_map(|(collection, id, index)| DocumentOp::Expect { collection, id, index }),
     ]
 }
 
 fn command() -> impl Strategy<Value = Command> {
-    prop::collection::vec(op(), 1..4).prop_map(Command::Documents)
+    prop::collection::vec(any_document_op(), 1..4).prop_map(Command::Documents)
 }
 
-fn queries(state: &State) -> Vec<Query> {
+fn run_document_queries(state: &State) -> Vec<Query> {
     let mut all = Vec::new();
     for of in [Collection::Setting, Collection::Authority, Collection::Invitation] {
         let mut ask = |what: String, topic: Topic, seen| all.push(Query { what, topics: vec![topic], seen });
@@ -162,16 +163,16 @@ proptest! {
     fn blocking_queries_miss_no_change_of_a_document(
         commands in prop::collection::vec(prop_oneof![6 => command(), 1 => properties::command()], 1..40),
     ) {
-        check_no_change_is_missed(commands, queries)?;
+        check_no_change_is_missed(commands, run_document_queries)?;
     }
 
     #[test]
-    fn corrupt_document_commands_never_panic(command in command(), damage in damage()) {
+    fn corrupt_document_commands_never_panic(command in command(), damage in any_byte_corruption()) {
         decode_corrupted(command, &damage);
     }
 
     #[test]
-    fn corrupt_document_snapshots_never_panic(commands in prop::collection::vec(command(), 1..8), damage in damage()) {
+    fn corrupt_document_snapshots_never_panic(commands in prop::collection::vec(command(), 1..8), damage in any_byte_corruption()) {
         let mut trial = StateHarness::new();
         commands.into_iter().for_each(|command| drop(trial.apply(command)));
         let mut bytes = snapshot::encode(&trial.state);

@@ -20,7 +20,7 @@ const NAME_BYTES_MAX: usize = 256;
 pub type Directories = OrdMap<Arc<str>, Index>;
 
 /// The tracked directories that contain a key.
-fn directories(key: &str) -> impl Iterator<Item = &str> {
+fn tracked_directories_of(key: &str) -> impl Iterator<Item = &str> {
     let slashes = key.bytes().take(NAME_BYTES_MAX).enumerate().filter(|(_, byte)| *byte == b'/');
     slashes.take(DEPTH_MAX).map(|(at, _)| &key[..=at])
 }
@@ -31,7 +31,7 @@ impl State {
         if index <= self.indexes.tombstones_reaped {
             return;
         }
-        for directory in directories(key) {
+        for directory in tracked_directories_of(key) {
             match self.kv_directories.get_mut(directory) {
                 Some(newest) => *newest = index.max(*newest),
                 None => _ = self.kv_directories.insert(directory.into(), index),
@@ -50,7 +50,8 @@ impl State {
     /// Returns the index of the last change under a tracked directory, or zero if the table has no entry for it.
     /// Returns `None` if the prefix is not a tracked directory.
     pub(super) fn directory_index(&self, prefix: &str) -> Option<Index> {
-        (directories(prefix).last()? == prefix).then(|| self.kv_directories.get(prefix).copied().unwrap_or(0))
+        (tracked_directories_of(prefix).last()? == prefix)
+            .then(|| self.kv_directories.get(prefix).copied().unwrap_or(0))
     }
 
     /// Whether the directory table equals a table that is rebuilt from all keys and tombstones.

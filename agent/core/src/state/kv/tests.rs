@@ -9,7 +9,7 @@ use crate::state::tables::{KvEntry, SessionBehavior};
 use crate::state::trial::{StateHarness, kv_write, node, registration, session};
 use crate::watch::Topic;
 
-fn entry(trial: &StateHarness, key: &str) -> Arc<KvEntry> {
+fn stored_kv_entry(trial: &StateHarness, key: &str) -> Arc<KvEntry> {
     trial.state.kv_get(key).value.unwrap()
 }
 
@@ -27,7 +27,7 @@ fn state_with_sessions() -> StateHarness {
 fn a_new_key_has_equal_create_and_modify_indexes() {
     let mut trial = StateHarness::new();
     trial.set("a", "1");
-    let found = entry(&trial, "a");
+    let found = stored_kv_entry(&trial, "a");
     assert_eq!((found.create_index, found.modify_index, found.lock_index), (10, 10, 0));
 }
 
@@ -36,7 +36,7 @@ fn an_unchanged_write_keeps_the_index_and_wakes_no_blocking_query() {
     let mut trial = StateHarness::new();
     trial.set("a", "1");
     trial.set("a", "1");
-    assert_eq!((entry(&trial, "a").modify_index, &trial.changes[..]), (10, &[][..]));
+    assert_eq!((stored_kv_entry(&trial, "a").modify_index, &trial.changes[..]), (10, &[][..]));
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn changing_only_the_flags_advances_the_modify_index() {
     let mut trial = StateHarness::new();
     trial.set("a", "1");
     trial.kv(KvOp::Set(KvWrite { flags: 3, ..kv_write("a", "1") }));
-    assert_eq!((entry(&trial, "a").create_index, entry(&trial, "a").modify_index), (10, 11));
+    assert_eq!((stored_kv_entry(&trial, "a").create_index, stored_kv_entry(&trial, "a").modify_index), (10, 11));
 }
 
 #[test]
@@ -152,12 +152,12 @@ fn the_lock_index_counts_acquisitions_but_not_writes_by_the_holder() {
     let mut trial = state_with_sessions();
     assert_eq!(trial.lock("l", "s1"), Reply::Bool(true));
     trial.kv(KvOp::Lock { write: kv_write("l", "new value"), session: "s1".to_string() });
-    let found = entry(&trial, "l");
+    let found = stored_kv_entry(&trial, "l");
     assert_eq!((found.lock_index, found.modify_index, &*found.value), (1, 14, &b"new value"[..]));
     trial.unlock("l", "s1");
-    assert_eq!((entry(&trial, "l").lock_index, entry(&trial, "l").session.as_str()), (1, ""));
+    assert_eq!((stored_kv_entry(&trial, "l").lock_index, stored_kv_entry(&trial, "l").session.as_str()), (1, ""));
     trial.lock("l", "s2");
-    assert_eq!((entry(&trial, "l").lock_index, entry(&trial, "l").session.as_str()), (2, "s2"));
+    assert_eq!((stored_kv_entry(&trial, "l").lock_index, stored_kv_entry(&trial, "l").session.as_str()), (2, "s2"));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_plain_write_keeps_the_holder_and_resets_the_lock_index() {
     let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.set("l", "plain");
-    assert_eq!((entry(&trial, "l").session.as_str(), entry(&trial, "l").lock_index), ("s1", 0));
+    assert_eq!((stored_kv_entry(&trial, "l").session.as_str(), stored_kv_entry(&trial, "l").lock_index), ("s1", 0));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{CHUNK_BYTES, FILE_BYTES_MAX, Plugin, PluginIndexes, PluginVersion, STORE_BYTES_MAX, UPLOADS_MAX};
 use crate::digest::Digest;
 use crate::state::command::Refusal;
-use crate::state::tables::{Chunk, Index, Record, RecordError, Restore, State};
+use crate::state::tables::{Chunk, Index, Record, RecordError, State, StateRestorer};
 use crate::state::write::Write;
 
 /// A complete or partially uploaded plugin file. Chunks are shared between clones of the state.
@@ -67,7 +67,7 @@ impl State {
     }
 }
 
-impl Restore {
+impl StateRestorer {
     /// Starts restoring a file from a snapshot. Its chunks follow.
     pub(in crate::state) fn begin_plugin_file(&mut self, digest: Digest, size: u64, create_index: Index) {
         self.plugin_file = Some(digest);
@@ -119,14 +119,14 @@ impl Write<'_> {
             }
         }
         if !begun {
-            self.plugin_make_room(digest, size)?;
+            self.evict_plugin_files_for_upload(digest, size)?;
         }
         self.state.plugin_files.insert(*digest, Arc::new(file));
         Ok(())
     }
 
     /// Evicts files to make space for a new upload. Evicts nothing if eviction would not free enough space.
-    fn plugin_make_room(&mut self, digest: &Digest, size: u64) -> Result<(), Refusal> {
+    fn evict_plugin_files_for_upload(&mut self, digest: &Digest, size: u64) -> Result<(), Refusal> {
         // Restart an upload that declared a different size.
         self.state.plugin_files.remove(digest);
         let kept = self.state.pinned_plugin_files();
@@ -183,7 +183,7 @@ impl Write<'_> {
     }
 
     /// Removes the files in `dropped` that no plugin refers to anymore.
-    pub(super) fn plugin_sweep(&mut self, dropped: &[PluginVersion]) {
+    pub(super) fn remove_unreferenced_plugin_files(&mut self, dropped: &[PluginVersion]) {
         let named = self.state.referenced_plugin_files();
         for version in dropped.iter().filter(|version| !named.contains(&version.digest)) {
             self.state.plugin_files.remove(&version.digest);

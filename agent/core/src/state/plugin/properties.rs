@@ -6,7 +6,8 @@ use crate::digest::Digest;
 use crate::state::command::{Command, KvOp, KvWrite};
 use crate::state::plugin;
 use crate::state::properties::{
-    self, Query, check_no_change_is_missed, damage, decode_corrupted, index, observe_result, one_of,
+    self, Query, any_byte_corruption, check_no_change_is_missed, decode_corrupted, likely_modify_index, observe_result,
+    one_of,
 };
 use crate::state::tables::{Index, PluginVersion, State};
 use crate::watch::Topic;
@@ -30,12 +31,12 @@ fn plugin_command() -> impl Strategy<Value = Command> {
     };
     let wanted = |(name, letter): (String, u8)| {
         let value = Digest::of(&[letter]).to_string().as_bytes().into();
-        Command::Kv(KvOp::Set(KvWrite { key: plugin::key(&name), value, flags: 0 }))
+        Command::Kv(KvOp::Set(KvWrite { key: plugin::plugin_version_key(&name), value, flags: 0 }))
     };
-    let key = |name: String| Command::Kv(KvOp::Delete { key: plugin::key(&name) });
+    let key = |name: String| Command::Kv(KvOp::Delete { key: plugin::plugin_version_key(&name) });
     prop_oneof![
         6 => (letter(), prop::option::weighted(0.1, letter()), prop_oneof![9 => Just(1), 1 => Just(2)]).prop_map(chunk),
-        6 => (one_of(&PLUGINS), letter(), prop::option::weighted(0.1, index())).prop_map(set),
+        6 => (one_of(&PLUGINS), letter(), prop::option::weighted(0.1, likely_modify_index())).prop_map(set),
         2 => (one_of(&PLUGINS), letter()).prop_map(wanted),
         1 => one_of(&PLUGINS).prop_map(key),
         2 => one_of(&PLUGINS).prop_map(|name| Command::PluginRemove { name }),
@@ -45,7 +46,7 @@ fn plugin_command() -> impl Strategy<Value = Command> {
 fn queries(state: &State) -> Vec<Query> {
     let one = |name: &str| Query {
         what: format!("plugin {name}"),
-        topics: vec![Topic::plugin(name), Topic::KvKey(plugin::key(name))],
+        topics: vec![Topic::plugin(name), Topic::KvKey(plugin::plugin_version_key(name))],
         seen: observe_result(state.plugin(name)),
     };
     let topics = vec![Topic::PLUGINS, Topic::KvPrefix(plugin::KEY_PREFIX.to_string())];
@@ -62,7 +63,7 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_plugin_commands_never_panic(command in plugin_command(), damage in damage()) {
+    fn corrupt_plugin_commands_never_panic(command in plugin_command(), damage in any_byte_corruption()) {
         decode_corrupted(command, &damage);
     }
 }

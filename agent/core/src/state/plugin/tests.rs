@@ -5,7 +5,7 @@ use crate::state::trial::StateHarness;
 use crate::state::{Command, Reply, snapshot};
 
 /// Returns a file of `size` bytes that starts with `letter`.
-fn file(letter: u8, size: u64) -> Vec<u8> {
+fn plugin_file_bytes(letter: u8, size: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(size).unwrap()];
     bytes[0] = letter;
     bytes
@@ -73,7 +73,7 @@ fn refusal_message(reply: Reply) -> String {
 #[test]
 fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
     let mut trial = StateHarness::new();
-    let bytes = file(b'a', 2 * CHUNK_BYTES + 5);
+    let bytes = plugin_file_bytes(b'a', 2 * CHUNK_BYTES + 5);
     let (digest, size) = (Digest::of(&bytes), bytes.len() as u64);
     let piece = |at: usize| &bytes[at..bytes.len().min(at + CHUNK_BYTES as usize)];
     let second = CHUNK_BYTES as usize;
@@ -112,7 +112,7 @@ fn an_upload_with_the_wrong_digest_is_discarded() {
 #[test]
 fn empty_and_oversized_plugin_files_are_rejected() {
     let mut trial = StateHarness::new();
-    let first = file(b'a', CHUNK_BYTES);
+    let first = plugin_file_bytes(b'a', CHUNK_BYTES);
     for (size, expected) in [
         (0, "the plugin file is empty"),
         (FILE_BYTES_MAX + 1, "the file has 16777217 bytes; the limit for a plugin is 16777216"),
@@ -120,7 +120,7 @@ fn empty_and_oversized_plugin_files_are_rejected() {
     ] {
         assert_eq!(refusal_message(trial.apply(chunk(Digest::of(b"x"), size, 0, &first))), expected);
     }
-    assert_eq!(trial.upload(&file(b'a', FILE_BYTES_MAX)), Reply::Done);
+    assert_eq!(trial.upload(&plugin_file_bytes(b'a', FILE_BYTES_MAX)), Reply::Done);
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_fifth_unpublished_upload_evicts_the_oldest_upload() {
 #[test]
 fn eviction_removes_uploads_then_old_versions_but_never_files_in_use() {
     let mut trial = StateHarness::new();
-    let big = |letter: u8| file(letter, FILE_BYTES_MAX);
+    let big = |letter: u8| plugin_file_bytes(letter, FILE_BYTES_MAX);
     let old = trial.push("p", &big(b'a'));
     let new = trial.push("p", &big(b'b'));
     let other = trial.push("q", &big(b'c'));
@@ -263,8 +263,8 @@ fn the_number_of_plugins_is_limited() {
 #[test]
 fn files_and_partial_uploads_survive_a_snapshot_round_trip() {
     let mut trial = StateHarness::new();
-    trial.push("p", &file(b'a', CHUNK_BYTES + 1));
-    let upload = file(b'b', 3 * CHUNK_BYTES);
+    trial.push("p", &plugin_file_bytes(b'a', CHUNK_BYTES + 1));
+    let upload = plugin_file_bytes(b'b', 3 * CHUNK_BYTES);
     trial.apply(chunk(Digest::of(&upload), upload.len() as u64, 0, &upload[..CHUNK_BYTES as usize]));
     trial.push("q", b"small");
     trial.apply(Command::PluginRemove { name: "q".to_string() });

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::acl::enforcement::{UPGRADE_ID, is_bootstrapped};
+use crate::acl::enforcement::{UPGRADE_SETTING_ID, is_bootstrapped};
 use crate::acl::record::ANONYMOUS_ID;
 use crate::alert::declarations::alert_documents_after_restore;
 use crate::ca::enrollment::{AUTHORITY_ID, AgentCa};
@@ -27,17 +27,17 @@ const ACLS: [Collection; 5] =
 /// The ID prefix of a CA that a restore replaced.
 const FORMER_PREFIX: &str = "former/";
 
-/// The setting that holds the [`Adoption`].
+/// The setting that holds the [`MembershipAdoption`].
 const ADOPTION_ID: &str = "adopted-backup";
 
 /// A record of the backup from which this cluster adopted its membership. The record is used to recognize a later
 /// backup of the same lost cluster.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Adoption {
+struct MembershipAdoption {
     /// The ID of the restore.
     id: String,
-    /// The ID of the `Adoption` that the backup contained; empty if the backup contained none.
+    /// The ID of the `MembershipAdoption` that the backup contained; empty if the backup contained none.
     parent: String,
     /// The index of the backup.
     saved_index: Index,
@@ -47,7 +47,9 @@ impl State {
     /// Returns the built-in CAs that restores replaced. Agents that joined before such a restore still depend on those
     /// CAs.
     pub fn former_cas(&self) -> Vec<AgentCa> {
-        let former = documents(self, &[Collection::Authority]).into_iter().filter(|document| is_former_ca(document));
+        let former = documents_in_collections(self, &[Collection::Authority])
+            .into_iter()
+            .filter(|document| is_former_ca(document));
         former.filter_map(|document| Some(Content::parse(&document.text).ok()?.known)).collect()
     }
 }
@@ -56,16 +58,16 @@ impl State {
 /// index of the restore. `saved_index` is the backup's original index.
 pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Index) {
     let index = saved.index;
-    let parent = adoption(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
-    let next = Adoption { id: format!("{id:032x}"), parent, saved_index };
+    let parent = last_adoption(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
+    let next = MembershipAdoption { id: format!("{id:032x}"), parent, saved_index };
     merge_acls(saved, live);
     merge_alerts(saved, live);
-    // These settings describe the cluster that wrote the backup. `UPGRADE_ID` would disable ACL enforcement in this
+    // These settings describe the cluster that wrote the backup. `UPGRADE_SETTING_ID` would disable ACL enforcement in this
     // cluster.
-    for id in [UPGRADE_ID, ADOPTION_ID] {
+    for id in [UPGRADE_SETTING_ID, ADOPTION_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }
-    copy_documents(saved, documents(live, &[Collection::Setting]));
+    copy_documents(saved, documents_in_collections(live, &[Collection::Setting]));
     match superseded_adoption(saved, live, &next) {
         Some(superseded) => adopt_membership(saved, live, superseded, &next),
         None => keep_membership(saved, live),
@@ -81,18 +83,19 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
 /// Keeps the running ACL records if the backup is from before the ACL bootstrap, because such a backup has no
 /// management token.
 fn merge_acls(saved: &mut State, live: &State) {
-    let has_tokens = documents(saved, &[Collection::AclToken]).iter().any(|token| token.id != ANONYMOUS_ID);
+    let has_tokens =
+        documents_in_collections(saved, &[Collection::AclToken]).iter().any(|token| token.id != ANONYMOUS_ID);
     if is_bootstrapped(live) && !(is_bootstrapped(saved) && has_tokens) {
         // Drop the backup's anonymous token, because any caller could grant it permissions while ACLs were not
         // enforced.
         saved.documents.remove(&(Collection::AclToken, ANONYMOUS_ID.to_owned()));
-        copy_documents(saved, documents(live, &ACLS));
+        copy_documents(saved, documents_in_collections(live, &ACLS));
     }
 }
 
 fn merge_alerts(saved: &mut State, live: &State) {
     let merged = alert_documents_after_restore(saved, live);
-    for document in documents(saved, &[Collection::Alert]) {
+    for document in documents_in_collections(saved, &[Collection::Alert]) {
         saved.documents.remove(&(document.collection, document.id.clone()));
     }
     copy_documents(saved, merged);
@@ -100,28 +103,28 @@ fn merge_alerts(saved: &mut State, live: &State) {
 
 /// Decides whether the cluster adopts the backup's membership. Returns `None` if the running membership stays.
 /// Otherwise returns the index of the earlier adoption that `next` supersedes, or zero if there is none.
-fn superseded_adoption(saved: &State, live: &State, next: &Adoption) -> Option<Index> {
+fn superseded_adoption(saved: &State, live: &State, next: &MembershipAdoption) -> Option<Index> {
     let is_known = |ca: &AgentCa| live.authority().as_ref() == Some(ca) || live.former_cas().contains(ca);
     let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_changed(*of) == 0);
     if is_new || saved.authority().is_some_and(|ca| !is_known(&ca)) {
         return Some(0);
     }
-    let (last, adopted_at) = adoption(live)?;
+    let (last, adopted_at) = last_adoption(live)?;
     let is_same_source = last.parent == next.parent && saved.authority() == live.authority();
     (is_same_source && last.saved_index < next.saved_index).then_some(adopted_at)
 }
 
 fn keep_membership(saved: &mut State, live: &State) {
-    for document in documents(saved, &MEMBERSHIP_COLLECTIONS) {
+    for document in documents_in_collections(saved, &MEMBERSHIP_COLLECTIONS) {
         saved.documents.remove(&(document.collection, document.id.clone()));
     }
-    copy_documents(saved, documents(live, &MEMBERSHIP_COLLECTIONS));
+    copy_documents(saved, documents_in_collections(live, &MEMBERSHIP_COLLECTIONS));
 }
 
 /// Adds the running membership to the backup's membership, and records the adoption. Running records with the index
 /// `superseded` are dropped, except for CAs, because they came from an earlier backup that this backup supersedes.
-fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &Adoption) {
-    for document in documents(live, &MEMBERSHIP_COLLECTIONS) {
+fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &MembershipAdoption) {
+    for document in documents_in_collections(live, &MEMBERSHIP_COLLECTIONS) {
         let is_ca = document.collection == Collection::Authority && document.id == AUTHORITY_ID;
         if is_ca && saved.authority() != live.authority() {
             let id = format!("{FORMER_PREFIX}{}", Digest::of(document.text.as_bytes()).hex());
@@ -136,7 +139,7 @@ fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption
 }
 
 /// Returns the last adoption and the index at which it was recorded.
-fn adoption(state: &State) -> Option<(Adoption, Index)> {
+fn last_adoption(state: &State) -> Option<(MembershipAdoption, Index)> {
     let document = state.document(Collection::Setting, ADOPTION_ID).value?;
     Some((serde_json::from_str(&document.text).ok()?, document.modify_index))
 }
@@ -145,7 +148,7 @@ fn is_former_ca(document: &Document) -> bool {
     document.collection == Collection::Authority && document.id.starts_with(FORMER_PREFIX)
 }
 
-fn documents(state: &State, collections: &[Collection]) -> Vec<Arc<Document>> {
+fn documents_in_collections(state: &State, collections: &[Collection]) -> Vec<Arc<Document>> {
     collections.iter().flat_map(|collection| state.document_list(*collection).value).collect()
 }
 

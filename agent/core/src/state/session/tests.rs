@@ -6,7 +6,7 @@ use crate::state::trial::{StateHarness, check, node, registration, service, sess
 use crate::watch::Topic;
 
 /// Returns a state with one node that has a passing node check, a warning service check and a critical check.
-fn world() -> StateHarness {
+fn state_with_node_and_checks() -> StateHarness {
     let mut trial = StateHarness::new();
     let checks = vec![check("alive", "", Passing), check("web", "w", Warning), check("bad", "", Critical)];
     trial.add(registration(node("N1"), Some(service("w", "web")), checks));
@@ -22,7 +22,7 @@ fn a_session_requires_a_registered_node_and_non_critical_checks() {
         ("n1", vec!["bad"], Reply::Refused(Refusal::CriticalCheck("bad".into())), "Check 'bad' is in critical state"),
     ];
     for (node, checks, expected, text) in cases {
-        let mut trial = world();
+        let mut trial = state_with_node_and_checks();
         let reply = trial.session(session("s", node, &checks));
         assert_eq!(reply, expected);
         if let Reply::Refused(refusal) = reply {
@@ -33,7 +33,7 @@ fn a_session_requires_a_registered_node_and_non_critical_checks() {
 
 #[test]
 fn a_session_is_found_by_id_and_by_node() {
-    let mut trial = world();
+    let mut trial = state_with_node_and_checks();
     trial.session(session("s", "n1", &[]));
     let found = trial.state.session("s");
     assert_eq!((found.index, found.value.unwrap().create_index), (11, 11));
@@ -42,7 +42,7 @@ fn a_session_is_found_by_id_and_by_node() {
 
 #[test]
 fn creating_a_session_twice_changes_nothing() {
-    let mut trial = world();
+    let mut trial = state_with_node_and_checks();
     trial.session(session("s", "n1", &[]));
     assert_eq!(trial.session(session("s", "n1", &["alive"])), Reply::Done);
     assert!(trial.changes.is_empty());
@@ -50,8 +50,8 @@ fn creating_a_session_twice_changes_nothing() {
 
 #[test]
 fn a_session_is_invalidated_when_its_node_or_check_is_removed_or_fails() {
-    type Act = fn(&mut StateHarness);
-    let cases: [(&str, &str, Act, bool); 8] = [
+    type StateChange = fn(&mut StateHarness);
+    let cases: [(&str, &str, StateChange, bool); 8] = [
         (
             "its check turns critical",
             "alive",
@@ -77,7 +77,7 @@ fn a_session_is_invalidated_when_its_node_or_check_is_removed_or_fails() {
         ("it is destroyed", "alive", |t| t.destroy("s"), false),
     ];
     for (what, tied_to, act, lives) in cases {
-        let mut trial = world();
+        let mut trial = state_with_node_and_checks();
         trial.session(session("s", "n1", &[tied_to]));
         trial.lock("l", "s");
         act(&mut trial);
@@ -89,7 +89,7 @@ fn a_session_is_invalidated_when_its_node_or_check_is_removed_or_fails() {
 
 #[test]
 fn a_query_for_a_destroyed_session_returns_the_index_of_the_destruction() {
-    let mut trial = world();
+    let mut trial = state_with_node_and_checks();
     trial.session(session("s", "n1", &[]));
     trial.destroy("s");
     trial.session(session("t", "n1", &[]));
@@ -98,7 +98,7 @@ fn a_query_for_a_destroyed_session_returns_the_index_of_the_destruction() {
 
 #[test]
 fn destroying_a_missing_session_changes_nothing() {
-    let mut trial = world();
+    let mut trial = state_with_node_and_checks();
     trial.destroy("s");
     assert!(trial.changes.is_empty());
 }

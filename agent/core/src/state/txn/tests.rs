@@ -4,7 +4,9 @@ use crate::state::command::CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
 use crate::state::command::{KvOp, Reply, TxnFailure, TxnOp, TxnResult};
 use crate::state::tables::Status::Passing;
 use crate::state::tables::{Check, Node, Service};
-use crate::state::trial::{StateHarness, check, id, kv_write, node, node_with_id, registration, service, session};
+use crate::state::trial::{
+    StateHarness, check, kv_write, node, node_with_id, registration, service, session, uuid_from_letter,
+};
 
 const UNKNOWN_UUID: &str = "11111111-1111-1111-1111-111111111111";
 
@@ -20,7 +22,7 @@ fn populated_state() -> StateHarness {
     trial
 }
 
-fn key(text: &str) -> String {
+fn owned_key(text: &str) -> String {
     text.to_string()
 }
 
@@ -53,16 +55,16 @@ fn writes_return_entries_without_values_and_deletions_return_nothing() {
     let mut trial = populated_state();
     let reply = trial.txn(vec![
         set("a", "1"),
-        TxnOp::KvGet { key: key("a") },
-        TxnOp::KvGetTree { prefix: key("a") },
-        TxnOp::Kv(KvOp::Delete { key: key("a") }),
-        TxnOp::KvGetTree { prefix: key("a") },
-        TxnOp::KvGetOrEmpty { key: key("a") },
-        TxnOp::KvCheckNotExists { key: key("a") },
-        TxnOp::KvCheckIndex { key: key("b"), index: 12 },
-        TxnOp::KvCheckSession { key: key("held"), session: key("s") },
+        TxnOp::KvGet { key: owned_key("a") },
+        TxnOp::KvGetTree { prefix: owned_key("a") },
+        TxnOp::Kv(KvOp::Delete { key: owned_key("a") }),
+        TxnOp::KvGetTree { prefix: owned_key("a") },
+        TxnOp::KvGetOrEmpty { key: owned_key("a") },
+        TxnOp::KvCheckNotExists { key: owned_key("a") },
+        TxnOp::KvCheckIndex { key: owned_key("b"), index: 12 },
+        TxnOp::KvCheckSession { key: owned_key("held"), session: owned_key("s") },
         TxnOp::Kv(KvOp::Cas { write: kv_write("n", "new"), index: 0 }),
-        TxnOp::Kv(KvOp::DeleteTree { prefix: key("n") }),
+        TxnOp::Kv(KvOp::DeleteTree { prefix: owned_key("n") }),
     ]);
     assert_eq!(result_summaries(reply), ["a=", "a=1", "a=1", "a=", "b=", "held=", "n="]);
 }
@@ -71,7 +73,7 @@ fn writes_return_entries_without_values_and_deletions_return_nothing() {
 fn one_failure_rolls_back_the_transaction() {
     let mut trial = populated_state();
     let before = trial.state.clone();
-    let reply = trial.txn(vec![set("a", "1"), TxnOp::KvGet { key: key("none") }]);
+    let reply = trial.txn(vec![set("a", "1"), TxnOp::KvGet { key: owned_key("none") }]);
     let failure = TxnFailure { op_index: 1, what: "key \"none\" doesn't exist".to_string() };
     assert_eq!(reply, Reply::TxnRefused(vec![failure]));
     assert_eq!((&trial.state.kv, trial.changes.len()), (&before.kv, 0));
@@ -82,36 +84,36 @@ fn every_kv_failure_is_reported_with_consuls_message() {
     let kv = |op| TxnOp::Kv(op);
     let (b, none) = (|| kv_write("b", "x"), || kv_write("none", "x"));
     let cases = [
-        (TxnOp::KvGet { key: key("none") }, "key \"none\" doesn't exist"),
+        (TxnOp::KvGet { key: owned_key("none") }, "key \"none\" doesn't exist"),
         (
-            TxnOp::KvCheckIndex { key: key("b"), index: 3 },
+            TxnOp::KvCheckIndex { key: owned_key("b"), index: 3 },
             "failed index check for key \"b\", current modify index 12 != 3",
         ),
-        (TxnOp::KvCheckIndex { key: key("none"), index: 3 }, "failed to check index, key \"none\" doesn't exist"),
+        (TxnOp::KvCheckIndex { key: owned_key("none"), index: 3 }, "failed to check index, key \"none\" doesn't exist"),
         (
-            TxnOp::KvCheckSession { key: key("b"), session: key("x") },
+            TxnOp::KvCheckSession { key: owned_key("b"), session: owned_key("x") },
             "failed session check for key \"b\", current session \"\" != \"x\"",
         ),
         (
-            TxnOp::KvCheckSession { key: key("none"), session: key("x") },
+            TxnOp::KvCheckSession { key: owned_key("none"), session: owned_key("x") },
             "failed to check session, key \"none\" doesn't exist",
         ),
-        (TxnOp::KvCheckNotExists { key: key("b") }, "key \"b\" exists"),
+        (TxnOp::KvCheckNotExists { key: owned_key("b") }, "key \"b\" exists"),
         (kv(KvOp::Cas { write: b(), index: 3 }), "failed to set key \"b\", index is stale"),
         (kv(KvOp::Cas { write: b(), index: 0 }), "failed to set key \"b\", index is stale"),
         (kv(KvOp::Cas { write: none(), index: 3 }), "failed to set key \"none\", index is stale"),
-        (kv(KvOp::DeleteCas { key: key("b"), index: 3 }), "failed to delete key \"b\", index is stale"),
-        (kv(KvOp::Lock { write: b(), session: key("") }), "missing session"),
+        (kv(KvOp::DeleteCas { key: owned_key("b"), index: 3 }), "failed to delete key \"b\", index is stale"),
+        (kv(KvOp::Lock { write: b(), session: owned_key("") }), "missing session"),
         (
-            kv(KvOp::Lock { write: b(), session: key("nosuch") }),
+            kv(KvOp::Lock { write: b(), session: owned_key("nosuch") }),
             "failed session lookup: index error: UUID must be 36 characters",
         ),
         (
-            kv(KvOp::Lock { write: b(), session: key(UNKNOWN_UUID) }),
+            kv(KvOp::Lock { write: b(), session: owned_key(UNKNOWN_UUID) }),
             "invalid session \"11111111-1111-1111-1111-111111111111\"",
         ),
         (
-            kv(KvOp::Unlock { write: b(), session: key("s") }),
+            kv(KvOp::Unlock { write: b(), session: owned_key("s") }),
             "failed to unlock key \"b\", lock isn't held, or is held by another session",
         ),
     ];
@@ -126,7 +128,7 @@ fn every_kv_failure_is_reported_with_consuls_message() {
 fn locking_fails_on_a_held_lock_or_during_a_lock_delay() {
     let mut trial = populated_state();
     trial.session(session("t", "tn", &[]));
-    let lock = || vec![TxnOp::Kv(KvOp::Lock { write: kv_write("held", "x"), session: key("t") })];
+    let lock = || vec![TxnOp::Kv(KvOp::Lock { write: kv_write("held", "x"), session: owned_key("t") })];
     let refused = |what: &str| Reply::TxnRefused(vec![TxnFailure { op_index: 0, what: what.to_string() }]);
     assert_eq!(trial.txn(lock()), refused("failed to lock key \"held\", lock is already held"));
     trial.destroy("s");
@@ -163,7 +165,10 @@ fn catalog_failures_are_reported_with_consuls_messages() {
         (c(Get, on("tn", "nope", "")), "check \"nope\" on node \"tn\" doesn't exist"),
         (c(Set, on("nope", "c1", "")), "Missing node registration"),
         (c(Set, on("tn", "c2", "nope")), "Missing service registration"),
-        (c(Set, Check { node: key("tn"), ..Check::default() }), "failed inserting check: object missing primary index"),
+        (
+            c(Set, Check { node: owned_key("tn"), ..Check::default() }),
+            "failed inserting check: object missing primary index",
+        ),
         (c(Cas, on("tn", "c1", "web1")), "failed to set check \"c1\" on node \"tn\", index is stale"),
         (c(DeleteCas, on("tn", "nope", "")), "failed to delete check \"nope\" on node \"tn\", index is stale"),
     ];
@@ -176,14 +181,14 @@ fn catalog_failures_are_reported_with_consuls_messages() {
 #[test]
 fn malformed_operations_are_rejected_before_any_operation_runs() {
     let cases = [
-        (TxnOp::KvGet { key: key("none") }, None),
+        (TxnOp::KvGet { key: owned_key("none") }, None),
         (set("", "1"), Some("Must provide key")),
-        (TxnOp::KvGetTree { prefix: key("") }, Some("Must provide key")),
-        (TxnOp::Kv(KvOp::DeleteTree { prefix: key("") }), None),
+        (TxnOp::KvGetTree { prefix: owned_key("") }, Some("Must provide key")),
+        (TxnOp::Kv(KvOp::DeleteTree { prefix: owned_key("") }), None),
         (TxnOp::Node { verb: Set, node: node("") }, Some("Must provide node")),
         (TxnOp::Node { verb: Delete, node: node_with_id("", 'a') }, Some("Must provide node")),
         (
-            TxnOp::Node { verb: Set, node: Node { id: key("zz"), ..node("x") } },
+            TxnOp::Node { verb: Set, node: Node { id: owned_key("zz"), ..node("x") } },
             Some("Bad node ID: uuid string is wrong length"),
         ),
         (
@@ -202,17 +207,17 @@ fn malformed_operations_are_rejected_before_any_operation_runs() {
 fn catalog_records_are_read_written_and_removed() {
     let mut trial = populated_state();
     let reply = trial.txn(vec![
-        TxnOp::Node { verb: Get, node: Node { id: id('a'), ..Node::default() } },
+        TxnOp::Node { verb: Get, node: Node { id: uuid_from_letter('a'), ..Node::default() } },
         TxnOp::Node { verb: Cas, node: Node { modify_index: 0, ..node("new") } },
         TxnOp::Service { verb: Set, service: service_on("new", service("", "wobble")) },
-        TxnOp::Check { verb: Set, check: check_on("new", Check { name: key("wobble"), ..Check::default() }) },
+        TxnOp::Check { verb: Set, check: check_on("new", Check { name: owned_key("wobble"), ..Check::default() }) },
         TxnOp::Service { verb: Get, service: service_on("tn", service("web1", "")) },
         TxnOp::Check { verb: Delete, check: check_on("tn", check("c1", "", Passing)) },
         TxnOp::Service {
             verb: DeleteCas,
             service: service_on("tn", Service { modify_index: 10, ..service("web1", "web") }),
         },
-        TxnOp::SessionDelete { id: key("s") },
+        TxnOp::SessionDelete { id: owned_key("s") },
         TxnOp::Node { verb: Delete, node: node("TN") },
         TxnOp::Node { verb: Delete, node: node("nope") },
     ]);

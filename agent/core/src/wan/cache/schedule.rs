@@ -7,17 +7,17 @@ use crate::Instant;
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
 /// How long changes are collected before a write.
-const DELAY: Duration = Duration::from_secs(10);
+const WRITE_DEBOUNCE_DELAY: Duration = Duration::from_secs(10);
 
 /// The number of writes in a full budget. The budget regains one write each hour.
-const BURST: u32 = 10;
+const WRITE_BUDGET_MAX: u32 = 10;
 
 /// How soon a change must reach the disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Urgency {
-    /// After [`DELAY`], regardless of the budget.
+    /// After [`WRITE_DEBOUNCE_DELAY`], regardless of the budget.
     Required,
-    /// After [`DELAY`] if the budget allows it, and otherwise within an hour.
+    /// After [`WRITE_DEBOUNCE_DELAY`] if the budget allows it, and otherwise within an hour.
     Soon,
     /// Within an hour.
     Hourly,
@@ -39,10 +39,12 @@ impl WriteSchedule {
     pub fn request(&mut self, now: Instant, urgency: Urgency) {
         self.is_dirty = true;
         let delay = match urgency {
-            Urgency::Required => DELAY,
+            Urgency::Required => WRITE_DEBOUNCE_DELAY,
             Urgency::Soon => {
                 self.is_charged = true;
-                self.debt(now).saturating_sub(HOUR * (BURST - 1)).max(DELAY)
+                self.time_until_budget_is_full(now)
+                    .saturating_sub(HOUR * (WRITE_BUDGET_MAX - 1))
+                    .max(WRITE_DEBOUNCE_DELAY)
             }
             Urgency::Hourly => HOUR,
             Urgency::Shutdown => return,
@@ -50,7 +52,7 @@ impl WriteSchedule {
         self.deadline = self.deadline.into_iter().chain([now + delay]).min();
     }
 
-    fn debt(&self, now: Instant) -> Duration {
+    fn time_until_budget_is_full(&self, now: Instant) -> Duration {
         self.full_at.map(|at| at.saturating_since(now)).unwrap_or_default()
     }
 
@@ -61,7 +63,7 @@ impl WriteSchedule {
     /// Records a write. Returns whether there is anything to write.
     pub fn take(&mut self, now: Instant) -> bool {
         if std::mem::take(&mut self.is_charged) {
-            self.full_at = Some(now + (self.debt(now) + HOUR).min(HOUR * BURST));
+            self.full_at = Some(now + (self.time_until_budget_is_full(now) + HOUR).min(HOUR * WRITE_BUDGET_MAX));
         }
         self.deadline = None;
         std::mem::take(&mut self.is_dirty)

@@ -2,11 +2,11 @@
 
 use super::*;
 
-fn at(seconds: u64) -> Instant {
+fn instant_at(seconds: u64) -> Instant {
     Instant::from_start(Duration::from_secs(seconds))
 }
 
-fn server(number: u8, datacenter: &str) -> (String, Server) {
+fn server_with_address(number: u8, datacenter: &str) -> (String, Server) {
     let address = std::net::SocketAddr::from(([10, 0, 0, number], 8302));
     let server = Server {
         name: format!("s{number}.{datacenter}").into(),
@@ -24,8 +24,8 @@ fn server(number: u8, datacenter: &str) -> (String, Server) {
 fn schedule_dialing_hub(origin: Origin, seed: u64) -> DialSchedule {
     let mut schedule = DialSchedule::new(Duration::from_secs(30), seed);
     schedule.add("hub", origin).unwrap();
-    assert_eq!(due_addresses(&mut schedule, at(0), &[]), ["hub"]);
-    assert_eq!((due_addresses(&mut schedule, at(0), &[]).len(), schedule.deadline()), (0, None));
+    assert_eq!(due_addresses(&mut schedule, instant_at(0), &[]), ["hub"]);
+    assert_eq!((due_addresses(&mut schedule, instant_at(0), &[]).len(), schedule.deadline()), (0, None));
     schedule
 }
 
@@ -53,20 +53,20 @@ fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &Outcom
 fn a_rejection_backs_off_longer_than_a_timeout_until_the_certificate_changes() {
     let (mut schedule, rejection) =
         (schedule_dialing_hub(Origin::Configured, 0), Outcome::Rejected("removed".to_owned()));
-    assert_delays(&mut schedule, at(0), &no_response_outcome(), &[1, 2, 4, 8, 16, 30, 30]);
-    assert_delays(&mut schedule, at(100), &rejection, &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
-    assert_delays(&mut schedule, at(2_000), &rejection, &[900; 40]);
-    assert!(!schedule.record_outcome(at(50_000), "hub", rejection), "an error is logged once");
+    assert_delays(&mut schedule, instant_at(0), &no_response_outcome(), &[1, 2, 4, 8, 16, 30, 30]);
+    assert_delays(&mut schedule, instant_at(100), &rejection, &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
+    assert_delays(&mut schedule, instant_at(2_000), &rejection, &[900; 40]);
+    assert!(!schedule.record_outcome(instant_at(50_000), "hub", rejection), "an error is logged once");
     schedule.retry_now();
-    assert_eq!(due_addresses(&mut schedule, at(50_000), &[]), ["hub"]);
-    assert!(schedule.record_outcome(at(50_000), "hub", no_response_outcome()));
+    assert_eq!(due_addresses(&mut schedule, instant_at(50_000), &[]), ["hub"]);
+    assert!(schedule.record_outcome(instant_at(50_000), "hub", no_response_outcome()));
 }
 
 #[test]
 fn servers_that_fail_together_retry_at_different_times() {
     let retry_at = |seed| {
         let mut schedule = schedule_dialing_hub(Origin::Configured, seed);
-        schedule.record_outcome(at(0), "hub", no_response_outcome());
+        schedule.record_outcome(instant_at(0), "hub", no_response_outcome());
         schedule.deadline()
     };
     assert!((0..40).map(retry_at).collect::<BTreeSet<_>>().len() > 30);
@@ -75,36 +75,42 @@ fn servers_that_fail_together_retry_at_different_times() {
 #[test]
 fn a_lost_connection_is_retried_often_for_15_minutes() {
     let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
-    schedule.record_outcome(at(0), "hub", Outcome::Connected("s1.hub".into()));
-    assert!(due_addresses(&mut schedule, at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
-    due_addresses(&mut schedule, at(5_000), &[]);
-    assert_eq!(due_addresses(&mut schedule, at(5_001), &[]), ["hub"]);
-    assert_delays(&mut schedule, at(5_001), &no_response_outcome(), &[1, 2, 2, 2, 2, 2]);
-    assert_delays(&mut schedule, at(5_900), &no_response_outcome(), &[30]);
-    schedule.record_outcome(at(6_000), "hub", no_response_outcome());
+    schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
+    assert!(due_addresses(&mut schedule, instant_at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
+    due_addresses(&mut schedule, instant_at(5_000), &[]);
+    assert_eq!(due_addresses(&mut schedule, instant_at(5_001), &[]), ["hub"]);
+    assert_delays(&mut schedule, instant_at(5_001), &no_response_outcome(), &[1, 2, 2, 2, 2, 2]);
+    assert_delays(&mut schedule, instant_at(5_900), &no_response_outcome(), &[30]);
+    schedule.record_outcome(instant_at(6_000), "hub", no_response_outcome());
     assert_eq!(schedule.failures(), [("hub".to_owned(), "timed out".to_owned())].into());
-    due_addresses(&mut schedule, at(6_001), &["s1.hub"]);
+    due_addresses(&mut schedule, instant_at(6_001), &["s1.hub"]);
     assert!(schedule.failures().is_empty(), "the other side has connected");
 }
 
 #[test]
 fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
     let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
-    schedule.record_outcome(at(0), "hub", Outcome::Excluded("dc2".to_owned()));
-    assert!(schedule.take_due_targets(at(9), &BTreeSet::new(), &|name| name == "dc2").is_empty());
+    schedule.record_outcome(instant_at(0), "hub", Outcome::Excluded("dc2".to_owned()));
+    assert!(schedule.take_due_targets(instant_at(9), &BTreeSet::new(), &|name| name == "dc2").is_empty());
     assert_eq!(schedule.deadline(), None);
-    assert_eq!(due_addresses(&mut schedule, at(9), &[]), ["hub"]);
+    assert_eq!(due_addresses(&mut schedule, instant_at(9), &[]), ["hub"]);
 }
 
 #[test]
 fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
     let mut schedule = schedule_dialing_hub(Origin::Configured, 0);
-    schedule.record_outcome(at(0), "hub", Outcome::Connected("s1.hub".into()));
-    let remote = [server(1, "hub"), server(2, "hub"), server(3, "hub"), server(4, "other")].into();
+    schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
+    let remote = [
+        server_with_address(1, "hub"),
+        server_with_address(2, "hub"),
+        server_with_address(3, "hub"),
+        server_with_address(4, "other"),
+    ]
+    .into();
     for _ in 0..2 {
         schedule.set_members(&BTreeSet::from(["10.1.0.1:8302".to_owned()]), &remote);
     }
-    assert_eq!(due_addresses(&mut schedule, at(2), &["s1.hub"]), ["10.1.0.1:8302", "10.0.0.2:8302"]);
+    assert_eq!(due_addresses(&mut schedule, instant_at(2), &["s1.hub"]), ["10.1.0.1:8302", "10.0.0.2:8302"]);
     schedule.set_members(&BTreeSet::new(), &BTreeMap::new());
     assert_eq!(schedule.entries.len(), 1, "the configured target stays");
 }
@@ -113,7 +119,7 @@ fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
 fn a_failed_operator_join_and_the_servers_own_address_are_not_retried() {
     for (origin, outcome) in [(Origin::Operator, no_response_outcome()), (Origin::Configured, Outcome::OwnAddress)] {
         let mut schedule = schedule_dialing_hub(origin, 0);
-        schedule.record_outcome(at(0), "hub", outcome);
+        schedule.record_outcome(instant_at(0), "hub", outcome);
         assert!(schedule.entries.is_empty());
         assert!(schedule.add("lictor-invitation:x", origin).unwrap_err().to_string().contains("truncated"));
     }

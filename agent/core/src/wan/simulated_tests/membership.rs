@@ -15,13 +15,16 @@ fn converged_star_pool(datacenters: usize) -> World {
     world
 }
 
-fn status(world: &World, observer: usize, of: usize) -> Option<Status> {
-    world.pools[&name(observer, 0)].members().find(|(server, _)| server.name == name(of, 0)).map(|(_, status)| status)
+fn member_status_seen_by(world: &World, observer: usize, of: usize) -> Option<Status> {
+    world.pools[&server_name(observer, 0)]
+        .members()
+        .find(|(server, _)| server.name == server_name(of, 0))
+        .map(|(_, status)| status)
 }
 
 fn set_uplink(world: &mut World, datacenter: usize, is_up: bool) {
-    world.cut = if is_up { BTreeSet::new() } else { [(name(0, 0), name(datacenter, 0))].into() };
-    world.links_changed(&name(datacenter, 0));
+    world.cut = if is_up { BTreeSet::new() } else { [(server_name(0, 0), server_name(datacenter, 0))].into() };
+    world.links_changed(&server_name(datacenter, 0));
 }
 
 #[test]
@@ -35,9 +38,9 @@ fn an_idle_pool_sends_one_probe_per_server_and_minute_and_its_digests_match() {
 #[test]
 fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
     let mut world = converged_star_pool(41);
-    world.stop(&name(0, 0));
+    world.stop(&server_name(0, 0));
     world.run(5 * SECOND);
-    world.start(&name(0, 0));
+    world.start(&server_name(0, 0));
     world.run(120 * SECOND);
     assert!(world.wan_bytes < 40 * 10_000, "{}", world.wan_bytes);
     assert_eq!((world.disagreements(), world.departures), (vec![], vec![]));
@@ -48,7 +51,10 @@ fn a_partitioned_server_does_not_get_other_servers_marked_as_failed() {
     let mut world = converged_star_pool(5);
     set_uplink(&mut world, 1, false);
     world.run(20 * SECOND);
-    assert_eq!([status(&world, 0, 1), status(&world, 2, 1), status(&world, 1, 2)], [Some(Status::Failed); 3]);
+    assert_eq!(
+        [member_status_seen_by(&world, 0, 1), member_status_seen_by(&world, 2, 1), member_status_seen_by(&world, 1, 2)],
+        [Some(Status::Failed); 3]
+    );
     world.departures.clear();
     set_uplink(&mut world, 1, true);
     world.run(5 * SECOND);
@@ -59,12 +65,12 @@ fn a_partitioned_server_does_not_get_other_servers_marked_as_failed() {
 fn force_leave_reaches_all_servers_and_a_live_server_refutes_it() {
     for (prune, expected) in [(false, Some(Status::Left)), (true, None)] {
         let mut world = converged_star_pool(4);
-        world.stop(&name(1, 0));
+        world.stop(&server_name(1, 0));
         for target in [1, 3] {
-            world.step(&name(2, 0), Input::ForceLeave { name: name(target, 0), prune });
+            world.step(&server_name(2, 0), Input::ForceLeave { name: server_name(target, 0), prune });
         }
         world.run(5 * SECOND);
-        assert_eq!([0, 2, 3].map(|observer| status(&world, observer, 1)), [expected; 3]);
+        assert_eq!([0, 2, 3].map(|observer| member_status_seen_by(&world, observer, 1)), [expected; 3]);
         assert_eq!(world.disagreements(), Vec::<String>::new());
     }
 }
@@ -72,17 +78,17 @@ fn force_leave_reaches_all_servers_and_a_live_server_refutes_it() {
 #[test]
 fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
     let mut world = converged_star_pool(3);
-    let outdated = world.pools[&name(2, 0)].exchange();
+    let outdated = world.pools[&server_name(2, 0)].exchange();
     world.excluded = "dc1";
-    world.step(&name(0, 0), Input::ExclusionsChanged);
+    world.step(&server_name(0, 0), Input::ExclusionsChanged);
     set_uplink(&mut world, 1, false);
     world.run(SECOND);
-    assert_eq!([status(&world, 0, 1), status(&world, 2, 1)], [None; 2]);
+    assert_eq!([member_status_seen_by(&world, 0, 1), member_status_seen_by(&world, 2, 1)], [None; 2]);
 
-    world.stop(&name(0, 0));
-    world.start(&name(0, 0));
-    world.step(&name(0, 0), Input::Exchange(outdated));
-    assert_eq!(status(&world, 0, 1), None);
+    world.stop(&server_name(0, 0));
+    world.start(&server_name(0, 0));
+    world.step(&server_name(0, 0), Input::Exchange(outdated));
+    assert_eq!(member_status_seen_by(&world, 0, 1), None);
     world.run(60 * SECOND);
 
     world.excluded = "";
@@ -94,7 +100,7 @@ fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
 /// Batches must be in foca's format, because version 0.6 passes gossip messages directly to foca.
 #[test]
 fn foca_reads_a_batch_that_needs_several_messages() {
-    let member = |number| server(&name(number, 0), Instant::START);
+    let member = |number| server(&server_name(number, 0), Instant::START);
     let header = Header { src: member(0), src_incarnation: 0, dst: member(1), message: Message::Gossip };
     let updates = Exchange { members: (2..3_000).map(member).map(Member::alive).collect(), notices: Vec::new() };
     let config = Config { max_packet_size: message::MESSAGE_BYTES_MAX.try_into().unwrap(), ..Config::simple() };
@@ -111,11 +117,11 @@ fn foca_reads_a_batch_that_needs_several_messages() {
 fn polling_reveals_that_a_legacy_neighbor_has_marked_this_server_as_failed() {
     let mut world = converged_star_pool(2);
     let config = Config { notify_down_members: true, ..Config::simple() };
-    let hub = world.pools[&name(0, 0)].me().clone();
+    let hub = world.pools[&server_name(0, 0)].me().clone();
     let mut legacy = Foca::new(hub, config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);
-    let (pool, mut runtime) = (world.pools.get_mut(&name(1, 0)).unwrap(), AccumulatingRuntime::new());
+    let (pool, mut runtime) = (world.pools.get_mut(&server_name(1, 0)).unwrap(), AccumulatingRuntime::new());
     legacy.apply_many([Member::down(pool.me().clone())].into_iter(), false, &mut runtime).unwrap();
-    let (outputs, _) = pool.step(world.now, Input::Poll(name(0, 0)), &|_| false);
+    let (outputs, _) = pool.step(world.now, Input::Poll(server_name(0, 0)), &|_| false);
     let [Output::Send { bytes, .. }] = &outputs[..] else { panic!("{outputs:?}") };
     legacy.handle_data(bytes, &mut runtime).unwrap();
     let response = Input::Message(runtime.to_send().unwrap().1.to_vec());

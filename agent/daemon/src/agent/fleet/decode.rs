@@ -12,8 +12,8 @@ use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::desired::ItemKind;
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use agent_endpoints::fleet::restrictions::{self, DENIED_FUNCTIONS, is_file_name};
-use agent_local::plugin::settings::{Origin, PluginSettings, settings as decode_plugin};
-use agent_template::settings::{Exec, TemplateSettings, of_agent};
+use agent_local::plugin::settings::{Origin, PluginSettings, parse_plugin_settings as decode_plugin};
+use agent_template::settings::{Exec, TemplateSettings, decode_agent_templates};
 
 use crate::config::FleetLimits;
 
@@ -66,7 +66,8 @@ pub(super) fn decode(
                 .map_err(|error| error.to_string())?;
             hub.require_all(Access::Read, |name| Resource::Service(name), "read on all services")
                 .map_err(|error| error.to_string())?;
-            let decoded = of_agent([("template".to_owned(), body.clone())].into_iter().collect())?.templates.pop();
+            let decoded =
+                decode_agent_templates([("template".to_owned(), body.clone())].into_iter().collect())?.templates.pop();
             restrict_template(decoded.ok_or("the definition is empty")?, limits)
                 .map(Box::new)
                 .map(DecodedDefinition::Template)

@@ -17,7 +17,7 @@ use agent_endpoints::Api;
 use agent_endpoints::fleet::restrictions::COMMAND_TIMEOUT_MAX;
 use agent_endpoints::own_api::OwnApi;
 use agent_local::plugin::{ActivationError, Slot};
-use agent_template::settings::{TemplateSettings, of_agent};
+use agent_template::settings::{TemplateSettings, decode_agent_templates};
 use agent_template::{Receipts, Settings};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -141,7 +141,7 @@ impl<'a> Attempt<'a> {
             return states.replace(Vec::new());
         }
         states.unsettle();
-        let defaults = of_agent(serde_json::Map::new()).expect("an empty configuration is valid");
+        let defaults = decode_agent_templates(serde_json::Map::new()).expect("an empty configuration is valid");
         let with_receipts = |template| TemplateSettings { receipts: Some(self.receipts.clone()), ..template };
         let assigned = self.plan.templates.iter().cloned().map(with_receipts).collect();
         let settings = Settings { templates: assigned, max_stale: Duration::ZERO, ..defaults };

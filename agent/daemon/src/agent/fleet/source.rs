@@ -21,19 +21,19 @@ use tokio::time::sleep;
 use super::HubDefinitions;
 
 /// The wait time of a client agent's blocking query.
-const WAIT: Duration = Duration::from_secs(600);
+const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
 
 /// The delay between a server's attempts to reach the leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const RECEIPTS_FILE: &str = "hub-template-receipts.json";
 
-fn path(data_dir: &Path) -> PathBuf {
+fn hub_definitions_path(data_dir: &Path) -> PathBuf {
     data_dir.join("hub-definitions.json")
 }
 
 pub(super) async fn load(data_dir: Option<&Path>) -> NodeDefinitions {
-    let Some(path) = data_dir.map(path) else { return NodeDefinitions::default() };
+    let Some(path) = data_dir.map(hub_definitions_path) else { return NodeDefinitions::default() };
     let read = move || match std::fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(NodeDefinitions::default()),
         bytes => Ok(serde_json::from_slice(&bytes?)?),
@@ -45,7 +45,7 @@ pub(super) async fn load(data_dir: Option<&Path>) -> NodeDefinitions {
 }
 
 pub(super) async fn store(data_dir: Option<&Path>, definitions: &NodeDefinitions) {
-    let Some(path) = data_dir.map(path) else { return };
+    let Some(path) = data_dir.map(hub_definitions_path) else { return };
     let definitions = definitions.clone();
     let write = move || {
         let written = durable_file::replace_secret(&path, &serde_json::to_vec(&definitions)?);
@@ -110,7 +110,7 @@ async fn watch_through_servers(hub: &HubDefinitions) {
         404 => Ok(None),
         _ => serde_json::from_slice(&raw.ok()?.body).map(Some).map_err(|error| Error::Decode(error.to_string())),
     });
-    let mut query = request.watch().wait(WAIT).poll_interval(Duration::from_secs(60));
+    let mut query = request.watch().wait(BLOCKING_QUERY_WAIT).poll_interval(Duration::from_secs(60));
     let mut has_warned = false;
     loop {
         match query.next_response().await {

@@ -7,7 +7,7 @@ use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::Definition;
 use agent_core::fleet::desired::ItemKind::{self, Check, Plugin, Service, Template};
 use agent_core::health::spec::CheckKind;
-use agent_local::plugin::settings::{grants, settings};
+use agent_local::plugin::settings::{parse_grants, parse_plugin_settings};
 use serde_json::{Value, json};
 
 use super::decode::{DecodedDefinition, decode};
@@ -19,7 +19,7 @@ fn limits() -> FleetLimits {
     FleetLimits {
         template_directories: vec!["/etc/till/".into()],
         commands: [("test".to_owned(), vec!["tillctl".to_owned(), "it's {{.src}}".to_owned()])].into(),
-        plugin_allow: grants(&allow).unwrap(),
+        plugin_allow: parse_grants(&allow).unwrap(),
         ..FleetLimits::default()
     }
 }
@@ -29,7 +29,7 @@ fn named_definition(kind: ItemKind, name: &str, body: Value) -> NamedDefinition 
 }
 
 /// Returns a valid definition of the given kind, with `fields` added.
-fn block(kind: ItemKind, fields: Value) -> NamedDefinition {
+fn valid_definition_with_fields(kind: ItemKind, fields: Value) -> NamedDefinition {
     let mut body = match kind {
         Template => json!({"contents": "x", "destination": "/etc/till/till.conf"}),
         Check => json!({"name": "x", "interval": "1s"}),
@@ -40,7 +40,7 @@ fn block(kind: ItemKind, fields: Value) -> NamedDefinition {
     named_definition(kind, "x", body)
 }
 
-fn error(definition: &NamedDefinition, limits: &FleetLimits) -> String {
+fn decode_error_message(definition: &NamedDefinition, limits: &FleetLimits) -> String {
     decode(definition, limits, &HubPermissions::default()).err().unwrap_or_default()
 }
 
@@ -52,9 +52,9 @@ fn by_default_the_hub_gets_no_file_command_or_grant() {
         (Service, json!({"checks": [{"ScriptArgs": ["test"], "interval": "1s"}]}), "fleet.commands"),
         (Plugin, json!({"allow": {"network": ["10.1.0.0/16:85"], "urls": ["http://a/v1/b"]}}), "fleet.plugin_allow"),
     ] {
-        let definition = block(kind, fields);
-        assert!(error(&definition, &FleetLimits::default()).contains(setting), "{definition:?}");
-        assert_eq!(error(&definition, &limits()), "");
+        let definition = valid_definition_with_fields(kind, fields);
+        assert!(decode_error_message(&definition, &FleetLimits::default()).contains(setting), "{definition:?}");
+        assert_eq!(decode_error_message(&definition, &limits()), "");
     }
 }
 
@@ -92,15 +92,16 @@ fn a_hub_definition_cannot_exceed_the_fleet_limits_of_the_site() {
         (Plugin, json!({"allow": {"directories": ["/srv/link"]}}), "allow.directories"),
         (Plugin, json!({"allow": {"state": true}}), "allow.state"),
     ] {
-        let definition = block(kind, fields);
-        let error = error(&definition, &limits());
+        let definition = valid_definition_with_fields(kind, fields);
+        let error = decode_error_message(&definition, &limits());
         assert!(error.contains(expected), "{definition:?}: {error}");
     }
 }
 
 #[test]
 fn a_command_name_resolves_to_the_command_that_the_site_configured() {
-    let decoded = |kind, fields| decode(&block(kind, fields), &limits(), &HubPermissions::default());
+    let decoded =
+        |kind, fields| decode(&valid_definition_with_fields(kind, fields), &limits(), &HubPermissions::default());
     let Ok(DecodedDefinition::Template(template)) = decoded(Template, json!({"check": "test", "command": "test"}))
     else {
         panic!()
@@ -114,7 +115,9 @@ fn a_command_name_resolves_to_the_command_that_the_site_configured() {
 #[test]
 fn the_hub_policy_limits_definitions() {
     let rules = parse(r#"service "till" { policy = "write" }"#, Notation::Current).unwrap();
-    let is_allowed = |kind, fields| decode(&block(kind, fields), &limits(), &HubPermissions::new(Some(&rules))).is_ok();
+    let is_allowed = |kind, fields| {
+        decode(&valid_definition_with_fields(kind, fields), &limits(), &HubPermissions::new(Some(&rules))).is_ok()
+    };
     assert!(is_allowed(Service, json!({"check": {"ttl": "1m"}})));
     assert!(!is_allowed(Service, json!({"name": "vault"})));
     assert!(!is_allowed(Check, json!({"tcp": "a:1"})) && !is_allowed(Template, json!({})));
@@ -122,10 +125,13 @@ fn the_hub_policy_limits_definitions() {
 
 #[test]
 fn the_hub_gets_the_grants_of_a_local_plugin_only_with_permission() {
-    let own = settings(&json!({"allow": {"environment": ["PASSWORD"]}})).unwrap();
+    let own = parse_plugin_settings(&json!({"allow": {"environment": ["PASSWORD"]}})).unwrap();
     let mut config = NodeConfig { plugins: [("redis".to_owned(), own.clone())].into(), ..NodeConfig::default() };
     let received = NodeDefinitions {
-        definitions: vec![named_definition(Plugin, "redis", json!({})), block(Check, json!({"plugin": "redis"}))],
+        definitions: vec![
+            named_definition(Plugin, "redis", json!({})),
+            valid_definition_with_fields(Check, json!({"plugin": "redis"})),
+        ],
         plugin_files: [("redis".to_owned(), BlobRef::of(b"file"))].into(),
         ..NodeDefinitions::default()
     };

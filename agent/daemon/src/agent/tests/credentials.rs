@@ -18,9 +18,9 @@ use super::*;
 #[tokio::test]
 async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() {
     let (server, root) = start_server_with_acls().await;
-    let token = token(&server, &root, r#"node "web" { policy = "write" }"#).await;
+    let token = create_token_with_rules(&server, &root, r#"node "web" { policy = "write" }"#).await;
     let key = NewKey::generate().unwrap();
-    let with = |token: &str, node: &str| EnrollRequest { token: token.to_owned(), ..request(node, &key) };
+    let with = |token: &str, node: &str| EnrollRequest { token: token.to_owned(), ..enroll_request(node, &key) };
     let issued = enroll(&server, with(&token, "web")).await.unwrap();
     let server_name = AlternativeNames { dns_names: vec!["server.dc1.consul".to_owned()], addresses: Vec::new() };
     for (request, reason) in [
@@ -31,7 +31,7 @@ async fn auto_encrypt_issues_only_client_certificates_and_requires_node_write() 
         (with(&root, "ONE"), "belongs to a server"),
         (EnrollRequest { server: true, ..with(&root, "web") }, "requires an invitation"),
         (EnrollRequest { https: Some(server_name), ..with(&root, "web") }, "reserved to identify agents"),
-        (renewal("web", &key, &issued), "requires node:write"),
+        (renewal_request("web", &key, &issued), "requires node:write"),
     ] {
         assert_refused(enroll(&server, request).await, reason);
     }
@@ -42,24 +42,28 @@ async fn an_invitation_and_its_certificate_are_valid_for_only_one_node_and_role(
     let (server, root) = start_server_with_acls().await;
     let Invitation { id, secret, .. } = invite(&server, &root, json!({})).await.unwrap();
     let key = NewKey::generate().unwrap();
-    let invited =
-        |node: &str| EnrollRequest { invitation: Some(InvitationCredential { id, secret }), ..request(node, &key) };
+    let invited = |node: &str| EnrollRequest {
+        invitation: Some(InvitationCredential { id, secret }),
+        ..enroll_request(node, &key)
+    };
     let issued = enroll(&server, invited("web")).await.unwrap();
-    for repeated in [invited("web"), renewal("web", &key, &issued)] {
+    for repeated in [invited("web"), renewal_request("web", &key, &issued)] {
         enroll(&server, repeated).await.unwrap();
     }
     assert_refused(enroll(&server, invited("db")).await, "used by another agent");
     assert_refused(enroll(&server, EnrollRequest { server: true, ..invited("web") }).await, "is for a client");
-    assert_refused(enroll(&server, renewal("db", &key, &issued)).await, "not issued to node db");
+    assert_refused(enroll(&server, renewal_request("db", &key, &issued)).await, "not issued to node db");
     assert_refused(
-        enroll(&server, EnrollRequest { server: true, ..renewal("web", &key, &issued) }).await,
+        enroll(&server, EnrollRequest { server: true, ..renewal_request("web", &key, &issued) }).await,
         "requires an invitation",
     );
 
     server.call(&root, Method::PUT, "/v1/operator/revocation/web", Value::Null).await.unwrap();
-    for request in
-        [invited("web"), renewal("web", &key, &issued), EnrollRequest { token: root.clone(), ..request("web", &key) }]
-    {
+    for request in [
+        invited("web"),
+        renewal_request("web", &key, &issued),
+        EnrollRequest { token: root.clone(), ..enroll_request("web", &key) },
+    ] {
         assert_refused(enroll(&server, request).await, "revoked");
     }
 }
@@ -67,7 +71,7 @@ async fn an_invitation_and_its_certificate_are_valid_for_only_one_node_and_role(
 #[tokio::test]
 async fn inviting_a_server_or_a_datacenter_requires_acl_write() {
     let (server, root) = start_server_with_acls().await;
-    let operator = token(&server, &root, r#"operator = "write""#).await;
+    let operator = create_token_with_rules(&server, &root, r#"operator = "write""#).await;
     assert!(invite(&server, &operator, json!({})).await.is_ok());
     for body in [json!({"Server": true}), json!({"Wan": true})] {
         assert_eq!(invite(&server, &operator, body.clone()).await.err(), Some(403));
@@ -78,7 +82,7 @@ async fn inviting_a_server_or_a_datacenter_requires_acl_write() {
 #[tokio::test]
 async fn accepting_the_invitation_of_a_datacenter_requires_acl_write() {
     let (server, root) = start_server_with_acls().await;
-    let token = token(&server, &root, r#"agent_prefix "" { policy = "write" }"#).await;
+    let token = create_token_with_rules(&server, &root, r#"agent_prefix "" { policy = "write" }"#).await;
     let [ListenAddress::Tcp(address)] = *server.agent.http_addresses() else { panic!("it has one TCP listener") };
     let status = move |token: &str| {
         let mut connection =
@@ -125,7 +129,7 @@ async fn start_server_with_acls() -> (SecuredServer, String) {
     (server, root["SecretID"].as_str().unwrap().to_owned())
 }
 
-async fn token(server: &SecuredServer, root: &str, rules: &str) -> String {
+async fn create_token_with_rules(server: &SecuredServer, root: &str, rules: &str) -> String {
     server.call(root, Method::PUT, "/v1/acl/policy", json!({"Name": "p", "Rules": rules})).await.unwrap();
     let token = server.call(root, Method::PUT, "/v1/acl/token", json!({"Policies": [{"Name": "p"}]})).await.unwrap();
     token["SecretID"].as_str().unwrap().to_owned()
@@ -136,15 +140,15 @@ async fn invite(server: &SecuredServer, token: &str, body: Value) -> Result<Invi
     Ok(Invitation::parse(created["Invitation"].as_str().unwrap()).unwrap())
 }
 
-fn request(node: &str, key: &NewKey) -> EnrollRequest {
+fn enroll_request(node: &str, key: &NewKey) -> EnrollRequest {
     EnrollRequest { node: node.to_owned(), public_key: STANDARD.encode(key.public()), ..EnrollRequest::default() }
 }
 
-fn renewal(node: &str, key: &NewKey, certificate: &str) -> EnrollRequest {
+fn renewal_request(node: &str, key: &NewKey, certificate: &str) -> EnrollRequest {
     let signature = STANDARD.encode(key.sign(&key.public()).unwrap());
     EnrollRequest {
         renewal: Some(RenewalCredential { certificate: certificate.to_owned(), signature }),
-        ..request(node, key)
+        ..enroll_request(node, key)
     }
 }
 

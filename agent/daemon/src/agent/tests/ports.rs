@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use agent_cluster::rpc::frame::{ProxyAddress, ReplyHead};
 use agent_cluster::rpc::tunnel::TunnelTarget;
-use agent_cluster::rpc::wire::{Kind, PREAMBLE, header};
-use agent_cluster::rpc::{CallError, CatalogHead, DnsHead, Head, HttpHead, Lane, PeerIdentity, Pool, enroll};
+use agent_cluster::rpc::wire::{FrameKind, PREAMBLE, encode_header};
+use agent_cluster::rpc::{CallError, CatalogHead, DnsHead, HttpHead, Lane, PeerIdentity, Pool, RequestHead, enroll};
 use agent_cluster::wan::exchange::WanRequest;
 use agent_compat::cidr::Cidr;
 use agent_core::peering::{PeerHandshake, PeerInfo, Token};
@@ -51,13 +51,17 @@ const REJECTIONS: [&str; 9] = [
 #[test]
 fn the_port_table_lists_every_rpc_and_wan_message() {
     let nested = |name: String| match name.as_str() {
-        "Raft" => variants::<Rpc>("Raft."),
-        "Catalog" | "CatalogAs" => variants::<CatalogHead>(&format!("{name}.")),
+        "Raft" => enum_variant_names::<Rpc>("Raft."),
+        "Catalog" | "CatalogAs" => enum_variant_names::<CatalogHead>(&format!("{name}.")),
         _ => vec![name],
     };
-    let rpc = variants::<Head<'_>>("").into_iter().flat_map(nested).chain(variants::<TunnelTarget>("Tunnel."));
-    for (port, messages) in [("8300", rpc.collect()), ("8302", variants::<WanRequest<'_>>(""))] {
-        let listed: BTreeSet<&str> = rows(port).map(|row| row[0]).filter(|name| !name.contains('+')).collect();
+    let rpc = enum_variant_names::<RequestHead<'_>>("")
+        .into_iter()
+        .flat_map(nested)
+        .chain(enum_variant_names::<TunnelTarget>("Tunnel."));
+    for (port, messages) in [("8300", rpc.collect()), ("8302", enum_variant_names::<WanRequest<'_>>(""))] {
+        let listed: BTreeSet<&str> =
+            port_table_rows(port).map(|row| row[0]).filter(|name| !name.contains('+')).collect();
         assert_eq!(listed, messages.iter().map(String::as_str).collect(), "port {port}");
     }
 }
@@ -75,10 +79,10 @@ async fn the_rpc_port_accepts_only_the_callers_listed_in_the_port_table() {
     ];
     let anonymous_tls = AgentTlsSettings { ca_file: files.path("ca.pem"), ..built_in_ca_tls() };
     let mut wrong = Vec::new();
-    for row in rows("8300") {
+    for row in port_table_rows("8300") {
         for (column, caller) in (1..).zip(&callers).chain([(1, &anonymous_tls)]) {
             let result = send_rpc(caller, server.rpc, row[0]).await;
-            wrong.extend(mismatch(&row, column, &result));
+            wrong.extend(describe_table_mismatch(&row, column, &result));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
@@ -87,10 +91,13 @@ async fn the_rpc_port_accepts_only_the_callers_listed_in_the_port_table() {
 #[tokio::test]
 async fn the_rpc_port_accepts_no_request_before_hello() {
     let server = SecuredServer::start(built_in_ca_tls(), |_| {}).await;
-    for head in rows("8300").filter_map(|row| head(row[0])) {
+    for head in port_table_rows("8300").filter_map(|row| sample_rpc_head(row[0])) {
         let body = postcard::to_allocvec(&head).unwrap();
         let mut stream = TcpStream::connect(server.rpc).await.unwrap();
-        stream.write_all(&[&PREAMBLE[..], &header(Kind::Whole, 1, body.len()), &body].concat()).await.unwrap();
+        stream
+            .write_all(&[&PREAMBLE[..], &encode_header(FrameKind::Whole, 1, body.len()), &body].concat())
+            .await
+            .unwrap();
         let mut response = Vec::new();
         stream.read_to_end(&mut response).await.unwrap();
         assert!(String::from_utf8_lossy(&response).contains("before identifying itself"), "{head:?}");
@@ -114,7 +121,7 @@ async fn the_wan_port_accepts_only_the_callers_listed_in_the_port_table() {
     send_wan(&peer, "dc1", &token, "Peer").await.unwrap();
     let token = Token { establishment_secret: String::new(), ..token };
     let mut wrong = Vec::new();
-    for row in rows("8302") {
+    for row in port_table_rows("8302") {
         for (column, (settings, datacenter, handshake)) in (1..).zip(&callers) {
             let caller = WanCaller::connect(settings, server.wan).await.unwrap();
             if !matches!(row[0], "Greeting" | "Peer") {
@@ -123,7 +130,7 @@ async fn the_wan_port_accepts_only_the_callers_listed_in_the_port_table() {
                 // A rejected caller sends its message anyway.
                 let _ = send_wan(&caller, datacenter, &token, handshake).await;
             }
-            wrong.extend(mismatch(&row, column, &send_wan(&caller, datacenter, &token, row[0]).await));
+            wrong.extend(describe_table_mismatch(&row, column, &send_wan(&caller, datacenter, &token, row[0]).await));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
@@ -144,7 +151,7 @@ async fn serf_wan_allowed_cidrs_applies_in_both_directions() {
 
 #[tokio::test]
 async fn quic_ports_validate_the_client_address_before_the_handshake() {
-    const RETRY: u8 = 0b1011_0000;
+    const QUIC_RETRY_PACKET_TYPE: u8 = 0b1011_0000;
     let files = Files::new();
     let tls = tls_with_certificate(&files, "server.dc1.consul");
     let server = SecuredServer::start(tls.clone(), |settings| {
@@ -162,7 +169,7 @@ async fn quic_ports_validate_the_client_address_before_the_handshake() {
         };
         relay.send_to(&packet[..length], port).await.unwrap();
         while relay.recv_from(&mut packet).await.unwrap().1 != port {}
-        assert_eq!(packet[0] & RETRY, RETRY, "{port}");
+        assert_eq!(packet[0] & QUIC_RETRY_PACKET_TYPE, QUIC_RETRY_PACKET_TYPE, "{port}");
     }
 }
 
@@ -186,12 +193,12 @@ async fn the_rpc_port_limits_connections_and_handshake_time() {
     assert!(is_closed().await, "a silent connection times out");
 }
 
-fn rows(port: &str) -> impl Iterator<Item = Vec<&'static str>> {
+fn port_table_rows(port: &str) -> impl Iterator<Item = Vec<&'static str>> {
     TABLE.lines().filter_map(move |line| Some(line.strip_prefix(port)?.split_whitespace().collect()))
 }
 
 /// Describes how `result` differs from the table, if it does. An unexpected error matches neither `yes` nor `no`.
-fn mismatch(row: &[&str], column: usize, result: &Result<(), String>) -> Option<String> {
+fn describe_table_mismatch(row: &[&str], column: usize, result: &Result<(), String>) -> Option<String> {
     let is_among =
         |errors: &[&str]| result.as_ref().is_err_and(|error| errors.iter().any(|known| error.contains(known)));
     let matches =
@@ -209,14 +216,19 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
             .await
             .map(drop),
         // The pool sends `Hello` first, and sends the request only if `Hello` is accepted.
-        "Hello" => pool.call(to, Lane::Requests, &Head::Http(http_head()), "".into()).await.map(drop),
-        "Tunnel.Datacenter" => pool.tunnel(to, &TunnelTarget::Datacenter("nowhere".into()), &proxy()).await.map(drop),
-        "Tunnel.Peer" => pool.tunnel(to, &TunnelTarget::Peer("nowhere".into()), &proxy()).await.map(drop),
+        "Hello" => pool.call(to, Lane::Requests, &RequestHead::Http(http_head()), "".into()).await.map(drop),
+        "Tunnel.Datacenter" => {
+            pool.tunnel(to, &TunnelTarget::Datacenter("nowhere".into()), &sample_proxy_address()).await.map(drop)
+        }
+        "Tunnel.Peer" => {
+            pool.tunnel(to, &TunnelTarget::Peer("nowhere".into()), &sample_proxy_address()).await.map(drop)
+        }
         _ => {
             let node = if name.ends_with("+other") { "other" } else { "caller" };
             let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
             let payload = if name.contains(".Write") { postcard::to_allocvec(&command).unwrap() } else { Vec::new() };
-            let answer = pool.call(to, Lane::Requests, &head(name).expect("add a sample"), payload.into()).await;
+            let answer =
+                pool.call(to, Lane::Requests, &sample_rpc_head(name).expect("add a sample"), payload.into()).await;
             answer.and_then(|answer| match answer.head_and_payload().unwrap().0 {
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
                 _ => Ok(()),
@@ -226,7 +238,7 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
     result.map_err(|error| error.to_string())
 }
 
-fn head(name: &str) -> Option<Head<'static>> {
+fn sample_rpc_head(name: &str) -> Option<RequestHead<'static>> {
     let (kind, detail) = name.split_once('.').unwrap_or((name, ""));
     let catalog = || match detail {
         "Read" => CatalogHead::Read { node: "caller".into(), past: 0 },
@@ -235,12 +247,12 @@ fn head(name: &str) -> Option<Head<'static>> {
         other => panic!("add a sample of {other}"),
     };
     Some(match kind {
-        "Raft" => Head::Raft(serde_json::from_value(detail.into()).unwrap()),
-        "Http" => Head::Http(http_head()),
-        "Dns" => Head::Dns(dns_head()),
-        "DnsAs" => Head::DnsAs("token", dns_head()),
-        "Catalog" => Head::Catalog(catalog()),
-        "CatalogAs" => Head::CatalogAs("token", catalog()),
+        "Raft" => RequestHead::Raft(serde_json::from_value(detail.into()).unwrap()),
+        "Http" => RequestHead::Http(http_head()),
+        "Dns" => RequestHead::Dns(dns_head()),
+        "DnsAs" => RequestHead::DnsAs("token", dns_head()),
+        "Catalog" => RequestHead::Catalog(catalog()),
+        "CatalogAs" => RequestHead::CatalogAs("token", catalog()),
         _ => return None,
     })
 }
@@ -255,7 +267,7 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
         "Pool" => WanRequest::Pool,
         "Http" => WanRequest::Http(http_head()),
         "Dns" => WanRequest::Dns { head: dns_head(), wan_addresses: false },
-        "Proxy" => WanRequest::Proxy(proxy()),
+        "Proxy" => WanRequest::Proxy(sample_proxy_address()),
         "Peer" => WanRequest::Peer(Box::new(PeerHandshake {
             to: token.peer_id.clone(),
             from: "caller".to_owned(),
@@ -282,12 +294,12 @@ fn dns_head() -> DnsHead {
     DnsHead { tcp: false, policy: agent_dns::policy::encode(&Default::default()), resolved: None }
 }
 
-fn proxy() -> ProxyAddress<'static> {
+fn sample_proxy_address() -> ProxyAddress<'static> {
     ProxyAddress { service: "web".into(), host: "127.0.0.1".into(), port: 0, token: "".into() }
 }
 
 /// Returns the variant names of an enum, taken from serde's error for an unknown variant.
-fn variants<'a, T: serde::Deserialize<'a>>(prefix: &str) -> Vec<String> {
+fn enum_variant_names<'a, T: serde::Deserialize<'a>>(prefix: &str) -> Vec<String> {
     let error = serde_json::from_str::<T>("\"?\"").err().expect("no variant has this name").to_string();
     error.split('`').skip(3).step_by(2).map(|name| format!("{prefix}{name}")).collect()
 }

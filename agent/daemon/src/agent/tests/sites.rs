@@ -88,7 +88,7 @@ impl RawSite {
     /// Sends an HTTP request, and returns the status and body of the response.
     async fn http(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
         let mut stream = self.send(to, method, uri, body).await;
-        let (status, mut body) = (status(&mut stream).await, Vec::new());
+        let (status, mut body) = (read_reply_status(&mut stream).await, Vec::new());
         stream.read_to_end(&mut body).await.unwrap();
         (status, String::from_utf8_lossy(&body).into_owned())
     }
@@ -105,7 +105,7 @@ impl RawSite {
 }
 
 /// Reads the start of an HTTP reply, and returns its status.
-async fn status(stream: &mut Box<dyn agent_runtime::env::Stream>) -> u16 {
+async fn read_reply_status(stream: &mut Box<dyn agent_runtime::env::Stream>) -> u16 {
     let (_, status, ..): ReplyStart = split_message(&read(stream).await.unwrap()).unwrap().0;
     status
 }

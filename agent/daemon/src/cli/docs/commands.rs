@@ -1,7 +1,7 @@
 //! `commands.md`: the help of every command.
 
 use agent_cli::command::Command;
-use agent_cli::options::Http;
+use agent_cli::options::RequestScope;
 use agent_compat::goflag::{FlagArgument, FlagSpec};
 
 use super::table;
@@ -16,8 +16,8 @@ success and 1 on failure. Flags marked \"Ignored\" are accepted for compatibilit
 ";
 
 pub(super) fn page(commands: &[&Command]) -> String {
-    let shared = flag_table(&Http::Servers.flags());
-    let sections: String = commands.iter().map(|command| section(command, commands)).collect();
+    let shared = flag_table(&RequestScope::Servers.flags());
+    let sections: String = commands.iter().map(|command| command_section(command, commands)).collect();
     format!("{INTRODUCTION}\n{}\n## HTTP API options\n\n{shared}{sections}", index(commands, ""))
 }
 
@@ -31,11 +31,14 @@ fn index(commands: &[&Command], group: &str) -> String {
     table::markdown(["Command", "Purpose"], rows)
 }
 
-fn section(command: &Command, commands: &[&Command]) -> String {
+fn command_section(command: &Command, commands: &[&Command]) -> String {
     let Command { name, arguments, about, examples, .. } = command;
     let level = if name.contains(' ') { "###" } else { "##" };
-    let mut blocks = vec![format!("{level} lictor {name}"), code(format!("lictor {name} {arguments}").trim_end())];
-    blocks.extend(about.split("\n\n").map(|text| if text.starts_with(' ') { code(text) } else { escape(text) }));
+    let mut blocks =
+        vec![format!("{level} lictor {name}"), fenced_code_block(format!("lictor {name} {arguments}").trim_end())];
+    blocks.extend(
+        about.split("\n\n").map(|text| if text.starts_with(' ') { fenced_code_block(text) } else { escape(text) }),
+    );
     if command.run.is_none() {
         blocks.push(index(commands, name));
     }
@@ -51,7 +54,7 @@ fn section(command: &Command, commands: &[&Command]) -> String {
     }
     if !examples.is_empty() {
         let lines: Vec<_> = examples.iter().map(|example| format!("lictor {example}")).collect();
-        blocks.push(format!("Examples:\n\n{}", code(&lines.join("\n"))));
+        blocks.push(format!("Examples:\n\n{}", fenced_code_block(&lines.join("\n"))));
     }
     blocks.iter().map(|block| format!("\n{}\n", block.trim_end())).collect()
 }
@@ -64,7 +67,7 @@ fn flag_table(flags: &[FlagSpec]) -> String {
     table::markdown(["Flag", "Description"], flags.iter().map(row))
 }
 
-fn code(text: &str) -> String {
+fn fenced_code_block(text: &str) -> String {
     format!("```text\n{text}\n```")
 }
 

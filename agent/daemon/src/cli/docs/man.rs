@@ -8,14 +8,18 @@ use crate::cli::help;
 /// Returns the manual page of one command.
 pub fn page(command: &Command, date: &str) -> String {
     let name = format!("lictor-{}", command.name.replace(' ', "-"));
-    let mut page = head(&name, date);
-    page.push_str(&format!(".SH NAME\n{} \\- {}\n", escape_roff(&name), text(command.synopsis)));
-    page.push_str(&format!(".SH SYNOPSIS\n.B lictor {}\n{}\n", escape_roff(command.name), text(command.arguments)));
+    let mut page = title_header(&name, date);
+    page.push_str(&format!(".SH NAME\n{} \\- {}\n", escape_roff(&name), escape_roff_line(command.synopsis)));
+    page.push_str(&format!(
+        ".SH SYNOPSIS\n.B lictor {}\n{}\n",
+        escape_roff(command.name),
+        escape_roff_line(command.arguments)
+    ));
     page.push_str(&format!(".SH DESCRIPTION\n{}", paragraphs(command.about)));
     let flags = help::flags(command);
     if !flags.is_empty() {
         page.push_str(".SH OPTIONS\n");
-        flags.iter().for_each(|flag| page.push_str(&option(flag)));
+        flags.iter().for_each(|flag| page.push_str(&format_flag_entry(flag)));
     }
     if !command.examples.is_empty() {
         page.push_str(".SH EXAMPLES\n.nf\n");
@@ -28,36 +32,36 @@ pub fn page(command: &Command, date: &str) -> String {
 
 /// Returns the manual page that lists all commands.
 pub fn overview(commands: &[&Command], date: &str) -> String {
-    let mut page = head("lictor", date);
+    let mut page = title_header("lictor", date);
     page.push_str(".SH NAME\nlictor \\- a small agent for service discovery, health checks and key/value data\n");
     page.push_str(".SH SYNOPSIS\n.B lictor\n[\\-\\-version] [\\-\\-help] <command> [<args>]\n.SH COMMANDS\n");
     for command in commands {
         let name = format!("lictor\\-{}", escape_roff(&command.name.replace(' ', "-")));
-        page.push_str(&format!(".TP\n.BR {name} (1)\n{}\n", text(command.synopsis)));
+        page.push_str(&format!(".TP\n.BR {name} (1)\n{}\n", escape_roff_line(command.synopsis)));
     }
     page
 }
 
-fn head(name: &str, date: &str) -> String {
+fn title_header(name: &str, date: &str) -> String {
     let version = env!("CARGO_PKG_VERSION");
     format!(".TH {} 1 \"{date}\" \"lictor {version}\" \"lictor\"\n", escape_roff(&name.to_uppercase()))
 }
 
-fn option(flag: &FlagSpec) -> String {
+fn format_flag_entry(flag: &FlagSpec) -> String {
     let value = match flag.takes {
         FlagArgument::Bool => String::new(),
         _ => format!("=\\fI{}\\fR", escape_roff(flag.value_name)),
     };
-    format!(".TP\n\\fB\\-{}\\fR{value}\n{}\n", escape_roff(flag.name), text(flag.help))
+    format!(".TP\n\\fB\\-{}\\fR{value}\n{}\n", escape_roff(flag.name), escape_roff_line(flag.help))
 }
 
 /// Formats paragraphs, which roff reflows.
 fn paragraphs(about: &str) -> String {
-    about.split("\n\n").map(|paragraph| format!(".PP\n{}\n", text(paragraph))).collect()
+    about.split("\n\n").map(|paragraph| format!(".PP\n{}\n", escape_roff_line(paragraph))).collect()
 }
 
 /// Escapes text at the start of a line, where roff would treat a dot or a quote as a request.
-fn text(words: &str) -> String {
+fn escape_roff_line(words: &str) -> String {
     words
         .lines()
         .map(|line| if line.starts_with(['.', '\'']) { format!("\\&{}", escape_roff(line)) } else { escape_roff(line) })
@@ -87,6 +91,6 @@ mod tests {
 
     #[test]
     fn text_is_escaped_so_it_is_not_a_roff_request() {
-        assert_eq!(text(".hidden -x\nC:\\dir\n'quoted'"), "\\&.hidden \\-x\nC:\\edir\n\\&'quoted'");
+        assert_eq!(escape_roff_line(".hidden -x\nC:\\dir\n'quoted'"), "\\&.hidden \\-x\nC:\\edir\n\\&'quoted'");
     }
 }

@@ -14,8 +14,8 @@ mod table;
 use std::fs;
 use std::path::Path;
 
-use agent_cli::command::{BASE, Command, Failure, GROUP, Invocation};
-use agent_cli::options::Http;
+use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 
 use super::commands::all as all_commands;
@@ -26,7 +26,7 @@ pub const COMMANDS: &[Command] = &[
         name: "docs",
         synopsis: "Generate man pages, shell completions and the reference",
         about: "Generates documentation for this binary. No agent is required.",
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "docs completions",
@@ -34,9 +34,9 @@ pub const COMMANDS: &[Command] = &[
         arguments: "DIRECTORY",
         about: "Writes the shell completion scripts lictor.bash, _lictor (zsh) and lictor.fish.",
         examples: &["docs completions completions"],
-        http: Http::No,
+        http: RequestScope::No,
         run: Some(write_completions),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "docs man",
@@ -44,10 +44,10 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] DIRECTORY",
         about: "Writes lictor.1 and one man page for each command.",
         examples: &["docs man /usr/local/share/man/man1"],
-        http: Http::No,
+        http: RequestScope::No,
         flags: &[FlagSpec::value("date", "YYYY-MM-DD", "Date to show in the page footers. The default is none.")],
         run: Some(write_man_pages),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "docs reference",
@@ -55,9 +55,9 @@ pub const COMMANDS: &[Command] = &[
         arguments: "DIRECTORY",
         about: "Writes settings.md, definitions.md, commands.md, http-api.md and metrics.md.",
         examples: &["docs reference docs/reference"],
-        http: Http::No,
+        http: RequestScope::No,
         run: Some(|run| write_files(run, &reference())),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 

@@ -24,7 +24,7 @@ values override earlier ones, and lists are appended. A dotted name is a key in 
 ";
 
 pub(super) fn page() -> String {
-    let working = table::render(TABLE, ["Setting", "Type", "Default", "Reloadable", "Description"], cells);
+    let working = table::render(TABLE, ["Setting", "Type", "Default", "Reloadable", "Description"], setting_row_cells);
     let rejected = REJECTED_SETTINGS.iter().map(|(key, when)| [format!("`{key}`"), (*when).to_owned()]);
     format!(
         "{INTRODUCTION}{working}\n## Rejected settings\n\n\
@@ -38,7 +38,7 @@ pub(super) fn page() -> String {
     )
 }
 
-fn cells([names, default, reloadable, about]: [&str; 4]) -> [String; 5] {
+fn setting_row_cells([names, default, reloadable, about]: [&str; 4]) -> [String; 5] {
     let (name, aliases) = names.split_once(' ').unwrap_or((names, ""));
     let mut about = about.to_owned();
     let flags: Vec<_> = names.split(' ').filter_map(flag_for).collect();
@@ -79,7 +79,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::config::effect_tests::{load_with_key, values};
+    use crate::config::effect_tests::{load_with_key, sample_values};
     use crate::config::reloadable_diff;
 
     /// Each key with its kind, default and reloadability.
@@ -115,7 +115,7 @@ mod tests {
     fn a_reload_applies_exactly_the_reloadable_settings() {
         let old = load_with_key(None).unwrap().0;
         for (name, kind, _, reloadable) in settings() {
-            let mut changed = values(kind).into_iter().filter_map(|value| load_with_key(Some((name, &value))));
+            let mut changed = sample_values(kind).into_iter().filter_map(|value| load_with_key(Some((name, &value))));
             let needs_restart = changed.any(|(new, ..)| !reloadable_diff(&old, &new).ignored.is_empty());
             assert_eq!(reloadable, if needs_restart { "no" } else { "yes" }, "{name}");
         }

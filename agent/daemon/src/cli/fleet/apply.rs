@@ -15,7 +15,7 @@ use agent_core::fleet::desired::plan::Plan;
 use super::directory::Directory;
 use super::hub::Hub;
 use super::plan::Report;
-use super::{load, rejection, warn};
+use super::{invalid_directory_failure, load, warn};
 
 /// The exit code of `-detailed-exitcode` if there are changes.
 const EXIT_CODE_HAS_CHANGES: u8 = 2;
@@ -26,7 +26,7 @@ const WARNINGS_MAX: usize = 20;
 /// `fleet plan`.
 pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
     let (directory, hub) = (load(run)?, Hub::new(run)?);
-    let status = status(run, &hub)?;
+    let status = fetch_rollout_status(run, &hub)?;
     if let Some(text) = active_rollout(&status) {
         warn(run, text);
     }
@@ -38,12 +38,12 @@ pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
 
 /// `fleet apply`.
 pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
-    let (options, store_only) = (rollout::options(run)?, run.flags.bool("store-only"));
+    let (options, store_only) = (rollout::rollout_request_from_flags(run)?, run.flags.bool("store-only"));
     if store_only && options != RolloutRequest::default() {
         return Err(Failure::new("-store-only starts no rollout: pass the rollout's flags to `lictor rollout start`"));
     }
     let (directory, hub) = (load(run)?, Hub::new(run)?);
-    let (status, manifest) = (status(run, &hub)?, directory.revision.manifest());
+    let (status, manifest) = (fetch_rollout_status(run, &hub)?, directory.revision.manifest());
     let request = RevisionRequest {
         manifest: BlobRef::of(&manifest),
         base: status.stable,
@@ -72,7 +72,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Reads the stable revision, and compares it with `-base`.
-fn status(run: &Invocation, hub: &Hub) -> Result<RolloutStatus, Failure> {
+fn fetch_rollout_status(run: &Invocation, hub: &Hub) -> Result<RolloutStatus, Failure> {
     let status: RolloutStatus = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
     match run.flags.uint("base") {
         base if run.flags.is_set("base") && base != status.stable => Err(Failure::new(format!(
@@ -113,7 +113,7 @@ fn validate_and_print_plan(
     let (old, sites) = (hub.revision(stable)?, hub.sites()?);
     let errors = directory.check(&sites);
     if !errors.is_empty() {
-        return Err(rejection(&errors));
+        return Err(invalid_directory_failure(&errors));
     }
     warn_about_unmatched_blocks(run, directory, &sites);
     if old.assignments == directory.revision.assignments {

@@ -13,7 +13,7 @@ const SECRET_NAMES: [&str; 9] = ["token", "secret", "passw", "credential", "key"
 const LINES_MAX: usize = 2000;
 
 /// The number of unchanged lines that are shown around a change.
-const CONTEXT: usize = 2;
+const CONTEXT_LINES: usize = 2;
 
 /// A line of a diff. Two lines also count as different if only their concealed parts differ.
 #[derive(PartialEq)]
@@ -28,14 +28,14 @@ fn plain_line(text: &str) -> Line {
 
 /// Returns the diff between two versions of an item. `None` if either version is not text, or is too long.
 pub fn diff_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
-    let (before, after) = (old.map_or(Some(Vec::new()), |old| lines(kind, old))?, lines(kind, new)?);
+    let (before, after) = (old.map_or(Some(Vec::new()), |old| item_lines(kind, old))?, item_lines(kind, new)?);
     if old.is_some() && before == after {
         return Some(vec!["(only the formatting or the final newline differs)".to_owned()]);
     }
     (before.len().max(after.len()) <= LINES_MAX).then(|| changes_with_context(&edits(&before, &after)))
 }
 
-fn lines(kind: ItemKind, content: &[u8]) -> Option<Vec<Line>> {
+fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<Line>> {
     let text = std::str::from_utf8(content).ok().filter(|text| !text.contains('\0'))?;
     let mut lines = Vec::new();
     match kind {
@@ -115,7 +115,7 @@ fn edits<'a>(old: &'a [Line], new: &'a [Line]) -> Vec<(char, &'a Line)> {
 fn changes_with_context(edits: &[(char, &Line)]) -> Vec<String> {
     let (mut lines, mut was_shown) = (Vec::new(), true);
     for (index, (sign, line)) in edits.iter().enumerate() {
-        let near = &edits[index.saturating_sub(CONTEXT)..edits.len().min(index + CONTEXT + 1)];
+        let near = &edits[index.saturating_sub(CONTEXT_LINES)..edits.len().min(index + CONTEXT_LINES + 1)];
         let is_shown = near.iter().any(|(sign, _)| *sign != ' ');
         if is_shown {
             lines.push(format!("{sign} {}", line.shown));

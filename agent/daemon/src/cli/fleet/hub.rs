@@ -19,7 +19,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::count;
+use super::format_count;
 
 /// The maximum number of attempts of one request. It is large enough to outlast the election of a new leader.
 const ATTEMPTS_MAX: u32 = 20;
@@ -59,7 +59,9 @@ impl Hub {
     /// Sends a GET request and decodes the JSON response. `action` describes the request in errors, as in "Error
     /// listing the sites".
     pub fn get<T: DeserializeOwned>(&self, action: &str, path: &str) -> Result<T, Failure> {
-        self.send(&Call::get(path)).and_then(|response| response.json()).map_err(|error| failure(action, &error))
+        self.send(&Call::get(path))
+            .and_then(|response| response.json())
+            .map_err(|error| request_failure(action, &error))
     }
 
     pub fn revision(&self, id: RevisionId) -> Result<Revision, Failure> {
@@ -78,7 +80,7 @@ impl Hub {
         match self.send(&Call::get(format!("/v1/fleet/blob/{}", blob.digest))).and_then(RawResponse::ok) {
             Ok(response) => Ok(Some(response.body.to_vec())),
             Err(error) if error.status() == Some(403) => Ok(None),
-            Err(error) => Err(failure("reading the content of the stable revision", &error)),
+            Err(error) => Err(request_failure("reading the content of the stable revision", &error)),
         }
     }
 
@@ -90,7 +92,7 @@ impl Hub {
         content: impl Fn(&BlobRef) -> Option<&'a [u8]>,
     ) -> Result<RevisionHeader, Failure> {
         let call = Call::new("PUT", "/v1/fleet/revision").json(&json!(request));
-        let failed = |error| failure("storing the revision", &error);
+        let failed = |error| request_failure("storing the revision", &error);
         for _ in 0..ROUNDS_MAX {
             let response = self.send(&call).map_err(failed)?;
             if response.status != BLOBS_MISSING {
@@ -103,12 +105,12 @@ impl Hub {
             })?;
             if missing.iter().any(|missing| missing.blob != request.manifest) {
                 let bytes: u64 = missing.iter().map(|one| one.blob.size.saturating_sub(one.offset)).sum();
-                run.line(&format!("Uploading the content of {} ({bytes} bytes)", count(missing.len(), "item")));
+                run.line(&format!("Uploading the content of {} ({bytes} bytes)", format_count(missing.len(), "item")));
             }
             match self.upload(&uploads) {
                 // The next round frees storage, or restarts a damaged upload.
                 Err(error) if error.status() == Some(409) => run.eprint_line(&format!("Retrying: {error}")),
-                result => result.map_err(|error| failure("uploading the revision", &error))?,
+                result => result.map_err(|error| request_failure("uploading the revision", &error))?,
             }
         }
         Err(Failure::new("Error storing the revision: concurrent applies keep deleting its upload. Try again later."))
@@ -138,7 +140,7 @@ impl Hub {
     }
 }
 
-fn failure(action: &str, error: &Error) -> Failure {
+fn request_failure(action: &str, error: &Error) -> Failure {
     let permissions = "\nA plan needs operator = \"read\" and acl = \"read\". An apply needs \"write\" on both.";
     Failure::new(format!("Error {action}: {error}{}", if error.status() == Some(403) { permissions } else { "" }))
 }

@@ -9,9 +9,9 @@ mod hub;
 mod plan;
 mod show;
 
-use agent_cli::command::{BASE, Command, Failure, GROUP, Invocation, too_many};
+use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, too_many_arguments_error};
 use agent_cli::fleet::rollout;
-use agent_cli::options::Http;
+use agent_cli::options::RequestScope;
 use agent_cli::terminal::escape_list_item as printable;
 use agent_compat::goflag::FlagSpec;
 
@@ -29,7 +29,7 @@ const DIFF: FlagSpec = FlagSpec::bool("diff", "Show the changed lines of small t
 
 const FORMAT: FlagSpec = FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
 
-const BASE_WITH_DIRECTORY: Command = Command { arguments: "[options] DIRECTORY", ..BASE };
+const BASE_WITH_DIRECTORY: Command = Command { arguments: "[options] DIRECTORY", ..COMMAND_DEFAULTS };
 
 /// The rows of the table of commands.
 pub const COMMANDS: &[Command] = &[
@@ -39,14 +39,14 @@ pub const COMMANDS: &[Command] = &[
         about: "A fleet directory assigns keys, plugins, ACL policies, services, checks and templates to the sites\n\
             of a hub. Each applied version of the directory is a numbered revision.",
         examples: &["fleet plan ./fleet", "fleet apply ./fleet"],
-        ..GROUP
+        ..GROUP_DEFAULTS
     },
     Command {
         name: "fleet validate",
         synopsis: "Check a fleet directory without contacting the hub",
         about: "Checks the files of a fleet directory, and prints each error with its file and line.",
         examples: &["fleet validate ./fleet"],
-        http: Http::No,
+        http: RequestScope::No,
         flags: &[ALLOW_EMPTY],
         run: Some(validate),
         ..BASE_WITH_DIRECTORY
@@ -97,7 +97,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["fleet revisions"],
         flags: &[FORMAT],
         run: Some(show::revisions),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
     Command {
         name: "fleet show",
@@ -108,20 +108,20 @@ pub const COMMANDS: &[Command] = &[
         examples: &["fleet show shop-17", "fleet show -revision=41 shop-17"],
         flags: &[FORMAT, FlagSpec::uint("revision", "Show this revision instead of the site's current one.")],
         run: Some(show::site),
-        ..BASE
+        ..COMMAND_DEFAULTS
     },
 ];
 
 /// Returns the command's only positional argument.
-fn argument(run: &Invocation, what: &str) -> Result<String, Failure> {
+fn single_positional_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [only] if !only.is_empty() => Ok(only.clone()),
         [] | [_] => Err(Failure::new(format!("Missing {what} argument"))),
-        words => Err(too_many(1, words.len())),
+        words => Err(too_many_arguments_error(1, words.len())),
     }
 }
 
-fn count(number: usize, noun: &str) -> String {
+fn format_count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
@@ -129,15 +129,15 @@ fn warn(run: &mut Invocation, warning: impl ToString) {
     run.eprint_line(&format!("Warning: {}", printable(&warning.to_string())));
 }
 
-fn rejection(errors: &[Diagnostic]) -> Failure {
+fn invalid_directory_failure(errors: &[Diagnostic]) -> Failure {
     let lines: String = errors.iter().map(|error| printable(&error.to_string()) + "\n").collect();
-    Failure::new(format!("{lines}The fleet directory has {}.", count(errors.len(), "error")))
+    Failure::new(format!("{lines}The fleet directory has {}.", format_count(errors.len(), "error")))
 }
 
 /// Reads and validates the directory that the argument names.
 fn load(run: &mut Invocation) -> Result<Directory, Failure> {
-    let path = argument(run, "DIRECTORY")?;
-    let directory = Directory::load(path.as_ref()).map_err(|errors| rejection(&errors))?;
+    let path = single_positional_argument(run, "DIRECTORY")?;
+    let directory = Directory::load(path.as_ref()).map_err(|errors| invalid_directory_failure(&errors))?;
     directory.warnings.iter().for_each(|warning| warn(run, warning));
     if directory.revision.items().next().is_none() && !run.flags.bool("allow-empty") {
         return Err(Failure::new(format!(
@@ -153,9 +153,9 @@ fn validate(run: &mut Invocation) -> Result<(), Failure> {
     let (assignments, items) = (revision.shared().len(), revision.items().count());
     run.line(&format!(
         "The fleet directory is valid: {}, {}, {}.",
-        count(assignments, "assignment"),
-        count(revision.assignments.len() - assignments, "site block"),
-        count(items, "item")
+        format_count(assignments, "assignment"),
+        format_count(revision.assignments.len() - assignments, "site block"),
+        format_count(items, "item")
     ));
     Ok(())
 }

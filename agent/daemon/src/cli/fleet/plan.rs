@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use agent_cli::command::{Failure, Invocation};
-use agent_core::fleet::desired::plan::{Audience, Change, Plan, changed_assignments};
+use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assignments};
 use agent_core::fleet::desired::{Assignment, ItemKind, Revision, Tier};
 
 use super::directory::Directory;
 use super::hub::Hub;
-use super::{count, diff, printable};
+use super::{diff, format_count, printable};
 
 /// The size limit for showing a diff, in bytes. Larger content is shown only by its size and digest.
 const DIFF_BYTES_MAX: u64 = 32 << 10;
@@ -40,7 +40,7 @@ impl<'a> Report<'a> {
         }
         let changes = self.relevant_changes(plan);
         for (change, audience) in &changes {
-            let (sign, kind) = (sign(change), change.kind.name());
+            let (sign, kind) = (change_symbol(change), change.kind.name());
             run.line(&printable(&format!("{sign} {kind} {} ({})", change.name, describe(audience))));
             if (change.kind, sign) == (ItemKind::Prefix, '+') {
                 run.line(
@@ -52,18 +52,18 @@ impl<'a> Report<'a> {
             }
         }
         let [added, changed, removed] =
-            ['+', '~', '-'].map(|of| changes.iter().filter(|(it, _)| sign(it) == of).count());
+            ['+', '~', '-'].map(|of| changes.iter().filter(|(it, _)| change_symbol(it) == of).count());
         run.line(&format!(
             "\nPlan: {added} to add, {changed} to change, {removed} to remove, at {} of {}.",
             plan.sites,
-            count(sites, "site")
+            format_count(sites, "site")
         ));
         Ok(())
     }
 
     /// Returns the changes to print. Omits a key prefix that an override only repeats, if the repetition changes
     /// nothing for any site.
-    fn relevant_changes<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p Audience)> {
+    fn relevant_changes<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p AffectedSites)> {
         let [before, after]: [BTreeSet<&str>; 2] = [self.old, &self.directory.revision].map(|revision| {
             revision.items().filter(|item| item.kind == ItemKind::Prefix).map(|item| item.name.as_str()).collect()
         });
@@ -102,7 +102,7 @@ impl<'a> Report<'a> {
     }
 }
 
-fn sign(change: &Change) -> char {
+fn change_symbol(change: &Change) -> char {
     match (change.old, change.new) {
         (None, _) => '+',
         (_, None) => '-',
@@ -110,11 +110,11 @@ fn sign(change: &Change) -> char {
     }
 }
 
-fn describe(audience: &Audience) -> String {
+fn describe(audience: &AffectedSites) -> String {
     match audience.count {
         0 => "no sites".to_owned(),
         1 => format!("1 site: {}", audience.example),
-        sites => count(sites, "site"),
+        sites => format_count(sites, "site"),
     }
 }
 

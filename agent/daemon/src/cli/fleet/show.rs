@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use agent_api::rollout::RolloutStatus;
 use agent_api::site::{Labels, timestamp};
 use agent_cli::command::{Failure, Invocation};
-use agent_cli::table::columns;
+use agent_cli::table::format_columns;
 use agent_compat::go::escape_path;
-use agent_core::fleet::desired::check::conflicts;
+use agent_core::fleet::desired::check::find_conflicts;
 use agent_core::fleet::desired::{RevisionHeader, RevisionId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::hub::Hub;
-use super::{argument, printable, warn};
+use super::{printable, single_positional_argument, warn};
 
 /// Prints `value` or the table, as `-format` selects.
 fn print(run: &mut Invocation, value: &Value, title: &str, rows: &[Vec<String>]) -> Result<(), Failure> {
     let cells = |row: &Vec<String>| row.iter().map(|cell| printable(cell)).collect();
     let text = match run.flags.last("format").unwrap_or("pretty") {
-        "pretty" => format!("{title}{}", columns(&rows.iter().map(cells).collect::<Vec<_>>())),
+        "pretty" => format!("{title}{}", format_columns(&rows.iter().map(cells).collect::<Vec<_>>())),
         "json" => format!("{value:#}"),
         other => return Err(Failure::new(format!("Unknown -format {other:?}: use pretty or json"))),
     };
@@ -58,12 +58,12 @@ struct Target {
 
 /// `fleet show`.
 pub fn site(run: &mut Invocation) -> Result<(), Failure> {
-    let (name, hub) = (argument(run, "SITE")?, Hub::new(run)?);
+    let (name, hub) = (single_positional_argument(run, "SITE")?, Hub::new(run)?);
     let site: Target = hub.get("reading the site", &format!("/v1/site/{}", escape_path(&name)))?;
     let id = if run.flags.is_set("revision") { run.flags.uint("revision") } else { site.desired_revision.unwrap_or(0) };
     let revision = hub.revision(id)?;
     let (selection, mut sources) = (revision.selection(&site.name, &site.labels), BTreeMap::new());
-    for conflict in conflicts(&revision, &selection, "this site") {
+    for conflict in find_conflicts(&revision, &selection, "this site") {
         warn(run, conflict);
     }
     for assignment in selection.iter().map(|position| &revision.assignments[*position]) {

@@ -16,14 +16,14 @@ use crate::config::Config;
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Validates the config of each plugin check. Returns the errors, and adds the warnings to `warnings`.
-pub fn errors(config: &Config, definitions: &Definitions, warnings: &mut Vec<String>) -> Vec<String> {
+pub fn plugin_config_errors(config: &Config, definitions: &Definitions, warnings: &mut Vec<String>) -> Vec<String> {
     let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
     let runs: Vec<Run> = checks.filter_map(Run::of).collect();
     let mut errors = Vec::new();
     for (name, settings) in
         config.plugins.declared.iter().filter(|(name, _)| runs.iter().any(|run| run.plugin == *name))
     {
-        let Some(schema) = schema(config, name, &settings.origin) else { continue };
+        let Some(schema) = load_config_schema(config, name, &settings.origin) else { continue };
         for run in runs.iter().filter(|run| run.plugin == name) {
             if let Err(violations) = schema.check(&serde_json::from_str(run.config).unwrap_or_default()) {
                 let check = run.check;
@@ -41,7 +41,7 @@ pub fn errors(config: &Config, definitions: &Definitions, warnings: &mut Vec<Str
 
 /// Loads a plugin and returns its config schema. `None` if the plugin has no local WebAssembly file that this binary
 /// can load.
-fn schema(config: &Config, name: &str, origin: &Origin) -> Option<Schema> {
+fn load_config_schema(config: &Config, name: &str, origin: &Origin) -> Option<Schema> {
     let bundled = |stem: &str| config.plugins.directory.join(format!("{stem}.wasm"));
     let paths = match origin {
         Origin::File(path) => vec![path.clone()],

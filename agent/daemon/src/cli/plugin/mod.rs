@@ -40,7 +40,7 @@ fn single_argument(run: &Invocation, what: &str) -> Result<String, Failure> {
     match run.args() {
         [] => Err(Failure::new(format!("Missing {what} argument"))),
         [word] => Ok(word.clone()),
-        words => Err(agent_cli::command::too_many(1, words.len())),
+        words => Err(agent_cli::command::too_many_arguments_error(1, words.len())),
     }
 }
 

@@ -10,7 +10,7 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::digest::Digest;
 use agent_core::plugin::release::{PORTABLE, Release};
 use agent_core::plugin::signature::{Signature, SigningKey};
-use agent_local::plugin::trust::sig_file;
+use agent_local::plugin::trust::format_sig_file;
 use agent_wasm::{Description, Host, PLATFORM, Target};
 
 use super::{block_on, read_plugin, read_signature, sign};
@@ -64,7 +64,7 @@ impl SignedFile {
 
     /// Writes `PATH` and `PATH.sig`. Without a signature, deletes an outdated `PATH.sig`.
     pub(super) fn write(&self, path: &str) -> Result<(), Failure> {
-        let sig = self.signature.as_ref().map(sig_file);
+        let sig = self.signature.as_ref().map(format_sig_file);
         replace(&format!("{path}.sig"), sig.as_ref().map(String::as_bytes))?;
         replace(path, Some(&self.bytes))
     }

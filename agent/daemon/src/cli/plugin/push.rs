@@ -13,7 +13,7 @@ use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
 use agent_wasm::Host;
 
 use super::package::{self, KEY_FLAG, Package, SIG_FLAG, SignedFile, TARGET_FLAG};
-use super::upload::{Uploader, publication};
+use super::upload::{Uploader, build_publish_call};
 use super::{read_plugin, single_argument};
 
 /// The flags of `plugin push`.
@@ -46,8 +46,8 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
             "-variants-only requires a .wasm component, and either -key or the file FILE.release",
         ));
     }
-    let [name, version, summary] =
-        labels(run, &package).map_err(|reason| Failure::new(format!("could not push {path}: {reason}")))?;
+    let [name, version, summary] = name_version_and_summary(run, &package)
+        .map_err(|reason| Failure::new(format!("could not push {path}: {reason}")))?;
     if name.is_empty() {
         return Err(Failure::new("-name is required for a precompiled plugin"));
     }
@@ -73,7 +73,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// The name, version and summary to publish: from the flags, or else as the component declares them.
-fn labels(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
+fn name_version_and_summary(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
     let mut labels = match &package.release {
         // The release's manifest has the labels, so the push needs no plugin compiler.
         Some(file) => {
@@ -167,7 +167,7 @@ impl ReleasePush<'_> {
             return Ok(());
         }
         for PluginVersion { digest, signature, version, summary, .. } in retained.into_iter().rev() {
-            let call = publication(&store_name(self.plugin), digest, signature.as_ref(), version, summary);
+            let call = build_publish_call(&store_name(self.plugin), digest, signature.as_ref(), version, summary);
             // The servers reject a release whose key they no longer trust. That release need not be retained.
             uploader.send(&call)?;
         }

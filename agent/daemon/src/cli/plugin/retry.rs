@@ -12,7 +12,7 @@ pub const FLAGS: &[FlagSpec] = &[FlagSpec::bool(
 
 /// `plugin retry`.
 pub fn retry(run: &mut Invocation) -> Result<(), Failure> {
-    let name = super::show::name(run)?;
+    let name = super::show::plugin_name_argument(run)?;
     let call = Call::new("PUT", format!("/v1/agent/plugin/retry/{name}"));
     let call = call.with("force", run.flags.bool("force").to_string());
     run.client()?.execute(call).map_err(|error| Failure::new(format!("Error retrying plugin {name}: {error}")))?;

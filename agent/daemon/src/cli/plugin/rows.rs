@@ -1,7 +1,7 @@
 //! The command table rows of `plugin` and its subcommands.
 
-use agent_cli::command::{BASE, Command, GROUP};
-use agent_cli::options::Http;
+use agent_cli::command::{COMMAND_DEFAULTS, Command, GROUP_DEFAULTS};
+use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 
 use super::{compile, new, oci, package, push, retry, run, show, sign};
@@ -19,7 +19,7 @@ const PLUGIN: Command = Command {
         from there. The KV key lictor/plugins/<name> holds the digest of the version that agents\n\
         run. `plugin push` sets this key. To roll back, set it to an earlier version's digest.",
     examples: &["plugin push redis.wasm", "plugin list", "kv put lictor/plugins/redis sha256:..."],
-    ..GROUP
+    ..GROUP_DEFAULTS
 };
 
 /// `plugin compile`.
@@ -32,10 +32,10 @@ const COMPILE: Command = Command {
         it only if it is a local file or is signed by a key in plugin_trust. To distribute a plugin\n\
         through the servers, use `plugin push -key` instead.",
     examples: &["plugin compile redis.wasm -target aarch64"],
-    http: Http::No,
+    http: RequestScope::No,
     flags: compile::FLAGS,
     run: Some(compile::compile),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin keygen`.
@@ -45,10 +45,10 @@ const KEYGEN: Command = Command {
     about: "Generates an Ed25519 key and writes it to a file that only you can read (PKCS#8, PEM).\n\
         Prints the public key in base64, for the plugin_trust setting.",
     examples: &["plugin keygen -out release.key"],
-    http: Http::No,
+    http: RequestScope::No,
     flags: &[FlagSpec::value("out", "file", "The file to write, which must not exist. (default \"plugin.key\")")],
     run: Some(sign::keygen),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin list`.
@@ -57,9 +57,9 @@ const LIST: Command = Command {
     synopsis: "List the plugins",
     about: "Lists the plugins in the cluster, with the digest of the file that agents run.",
     examples: &["plugin list"],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     run: Some(show::list),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin new`.
@@ -70,10 +70,10 @@ const NEW: Command = Command {
     about: "Creates the directory NAME with a working health check, renderer, notifier or\n\
         discoverer plugin, including the SDK files that it needs.",
     examples: &["plugin new doorbell", "plugin new doorbell -lang python", "plugin new pager -kind notifier"],
-    http: Http::No,
+    http: RequestScope::No,
     flags: new::FLAGS,
     run: Some(new::new),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin publish`.
@@ -85,10 +85,10 @@ const PUBLISH: Command = Command {
         variants, and prints a reference that is pinned by digest. The registry password is read\n\
         from -password-file or LICTOR_REGISTRY_PASSWORD.",
     examples: &["plugin publish redis.wasm ghcr.io/acme/redis:1.0.0 -key release.key -username ci"],
-    http: Http::No,
+    http: RequestScope::No,
     flags: oci::PUBLISH_FLAGS,
     run: Some(oci::publish),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin pull`.
@@ -101,10 +101,10 @@ const PULL: Command = Command {
         same directory, where `plugin push` finds them.\n\
         For a reference without a digest, the command fails and prints the tag's current digest.",
     examples: &["plugin pull ghcr.io/acme/redis:1.0.0@sha256:..."],
-    http: Http::No,
+    http: RequestScope::No,
     flags: oci::PULL_FLAGS,
     run: Some(oci::pull),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin push`.
@@ -121,10 +121,10 @@ const PUSH: Command = Command {
         "plugin push redis.wasm -key release.key -variants-only",
         "plugin push -name=redis -sig=release.sig redis.wasm",
     ],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     flags: push::FLAGS,
     run: Some(push::push),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin remove`.
@@ -134,9 +134,9 @@ const REMOVE: Command = Command {
     arguments: "[options] NAME",
     about: "Removes a plugin, its stored files and the key lictor/plugins/<name>. Agents keep running\nthe loaded version until they restart.",
     examples: &["plugin remove redis"],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     run: Some(show::remove),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin retry`.
@@ -149,7 +149,7 @@ const RETRY: Command = Command {
     examples: &["plugin retry redis", "plugin retry redis -force -http-addr=10.0.0.7:8500"],
     flags: retry::FLAGS,
     run: Some(retry::retry),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin run`.
@@ -159,10 +159,10 @@ const RUN: Command = Command {
     arguments: "[options] FILE|NAME",
     about: "Runs a plugin once, as an agent would, with only the access that the flags grant.\nNo agent is needed, except by renderers that read the catalog. A check exits with 0\nwhen it is passing, 1 for warning and 2 for critical.",
     examples: &["plugin run redis.wasm -config '{\"address\": \"127.0.0.1:6379\"}' -allow-network 127.0.0.1:6379"],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     flags: run::FLAGS,
     run: Some(run::run),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin show`.
@@ -173,9 +173,9 @@ const SHOW: Command = Command {
     about: "Shows the stored versions of a plugin, newest first. Then lists the version that each node\n\
         runs, and any version that the node rejected, with the reason.",
     examples: &["plugin show redis"],
-    http: Http::Servers,
+    http: RequestScope::Servers,
     run: Some(show::show),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin sign`.
@@ -187,7 +187,7 @@ const SIGN: Command = Command {
         With -release, the command also precompiles the plugin for each target CPU and signs the\n\
         result. `plugin push` then needs neither the key nor the plugin compiler.",
     examples: &["plugin sign redis.wasm -key release.key", "plugin sign redis.wasm -key release.key -release"],
-    http: Http::No,
+    http: RequestScope::No,
     flags: &[
         FlagSpec::value("key", "file", "The private key file."),
         FlagSpec::value("out", "file", "The file to write. The default is FILE.sig."),
@@ -195,7 +195,7 @@ const SIGN: Command = Command {
         package::TARGET_FLAG,
     ],
     run: Some(sign::sign),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };
 
 /// `plugin verify`.
@@ -205,7 +205,7 @@ const VERIFY: Command = Command {
     arguments: "[options] FILE",
     about: "Checks that a plugin's file has a valid signature by one of the keys.\nExits with 1 if not.",
     examples: &["plugin verify redis.wasm -key uKSW7Zr7pvW08ci1WqrnwGGw3wiTmcMpgwzvZjoEE10="],
-    http: Http::No,
+    http: RequestScope::No,
     flags: &[
         FlagSpec::value(
             "key",
@@ -216,5 +216,5 @@ const VERIFY: Command = Command {
         FlagSpec::value("sig", "file", "The signature file. The default is FILE.sig."),
     ],
     run: Some(sign::verify),
-    ..BASE
+    ..COMMAND_DEFAULTS
 };

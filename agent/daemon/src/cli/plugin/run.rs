@@ -63,8 +63,8 @@ const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// Runs `plugin run`.
 pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     let path = single_argument(call, "FILE")?;
-    let settings = settings(call)?;
-    let config = config(call)?;
+    let settings = plugin_settings_from_flags(call)?;
+    let config = read_config_flag(call)?;
     let component = super::read_file_or_bundled(call, &path)?;
     let client = call.client()?;
     let plugin = client.wait_for(super::load(component)).map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
@@ -244,7 +244,7 @@ fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<T>) {
 }
 
 /// Builds the grants and limits from the flags, using the parser for `plugin` blocks.
-fn settings(call: &Invocation) -> Result<PluginSettings, Failure> {
+fn plugin_settings_from_flags(call: &Invocation) -> Result<PluginSettings, Failure> {
     let list = |flag: &str| Value::from(call.flags.all(flag).iter().map(|text| (*text).to_owned()).collect::<Vec<_>>());
     let allow = [
         ("network", list("allow-network")),
@@ -264,10 +264,10 @@ fn settings(call: &Invocation) -> Result<PluginSettings, Failure> {
         Value::Object(fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect::<Map<_, _>>())
     };
     let block = object(vec![("allow", object(allow.into())), ("limits", object(limits.collect()))]);
-    settings::settings(&block).map_err(Failure::new)
+    settings::parse_plugin_settings(&block).map_err(Failure::new)
 }
 
-fn config(call: &Invocation) -> Result<String, Failure> {
+fn read_config_flag(call: &Invocation) -> Result<String, Failure> {
     match call.flags.last("config") {
         None => Ok("{}".to_owned()),
         Some(text) => match text.strip_prefix('@') {

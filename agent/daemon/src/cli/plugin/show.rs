@@ -39,14 +39,14 @@ pub fn list(run: &mut Invocation) -> Result<(), Failure> {
         cells.into_iter().chain([plugin.summary.as_str()]).map(str::to_owned).collect()
     }));
     if !plugins.is_empty() {
-        run.line(&table::columns(&rows));
+        run.line(&table::format_columns(&rows));
     }
     Ok(())
 }
 
 /// Runs `plugin show`.
 pub fn show(run: &mut Invocation) -> Result<(), Failure> {
-    let name = name(run)?;
+    let name = plugin_name_argument(run)?;
     let client = run.client()?;
     let plugin: Option<PluginView> =
         read_optional(&client, &format!("/v1/plugin/name/{name}")).map_err(|error| read_failure(&name, error))?;
@@ -79,15 +79,15 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
         ("CreateIndex", plugin.create_index.to_string()),
         ("ModifyIndex", plugin.modify_index.to_string()),
     ];
-    run.line(&table::pairs(&pairs.map(|(key, value)| (key.to_owned(), value))));
+    run.line(&table::format_pairs(&pairs.map(|(key, value)| (key.to_owned(), value))));
     run.line("");
     let mut rows = vec![["Version", "Size", "Published", "Runs", "Digest", "Variants"].map(str::to_owned).to_vec()];
     let releases = client.wait_for(fetch::published(client.api(), &store_name(name)));
     for version in &plugin.versions {
         let variants = releases.as_ref().ok().and_then(|releases| variants(client, releases.as_ref(), version));
-        rows.push(row(version, &plugin.digest, variants.unwrap_or_else(|| "unknown".to_owned())));
+        rows.push(version_row(version, &plugin.digest, variants.unwrap_or_else(|| "unknown".to_owned())));
     }
-    run.line(&table::columns(&rows));
+    run.line(&table::format_columns(&rows));
     if plugin.versions.iter().all(|version| version.digest != plugin.digest) {
         run.eprint_line(&format!(
             "The digest in the key lictor/plugins/{name} matches no stored version of the plugin. Agents keep \
@@ -112,7 +112,7 @@ fn show_nodes(run: &mut Invocation, view: &NodesView) {
         let header = ["Node", "State", "Version", "Digest", "Source", "Code", "Detail"].map(str::to_owned).to_vec();
         let rows: Vec<_> = std::iter::once(header).chain(view.nodes.iter().map(node_row)).collect();
         run.line("");
-        run.line(&table::columns(&rows));
+        run.line(&table::format_columns(&rows));
     }
     let counts: Vec<_> = view.counts.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
     run.line("");
@@ -143,7 +143,7 @@ fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
 
 /// Runs `plugin remove`.
 pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
-    let name = name(run)?;
+    let name = plugin_name_argument(run)?;
     let client = run.client()?;
     let path = format!("/v1/plugin/name/{name}");
     let failed = |error| Failure::new(format!("Error removing plugin {name}: {error}"));
@@ -161,7 +161,7 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn row(version: &VersionView, wanted: &str, variants: String) -> Vec<String> {
+fn version_row(version: &VersionView, wanted: &str, variants: String) -> Vec<String> {
     let runs = if version.digest == wanted { "yes" } else { "no" };
     vec![
         dash_if_empty(&version.version),
@@ -173,7 +173,7 @@ fn row(version: &VersionView, wanted: &str, variants: String) -> Vec<String> {
     ]
 }
 
-pub(super) fn name(run: &Invocation) -> Result<String, Failure> {
+pub(super) fn plugin_name_argument(run: &Invocation) -> Result<String, Failure> {
     let name = single_argument(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
     Ok(name)

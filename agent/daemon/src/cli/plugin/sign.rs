@@ -9,7 +9,7 @@ use agent_compat::go;
 use agent_core::digest::Digest;
 use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::{self, SignatureError, SigningKey};
-use agent_local::plugin::trust::{key_text, parse_key, sig_file, signature_error_message};
+use agent_local::plugin::trust::{format_sig_file, key_text, parse_key, signature_error_message};
 use agent_wasm::Host;
 use rand::Rng;
 use rustls::pki_types::PrivatePkcs8KeyDer;
@@ -57,7 +57,7 @@ pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("-target requires -release"));
     }
     let out = run.flags.last("out").map_or_else(|| format!("{path}.sig"), str::to_owned);
-    std::fs::write(&out, sig_file(&key.sign(&digest)))
+    std::fs::write(&out, format_sig_file(&key.sign(&digest)))
         .map_err(|error| Failure::new(format!("could not write {out}: {}", go::io_error(&error))))?;
     run.line(&format!("Signed {digest} with {}: {out}", key_text(&key.public())));
     Ok(())

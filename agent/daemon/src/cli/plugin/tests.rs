@@ -14,13 +14,13 @@ fn run(line: &[&str]) -> (u8, String, String) {
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }
 
-fn path(folder: &Path, name: &str) -> String {
+fn path_string_in(folder: &Path, name: &str) -> String {
     folder.join(name).display().to_string()
 }
 
 /// Generates a key in `folder`, and returns the key file's path and the public key.
-fn key(folder: &Path, name: &str) -> (String, String) {
-    let file = path(folder, name);
+fn generate_key_file(folder: &Path, name: &str) -> (String, String) {
+    let file = path_string_in(folder, name);
     let (code, public, err) = run(&["plugin", "keygen", "-out", &file]);
     assert_eq!(code, 0, "{err}");
     (file, public.trim_end().to_owned())
@@ -29,9 +29,9 @@ fn key(folder: &Path, name: &str) -> (String, String) {
 #[test]
 fn a_signed_plugin_verifies_and_a_modified_one_does_not() {
     let folder = tempfile::tempdir().unwrap();
-    let (ours, public) = key(folder.path(), "ours.key");
-    let (_, other) = key(folder.path(), "other.key");
-    let plugin = path(folder.path(), "redis.wasm");
+    let (ours, public) = generate_key_file(folder.path(), "ours.key");
+    let (_, other) = generate_key_file(folder.path(), "other.key");
+    let plugin = path_string_in(folder.path(), "redis.wasm");
     std::fs::write(&plugin, b"plugin").unwrap();
     let digest = Digest::of(b"plugin");
 
@@ -55,7 +55,7 @@ fn a_signed_plugin_verifies_and_a_modified_one_does_not() {
 #[test]
 fn a_key_file_is_owner_only_and_never_overwritten() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, _) = key(folder.path(), "plugin.key");
+    let (file, _) = generate_key_file(folder.path(), "plugin.key");
     let before = std::fs::read(&file).unwrap();
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
@@ -68,9 +68,12 @@ fn a_key_file_is_owner_only_and_never_overwritten() {
 #[test]
 fn invalid_arguments_are_reported_before_any_request() {
     let folder = tempfile::tempdir().unwrap();
-    let (key, _) = key(folder.path(), "ours.key");
-    let (plugin, empty, large) =
-        (path(folder.path(), "p.wasm"), path(folder.path(), "empty.wasm"), path(folder.path(), "large.wasm"));
+    let (key, _) = generate_key_file(folder.path(), "ours.key");
+    let (plugin, empty, large) = (
+        path_string_in(folder.path(), "p.wasm"),
+        path_string_in(folder.path(), "empty.wasm"),
+        path_string_in(folder.path(), "large.wasm"),
+    );
     std::fs::write(&plugin, b"plugin").unwrap();
     std::fs::write(&empty, b"").unwrap();
     std::fs::File::create(&large).unwrap().set_len((16 << 20) + 1).unwrap();

@@ -35,7 +35,7 @@ pub(super) struct Uploader<'a, 'b> {
 }
 
 /// The request that publishes a stored file.
-pub(super) fn publication(
+pub(super) fn build_publish_call(
     name: &str,
     digest: &Digest,
     signature: Option<&Signature>,
@@ -68,7 +68,7 @@ impl<'a, 'b> Uploader<'a, 'b> {
     ) -> Result<(), String> {
         loop {
             self.upload(file)?;
-            match self.send(&publication(name, &file.digest, file.signature.as_ref(), version, summary))? {
+            match self.send(&build_publish_call(name, &file.digest, file.signature.as_ref(), version, summary))? {
                 response if response.status != 409 => return response.ok().map_err(String::from).map(drop),
                 _ => self.fail(
                     "the servers discarded the upload because other plugins were pushed at the same time".to_owned(),

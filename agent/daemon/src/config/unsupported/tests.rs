@@ -50,7 +50,7 @@ const ALWAYS_STRICT_SETTINGS: &str = "
     acl.tokens.managed_service_provider http_config.use_cache discovery_max_stale";
 
 /// Tuning and metadata that do not affect what a caller may do.
-const TUNING: &str = "
+const TUNING_SETTINGS: &str = "
     locality.region locality.zone retry_max_wan protocol raft_protocol reconnect_timeout_wan
     advertise_reconnect_timeout disable_kv_key_validation telemetry.prometheus_retention_time
     telemetry.enable_host_metrics telemetry.retry_failed_connection disable_coordinates use_streaming_backend
@@ -64,7 +64,7 @@ const TUNING: &str = "
     http_config.write_timeout http_config.idle_timeout";
 
 /// Settings that limit the age of DNS answers, but not access to the answers. These settings cause a warning.
-const FRESHNESS: &str = "dns_config.allow_stale dns_config.max_stale";
+const DNS_STALENESS_SETTINGS: &str = "dns_config.allow_stale dns_config.max_stale";
 
 /// Settings that take effect together with a `template` block.
 const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
@@ -72,7 +72,8 @@ const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
 #[test]
 fn every_setting_without_effect_is_classified() {
     let keys: BTreeSet<&str> = schema::all().filter(|(_, key)| key.tier != Tier::Used).map(|(path, _)| path).collect();
-    let accepted = [ABSENT_FEATURE, ALWAYS_STRICT_SETTINGS, TUNING, FRESHNESS, TEMPLATE_ONLY_SETTINGS];
+    let accepted =
+        [ABSENT_FEATURE, ALWAYS_STRICT_SETTINGS, TUNING_SETTINGS, DNS_STALENESS_SETTINGS, TEMPLATE_ONLY_SETTINGS];
     let classified =
         accepted.into_iter().flat_map(str::split_whitespace).chain(REJECTED_RESTRICTIONS.map(|(key, _)| key)).collect();
     assert_eq!(keys.symmetric_difference(&classified).collect::<Vec<_>>(), Vec::<&&str>::new());

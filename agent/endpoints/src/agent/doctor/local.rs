@@ -26,9 +26,9 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
     let mut facts = Facts {
         node: api.identity.node_name.clone(),
         now_ms: api.env.clock.wall_ms(),
-        certificates: certificates(api, &config),
+        certificates: certificate_facts(api, &config),
         lacks_https_certificate: config.has_tls_port && api.https_tls.expiry().certificate_ms.is_none(),
-        acl: acl(api),
+        acl: acl_state(api),
         verifies_rpc: match api {
             Api::Server(_) => tls.verify_incoming,
             Api::Client(_) => tls.verifies() || api.agent_tls.issued_validity().is_some(),
@@ -39,7 +39,7 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
             .map(|last| Backup { age: last.age + last.measured_at.elapsed(), failures: last.failures }),
         shortages: api.shortages.all(),
         discoverers: crate::agent::discovery::facts(api),
-        plugins: slots.values().map(|slot| plugin(slot)).collect(),
+        plugins: slots.values().map(|slot| plugin_facts(slot)).collect(),
         notifiers: match api {
             Api::Server(server) => server.notifiers.statuses(&server.store.snapshot()),
             Api::Client(_) => Vec::new(),
@@ -63,7 +63,7 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
     facts
 }
 
-fn certificates(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
+fn certificate_facts(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
     let source = |has_file: bool| match api.agent_tls.issued_validity().filter(|_| !has_file) {
         Some((from_ms, until_ms)) => CertificateSource::BuiltInCa { validity_ms: until_ms.saturating_sub(from_ms) },
         None => CertificateSource::File,
@@ -87,7 +87,7 @@ fn certificates(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
         .collect()
 }
 
-fn acl(api: &Api) -> AclState {
+fn acl_state(api: &Api) -> AclState {
     let settings = &api.access.settings;
     if !settings.enabled {
         return AclState::Disabled;
@@ -103,18 +103,18 @@ fn acl(api: &Api) -> AclState {
     if settings.default == DefaultPolicy::Deny { AclState::DefaultDeny } else { AclState::DefaultAllow }
 }
 
-fn plugin(slot: &Slot) -> Plugin {
+fn plugin_facts(slot: &Slot) -> Plugin {
     let state = slot.state();
     let error = state.source_error.or(state.refused.map(|(_, reason)| reason));
     Plugin { name: slot.name.clone(), is_running: slot.active_version().is_some(), error }
 }
 
 /// Measures the file system of each directory.
-pub(super) async fn disks(directories: Vec<PathBuf>) -> Vec<Result<Disk, Failure>> {
+pub(super) async fn measure_disks(directories: Vec<PathBuf>) -> Vec<Result<Disk, Failure>> {
     let mut disks = Vec::new();
     for directory in directories {
         let subject = directory.display().to_string();
-        disks.push(match timeout(DISK_TIMEOUT, spawn_blocking(move || disk(&directory))).await {
+        disks.push(match timeout(DISK_TIMEOUT, spawn_blocking(move || measure_disk(&directory))).await {
             Ok(Ok(measured)) => measured.map_err(|error| Failure { subject, cause: error.to_string() }),
             _ => Err(Failure { subject, cause: "the file system did not respond".to_owned() }),
         });
@@ -122,7 +122,7 @@ pub(super) async fn disks(directories: Vec<PathBuf>) -> Vec<Result<Disk, Failure
     disks
 }
 
-fn disk(directory: &Path) -> rustix::io::Result<Disk> {
+fn measure_disk(directory: &Path) -> rustix::io::Result<Disk> {
     // The backup directory does not exist before the first backup.
     let stats = statvfs(directory.ancestors().find(|path| path.exists()).unwrap_or(directory))?;
     Ok(Disk {

@@ -22,14 +22,17 @@ pub(crate) const ROUTES: &[Route] = &[
 
 async fn report(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let config = api.adjustable.load().summary.clone();
-    let (servers, gossip, disks) =
-        tokio::join!(servers::probe_rpc(api), gossip(api, request), local::disks(config.directories.clone()));
-    let federation = request.authorizer.allows(Access::Read, Resource::Operator).then(|| federation(api));
+    let (servers, gossip, disks) = tokio::join!(
+        servers::probe_rpc(api),
+        gossip_facts(api, request),
+        local::measure_disks(config.directories.clone())
+    );
+    let federation = request.authorizer.allows(Access::Read, Resource::Operator).then(|| federation_facts(api));
     let facts = Facts { servers, gossip: gossip?, disks, federation, ..local::facts(api, config) };
     Ok(Response::json(request, api.limits.pretty, &diagnose(&facts)))
 }
 
-async fn gossip(api: &Api, request: &Request) -> Result<Gossip, ApiError> {
+async fn gossip_facts(api: &Api, request: &Request) -> Result<Gossip, ApiError> {
     let (is_encrypted, udp_blocked) =
         api.gossip.inspect(|pool| (pool.stats().encrypted, pool.udp_blocked_members())).await?;
     let tcp_blocked = servers::probe_gossip(api).await;
@@ -47,7 +50,7 @@ async fn gossip(api: &Api, request: &Request) -> Result<Gossip, ApiError> {
     })
 }
 
-fn federation(api: &Api) -> Federation {
+fn federation_facts(api: &Api) -> Federation {
     let Api::Server(server) = api else { return Federation::default() };
     let mut failures = server.wan.failures();
     let mut unreachable = Vec::new();

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_cluster::gossip::roster;
-use agent_cluster::rpc::{Head, HttpHead};
+use agent_cluster::rpc::{HttpHead, RequestHead};
 use agent_core::doctor::{ServerProbe, ServerStatus};
 use agent_core::leader::reconcile::Presence;
 use agent_gossip::Status;
@@ -55,7 +55,9 @@ pub(super) async fn status(api: &ServerApi, request: &Request) -> Result<Respons
 /// Requests the status of every server that is alive, failed or a Raft peer.
 pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbe> {
     let own_id = &api.identity.node_id;
-    let known = roster::servers(&api.gossip.roster(), &api.identity.datacenter).into_iter().map(|found| found.server);
+    let known = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter)
+        .into_iter()
+        .map(|found| found.server);
     let (mut probes, mut others) = (Vec::new(), BTreeSet::new());
     for server in known {
         if let (Api::Server(own), true) = (api, server.id == *own_id) {
@@ -97,7 +99,7 @@ async fn get<T: DeserializeOwned>(api: &Api, address: SocketAddr, path: &str) ->
     };
     let head = HttpHead { method: "GET", uri: path.into(), token: "", agent: &api.identity.node_name, peer: None };
     let response =
-        pool.forward_http(address, &Head::Http(head), Bytes::new()).await.map_err(|error| error.to_string())?;
+        pool.forward_http(address, &RequestHead::Http(head), Bytes::new()).await.map_err(|error| error.to_string())?;
     match response.status {
         StatusCode::OK => {
             serde_json::from_slice(response.whole()).map_err(|error| format!("invalid response: {error}"))

@@ -44,7 +44,7 @@ async fn own_datacenter_info(api: &ServerApi) -> Result<DatacenterInfo, ApiError
     })
 }
 
-fn conflict(message: impl std::fmt::Display) -> ApiError {
+fn conflict_error(message: impl std::fmt::Display) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, message)
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn handle_at_hub(api: &ServerApi, request: &Request) -> Result<
         return Err(ApiError::not_found(format!("{name:?} is not a federated datacenter: see `lictor members -wan`")));
     };
     if name == api.access.settings.primary {
-        return Err(conflict(format!("{name} is the primary datacenter, so it cannot become a site")));
+        return Err(conflict_error(format!("{name} is the primary datacenter, so it cannot become a site")));
     }
     update(api, |state| Ok(become_hub(state, std::array::from_fn(|_| api.env.random.u64())))).await?;
     let DatacenterInfo { ca, external_ca, server, .. } = prepare_site(api, request, name).await?;
@@ -90,10 +90,10 @@ async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<
                 ApiError::internal(format!("datacenter {name} sent an invalid response to the site conversion request"))
             })
         }
-        StatusCode::NOT_FOUND => {
-            Err(conflict(format!("cannot convert {name} to a site: upgrade all of its servers to lictor 0.7 or later")))
-        }
-        _ => Err(conflict(format!(
+        StatusCode::NOT_FOUND => Err(conflict_error(format!(
+            "cannot convert {name} to a site: upgrade all of its servers to lictor 0.7 or later"
+        ))),
+        _ => Err(conflict_error(format!(
             "datacenter {name} rejected the conversion to a site: {}",
             String::from_utf8_lossy(response.whole())
         ))),
@@ -106,7 +106,7 @@ pub(super) async fn handle_at_site(api: &ServerApi, request: &Request) -> Result
         return Err(ApiError::denied());
     }
     let DatacenterInfo { datacenter, ca, addresses, .. } = decode(request)?;
-    check_site_of(&datacenter, &api.identity.datacenter, &api.access.settings.primary).map_err(conflict)?;
+    check_site_of(&datacenter, &api.identity.datacenter, &api.access.settings.primary).map_err(conflict_error)?;
     let own = own_datacenter_info(api).await?;
     update(api, |state| Ok(hub::convert(state, &datacenter, ca.clone(), addresses.clone()))).await?;
     Ok(Response::json(request, false, &own))

@@ -8,9 +8,9 @@ use std::time::Duration;
 use agent_api::template_state::TemplateStates;
 use agent_cluster::acl::TokenUse;
 use agent_cluster::client::RetryPolicy;
-use agent_cluster::rpc::{CatalogHead, Head, Lane};
+use agent_cluster::rpc::{CatalogHead, Lane, RequestHead};
 use agent_cluster::wan::fleet::handles_statuses;
-use agent_core::backoff::{Backoff, jittered};
+use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::report::{NodeMessage, NodeStatus, Problem, ProblemKind};
 use agent_core::shortage::{CHECK_PREFIX, Shortage};
@@ -55,10 +55,10 @@ pub async fn run(api: Arc<Api>) {
     // status that never comes.
     let mut is_needed = api.identity.server;
     loop {
-        (message.sequence, message.status) = (message.sequence + 1, status(&api));
+        (message.sequence, message.status) = (message.sequence + 1, build_node_status(&api));
         is_needed |= !message.status.is_default();
         let outdated = async {
-            while !status(&api).differs_from(&message.status) {
+            while !build_node_status(&api).differs_from(&message.status) {
                 tokio::select! {
                     biased;
                     _ = progress.changed() => {}
@@ -99,7 +99,7 @@ fn plugin_problem(slot: &Slot) -> Option<Problem> {
 
 /// Builds this node's status. The progress is read first, so that a settled status includes the results of the
 /// templates and plugins.
-fn status(api: &Api) -> NodeStatus {
+fn build_node_status(api: &Api) -> NodeStatus {
     let progress = api.hub_progress.borrow().clone();
     let mut problems: Vec<Problem> = api.shortages.all().into_iter().map(shortage_problem).collect();
     problems.extend(template_problems(&api.templates));
@@ -125,7 +125,7 @@ async fn deliver(api: &Api, message: &NodeMessage) {
             }
         }
         // The delay spreads the requests of many nodes after an election.
-        let delay = sleep(jittered(BACKOFF.doubled(failures), api.env.random.u64()));
+        let delay = sleep(with_jitter(BACKOFF.doubled(failures), api.env.random.u64()));
         match api {
             Api::Server(server) => {
                 let leadership = server.consensus.leadership();
@@ -159,10 +159,10 @@ async fn send(api: &Api, message: &NodeMessage) -> Result<(), StatusError> {
     match api {
         Api::Server(server) => hold_status_request(server, node, &token, payload, false).await,
         Api::Client(client) => {
-            let head = Head::CatalogAs(&token, CatalogHead::Status { node: node.clone(), is_forwarded: false });
+            let head = RequestHead::CatalogAs(&token, CatalogHead::Status { node: node.clone(), is_forwarded: false });
             let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
             let servers = &client.servers;
-            decode(
+            decode_status_response(
                 servers
                     .call_with_retries(retry_policy, |to| {
                         servers.pool.call_unary(to, Lane::Requests, &head, payload.clone())
@@ -173,7 +173,7 @@ async fn send(api: &Api, message: &NodeMessage) -> Result<(), StatusError> {
     }
 }
 
-fn decode<E>(response: Result<Bytes, E>) -> Result<(), StatusError> {
+fn decode_status_response<E>(response: Result<Bytes, E>) -> Result<(), StatusError> {
     postcard::from_bytes(&response.map_err(|_| StatusError::NoLeader)?).map_err(|_| StatusError::Malformed)?
 }
 
@@ -193,7 +193,7 @@ pub(crate) async fn receive(
         Some(Principal::Client { node: None, .. } | Principal::Anonymous) | None => false,
     };
     if !is_verified {
-        let authorizer = crate::identify::authorizer(api, token).await.map_err(|_| StatusError::Denied)?;
+        let authorizer = crate::identify::resolve_authorizer(api, token).await.map_err(|_| StatusError::Denied)?;
         if !authorizer.allows(Access::Write, Resource::Node(node)) {
             return Err(StatusError::Denied);
         }
@@ -222,10 +222,10 @@ async fn hold_status_request(
         return api.fleet.hold_node_status(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
     }
     let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
-    let head = Head::CatalogAs(token, CatalogHead::Status { node: node.to_owned(), is_forwarded: true });
+    let head = RequestHead::CatalogAs(token, CatalogHead::Status { node: node.to_owned(), is_forwarded: true });
     tokio::select! {
         biased;
         _ = api.consensus.leadership_changed(&leadership) => Ok(()),
-        response = api.servers.call_unary(leader.address, Lane::Requests, &head, payload) => decode(response),
+        response = api.servers.call_unary(leader.address, Lane::Requests, &head, payload) => decode_status_response(response),
     }
 }

@@ -15,12 +15,12 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};
 use tokio::sync::mpsc;
 
-use crate::routes::{Handler, check, route_of};
+use crate::routes::{Handler, check_route_access, route_of};
 use crate::{Api, ServerApi};
 
 const PREFIX: &str = "/v1/agent/";
-const ENDPOINTS: [&str; 4] = ["metrics", "monitor", "plugins", "templates"];
-const PARAMETERS: [&str; 3] = ["loglevel", "logjson", "pretty"];
+const FORWARDED_ENDPOINTS: [&str; 4] = ["metrics", "monitor", "plugins", "templates"];
+const FORWARDED_PARAMETERS: [&str; 3] = ["loglevel", "logjson", "pretty"];
 
 /// Forwards a request from the hub to an agent endpoint of a site. `endpoint` is the path below `/v1/agent/`.
 pub(super) async fn forward_to_site(
@@ -33,12 +33,15 @@ pub(super) async fn forward_to_site(
     if request.is_remote_origin {
         return Err(ApiError::denied());
     }
-    if !ENDPOINTS.contains(&endpoint) {
-        return Err(ApiError::not_found(format!("a site offers only these agent endpoints: {}", ENDPOINTS.join(", "))));
+    if !FORWARDED_ENDPOINTS.contains(&endpoint) {
+        return Err(ApiError::not_found(format!(
+            "a site offers only these agent endpoints: {}",
+            FORWARDED_ENDPOINTS.join(", ")
+        )));
     }
     api.fleet.site(site).ok_or_else(|| super::api_error(ChangeError::Unknown(site.to_owned())))?;
     let mut query = request.query.clone();
-    query.retain(|(name, _)| PARAMETERS.contains(&name.as_str()));
+    query.retain(|(name, _)| FORWARDED_PARAMETERS.contains(&name.as_str()));
     let wants_prometheus = endpoint == "metrics" && request.wants_prometheus();
     query.extend(wants_prometheus.then(|| ("format".to_owned(), "prometheus".to_owned())));
     let target = format!("{PREFIX}{endpoint}?{}", encode_query(&query));
@@ -107,7 +110,7 @@ pub(crate) fn is_from_hub(request: &Request) -> bool {
         && request.method == Method::GET
         && is_delegated(token)
         && !is_from_site(token)
-        && request.path.strip_prefix(PREFIX).is_some_and(|endpoint| ENDPOINTS.contains(&endpoint))
+        && request.path.strip_prefix(PREFIX).is_some_and(|endpoint| FORWARDED_ENDPOINTS.contains(&endpoint))
 }
 
 /// Serves, on a site, a request that the hub forwarded. The caller's permissions apply even if ACLs are disabled here.
@@ -119,7 +122,7 @@ pub(crate) async fn serve_hub_request(server: Arc<ServerApi>, mut request: Reque
     let Handler::Here(handler) = route.handler else { return Err(ApiError::denied()) };
     request.rest_at = request.path.len();
     crate::identify::identify(&server, &mut request, route).await?;
-    check(&server, &request, route)?;
+    check_route_access(&server, &request, route)?;
     handler(&Api::Server(server), &request).await
 }
 

@@ -65,7 +65,7 @@ async fn run_blocking_query<T: PartialEq>(
     read(api, &options, Vec::new, answer).await
 }
 
-fn flag(request: &Request, name: &str) -> Result<bool, ApiError> {
+fn parse_bool_parameter(request: &Request, name: &str) -> Result<bool, ApiError> {
     match request.parameter(name) {
         None | Some("false") => Ok(false),
         Some("" | "true") => Ok(true),
@@ -98,8 +98,8 @@ fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, Ap
         status: parse_optional_parameter(request, "status", "online, offline, pending or removed", status)?,
         labels: labels.ok_or_else(|| ApiError::bad_request("the ?label= parameter must be KEY=VALUE"))?,
         search: parse_optional_parameter(request, "search", "at most 10 words", words)?.unwrap_or_default(),
-        failing: flag(request, "failing")?,
-        behind: flag(request, "behind")?,
+        failing: parse_bool_parameter(request, "failing")?,
+        behind: parse_bool_parameter(request, "behind")?,
         service: parse_optional_parameter(request, "service", "a service name", |name| {
             (!name.is_empty()).then(|| name.to_owned())
         })?,

@@ -13,7 +13,7 @@ use hyper::StatusCode;
 use crate::ServerApi;
 use crate::routes::{BodyLimit, Route, RoutePermission};
 
-const ALLOWED: &[(&str, &str)] = &[
+const ROUTES_OPEN_TO_SITES: &[(&str, &str)] = &[
     ("GET", "/v1/catalog/connect/"),
     ("GET", "/v1/catalog/node-services/"),
     ("GET", "/v1/catalog/node/"),
@@ -52,14 +52,16 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
     }
     if !is_from_site(token) {
         match (route.method.as_str(), route.pattern) {
-            ("PUT" | "DELETE", "/v1/plugin/name/") => check_key_write(api, request, &plugin::key(request.rest()))?,
+            ("PUT" | "DELETE", "/v1/plugin/name/") => {
+                check_key_write(api, request, &plugin::plugin_version_key(request.rest()))?
+            }
             ("DELETE", "/v1/kv/") if request.has("recurse") => check_tree_deletion(api, request, request.rest())?,
             ("PUT" | "DELETE", "/v1/kv/") => check_key_write(api, request, request.rest())?,
             _ => {}
         }
         return Ok(());
     }
-    if !ALLOWED.contains(&(route.method.as_str(), route.pattern)) || request.has("peer") {
+    if !ROUTES_OPEN_TO_SITES.contains(&(route.method.as_str(), route.pattern)) || request.has("peer") {
         let message = format!(
             "{DENIED}: a site's access to other datacenters is limited to the KV store, catalog reads \
              and plugin downloads"
@@ -69,7 +71,7 @@ pub(crate) fn check(api: &ServerApi, request: &Request, route: &Route) -> Result
     // Enforce the body size limit here, because a site is not trusted to have applied it.
     let bytes_max = match route.body {
         BodyLimit::KvValue => api.limits.kv_value_bytes_max,
-        BodyLimit::Txn | BodyLimit::Snapshot | BodyLimit::Other => crate::routes::OTHER_BYTES_MAX,
+        BodyLimit::Txn | BodyLimit::Snapshot | BodyLimit::Other => crate::routes::DEFAULT_BODY_BYTES_MAX,
     };
     if request.body.len() > bytes_max {
         let message = format!(
@@ -102,6 +104,11 @@ pub(crate) fn check_tree_deletion(api: &ServerApi, request: &Request, prefix: &s
     if !is_delegated(request.authorizer.token()) {
         return Ok(());
     }
-    let keys = api.store.read(State::plugin_list).value.into_iter().map(|found| plugin::key(&found.plugin.name));
+    let keys = api
+        .store
+        .read(State::plugin_list)
+        .value
+        .into_iter()
+        .map(|found| plugin::plugin_version_key(&found.plugin.name));
     keys.filter(|key| key.starts_with(prefix)).try_for_each(|key| check_key_write(api, request, &key))
 }

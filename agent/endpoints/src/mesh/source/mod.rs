@@ -32,12 +32,12 @@ use self::queries::{ChainQuery, InstancesQuery, IntentionsQuery, PolicyQuery, Qu
 use super::authority::read_ca;
 use super::settings::connection_policy;
 use super::{issuer, require};
-use crate::identify::{authorizer, local_authorizer};
+use crate::identify::{local_authorizer, resolve_authorizer};
 use crate::own_api::OwnApi;
 use crate::read::{Consistency, ReadOptions, barrier};
 use crate::{Api, ServerApi};
 
-type Fetch<T> = BoxFuture<'static, Result<Response<T>, Error>>;
+type ResponseFuture<T> = BoxFuture<'static, Result<Response<T>, Error>>;
 
 /// A proxy's access to this agent's data, with one ACL token. Cheap to clone.
 #[derive(Clone)]
@@ -91,7 +91,7 @@ impl AgentSource {
     fn read_or_forward<T: Send + 'static>(
         &self,
         forwarded: BlockingQuery<T>,
-        read: impl Fn(Arc<ServerApi>, String, Index, Duration) -> Fetch<T> + Send + Sync + 'static,
+        read: impl Fn(Arc<ServerApi>, String, Index, Duration) -> ResponseFuture<T> + Send + Sync + 'static,
     ) -> BlockingQuery<T> {
         if let Api::Client(_) = &*self.api {
             return forwarded;
@@ -122,9 +122,15 @@ impl AgentSource {
     ) -> Result<Response<LeafCertificate>, Error> {
         let token = self.token();
         Box::pin(self.require_service_write(&token, &service)).await?;
-        let leaf =
-            issuer::leaf(&self.api, own_cache.as_deref().unwrap_or(&self.api.leaves), &token, &service, index, wait)
-                .await?;
+        let leaf = issuer::query_leaf_certificate(
+            &self.api,
+            own_cache.as_deref().unwrap_or(&self.api.leaves),
+            &token,
+            &service,
+            index,
+            wait,
+        )
+        .await?;
         // The token may have lost the permission while the query was blocked.
         Box::pin(self.require_service_write(&token, &service)).await?;
         let value = LeafCertificate { chain: leaf.signed.chain.clone(), key: leaf.key.clone() };
@@ -185,7 +191,11 @@ impl ProxySource for AgentSource {
     fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Decision, Error>> {
         let Some(server) = self.server() else { return self.forwarded.authorize(connection) };
         Box::pin(async move {
-            require(&authorizer(server, &self.token()).await?, Access::Write, Resource::Service(connection.target))?;
+            require(
+                &resolve_authorizer(server, &self.token()).await?,
+                Access::Write,
+                Resource::Service(connection.target),
+            )?;
             barrier(server, Consistency::Default).await?;
             Ok(server.store.read(|state| connection_policy(server).authorize(state, connection)))
         })

@@ -20,7 +20,7 @@ use agent_proxy::Endpoint;
 use serde_json::Value;
 
 use crate::ServerApi;
-use crate::identify::{authorizer, fingerprint, permissions_changed};
+use crate::identify::{permissions_changed, permissions_fingerprint, resolve_authorizer};
 use crate::mesh::chain::read_chain;
 use crate::mesh::config_entry::read_entry;
 use crate::mesh::inbound::read_policy;
@@ -51,7 +51,7 @@ pub(super) async fn run<Q: Query>(
     wait: Duration,
 ) -> Result<Response<Q::Value>, ApiError> {
     let mut options = ReadOptions::blocking(index, wait);
-    let mut token = Box::pin(authorizer(api, secret)).await?;
+    let mut token = Box::pin(resolve_authorizer(api, secret)).await?;
     loop {
         options.index_min = token.resolved().map_or(0, |resolved| resolved.modify_index);
         let result = tokio::select! {
@@ -59,18 +59,18 @@ pub(super) async fn run<Q: Query>(
             result = query.read(api, &token, &options) => Some(result),
             () = permissions_changed(api, &token), if options.index > 0 => None,
         };
-        let before = fingerprint(&token);
+        let before = permissions_fingerprint(&token);
         if options.index > 0 {
-            token = Box::pin(authorizer(api, secret)).await?;
+            token = Box::pin(resolve_authorizer(api, secret)).await?;
         }
-        if let Some(result) = result.filter(|_| fingerprint(&token) == before) {
+        if let Some(result) = result.filter(|_| permissions_fingerprint(&token) == before) {
             return result.map(|found| Response { index: found.index, value: found.value });
         }
         options.index = 0;
     }
 }
 
-fn config_entries() -> Vec<Topic> {
+fn config_entry_topics() -> Vec<Topic> {
     vec![Topic::documents(Collection::ConfigEntry)]
 }
 
@@ -146,7 +146,7 @@ impl Query for IntentionsQuery {
         let service = NamespacedName::parse(&self.0).map_err(|error| ApiError::bad_request(error.to_string()))?;
         require(token, Access::Read, Resource::Intention(&service.name))?;
         let query = |state: &State| QueryResult { index: state.documents_changed(Collection::ConfigEntry), value: () };
-        read(api, options, config_entries, query).await
+        read(api, options, config_entry_topics, query).await
     }
 }
 
@@ -164,7 +164,7 @@ impl Query for InstancesQuery {
     ) -> Result<ReadResult<Vec<Endpoint>>, ApiError> {
         let is_healthy = |one: &&HealthInstance| one.checks.iter().all(|check| check.status != Status::Critical);
         let found = read_instances(api, token, options, &self.0).await?;
-        Ok(found.map(|instances| instances.iter().filter(is_healthy).map(endpoint).collect()))
+        Ok(found.map(|instances| instances.iter().filter(is_healthy).map(instance_endpoint).collect()))
     }
 }
 
@@ -190,7 +190,7 @@ pub(in crate::mesh) async fn read_instances(
 }
 
 /// Returns the endpoint of an instance. The host defaults to the node's address.
-pub(in crate::mesh) fn endpoint(instance: &HealthInstance) -> Endpoint {
+pub(in crate::mesh) fn instance_endpoint(instance: &HealthInstance) -> Endpoint {
     let HealthInstance { node, service, checks } = instance;
     let host = if service.address.is_empty() { &node.address } else { &service.address };
     let is_passing = checks.iter().all(|check| check.status == Status::Passing);

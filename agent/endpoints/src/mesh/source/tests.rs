@@ -15,20 +15,20 @@ use crate::tests::api_with;
 const ALL_SERVICES_RULES: &str = r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
 
 /// A server that denies by default. `db` has config entries, and a passing, a warning and a critical proxy.
-struct World {
+struct MeshFixture {
     api: Arc<Api>,
     root: String,
 }
 
-impl World {
-    async fn new() -> World {
+impl MeshFixture {
+    async fn new() -> MeshFixture {
         let settings = AccessSettings { enabled: true, default: DefaultPolicy::Deny, ..AccessSettings::default() };
         let access = AccessControl::new(settings, AgentTokens::default(), Env::real(), ("dc1", "n1"), 1 << 20);
         let api = api_with(Arc::new(access)).await;
         let Api::Server(server) = &*api else { unreachable!("a server") };
         server.consensus.write(raise_level_command(&server.store.snapshot(), LEVEL)).await.unwrap();
-        let mut world = World { api, root: String::new() };
-        world.root = text(&world.put("acl/bootstrap", json!({})).await["SecretID"]);
+        let mut world = MeshFixture { api, root: String::new() };
+        world.root = json_string(&world.put("acl/bootstrap", json!({})).await["SecretID"]);
         for (port, status) in [(1, "passing"), (2, "warning"), (3, "critical")] {
             let proxy = json!({"DestinationServiceName": "db"});
             let service = json!({"Kind": "connect-proxy", "Service": "db-proxy", "Port": port, "Proxy": proxy});
@@ -61,15 +61,15 @@ impl World {
     async fn token(&self, rules: &str) -> (String, String) {
         let policy = self.put("acl/policy", json!({"Name": self.api.env.uuid(), "Rules": rules})).await;
         let token = self.put("acl/token", json!({"Policies": [{"ID": policy["ID"]}]})).await;
-        (text(&token["SecretID"]), text(&policy["ID"]))
+        (json_string(&token["SecretID"]), json_string(&policy["ID"]))
     }
 }
 
-fn text(value: &Value) -> String {
+fn json_string(value: &Value) -> String {
     value.as_str().unwrap().to_owned()
 }
 
-fn db() -> Destination {
+fn db_destination() -> Destination {
     Destination { service: "db".to_owned(), datacenter: "dc1".to_owned(), ..Destination::default() }
 }
 
@@ -93,7 +93,7 @@ async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
         assert_same_result(source, |source| source.settings(kind, name)).await;
     }
     for (filter, only_passing) in [("", true), ("Service.Port == 2", false), ("invalid ==", false)] {
-        let subset = Destination { filter: filter.to_owned(), only_passing, ..db() };
+        let subset = Destination { filter: filter.to_owned(), only_passing, ..db_destination() };
         assert_same_result(source, |source| source.instances(&subset)).await;
     }
     for (name, peer) in [("web", ""), ("api", ""), ("web", "deleted")] {
@@ -107,13 +107,13 @@ async fn compare(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
         assert_same_result(source, |source| source.leaf("db")).await.is_some(),
         assert_same_result(source, |source| source.chain("db", "")).await.is_some(),
         assert_same_result(source, |source| source.intention_changes("db")).await.is_some(),
-        assert_same_result(source, |source| source.instances(&db())).await.map(|endpoints| endpoints.len()),
+        assert_same_result(source, |source| source.instances(&db_destination())).await.map(|endpoints| endpoints.len()),
     )
 }
 
 #[tokio::test]
 async fn in_process_queries_return_the_same_results_as_http_for_every_token() {
-    let world = World::new().await;
+    let world = MeshFixture::new().await;
     for (rules, expected) in [
         (ALL_SERVICES_RULES, (true, true, true, Some(2))),
         (r#"service "db" { policy = "write" intentions = "deny" }"#, (true, true, false, Some(0))),
@@ -134,10 +134,11 @@ async fn in_process_queries_return_the_same_results_as_http_for_every_token() {
 
 #[tokio::test]
 async fn blocking_queries_apply_changed_token_permissions() {
-    let world = World::new().await;
+    let world = MeshFixture::new().await;
     let (token, policy) = world.token(ALL_SERVICES_RULES).await;
     let source = world.source(&token);
-    let (mut leaf, mut chain, mut instances) = (source.leaf("db"), source.chain("db", ""), source.instances(&db()));
+    let (mut leaf, mut chain, mut instances) =
+        (source.leaf("db"), source.chain("db", ""), source.instances(&db_destination()));
     assert!(leaf.next().await.is_ok() && chain.next().await.is_ok() && instances.next().await.is_ok());
     let mut blocked = Box::pin(async { tokio::join!(leaf.next(), chain.next(), instances.next()) });
     assert!(blocked.as_mut().now_or_never().is_none());
@@ -162,7 +163,7 @@ async fn blocking_queries_apply_changed_token_permissions() {
 
 #[tokio::test]
 async fn a_tunnel_is_authorized_only_for_an_instance_that_the_caller_may_read() {
-    let world = World::new().await;
+    let world = MeshFixture::new().await;
     world
         .put("catalog/register", json!({"Node": "db", "Address": "127.0.0.1", "Service": {"Service": "db", "Port": 4}}))
         .await;

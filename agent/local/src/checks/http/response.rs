@@ -21,7 +21,7 @@ const BODY_BYTES_MAX: u64 = 1 << 20;
 const QUOTED_CHARS_MAX: usize = 80;
 
 /// The number of consecutive informational (1xx) responses at which reading a response fails.
-const INTERIM_MAX: usize = 5;
+const INFORMATIONAL_RESPONSES_MAX: usize = 5;
 
 /// The status line and headers of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,12 +32,12 @@ pub(super) struct Head {
     pub(super) status: String,
     /// The redirect target.
     pub(super) location: Option<String>,
-    body: Body,
+    body: BodyFraming,
 }
 
 /// How the body is delimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Body {
+enum BodyFraming {
     Length(u64),
     Chunks,
     UntilClosed,
@@ -48,7 +48,7 @@ enum Body {
 /// # Errors
 /// The connection closed, or the response is not HTTP. The messages match Go's.
 pub(super) async fn read_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Head, String> {
-    for _ in 0..INTERIM_MAX {
+    for _ in 0..INFORMATIONAL_RESPONSES_MAX {
         let head = read_single_head(stream).await?;
         if !matches!(head.code, 100 | 102..=199) {
             return Ok(head);
@@ -84,10 +84,10 @@ async fn read_single_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<He
     let text = |wanted: &str| value(wanted).map(|value| String::from_utf8_lossy(value).to_ascii_lowercase());
     let is_chunked = version > (1, 0) && text("transfer-encoding").is_some_and(|coding| coding.ends_with("chunked"));
     let body = match text("content-length").and_then(|length| length.parse().ok()) {
-        _ if matches!(code, 101 | 204 | 304) => Body::Length(0),
-        _ if is_chunked => Body::Chunks,
-        Some(length) => Body::Length(length),
-        None => Body::UntilClosed,
+        _ if matches!(code, 101 | 204 | 304) => BodyFraming::Length(0),
+        _ if is_chunked => BodyFraming::Chunks,
+        Some(length) => BodyFraming::Length(length),
+        None => BodyFraming::UntilClosed,
     };
     let location = value("location").map(escape_non_ascii).filter(|location| !location.is_empty());
     Ok(Head { code, status, location, body })
@@ -157,9 +157,9 @@ fn escape_non_ascii(bytes: &[u8]) -> String {
 pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &Head, tail: &mut Tail) {
     let mut stream = stream.take(BODY_BYTES_MAX);
     match head.body {
-        Body::Length(length) => copy_to_tail(&mut stream, length, tail).await,
-        Body::UntilClosed => copy_to_tail(&mut stream, u64::MAX, tail).await,
-        Body::Chunks => loop {
+        BodyFraming::Length(length) => copy_to_tail(&mut stream, length, tail).await,
+        BodyFraming::UntilClosed => copy_to_tail(&mut stream, u64::MAX, tail).await,
+        BodyFraming::Chunks => loop {
             let mut line = Vec::new();
             if read_line(&mut stream, &mut line).await.is_err() {
                 return;

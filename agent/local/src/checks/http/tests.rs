@@ -23,7 +23,7 @@ struct Device {
 }
 
 /// Starts a device on all local addresses. `answer` maps a request line to the response.
-async fn device(answer: impl Fn(&str) -> Vec<u8> + Send + 'static) -> Device {
+async fn start_mock_device(answer: impl Fn(&str) -> Vec<u8> + Send + 'static) -> Device {
     let listener = TcpListener::bind("0.0.0.0:0").await.expect("a free port");
     let port = listener.local_addr().expect("it is bound").port();
     let seen = Arc::new(Mutex::new(Vec::new()));
@@ -54,7 +54,7 @@ impl Device {
     }
 }
 
-async fn check(url: &str, header: &[(&str, &str)]) -> Outcome {
+async fn run_http_check(url: &str, header: &[(&str, &str)]) -> Outcome {
     let header = header.iter().map(|(name, value)| ((*name).to_owned(), vec![(*value).to_owned()]));
     let kind = CheckKind::Http {
         url: url.to_owned(),
@@ -72,48 +72,48 @@ async fn a_response_with_malformed_headers_passes() {
     let many = "X: y\r\n".repeat(500);
     for headers in ["Server : x\r\n", "Server: a\r\n  b\r\n", "Server: \u{1}\u{7f}\r\n", "X Y: \u{e9}\r\n", &many] {
         let answer = format!("HTTP/1.1 200 OK\r\n{headers}Content-Length: 2\r\n\r\nhi").into_bytes();
-        let device = device(move |_| answer.clone()).await;
+        let device = start_mock_device(move |_| answer.clone()).await;
         let url = device.url("/");
         let output = format!("HTTP GET {url}: 200 OK Output: hi");
-        assert_eq!(check(&url, &[]).await, Outcome { status: Status::Passing, output }, "{headers:.20?}");
+        assert_eq!(run_http_check(&url, &[]).await, Outcome { status: Status::Passing, output }, "{headers:.20?}");
     }
 }
 
 #[tokio::test]
 async fn unescaped_urls_are_accepted_and_escaped() {
-    let device = device(|_| b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_vec()).await;
+    let device = start_mock_device(|_| b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_vec()).await;
     for (written, sent) in [
         ("?cmd=state", "/?cmd=state"),
         ("/cgi?cmd=get state", "/cgi?cmd=get%20state"),
         ("/cgi?cmd=\"state\"", "/cgi?cmd=%22state%22"),
         ("/{id}", "/%7Bid%7D"),
     ] {
-        let outcome = check(&device.url(written), &[]).await;
+        let outcome = run_http_check(&device.url(written), &[]).await;
         assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
         assert!(device.heads()[0].starts_with(&format!("GET {sent} HTTP/1.1\r\n")), "{written}");
     }
-    let outcome = check("http://a host/", &[]).await;
+    let outcome = run_http_check("http://a host/", &[]).await;
     assert_eq!(outcome.output, "parse \"http://a host/\": invalid character \" \" in host name");
 }
 
 #[tokio::test]
 async fn redirects_to_unescaped_and_relative_urls_are_followed() {
     for (location, sent) in [("/get state", "/get%20state"), ("?cmd=\"x\"", "/start?cmd=%22x%22"), ("a/../b", "/b")] {
-        let device = device(move |line| match line.starts_with("GET /start HTTP") {
+        let device = start_mock_device(move |line| match line.starts_with("GET /start HTTP") {
             true => format!("HTTP/1.1 302 Found\r\nLocation : {location}\r\n\r\n").into_bytes(),
             false => b"HTTP/1.1 200 OK\r\n\r\n".to_vec(),
         })
         .await;
-        assert_eq!(check(&device.url("/start"), &[]).await.status, Status::Passing, "{location}");
+        assert_eq!(run_http_check(&device.url("/start"), &[]).await.status, Status::Passing, "{location}");
         assert!(device.heads()[1].starts_with(&format!("GET {sent} HTTP/1.1\r\n")), "{location}");
     }
 }
 
 #[tokio::test]
 async fn header_names_keep_their_configured_case() {
-    let device = device(|_| b"HTTP/1.1 200 OK\r\n\r\n".to_vec()).await;
+    let device = start_mock_device(|_| b"HTTP/1.1 200 OK\r\n\r\n".to_vec()).await;
     let header = [("SOAPAction", "\"urn:state\""), ("x-key", "k"), ("user-agent", "me")];
-    assert_eq!(check(&device.url("/"), &header).await.status, Status::Passing);
+    assert_eq!(run_http_check(&device.url("/"), &header).await.status, Status::Passing);
     let expected = format!(
         "GET / HTTP/1.1\r\nHost: 127.0.0.1:{}\r\nAccept: text/plain, text/*, */*\r\nConnection: close\r\n\
          SOAPAction: \"urn:state\"\r\nuser-agent: me\r\nx-key: k\r\n\r\n",
@@ -124,9 +124,9 @@ async fn header_names_keep_their_configured_case() {
 
 #[tokio::test]
 async fn header_values_with_line_breaks_are_rejected() {
-    let device = device(|_| b"HTTP/1.1 200 OK\r\n\r\n".to_vec()).await;
+    let device = start_mock_device(|_| b"HTTP/1.1 200 OK\r\n\r\n".to_vec()).await;
     for name in ["Host", "X-Key", "Content-Length"] {
-        let outcome = check(&device.url("/"), &[(name, "a\r\nX-Other: b")]).await;
+        let outcome = run_http_check(&device.url("/"), &[(name, "a\r\nX-Other: b")]).await;
         let expected = format!("net/http: invalid header field value for {name:?}");
         assert!(outcome.status == Status::Critical && outcome.output.ends_with(&expected), "{}", outcome.output);
     }
@@ -135,7 +135,7 @@ async fn header_values_with_line_breaks_are_rejected() {
 
 #[tokio::test]
 async fn a_redirect_to_another_host_drops_credentials() {
-    let device = device(|line| {
+    let device = start_mock_device(|line| {
         let port = line.split(['/', ' ']).nth(2).expect("a path");
         match line.contains("/end") {
             true => b"HTTP/1.1 200 OK\r\n\r\n".to_vec(),
@@ -144,7 +144,7 @@ async fn a_redirect_to_another_host_drops_credentials() {
     })
     .await;
     let header = [("Authorization", "Bearer secret"), ("cookie", "secret"), ("X-Key", "secret"), ("X-Zone", "a")];
-    let outcome = check(&device.url(&format!("/{}", device.port)), &header).await;
+    let outcome = run_http_check(&device.url(&format!("/{}", device.port)), &header).await;
     assert_eq!(outcome.status, Status::Passing, "{}", outcome.output);
     let told = device.heads().iter().map(|head| (head.contains("secret"), head.contains("X-Zone"))).collect::<Vec<_>>();
     assert_eq!(told, [(true, true), (false, true)]);

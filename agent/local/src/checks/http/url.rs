@@ -31,7 +31,12 @@ impl Url {
             let segment = text.split(['/', '?']).next().unwrap_or_default();
             return match segment.contains(':') {
                 true => Err("first path segment in URL cannot contain colon".to_owned()),
-                false => Ok(Url { scheme: String::new(), user: None, host: String::new(), target: target(text) }),
+                false => Ok(Url {
+                    scheme: String::new(),
+                    user: None,
+                    host: String::new(),
+                    target: build_request_target(text),
+                }),
             };
         };
         let (authority, behind) = match rest.strip_prefix("//") {
@@ -43,7 +48,12 @@ impl Url {
             None => (None, authority),
         };
         check_host(host)?;
-        Ok(Url { scheme: scheme.to_ascii_lowercase(), user, host: host.to_owned(), target: target(behind) })
+        Ok(Url {
+            scheme: scheme.to_ascii_lowercase(),
+            user,
+            host: host.to_owned(),
+            target: build_request_target(behind),
+        })
     }
 
     /// Resolves the redirect target `location` against this URL (RFC 3986, section 5).
@@ -63,9 +73,9 @@ impl Url {
         let (folder, _) = path.rsplit_once('/').unwrap_or_default();
         let target = match location.as_bytes().first() {
             None => self.target.clone(),
-            Some(b'/') => target(&remove_dot_segments(location)),
-            Some(b'?') => target(&format!("{path}{location}")),
-            Some(_) => target(&remove_dot_segments(&format!("{folder}/{location}"))),
+            Some(b'/') => build_request_target(&remove_dot_segments(location)),
+            Some(b'?') => build_request_target(&format!("{path}{location}")),
+            Some(_) => build_request_target(&remove_dot_segments(&format!("{folder}/{location}"))),
         };
         Ok(Url { target, ..self.clone() })
     }
@@ -110,7 +120,7 @@ fn check_host(host: &str) -> Result<(), String> {
 }
 
 /// Builds the request target: the escaped path and query, with a leading slash.
-fn target(text: &str) -> String {
+fn build_request_target(text: &str) -> String {
     let mut target = String::with_capacity(text.len() + 1);
     if !text.starts_with('/') {
         target.push('/');

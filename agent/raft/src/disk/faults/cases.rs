@@ -5,19 +5,19 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::file_system::FileSystem;
-use super::world::{World, identity};
+use super::world::{SimulatedCluster, server_identity};
 use crate::disk::directory::BLOCK_BYTES;
 use crate::disk::{Integrity, Op, database, journal, snapshot_file, write_durably};
 use crate::record::encode_entry;
-use crate::recover::{RecoverError, Survivor};
+use crate::recover::{RecoverError, SurvivingServer};
 use crate::types::{Entry, Payload, log_id};
 use crate::{Change, ChangeError};
 
 const ALL_SERVERS: [usize; 3] = [0, 1, 2];
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
-async fn cluster_with_writes(servers: usize, count: usize) -> World {
-    let mut world = World::new(1, servers).await;
+async fn cluster_with_writes(servers: usize, count: usize) -> SimulatedCluster {
+    let mut world = SimulatedCluster::new(1, servers).await;
     for _ in 0..count {
         assert!(world.write(0, &[10]).await);
         world.converge().await;
@@ -47,7 +47,7 @@ async fn damage_to_the_last_write_of_an_idle_server_is_not_mistaken_for_a_torn_t
     let mut world = cluster_with_writes(1, 3).await;
     sleep(IDLE_TIME).await;
     world.cut_power(&[0]).await;
-    world.files[0].flip_bits_in(journal::NAME, "value-2.");
+    world.files[0].flip_bits_in(journal::JOURNAL_FILE_NAME, "value-2.");
 
     assert!(world.start(0).await.unwrap_err().starts_with("raft/journal is damaged"));
 }
@@ -55,7 +55,7 @@ async fn damage_to_the_last_write_of_an_idle_server_is_not_mistaken_for_a_torn_t
 #[tokio::test(start_paused = true)]
 async fn a_write_costs_about_one_block_and_an_idle_cluster_writes_nothing() {
     let mut world = cluster_with_writes(3, 1).await;
-    let written = |world: &World| world.files.iter().map(FileSystem::written_bytes).sum::<usize>();
+    let written = |world: &SimulatedCluster| world.files.iter().map(FileSystem::written_bytes).sum::<usize>();
     let before = written(&world);
     for _ in 0..600 {
         assert!(world.write(0, &[100]).await);
@@ -75,7 +75,7 @@ async fn a_server_with_a_damaged_last_record_elects_no_candidate_without_that_re
     world.converge().await;
     assert!(world.write(0, &[10]).await);
     world.cut_power(&ALL_SERVERS).await;
-    world.files[0].flip_bits_in(journal::NAME, "value-1.");
+    world.files[0].flip_bits_in(journal::JOURNAL_FILE_NAME, "value-1.");
 
     world.start(2).await.unwrap();
     for _ in 0..2 {
@@ -94,7 +94,7 @@ async fn the_cluster_recovers_by_itself_from_a_torn_tail_on_every_server() {
     let mut world = cluster_with_writes(3, 2).await;
     sleep(Duration::from_millis(20)).await;
     world.cut_power(&ALL_SERVERS).await;
-    world.files.iter().for_each(|files| files.flip_bits_in(journal::NAME, "value-1."));
+    world.files.iter().for_each(|files| files.flip_bits_in(journal::JOURNAL_FILE_NAME, "value-1."));
     world.writes[1].1 = None;
 
     world.start_all().await;
@@ -106,7 +106,7 @@ async fn the_cluster_recovers_by_itself_from_a_torn_tail_on_every_server() {
 async fn a_fully_damaged_cluster_does_not_restart_empty_and_can_be_salvaged() {
     let mut world = cluster_with_writes(3, 9).await;
     world.cut_power(&ALL_SERVERS).await;
-    world.files.iter().for_each(|files| files.flip_bits_in(journal::NAME, "value-5."));
+    world.files.iter().for_each(|files| files.flip_bits_in(journal::JOURNAL_FILE_NAME, "value-5."));
     world.bootstrap = true;
     for _ in 0..2 {
         world.start_all().await;
@@ -118,12 +118,12 @@ async fn a_fully_damaged_cluster_does_not_restart_empty_and_can_be_salvaged() {
         );
         world.cut_power(&ALL_SERVERS).await;
         // A second repair must not replace the files that the first repair set aside.
-        world.files[0].edit(database::NAME, Vec::clear);
+        world.files[0].edit(database::DATABASE_FILE_NAME, Vec::clear);
     }
-    assert!(matches!(Survivor::examine(world.open(0).unwrap(), "0").await, Err(RecoverError::UnderRepair)));
+    assert!(matches!(SurvivingServer::examine(world.open(0).unwrap(), "0").await, Err(RecoverError::UnderRepair)));
 
     let salvage = world.inspect(0).salvage(true).unwrap();
-    Survivor::examine(world.open(0).unwrap(), "0").await.unwrap().recover(7).await.unwrap();
+    SurvivingServer::examine(world.open(0).unwrap(), "0").await.unwrap().recover(7).await.unwrap();
     world.cut_power(&[0]).await;
     world.start(0).await.unwrap();
 
@@ -140,7 +140,7 @@ async fn repeated_repairs_keep_one_set_of_damaged_files() {
         world.server(0).compact().await;
         sleep(IDLE_TIME).await;
         world.stop(0).await;
-        world.files[0].edit(database::NAME, Vec::clear);
+        world.files[0].edit(database::DATABASE_FILE_NAME, Vec::clear);
         world.start_all().await;
         world.converge().await;
     }
@@ -158,7 +158,8 @@ async fn a_large_snapshot_that_is_damaged_on_a_running_leader_is_rewritten_and_s
         sleep(IDLE_TIME).await;
         world.server(id).compact().await;
         sleep(IDLE_TIME).await;
-        world.files[id].flip_bits_in(&snapshot_file::name(world.server(id).stats().snapshot_index), "value-7.");
+        world.files[id]
+            .flip_bits_in(&snapshot_file::snapshot_file_name(world.server(id).stats().snapshot_index), "value-7.");
     }
 
     world.start_all().await;
@@ -171,7 +172,7 @@ async fn an_entry_that_is_damaged_while_the_server_runs_is_not_returned() {
     let mut world = cluster_with_writes(1, 0).await;
     // Write more than the page cache holds.
     assert!(world.write(0, &[400_000; 6]).await);
-    (0..6).for_each(|number| world.files[0].flip_bits_in(database::NAME, &format!("value-{number}.")));
+    (0..6).for_each(|number| world.files[0].flip_bits_in(database::DATABASE_FILE_NAME, &format!("value-{number}.")));
 
     let error = world.server(0).inner.disk.read(0, 99, usize::MAX).await.map(drop).unwrap_err();
 
@@ -211,7 +212,7 @@ async fn a_server_that_lost_its_disk_still_abstains_after_a_restart() {
 }
 
 /// Starts a server with an empty disk, and returns its ID.
-async fn start_new_server(world: &mut World) -> usize {
+async fn start_new_server(world: &mut SimulatedCluster) -> usize {
     let id = world.files.len();
     world.files.push(FileSystem::default());
     world.start(id).await.unwrap();
@@ -226,7 +227,7 @@ async fn a_server_is_not_promoted_while_it_would_abstain() {
     // The server has received a heartbeat, but no entries.
     world.server(new).inner.note_first_leader(world.server(0).inner.log.last()).await.unwrap();
     world.stop(new).await;
-    world.server(0).change(&Change::Add(identity(new))).await.unwrap();
+    world.server(0).change(&Change::Add(server_identity(new))).await.unwrap();
 
     assert!(matches!(world.server(0).change(&promote).await, Err(ChangeError::Refused(_))));
 
@@ -234,7 +235,7 @@ async fn a_server_is_not_promoted_while_it_would_abstain() {
     world.server(0).change(&promote).await.unwrap();
     let leader = usize::from(world.server(1).leadership().is_self);
     world.cut_power(&[leader]).await;
-    world.files[leader].edit(database::NAME, Vec::clear);
+    world.files[leader].edit(database::DATABASE_FILE_NAME, Vec::clear);
     world.start_all().await;
     world.converge().await;
 }
@@ -250,7 +251,7 @@ async fn a_new_server_is_not_ready_until_it_has_caught_up() {
     // The first leader had uncommitted entries that no later leader has.
     world.server(new).inner.note_first_leader(Some(log_id(1, 99))).await.unwrap();
     assert!(store.is_behind());
-    world.server(0).change(&Change::Add(identity(new))).await.unwrap();
+    world.server(0).change(&Change::Add(server_identity(new))).await.unwrap();
     sleep(IDLE_TIME).await;
 
     assert!(store.is_ready() && world.missing_writes(new).is_empty() && world.server(new).inner.may_campaign());
@@ -278,19 +279,19 @@ async fn a_server_that_lost_its_disk_elects_no_lagging_server_in_the_first_term(
 #[tokio::test(start_paused = true)]
 async fn the_cluster_recovers_by_itself_from_a_power_cut_during_bootstrap() {
     for delay in 0..30 {
-        let mut world = World::new(delay, 0).await;
+        let mut world = SimulatedCluster::new(delay, 0).await;
         for _ in ALL_SERVERS {
             start_new_server(&mut world).await;
         }
         for id in ALL_SERVERS {
-            world.server(id).bootstrap(&ALL_SERVERS.map(identity)).await.unwrap();
+            world.server(id).bootstrap(&ALL_SERVERS.map(server_identity)).await.unwrap();
         }
         sleep(Duration::from_millis(delay)).await;
         world.cut_power(&ALL_SERVERS).await;
 
         world.start_all().await;
         for id in ALL_SERVERS {
-            world.server(id).bootstrap(&ALL_SERVERS.map(identity)).await.unwrap();
+            world.server(id).bootstrap(&ALL_SERVERS.map(server_identity)).await.unwrap();
         }
 
         world.converge().await;

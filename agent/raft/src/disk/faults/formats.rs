@@ -90,7 +90,7 @@ fn a_snapshot_inside_the_database_of_format_1_is_migrated() {
 
 #[test]
 fn damage_in_an_older_format_is_not_migrated() {
-    for (name, file) in [("format-2", legacy::DATABASE), ("format-3", journal::NAME)] {
+    for (name, file) in [("format-2", legacy::DATABASE), ("format-3", journal::JOURNAL_FILE_NAME)] {
         let files = golden_directory(name);
         files.flip_bits_in(file, "value 110");
 
@@ -104,7 +104,7 @@ fn damage_in_an_older_format_is_not_migrated() {
 #[test]
 fn a_damaged_journal_of_format_3_can_be_salvaged() {
     let files = golden_directory("format-3");
-    files.flip_bits_in(journal::NAME, "value 110");
+    files.flip_bits_in(journal::JOURNAL_FILE_NAME, "value 110");
 
     let (first, last) = Inspection { dir: files.dir() }.salvage(true).unwrap().lost.unwrap();
 
@@ -116,7 +116,7 @@ fn a_damaged_journal_of_format_3_can_be_salvaged() {
 fn a_newer_format_is_rejected_and_not_repaired() {
     let files = FileSystem::default();
     contents(&files).unwrap();
-    files.edit(manifest::NAMES[1], |block| {
+    files.edit(manifest::MANIFEST_FILE_NAMES[1], |block| {
         block[0] += 1;
         checksum::seal(block);
     });

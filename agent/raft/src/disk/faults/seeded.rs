@@ -10,43 +10,43 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::sleep;
 
 use super::file_system::Fault;
-use super::world::World;
+use super::world::SimulatedCluster;
 use crate::ReadMode;
 use crate::disk::verify::Finding;
 use crate::disk::{Integrity, journal, rebuild};
 
 #[test]
 fn a_single_server_returns_correct_data_or_an_error() {
-    run_seeds(single_server);
+    run_seeds(run_single_server_scenario);
 }
 
 #[test]
 fn three_servers_with_one_damaged_disk_lose_no_writes() {
-    run_seeds(three_servers);
+    run_seeds(run_three_server_scenario);
 }
 
 #[test]
 fn a_single_server_recovers_from_a_full_or_failing_disk() {
-    run_seeds(async |seed| outage(seed, 1).await);
+    run_seeds(async |seed| run_disk_outage_scenario(seed, 1).await);
 }
 
 #[test]
 fn three_servers_recover_from_full_or_failing_disks() {
-    run_seeds(async |seed| outage(seed, 3).await);
+    run_seeds(async |seed| run_disk_outage_scenario(seed, 3).await);
 }
 
 /// Runs a scenario in which disks stop accepting writes at a random step, perhaps across a restart, and recover while
 /// the servers run.
-async fn outage(seed: u64, servers: usize) -> &'static str {
-    let mut world = World::new(seed, servers).await;
-    workload(&mut world).await;
-    let mut victims = world.running();
+async fn run_disk_outage_scenario(seed: u64, servers: usize) -> &'static str {
+    let mut world = SimulatedCluster::new(seed, servers).await;
+    run_random_workload(&mut world).await;
+    let mut victims = world.running_server_ids();
     victims.shuffle(&mut world.random);
     victims.truncate(*[1, 1, 2, 3].choose(&mut world.random).unwrap());
     let fault = *[Fault::Full, Fault::ReadOnly, Fault::LostWrites].choose(&mut world.random).unwrap();
     victims.iter().for_each(|id| world.files[*id].fail_after(fault, world.random.random_range(0..30)));
     for _ in 0..3 {
-        workload(&mut world).await;
+        run_random_workload(&mut world).await;
     }
     let restarts = world.random.random_bool(0.4);
     if restarts {
@@ -78,27 +78,27 @@ async fn outage(seed: u64, servers: usize) -> &'static str {
     victims.iter().for_each(|id| world.files[*id].heal());
     sleep(Duration::from_secs(15)).await;
     world.converge().await;
-    for id in world.running() {
+    for id in world.running_server_ids() {
         assert!(world.write(id, &[10, 40_000]).await, "{fault:?}");
         assert_eq!(*world.server(id).disk_shortage().borrow(), None);
     }
-    let all = world.running();
+    let all = world.running_server_ids();
     world.cut_power(&all).await;
     world.start_all().await;
     world.converge().await;
     if world.writes.iter().all(|(_, index)| index.is_some()) { "no write failed" } else { "writes resumed" }
 }
 
-async fn single_server(seed: u64) -> &'static str {
-    let mut world = World::new(seed, 1).await;
+async fn run_single_server_scenario(seed: u64) -> &'static str {
+    let mut world = SimulatedCluster::new(seed, 1).await;
     // Power cuts without damage lose no data.
-    workload(&mut world).await;
+    run_random_workload(&mut world).await;
     shut_down(&mut world, &[0]).await;
     interrupted_start(&mut world, 0).await;
     world.start_all().await;
     world.converge().await;
 
-    workload(&mut world).await;
+    run_random_workload(&mut world).await;
     shut_down(&mut world, &[0]).await;
     let faults = damage(&mut world, 0);
     let findings = world.inspect(0).verify().unwrap();
@@ -111,7 +111,7 @@ async fn single_server(seed: u64) -> &'static str {
         // The documented limit: damage to the end of the journal that looks like an interrupted write.
         let is_reported =
             findings.iter().any(|(_, finding)| matches!(finding, Finding::Warning(why) if why.contains("last record")));
-        assert!(is_reported && faults.contains_key(journal::NAME), "{faults:?} lost writes: {findings:?}");
+        assert!(is_reported && faults.contains_key(journal::JOURNAL_FILE_NAME), "{faults:?} lost writes: {findings:?}");
         assert_eq!(world.missing_writes(0), acknowledged_from(&world, first));
         return "end of the journal lost, with a warning";
     };
@@ -124,19 +124,19 @@ async fn single_server(seed: u64) -> &'static str {
     if missing.is_empty() { "error, all data salvaged" } else { "error, prefix salvaged" }
 }
 
-async fn three_servers(seed: u64) -> &'static str {
-    let mut world = World::new(seed, 3).await;
+async fn run_three_server_scenario(seed: u64) -> &'static str {
+    let mut world = SimulatedCluster::new(seed, 3).await;
     let mut ids = [0, 1, 2];
     ids.shuffle(&mut world.random);
     let [victim, lagging, witness] = ids;
-    workload(&mut world).await;
+    run_random_workload(&mut world).await;
     if world.random.random_bool(0.7) {
         // From here on, only two servers store new writes, and the victim is one of them.
         shut_down(&mut world, &[lagging]).await;
         world.converge().await;
-        workload(&mut world).await;
+        run_random_workload(&mut world).await;
     }
-    let stopping = if world.random.random_bool(0.7) { world.running() } else { vec![victim] };
+    let stopping = if world.random.random_bool(0.7) { world.running_server_ids() } else { vec![victim] };
     shut_down(&mut world, &stopping).await;
     damage(&mut world, victim);
     interrupted_start(&mut world, victim).await;
@@ -144,7 +144,7 @@ async fn three_servers(seed: u64) -> &'static str {
     let found = world.server(victim).inner.log.initial_standing.integrity;
 
     // If the witness is down, the other two servers must not elect a leader that lacks a write.
-    if !world.running().contains(&lagging) {
+    if !world.running_server_ids().contains(&lagging) {
         world.start(lagging).await.unwrap();
     }
     world.write(lagging, &[10]).await;
@@ -170,15 +170,15 @@ async fn three_servers(seed: u64) -> &'static str {
     }
 }
 
-fn acknowledged_from(world: &World, first: u64) -> Vec<u64> {
+fn acknowledged_from(world: &SimulatedCluster, first: u64) -> Vec<u64> {
     world.writes.iter().filter_map(|(_, index)| *index).filter(|index| *index >= first).collect()
 }
 
 /// Runs random writes and snapshots, and stops early if a write fails. Some runs fill the journal.
-async fn workload(world: &mut World) {
+async fn run_random_workload(world: &mut SimulatedCluster) {
     let is_long = world.random.random_ratio(1, 30);
-    for _ in 0..if is_long { journal::BLOCKS } else { world.random.random_range(1..12) } {
-        let id = *world.running().choose(&mut world.random).unwrap();
+    for _ in 0..if is_long { journal::JOURNAL_BLOCKS } else { world.random.random_range(1..12) } {
+        let id = *world.running_server_ids().choose(&mut world.random).unwrap();
         let choices: &[usize] = if is_long { &[10, 10, 5_000] } else { &[0, 10, 10, 100, 100, 900, 5_000, 40_000] };
         let count = *[1, 1, 1, 4].choose(&mut world.random).unwrap();
         let sizes: Vec<usize> = (0..count).map(|_| *choices.choose(&mut world.random).unwrap()).collect();
@@ -192,7 +192,7 @@ async fn workload(world: &mut World) {
 }
 
 /// Stops servers cleanly, or cuts their power when idle, right after a write, or during writes.
-async fn shut_down(world: &mut World, ids: &[usize]) {
+async fn shut_down(world: &mut SimulatedCluster, ids: &[usize]) {
     match world.random.random_range(0..6) {
         0 => {
             for id in ids {
@@ -203,14 +203,14 @@ async fn shut_down(world: &mut World, ids: &[usize]) {
         2 => {}
         _ => {
             ids.iter().for_each(|id| world.files[*id].cut_after(world.random.random_range(0..30)));
-            workload(world).await;
+            run_random_workload(world).await;
         }
     }
     world.cut_power(ids).await;
 }
 
 /// Sometimes cuts the power during a start, which may include a repair.
-async fn interrupted_start(world: &mut World, id: usize) {
+async fn interrupted_start(world: &mut SimulatedCluster, id: usize) {
     if world.random.random_bool(0.4) {
         world.files[id].cut_after(world.random.random_range(0..200));
         let started = world.start(id).await;
@@ -220,7 +220,7 @@ async fn interrupted_start(world: &mut World, id: usize) {
 }
 
 /// Damages one file, several, or all. Returns the faults by file name.
-fn damage(world: &mut World, id: usize) -> BTreeMap<String, String> {
+fn damage(world: &mut SimulatedCluster, id: usize) -> BTreeMap<String, String> {
     let mut names = world.files[id].dir().list().unwrap();
     let count = *[1, 1, 1, 2, 3, usize::MAX].choose(&mut world.random).unwrap();
     if count == 1 && world.random.random_bool(0.8) {

@@ -101,7 +101,7 @@ impl Transport for Network {
     }
 }
 
-pub(super) struct World {
+pub(super) struct SimulatedCluster {
     pub random: SmallRng,
     pub files: Vec<FileSystem>,
     /// For each write, its size and, if it was acknowledged, its log index.
@@ -111,30 +111,31 @@ pub(super) struct World {
     network: Arc<Network>,
 }
 
-pub(super) fn identity(id: usize) -> Server {
+pub(super) fn server_identity(id: usize) -> Server {
     Server { id: id.to_string(), node: id.to_string(), address: ([10, 0, 0, id as u8], 8300).into(), voter: true }
 }
 
-fn value(number: usize, size: usize) -> Vec<u8> {
+fn value_for_write(number: usize, size: usize) -> Vec<u8> {
     [format!("value-{number}.").into_bytes(), vec![number as u8 | 1; size]].concat()
 }
 
-impl World {
+impl SimulatedCluster {
     /// Starts a cluster of `servers` servers.
-    pub async fn new(seed: u64, servers: usize) -> World {
+    pub async fn new(seed: u64, servers: usize) -> SimulatedCluster {
         runtime::seed(seed << 32);
         let files = (0..servers).map(|_| FileSystem::default()).collect();
         let random = SmallRng::seed_from_u64(seed);
-        let world = World { random, files, writes: Vec::new(), bootstrap: servers == 1, network: Arc::default() };
+        let world =
+            SimulatedCluster { random, files, writes: Vec::new(), bootstrap: servers == 1, network: Arc::default() };
         world.start_all().await;
         for id in 0..servers {
-            world.server(id).bootstrap(&Vec::from_iter((0..servers).map(identity))).await.unwrap();
+            world.server(id).bootstrap(&Vec::from_iter((0..servers).map(server_identity))).await.unwrap();
         }
         world.converge().await;
         world
     }
 
-    pub fn running(&self) -> Vec<usize> {
+    pub fn running_server_ids(&self) -> Vec<usize> {
         self.network.0.lock().unwrap().keys().map(|id| id.parse().unwrap()).collect()
     }
 
@@ -155,7 +156,7 @@ impl World {
 
     pub async fn start(&self, id: usize) -> Result<(), String> {
         let config = Config {
-            server: identity(id),
+            server: server_identity(id),
             bootstrap: self.bootstrap,
             timing: Timing::default(),
             hold_time: Duration::from_secs(3),
@@ -170,7 +171,7 @@ impl World {
     }
 
     pub async fn start_all(&self) {
-        for id in (0..self.files.len()).filter(|id| !self.running().contains(id)) {
+        for id in (0..self.files.len()).filter(|id| !self.running_server_ids().contains(id)) {
             self.start(id).await.unwrap();
         }
     }
@@ -194,7 +195,7 @@ impl World {
     pub async fn write(&mut self, through: usize, sizes: &[usize]) -> bool {
         let server = self.server(through);
         let writes = sizes.iter().zip(self.writes.len()..).map(|(size, number)| {
-            let write = KvWrite { key: number.to_string(), value: value(number, *size).into(), flags: 0 };
+            let write = KvWrite { key: number.to_string(), value: value_for_write(number, *size).into(), flags: 0 };
             server.write(Command::Kv(KvOp::Set(write)))
         });
         let results = futures_util::future::join_all(writes).await;
@@ -208,7 +209,10 @@ impl World {
         let state = self.server(id).inner.store.snapshot();
         for (key, entry) in state.kv.iter() {
             let number: usize = key.parse().unwrap();
-            assert!(*entry.value == *value(number, self.writes[number].0), "server {id} has a wrong value for {key}");
+            assert!(
+                *entry.value == *value_for_write(number, self.writes[number].0),
+                "server {id} has a wrong value for {key}"
+            );
         }
         let absent = self.writes.iter().enumerate().filter(|(number, _)| !state.kv.contains_key(&number.to_string()));
         absent.filter_map(|(_, (_, index))| *index).collect()
@@ -220,7 +224,7 @@ impl World {
 
     /// Waits until all running servers are in full service, and checks that they have every acknowledged write.
     pub async fn converge(&self) {
-        for id in self.running() {
+        for id in self.running_server_ids() {
             let ready = async {
                 while self.server(id).barrier(ReadMode::Quorum).await.is_err()
                     || self.integrity(id) != Integrity::Intact
@@ -240,7 +244,7 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for SimulatedCluster {
     /// Breaks the reference cycle between the servers and the network.
     fn drop(&mut self) {
         if let Ok(mut servers) = self.network.0.lock() {

@@ -34,12 +34,16 @@ async fn start(files: &FileSystem) -> Result<(Consensus, Arc<Store>), StartError
 }
 
 /// The key for write `number`. Keys sort in write order.
-fn key(number: u64) -> String {
+fn key_for_write(number: u64) -> String {
     format!("{number:06}")
 }
 
-fn put(number: u64, size: usize) -> Command {
-    Command::Kv(KvOp::Set(KvWrite { key: key(number), value: vec![number as u8; size].into(), flags: number }))
+fn put_command(number: u64, size: usize) -> Command {
+    Command::Kv(KvOp::Set(KvWrite {
+        key: key_for_write(number),
+        value: vec![number as u8; size].into(),
+        flags: number,
+    }))
 }
 
 /// Returns the files of a newly initialized server.
@@ -51,7 +55,7 @@ async fn initialized_files() -> FileSystem {
 
 /// Writes singly and in groups, more than the journal holds, with a snapshot midway. Returns the number of acknowledged
 /// writes.
-async fn workload(files: &FileSystem) -> u64 {
+async fn run_workload(files: &FileSystem) -> u64 {
     let Ok((consensus, _)) = start(files).await else { return 0 };
     let mut acknowledged = 0;
     let mut sent = 0;
@@ -59,7 +63,7 @@ async fn workload(files: &FileSystem) -> u64 {
         let writes: Vec<_> = (sent..sent + group)
             .map(|number| {
                 let consensus = consensus.clone();
-                tokio::spawn(async move { consensus.write(put(number, 30_000)).await })
+                tokio::spawn(async move { consensus.write(put_command(number, 30_000)).await })
             })
             .collect();
         sent += group;
@@ -85,10 +89,10 @@ async fn check_recovery(images: &FileSystem, acknowledged: u64, context: &str) {
     let state = store.snapshot();
     let found = state.kv.len() as u64;
     assert!(found >= acknowledged, "{context}: {acknowledged} were acknowledged, {found} are there");
-    let expected: Vec<_> = (0..found).map(|number| (key(number), number)).collect();
+    let expected: Vec<_> = (0..found).map(|number| (key_for_write(number), number)).collect();
     let actual: Vec<_> = state.kv.iter().map(|(key, entry)| (key.clone(), entry.flags)).collect();
     assert_eq!(actual, expected, "{context}");
-    consensus.write(put(found, 10)).await.expect(context);
+    consensus.write(put_command(found, 10)).await.expect(context);
     consensus.shutdown().await;
 }
 
@@ -99,7 +103,7 @@ async fn a_power_cut_at_any_point_loses_no_acknowledged_write() {
     loop {
         let files = FileSystem::from_files(empty.files());
         files.cut_after(cut);
-        let acknowledged = workload(&files).await;
+        let acknowledged = run_workload(&files).await;
         for seed in 0..3 {
             let images = files.after_power_cut(&mut SmallRng::seed_from_u64(cut * 3 + seed));
             check_recovery(&images, acknowledged, &format!("cut after {cut} operations, seed {seed}")).await;
@@ -120,7 +124,7 @@ async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
 
     let mut acknowledged = 0;
     let rejection = loop {
-        match consensus.write(put(acknowledged, 50_000)).await {
+        match consensus.write(put_command(acknowledged, 50_000)).await {
             Ok(_) => acknowledged += 1,
             Err(error) => break error,
         }
@@ -129,14 +133,14 @@ async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
     assert!(matches!(&rejection, WriteError::Rejected(why) if why.contains("nearly full")), "{rejection}");
     assert!(acknowledged > 40, "{acknowledged}");
     consensus.disk_shortage().wait_for(Option::is_some).await.unwrap();
-    consensus.write(put(0, 10)).await.unwrap();
+    consensus.write(put_command(0, 10)).await.unwrap();
     check_recovery(&FileSystem::from_files(files.files()), acknowledged, "while the disk is full").await;
     let written = files.written_bytes();
     consensus.write(Command::Kv(KvOp::Delete { key: "absent".to_owned() })).await.unwrap();
-    assert!(consensus.write(put(acknowledged + 1, 500_000)).await.is_err());
+    assert!(consensus.write(put_command(acknowledged + 1, 500_000)).await.is_err());
     assert!(files.written_bytes() - written < 1 << 20, "a deletion that frees nothing causes no snapshot");
     consensus.write(Command::Kv(KvOp::DeleteTree { prefix: String::new() })).await.unwrap();
-    consensus.write(put(0, 50_000)).await.unwrap();
+    consensus.write(put_command(0, 50_000)).await.unwrap();
     consensus.disk_shortage().wait_for(Option::is_none).await.unwrap();
     consensus.shutdown().await;
 }
@@ -295,7 +299,7 @@ async fn submit(disk: &FileDisk, op: Op) {
 }
 
 /// The ops that store `text` as a two-chunk snapshot.
-fn snapshot(id: u64, text: &[u8]) -> [Op; 3] {
+fn snapshot_ops(id: u64, text: &[u8]) -> [Op; 3] {
     let (first, second) = text.split_at(2);
     let chunk = |number, bytes: &[u8]| Op::SnapshotChunk { id, number, bytes: bytes.into() };
     [chunk(0, first), chunk(1, second), Op::Snapshot { id, record: text.into() }]
@@ -305,10 +309,10 @@ fn snapshot(id: u64, text: &[u8]) -> [Op; 3] {
 async fn an_incomplete_snapshot_leaves_the_previous_one_in_place() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(dir.path()).await.unwrap();
-    for op in snapshot(3, b"whole") {
+    for op in snapshot_ops(3, b"whole") {
         submit(&disk, op).await;
     }
-    let [first, ..] = snapshot(9, b"half");
+    let [first, ..] = snapshot_ops(9, b"half");
     submit(&disk, first).await;
     disk.close().await;
     // Simulate a power cut after the file is renamed but before the database records it.

@@ -50,7 +50,7 @@ const fn alias(name: &'static str, of: &str) -> Function {
         let mut row = 0;
         while row < families[family].len() {
             let function = &families[family][row];
-            if is_same(function.name.as_bytes(), of.as_bytes()) {
+            if const_bytes_eq(function.name.as_bytes(), of.as_bytes()) {
                 return Function { name, least: function.least, most: function.most, run: function.run };
             }
             row += 1;
@@ -61,7 +61,7 @@ const fn alias(name: &'static str, of: &str) -> Function {
 }
 
 /// Compares byte strings, because `==` on them is not available in `const` context.
-const fn is_same(one: &[u8], other: &[u8]) -> bool {
+const fn const_bytes_eq(one: &[u8], other: &[u8]) -> bool {
     let mut place = 0;
     while place < one.len() && place < other.len() && one[place] == other[place] {
         place += 1;

@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest;
 
-use super::super::encode::hexadecimal;
+use super::super::encode::encode_hex;
 use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
 use super::base32;
 use crate::language::{FunctionError, Value, format_value};
@@ -16,8 +16,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::Int(given.0.iter().map(to_integer).fold(0, i64::wrapping_add)))
     }),
     function("add1", 1, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_add(1)))),
-    function("add1f", 1, |_, given| Ok(Value::Float(float(given.value(0)) + 1.0))),
-    variadic("addf", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(float).sum()))),
+    function("add1f", 1, |_, given| Ok(Value::Float(to_float(given.value(0)) + 1.0))),
+    variadic("addf", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(to_float).sum()))),
     function("adler32sum", 1, |_, given| Ok(Value::from(adler32(given.bytes(0)?.bytes()).to_string()))),
     variadic("all", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().all(Value::is_true)))),
     variadic("any", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().any(Value::is_true)))),
@@ -30,8 +30,8 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(go::base64::decode(given.bytes(0)?.bytes()).unwrap_or_else(String::into_bytes)))
     }),
     function("b64enc", 1, |_, given| Ok(Value::from(STANDARD.encode(given.bytes(0)?.bytes())))),
-    function("base", 1, |_, given| Ok(Value::from(base(&given.text(0)?)))),
-    function("ceil", 1, |_, given| Ok(Value::Float(float(given.value(0)).ceil()))),
+    function("base", 1, |_, given| Ok(Value::from(path_base_name(&given.text(0)?)))),
+    function("ceil", 1, |_, given| Ok(Value::Float(to_float(given.value(0)).ceil()))),
     function("clean", 1, |_, given| Ok(Value::from(go::clean_path(&given.text(0)?)))),
     variadic("coalesce", 0, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(given.0.iter().find(|value| value.is_true()).cloned().unwrap_or(Value::Nil))
@@ -41,14 +41,14 @@ pub const FUNCTIONS: &[Function] = &[
         let value = given.value(1);
         Ok(if given.count() == 2 && value.is_true() { value.clone() } else { given.value(0).clone() })
     }),
-    function("dir", 1, |_, given| Ok(Value::from(dir(&given.text(0)?)))),
+    function("dir", 1, |_, given| Ok(Value::from(path_directory(&given.text(0)?)))),
     function("div", 2, |_, given| divide_integers(given.value(0), given.value(1), i64::wrapping_div)),
     variadic("divf", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        let divided = |number: f64, by: &Value| match float(by) {
+        let divided = |number: f64, by: &Value| match to_float(by) {
             0.0 => Err(FunctionError::from("division by zero")),
             by => Ok(number / by),
         };
-        Ok(Value::Float(given.0[1..].iter().try_fold(float(given.value(0)), divided)?))
+        Ok(Value::Float(given.0[1..].iter().try_fold(to_float(given.value(0)), divided)?))
     }),
     function("empty", 1, |_, given| Ok(Value::Bool(!given.value(0).is_true()))),
     function("ext", 1, |_, given| {
@@ -57,45 +57,45 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(name.rfind('.').map_or("", |place| &name[place..])))
     }),
     function("fail", 1, |_, given| Err(given.text(0)?.into_owned().into())),
-    function("float64", 1, |_, given| Ok(Value::Float(float(given.value(0))))),
-    function("floor", 1, |_, given| Ok(Value::Float(float(given.value(0)).floor()))),
+    function("float64", 1, |_, given| Ok(Value::Float(to_float(given.value(0))))),
+    function("floor", 1, |_, given| Ok(Value::Float(to_float(given.value(0)).floor()))),
     function("fromJson", 1, |_, given| Ok(json::read(&given.text(0)?).unwrap_or(Value::Nil))),
     function("int", 1, |_, given| Ok(Value::Int(to_integer(given.value(0))))),
     function("int64", 1, |_, given| Ok(Value::Int(to_integer(given.value(0))))),
     function("isAbs", 1, |_, given| Ok(Value::Bool(given.text(0)?.starts_with('/')))),
-    function("kindIs", 2, |_, given| Ok(Value::Bool(kind(given.value(1)) == given.text(0)?))),
-    function("kindOf", 1, |_, given| Ok(Value::from(kind(given.value(0))))),
+    function("kindIs", 2, |_, given| Ok(Value::Bool(go_kind_name(given.value(1)) == given.text(0)?))),
+    function("kindOf", 1, |_, given| Ok(Value::from(go_kind_name(given.value(0))))),
     variadic("max", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Int(given.0.iter().map(to_integer).max().unwrap_or(0)))
     }),
     variadic("maxf", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        Ok(Value::Float(given.0.iter().map(float).fold(f64::NEG_INFINITY, f64::max)))
+        Ok(Value::Float(given.0.iter().map(to_float).fold(f64::NEG_INFINITY, f64::max)))
     }),
     variadic("min", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Int(given.0.iter().map(to_integer).min().unwrap_or(0)))
     }),
     variadic("minf", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        Ok(Value::Float(given.0.iter().map(float).fold(f64::INFINITY, f64::min)))
+        Ok(Value::Float(given.0.iter().map(to_float).fold(f64::INFINITY, f64::min)))
     }),
     function("mod", 2, |_, given| divide_integers(given.value(0), given.value(1), i64::wrapping_rem)),
     variadic("mul", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Int(given.0.iter().map(to_integer).fold(1, i64::wrapping_mul)))
     }),
-    variadic("mulf", 1, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(float).product()))),
+    variadic("mulf", 1, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(to_float).product()))),
     function("mustFromJson", 1, |_, given| Ok(json::read(&given.text(0)?)?)),
     function("mustToJson", 1, |_, given| to_json_value(given.value(0), json::Style::COMPACT)),
     function("mustToPrettyJson", 1, |_, given| to_json_value(given.value(0), json::Style::PRETTY)),
     function("mustToRawJson", 1, |_, given| to_json_value(given.value(0), json::Style::default())),
     variadic("round", 2, 3, |_, given| {
         let scale = 10_f64.powi(i32::try_from(given.integer(1)?).unwrap_or(0));
-        Ok(Value::Float((float(given.value(0)) * scale).round() / scale))
+        Ok(Value::Float((to_float(given.value(0)) * scale).round() / scale))
     }),
     function("sha1sum", 1, |_, given| Ok(hex_digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, given.bytes(0)?.bytes()))),
     function("sha256sum", 1, |_, given| Ok(hex_digest(&digest::SHA256, given.bytes(0)?.bytes()))),
     function("sha512sum", 1, |_, given| Ok(hex_digest(&digest::SHA512, given.bytes(0)?.bytes()))),
     function("sub", 2, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_sub(to_integer(given.value(1)))))),
     variadic("subf", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        Ok(Value::Float(given.0[1..].iter().map(float).fold(float(given.value(0)), |number, less| number - less)))
+        Ok(Value::Float(given.0[1..].iter().map(to_float).fold(to_float(given.value(0)), |number, less| number - less)))
     }),
     function("ternary", 3, |_, given| Ok(given.value(if given.value(2).is_true() { 0 } else { 1 }).clone())),
     function("toDecimal", 1, |_, given| {
@@ -114,7 +114,7 @@ pub const FUNCTIONS: &[Function] = &[
 ];
 
 fn hex_digest(algorithm: &'static digest::Algorithm, bytes: &[u8]) -> Value {
-    hexadecimal(digest::digest(algorithm, bytes).as_ref())
+    encode_hex(digest::digest(algorithm, bytes).as_ref())
 }
 
 fn to_json_value(value: &Value, style: json::Style) -> Result<Value, FunctionError> {
@@ -150,12 +150,12 @@ pub fn to_integer(value: &Value) -> i64 {
         Value::Uint(number) => i64::try_from(*number).unwrap_or(i64::MAX),
         Value::Float(number) => *number as i64,
         Value::Bool(on) => i64::from(*on),
-        Value::Text(text) => go::int_literal(&text.chars()).unwrap_or_else(|_| float(value) as i64),
+        Value::Text(text) => go::int_literal(&text.chars()).unwrap_or_else(|_| to_float(value) as i64),
         _ => 0,
     }
 }
 
-fn float(value: &Value) -> f64 {
+fn to_float(value: &Value) -> f64 {
     match value {
         Value::Float(number) => *number,
         Value::Text(text) => text.chars().parse().unwrap_or(0.0),
@@ -164,7 +164,7 @@ fn float(value: &Value) -> f64 {
 }
 
 /// Go's name for the value's kind.
-fn kind(value: &Value) -> &'static str {
+fn go_kind_name(value: &Value) -> &'static str {
     match value {
         Value::Absent | Value::Nil => "invalid",
         Value::List(_) => "slice",
@@ -175,7 +175,7 @@ fn kind(value: &Value) -> &'static str {
 }
 
 /// The last component of a path.
-pub fn base(path: &str) -> String {
+pub fn path_base_name(path: &str) -> String {
     match path.trim_end_matches('/') {
         "" if path.is_empty() => ".".to_owned(),
         "" => "/".to_owned(),
@@ -184,6 +184,6 @@ pub fn base(path: &str) -> String {
 }
 
 /// A path without its last component.
-pub fn dir(path: &str) -> String {
+pub fn path_directory(path: &str) -> String {
     go::clean_path(path.rfind('/').map_or("", |place| &path[..=place]))
 }

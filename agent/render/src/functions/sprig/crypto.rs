@@ -95,8 +95,8 @@ fn generate_ca(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Fu
         common_name: given.text(0)?.into_owned(),
         addresses: Vec::new(),
         dns_names: Vec::new(),
-        days: days(given, 1)?,
-        key: key(scope, given, 2)?,
+        days: days_argument(given, 1)?,
+        key: given_or_generated_key(scope, given, 2)?,
         issuer: Issuer::Subject { is_ca: true },
     };
     issue(scope, request)
@@ -104,7 +104,10 @@ fn generate_ca(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Fu
 
 /// Generates a self-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS [KEY]`.
 fn generate_self_signed_certificate(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
-    issue(scope, leaf(given, key(scope, given, 4)?, Issuer::Subject { is_ca: false })?)
+    issue(
+        scope,
+        leaf_certificate_request(given, given_or_generated_key(scope, given, 4)?, Issuer::Subject { is_ca: false })?,
+    )
 }
 
 /// Generates a CA-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS CA [KEY]`.
@@ -114,23 +117,34 @@ fn generate_signed_certificate(scope: &mut Scope<'_>, given: &Arguments<'_>) -> 
         return Err(wrong_type(CERTIFICATE.name, ca));
     }
     let issuer = Issuer::Ca { certificate: field_text(ca, "Cert"), key: field_text(ca, "Key") };
-    issue(scope, leaf(given, key(scope, given, 5)?, issuer)?)
+    issue(scope, leaf_certificate_request(given, given_or_generated_key(scope, given, 5)?, issuer)?)
 }
 
-fn leaf(given: &Arguments<'_>, key: String, issuer: Issuer) -> Result<CertificateRequest, FunctionError> {
+fn leaf_certificate_request(
+    given: &Arguments<'_>,
+    key: String,
+    issuer: Issuer,
+) -> Result<CertificateRequest, FunctionError> {
     let strings = |place| Arguments(given.list(place)?).strings_from(0);
     let address = |text: &String| text.parse().map_err(|_| format!("{} is not an IP address", go::quote(text)));
     let addresses = strings(1)?.iter().map(address).collect::<Result<_, String>>()?;
     let common_name = given.text(0)?.into_owned();
-    Ok(CertificateRequest { common_name, addresses, dns_names: strings(2)?, days: days(given, 3)?, key, issuer })
+    Ok(CertificateRequest {
+        common_name,
+        addresses,
+        dns_names: strings(2)?,
+        days: days_argument(given, 3)?,
+        key,
+        issuer,
+    })
 }
 
-fn days(given: &Arguments<'_>, place: usize) -> Result<u32, FunctionError> {
+fn days_argument(given: &Arguments<'_>, place: usize) -> Result<u32, FunctionError> {
     u32::try_from(given.integer(place)?).map_err(|_| "the number of days is out of range".into())
 }
 
 /// Returns the key in the argument at `place`, or else a new ECDSA key. Sprig would generate an RSA key.
-fn key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize) -> Result<String, FunctionError> {
+fn given_or_generated_key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize) -> Result<String, FunctionError> {
     Ok(if place < given.count() { given.text(place)?.into_owned() } else { scope.host.generate_key(KeyType::Ecdsa)? })
 }
 

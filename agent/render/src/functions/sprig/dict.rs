@@ -1,15 +1,16 @@
 //! Sprig's dictionary functions.
 //!
-//! Values are immutable here. The [`MODIFIERS`] return a copy, which the evaluator substitutes for the original.
+//! Values are immutable here. The [`MAP_MODIFYING_FUNCTIONS`] return a copy, which the evaluator substitutes for the original.
 
 use std::collections::BTreeMap;
 
-use super::super::group::{map, merge_maps};
+use super::super::group::{map_argument, merge_maps};
 use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
 use crate::language::{Key, Value, format_value};
 
 /// The functions that modify their first argument.
-pub const MODIFIERS: &[&str] = &["merge", "mergeOverwrite", "mustMerge", "mustMergeOverwrite", "set", "unset"];
+pub const MAP_MODIFYING_FUNCTIONS: &[&str] =
+    &["merge", "mergeOverwrite", "mustMerge", "mustMergeOverwrite", "set", "unset"];
 
 pub const FUNCTIONS: &[Function] = &[
     function("deepCopy", 1, |_, given| Ok(deep_copy(given.value(0)))),
@@ -33,53 +34,54 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(found)
     }),
     function("get", 2, |_, given| {
-        let found = map(given, 0)?.entries.get(&Key::Text(given.bytes(1)?.clone())).cloned();
+        let found = map_argument(given, 0)?.entries.get(&Key::Text(given.bytes(1)?.clone())).cloned();
         Ok(found.unwrap_or_else(|| Value::from("")))
     }),
     function("hasKey", 2, |_, given| {
-        Ok(Value::Bool(map(given, 0)?.entries.contains_key(&Key::Text(given.bytes(1)?.clone()))))
+        Ok(Value::Bool(map_argument(given, 0)?.entries.contains_key(&Key::Text(given.bytes(1)?.clone()))))
     }),
     variadic("keys", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let mut all = Vec::new();
         for place in 0..given.count() {
-            all.extend(map(given, place)?.entries.keys().map(Key::value));
+            all.extend(map_argument(given, place)?.entries.keys().map(Key::value));
         }
         Ok(Value::list(all))
     }),
     variadic("merge", 1, ANY_ARGUMENT_COUNT, |_, given| {
         (1..given.count())
-            .try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map(given, place)?, false)))
+            .try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map_argument(given, place)?, false)))
     }),
     variadic("mergeOverwrite", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        (1..given.count()).try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map(given, place)?, true)))
+        (1..given.count())
+            .try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map_argument(given, place)?, true)))
     }),
     variadic("omit", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let names = given.strings_from(1)?;
-        Ok(filter_by_key(&map(given, 0)?.entries, |key| !names.iter().any(|name| *key == Key::from(name))))
+        Ok(filter_by_key(&map_argument(given, 0)?.entries, |key| !names.iter().any(|name| *key == Key::from(name))))
     }),
     variadic("pick", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let names = given.strings_from(1)?;
-        Ok(filter_by_key(&map(given, 0)?.entries, |key| names.iter().any(|name| *key == Key::from(name))))
+        Ok(filter_by_key(&map_argument(given, 0)?.entries, |key| names.iter().any(|name| *key == Key::from(name))))
     }),
     variadic("pluck", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let key = Key::Text(given.bytes(0)?.clone());
         let mut found = Vec::new();
         for place in 1..given.count() {
-            found.extend(map(given, place)?.entries.get(&key).cloned());
+            found.extend(map_argument(given, place)?.entries.get(&key).cloned());
         }
         Ok(Value::list(found))
     }),
     function("set", 3, |_, given| {
-        let mut copy = map(given, 0)?.clone();
+        let mut copy = map_argument(given, 0)?.clone();
         copy.insert(Key::Text(given.bytes(1)?.clone()), given.value(2).clone())?;
         Ok(Value::Map(copy.into()))
     }),
     function("unset", 2, |_, given| {
-        let mut copy = map(given, 0)?.clone();
+        let mut copy = map_argument(given, 0)?.clone();
         copy.entries.remove(&Key::Text(given.bytes(1)?.clone()));
         Ok(Value::Map(copy.into()))
     }),
-    function("values", 1, |_, given| Ok(Value::list(map(given, 0)?.entries.values().cloned()))),
+    function("values", 1, |_, given| Ok(Value::list(map_argument(given, 0)?.entries.values().cloned()))),
 ];
 
 /// Returns a copy of a value whose maps can be modified independently of the original's.

@@ -46,7 +46,7 @@ pub const FUNCTIONS: &[Function] = &[
             _ => (number(0)?, number(2)?, number(1)?),
         };
         let end = if step < 0 { end.saturating_sub(1) } else { end.saturating_add(1) };
-        Ok(Value::from(steps(start, end, step)?.iter().map(format_value).collect::<Vec<_>>().join(" ")))
+        Ok(Value::from(range_with_step(start, end, step)?.iter().map(format_value).collect::<Vec<_>>().join(" ")))
     }),
     variadic("slice", 1, 3, |_, given| {
         let items = given.list(0)?;
@@ -64,12 +64,12 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("split", 2, |_, given| {
         let (separator, text) = (given.text(0)?, given.text(1)?);
-        numbered_parts(parts(&text, &separator, usize::MAX))
+        numbered_parts(split_at_most(&text, &separator, usize::MAX))
     }),
-    function("splitList", 2, |_, given| Ok(Value::texts(parts(&given.text(1)?, &given.text(0)?, usize::MAX)))),
+    function("splitList", 2, |_, given| Ok(Value::texts(split_at_most(&given.text(1)?, &given.text(0)?, usize::MAX)))),
     function("splitn", 3, |_, given| {
         let (separator, most, text) = (given.text(0)?, given.integer(1)?, given.text(2)?);
-        numbered_parts(parts(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
+        numbered_parts(split_at_most(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
     }),
     function("toStrings", 1, |_, given| Ok(Value::texts(given.list(0)?.iter().map(format_value)))),
     variadic("tuple", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::list(given.0.iter().cloned()))),
@@ -84,10 +84,10 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("until", 1, |_, given| {
         let end = given.integer(0)?;
-        Ok(Value::list(steps(0, end, if end < 0 { -1 } else { 1 })?))
+        Ok(Value::list(range_with_step(0, end, if end < 0 { -1 } else { 1 })?))
     }),
     function("untilStep", 3, |_, given| {
-        Ok(Value::list(steps(given.integer(0)?, given.integer(1)?, given.integer(2)?)?))
+        Ok(Value::list(range_with_step(given.integer(0)?, given.integer(1)?, given.integer(2)?)?))
     }),
     variadic("without", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let unwanted = &given.0[1..];
@@ -97,7 +97,7 @@ pub const FUNCTIONS: &[Function] = &[
 
 /// Splits a string into at most `most` parts; the last contains the remainder. An empty separator splits into
 /// characters.
-fn parts<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Iterator<Item = &'t str> {
+fn split_at_most<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Iterator<Item = &'t str> {
     // Rust also matches an empty separator before the first character and after the last.
     let (most, skipped) = if separator.is_empty() { (most.min(text.chars().count()) + 1, 1) } else { (most, 0) };
     text.splitn(most, separator).skip(skipped)
@@ -119,7 +119,7 @@ fn numbered_parts<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, Fun
 ///
 /// # Errors
 /// The list would be too long.
-pub fn steps(start: i64, end: i64, step: i64) -> Result<Vec<Value>, FunctionError> {
+pub fn range_with_step(start: i64, end: i64, step: i64) -> Result<Vec<Value>, FunctionError> {
     if step == 0 || (end > start) != (step > 0) {
         return Ok(Vec::new());
     }

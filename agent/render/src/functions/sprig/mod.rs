@@ -16,7 +16,7 @@ mod url;
 mod version;
 
 use super::Function;
-pub use dict::MODIFIERS;
+pub use dict::MAP_MODIFYING_FUNCTIONS;
 
 /// The function families. Their functions have the names that Sprig gives them.
 pub const FAMILIES: &[&[Function]] = &[

@@ -26,7 +26,7 @@ pub const FUNCTIONS: &[Function] = &[
                 .next()
                 .map(|first| first.to_uppercase().chain(letters.flat_map(char::to_lowercase)).collect::<String>())
         };
-        Ok(Value::from(words(&given.text(0)?).into_iter().filter_map(word).collect::<String>()))
+        Ok(Value::from(split_into_words(&given.text(0)?).into_iter().filter_map(word).collect::<String>()))
     }),
     variadic("cat", 0, ANY_ARGUMENT_COUNT, |_, given| {
         let shown = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent)).map(format_value);
@@ -40,7 +40,7 @@ pub const FUNCTIONS: &[Function] = &[
         let text = given.text(0)?;
         Ok(Value::from(text.split_whitespace().filter_map(|word| word.chars().next()).collect::<String>()))
     }),
-    function("kebabcase", 1, |_, given| Ok(Value::from(words(&given.text(0)?).join("-").to_lowercase()))),
+    function("kebabcase", 1, |_, given| Ok(Value::from(split_into_words(&given.text(0)?).join("-").to_lowercase()))),
     function("lower", 1, |_, given| Ok(Value::from(given.text(0)?.to_lowercase()))),
     function("nindent", 2, |_, given| Ok(Value::from(format!("\n{}", indent_lines(given)?)))),
     function("nospace", 1, |_, given| Ok(Value::from(given.text(0)?.replace(char::is_whitespace, "")))),
@@ -82,7 +82,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("replace", 3, |_, given| {
         Ok(Value::from(replace_occurrences(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
     }),
-    function("snakecase", 1, |_, given| Ok(Value::from(words(&given.text(0)?).join("_").to_lowercase()))),
+    function("snakecase", 1, |_, given| Ok(Value::from(split_into_words(&given.text(0)?).join("_").to_lowercase()))),
     variadic("squote", 0, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::from(quote_arguments(given, |text| format!("'{text}'"))))
     }),
@@ -98,7 +98,7 @@ pub const FUNCTIONS: &[Function] = &[
         };
         Ok(Value::from(given.text(0)?.chars().map(swapped).collect::<String>()))
     }),
-    function("title", 1, |_, given| Ok(Value::from(super::super::text::title(&given.text(0)?)))),
+    function("title", 1, |_, given| Ok(Value::from(super::super::text::to_title_case(&given.text(0)?)))),
     function("trim", 1, |_, given| Ok(Value::from(given.text(0)?.trim()))),
     function("trimAll", 2, |_, given| {
         let letters = given.text(0)?;
@@ -174,7 +174,7 @@ fn indent_lines(given: &Arguments<'_>) -> Result<String, FunctionError> {
 }
 
 /// The words of a name such as `FirstName`, `first_name` or `first name`.
-fn words(name: &str) -> Vec<String> {
+fn split_into_words(name: &str) -> Vec<String> {
     let mut words: Vec<String> = Vec::new();
     if !memory::admits(name.len() / 2 * PART_BYTES) {
         return words;

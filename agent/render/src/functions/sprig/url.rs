@@ -6,29 +6,29 @@ use std::collections::BTreeMap;
 use agent_compat::go;
 
 use super::super::arguments::wrong_type;
-use super::super::group::map;
+use super::super::group::map_argument;
 use super::super::{Function, function};
 use crate::language::{FunctionError, Key, Value};
 
 pub const FUNCTIONS: &[Function] = &[
-    function("urlJoin", 1, |_, given| Ok(Value::from(join_url(&map(given, 0)?.entries)?))),
+    function("urlJoin", 1, |_, given| Ok(Value::from(join_url(&map_argument(given, 0)?.entries)?))),
     function("urlParse", 1, |_, given| {
         let url = given.text(0)?;
-        let parts =
-            parts(&url).map_err(|reason| format!("unable to parse url: parse {}: {reason}", go::quote(&url)))?;
+        let parts = parse_url_parts(&url)
+            .map_err(|reason| format!("unable to parse url: parse {}: {reason}", go::quote(&url)))?;
         Ok(Value::map(parts.into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).collect()))
     }),
 ];
 
 /// Parses a URL into its named parts. Missing parts are empty.
-fn parts(url: &str) -> Result<[(&'static str, String); 9], String> {
+fn parse_url_parts(url: &str) -> Result<[(&'static str, String); 9], String> {
     if url.contains(|letter: char| letter.is_ascii_control()) {
         return Err("net/url: invalid control character in URL".to_owned());
     }
     let unescaped = |part: &str| go::unescape_path(part).ok_or("invalid URL escape");
     let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (scheme, rest) = scheme(rest)?;
+    let (scheme, rest) = split_scheme(rest)?;
     let (opaque, rest) = if scheme.is_empty() || rest.starts_with('/') { ("", rest) } else { (rest, "") };
     let (authority, path) = match rest.strip_prefix("//") {
         Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
@@ -50,7 +50,7 @@ fn parts(url: &str) -> Result<[(&'static str, String); 9], String> {
 }
 
 /// Splits a URL into its scheme and the rest after the colon.
-fn scheme(url: &str) -> Result<(&str, &str), &'static str> {
+fn split_scheme(url: &str) -> Result<(&str, &str), &'static str> {
     let is_scheme = |text: &str| {
         text.starts_with(|letter: char| letter.is_ascii_alphabetic())
             && text.chars().all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, '+' | '-' | '.'))
@@ -138,10 +138,10 @@ mod tests {
     proptest! {
         #[test]
         fn urls_round_trip_through_parse_and_join(url in "([a-z]{1,2}:)?(//)?[]a1:/?#@é%4\\[]{0,12}") {
-            if let Ok(parts) = parts(&url) {
+            if let Ok(parts) = parse_url_parts(&url) {
                 let joined = join_url(&parts.clone().into_iter().map(|(name, part)| (Key::from(name), Value::from(part))).collect());
                 let joined = joined.expect("all are texts");
-                prop_assert_eq!(super::parts(&joined), Ok(parts), "{}", joined);
+                prop_assert_eq!(super::parse_url_parts(&joined), Ok(parts), "{}", joined);
             }
         }
     }

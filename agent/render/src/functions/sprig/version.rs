@@ -14,7 +14,7 @@ static VERSION: Shape = Shape {
 pub const FUNCTIONS: &[Function] = &[
     function("semver", 1, |_, given| {
         let text = given.text(0)?;
-        let version = version(&text)?;
+        let version = parse_version(&text)?;
         let [major, minor, patch] = version.numbers.map(Value::Uint);
         let shown = Value::from(version.to_string());
         let [prerelease, metadata, original] = [version.prerelease, version.metadata, &text].map(Value::from);
@@ -22,7 +22,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("semverCompare", 2, |_, given| {
         let (constraint, text) = (given.text(0)?, given.text(1)?);
-        let meets = meets(&constraint, &version(&text)?);
+        let meets = meets(&constraint, &parse_version(&text)?);
         Ok(Value::Bool(meets.ok_or_else(|| format!("improper constraint: {constraint}"))?))
     }),
 ];
@@ -51,7 +51,7 @@ impl fmt::Display for Version<'_> {
     }
 }
 
-fn version(text: &str) -> Result<Version<'_>, FunctionError> {
+fn parse_version(text: &str) -> Result<Version<'_>, FunctionError> {
     Version::read(text, false).ok_or_else(|| "invalid semantic version".into())
 }
 
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     fn check_constraint(constraint: &str, text: &str) -> Option<bool> {
-        meets(constraint, &version(text).ok()?)
+        meets(constraint, &parse_version(text).ok()?)
     }
 
     /// Tests the boundaries of the ranges in the README of Masterminds/semver.
@@ -238,7 +238,7 @@ mod tests {
             ("99999999999999999999", None),
             ("", None),
         ] {
-            let read = version(text).ok().map(|version| (version.numbers, version.prerelease, version.metadata));
+            let read = parse_version(text).ok().map(|version| (version.numbers, version.prerelease, version.metadata));
             assert_eq!(read, expected, "{text}");
         }
     }

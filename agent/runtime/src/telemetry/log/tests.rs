@@ -108,14 +108,14 @@ fn a_stalled_subscriber_does_not_block_logging() {
     let mut seen = 0;
     let text = capture_log(&options(Level::Info, false), |stream| {
         let mut lines = stream.subscribe_to_lines(Level::Info, false);
-        for _ in 0..SUBSCRIBER_LINES + 10 {
+        for _ in 0..SUBSCRIBER_QUEUE_LINES_MAX + 10 {
             tracing::info!(target: "agent_daemon", "again");
         }
         while lines.try_recv().is_ok() {
             seen += 1;
         }
     });
-    assert_eq!((seen, text.lines().count()), (SUBSCRIBER_LINES, SUBSCRIBER_LINES + 10));
+    assert_eq!((seen, text.lines().count()), (SUBSCRIBER_QUEUE_LINES_MAX, SUBSCRIBER_QUEUE_LINES_MAX + 10));
 }
 
 #[test]

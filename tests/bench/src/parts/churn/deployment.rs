@@ -34,9 +34,9 @@ const WRITERS: usize = 25;
 type Responses = Rc<RefCell<Vec<(u64, Instant)>>>;
 
 /// Measures the latency of every change at every watcher, and the server's CPU time per change.
-pub fn deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_rolling_deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let (server, instances) = (ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?, options.nodes / 10);
-    send_each_once(&server, LOADERS, instances, |number, request| register(number, "1", request))?;
+    send_each_once(&server, LOADERS, instances, |number, request| encode_registration(number, "1", request))?;
     let mut clients = (0..options.agents).map(|_| start_client(options, &server)).collect::<io::Result<Vec<_>>>()?;
     clients.iter_mut().try_for_each(ProcessUnderTest::wait_for_leadership)?;
     server.settle()?;
@@ -47,11 +47,11 @@ pub fn deployment(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     Ok(vec![figure(P50, latencies.quantile(0.5)), figure(P99, latencies.quantile(0.99)), figure(CPU, cpu)])
 }
 
-fn register(number: u64, version: &str, request: &mut Vec<u8>) {
+fn encode_registration(number: u64, version: &str, request: &mut Vec<u8>) {
     let body = json!({"Node": format!("n{number}"), "Address": address_of(number),
         "Service": {"Service": "web", "Port": number + 1, "Tags": ["http"], "Meta": {"version": version}},
         "Check": {"CheckID": "http", "Name": "http", "ServiceID": "web", "Status": "passing"}});
-    wire::put(request, format_args!("/v1/catalog/register"), body.to_string().as_bytes());
+    wire::encode_put(request, format_args!("/v1/catalog/register"), body.to_string().as_bytes());
 }
 
 async fn deploy(
@@ -97,7 +97,7 @@ async fn update(server: SocketAddr, instances: u64, start: Instant) -> io::Resul
             let mut connection = Connection::open(server).await?;
             for number in (first..instances).step_by(WRITERS) {
                 let mut request = Vec::new();
-                register(number, "2", &mut request);
+                encode_registration(number, "2", &mut request);
                 sleep_until(scheduled_time(start, number)).await;
                 exchange(&mut connection, &request).await?;
             }
@@ -111,7 +111,7 @@ async fn watch(client: SocketAddr, responses: Responses) -> io::Result<()> {
     let (mut connection, mut index) = (Connection::open(client).await?, 0);
     loop {
         let mut request = Vec::new();
-        wire::get(&mut request, format_args!("/v1/health/service/web?passing&stale&index={index}"));
+        wire::encode_get(&mut request, format_args!("/v1/health/service/web?passing&stale&index={index}"));
         index = exchange(&mut connection, &request).await?.index.unwrap_or(0);
         responses.borrow_mut().push((index, Instant::now()));
     }
@@ -134,7 +134,7 @@ async fn wait_for_index(index: u64, responses: &[Responses], watchers: &mut Join
 /// Returns each instance's number, paired with the `ModifyIndex` of its update.
 async fn modify_indexes(server: SocketAddr) -> io::Result<Vec<(u64, u64)>> {
     let (mut connection, mut request) = (Connection::open(server).await?, Vec::new());
-    wire::get(&mut request, format_args!("/v1/health/service/web"));
+    wire::encode_get(&mut request, format_args!("/v1/health/service/web"));
     exchange(&mut connection, &request).await?;
     let instances: Vec<Value> = serde_json::from_slice(&connection.body)?;
     let change = |service: &Value| {

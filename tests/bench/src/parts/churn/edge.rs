@@ -29,7 +29,7 @@ const PATHS: [&str; 4] =
     ["/v1/catalog/nodes", "/v1/catalog/services", "/v1/health/state/any", "/v1/health/service/big"];
 
 /// Sends DNS queries at a fixed rate for twice the configured measurement duration.
-pub fn edge(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_edge_dns_latency(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     server.configure(options, "profile = \"edge\"")?;
     load_catalog(&server, options.nodes)?;

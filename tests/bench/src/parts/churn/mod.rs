@@ -14,7 +14,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use real::address::unique_address;
 use serde_json::{Value, json};
 
-use crate::caller::{AGENT_TIMEOUT, Caller};
+use crate::caller::{AGENT_TIMEOUT, SetupClient};
 use crate::http::send_each_once;
 use crate::options::Options;
 use crate::subject::{Mode, ProcessUnderTest, Role};
@@ -32,7 +32,7 @@ fn load_catalog(server: &ProcessUnderTest, nodes: u64) -> io::Result<()> {
     send_each_once(server, LOADERS, nodes.div_ceil(NODES_PER_TRANSACTION), move |number, request| {
         let numbers = (number * NODES_PER_TRANSACTION..nodes).take(NODES_PER_TRANSACTION as usize);
         let operations: Value = numbers.flat_map(|node| node_operations(node, nodes)).collect();
-        wire::put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());
+        wire::encode_put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());
     })
 }
 
@@ -74,14 +74,14 @@ fn start_client(options: &Options, server: &ProcessUnderTest) -> io::Result<Proc
 
 /// A client whose writes each change the catalog or the KV store.
 struct Writer {
-    caller: Caller,
+    caller: SetupClient,
     is_critical: bool,
     writes: u64,
 }
 
 impl Writer {
     fn new(server: Ipv4Addr) -> io::Result<Writer> {
-        Ok(Writer { caller: Caller::new(server)?, is_critical: false, writes: 0 })
+        Ok(Writer { caller: SetupClient::new(server)?, is_critical: false, writes: 0 })
     }
 
     /// Changes the status of one instance of `big`, whose metadata is `v = 2`.
@@ -120,7 +120,7 @@ impl Resolver {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         socket.connect(agent)?;
         socket.set_read_timeout(Some(AGENT_TIMEOUT))?;
-        Ok(Resolver { socket, query: dns::query("big.service.consul", dns::A) })
+        Ok(Resolver { socket, query: dns::encode_query("big.service.consul", dns::A) })
     }
 
     fn resolve(&self) -> io::Result<()> {

@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{LOADERS, Resolver, Writer, load_catalog, start_client};
-use crate::caller::Caller;
+use crate::caller::SetupClient;
 use crate::crowd::{WatchMethod, WatcherPool};
 use crate::http::send_each_once;
 use crate::options::{Kind, Options};
 use crate::process::CpuTimer;
-use crate::report::{ANONYMOUS, CPU, Figure, Metric, mib};
+use crate::report::{ANONYMOUS, CPU, Figure, Metric, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
@@ -69,7 +69,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 const REPETITIONS_MIN: u32 = 10;
 
 /// Measures the small and the large catalog, each on a new server.
-pub fn reads(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+pub fn measure_reads_after_writes(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for is_large in [false, true] {
         let nodes = if is_large { options.nodes } else { options.nodes / 10 };
@@ -84,8 +84,8 @@ fn measure(options: &Options, kind: Kind, nodes: u64) -> io::Result<Vec<(Line, M
     let server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     load_catalog(&server, nodes)?;
     server.settle()?;
-    let mut found = vec![(CATALOG, NODES, nodes as f64), (CATALOG, ANONYMOUS, mib(server.usage()?.anonymous))];
-    let (mut writer, mut reader) = (Writer::new(server.address)?, Caller::new(server.address)?);
+    let mut found = vec![(CATALOG, NODES, nodes as f64), (CATALOG, ANONYMOUS, bytes_to_mib(server.usage()?.anonymous))];
+    let (mut writer, mut reader) = (Writer::new(server.address)?, SetupClient::new(server.address)?);
     found.push((WRITE, CPU, cpu_us_per_operation(&server, || writer.flip_check())?));
     let reads: [(Line, fn(&mut Writer) -> io::Result<()>, &str); 4] = [
         (PASSING, Writer::flip_check, "/v1/health/service/big?passing"),
@@ -174,6 +174,6 @@ fn load_keys(server: &ProcessUnderTest, count: u64) -> io::Result<()> {
     send_each_once(server, LOADERS, count.div_ceil(KEYS_PER_TRANSACTION), |number, request| {
         let set = |key| json!({"KV": {"Verb": "set", "Key": format!("tree/{}/{number}/{key}", number % 10)}});
         let operations: Value = (0..KEYS_PER_TRANSACTION).map(set).collect();
-        wire::put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());
+        wire::encode_put(request, format_args!("/v1/txn"), operations.to_string().as_bytes());
     })
 }

@@ -17,7 +17,9 @@ use self::sites::{Connection, Sites};
 use crate::cluster::Cluster;
 use crate::options::{Kind, Options};
 use crate::process::peak_resident;
-use crate::report::{COUNT, CPU_PERCENT, Figure, MEMORY_PER_ITEM, Metric, RESIDENT, TIME, WORST_LATENCY, mib};
+use crate::report::{
+    CONNECTION_COUNT, CPU_PERCENT, Figure, MEMORY_PER_ITEM, Metric, RESIDENT, TIME, WORST_LATENCY, bytes_to_mib,
+};
 use crate::subject::{Mode, ProcessUnderTest, Target};
 
 /// The report line for one idle hub server with all sites connected.
@@ -38,15 +40,15 @@ const SITES_OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" 
 
 /// The delay before the idle period, which is two keepalive intervals long. The delay and the idle period together last
 /// a minute, after which a site redials without backoff.
-const SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_DELAY: Duration = Duration::from_secs(10);
 const IDLE_PERIOD: Duration = Duration::from_secs(50);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Measures a hub of one server, and then a hub of three.
-pub fn fleet(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
-    Ok([one_server(options, kind)?, three_servers(options, kind)?].concat())
+pub fn measure_fleet(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+    Ok([measure_one_server_hub(options, kind)?, measure_three_server_hub(options, kind)?].concat())
 }
 
 /// Runs `serve-sites INVITATION COUNT`: connects simulated sites to another hub until the process is killed.
@@ -61,26 +63,29 @@ pub fn serve_sites(mut arguments: impl Iterator<Item = String>) -> io::Result<bo
     }
 }
 
-fn one_server(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_one_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut hub = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let empty = hub.usage()?;
     let sites = enroll(options, &hub)?;
     let enrolled = Instant::now();
     operate::prepare(options, &mut hub)?;
-    hub.pause(SETTLE);
+    hub.pause(SETTLE_DELAY);
     let before = hub.usage()?;
     hub.pause(IDLE_PERIOD);
     let after = hub.usage()?;
     let idle = [
-        (COUNT, count(&sites, |_| true) as f64),
-        (DROPPED_SITES, (options.sites - count(&sites, |connection| connection.since <= enrolled)) as f64),
-        (SITES_OVER_TCP, count(&sites, |connection| connection.transport == Transport::Tcp) as f64),
-        (RESIDENT, mib(after.resident)),
+        (CONNECTION_COUNT, count_connections(&sites, |_| true) as f64),
+        (DROPPED_SITES, (options.sites - count_connections(&sites, |connection| connection.since <= enrolled)) as f64),
+        (SITES_OVER_TCP, count_connections(&sites, |connection| connection.transport == Transport::Tcp) as f64),
+        (RESIDENT, bytes_to_mib(after.resident)),
         (MEMORY_PER_ITEM, after.anonymous.saturating_sub(empty.anonymous) as f64 / 1024.0 / options.sites as f64),
         (CPU_PERCENT, 100.0 * (after.cpu - before.cpu).div_duration_f64(IDLE_PERIOD)),
     ];
-    let (change, queries) = (operate::change(options, &mut hub, &sites)?, operate::queries(options, &mut hub, &sites)?);
-    Ok([figures(IDLE, &idle), change, queries, restart(options, &mut hub, &sites)?].concat())
+    let (change, queries) = (
+        operate::measure_fleet_change(options, &mut hub, &sites)?,
+        operate::measure_fleet_queries(options, &mut hub, &sites)?,
+    );
+    Ok([figures_for_line(IDLE, &idle), change, queries, restart(options, &mut hub, &sites)?].concat())
 }
 
 fn restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
@@ -99,26 +104,26 @@ fn restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::
         (TIME, killed.elapsed().as_secs_f64() * 1e3),
         (FAILED_LOCAL_REQUESTS, failed.into()),
         (WORST_LATENCY, worst.as_secs_f64() * 1e3),
-        (SITES_OVER_TCP, count(sites, |connection| connection.transport == Transport::Tcp) as f64),
-        (PEAK, mib(peak_resident(hub.id())?)),
+        (SITES_OVER_TCP, count_connections(sites, |connection| connection.transport == Transport::Tcp) as f64),
+        (PEAK, bytes_to_mib(peak_resident(hub.id())?)),
     ];
-    Ok(figures(RESTART, &values))
+    Ok(figures_for_line(RESTART, &values))
 }
 
-fn three_servers(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
+fn measure_three_server_hub(options: &Options, kind: Kind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let sites = enroll(options, &cluster.servers[0])?;
-    cluster.servers[0].pause(SETTLE);
+    cluster.servers[0].pause(SETTLE_DELAY);
     let leader = cluster.leader()?;
     let victim = cluster.servers.remove(leader);
     let (address, killed) = (victim.address, Instant::now());
-    let moved = count(&sites, |connection| connection.server == address);
+    let moved = count_connections(&sites, |connection| connection.server == address);
     victim.kill()?;
     while !are_connected(options, &sites, killed, |connection| connection.server != address)? {
         cluster.servers[0].pause(POLL_INTERVAL);
     }
-    let dropped = count(&sites, |connection| connection.since > killed).saturating_sub(moved);
-    Ok(figures(
+    let dropped = count_connections(&sites, |connection| connection.since > killed).saturating_sub(moved);
+    Ok(figures_for_line(
         LOSS,
         &[(TIME, killed.elapsed().as_secs_f64() * 1e3), (MOVED_SITES, moved as f64), (DROPPED_SITES, dropped as f64)],
     ))
@@ -145,7 +150,7 @@ fn are_connected(
     started: Instant,
     matches: impl Fn(&Connection) -> bool,
 ) -> io::Result<bool> {
-    let missing = options.sites - count(sites, matches);
+    let missing = options.sites - count_connections(sites, matches);
     if missing > 0 && started.elapsed() > CONNECT_TIMEOUT {
         let cause = &sites.status().last_error;
         return Err(io::Error::other(format!("{missing} sites did not connect within {CONNECT_TIMEOUT:?}: {cause}")));
@@ -153,10 +158,10 @@ fn are_connected(
     Ok(missing == 0)
 }
 
-fn count(sites: &Sites, matches: impl Fn(&Connection) -> bool) -> usize {
+fn count_connections(sites: &Sites, matches: impl Fn(&Connection) -> bool) -> usize {
     sites.status().connections.values().filter(|connection| matches(connection)).count()
 }
 
-fn figures(line: &'static str, values: &[(Metric, f64)]) -> Vec<Figure> {
+fn figures_for_line(line: &'static str, values: &[(Metric, f64)]) -> Vec<Figure> {
     values.iter().map(|&(metric, value)| Figure { line, metric, value }).collect()
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::sites::Sites;
-use super::{POLL_INTERVAL, figures};
+use super::{POLL_INTERVAL, figures_for_line};
 use crate::options::Options;
 use crate::report::{Figure, Metric, TIME, WORST_LATENCY, median};
 use crate::subject::{ProcessUnderTest, Target};
@@ -74,7 +74,11 @@ pub(super) fn prepare(options: &Options, hub: &mut ProcessUnderTest) -> io::Resu
     wait_until_revision_reported(hub, 1, options.sites)
 }
 
-pub(super) fn change(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
+pub(super) fn measure_fleet_change(
+    options: &Options,
+    hub: &mut ProcessUnderTest,
+    sites: &Sites,
+) -> io::Result<Vec<Figure>> {
     let most = (options.sites * 99).div_ceil(100);
     let (bytes, started) = (sites.status().wan_bytes(), Instant::now());
     apply(options, hub, "b")?;
@@ -90,10 +94,14 @@ pub(super) fn change(options: &Options, hub: &mut ProcessUnderTest, sites: &Site
         (TIME_UNTIL_REPORTED, reported.as_secs_f64() * 1e3),
         (WAN_BYTES, status.wan_bytes().saturating_sub(bytes) as f64 / options.sites as f64),
     ];
-    Ok(figures(CHANGE, &values))
+    Ok(figures_for_line(CHANGE, &values))
 }
 
-pub(super) fn queries(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
+pub(super) fn measure_fleet_queries(
+    options: &Options,
+    hub: &mut ProcessUnderTest,
+    sites: &Sites,
+) -> io::Result<Vec<Figure>> {
     let mut found = Vec::new();
     for (line, path) in [(QUERY, "/v1/sites?failing&service=till"), (SUMMARY, "/v1/sites/summary"), (LIST, "/v1/sites")]
     {
@@ -114,7 +122,7 @@ pub(super) fn queries(options: &Options, hub: &mut ProcessUnderTest, sites: &Sit
             (MESSAGES, (status.messages - messages) as f64),
             (WAN_BYTES, status.wan_bytes().saturating_sub(bytes) as f64 / options.sites as f64),
         ];
-        found.extend(figures(line, &values));
+        found.extend(figures_for_line(line, &values));
     }
     Ok(found)
 }

@@ -95,7 +95,7 @@ fn spawn_sites(
     let (env, mut endpoints) = (Env::real(), Vec::new());
     for number in 0..count {
         let name = format!("shop-{number}");
-        let tls = certificate(&name, env.clock.wall_ms())?;
+        let tls = create_site_tls(&name, env.clock.wall_ms())?;
         if number < ADDRESSES {
             let address = (Ipv4Addr::new(127, 255, number as u8, 1), 0).into();
             endpoints.push(Quic::listen(&env, address, &[], &tls, &reset_key::load(None, &env)?)?);
@@ -119,7 +119,7 @@ fn spawn_sites(
     Ok(())
 }
 
-fn certificate(site: &str, now_ms: u64) -> Result<WanTls, Box<dyn Error + Send + Sync>> {
+fn create_site_tls(site: &str, now_ms: u64) -> Result<WanTls, Box<dyn Error + Send + Sync>> {
     let validity = Validity { from_ms: now_ms, until_ms: now_ms + 86_400_000 };
     let (ca, name) = (create_ca(site, &[], validity)?, format!("server.{site}.consul"));
     let names = Names { common_name: name.clone(), dns_names: vec![name], ..Names::default() };

@@ -15,13 +15,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-const SERVICES: usize = 36;
+const SERVICES_PER_SITE: usize = 36;
 
 /// The names of a site's first services. At every tenth site, one of these services fails.
 const FAILING_SERVICES: [&str; 3] = ["till", "scale", "printer"];
 
 /// How long the nodes of a site take to run a new revision.
-const CONVERGENCE: Duration = Duration::from_millis(500);
+const CONVERGENCE_TIME: Duration = Duration::from_millis(500);
 
 /// Writes a WAN message. The framing is duplicated here so that the benchmark builds without Raft.
 pub(super) async fn write(
@@ -38,9 +38,9 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Ve
     Ok(message)
 }
 
-fn report(site: usize, applied: RevisionId, converged: bool) -> Report {
+fn build_site_report(site: usize, applied: RevisionId, converged: bool) -> Report {
     let failing = site.is_multiple_of(10).then(|| FAILING_SERVICES[site / 10 % FAILING_SERVICES.len()]);
-    let others = (FAILING_SERVICES.len()..SERVICES).map(|number| format!("back-office-{number}"));
+    let others = (FAILING_SERVICES.len()..SERVICES_PER_SITE).map(|number| format!("back-office-{number}"));
     let health = |name: String| {
         let critical = u32::from(failing == Some(&name));
         ServiceHealth { name, passing: 2 - critical, warning: 0, critical }
@@ -59,7 +59,7 @@ fn report(site: usize, applied: RevisionId, converged: bool) -> Report {
         services: FAILING_SERVICES.map(String::from).into_iter().chain(others).map(health).collect(),
         problems: failing.map(problem).into_iter().collect(),
         problem_count: failing.is_some().into(),
-        service_count: SERVICES as u32,
+        service_count: SERVICES_PER_SITE as u32,
         checks_critical: failing.is_some().into(),
     }
 }
@@ -82,7 +82,7 @@ pub(super) async fn run(
             update.apply_to(bundle).map_err(io::Error::other)?;
             received(Some(bundle.revision));
             state.send_modify(|state| (state.0, state.1) = (bundle.revision, false));
-            sleep(CONVERGENCE).await;
+            sleep(CONVERGENCE_TIME).await;
             state.send_modify(|state| state.1 = true);
         }
     };
@@ -98,7 +98,7 @@ pub(super) async fn run(
         let (mut pacer, mut answered) = (Pacer::default(), 0);
         loop {
             let (applied, converged, request) = *changes.borrow_and_update();
-            let (now, report) = (env.now(), report(site, applied, converged));
+            let (now, report) = (env.now(), build_site_report(site, applied, converged));
             let is_requested = request != std::mem::replace(&mut answered, request);
             if let Step::Send(delta) =
                 if is_requested { Step::Send(pacer.send(now, report)) } else { pacer.plan(now, report) }

@@ -16,10 +16,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use real::http::{Connection, Response};
 use real::namespaces::Host;
-use real::pool::{Pool, until};
+use real::pool::{Pool, poll_until};
 use serde_json::{Value, json};
 
-use crate::record::Record;
+use crate::record::WorkloadRecorder;
 
 /// The watched prefixes, assigned round-robin: all keys, the record writers' keys, and the keys deleted by prefix.
 const PREFIXES: [&str; 3] = ["", "record/", "linear/"];
@@ -57,14 +57,14 @@ struct ReplicaState {
 }
 
 struct KvSubscriber {
-    record: Arc<Record>,
+    record: Arc<WorkloadRecorder>,
     copy: Arc<KvReplica>,
     agents: Vec<Ipv4Addr>,
     random: StdRng,
 }
 
 /// Starts a subscriber on every host, connected to the local agent at first. Subscribers run until the process exits.
-pub fn start(record: &Arc<Record>, hosts: &[Host]) -> Vec<Arc<KvReplica>> {
+pub fn start(record: &Arc<WorkloadRecorder>, hosts: &[Host]) -> Vec<Arc<KvReplica>> {
     let agents: Vec<Ipv4Addr> = hosts.iter().map(|host| host.address).collect();
     let start = |(place, host): (usize, &Host)| {
         let prefix = PREFIXES[place % PREFIXES.len()];
@@ -143,7 +143,7 @@ impl KvSubscriber {
         let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_TIMEOUT)?;
         let path = format!("/v1/kv/{}?recurse", self.copy.prefix);
         let answer = Connection::from_stream(stream)?.with_read_timeout(CONNECT_TIMEOUT)?.request("GET", &path, b"")?;
-        if let Some((index, entries)) = entries(&answer) {
+        if let Some((index, entries)) = parse_index_and_entries(&answer) {
             let mut told = self.copy.lock_state();
             // Compare only if the replica already includes the last change under the prefix.
             if told.index >= index {
@@ -242,13 +242,13 @@ impl fmt::Display for KvReplica {
 
 /// Returns the index and the keys under a prefix, using the default consistency mode.
 fn read(pool: &Pool, prefix: &str) -> (u64, BTreeMap<String, Value>) {
-    until(DELIVERY_TIMEOUT, "answer to a default read", || {
-        entries(&pool.request(0, "GET", &format!("/v1/kv/{prefix}?recurse"), b"").ok()?)
+    poll_until(DELIVERY_TIMEOUT, "answer to a default read", || {
+        parse_index_and_entries(&pool.request(0, "GET", &format!("/v1/kv/{prefix}?recurse"), b"").ok()?)
     })
 }
 
 /// Returns the index and the keys of a response, or `None` if the request failed.
-fn entries(answer: &Response) -> Option<(u64, BTreeMap<String, Value>)> {
+fn parse_index_and_entries(answer: &Response) -> Option<(u64, BTreeMap<String, Value>)> {
     let entries = match answer.status {
         200 => serde_json::from_slice(&answer.body).ok()?,
         404 => Vec::new(),

@@ -13,15 +13,15 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use linear::{Key, KeyOperation, KeyResponse};
+use linear::{KeyOperation, KeyResponse, KeyState};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use real::http::{Connection, Response};
 use real::namespaces::Host;
-use real::pool::{Pool, until};
+use real::pool::{Pool, poll_until};
 use serde_json::{Value, json};
 
-use crate::record::Record;
+use crate::record::WorkloadRecorder;
 
 /// The client request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,13 +43,13 @@ pub fn create_lock_sessions(pool: &Pool) -> Vec<String> {
         let created: Value = serde_json::from_slice(&answer.body).ok()?;
         Some(created["ID"].as_str()?.to_owned())
     };
-    (0..SESSIONS).map(|_| until(REQUEST_TIMEOUT, "session", create)).collect()
+    (0..SESSIONS).map(|_| poll_until(REQUEST_TIMEOUT, "session", create)).collect()
 }
 
 /// Starts the workload clients of one agent. The returned threads exit when the run ends; the watcher runs until the
 /// process exits.
-pub fn start(record: &Arc<Record>, place: usize, host: &Host) -> Vec<JoinHandle<()>> {
-    let user = |number: u64| User {
+pub fn start(record: &Arc<WorkloadRecorder>, place: usize, host: &Host) -> Vec<JoinHandle<()>> {
+    let user = |number: u64| WorkloadClient {
         record: Arc::clone(record),
         place,
         host: host.clone(),
@@ -72,15 +72,15 @@ enum Kind {
     Service,
 }
 
-struct User {
-    record: Arc<Record>,
+struct WorkloadClient {
+    record: Arc<WorkloadRecorder>,
     place: usize,
     host: Host,
     connection: Option<Connection>,
     random: StdRng,
 }
 
-impl User {
+impl WorkloadClient {
     fn random_below(&mut self, bound: u64) -> u64 {
         self.random.next_u64() % bound
     }
@@ -182,11 +182,11 @@ impl User {
         None
     }
 
-    fn parse_key_state(&self, answer: &Response) -> (Key, u64) {
+    fn parse_key_state(&self, answer: &Response) -> (KeyState, u64) {
         let entry = serde_json::from_slice::<Value>(&answer.body).map_or(Value::Null, |list| list[0].clone());
         let session = entry["Session"].as_str();
         let holder = session.and_then(|session| self.record.sessions.iter().position(|ours| ours == session));
-        let key = Key { value: decode_entry_number(&entry), holder: holder.map(|place| place as u8) };
+        let key = KeyState { value: decode_entry_number(&entry), holder: holder.map(|place| place as u8) };
         (key, entry["ModifyIndex"].as_u64().unwrap_or(0))
     }
 
@@ -281,7 +281,7 @@ fn decode_entry_number(entry: &Value) -> Option<u64> {
 
 /// Reads all records through one agent, using the default consistency mode.
 pub fn read_all_records(pool: &Pool, place: usize) -> BTreeMap<String, u64> {
-    let get = |path: &str| until(REQUEST_TIMEOUT, "answer to a default read", || pool.get(place, path));
+    let get = |path: &str| poll_until(REQUEST_TIMEOUT, "answer to a default read", || pool.get(place, path));
     let keys = get("/v1/kv/record/?recurse");
     let services = get("/v1/catalog/node/records");
     let keys = keys.as_array().into_iter().flatten();

@@ -20,9 +20,9 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use memory::Memory;
-use real::pool::{Plan, Pool, until};
-use record::Record;
+use memory::PeakMemoryTracker;
+use real::pool::{Plan, Pool, poll_until};
+use record::WorkloadRecorder;
 use trouble::FaultInjector;
 
 /// The interval between faults.
@@ -52,11 +52,11 @@ fn main() -> ExitCode {
 fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
     let mut pool = Pool::start(&Plan { servers: SERVERS, clients, ..Plan::default() });
     let hosts: Vec<_> = (0..SERVERS + clients).map(|place| pool.host(place).clone()).collect();
-    let record = Arc::new(Record::new(load::create_lock_sessions(&pool)));
+    let record = Arc::new(WorkloadRecorder::new(load::create_lock_sessions(&pool)));
     let users: Vec<_> = hosts.iter().enumerate().flat_map(|(place, host)| load::start(&record, place, host)).collect();
     let copies = follower::start(&record, &hosts);
     let mut trouble = FaultInjector::new(seed);
-    let mut memory = Memory::new(SERVERS, clients);
+    let mut memory = PeakMemoryTracker::new(SERVERS, clients);
     let began = Instant::now();
     let mut round = 0;
     while began.elapsed() < length && record.violations().is_empty() {
@@ -95,7 +95,7 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
 }
 
 /// Records a violation for each agent that exited unexpectedly.
-fn record_unexpected_exits(pool: &mut Pool, record: &Record) {
+fn record_unexpected_exits(pool: &mut Pool, record: &WorkloadRecorder) {
     for place in pool.servers().chain(pool.clients()) {
         if pool.is_up(place) && pool.agent(place).has_exited() {
             let said = pool.agent(place).output_lines();
@@ -109,9 +109,9 @@ fn record_unexpected_exits(pool: &mut Pool, record: &Record) {
 fn wait_until_recovered(pool: &Pool) {
     let places = || pool.servers().chain(pool.clients());
     for place in places() {
-        until(RECOVERY_TIMEOUT, "agent that sees everybody alive", || {
+        poll_until(RECOVERY_TIMEOUT, "agent that sees everybody alive", || {
             places().all(|other| pool.status_of(other, place) == Some("alive")).then_some(())
         });
-        until(RECOVERY_TIMEOUT, "agent that takes writes", || pool.put(place, "settled", "1").then_some(()));
+        poll_until(RECOVERY_TIMEOUT, "agent that takes writes", || pool.put(place, "settled", "1").then_some(()));
     }
 }

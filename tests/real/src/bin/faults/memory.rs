@@ -14,7 +14,7 @@ const SERVER_MEMORY_MAX_KIB: u64 = 20 * 1024;
 const CLIENT_MEMORY_MAX_KIB: u64 = 7 * 1024;
 
 /// The peak memory of each agent.
-pub struct Memory {
+pub struct PeakMemoryTracker {
     servers: usize,
     most: Vec<MemoryUsage>,
 }
@@ -26,10 +26,10 @@ struct MemoryUsage {
     anonymous: u64,
 }
 
-impl Memory {
+impl PeakMemoryTracker {
     /// Creates a tracker with no samples.
-    pub fn new(servers: usize, clients: usize) -> Memory {
-        Memory { servers, most: vec![MemoryUsage::default(); servers + clients] }
+    pub fn new(servers: usize, clients: usize) -> PeakMemoryTracker {
+        PeakMemoryTracker { servers, most: vec![MemoryUsage::default(); servers + clients] }
     }
 
     /// Samples all running agents.
@@ -76,7 +76,7 @@ impl Memory {
     }
 }
 
-impl fmt::Display for Memory {
+impl fmt::Display for PeakMemoryTracker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown: Vec<String> =
             self.most.iter().map(|most| format!("{:.1}", most.anonymous as f64 / 1024.0)).collect();

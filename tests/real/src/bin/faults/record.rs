@@ -6,13 +6,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use linear::{Call, Histories, KeyOperation, KeyResponse};
-use real::pool::{Pool, until};
+use real::pool::{Pool, poll_until};
 
 /// The timeout for responses to become correct after healing.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all workload clients.
-pub struct Record {
+pub struct WorkloadRecorder {
     /// Sessions that take locks.
     pub sessions: Vec<String>,
     /// Signals the clients to stop.
@@ -50,9 +50,9 @@ pub struct PendingOperation {
     is_write: bool,
 }
 
-impl Record {
+impl WorkloadRecorder {
     /// Creates an empty record.
-    pub fn new(sessions: Vec<String>) -> Record {
+    pub fn new(sessions: Vec<String>) -> WorkloadRecorder {
         let inner = Inner {
             epoch: 0,
             histories: BTreeMap::new(),
@@ -63,7 +63,12 @@ impl Record {
             last_write: Instant::now(),
             broken: Vec::new(),
         };
-        Record { sessions, is_over: AtomicBool::new(false), values: AtomicU64::new(1), inner: Mutex::new(inner) }
+        WorkloadRecorder {
+            sessions,
+            is_over: AtomicBool::new(false),
+            values: AtomicU64::new(1),
+            inner: Mutex::new(inner),
+        }
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -193,7 +198,7 @@ impl Record {
         let is_rung = pool.put(0, "bell", &last);
         self.record_violation(is_rung.then_some(()).ok_or_else(|| "a healed cluster takes no writes".to_owned()));
         let everybody = pool.servers().chain(pool.clients()).collect::<Vec<_>>();
-        until(CONVERGENCE_TIMEOUT, "watcher of every agent that wakes for the last change", || {
+        poll_until(CONVERGENCE_TIMEOUT, "watcher of every agent that wakes for the last change", || {
             let inner = self.inner();
             everybody.iter().all(|place| inner.heard.get(place) == Some(&last)).then_some(())
         });

@@ -10,7 +10,9 @@ fn api_gateway(listeners: Value) -> Value {
 
 fn https_gateway(kind: &str, names: &[&str]) -> Value {
     let certificates: Vec<Value> = names.iter().map(|name| json!({"Kind": kind, "Name": name})).collect();
-    api_gateway(json!([{"Name": "https", "Port": TLS, "Protocol": "http", "TLS": {"Certificates": certificates}}]))
+    api_gateway(
+        json!([{"Name": "https", "Port": TLS_GATEWAY_PORT, "Protocol": "http", "TLS": {"Certificates": certificates}}]),
+    )
 }
 
 fn http_route(rules: Value) -> Value {
@@ -18,7 +20,7 @@ fn http_route(rules: Value) -> Value {
 }
 
 fn inline_certificate(directory: &Path, host: &str) -> Value {
-    let [chain, key] = self_signed(directory, host);
+    let [chain, key] = write_self_signed_certificate(directory, host);
     json!({"Kind": "inline-certificate", "Name": host, "Certificate": chain, "PrivateKey": key})
 }
 
@@ -28,7 +30,7 @@ fn routes_match_rewrite_and_time_out() {
     let _backends = ["api", "shop"].map(|name| mesh.add_instance(name, name));
     mesh.register_gateway("api-gateway", 0);
     mesh.config(&api_gateway(
-        json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}, {"Name": "tcp", "Port": TCP}]),
+        json!([{"Name": "http", "Port": HTTP_GATEWAY_PORT, "Protocol": "http"}, {"Name": "tcp", "Port": TCP_GATEWAY_PORT}]),
     ));
     mesh.config(
         &json!({"Kind": "tcp-route", "Name": "raw", "Parents": [{"Name": "gw"}], "Services": [{"Name": "shop"}]}),
@@ -42,16 +44,16 @@ fn routes_match_rewrite_and_time_out() {
             "Filters": {"TimeoutFilter": {"RequestTimeout": "100ms"}}},
     ])));
 
-    let response = mesh.until_status(HTTP, "any", "/shop/cart?item=1", 200);
+    let response = mesh.until_status(HTTP_GATEWAY_PORT, "any", "/shop/cart?item=1", 200);
     assert!(
         response.text().starts_with("GET /cart?item=1 ") && response.text().contains("x-route: shop\r\n"),
         "{}",
         response.text()
     );
-    assert_eq!((instance(&response), response.header("x-frame-options")), ("shop", Some("deny")));
-    mesh.until_status(HTTP, "any", "/hang", 504);
-    assert_eq!(mesh.get_host(HTTP, "any", "/shop/../other").unwrap().status, 404);
-    assert_eq!(instance(&mesh.until_status(TCP, "any", "/", 200)), "shop");
+    assert_eq!((responding_instance_id(&response), response.header("x-frame-options")), ("shop", Some("deny")));
+    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/hang", 504);
+    assert_eq!(mesh.get_host(HTTP_GATEWAY_PORT, "any", "/shop/../other").unwrap().status, 404);
+    assert_eq!(responding_instance_id(&mesh.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "shop");
     assert_eq!(mesh.gateway_services(), ["api:8080", "shop:8080", "shop:8081"]);
 }
 
@@ -66,7 +68,7 @@ fn a_listener_selects_its_certificate_by_sni_and_closes_if_one_is_deleted() {
     for _ in 0..2 {
         hosts.iter().for_each(|host| mesh.config(&inline_certificate(directory.path(), host)));
         for host in hosts {
-            until(AGENT_TIMEOUT, host, || mesh.curl(host, &directory.path().join(format!("{host}.pem")), &[]));
+            poll_until(AGENT_TIMEOUT, host, || mesh.curl(host, &directory.path().join(format!("{host}.pem")), &[]));
         }
     }
     let mut mismatched = inline_certificate(directory.path(), "c.test");
@@ -75,7 +77,7 @@ fn a_listener_selects_its_certificate_by_sni_and_closes_if_one_is_deleted() {
     assert!(rejected.status == 500 && rejected.text().contains("does not belong"), "{}", rejected.text());
 
     mesh.write("DELETE", "/v1/config/inline-certificate/b.test", &Value::Null);
-    mesh.until_closed(TLS);
+    mesh.until_closed(TLS_GATEWAY_PORT);
 }
 
 #[test]
@@ -88,19 +90,19 @@ fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
     mesh.config(&http_route(json!([{"Services": [{"Name": "api"}]}])));
     let files = |chain: &Path, key: &Path| json!({"Kind": "file-system-certificate", "Name": "files", "Certificate": chain, "PrivateKey": key});
 
-    self_signed(other.path(), "a.test");
+    write_self_signed_certificate(other.path(), "a.test");
     let (chain, link) = (other.path().join("a.test.pem"), allowed.path().join("link.key"));
     std::os::unix::fs::symlink(other.path().join("a.test.key"), &link).unwrap();
     mesh.config(&files(&chain, &link));
-    until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS).ok());
+    poll_until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS_GATEWAY_PORT).ok());
     assert_eq!(mesh.curl("a.test", &chain, &[]), None);
     mesh.agent.wait_for_line("is not inside connect.gateway_key_dir");
 
     let chain = allowed.path().join("a.test.pem");
     mesh.config(&files(&chain, &allowed.path().join("a.test.key")));
     for _ in 0..2 {
-        self_signed(allowed.path(), "a.test");
-        until(AGENT_TIMEOUT, "the current certificate", || mesh.curl("a.test", &chain, &[]));
+        write_self_signed_certificate(allowed.path(), "a.test");
+        poll_until(AGENT_TIMEOUT, "the current certificate", || mesh.curl("a.test", &chain, &[]));
     }
 }
 
@@ -141,9 +143,9 @@ fn reading_a_private_key_requires_mesh_write_or_the_token_of_its_gateway() {
 
     let service = json!({"Kind": "api-gateway", "Name": "gw", "Address": address.to_string()});
     mesh.write("PUT", &format!("/v1/agent/service/register?token={}", text(&gateway["SecretID"])), &service);
-    until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS).ok());
+    poll_until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS_GATEWAY_PORT).ok());
     mesh.write("DELETE", &format!("/v1/acl/token/{}", text(&gateway["AccessorID"])), &Value::Null);
-    mesh.until_closed(TLS);
+    mesh.until_closed(TLS_GATEWAY_PORT);
     assert!(mesh.agent.output_lines().iter().all(|line| !line.contains(key)));
 }
 
@@ -152,13 +154,13 @@ fn path_traversal_cannot_escape_the_prefix_of_a_route() {
     let mesh = Mesh::with_gateways("");
     let _backend = mesh.add_instance("api", "api");
     mesh.register_gateway("api-gateway", 0);
-    mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}])));
+    mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP_GATEWAY_PORT, "Protocol": "http"}])));
     let rule = |prefix: &str, filters: Value| json!({"Matches": [{"Path": {"Match": "prefix", "Value": prefix}}], "Filters": filters, "Services": [{"Name": "api"}]});
     mesh.config(&http_route(json!([
         rule("/public", Value::Null),
         rule("/assets", json!({"URLRewrite": {"Path": "/public/"}}))
     ])));
-    mesh.until_status(HTTP, "any", "/public/a", 200);
+    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/public/a", 200);
     for path in [
         "/public/..%2fx",
         "/public/%2e%2e%5Cx",
@@ -168,22 +170,22 @@ fn path_traversal_cannot_escape_the_prefix_of_a_route() {
         "/assets../x",
         "/assets..",
     ] {
-        assert_eq!(mesh.get_host(HTTP, "any", path).unwrap().status, 400, "{path}");
+        assert_eq!(mesh.get_host(HTTP_GATEWAY_PORT, "any", path).unwrap().status, 400, "{path}");
     }
     for path in ["/publicity", "/public/a%2Fb", "/assets/..a/b..;c", "/public/.well-known"] {
-        assert_eq!(mesh.get_host(HTTP, "any", path).unwrap().status, 200, "{path}");
+        assert_eq!(mesh.get_host(HTTP_GATEWAY_PORT, "any", path).unwrap().status, 200, "{path}");
     }
     let forged = "X_Forwarded_Proto: forged\r\nConnection: Upgrade\r\nUpgrade: h2c, é\r\n";
-    let echo = mesh.send_to(HTTP, "GET /public", forged, "").unwrap().text();
+    let echo = mesh.send_to(HTTP_GATEWAY_PORT, "GET /public", forged, "").unwrap().text();
     assert!(echo.starts_with("GET /public ") && !echo.contains("forged") && !echo.contains("h2c"), "{echo}");
 }
 
 #[test]
 fn a_gateway_logs_when_its_listener_opens_and_when_an_unknown_kind_closes_it() {
     let mut mesh = Mesh::with_gateways("");
-    let occupied = std::net::TcpListener::bind((mesh.agent.address, HTTP)).unwrap();
+    let occupied = std::net::TcpListener::bind((mesh.agent.address, HTTP_GATEWAY_PORT)).unwrap();
     mesh.register_gateway("api-gateway", 0);
-    mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP, "Protocol": "http"}])));
+    mesh.config(&api_gateway(json!([{"Name": "http", "Port": HTTP_GATEWAY_PORT, "Protocol": "http"}])));
     mesh.agent.wait_for_line("could not open a proxy listener");
     assert!(mesh.agent.output_lines().iter().all(|line| !line.contains("Gateway is listening")));
     drop(occupied);
@@ -191,11 +193,14 @@ fn a_gateway_logs_when_its_listener_opens_and_when_an_unknown_kind_closes_it() {
 
     mesh.register_gateway("api-gatway", 0);
     for text in ["is unknown, so no proxy or gateway runs", "Closing a proxy or gateway listener"] {
-        until(AGENT_TIMEOUT, text, || mesh.agent.output_lines().iter().any(|line| line.contains(text)).then_some(()));
+        poll_until(AGENT_TIMEOUT, text, || {
+            mesh.agent.output_lines().iter().any(|line| line.contains(text)).then_some(())
+        });
     }
     let folder = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "data" bind_addr = "127.0.0.1" service { name = "gw" kind = "api-gatway" }"#;
-    let (_, output) = mesh.agent.command(&["validate", &real::agent::config_file(folder.path(), "gw.hcl", config)]);
+    let (_, output) =
+        mesh.agent.command(&["validate", &real::agent::write_config_file(folder.path(), "gw.hcl", config)]);
     assert!(output.contains("is unknown, so no proxy or gateway runs"), "{output}");
 }
 
@@ -208,7 +213,7 @@ fn config_read_and_delete_say_why_a_route_or_listener_does_not_work() {
         assert!(succeeded, "{output}");
         output
     };
-    mesh.config(&api_gateway(json!([{"Name": "raw", "Port": TCP, "Protocol": "tcp"}])));
+    mesh.config(&api_gateway(json!([{"Name": "raw", "Port": TCP_GATEWAY_PORT, "Protocol": "tcp"}])));
     for (kind, name, parent, expected) in [
         ("tcp-route", "first", json!({"Name": "gw"}), ""),
         ("tcp-route", "second", json!({"Name": "gw"}), "the older tcp-route \"first\" applies"),

@@ -7,10 +7,10 @@ use real::routed::request_on_host;
 use real::tools::expect_success;
 use rustix::process::Signal;
 
-use super::super::clients::{Services, python};
+use super::super::clients::{Services, mesh_script_command};
 use super::*;
 
-pub fn ingress(listeners: Value) -> Value {
+pub fn ingress_gateway_entry(listeners: Value) -> Value {
     json!({"Kind": "ingress-gateway", "Name": "gw", "Listeners": listeners})
 }
 
@@ -22,21 +22,24 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
     edge.register_gateway("ingress-gateway", 0);
     let shop = json!({"Name": "shop", "Hosts": ["*.shop.test"], "RequestHeaders": {"Set": {"x-via": "gw"}},
         "ResponseHeaders": {"Remove": ["x-instance"]}});
-    let http = json!({"Port": HTTP, "Protocol": "http", "Services": [shop, {"Name": "*"}]});
-    mesh.config(&ingress(json!([http, {"Port": TCP, "Services": [{"Name": "api"}]}])));
+    let http = json!({"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [shop, {"Name": "*"}]});
+    mesh.config(&ingress_gateway_entry(json!([http, {"Port": TCP_GATEWAY_PORT, "Services": [{"Name": "api"}]}])));
 
-    let response = edge.until_status(HTTP, "www.shop.test", "/a/../b", 200);
+    let response = edge.until_status(HTTP_GATEWAY_PORT, "www.shop.test", "/a/../b", 200);
     let echo = response.text().to_lowercase();
-    assert!(echo.starts_with("get /b ") && !echo.contains("forged") && instance(&response).is_empty(), "{echo}");
+    assert!(
+        echo.starts_with("get /b ") && !echo.contains("forged") && responding_instance_id(&response).is_empty(),
+        "{echo}"
+    );
     for header in ["x-via: gw\r\n", "x-forwarded-proto: http\r\n", "x-forwarded-for: 127.", "/svc/gw\r\n"] {
         assert!(echo.contains(header), "{header}: {echo}");
     }
-    assert_eq!(instance(&edge.until_status(HTTP, "api.ingress.consul", "/", 200)), "api");
-    assert_eq!(instance(&edge.until_status(TCP, "any", "/", 200)), "api");
-    assert_eq!(edge.get_host(HTTP, "consul.ingress.consul", "/").unwrap().status, 404);
+    assert_eq!(responding_instance_id(&edge.until_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/", 200)), "api");
+    assert_eq!(responding_instance_id(&edge.until_status(TCP_GATEWAY_PORT, "any", "/", 200)), "api");
+    assert_eq!(edge.get_host(HTTP_GATEWAY_PORT, "consul.ingress.consul", "/").unwrap().status, 404);
 
     assert_eq!(mesh.gateway_services(), ["api:8080", "api:8081", "shop:8080"]);
-    until(AGENT_TIMEOUT, "the gateway in DNS", || {
+    poll_until(AGENT_TIMEOUT, "the gateway in DNS", || {
         (edge.dig("shop.ingress.consul") == edge.agent.address.to_string()).then_some(())
     });
     assert_eq!(get(mesh.agent.address, "/v1/health/ingress/api")[0]["Service"]["Service"], "gw");
@@ -44,15 +47,21 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
 
     let source = json!({"Name": "gw", "Permissions": [{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}]});
     mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
-    edge.until_status(HTTP, "api.ingress.consul", "/admin", 403);
-    edge.until_status(TCP, "any", "//admin", 403);
+    edge.until_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/admin", 403);
+    edge.until_status(TCP_GATEWAY_PORT, "any", "//admin", 403);
 
-    let mut open = edge.open(HTTP).unwrap();
-    mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": [{"Name": "shop", "Hosts": ["*"]}]}])));
-    edge.until_closed(TCP);
-    assert_eq!(instance(&open.request("GET", "/", b"").unwrap()), "shop", "an open connection follows the new routes");
+    let mut open = edge.open(HTTP_GATEWAY_PORT).unwrap();
+    mesh.config(&ingress_gateway_entry(
+        json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "shop", "Hosts": ["*"]}]}]),
+    ));
+    edge.until_closed(TCP_GATEWAY_PORT);
+    assert_eq!(
+        responding_instance_id(&open.request("GET", "/", b"").unwrap()),
+        "shop",
+        "an open connection follows the new routes"
+    );
     edge.write("PUT", "/v1/agent/service/deregister/gw", &Value::Null);
-    edge.until_closed(HTTP);
+    edge.until_closed(HTTP_GATEWAY_PORT);
 }
 
 #[test]
@@ -60,16 +69,18 @@ fn a_listener_enforces_its_connection_limit() {
     let mesh = Mesh::with_gateways("");
     let _backend = mesh.add_instance("api", "api");
     mesh.register_gateway("ingress-gateway", 0);
-    mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
-    mesh.until_status(HTTP, "any", "/", 200);
-    let mut held = mesh.open(HTTP).unwrap();
+    mesh.config(&ingress_gateway_entry(
+        json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
+    ));
+    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+    let mut held = mesh.open(HTTP_GATEWAY_PORT).unwrap();
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
 
     mesh.config(&json!({"Kind": "service-defaults", "Name": "gw", "MaxInboundConnections": 1}));
-    until(AGENT_TIMEOUT, "a rejected connection", || mesh.get_host(HTTP, "any", "/").err());
+    poll_until(AGENT_TIMEOUT, "a rejected connection", || mesh.get_host(HTTP_GATEWAY_PORT, "any", "/").err());
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
     drop(held);
-    mesh.until_status(HTTP, "any", "/", 200);
+    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
 }
 
 #[test]
@@ -80,14 +91,14 @@ fn the_certificate_from_the_mesh_ca_is_valid_for_the_current_hosts() {
     mesh.register_gateway("ingress-gateway", 0);
     for (host, hosts) in [("api.ingress.dc1.consul", json!([])), ("api.test", json!(["api.test"]))] {
         let tls = json!({"Enabled": true, "TLSMinVersion": "TLSv1_3"});
-        mesh.config(&ingress(
-            json!([{"Port": TLS, "Protocol": "http", "TLS": tls, "Services": {"Name": "api", "Hosts": hosts}}]),
+        mesh.config(&ingress_gateway_entry(
+            json!([{"Port": TLS_GATEWAY_PORT, "Protocol": "http", "TLS": tls, "Services": {"Name": "api", "Hosts": hosts}}]),
         ));
-        let echo = until(AGENT_TIMEOUT, host, || mesh.curl(host, &ca, &["--http2"]));
+        let echo = poll_until(AGENT_TIMEOUT, host, || mesh.curl(host, &ca, &["--http2"]));
         assert!(echo.to_lowercase().contains("x-forwarded-proto: https\r\n"), "{echo}");
     }
     assert_eq!(mesh.curl("api.test", &ca, &["--tls-max", "1.2"]), None);
-    assert!(mesh.get_host(TLS, "api.test", "/").is_err(), "the listener does not accept plaintext");
+    assert!(mesh.get_host(TLS_GATEWAY_PORT, "api.test", "/").is_err(), "the listener does not accept plaintext");
 }
 
 #[test]
@@ -97,15 +108,17 @@ fn grpcio_and_a_websocket_client_work_through_a_gateway() {
     let (_services, ports) = Services::start(&host);
     mesh.config(&json!({"Kind": "service-defaults", "Name": "grpc", "Protocol": "grpc"}));
     mesh.register_gateway("ingress-gateway", 0);
-    let cases = [("grpc", "grpc", ports[0], HTTP), ("websocket", "http", ports[1], TCP)];
+    let cases = [("grpc", "grpc", ports[0], HTTP_GATEWAY_PORT), ("websocket", "http", ports[1], TCP_GATEWAY_PORT)];
     let listener = |(name, protocol, _, port)| json!({"Port": port, "Protocol": protocol, "Services": {"Name": name, "Hosts": ["*"]}});
-    mesh.config(&ingress(json!(cases.map(listener))));
+    mesh.config(&ingress_gateway_entry(json!(cases.map(listener))));
     for (name, _, local, port) in cases {
         mesh.register(name, name, local, json!({}));
         // A service that does not understand this HTTP/1.1 probe causes a 502, which still shows that the service was
         // reached.
-        until(AGENT_TIMEOUT, name, || mesh.get_host(port, "any", "/").ok().filter(|response| response.status != 503));
-        expect_success(python(&[name, &format!("{host}:{port}")]).output().unwrap());
+        poll_until(AGENT_TIMEOUT, name, || {
+            mesh.get_host(port, "any", "/").ok().filter(|response| response.status != 503)
+        });
+        expect_success(mesh_script_command(&[name, &format!("{host}:{port}")]).output().unwrap());
     }
 }
 
@@ -144,7 +157,11 @@ fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
         });
         started.join().unwrap()
     });
-    put(1, "/v1/agent/service/register", definition(&shop, "camera", "camera", camera.port, json!({})));
+    put(
+        1,
+        "/v1/agent/service/register",
+        service_definition_with_sidecar(&shop, "camera", "camera", camera.port, json!({})),
+    );
     for place in [0, 1] {
         put(place, "/v1/config", json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
     }
@@ -153,16 +170,25 @@ fn a_gateway_at_the_hub_reaches_a_service_at_a_site_behind_nat() {
     put(
         0,
         "/v1/config",
-        ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "shop-camera", "Hosts": ["*"]}}])),
+        ingress_gateway_entry(
+            json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "shop-camera", "Hosts": ["*"]}}]),
+        ),
     );
     put(0, "/v1/agent/service/register", json!({"Kind": "ingress-gateway", "Name": "gw"}));
 
     let until_status = |status: u16| {
-        let send = || Connection::from_stream(network.host(0).connect_to_port(HTTP)?)?.request("GET", "/", b"");
-        until(AGENT_TIMEOUT, &format!("status {status}"), || send().ok().filter(|response| response.status == status))
+        let send =
+            || Connection::from_stream(network.host(0).connect_to_port(HTTP_GATEWAY_PORT)?)?.request("GET", "/", b"");
+        poll_until(AGENT_TIMEOUT, &format!("status {status}"), || {
+            send().ok().filter(|response| response.status == status)
+        })
     };
     let response = until_status(200);
-    assert!(instance(&response) == "camera" && response.text().contains("/dc/hub/svc/gw"), "{}", response.text());
+    assert!(
+        responding_instance_id(&response) == "camera" && response.text().contains("/dc/hub/svc/gw"),
+        "{}",
+        response.text()
+    );
     put(
         1,
         "/v1/config",
@@ -176,16 +202,18 @@ fn a_request_in_flight_finishes_when_the_agent_stops() {
     let mesh = Mesh::with_gateways("");
     let backend = mesh.add_instance("api", "api");
     mesh.register_gateway("ingress-gateway", 0);
-    mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
-    mesh.until_status(HTTP, "any", "/", 200);
-    let mut open = mesh.open(HTTP).unwrap();
+    mesh.config(&ingress_gateway_entry(
+        json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
+    ));
+    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
+    let mut open = mesh.open(HTTP_GATEWAY_PORT).unwrap();
     open.send(b"POST /count HTTP/1.1\r\nHost: any\r\nContent-Length: 4\r\n\r\nab").unwrap();
-    until(AGENT_TIMEOUT, "the start of the request", || {
+    poll_until(AGENT_TIMEOUT, "the start of the request", || {
         backend.state.is_counting.load(Ordering::Relaxed).then_some(())
     });
 
     mesh.agent.signal(Signal::TERM);
-    mesh.until_closed(HTTP);
+    mesh.until_closed(HTTP_GATEWAY_PORT);
     open.send(b"cd").unwrap();
     let response = open.response().unwrap();
     assert_eq!((response.status, response.text().as_str()), (200, "4"));

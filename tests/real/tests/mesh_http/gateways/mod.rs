@@ -17,9 +17,9 @@ use tempfile::TempDir;
 use super::*;
 
 /// The ports of gateways, on the test's own address.
-const HTTP: u16 = 8080;
-const TCP: u16 = 8081;
-const TLS: u16 = 8443;
+const HTTP_GATEWAY_PORT: u16 = 8080;
+const TCP_GATEWAY_PORT: u16 = 8081;
+const TLS_GATEWAY_PORT: u16 = 8443;
 
 impl Mesh {
     /// Starts an agent that runs sidecars and gateways, and whose services speak HTTP.
@@ -40,7 +40,7 @@ impl Mesh {
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}).to_string();
         // With ACLs, the first requests may arrive before the management token exists.
         let is_written = || request(mesh.agent.address, "PUT", "/v1/config", defaults.as_bytes()).status == 200;
-        until(AGENT_TIMEOUT, "proxy-defaults", || is_written().then_some(()));
+        poll_until(AGENT_TIMEOUT, "proxy-defaults", || is_written().then_some(()));
         mesh
     }
 
@@ -60,18 +60,27 @@ impl Mesh {
     /// Repeats a request until the response has this status.
     fn until_status(&self, port: u16, host: &str, path: &str, status: u16) -> Response {
         let send = || self.get_host(port, host, path).ok().filter(|response| response.status == status);
-        until(AGENT_TIMEOUT, &format!("status {status} from {host}:{port}{path}"), send)
+        poll_until(AGENT_TIMEOUT, &format!("status {status} from {host}:{port}{path}"), send)
     }
 
     fn until_closed(&self, port: u16) {
-        until(AGENT_TIMEOUT, "a closed port", || self.open(port).is_err().then_some(()));
+        poll_until(AGENT_TIMEOUT, "a closed port", || self.open(port).is_err().then_some(()));
     }
 
     /// Sends an HTTPS request that trusts only `ca`, and returns the body if the request succeeds.
     fn curl(&self, host: &str, ca: &Path, more: &[&str]) -> Option<String> {
         let mut curl = Command::new("curl");
-        curl.args(["-sf", "--noproxy", "*", "-m", "30", "--resolve", &format!("{host}:{TLS}:{}", self.agent.address)]);
-        let output = curl.arg("--cacert").arg(ca).args(more).arg(format!("https://{host}:{TLS}/")).output();
+        curl.args([
+            "-sf",
+            "--noproxy",
+            "*",
+            "-m",
+            "30",
+            "--resolve",
+            &format!("{host}:{TLS_GATEWAY_PORT}:{}", self.agent.address),
+        ]);
+        let output =
+            curl.arg("--cacert").arg(ca).args(more).arg(format!("https://{host}:{TLS_GATEWAY_PORT}/")).output();
         let output = output.expect("curl is installed");
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -104,7 +113,7 @@ fn text(value: &Value) -> &str {
 }
 
 /// Writes a new self-signed certificate to `HOST.pem` and its key to `HOST.key`, and returns both.
-fn self_signed(directory: &Path, host: &str) -> [String; 2] {
+fn write_self_signed_certificate(directory: &Path, host: &str) -> [String; 2] {
     let issued = rcgen::generate_simple_self_signed([host.to_owned()]).expect("a certificate");
     let pems = [issued.cert.pem(), issued.signing_key.serialize_pem()];
     for (extension, pem) in ["pem", "key"].iter().zip(&pems) {
@@ -119,7 +128,7 @@ fn config_write_and_the_api_report_config_entry_fields_that_have_no_effect() {
     let (client, data) = mesh.client();
     let entry = r#"Kind = "http-route" Name = "r" Parents = [{ Name = "absent" }]"#;
     let (succeeded, output) =
-        client.agent.command(&["config", "write", &real::agent::config_file(data.path(), "r.hcl", entry)]);
+        client.agent.command(&["config", "write", &real::agent::write_config_file(data.path(), "r.hcl", entry)]);
     assert!(succeeded && output.contains("Warning: Parents[0] has no effect"), "{output}");
 
     client.config(&json!({"Kind": "service-defaults", "Name": "db", "Protocol": "http", "Mode": "transparent"}));
@@ -137,7 +146,7 @@ fn a_config_entry_with_a_likely_error_is_stored_with_a_warning() {
     let mesh = Mesh::with_gateways("");
     let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});
     mesh.config(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
-    let listener = json!({"Port": HTTP, "Protocol": "http", "Services": [{"Name": "shop"}]});
+    let listener = json!({"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "shop"}]});
     mesh.config(&json!({"Kind": "ingress-gateway", "Name": "gw", "Listeners": [listener]}));
     let linked = json!({"Services": [{"Name": "bank"}]});
     let route = |destination: Value| json!({"Routes": [{"Destination": destination}]});

@@ -5,7 +5,7 @@ use std::io::Write;
 use real::tools::{expect_success, installed_command};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::ingress::ingress;
+use super::ingress::ingress_gateway_entry;
 use super::*;
 
 /// Starts a gateway for the service `api`, in an agent whose hard limit on open files is `open_files`. Also raises the
@@ -19,15 +19,17 @@ fn start(open_files: Option<u64>, hcl: &str) -> (Mesh, Backend) {
     let mesh = Mesh::with_gateways_through(command, hcl);
     let backend = mesh.add_instance("api", "api");
     mesh.register_gateway("ingress-gateway", 0);
-    mesh.config(&ingress(json!([{"Port": HTTP, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}])));
-    mesh.until_status(HTTP, "any", "/", 200);
+    mesh.config(&ingress_gateway_entry(
+        json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
+    ));
+    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
     (mesh, backend)
 }
 
 /// Opens connections that each send `text` and then stay open.
 fn flood(mesh: &Mesh, count: usize, text: &str) -> Vec<TcpStream> {
     let open = |_| {
-        let mut stream = TcpStream::connect((mesh.agent.address, HTTP)).ok()?;
+        let mut stream = TcpStream::connect((mesh.agent.address, HTTP_GATEWAY_PORT)).ok()?;
         stream.write_all(text.as_bytes()).ok().map(|()| stream)
     };
     (0..count).filter_map(open).collect()
@@ -49,7 +51,7 @@ fn clients_cannot_push_the_agent_far_past_its_memory_limit() {
     assert!(status_kib(&mesh, "VmHWM:") < limit_kib * 5 / 4);
 
     drop(clients);
-    mesh.until_status(HTTP, "any", "/", 200);
+    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
 }
 
 #[test]
@@ -57,22 +59,22 @@ fn clients_cannot_use_up_the_file_descriptors_of_the_agent() {
     let (mut mesh, backend) = start(Some(256), "");
     let clients = flood(&mesh, 400, "GET /hang HTTP/1.1\r\nHost: any\r\n\r\n");
     mesh.agent.wait_for_line("gateways are rejecting clients");
-    until(AGENT_TIMEOUT, "the admitted requests", || (backend.count("GET /hang") >= 31).then_some(()));
+    poll_until(AGENT_TIMEOUT, "the admitted requests", || (backend.count("GET /hang") >= 31).then_some(()));
     assert_eq!(request(mesh.agent.address, "PUT", "/v1/kv/key", b"value").status, 200);
     assert!(backend.count("GET /hang") <= 32);
 
     drop(clients);
-    mesh.until_status(HTTP, "any", "/", 200);
+    mesh.until_status(HTTP_GATEWAY_PORT, "any", "/", 200);
 }
 
 #[test]
 fn connections_to_clients_and_services_have_tcp_keepalive() {
     let (mesh, backend) = start(None, "");
-    let mut held = mesh.open(HTTP).unwrap();
+    let mut held = mesh.open(HTTP_GATEWAY_PORT).unwrap();
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
-    for (end, port) in [("src", HTTP), ("dst", backend.port)] {
+    for (end, port) in [("src", HTTP_GATEWAY_PORT), ("dst", backend.port)] {
         let filter = format!("{end} {}:{port}", mesh.agent.address);
-        until(AGENT_TIMEOUT, &format!("a keepalive timer at {filter}"), || {
+        poll_until(AGENT_TIMEOUT, &format!("a keepalive timer at {filter}"), || {
             let listed = installed_command("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
             expect_success(listed).contains("timer:(keepalive").then_some(())
         });

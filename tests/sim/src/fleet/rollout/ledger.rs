@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::rollout::{Head, Phase};
+use agent_core::fleet::rollout::{Phase, RolloutHead};
 use agent_core::state::State;
 use agent_core::state::tables::Index;
 
@@ -30,7 +30,7 @@ pub(super) struct Ledger {
     /// How many changes to the rollout have been seen.
     pub writes: u64,
     /// The newest state of the rollout on any hub server.
-    head: Option<Head>,
+    head: Option<RolloutHead>,
     /// The stage of each site in the rollout.
     members: BTreeMap<usize, usize>,
     applied: BTreeMap<usize, RevisionId>,

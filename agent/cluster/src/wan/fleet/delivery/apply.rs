@@ -21,8 +21,8 @@ use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::watch::Topic;
 use tokio::time::sleep;
 
-use super::compute;
 use super::receive::Offer;
+use super::run_cpu_work;
 use crate::ServerError;
 use crate::leader::levels::OutdatedAgents;
 use crate::wan::fleet::Fleet;
@@ -116,7 +116,7 @@ impl Fleet {
         if provider.is_none() {
             self.set_rejected(None);
         }
-        let has_data = |state: &State| state.applied().is_some() || transfer::has_leftovers(state);
+        let has_data = |state: &State| state.applied().is_some() || transfer::has_blobs_of_former_hub(state);
         if offer.is_none() && !self.deps.store.read(has_data) {
             return Ok(());
         }
@@ -125,7 +125,7 @@ impl Fleet {
             self.write_as_leader(release).await?;
             tracing::info!("stopped the definitions from a hub that this site has left");
         }
-        if self.deps.store.read(transfer::has_leftovers) {
+        if self.deps.store.read(transfer::has_blobs_of_former_hub) {
             self.sweep(&Bundle::default()).await?;
         }
         if let Some(offer) = offer.filter(|_| !*is_rejected) {
@@ -177,7 +177,7 @@ impl Fleet {
         self.store_blobs(offer, inline.collect(), true).await?;
         self.store_blobs(offer, first.collect(), false).await?;
         let (state, checked, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
-        compute(bundle_work_bytes(bundle), move || site.check(&state, &checked.bundle))
+        run_cpu_work(bundle_work_bytes(bundle), move || site.check(&state, &checked.bundle))
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
@@ -185,7 +185,7 @@ impl Fleet {
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied();
         let planning = move || plan::apply(&state, &planned.hub, &planned.bundle, &site.permissions);
-        let Some(command) = compute(bundle_work_bytes(bundle), planning)
+        let Some(command) = run_cpu_work(bundle_work_bytes(bundle), planning)
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?
         else {
@@ -218,7 +218,7 @@ impl Fleet {
         is_inline: bool,
     ) -> Result<(), ApplyError> {
         let mut offers = self.delivery.offer.subscribe();
-        for batch in self.deps.store.read(|state| transfer::batches(state, &blobs)) {
+        for batch in self.deps.store.read(|state| transfer::missing_chunk_batches(state, &blobs)) {
             let data = if is_inline {
                 let content = |chunk: ChunkId| offer.inline.get(&chunk.digest).cloned().unwrap_or_default();
                 batch.chunks().into_iter().flat_map(content).collect()
@@ -240,7 +240,7 @@ impl Fleet {
             if state.has_blob(&blob) {
                 continue;
             }
-            let Ok(seal) = compute(blob.size, move || blob::seal(&state, &blob, now_ms)).await else {
+            let Ok(seal) = run_cpu_work(blob.size, move || blob::seal(&state, &blob, now_ms)).await else {
                 for ops in self.deps.store.read(|state| blob::delete(state, &blob.digest)).chunks(OPS_MAX) {
                     self.write_as_leader(Command::Documents(ops.to_vec())).await?;
                 }
@@ -263,7 +263,7 @@ impl Fleet {
         let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
         let Some(applied) = state.applied() else { return Ok(()) };
         let bundle = state.applied_bundle();
-        let planned = compute(bundle_work_bytes(&bundle), move || {
+        let planned = run_cpu_work(bundle_work_bytes(&bundle), move || {
             // The hub's items are no longer enforced if the site has since restricted the hub.
             limits.check(&state, &bundle).ok()?;
             plan::apply(&state, &applied.hub, &bundle, &limits.permissions).ok()?

@@ -15,7 +15,7 @@ use agent_core::state::tables::{Collection, Index};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::compute;
+use super::run_cpu_work;
 use crate::wan::exchange::encode_message_head;
 
 /// The maximum number of cached revisions: enough for the stable revision, the candidate, and a few older revisions
@@ -97,7 +97,7 @@ impl BundleCache {
             Some(decoded) => decoded,
             None => {
                 let (size, state) = (state.revision_header(id).map_or(0, |header| header.manifest.size), state.clone());
-                let revision = compute(size, move || state.revision(id)).await?;
+                let revision = run_cpu_work(size, move || state.revision(id)).await?;
                 Arc::new(DecodedRevision { index, revision, bundles: Mutex::default() })
             }
         };

@@ -55,7 +55,7 @@ impl Fleet {
     }
 
     /// On a site's leader: watches the hub's current target revision, if the site has rejected that revision.
-    pub fn rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
+    pub(crate) fn rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
         self.delivery.rejected.subscribe()
     }
 
@@ -67,7 +67,7 @@ impl Fleet {
 }
 
 /// Runs work that decodes or hashes about `bytes` of data, without blocking the runtime for long.
-async fn compute<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + Send + 'static) -> T {
+async fn run_cpu_work<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + Send + 'static) -> T {
     if bytes <= INLINE_WORK_BYTES_MAX {
         return work();
     }

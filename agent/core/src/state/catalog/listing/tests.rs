@@ -23,23 +23,23 @@ fn hiding_authorizer(resource: Resource<'static>) -> HidingAuthorizer {
     HidingAuthorizer { resource, has_denied: AtomicBool::new(false) }
 }
 
-fn listing(authorizer: &HidingAuthorizer) -> Listing<'_> {
+fn listing_with_authorizer(authorizer: &HidingAuthorizer) -> Listing<'_> {
     let (filter, near) = (Filter::compile(Family::Health, "").unwrap(), Near::default());
     Listing { datacenter: "dc1".into(), filter, near, node_meta: [].into(), tags: vec![], passing: false, authorizer }
 }
 
-fn rack(name: &str) -> BTreeMap<String, String> {
+fn rack_node_meta(name: &str) -> BTreeMap<String, String> {
     [("rack".to_owned(), name.to_owned())].into()
 }
 
 /// Returns a catalog in which `web` is passing on node `a` and warning on node `b`. Each node's name is also its rack
 /// and its instance's tag.
-fn catalog() -> StateHarness {
+fn catalog_with_two_web_instances() -> StateHarness {
     let mut trial = StateHarness::new();
     for (name, status) in [("a", Status::Passing), ("b", Status::Warning)] {
         let web = Service { tags: vec![name.to_owned()].into(), ..service("web", "web") };
         let checks = vec![check("disk", "", Status::Passing), check("http", "web", status)];
-        trial.add(registration(Node { meta: rack(name), ..node(name) }, Some(web), checks));
+        trial.add(registration(Node { meta: rack_node_meta(name), ..node(name) }, Some(web), checks));
     }
     trial
 }
@@ -47,16 +47,19 @@ fn catalog() -> StateHarness {
 /// Returns one listing per selection criterion. Each listing selects only the instance on node `a`.
 fn listings_selecting_node_a(authorizer: &HidingAuthorizer) -> [Listing<'_>; 4] {
     [
-        Listing { passing: true, ..listing(authorizer) },
-        Listing { tags: vec!["a".into()], ..listing(authorizer) },
-        Listing { node_meta: rack("a"), ..listing(authorizer) },
-        Listing { filter: Filter::compile(Family::Health, "Node.Node == a").unwrap(), ..listing(authorizer) },
+        Listing { passing: true, ..listing_with_authorizer(authorizer) },
+        Listing { tags: vec!["a".into()], ..listing_with_authorizer(authorizer) },
+        Listing { node_meta: rack_node_meta("a"), ..listing_with_authorizer(authorizer) },
+        Listing {
+            filter: Filter::compile(Family::Health, "Node.Node == a").unwrap(),
+            ..listing_with_authorizer(authorizer)
+        },
     ]
 }
 
 #[test]
 fn each_listing_criterion_selects_only_the_matching_instance() {
-    let state = catalog().state;
+    let state = catalog_with_two_web_instances().state;
     for listing in listings_selecting_node_a(&hiding_authorizer(Resource::Acl)) {
         let found = listing.health(&state, "web").value;
         assert_eq!(found.iter().map(|instance| &*instance.node.name).collect::<Vec<_>>(), ["a"]);
@@ -65,7 +68,7 @@ fn each_listing_criterion_selects_only_the_matching_instance() {
 
 #[test]
 fn acl_filtering_does_not_reveal_whether_a_hidden_record_matches_the_query() {
-    let state = catalog().state;
+    let state = catalog_with_two_web_instances().state;
     for authorizer in ["a", "b"].map(|name| hiding_authorizer(Resource::Node(name))) {
         for listing in listings_selecting_node_a(&authorizer) {
             listing.health(&state, "web");
@@ -76,7 +79,7 @@ fn acl_filtering_does_not_reveal_whether_a_hidden_record_matches_the_query() {
 
 #[test]
 fn listing_a_record_requires_read_access_to_its_node_and_its_service() {
-    let state = catalog().state;
+    let state = catalog_with_two_web_instances().state;
     let cases = [
         (Resource::Acl, [2, 2, 2, 2, 2, 4], Some(Some(1))),
         (Resource::Node("a"), [1, 1, 1, 1, 0, 2], None),
@@ -84,7 +87,7 @@ fn listing_a_record_requires_read_access_to_its_node_and_its_service() {
     ];
     for (hidden, counts, services_on_a) in cases {
         let authorizer = hiding_authorizer(hidden);
-        let listing = listing(&authorizer);
+        let listing = listing_with_authorizer(&authorizer);
         let found = [
             listing.nodes(&state).value.len(),
             listing.instances(&state, "web").value.len(),
@@ -100,10 +103,10 @@ fn listing_a_record_requires_read_access_to_its_node_and_its_service() {
 
 #[test]
 fn a_node_metadata_change_advances_the_index_of_checks_filtered_by_node_meta() {
-    let (mut trial, authorizer) = (catalog(), hiding_authorizer(Resource::Acl));
-    let listing = Listing { node_meta: rack("a"), ..listing(&authorizer) };
+    let (mut trial, authorizer) = (catalog_with_two_web_instances(), hiding_authorizer(Resource::Acl));
+    let listing = Listing { node_meta: rack_node_meta("a"), ..listing_with_authorizer(&authorizer) };
     let before = listing.checks_in_state(&trial.state, "warning");
-    trial.add(registration(Node { meta: rack("a"), ..node("b") }, None, vec![]));
+    trial.add(registration(Node { meta: rack_node_meta("a"), ..node("b") }, None, vec![]));
     let after = listing.checks_in_state(&trial.state, "warning");
     assert_eq!((before.value.len(), after.value.len()), (0, 1));
     assert!(after.index > before.index);

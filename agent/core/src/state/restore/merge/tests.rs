@@ -1,7 +1,7 @@
 //! Tests of which records survive a restore, in the same cluster and in a replacement cluster.
 
 use super::*;
-use crate::acl::enforcement::{BOOTSTRAP_ID, is_left_open};
+use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_left_open};
 use crate::ca::enrollment::{readmit, revoke, store_initial_ca, trust_datacenter};
 use crate::level::{RECOVERY, raise_level_command};
 use crate::state::tables::{DocumentOp, RestoreChunk};
@@ -10,48 +10,48 @@ use crate::state::{Command, Reply, snapshot};
 
 #[test]
 fn a_replacement_cluster_adopts_the_ca_of_the_backup_and_keeps_all_revocations() {
-    let lost = cluster(vec![store_initial_ca(ca("lost")), revoke("a"), site("dc2")]);
-    let mut new = cluster(vec![store_initial_ca(ca("new")), revoke("b"), site("dc3")]);
+    let lost = cluster_with_documents(vec![store_initial_ca(ca("lost")), revoke("a"), site("dc2")]);
+    let mut new = cluster_with_documents(vec![store_initial_ca(ca("new")), revoke("b"), site("dc3")]);
     for _ in 0..2 {
         restore(&mut new, &lost.state);
         assert!(new.state.authority() == Some(ca("lost")) && new.state.former_cas() == [ca("new")]);
         assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
-        assert_eq!(sites(&new), ["dc2", "dc3"]);
+        assert_eq!(site_names(&new), ["dc2", "dc3"]);
     }
 }
 
 #[test]
 fn restoring_a_clusters_own_backup_keeps_its_current_sites_and_revocations() {
     for authority in [vec![store_initial_ca(ca("own"))], Vec::new()] {
-        let mut own = cluster([authority, vec![revoke("a"), site("dc2")]].concat());
+        let mut own = cluster_with_documents([authority, vec![revoke("a"), site("dc2")]].concat());
         let backup = own.state.clone();
         write(&mut own, vec![readmit("a"), revoke("b"), remove_site("dc2")]);
         restore(&mut own, &backup);
-        assert!(!own.state.is_revoked("a") && own.state.is_revoked("b") && sites(&own).is_empty());
+        assert!(!own.state.is_revoked("a") && own.state.is_revoked("b") && site_names(&own).is_empty());
     }
 }
 
 #[test]
 fn a_replacement_cluster_gets_the_sites_of_the_newest_backup_in_any_restore_order() {
-    let mut lost = cluster(vec![store_initial_ca(ca("lost")), site("dc2")]);
+    let mut lost = cluster_with_documents(vec![store_initial_ca(ca("lost")), site("dc2")]);
     let older = lost.state.clone();
     write(&mut lost, vec![revoke("a"), remove_site("dc2"), site("dc3")]);
     for backups in [[&older, &lost.state], [&lost.state, &older]] {
-        let mut new = cluster(vec![store_initial_ca(ca("new")), revoke("b")]);
+        let mut new = cluster_with_documents(vec![store_initial_ca(ca("new")), revoke("b")]);
         backups.into_iter().for_each(|backup| restore(&mut new, backup));
         assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
-        assert_eq!(sites(&new), ["dc3"]);
+        assert_eq!(site_names(&new), ["dc3"]);
 
         let own_backup = new.state.clone();
         write(&mut new, vec![remove_site("dc3")]);
         restore(&mut new, &own_backup);
-        assert!(sites(&new).is_empty() && new.state.former_cas() == [ca("new")]);
+        assert!(site_names(&new).is_empty() && new.state.former_cas() == [ca("new")]);
     }
 }
 
 #[test]
 fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstrap() {
-    let bootstrap = || put(Collection::Setting, BOOTSTRAP_ID, "{}");
+    let bootstrap = || put(Collection::Setting, BOOTSTRAP_SETTING_ID, "{}");
     let token = |id| put(Collection::AclToken, id, "{}");
     let cases = [
         (vec![], vec!["live"]),
@@ -60,9 +60,9 @@ fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstr
         (vec![bootstrap(), token("saved")], vec!["saved"]),
     ];
     for (saved, expected) in cases {
-        let mut live = cluster(vec![bootstrap(), token("live")]);
-        restore(&mut live, &cluster(saved).state);
-        let tokens = documents(&live.state, &[Collection::AclToken]);
+        let mut live = cluster_with_documents(vec![bootstrap(), token("live")]);
+        restore(&mut live, &cluster_with_documents(saved).state);
+        let tokens = documents_in_collections(&live.state, &[Collection::AclToken]);
         assert_eq!(tokens.iter().map(|token| token.id.as_str()).collect::<Vec<_>>(), expected);
         assert!(is_bootstrapped(&live.state));
         assert_eq!(live.state.permissions_index(), live.index, "cached permissions are invalidated");
@@ -71,13 +71,13 @@ fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstr
 
 #[test]
 fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
-    let open = cluster(vec![put(Collection::Setting, UPGRADE_ID, r#"{"Open":true}"#)]);
-    let mut new = cluster(Vec::new());
+    let open = cluster_with_documents(vec![put(Collection::Setting, UPGRADE_SETTING_ID, r#"{"Open":true}"#)]);
+    let mut new = cluster_with_documents(Vec::new());
     restore(&mut new, &open.state);
     assert!(is_left_open(&open.state) && !is_left_open(&new.state));
 }
 
-fn cluster(ops: Vec<DocumentOp>) -> StateHarness {
+fn cluster_with_documents(ops: Vec<DocumentOp>) -> StateHarness {
     let mut trial = StateHarness::new();
     trial.apply(raise_level_command(&trial.state, RECOVERY));
     write(&mut trial, ops);
@@ -110,6 +110,6 @@ fn remove_site(name: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Authority, id: format!("site/{name}"), cas: None }
 }
 
-fn sites(trial: &StateHarness) -> Vec<String> {
+fn site_names(trial: &StateHarness) -> Vec<String> {
     trial.state.datacenter_cas().into_keys().collect()
 }

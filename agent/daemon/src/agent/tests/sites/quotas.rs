@@ -21,7 +21,7 @@ async fn fill_buffers(site: &RawSite) -> JoinSet<u16> {
     let mut requests = JoinSet::new();
     for _ in 0..5 {
         let mut stream = announce(site, 1 << 20).await;
-        requests.spawn(async move { status(&mut stream).await });
+        requests.spawn(async move { read_reply_status(&mut stream).await });
     }
     assert_eq!(requests.join_next().await.unwrap().unwrap(), 429);
     requests

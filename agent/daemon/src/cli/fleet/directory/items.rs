@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use agent_compat::hcl::outline::Node;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::limits::{REVISION_BYTES_MAX, bytes_max};
+use agent_core::fleet::desired::limits::{REVISION_BYTES_MAX, item_bytes_max};
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem, check_item};
 use agent_core::plugin::release::store_name;
 use agent_endpoints::fleet::content::{self, TEMPLATE_NAME};
@@ -127,7 +127,7 @@ impl<'a> Draft<'a> {
             }
             for file in self.tree.list(&directory, None).map_err(|reason| error(line, reason))? {
                 let path = format!("{}/{file}", directory.trim_end_matches('/'));
-                self.key(&format!("{prefix}{file}"), self.tree.read(&path, bytes_max(ItemKind::Key)), line);
+                self.key(&format!("{prefix}{file}"), self.tree.read(&path, item_bytes_max(ItemKind::Key)), line);
             }
         }
         values.into_iter().for_each(|(line, key, value)| self.key(&format!("{prefix}{key}"), Ok(value.into()), line));
@@ -148,7 +148,7 @@ impl<'a> Draft<'a> {
         let (rules_line, origin, rules) = match (rules, source) {
             (Some((line, rules)), None) => (line, "rules".to_owned(), rules),
             (None, Some((line, path))) => {
-                let text = self.tree.read_text(&path, bytes_max(ItemKind::Policy));
+                let text = self.tree.read_text(&path, item_bytes_max(ItemKind::Policy));
                 (line, path, text.map_err(|reason| error(line, reason))?.replace("\r\n", "\n"))
             }
             _ => return Err(error(line, "set either rules or source")),
@@ -168,7 +168,7 @@ impl<'a> Draft<'a> {
             if definition.body.get("contents").is_some() {
                 return Err(error(*line, "source and contents are mutually exclusive: set only one of them"));
             }
-            let text = self.tree.read_text(path, bytes_max(kind)).map_err(|reason| error(*line, reason))?;
+            let text = self.tree.read_text(path, item_bytes_max(kind)).map_err(|reason| error(*line, reason))?;
             if text.is_empty() {
                 return Err(error(*line, format!("{path} is empty")));
             }
@@ -194,7 +194,7 @@ impl<'a> Draft<'a> {
         content::check_plugin(name, &definition, source.is_some()).map_err(|reason| block.locate(&reason))?;
         self.insert_json(ItemKind::Plugin, name, &definition, block.line)?;
         let Some((line, path)) = source else { return Ok(()) };
-        let (plugin, release) = self.package(&path).map_err(|reason| error(line, reason))?;
+        let (plugin, release) = self.read_plugin_package(&path).map_err(|reason| error(line, reason))?;
         for (name, (file, signature)) in
             [(name.to_owned(), plugin)].into_iter().chain(release.map(|it| (store_name(name), it)))
         {
@@ -205,22 +205,23 @@ impl<'a> Draft<'a> {
     }
 
     /// Reads a plugin file, and the release and signature files next to it, as `plugin push` does.
-    fn package(&mut self, path: &str) -> Result<(SignedBlob, Option<SignedBlob>), String> {
+    fn read_plugin_package(&mut self, path: &str) -> Result<(SignedBlob, Option<SignedBlob>), String> {
         if let Some(package) = self.contents.plugins.get(path) {
             return Ok(*package);
         }
-        let (plugin, release) = (self.signed_file(path, None)?, format!("{path}.release"));
-        let release = self.tree.exists(&release).then(|| self.signed_file(&release, Some(plugin.0))).transpose()?;
+        let (plugin, release) = (self.read_signed_file(path, None)?, format!("{path}.release"));
+        let release =
+            self.tree.exists(&release).then(|| self.read_signed_file(&release, Some(plugin.0))).transpose()?;
         self.contents.plugins.insert(path.to_owned(), (plugin, release));
         Ok((plugin, release))
     }
 
     /// Reads a file and its `.sig` file. If the file is a release, `component` is the plugin component that it belongs
     /// to.
-    fn signed_file(&mut self, path: &str, component: Option<BlobRef>) -> Result<SignedBlob, String> {
-        let (file, beside) = (self.tree.read(path, bytes_max(ItemKind::PluginFile))?, format!("{path}.sig"));
+    fn read_signed_file(&mut self, path: &str, component: Option<BlobRef>) -> Result<SignedBlob, String> {
+        let (file, beside) = (self.tree.read(path, item_bytes_max(ItemKind::PluginFile))?, format!("{path}.sig"));
         let signature =
-            self.tree.exists(&beside).then(|| self.tree.read_text(&beside, bytes_max(ItemKind::PluginSignature)));
+            self.tree.exists(&beside).then(|| self.tree.read_text(&beside, item_bytes_max(ItemKind::PluginSignature)));
         let signature = signature.transpose()?.map(|text| format!("{}\n", text.trim()).into_bytes());
         content::check_plugin_file(&file, signature.as_deref(), component.map(|blob| blob.digest), &[])
             .map_err(|reason| format!("{path}: {reason}"))?;

@@ -122,7 +122,7 @@ impl Directory {
     }
 
     /// A warning for each block that selects none of these sites.
-    pub fn unmatched_block_warnings(&self, sites: &Sites) -> Vec<Diagnostic> {
+    pub(crate) fn unmatched_block_warnings(&self, sites: &Sites) -> Vec<Diagnostic> {
         let is_matched = |assignment: &Assignment| match assignment.tier {
             Tier::Site => sites.contains_key(&assignment.name),
             Tier::Ordinary | Tier::Override => sites.iter().any(|(name, labels)| assignment.selects(name, labels)),

@@ -8,7 +8,7 @@ use agent_core::fleet::Labels;
 use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::SigningKey;
 use agent_endpoints::fleet::content::check_revision;
-use agent_local::plugin::trust::sig_file;
+use agent_local::plugin::trust::format_sig_file;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -17,7 +17,7 @@ use super::*;
 /// An empty component.
 const COMPONENT: &[u8] = b"\0asm\x0d\0\x01\0";
 
-fn tree(files: &[(&str, &[u8])]) -> TempDir {
+fn temp_dir_with_files(files: &[(&str, &[u8])]) -> TempDir {
     let root = tempfile::tempdir().unwrap();
     for (name, content) in files {
         let path = root.path().join(name);
@@ -27,20 +27,20 @@ fn tree(files: &[(&str, &[u8])]) -> TempDir {
     root
 }
 
-fn lines(root: &TempDir, diagnostics: &[Diagnostic]) -> Vec<String> {
+fn format_diagnostics(root: &TempDir, diagnostics: &[Diagnostic]) -> Vec<String> {
     let prefix = format!("{}/", root.path().display());
     diagnostics.iter().map(|diagnostic| diagnostic.to_string().replace(&prefix, "")).collect()
 }
 
 fn load(root: &TempDir) -> Directory {
-    Directory::load(root.path()).unwrap_or_else(|errors| panic!("{:#?}", lines(root, &errors)))
+    Directory::load(root.path()).unwrap_or_else(|errors| panic!("{:#?}", format_diagnostics(root, &errors)))
 }
 
-fn errors(root: &TempDir) -> Vec<String> {
-    lines(root, &Directory::load(root.path()).err().unwrap_or_default())
+fn load_errors(root: &TempDir) -> Vec<String> {
+    format_diagnostics(root, &Directory::load(root.path()).err().unwrap_or_default())
 }
 
-fn content(directory: &Directory, site: &str, kind: ItemKind, name: &str) -> Vec<u8> {
+fn site_item_content(directory: &Directory, site: &str, kind: ItemKind, name: &str) -> Vec<u8> {
     let items = directory.revision.bundle(site, &Labels::new()).items;
     directory.content(&items[&(kind, name.to_owned())]).unwrap().to_vec()
 }
@@ -49,7 +49,8 @@ fn content(directory: &Directory, site: &str, kind: ItemKind, name: &str) -> Vec
 fn every_type_of_block_becomes_items_that_the_hub_accepts() {
     let key = SigningKey::from_seed(&[1; 32]).0;
     let release = Release::new(Digest::of(COMPONENT), "p", "1", "").encode().unwrap();
-    let [signature, release_signature] = [COMPONENT, &release].map(|file| sig_file(&key.sign(&Digest::of(file))));
+    let [signature, release_signature] =
+        [COMPONENT, &release].map(|file| format_sig_file(&key.sign(&Digest::of(file))));
     let fleet = br#"
         assignment "all" {
           keys "c/" { source = "files/keys" values = { Name = "all" } }
@@ -59,7 +60,7 @@ fn every_type_of_block_becomes_items_that_the_hub_accepts() {
           check { name = "disk" plugin = "other" interval = "1s" }
           template { source = "files/t.tpl" destination = "/srv/.app/t" command = "reload" }
         }"#;
-    let root = tree(&[
+    let root = temp_dir_with_files(&[
         ("fleet.hcl", fleet),
         ("sites/shop.json", br#"{"site": {"shop": {"keys": {"c/": {"values": {"Name": "shop"}}}}}}"#),
         ("files/keys/sub/app.json", b"\xff\r\n"),
@@ -80,14 +81,15 @@ fn every_type_of_block_becomes_items_that_the_hub_accepts() {
         items,
         [&["c/", "c/Name", "c/sub/app.json", "read"][..], &plugin, &["web-1", "disk", "/srv/.app/t"]].concat()
     );
-    assert_eq!(content(&directory, "shop", ItemKind::Key, "c/Name"), b"shop");
-    assert_eq!(content(&directory, "shop", ItemKind::Key, "c/sub/app.json"), b"\xff\r\n");
-    let template: Value = serde_json::from_slice(&content(&directory, "x", ItemKind::Template, "/srv/.app/t")).unwrap();
+    assert_eq!(site_item_content(&directory, "shop", ItemKind::Key, "c/Name"), b"shop");
+    assert_eq!(site_item_content(&directory, "shop", ItemKind::Key, "c/sub/app.json"), b"\xff\r\n");
+    let template: Value =
+        serde_json::from_slice(&site_item_content(&directory, "x", ItemKind::Template, "/srv/.app/t")).unwrap();
     assert_eq!(
         template["Body"],
         json!({"contents": "{{ key \"c/Name\" }}", "destination": "/srv/.app/t", "command": "reload"})
     );
-    let [warning] = &lines(&root, &directory.warnings)[..] else { panic!("{:?}", directory.warnings) };
+    let [warning] = &format_diagnostics(&root, &directory.warnings)[..] else { panic!("{:?}", directory.warnings) };
     assert!(warning.starts_with("fleet.hcl:7: the directory assigns no plugin \"other\""), "{warning}");
 
     let at_hub =
@@ -126,8 +128,8 @@ fn every_invalid_block_is_reported_with_its_line() {
         ("site = { ring = \"1\" }", 0, "unknown field \"site\""),
     ];
     let text = format!("assignment \"all\" {{\n{}\n}}", cases.map(|(block, _, _)| block).join("\n"));
-    let signature = sig_file(&SigningKey::from_seed(&[1; 32]).0.sign(&Digest::of(b"other")));
-    let found = errors(&tree(&[
+    let signature = format_sig_file(&SigningKey::from_seed(&[1; 32]).0.sign(&Digest::of(b"other")));
+    let found = load_errors(&temp_dir_with_files(&[
         ("fleet.hcl", text.as_bytes()),
         ("files/bad.tpl", b"\n{{ end }}"),
         ("files/cut.wasm", &[COMPONENT, b"\0\x7f"].concat()),
@@ -145,7 +147,7 @@ fn every_invalid_block_is_reported_with_its_line() {
 
 #[test]
 fn an_error_that_involves_two_files_names_both_locations() {
-    let found = errors(&tree(&[
+    let found = load_errors(&temp_dir_with_files(&[
         ("a.hcl", b"assignment \"a\" {\nkeys \"c/\" { values = { k = \"1\" } } }\nsite \"s\" {}"),
         (
             "b.json",
@@ -175,13 +177,14 @@ fn an_error_that_involves_two_files_names_both_locations() {
 
 #[test]
 fn paths_and_links_stay_inside_the_directory() {
-    let outside = tree(&[("secret", b"x")]);
+    let outside = temp_dir_with_files(&[("secret", b"x")]);
     let secret = outside.path().join("secret");
     let with_source = |source: &str, target: &Path| {
         let text = format!("assignment \"a\" {{ keys \"c/\" {{ source = {source:?} }} }}");
-        let root = tree(&[("fleet.hcl", text.as_bytes()), ("files/keys/a", b"1"), (".git/config", b"x")]);
+        let root =
+            temp_dir_with_files(&[("fleet.hcl", text.as_bytes()), ("files/keys/a", b"1"), (".git/config", b"x")]);
         symlink(target, root.path().join("files/keys/link")).unwrap();
-        errors(&root).join("\n")
+        load_errors(&root).join("\n")
     };
     for (source, target, expected) in [
         ("files/keys", secret.as_path(), "outside the fleet directory"),
@@ -207,8 +210,8 @@ fn the_revision_does_not_depend_on_encoding_syntax_or_order() {
         r#"{"assignment": {"a": {"keys": {"c/": {"values": {"k": "v\n"}}}, "services": [{"Name": "é", "port": 1}]}}}"#;
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let expected = load(&tree(&[("a.hcl", text.as_bytes())])).revision;
+    let expected = load(&temp_dir_with_files(&[("a.hcl", text.as_bytes())])).revision;
     for file in [("b.HCL", windows.as_bytes()), ("c/d.hcl", &utf16), ("e.json", json.as_bytes())] {
-        assert_eq!(load(&tree(&[file])).revision, expected, "{}", file.0);
+        assert_eq!(load(&temp_dir_with_files(&[file])).revision, expected, "{}", file.0);
     }
 }

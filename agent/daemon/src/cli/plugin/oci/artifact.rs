@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use agent_core::digest::Digest;
 use agent_core::plugin::release::Release;
-use agent_local::plugin::trust::{parse_sig_file, sig_file};
+use agent_local::plugin::trust::{format_sig_file, parse_sig_file};
 use agent_wasm::COMPONENT_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -66,7 +66,7 @@ pub(super) struct Interfaces {
 }
 
 /// Reads the interfaces of a plugin without compiling it.
-pub(super) fn interfaces(component: &[u8]) -> Result<Interfaces, String> {
+pub(super) fn read_component_interfaces(component: &[u8]) -> Result<Interfaces, String> {
     let invalid = |error| format!("the file is not a valid .wasm component: {error}");
     if !Parser::is_component(component) {
         return Err("the file is not a .wasm component".to_owned());
@@ -130,7 +130,7 @@ async fn upload_artifact(
 ) -> Result<Digest, String> {
     let config = upload_blob(registry, layout.config, config).await?;
     let mut layer = upload_blob(registry, layout.layer, &file.bytes).await?;
-    let signature = file.signature.as_ref().map(|signature| sig_file(signature).trim_end().to_owned());
+    let signature = file.signature.as_ref().map(|signature| format_sig_file(signature).trim_end().to_owned());
     layer.annotations.extend(signature.map(|text| (SIGNATURE_ANNOTATION.to_owned(), text)));
     let media_type = MANIFEST_TYPE.to_owned();
     let manifest = Manifest { schema_version: 2, media_type, config, layers: vec![layer], annotations };
@@ -149,7 +149,7 @@ async fn upload_blob(registry: &mut Registry, media_type: &str, bytes: &[u8]) ->
 /// Downloads the package whose manifest has this digest, and verifies every manifest and blob.
 pub(super) async fn download(registry: &mut Registry, digest: &Digest) -> Result<Package, String> {
     let (plugin, annotations) = download_artifact(registry, digest, &WASM).await?;
-    interfaces(&plugin.bytes)?;
+    read_component_interfaces(&plugin.bytes)?;
     let Some(release_digest) = annotations.get(RELEASE_ANNOTATION) else {
         return Ok(Package { plugin, release: None });
     };

@@ -6,7 +6,7 @@ mod artifact;
 mod http;
 mod registry;
 
-use agent_cli::command::{Failure, Invocation, too_many};
+use agent_cli::command::{Failure, Invocation, too_many_arguments_error};
 use agent_compat::goflag::FlagSpec;
 use agent_core::digest::Digest;
 use agent_core::plugin::oci::Reference;
@@ -49,15 +49,15 @@ pub fn publish(run: &mut Invocation) -> Result<(), Failure> {
     let (path, reference) = match run.args() {
         [] | [_] => return Err(Failure::new("Missing argument: specify FILE and HOST/REPOSITORY:TAG")),
         [path, reference] => (path.clone(), Reference::parse(reference).map_err(Failure::new)?),
-        words => return Err(too_many(2, words.len())),
+        words => return Err(too_many_arguments_error(2, words.len())),
     };
     let (Some(tag), None) = (&reference.tag, reference.digest) else {
         return Err(Failure::new("the reference must have a tag and no digest, such as ghcr.io/acme/redis:1.0.0"));
     };
-    let options = options(run, "pull,push")?;
+    let options = registry_options_from_flags(run, "pull,push")?;
     let bytes = read(&path, COMPONENT_BYTES_MAX)?;
-    let interfaces =
-        artifact::interfaces(&bytes).map_err(|reason| Failure::new(format!("could not publish {path}: {reason}")))?;
+    let interfaces = artifact::read_component_interfaces(&bytes)
+        .map_err(|reason| Failure::new(format!("could not publish {path}: {reason}")))?;
     let (package, _) = Package::prepare(run, &path, bytes)?;
     let digest = block_on(async {
         artifact::upload(&mut Registry::new(&reference, options).await?, tag, &package, &interfaces).await
@@ -71,7 +71,7 @@ pub fn publish(run: &mut Invocation) -> Result<(), Failure> {
 /// `plugin pull`.
 pub fn pull(run: &mut Invocation) -> Result<(), Failure> {
     let reference = Reference::parse(&single_argument(run, "REFERENCE")?).map_err(Failure::new)?;
-    let options = options(run, "pull")?;
+    let options = registry_options_from_flags(run, "pull")?;
     let package = block_on(async {
         let mut registry = Registry::new(&reference, options).await?;
         match reference.digest {
@@ -94,7 +94,7 @@ pub fn pull(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn options(run: &Invocation, actions: &'static str) -> Result<Options, Failure> {
+fn registry_options_from_flags(run: &Invocation, actions: &'static str) -> Result<Options, Failure> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let username = run.flags.last("username").map(str::to_owned).or_else(|| variable("LICTOR_REGISTRY_USERNAME"));
     let password = match run.flags.last("password-file") {
