@@ -124,7 +124,7 @@ fn ca_create(run: &mut Invocation) -> Result<(), Failure> {
         given("common-name").map_or_else(|| format!("{domain} agent CA {:016x}", rand::random::<u64>()), str::to_owned);
     let uri = given("cluster-id").map(|id| format!("spiffe://{id}.{domain}"));
     let made = issue::create_ca_with_uri(&name, uri.as_deref(), &domains, validity_from_flags(run, 5 * 365)?)
-        .map_err(|error| Failure::new(error.to_string()))?;
+        .map_err(Failure::new)?;
     save(run, &made, &certificate, &key)
 }
 

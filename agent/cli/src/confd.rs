@@ -107,7 +107,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     let client = client_settings(&consul_settings(&settings), invocation.variable).map_err(Failure::new)?;
     let client = Client::new(client, invocation.reachability).map_err(Failure::new)?;
     let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), CONFD_EXECUTABLE_NAME);
-    let log = CommandLog::open(&options).map_err(|error| Failure::new(error.to_string()))?;
+    let log = CommandLog::open(&options).map_err(Failure::new)?;
     let confd = Confd {
         settings,
         data: client.template_source(),

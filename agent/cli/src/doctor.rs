@@ -70,7 +70,7 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
     report.problems.retain(|problem| !omitted.contains(&problem.check));
     report.skipped.retain(|skipped| !omitted.contains(&skipped.check));
     let output = match is_json {
-        true => serde_json::to_string_pretty(&report).map_err(|error| Failure::new(error.to_string()))?,
+        true => serde_json::to_string_pretty(&report).map_err(Failure::new)?,
         false => format_report(&report),
     };
     run.line(&output);

@@ -70,7 +70,7 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
     let statuses: Vec<NotifierStatus> =
         request_json(run, Call::get("/v1/notify/status"), "reading the notifier status")?;
     let output = match is_json {
-        true => serde_json::to_string_pretty(&statuses).map_err(|error| Failure::new(error.to_string()))?,
+        true => serde_json::to_string_pretty(&statuses).map_err(Failure::new)?,
         false if statuses.is_empty() => NO_NOTIFIERS.to_owned(),
         false => format_notifier_statuses(&statuses),
     };

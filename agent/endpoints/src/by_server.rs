@@ -220,7 +220,7 @@ impl ServerApi {
             Some((query, allows_stale)) => self.wan.cached_http(datacenter, request, &query, allows_stale).await,
             None => self.wan.http(RemoteTarget::Datacenter(datacenter), request, false).await,
         };
-        let response = result.map_err(|error| ApiError::internal(error.to_string()))?;
+        let response = result.map_err(ApiError::internal)?;
         if rejects_token(request, &response) {
             self.wan.evict_token(datacenter, token);
             self.subscriptions.views.evict_token(datacenter, token);

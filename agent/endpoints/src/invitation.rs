@@ -190,13 +190,10 @@ pub(crate) fn wan_endpoints(api: &ServerApi) -> Vec<ServerEndpoint> {
 /// # Errors
 /// The CA could not be created, or its file could not be read.
 pub(crate) async fn server_ca(api: &ServerApi) -> Result<CertificateDer<'static>, ApiError> {
-    if let Some(authority) =
-        api.servers.tls().ca_from_file().await.map_err(|error| ApiError::internal(error.to_string()))?
-    {
+    if let Some(authority) = api.servers.tls().ca_from_file().await.map_err(ApiError::internal)? {
         return Ok(authority);
     }
-    let authority =
-        get_or_create_agent_ca(api.server()).await.map_err(|error| ApiError::internal(error.to_string()))?;
+    let authority = get_or_create_agent_ca(api.server()).await.map_err(ApiError::internal)?;
     let certificate = CertificateDer::from_pem_slice(authority.certificate.as_bytes());
     certificate.map_err(|error| ApiError::internal(format!("the stored agent CA certificate is invalid: {error}")))
 }

@@ -98,5 +98,5 @@ struct TransferLeaderResponse {
 }
 
 async fn change_raft_configuration(api: &ServerApi, change: &Change) -> Result<(), ApiError> {
-    api.consensus.change(change).await.map_err(|error| ApiError::internal(error.to_string()))
+    api.consensus.change(change).await.map_err(ApiError::internal)
 }

@@ -319,7 +319,7 @@ pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), Ap
         Consistency::Consistent => ReadMode::Quorum,
     };
     let started = Instant::now();
-    api.consensus.barrier(mode).await.map_err(|error| ApiError::internal(error.to_string()))?;
+    api.consensus.barrier(mode).await.map_err(ApiError::internal)?;
     if consistency == Consistency::Consistent {
         api.metrics.time(Timer::ConsistentRead, started.elapsed().as_secs_f64() * 1000.0);
     }
@@ -328,7 +328,7 @@ pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), Ap
 
 async fn catch_up(api: &ServerApi) -> Result<(), ApiError> {
     let result = timeout_at(Instant::now() + CATCH_UP_TIMEOUT, api.consensus.barrier(ReadMode::Lease)).await;
-    result.unwrap_or(Err(ReadError::NoLeader)).map_err(|error| ApiError::internal(error.to_string()))
+    result.unwrap_or(Err(ReadError::NoLeader)).map_err(ApiError::internal)
 }
 
 impl ReadResult<Bytes> {

@@ -68,7 +68,7 @@ async fn remote_usage(api: &ServerApi, request: &Request, datacenter: &str) -> R
     let mut query = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), request.peer)?;
     query.authorizer = Authorizer::new(request.authorizer.token().to_owned());
     let Response { status, body, .. } = api.forward_to_datacenter(datacenter, &query).await?;
-    let body = body.collect_limited(REMOTE_BYTES_MAX).await.map_err(|why| ApiError::internal(why.to_string()))?;
+    let body = body.collect_limited(REMOTE_BYTES_MAX).await.map_err(ApiError::internal)?;
     let view = serde_json::from_slice::<Value>(&body).ok().filter(|_| status.is_success());
     let usage = view.and_then(|view| view["Usage"].as_object()?.values().next().cloned());
     usage.ok_or_else(|| ApiError::internal(String::from_utf8_lossy(&body).into_owned()))

@@ -56,5 +56,5 @@ async fn dns(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
         DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), Arc::clone(&api.access));
     let answer = responder.answer(token, &head, packet, wan_addresses).map_err(ApiError::bad_request)?;
     let body = postcard::to_allocvec(&(answer.head, &answer.packet[..]));
-    Ok(Response::text(StatusCode::OK, body.map_err(|error| ApiError::internal(error.to_string()))?))
+    Ok(Response::text(StatusCode::OK, body.map_err(ApiError::internal)?))
 }

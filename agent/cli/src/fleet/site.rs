@@ -150,7 +150,7 @@ pub(crate) fn print<T: Serialize>(
 ) -> Result<(), Failure> {
     let text = match run.flags.last("format").unwrap_or("pretty") {
         "pretty" => pretty(value),
-        "json" => serde_json::to_string_pretty(value).map_err(|error| Failure::new(error.to_string()))?,
+        "json" => serde_json::to_string_pretty(value).map_err(Failure::new)?,
         other => return Err(Failure::new(format!("Unknown -format {other:?}: use pretty or json"))),
     };
     run.line(text.trim_end());

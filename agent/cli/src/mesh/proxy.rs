@@ -192,7 +192,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
                 tracing::warn!(%error, "could not deregister the proxy");
             }
         }
-        ended.map_err(|error| Failure::new(error.to_string()))
+        ended.map_err(Failure::new)
     });
     runtime.shutdown_background();
     log.flush();

@@ -59,7 +59,7 @@ impl LeafCertificates {
             let leaf = match cached {
                 Some(leaf) => leaf,
                 None => {
-                    let key = NewKey::generate().map_err(|error| ApiError::internal(error.to_string()))?;
+                    let key = NewKey::generate().map_err(ApiError::internal)?;
                     let signed = Box::pin(issuer.sign(service, &key.public())).await?;
                     self.cache().insert(service, signed, key.ec_pem(), roots_index, env.clock.wall_ms())
                 }

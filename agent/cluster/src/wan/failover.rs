@@ -99,7 +99,7 @@ impl Wan {
             let uri: Uri = target.parse().map_err(|_| ApiError::bad_request("invalid service name"))?;
             let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None)?;
             let answer = self.http(RemoteTarget::Peer(&wanted.failover.peer), &request, false).await;
-            answer.map_err(|error| ApiError::internal(error.to_string()))
+            answer.map_err(ApiError::internal)
         };
         let response = match timeout(PER_DATACENTER_TIMEOUT, asked).await {
             Ok(Ok(response)) => {
@@ -133,8 +133,7 @@ async fn decode_instances(response: Response) -> Result<Vec<Value>, ApiError> {
     let body = response.body.collect().await.unwrap_or_else(|never| match never {}).to_bytes();
     match status {
         StatusCode::OK => {
-            let mut instances: Vec<Value> =
-                serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
+            let mut instances: Vec<Value> = serde_json::from_slice(&body).map_err(ApiError::internal)?;
             instances.truncate(INSTANCES_MAX);
             Ok(instances)
         }

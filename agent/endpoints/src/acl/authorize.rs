@@ -69,7 +69,7 @@ pub(super) async fn rights(_: &ServerApi, request: &Request) -> Result<Response,
         .resolved()
         .map(|known| ResolvedToken { rights: known.rights.for_older_agents(), ..(**known).clone() });
     let body = postcard::to_allocvec(&resolved);
-    let mut response = Response::text(StatusCode::OK, body.map_err(|error| ApiError::internal(error.to_string()))?);
+    let mut response = Response::text(StatusCode::OK, body.map_err(ApiError::internal)?);
     response.set_header("content-type", "application/octet-stream");
     Ok(response)
 }

@@ -36,7 +36,7 @@ pub async fn changes_since(
         record_changes_since(state, collections, if since == options.index_min { since.min(changed) } else { since })
     };
     let found = read(api, &options, topics, ask).await?;
-    let encoded = postcard::to_allocvec(&found.value).map_err(|error| ApiError::internal(error.to_string()))?;
+    let encoded = postcard::to_allocvec(&found.value).map_err(ApiError::internal)?;
     Ok(found.with_headers(Response::text(StatusCode::OK, encoded)))
 }
 

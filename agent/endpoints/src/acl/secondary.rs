@@ -76,7 +76,7 @@ pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) ->
     // No token is valid while this datacenter does not enforce ACLs, because any caller can then create a token.
     let is_valid = !is_local && api.access.enforces_acls(&api.store);
     let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;
-    let body = postcard::to_allocvec(&token).map_err(|error| ApiError::internal(error.to_string()))?;
+    let body = postcard::to_allocvec(&token).map_err(ApiError::internal)?;
     Ok(Response::text(StatusCode::OK, body))
 }
 

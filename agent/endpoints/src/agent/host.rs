@@ -31,7 +31,7 @@ struct HostView {
 async fn host(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let env = api.env.clone();
     let view = tokio::task::spawn_blocking(move || collect_host_view(&env)).await;
-    let view = view.map_err(|error| ApiError::internal(error.to_string()))?;
+    let view = view.map_err(ApiError::internal)?;
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 

@@ -49,7 +49,7 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
             // Accepting an invitation, like creating an invitation, trusts the CA of another datacenter.
             request.require(Access::Write, Resource::Acl)?;
         }
-        server.wan.join(request.rest()).await.map_err(|error| ApiError::internal(error.to_string()))?;
+        server.wan.join(request.rest()).await.map_err(ApiError::internal)?;
         return Ok(Response::empty(StatusCode::OK));
     }
     if is_invitation {
@@ -59,7 +59,7 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
         ));
     }
     let joined = api.gossip.join(&[request.rest().to_owned()]).await;
-    joined.map_err(|error| ApiError::internal(error.to_string()))?;
+    joined.map_err(ApiError::internal)?;
     Ok(Response::empty(StatusCode::OK))
 }
 

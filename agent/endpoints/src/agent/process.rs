@@ -35,12 +35,12 @@ async fn maintenance(api: &Api, request: &Request) -> Result<Response, ApiError>
 }
 
 async fn reload(api: &Api, _: &Request) -> Result<Response, ApiError> {
-    api.control.reload().await.map_err(|error| ApiError::internal(error.to_string()))?;
+    api.control.reload().await.map_err(ApiError::internal)?;
     Ok(Response::empty(StatusCode::OK))
 }
 
 async fn leave(api: &Api, _: &Request) -> Result<Response, ApiError> {
-    api.control.leave().await.map_err(|error| ApiError::internal(error.to_string()))?;
+    api.control.leave().await.map_err(ApiError::internal)?;
     Ok(Response::empty(StatusCode::OK))
 }
 

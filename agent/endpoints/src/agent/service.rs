@@ -52,7 +52,7 @@ pub(super) fn definition_sync_token(own: String, request: &Request) -> String {
 /// Compiles the `filter` parameter of a request.
 pub(crate) fn compile_filter_parameter(request: &Request, family: Family) -> Result<Filter, ApiError> {
     let text = request.parameter("filter").unwrap_or_default();
-    Filter::compile(family, text).map_err(|error| ApiError::internal(error.to_string()))
+    Filter::compile(family, text).map_err(ApiError::internal)
 }
 
 async fn services(api: &Api, request: &Request) -> Result<Response, ApiError> {

@@ -34,7 +34,7 @@ pub(crate) fn parse_unsorted<'a>(
     options: &ReadOptions,
     family: Family,
 ) -> Result<Listing<'a>, ApiError> {
-    let filter = Filter::compile(family, &options.filter).map_err(|error| ApiError::internal(error.to_string()))?;
+    let filter = Filter::compile(family, &options.filter).map_err(ApiError::internal)?;
     let passing = match request.parameter("passing").filter(|_| family == Family::Health) {
         None => false,
         Some("") => true,

@@ -32,7 +32,7 @@ pub(super) async fn run_on_state<T: Send + 'static>(
     if bytes <= CHUNK_BYTES as u64 {
         return Ok(work(&state));
     }
-    tokio::task::spawn_blocking(move || work(&state)).await.map_err(|error| ApiError::internal(error.to_string()))
+    tokio::task::spawn_blocking(move || work(&state)).await.map_err(ApiError::internal)
 }
 
 /// Authorizes a write, and waits until this server's state is current.

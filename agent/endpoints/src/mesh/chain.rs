@@ -60,5 +60,5 @@ pub(super) async fn read_chain(
     let question = ChainRequest { datacenter, here, trust_domain: &trust_domain, ..question };
     let topics = || vec![Topic::documents(Collection::ConfigEntry)];
     let found = read(api, options, topics, |state| state.discovery_chain(&question)).await?;
-    found.try_map(|chain| chain.map_err(|error| ApiError::internal(error.to_string())))
+    found.try_map(|chain| chain.map_err(ApiError::internal))
 }

@@ -41,10 +41,10 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let mut entry = Entry::read(&written).map_err(|error| undecoded(error.to_string()))?;
     require_write(api, request, &entry)?;
     let cas = parse_uint_parameter(request, "cas")?;
-    check(&mut entry).map_err(|error| ApiError::internal(error.to_string()))?;
+    check(&mut entry).map_err(ApiError::internal)?;
     if entry.kind == Kind::InlineCertificate {
         agent_tls::gateway::parse_certificate_and_key(entry.text("Certificate"), entry.text("PrivateKey"))
-            .map_err(|error| ApiError::internal(error.to_string()))?;
+            .map_err(ApiError::internal)?;
     }
     let done = config_entry::put(api.server(), entry.clone(), cas).await?;
     Ok(with_warnings(
@@ -108,7 +108,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let options = ReadOptions::parse(api, request)?;
     let (wanted, name) = request.rest().split_once('/').unwrap_or((request.rest(), ""));
     let kind = (!wanted.is_empty()).then(|| wanted.parse::<Kind>()).transpose();
-    let kind = kind.map_err(|error| ApiError::internal(error.to_string()))?;
+    let kind = kind.map_err(ApiError::internal)?;
     let Some(kind) = kind.filter(|_| !name.is_empty()) else {
         let filter = list_filter(request, kind)?;
         let found = read_all(api, &options, kind).await?;
@@ -171,7 +171,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let Some((wanted, name)) = request.rest().split_once('/').filter(|(_, name)| !name.is_empty()) else {
         return Err(ApiError::not_found("Must provide both a kind and name to delete"));
     };
-    let kind = wanted.parse::<Kind>().map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let kind = wanted.parse::<Kind>().map_err(ApiError::bad_request)?;
     require_write(api, request, &Entry::new(kind, name))?;
     let cas = parse_uint_parameter(request, "cas")?;
     let affected = api.server().read(|state| report::of_deletion(kind, name, state));

@@ -96,8 +96,7 @@ fn may_read_intention(request: &Request, one: &Intention) -> bool {
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let options = ReadOptions::parse(api, request)?;
-    let filter =
-        Filter::compile(Family::Intentions, &options.filter).map_err(|error| ApiError::internal(error.to_string()))?;
+    let filter = Filter::compile(Family::Intentions, &options.filter).map_err(ApiError::internal)?;
     let ask = |state: &State| QueryResult {
         index: state.documents_changed(Collection::ConfigEntry).max(1),
         value: Intention::all(state),
@@ -151,11 +150,10 @@ fn require_intention_write(api: &ServerApi, request: &Request, destination: &Nam
 
 /// Stores an intention, replacing `before`.
 async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) -> Result<(), ApiError> {
-    one.check().map_err(|error| ApiError::internal(error.to_string()))?;
+    one.check().map_err(ApiError::internal)?;
     one.updated_at = time(api.env.clock.wall_ms());
     one.created_at = before.map_or_else(|| one.updated_at.clone(), |before| before.created_at.clone());
-    let ops =
-        api.store.read(|state| one.write(state, before)).map_err(|error| ApiError::internal(error.to_string()))?;
+    let ops = api.store.read(|state| one.write(state, before)).map_err(ApiError::internal)?;
     Ok(api.server().update_documents(ops).await?)
 }
 
@@ -295,8 +293,7 @@ async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<
         _ => return Err(ApiError::internal("'by' parameter must be one of 'source' or 'destination'")),
     };
     required_parameter(request, "name")?;
-    let read_name =
-        |name| Ok((name, NamespacedName::parse(name).map_err(|error| ApiError::bad_request(error.to_string()))?));
+    let read_name = |name| Ok((name, NamespacedName::parse(name).map_err(ApiError::bad_request)?));
     let names: Vec<(&str, NamespacedName)> =
         request.parameters("name").map(read_name).collect::<Result<_, ApiError>>()?;
     for (_, service) in &names {

@@ -38,7 +38,7 @@ async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let leaf =
         issuer::query_leaf_certificate(api, &api.leaves, request.authorizer.token(), service, after, wait).await?;
     let signed = &leaf.signed;
-    let marks = certificate_ids(&signed.chain).map_err(|error| ApiError::internal(error.to_string()))?;
+    let marks = certificate_ids(&signed.chain).map_err(ApiError::internal)?;
     let view = json!({
         "SerialNumber": marks.serial, "CertPEM": signed.chain, "PrivateKeyPEM": leaf.key, "Service": service,
         "ServiceURI": signed.uri, "ValidAfter": time(signed.from_ms), "ValidBefore": time(signed.until_ms),
@@ -56,8 +56,7 @@ async fn sign(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let body = first_value(&request.body).map_err(ApiError::bad_request)?;
     let service = text_of(&body, "Service");
     request.require(Access::Write, Resource::Service(service))?;
-    let public_key =
-        STANDARD.decode(text_of(&body, "PublicKey")).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let public_key = STANDARD.decode(text_of(&body, "PublicKey")).map_err(ApiError::bad_request)?;
     let signed = api.mesh_ca().sign(service, &public_key).await?;
     Ok(Response::json(request, false, &signed))
 }

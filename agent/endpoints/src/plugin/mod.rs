@@ -159,7 +159,7 @@ fn chunk_at_offset(state: &State, digest: &Digest, offset: u64) -> Option<(u64, 
 /// Proposes a command. A rejection is 409 for an incomplete upload, and 400 otherwise.
 async fn write(api: &ServerApi, command: Command) -> Result<Reply, ApiError> {
     let applied = propose(&api.consensus, &api.levels, &api.metrics, command).await;
-    match applied.map_err(|error| ApiError::internal(error.to_string()))?.reply {
+    match applied.map_err(ApiError::internal)?.reply {
         Reply::Refused(refusal @ Refusal::PluginIncomplete { .. }) => {
             Err(ApiError::new(StatusCode::CONFLICT, refusal.to_string()))
         }

@@ -212,8 +212,7 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
     query.service.connect |= request.is_enabled("connect");
     let limit = parse_limit(request)?;
     let found = execute_locally(api, request, &query).await?;
-    let mut found: Vec<Value> =
-        serde_json::from_slice(&found).map_err(|error| ApiError::internal(error.to_string()))?;
+    let mut found: Vec<Value> = serde_json::from_slice(&found).map_err(ApiError::internal)?;
     let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
     if found.is_empty() && query.has_failover_targets() {
         let elsewhere = api.wan.execute_failover(&query, request.authorizer.token()).await;

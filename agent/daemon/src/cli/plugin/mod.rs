@@ -64,7 +64,7 @@ fn read_file_or_bundled(run: &Invocation, word: &str) -> Result<Vec<u8>, Failure
         return check_file_name(word, read(word, COMPILED_BYTES_MAX)?);
     }
     let directory = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_DIRECTORY));
-    match bundled::find(directory, word, &PLATFORM).map_err(|error| Failure::new(error.to_string()))? {
+    match bundled::find(directory, word, &PLATFORM).map_err(Failure::new)? {
         Some(mut offer) => Ok(offer.files.swap_remove(0).into()),
         None => Err(Failure::new(format!(
             "{word} is neither a file nor a bundled plugin in {}: specify a file, or another directory with -plugin-dir",

@@ -133,7 +133,7 @@ fn notify(
     let sample = Notification::sample("dc1", "example-node", u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
     let ran = client.wait_for(plugin.notify(&settings.grants, &settings.limits, "run", config, &sample));
     print_run_report(call, &ran);
-    ran.result.map_err(|failure| Failure::new(failure.to_string()))?;
+    ran.result.map_err(Failure::new)?;
     call.line("Delivered a test notification.");
     Ok(())
 }
@@ -149,7 +149,7 @@ fn discover(
 ) -> Result<(), Failure> {
     let ran = client.wait_for(plugin.discover(&settings.grants, &settings.limits, "run", config));
     print_run_report(call, &ran);
-    let services = ran.result.map_err(|failure| Failure::new(failure.to_string()))?;
+    let services = ran.result.map_err(Failure::new)?;
     if services.is_empty() {
         call.eprint_line("The plugin found no services.");
     }
@@ -188,7 +188,7 @@ fn render(
     for read in &ran.reads {
         call.eprint_line(&format!("read {read:?}"));
     }
-    let files = ran.result.map_err(|failure| Failure::new(failure.to_string()))?;
+    let files = ran.result.map_err(Failure::new)?;
     let out = call.flags.last("out").map(str::to_owned);
     for file in files {
         match &out {

@@ -104,7 +104,7 @@ fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, Ap
             (!name.is_empty()).then(|| name.to_owned())
         })?,
         cause: parse_optional_parameter(request, "cause", "KIND:NAME, such as service:web", Cause::parse)?,
-        filter: Some(filter.map_err(|error| ApiError::bad_request(error.to_string()))?),
+        filter: Some(filter.map_err(ApiError::bad_request)?),
     })
 }
 

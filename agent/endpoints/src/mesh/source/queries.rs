@@ -143,7 +143,7 @@ impl Query for IntentionsQuery {
         token: &Authorizer,
         options: &ReadOptions,
     ) -> Result<ReadResult<()>, ApiError> {
-        let service = NamespacedName::parse(&self.0).map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let service = NamespacedName::parse(&self.0).map_err(ApiError::bad_request)?;
         require(token, Access::Read, Resource::Intention(&service.name))?;
         let query = |state: &State| QueryResult { index: state.documents_changed(Collection::ConfigEntry), value: () };
         read(api, options, config_entry_topics, query).await
@@ -178,7 +178,7 @@ pub(in crate::mesh) async fn read_instances(
     let Destination { service, filter, only_passing, .. } = destination;
     let listing = Listing {
         datacenter: api.identity.datacenter.clone(),
-        filter: Filter::compile(Family::Health, filter).map_err(|error| ApiError::internal(error.to_string()))?,
+        filter: Filter::compile(Family::Health, filter).map_err(ApiError::internal)?,
         near: Near::default(),
         node_meta: BTreeMap::new(),
         tags: Vec::new(),
